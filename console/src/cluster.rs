@@ -16,7 +16,7 @@ use crate::archive::Archive;
 use crate::commits::{CommitCounts, sum_by_origin};
 use crate::problems;
 use crate::report::{Event, LOG, Point, Problem, Report, Role};
-use crate::survival::{Survival, lost_zones};
+use crate::survival::{FaultTolerance, lost_zones};
 use crate::text::{count, size};
 
 /// The whole cluster, as one member has found it. Its JSON form is the answer to `GET /api/status`.
@@ -36,7 +36,7 @@ pub struct Cluster {
     /// The members, in the order in which they were added.
     pub members: Vec<Member>,
     /// Which further losses the cluster survives. `None` until `seen_from` knows its voters.
-    pub survival: Option<Survival>,
+    pub survival: Option<FaultTolerance>,
     /// How far the archive is. `None` if the cluster has none.
     pub archive: Option<Archive>,
     /// What needs attention now. Empty if all is well.
@@ -71,7 +71,7 @@ pub struct Member {
     /// The committed entries of its groups that it has not applied. Under load, a few always show.
     pub lag: Option<u64>,
     /// How long it took to answer the member that asked.
-    pub answer_ms: Option<u64>,
+    pub response_ms: Option<u64>,
     /// The mean time of a sync of its log over the last minute. Also `None` if there was none.
     pub sync_ms: Option<f32>,
     /// The space that the member's data directory takes, as `du` counts it.
@@ -84,7 +84,7 @@ pub struct Member {
 }
 
 /// A member's latest report.
-pub(crate) struct Answer {
+pub(crate) struct PolledReport {
     pub(crate) report: Report,
     /// How long the answer took. `None` if the member was silent: the report is then an earlier one, and only its history
     /// counts.
@@ -93,7 +93,7 @@ pub(crate) struct Answer {
 
 impl Cluster {
     /// Combines the answers that the member `own_name` has collected. They are in the order of the topology's members.
-    pub(crate) fn new(own_name: &str, at_ms: u64, topology: &Topology, answers: &[Answer]) -> Self {
+    pub(crate) fn new(own_name: &str, at_ms: u64, topology: &Topology, answers: &[PolledReport]) -> Self {
         let current = || answers.iter().filter(|answer| answer.took.is_some()).map(|answer| &answer.report);
         let members = topology.members.iter().zip(answers).map(|(record, it)| Member::new(record, it, answers, at_ms));
         let members = Vec::from_iter(members);
@@ -101,7 +101,7 @@ impl Cluster {
         // connections, so the missing answer is the only sign.
         let silent = members.iter().filter(|member| member.role == Role::Unreachable);
         let silent = silent.map(|member| problems::unreachable(own_name, &member.name));
-        let slow = members.iter().filter(|member| member.answer_ms.is_some_and(|ms| ms >= SLOW_MS));
+        let slow = members.iter().filter(|member| member.response_ms.is_some_and(|ms| ms >= SLOW_MS));
         let slow = slow.map(|member| problems::slow(own_name, &member.name));
         let reported = current().flat_map(|report| report.problems.clone());
         // A member helps a majority only if its replicas answer, on the disk that votes, and that disk takes writes.
@@ -110,7 +110,7 @@ impl Cluster {
             answers && record.joining_disk == 0 && !topology.stuck.contains(&record.node())
         });
         let running = Vec::from_iter(running.map(|(record, _)| record));
-        let survival = Survival::new(topology, &running);
+        let survival = FaultTolerance::new(topology, &running);
         let lost_zones = lost_zones(topology, &running).into_iter().map(|zone| problems::lost_zone(own_name, zone));
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
         Self {
@@ -156,7 +156,7 @@ impl Member {
         "Peer address",
     ];
 
-    fn new(record: &MemberRecord, answer: &Answer, all: &[Answer], now_ms: u64) -> Self {
+    fn new(record: &MemberRecord, answer: &PolledReport, all: &[PolledReport], now_ms: u64) -> Self {
         // The report of a silent member is an old one, so none of its figures are shown.
         let report = answer.took.map(|_| &answer.report);
         // Compare only with members that answered at about the same time or earlier. A later answer has higher indexes,
@@ -181,7 +181,7 @@ impl Member {
             role: report.map_or(silent, |report| report.role),
             groups_led: report.map(|report| report.groups_led),
             lag: report.and_then(lag),
-            answer_ms: answer.took.map(|took| took.as_millis() as u64),
+            response_ms: answer.took.map(|took| took.as_millis() as u64),
             sync_ms: report.and_then(|report| mean_ms(report.series.get(LOG)?, now_ms.saturating_sub(60_000))),
             disk_used_bytes: report.and_then(|report| report.disk_used_bytes),
             disk_free_bytes: report.filter(|report| report.role != Role::Unknown).map(|report| report.disk_free_bytes),
@@ -198,7 +198,7 @@ impl Member {
             text(&self.version),
             self.groups_led.map(count),
             self.lag.map(count),
-            self.answer_ms.map(|ms| format!("{ms} ms")),
+            self.response_ms.map(|ms| format!("{ms} ms")),
             self.sync_ms.map(|ms| format!("{ms:.1} ms")),
             self.disk_used_bytes.map(size),
             self.disk_free_bytes.map(size),
@@ -268,7 +268,7 @@ const SLOW_MS: u64 = 250;
 mod tests {
     use super::*;
 
-    fn cluster(answers: &[Answer]) -> Cluster {
+    fn cluster(answers: &[PolledReport]) -> Cluster {
         let record = |disk: u64| {
             let mut record = MemberRecord::default();
             (record.name, record.disk) = (format!("m{disk}"), disk);
@@ -281,7 +281,7 @@ mod tests {
 
     #[test]
     fn lag_counts_all_groups_and_ignores_what_a_silent_member_said_earlier() {
-        let answer = |positions: [(u64, u64); 2], took_ms: Option<u64>| Answer {
+        let answer = |positions: [(u64, u64); 2], took_ms: Option<u64>| PolledReport {
             report: Report { positions: positions.into(), ..Report::default() },
             took: took_ms.map(Duration::from_millis),
         };
@@ -301,7 +301,7 @@ mod tests {
 
     #[test]
     fn lag_compares_a_data_group_only_with_its_other_replicas() {
-        let answer = |group, index| Answer {
+        let answer = |group, index| PolledReport {
             report: Report { data_positions: [(group, (index, index))].into(), ..Report::default() },
             took: Some(Duration::ZERO),
         };
@@ -313,7 +313,10 @@ mod tests {
     fn an_event_is_listed_once_for_all_members_but_again_if_it_repeats() {
         let answer = |name: &str, times: &[u64]| {
             let events = times.iter().map(|&at_ms| Event { at_ms, text: "it".into(), members: vec![name.into()] });
-            Answer { report: Report { events: events.collect(), ..Report::default() }, took: Some(Duration::ZERO) }
+            PolledReport {
+                report: Report { events: events.collect(), ..Report::default() },
+                took: Some(Duration::ZERO),
+            }
         };
         let found = cluster(&[answer("m1", &[0, 4_000]), answer("m2", &[1_000]), answer("m3", &[60_000])]);
         let events = Vec::from_iter(found.events.iter().map(|event| (event.at_ms, event.members.join(" "))));

@@ -19,7 +19,7 @@ pub struct Groups {
     /// All groups, in the order of their numbers.
     pub groups: Vec<Group>,
     /// What each member stores, in the order in which the members were added.
-    pub members: Vec<Share>,
+    pub members: Vec<MemberLoad>,
     /// How many data groups get new topics. It rises moments after groups are added.
     pub data_groups_in_use: u32,
     /// The highest rate at which a move copies a group to a new voter.
@@ -59,7 +59,7 @@ pub struct Group {
 /// What one member holds of the [`Groups`].
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub struct Share {
+pub struct MemberLoad {
     /// The member's ID, in 16 hexadecimal digits.
     pub id: String,
     /// The member's name. Empty if it was added without a name and has not started.
@@ -80,10 +80,10 @@ impl Groups {
     pub(crate) fn new(status: &PlacementStatus, members: &[MemberRecord], data_groups_in_use: u32) -> Self {
         Self {
             groups: status.groups.iter().map(|group| Group::new(group, members)).collect(),
-            members: members.iter().map(|record| Share::new(record, &status.groups)).collect(),
+            members: members.iter().map(|record| MemberLoad::new(record, &status.groups)).collect(),
             data_groups_in_use,
-            bytes_per_s: status.pace.bytes_per_s(),
-            is_paused: status.pace.is_paused,
+            bytes_per_s: status.throttle.bytes_per_s(),
+            is_paused: status.throttle.is_paused,
             is_balanced: status.is_balanced,
         }
     }
@@ -104,7 +104,7 @@ impl Groups {
     }
 
     /// Says why the first blocked move waits.
-    pub fn obstacle(&self) -> Option<String> {
+    pub fn blocked_reason(&self) -> Option<String> {
         let Group { group, waits_for, .. } = self.groups.iter().find(|group| group.is_blocked)?;
         Some(format!("group {group} waits for {}", waits_for.as_ref()?))
     }
@@ -180,7 +180,7 @@ impl Group {
     }
 }
 
-impl Share {
+impl MemberLoad {
     /// The headings of [`Self::cells`].
     pub const COLUMNS: [&str; 5] = ["Member", "Zone", "Data groups", "Size", "State"];
 

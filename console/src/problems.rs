@@ -145,9 +145,9 @@ fn of_placement(groups: &Groups, add: &mut impl FnMut(&str, &str)) {
         let advice = "Restart no other voter of it until its new replica is complete.";
         add("A group has lost a disk", &format!("{advice} Groups: {list}."));
     }
-    // `obstacle` reads like "group 2001 waits for a leader".
-    if let Some(obstacle) = groups.obstacle() {
-        add("A move cannot go on", &format!("The move of {obstacle}. Start the stopped members, or add space."));
+    // `blocked_reason` reads like "group 2001 waits for a leader".
+    if let Some(blocked_reason) = groups.blocked_reason() {
+        add("A move cannot go on", &format!("The move of {blocked_reason}. Start the stopped members, or add space."));
     }
 }
 

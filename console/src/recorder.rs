@@ -48,7 +48,7 @@ pub(crate) struct Recorder {
 
 /// What the events are derived from.
 #[derive(Default)]
-struct Facts {
+struct Observation {
     /// The name of group 0's leader, and its term.
     leader: Option<(String, u64)>,
     members: BTreeSet<String>,
@@ -72,8 +72,8 @@ impl Recorder {
 
     /// Runs until it is dropped.
     pub(crate) async fn run(self: Arc<Self>) {
-        self.note(format!("{} started, version {}", self.name, env!("CARGO_PKG_VERSION")));
-        let mut facts = Facts::default();
+        self.record_event(format!("{} started, version {}", self.name, env!("CARGO_PKG_VERSION")));
+        let mut facts = Observation::default();
         let started = Instant::now();
         self.read_timers(Duration::ZERO);
         loop {
@@ -82,9 +82,9 @@ impl Recorder {
 
             let (status, groups) = join(self.member_client.status(), self.placed_groups()).await;
             let problems = self.problems(status.as_ref().map(|(_, status)| &**status), groups.as_ref());
-            let now = Facts::new(&self.member_client.topology().borrow(), problems);
+            let now = Observation::new(&self.member_client.topology().borrow(), problems);
             for text in now.changes_since(&facts) {
-                self.note(text);
+                self.record_event(text);
             }
             facts = now;
         }
@@ -108,7 +108,7 @@ impl Recorder {
         // The member's own loop times out its calls, so a stalled member never answers them. The report then goes out
         // without their results, before the poll gives up after a second.
         let calls = join3(self.member_client.status(), self.member_client.ask(calls::groups()), self.placed_groups());
-        let (status, hosted, groups) = match tokio::time::timeout(ANSWER_TIMEOUT, calls).await {
+        let (status, hosted, groups) = match tokio::time::timeout(RESPONSE_TIMEOUT, calls).await {
             Ok((Some((_, status)), Ok(hosted), groups)) => (Some(status), hosted, groups),
             _ => (None, Vec::new(), None),
         };
@@ -223,7 +223,7 @@ impl Recorder {
         }
     }
 
-    fn note(&self, text: String) {
+    fn record_event(&self, text: String) {
         let event = Event { at_ms: self.now_ms(), text, members: vec![self.name.clone()] };
         let mut events = self.events.lock();
         if events.len() == EVENTS_MAX {
@@ -233,7 +233,7 @@ impl Recorder {
     }
 }
 
-impl Facts {
+impl Observation {
     fn new(topology: &Topology, problems: Vec<Problem>) -> Self {
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
         let started = topology.members.iter().filter(|member| member.is_started());
@@ -264,4 +264,4 @@ const GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two questions about the sources, each of which costs a query in every database.
 const SOURCES_INTERVAL: Duration = Duration::from_secs(5);
 const EVENTS_MAX: usize = 100;
-const ANSWER_TIMEOUT: Duration = Duration::from_millis(700);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);

@@ -16,7 +16,7 @@ use triune_member::host::{Host, Relay};
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, ServiceId};
 
-use crate::cluster::{Answer, Cluster};
+use crate::cluster::{Cluster, PolledReport};
 use crate::recorder::Recorder;
 use crate::report::Report;
 
@@ -91,8 +91,8 @@ impl StatusPoll {
         let mut answers = Vec::new();
         for (member, (report, took)) in members.iter().zip(reports) {
             answers.push(match report {
-                Some(report) => Answer { report, took: Some(took) },
-                None => Answer { report: last.reports.remove(&member.name).unwrap_or_default(), took: None },
+                Some(report) => PolledReport { report, took: Some(took) },
+                None => PolledReport { report: last.reports.remove(&member.name).unwrap_or_default(), took: None },
             });
         }
 
@@ -106,7 +106,7 @@ impl StatusPoll {
     async fn topology(&self) -> Topology {
         let mut topology = self.recorder.member_client.topology();
         let is_settled = |it: &Topology| it.leader.is_none() || !it.members.is_empty();
-        let _ = timeout(ANSWER_TIMEOUT, topology.wait_for(is_settled)).await;
+        let _ = timeout(RESPONSE_TIMEOUT, topology.wait_for(is_settled)).await;
         topology.borrow().clone()
     }
 
@@ -119,7 +119,7 @@ impl StatusPoll {
         if !self.recorder.member_client.transport().is_some_and(|transport| transport.is_connected(node)) {
             return None;
         }
-        let json = timeout(ANSWER_TIMEOUT, self.relay.ask(node, Bytes::new())).await.ok()?;
+        let json = timeout(RESPONSE_TIMEOUT, self.relay.ask(node, Bytes::new())).await.ok()?;
         serde_json::from_slice(&json).ok()
     }
 }
@@ -129,6 +129,6 @@ async fn respond(recorder: Arc<Recorder>) -> Bytes {
 }
 
 const SERVICE: ServiceId = ServiceId { number: 0x103, channel: Channel::Service };
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// However many pages are open, they cause at most one poll in this time.
 const SHARED_FOR: Duration = Duration::from_secs(1);

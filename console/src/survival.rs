@@ -13,7 +13,7 @@ use triune_transport::NodeId;
 /// The losses after which every group still has a majority, in addition to the members that are down now.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
-pub struct Survival {
+pub struct FaultTolerance {
     /// The groups that have no majority now. The other fields leave them out.
     pub stopped_groups: Vec<u32>,
     /// How many members may fail at once, whichever they are.
@@ -24,7 +24,7 @@ pub struct Survival {
     pub zones: BTreeMap<String, bool>,
 }
 
-impl Survival {
+impl FaultTolerance {
     /// Judges the cluster in which the members `running` answer. `None` if it has no voters yet.
     pub(crate) fn new(topology: &Topology, running: &[&MemberRecord]) -> Option<Self> {
         let first = topology.members.iter().filter(|record| record.is_started() && !record.learner);
@@ -121,7 +121,7 @@ mod tests {
             topology.members.push(record);
         }
         let running = Vec::from_iter(topology.members.iter().filter(|record| !down.contains(&record.disk)));
-        Survival::new(&topology, &running).unwrap().summary()
+        FaultTolerance::new(&topology, &running).unwrap().summary()
     }
 
     #[test]

@@ -172,13 +172,13 @@ tests:
   - name: one member is short of memory at times
     interval: 1m
     input_series:
-      - {series: 'triune_memory_short{job="triune", instance="a"}', values: 0x5 1 0 1 0 0}
-      - {series: 'triune_memory_short{job="triune", instance="b"}', values: 0x10}
+      - {series: 'triune_memory_pressure{job="triune", instance="a"}', values: 0x5 1 0 1 0 0}
+      - {series: 'triune_memory_pressure{job="triune", instance="b"}', values: 0x10}
     promql_expr_test:
       - eval_time: 9m
         expr: *firing
         exp_samples:
-          - {value: 1, labels: '{alertname="TriuneMemoryShort", job="triune", instance="a"}'}
+          - {value: 1, labels: '{alertname="TriuneMemoryPressure", job="triune", instance="a"}'}
 
   - name: the key-value store nears its quota, and reaches it
     interval: 1m

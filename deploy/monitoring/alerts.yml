@@ -145,12 +145,12 @@ groups:
           runbook: docs/operating/monitoring.md#triunedisksfull
 
       # A member leaves and reaches its level in turns while data expires and is written again.
-      - alert: TriuneMemoryShort
-        expr: max_over_time(triune_memory_short[5m]) > 0
+      - alert: TriuneMemoryPressure
+        expr: max_over_time(triune_memory_pressure[5m]) > 0
         labels: {severity: critical}
         annotations:
           summary: "{{ $labels.instance }} is near its memory budget, so {{ $labels.job }} may refuse writes."
-          runbook: docs/operating/monitoring.md#triunememoryshort
+          runbook: docs/operating/monitoring.md#triunememorypressure
 
       - alert: TriuneAlarm
         expr: max by (job, kind) (triune_alarms) > 0

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use triune_member::settings::{Invalid, Parsed, duration, duration_from_1s, positive, positive_size, shared, size};
 
-use crate::store::compactor::Keep;
+use crate::store::compactor::CompactionPolicy;
 
 triune_member::settings! {
     /// The section `etcd` of a configuration file.
@@ -35,13 +35,13 @@ impl Settings {
     ///
     /// # Errors
     /// If the retention does not fit the mode.
-    pub(crate) fn history(&self) -> Result<Option<Keep>, Invalid> {
+    pub(crate) fn history(&self) -> Result<Option<CompactionPolicy>, Invalid> {
         let invalid = |expected| Invalid { path: "etcd.auto_compaction_retention", expected };
         match (self.auto_compaction_mode, self.auto_compaction_retention) {
             (_, Retention::Revisions(0)) => Ok(None),
             (_, Retention::Time(time)) if time.is_zero() => Ok(None),
-            (CompactionMode::Periodic, Retention::Time(time)) => Ok(Some(Keep::Time(time.into()))),
-            (CompactionMode::Revision, Retention::Revisions(count)) => Ok(Some(Keep::Revisions(count))),
+            (CompactionMode::Periodic, Retention::Time(time)) => Ok(Some(CompactionPolicy::Time(time.into()))),
+            (CompactionMode::Revision, Retention::Revisions(count)) => Ok(Some(CompactionPolicy::Revisions(count))),
             (CompactionMode::Periodic, Retention::Revisions(_)) => {
                 Err(invalid("a duration with a unit, such as 72h, because --auto-compaction-mode is periodic"))
             }

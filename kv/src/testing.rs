@@ -37,7 +37,7 @@ pub use crate::mvcc::outcome::{Applied, CompactResult, LeaseGrantResult};
 pub use crate::mvcc::store::{FlushBatch, FlushMark, Store, StoreLimits};
 pub use crate::mvcc::watch::{StreamKey, WatchLimits, WatcherHub};
 use crate::store::KvStore;
-pub use crate::store::compactor::Keep;
+pub use crate::store::compactor::CompactionPolicy;
 pub use crate::store::watch::WATCH_CREDIT_BYTES;
 
 /// The API's private decoders.
@@ -54,6 +54,6 @@ pub const fn model(kv: &KvStore) -> &Store {
 ///
 /// # Errors
 /// If the retention does not fit the mode.
-pub fn history(settings: &Settings) -> Result<Option<Keep>, Invalid> {
+pub fn history(settings: &Settings) -> Result<Option<CompactionPolicy>, Invalid> {
     settings.history()
 }

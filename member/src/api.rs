@@ -18,7 +18,7 @@ pub use crate::error::{AuthError, Fatal, OwnError, RequestError, TokenError};
 pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
 use crate::list::StoredState;
 use crate::memory::MemoryUse;
-use crate::placement::{Pace, Placement};
+use crate::placement::{Placement, Throttle};
 pub use crate::status::{
     AlarmKind, Condition, DiskLevel, GroupStatus, Header, Health, MemoryLevel, ReplicaProgress, Reports, Room, Status,
 };
@@ -171,7 +171,7 @@ pub enum Call {
     /// one. Make a linearizable read first.
     RecoverGroup { group: GroupId, from: Option<NodeId>, allow_empty: bool },
     /// Sets how fast groups move.
-    SetPace(Pace),
+    SetThrottle(Throttle),
     /// Takes a [cut](crate::cut), unless the logs end exactly at these indexes. Only the leader of group 0 accepts it, one
     /// at a time. It fails while a group has no leader, and can be repeated.
     Cut { unless_at: BTreeMap<GroupId, u64> },

@@ -22,9 +22,9 @@ from deploy.neighbours import Database, Issuer
 VALUES = f"""
 history: 5s
 users:
-  web: {{secret: web, rights: [--prefix=order]}}
-  shop: {{rights: [--prefix=sql]}}
-  oidc:anna: {{rights: [--prefix=anna]}}
+  web: {{secret: web, permissions: [--prefix=order]}}
+  shop: {{permissions: [--prefix=sql]}}
+  oidc:anna: {{permissions: [--prefix=anna]}}
 sources:
   shop: {{secret: shop, key: uri}}
 oidc: {{issuer: "{Issuer.URL}", inCluster: true}}
@@ -127,7 +127,7 @@ def check_upgrade(chart, load):
     """Changes a user and opens the cluster to the outside. Clients keep the CA that they have."""
     set_secret("web", "password=second")
     chart.upgrade(
-        "--set=users.web.rights={--prefix=other},external.domain=example.test,external.sourceRanges={10.0.0.0/8}"
+        "--set=users.web.permissions={--prefix=other},external.domain=example.test,external.sourceRanges={10.0.0.0/8}"
     )
     assert can_put(chart, "other", "--user=web:second")
     assert not can_put(chart, "order-1", "--user=web:second")

@@ -74,7 +74,7 @@ def test_chart_is_valid(release, tmp_path, monkeypatch):
     other = "replicas=5,tlsSecret=a,rootSecret=b,listenHost=::,storage.className=c,extraArgs={-d},extraEnv[0].name=E"
     other += ",bucket.url=s3://a/b,bucket.endpoint=http://c:9000,bucket.region=d,bucket.secret=e"
     other += ",archive.url=s3://a/c,archive.recipient=age1a,archive.identitySecret=f,serviceAccount.annotations.g=h"
-    other += ",oidc.issuer=https://i,oidc.caSecret=j,users.k.secret=l,users.k.rights={--all},sources.k.secret=m"
+    other += ",oidc.issuer=https://i,oidc.caSecret=j,users.k.secret=l,users.k.permissions={--all},sources.k.secret=m"
     other += (
         ",external.domain=n,external.sourceRanges={10.0.0.0/8},networkPolicy.clients[0].podSelector.matchLabels.o=p"
     )
@@ -97,8 +97,10 @@ INVALID_VALUES = {
     "replica=5": "'replica' not allowed",
     "storage.sise=20Gi": "'sise' not allowed",
     "resources.limit.memory=4Gi": "'limit' not allowed",
-    "users.web.rights={--prefx=order}": "/users/web/rights/0",
-    "users.root.rights={--all}": "'root'",
+    "users.web.permissions={--prefx=order}": "/users/web/permissions/0",
+    "users.root.permissions={--all}": "'root'",
+    "users.web.rights={--all}": "use users.web.permissions",
+    "archive.keep=1d": "use archive.retention",
     "restore.from=/archive,restore.at=yesterday": "/restore/at",
     "restore.from=/archive": "set rootSecret",
     "restore.from=/archive,archive.recipient=age1a": "set archive.identitySecret",

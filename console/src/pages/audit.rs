@@ -7,13 +7,13 @@ use triune_listener::requests::AuditKind;
 use triune_mq::AUDIT_TOPIC;
 use triune_mq::api::Inspector;
 
-use super::visit::{Failure, Page, Visit, text_field};
+use super::visit::{Failure, Page, PageRequest, text_field};
 use crate::audit::{AuditEntry, AuditFilter};
 use crate::markup::Column::{Name, Text};
 use crate::markup::{Row, escaped_key, optional, table};
 use crate::text::{count, utc};
 
-pub(super) async fn audit(visit: Visit) -> Response {
+pub(super) async fn audit(visit: PageRequest) -> Response {
     let kind = AuditKind::ALL.into_iter().find(|kind| kind.name() == visit.text("kind"));
     let fields = html! {
         (text_field(&visit, "Contains text", "find"))
@@ -28,7 +28,7 @@ pub(super) async fn audit(visit: Visit) -> Response {
     visit.respond(Page::still("audit", "Audit log").with_fields(fields), content(&visit, kind).await)
 }
 
-async fn content(visit: &Visit, kind: Option<AuditKind>) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest, kind: Option<AuditKind>) -> Result<Markup, Failure> {
     visit.require_current_users()?;
     if !Inspector::may_read(&visit.visitor, AUDIT_TOPIC) {
         return Err(Failure(StatusCode::FORBIDDEN, "This page needs the role auditor or root.".into()));

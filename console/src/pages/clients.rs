@@ -3,17 +3,17 @@
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
 
-use super::visit::{Failure, Page, Visit, link};
+use super::visit::{Failure, Page, PageRequest, link};
 use crate::markup::Column::{Name, Number};
 use crate::markup::{escaped_key, optional, table};
 use crate::requests::{HotClient, HotName, Rate};
 use crate::text::{decimal, size};
 
-pub(super) async fn clients(visit: Visit) -> Response {
+pub(super) async fn clients(visit: PageRequest) -> Response {
     visit.respond(Page::live("clients", "Clients"), content(&visit).await)
 }
 
-async fn content(visit: &Visit) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     visit.require_root()?;
     let mut hottest = visit.site.requests.hottest().await;
     let total_per_s: f64 = hottest.clients.iter().map(|client| client.rate.requests_per_s).sum();

@@ -9,12 +9,12 @@ use maud::{Markup, Render as _, html};
 use triune_mq::consumer_group::{ConsumerGroupLag, PartitionLag, Roster, RosterEntry};
 
 use super::queue::{RecordsAt, consumer_group_link, inspector, records_url, topic_link, total_lag, truncation};
-use super::visit::{Failure, Page, ROWS_MAX, Visit, text_field};
+use super::visit::{Failure, Page, PageRequest, ROWS_MAX, text_field};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, optional, stats, table};
 use crate::text::{count, preview};
 
-pub(super) async fn list(visit: Visit) -> Response {
+pub(super) async fn list(visit: PageRequest) -> Response {
     let content = async {
         let mut report = inspector(&visit)?.lag(&visit.visitor).await?;
         let filter = visit.text("filter");
@@ -40,13 +40,13 @@ pub(super) async fn list(visit: Visit) -> Response {
     visit.respond(Page::live("consumer-groups", "Consumer groups").with_fields(fields), content.await)
 }
 
-pub(super) async fn one(visit: Visit) -> Response {
+pub(super) async fn one(visit: PageRequest) -> Response {
     let id = visit.text("id");
     let page = Page::live("consumer-groups", &format!("Consumer group {}", preview(id.as_bytes())));
     visit.respond(page, content(&visit, &id).await)
 }
 
-async fn content(visit: &Visit, id: &str) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest, id: &str) -> Result<Markup, Failure> {
     let inspector = inspector(visit)?;
     let report = inspector.lag(&visit.visitor).await?;
     let unknown = || Failure(StatusCode::NOT_FOUND, "The list of consumer groups does not have this one.".into());
@@ -105,7 +105,7 @@ fn runs(partitions: &[i32]) -> String {
 }
 
 /// Lists the partitions with the most lag first, each with the member that reads it.
-fn offsets(visit: &Visit, group: &ConsumerGroupLag, members: &[RosterEntry]) -> Markup {
+fn offsets(visit: &PageRequest, group: &ConsumerGroupLag, members: &[RosterEntry]) -> Markup {
     let mut readers = BTreeMap::new();
     for member in members {
         for (topic, partitions) in &member.assignment {

@@ -4,16 +4,16 @@
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
 
-use super::visit::{Failure, Page, Visit};
-use crate::groups::{Group, Share};
+use super::visit::{Failure, Page, PageRequest};
+use crate::groups::{Group, MemberLoad};
 use crate::markup::Column::{Name, Text};
 use crate::markup::{Row, table};
 
-pub(super) async fn groups(visit: Visit) -> Response {
+pub(super) async fn groups(visit: PageRequest) -> Response {
     visit.respond(Page::live("placement", "Groups"), content(&visit).await)
 }
 
-async fn content(visit: &Visit) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     visit.require_monitor()?;
     let groups = visit.site.status_poll.recorder.groups().await;
     let groups = groups.map_err(|error| Failure::unavailable(format!("Cannot list the groups: {error}.")))?;
@@ -21,7 +21,7 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     Ok(html! {
         p.dim { (groups.summary().replace('`', "")) }
         @if groups.data().next().is_some() {
-            (table("shares", Share::COLUMNS.map(Name), groups.members.iter().map(|share| share.cells().map(|it| it.render()))))
+            (table("shares", MemberLoad::COLUMNS.map(Name), groups.members.iter().map(|share| share.cells().map(|it| it.render()))))
             h2 { "Voters and moves" }
         }
         (table("groups", columns, groups.groups.iter().map(row)))

@@ -10,18 +10,18 @@ use triune_kv::store::{KvReply, KvStore, Query};
 use triune_member::api::{Call, RequestError};
 use triune_member::users::Permission;
 
-use super::visit::{Failure, Page, ROWS_MAX, Visit, link, text_field};
+use super::visit::{Failure, Page, PageRequest, ROWS_MAX, link, text_field};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{self, Details, optional, table, value};
 use crate::text::count;
 
-pub(super) async fn keys(visit: Visit) -> Response {
+pub(super) async fn keys(visit: PageRequest) -> Response {
     let fields = text_field(&visit, "Prefix", "prefix");
     visit.respond(Page::still("keys", "Keys").with_fields(fields), content(&visit).await)
 }
 
-async fn content(visit: &Visit) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     visit.require_current_users()?;
     let prefix = visit.bytes("prefix");
     // The list begins at the prefix, or after the previous page. No key is empty, so the lowest is one zero byte.
@@ -64,7 +64,7 @@ fn pairs_table(pairs: &[KeyValue]) -> Markup {
 }
 
 /// Explains a refusal. Without a prefix, a user with few rights gets the prefixes that it may read.
-fn denied(visit: &Visit) -> Result<Markup, Failure> {
+fn denied(visit: &PageRequest) -> Result<Markup, Failure> {
     if !visit.bytes("prefix").is_empty() {
         return Err(Failure(StatusCode::FORBIDDEN, "You may not read all keys with this prefix.".into()));
     }

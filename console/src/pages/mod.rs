@@ -1,4 +1,4 @@
-//! The console's routes. Each page takes a [`Visit`], checks the rights that it needs, and renders its content on the
+//! The console's routes. Each page takes a [`PageRequest`], checks the rights that it needs, and renders its content on the
 //! server. All links are relative, so a proxy may add a prefix.
 
 mod audit;
@@ -28,7 +28,7 @@ use triune_listener::login::Logins;
 use triune_mq::api::Inspector;
 use triune_txn::source::Sources;
 
-use self::visit::{Page, Visit};
+use self::visit::{Page, PageRequest};
 use crate::blocking::blocking;
 use crate::overview::overview_html;
 use crate::requests::RequestPoll;
@@ -75,7 +75,7 @@ pub(crate) fn routes(site: Site) -> Router {
         .with_state(site)
 }
 
-async fn overview(visit: Visit) -> Response {
+async fn overview(visit: PageRequest) -> Response {
     let content = async {
         visit.require_monitor()?;
         let cluster = visit.site.status_poll.recent().await;

@@ -8,12 +8,12 @@ use triune_mq::api::{InspectError, Inspector};
 use triune_mq::consumer_group::{LagReport, PartitionLag};
 use triune_mq::{QueueError, Record};
 
-use super::visit::{Failure, Visit, link};
+use super::visit::{Failure, PageRequest, link};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{Details, key, table, value};
 use crate::text::utc;
 
-pub(super) fn inspector(visit: &Visit) -> Result<&Inspector, Failure> {
+pub(super) fn inspector(visit: &PageRequest) -> Result<&Inspector, Failure> {
     visit.require_current_users()?;
     Ok(&visit.site.queue)
 }

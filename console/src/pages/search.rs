@@ -10,18 +10,18 @@ use maud::{Markup, html};
 use triune_mq::api::{Cursor, Findings, Search};
 
 use super::queue::{inspector, records_table, topic_link};
-use super::visit::{Failure, Page, Visit, text_field};
+use super::visit::{Failure, Page, PageRequest, text_field};
 use crate::blocking::blocking;
 use crate::markup::Details;
 use crate::text::{count, parse_utc, preview};
 
-pub(super) async fn search(visit: Visit) -> Response {
+pub(super) async fn search(visit: PageRequest) -> Response {
     let page = Page::still("topics", &format!("Search in {}", preview(visit.bytes("name"))));
     visit.respond(page.with_fields(fields(&visit)).with_script("search.js"), content(&visit).await)
 }
 
 /// Renders the fields of a search in the topic that the URL names.
-pub(super) fn fields(visit: &Visit) -> Markup {
+pub(super) fn fields(visit: &PageRequest) -> Markup {
     html! {
         input type="hidden" name="name" value=(visit.text("name"));
         (text_field(visit, "Key is", "key"))
@@ -32,7 +32,7 @@ pub(super) fn fields(visit: &Visit) -> Markup {
     }
 }
 
-async fn content(visit: &Visit) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     let name = visit.text("name");
     let search = parse(visit)?;
     let cursor = Cursor {
@@ -46,7 +46,7 @@ async fn content(visit: &Visit) -> Result<Markup, Failure> {
     Ok(html! { (progress) div id="found" { (table) } })
 }
 
-fn parse(visit: &Visit) -> Result<Search, Failure> {
+fn parse(visit: &PageRequest) -> Result<Search, Failure> {
     let bytes = |name| Some(Bytes::copy_from_slice(visit.bytes(name))).filter(|bytes| !bytes.is_empty());
     let invalid = || Failure(StatusCode::BAD_REQUEST, "Write a time as in 2026-12-31T16:23:24.".into());
     let time_ms = |name| match visit.text(name).as_str() {
@@ -59,7 +59,7 @@ fn parse(visit: &Visit) -> Result<Search, Failure> {
 }
 
 /// Says what all steps so far have done, and links to the next.
-fn progress(visit: &Visit, name: &str, findings: &Findings) -> Markup {
+fn progress(visit: &PageRequest, name: &str, findings: &Findings) -> Markup {
     let so_far = |name, more: u64| visit.number::<u64>(name).unwrap_or(0).saturating_add(more);
     let found = so_far("found", findings.matches.len() as u64);
     let compared = so_far("compared", findings.compared);

@@ -4,7 +4,7 @@ use axum::response::Response;
 use maud::{Markup, Render as _, html};
 
 use super::clients::{missing_members, subject};
-use super::visit::{Failure, Page, Visit, text_field};
+use super::visit::{Failure, Page, PageRequest, text_field};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{Row, escaped_key, optional, table};
 use crate::requests::{SlowRequest, SlowRequests};
@@ -19,12 +19,12 @@ struct Stage {
     advice: &'static str,
 }
 
-pub(super) async fn slow(visit: Visit) -> Response {
+pub(super) async fn slow(visit: PageRequest) -> Response {
     let fields = text_field(&visit, "Operation, key, topic, user or client", "filter");
     visit.respond(Page::live("slow", "Slow requests").with_fields(fields), content(&visit).await)
 }
 
-async fn content(visit: &Visit) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     visit.require_root()?;
     let SlowRequests { mut requests, unreachable } = visit.site.requests.slow().await;
     let filter = visit.text("filter").to_lowercase();

@@ -5,17 +5,17 @@ use axum::response::Response;
 use maud::{Markup, Render as _, html};
 use triune_txn::source::Report;
 
-use super::visit::{Failure, Page, Visit};
+use super::visit::{Failure, Page, PageRequest};
 use crate::markup::Column::{Name, Number};
 use crate::markup::table;
 use crate::problems;
 use crate::text::{count, duration};
 
-pub(super) async fn sources(visit: Visit) -> Response {
+pub(super) async fn sources(visit: PageRequest) -> Response {
     visit.respond(Page::live("sources", "Sources"), content(&visit).await)
 }
 
-async fn content(visit: &Visit) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     visit.require_current_users()?;
     visit.require_monitor()?;
     let no_leader = |_| Failure::unavailable("The leader reads the sources, and it does not answer.");

@@ -14,26 +14,26 @@ use triune_mq::{QueueError, Setting, TopicDescription};
 
 use super::queue::{RecordsAt, consumer_group_link, inspector, records_table, records_url, total_lag};
 use super::search;
-use super::visit::{Failure, Page, ROWS_MAX, Visit, link};
+use super::visit::{Failure, Page, PageRequest, ROWS_MAX, link};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number};
 use crate::markup::{Details, key, optional, stats, table};
 use crate::text::{count, decimal, preview, size};
 
-pub(super) async fn topic(visit: Visit) -> Response {
+pub(super) async fn topic(visit: PageRequest) -> Response {
     let name = visit.text("name");
     let page = Page::live("topics", &format!("Topic {}", preview(name.as_bytes())));
     visit.respond(page, content(&visit, &name).await)
 }
 
 /// Serves only the live part of the page.
-pub(super) async fn activity(visit: Visit) -> Response {
+pub(super) async fn activity(visit: PageRequest) -> Response {
     let name = visit.text("name");
     let content = async { activity_of(&visit, &name, &sizes(&visit, &name).await?).await };
     visit.respond(Page::still("topics", "Activity"), content.await)
 }
 
-async fn content(visit: &Visit, name: &str) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest, name: &str) -> Result<Markup, Failure> {
     let (topic, offsets) = match inspector(visit)?.topic(&visit.visitor, name).await {
         Err(InspectError::Queue(QueueError::UnknownTopicOrPartition)) => return Err(unknown()),
         found => found?,
@@ -67,7 +67,7 @@ async fn content(visit: &Visit, name: &str) -> Result<Markup, Failure> {
 }
 
 /// Returns the size of each partition.
-async fn sizes(visit: &Visit, name: &str) -> Result<Vec<u64>, Failure> {
+async fn sizes(visit: &PageRequest, name: &str) -> Result<Vec<u64>, Failure> {
     inspector(visit)?.sizes(&visit.visitor, vec![name.into()]).await?.remove(name).ok_or_else(unknown)
 }
 
@@ -76,7 +76,7 @@ fn unknown() -> Failure {
     Failure(StatusCode::NOT_FOUND, text.into())
 }
 
-async fn activity_of(visit: &Visit, name: &str, sizes: &[u64]) -> Result<Markup, Failure> {
+async fn activity_of(visit: &PageRequest, name: &str, sizes: &[u64]) -> Result<Markup, Failure> {
     let inspector = inspector(visit)?;
     let report = inspector.lag(&visit.visitor).await?;
     let rate = inspector.rate(&visit.visitor, name).await;
@@ -103,7 +103,7 @@ fn consumers(report: &LagReport, topic: &str) -> Vec<[Markup; 3]> {
 
 /// Shows some records of a partition, by default the newest. `stored` has its offsets, or `None` if it does not exist.
 async fn records(
-    visit: &Visit,
+    visit: &PageRequest,
     topic: &TopicDescription,
     partition: i32,
     stored: Option<Range<i64>>,
@@ -133,7 +133,7 @@ async fn records(
 }
 
 async fn partitions(
-    visit: &Visit,
+    visit: &PageRequest,
     topic: &TopicDescription,
     offsets: Vec<Range<i64>>,
     sizes: &[u64],

@@ -4,17 +4,17 @@ use axum::response::Response;
 use maud::{Markup, Render as _, html};
 
 use super::queue::{inspector, topic_link, truncation};
-use super::visit::{Failure, Page, Visit, text_field};
+use super::visit::{Failure, Page, PageRequest, text_field};
 use crate::markup::Column::{Name, Number};
 use crate::markup::{optional, table};
 use crate::text::{count, decimal, size};
 
-pub(super) async fn topics(visit: Visit) -> Response {
+pub(super) async fn topics(visit: PageRequest) -> Response {
     let page = Page::live("topics", "Topics").with_fields(text_field(&visit, "Name contains", "filter"));
     visit.respond(page, content(&visit).await)
 }
 
-async fn content(visit: &Visit) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     let inspector = inspector(visit)?;
     let mut report = inspector.lag(&visit.visitor).await?;
     let filter = visit.text("filter");

@@ -18,13 +18,13 @@ use super::Site;
 use crate::text::count;
 
 /// The extractor of every page. It admits any user, and each page checks the rights that it needs.
-pub(super) struct Visit {
+pub(super) struct PageRequest {
     pub(super) site: Site,
     pub(super) visitor: Visitor,
     pub(super) client: Arc<Client>,
     /// The parameters of the URL. Their values are bytes, because a store's keys can be any bytes.
     parameters: BTreeMap<String, Vec<u8>>,
-    /// Whether the member's user table was current before the login was checked. See [`Visit::require_current_users`].
+    /// Whether the member's user table was current before the login was checked. See [`PageRequest::require_current_users`].
     had_current_users: bool,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Page {
 /// A status and a message, shown in place of a page's content.
 pub(super) struct Failure(pub(super) StatusCode, pub(super) String);
 
-impl FromRequestParts<Site> for Visit {
+impl FromRequestParts<Site> for PageRequest {
     type Rejection = Response;
 
     async fn from_request_parts(request: &mut Parts, site: &Site) -> Result<Self, Response> {
@@ -64,7 +64,7 @@ impl FromRequestParts<Site> for Visit {
     }
 }
 
-impl Visit {
+impl PageRequest {
     pub(super) fn member_client(&self) -> &MemberClient {
         self.site.logins.member_client()
     }
@@ -222,7 +222,7 @@ pub(super) fn link<'a>(path: &str, parameters: impl IntoIterator<Item = (&'a str
 }
 
 /// Renders a field of a form that keeps what the visitor has entered.
-pub(super) fn text_field(visit: &Visit, label: &str, name: &str) -> Markup {
+pub(super) fn text_field(visit: &PageRequest, label: &str, name: &str) -> Markup {
     html! { label { span { (label) } input type="search" name=(name) value=(visit.text(name)); } }
 }
 

@@ -47,20 +47,20 @@ impl RequestPoll {
     }
 
     pub(crate) async fn slow(&self) -> SlowRequests {
-        let (answers, unreachable) = self.ask_others::<Vec<SlowRequest>>(SLOW).await;
+        let (answers, unreachable) = self.query_peers::<Vec<SlowRequest>>(SLOW).await;
         let mut requests = Vec::from_iter(answers.into_iter().flatten().chain(self.own_slow()));
         requests.sort_by_key(|request| Reverse(request.began_ms));
         SlowRequests { requests, unreachable }
     }
 
     pub(crate) async fn hottest(&self) -> Hottest {
-        let (mut answers, unreachable) = self.ask_others::<Hottest>(TOP).await;
+        let (mut answers, unreachable) = self.query_peers::<Hottest>(TOP).await;
         answers.push(self.own_hottest());
         Hottest { unreachable, ..combine(answers) }
     }
 
     /// Returns the answers of the other members, and the names of those that have given none in time.
-    async fn ask_others<A: DeserializeOwned>(&self, question: &'static [u8]) -> (Vec<A>, Vec<String>) {
+    async fn query_peers<A: DeserializeOwned>(&self, question: &'static [u8]) -> (Vec<A>, Vec<String>) {
         let mut members = self.member_client.topology().borrow().members.clone();
         members.retain(|member| member.name != self.name);
         let results = join_all(members.iter().map(|member| self.ask(member.node(), question))).await;
@@ -80,7 +80,7 @@ impl RequestPoll {
         if !self.member_client.transport()?.is_connected(node) {
             return None;
         }
-        let json = timeout(ANSWER_TIMEOUT, self.relay.ask(node, Bytes::from_static(question))).await.ok()?;
+        let json = timeout(RESPONSE_TIMEOUT, self.relay.ask(node, Bytes::from_static(question))).await.ok()?;
         serde_json::from_slice(&json).ok()
     }
 
@@ -226,4 +226,4 @@ const SERVICE: ServiceId = ServiceId { number: 0x113, channel: Channel::Service 
 // The questions between members.
 const SLOW: &[u8] = b"slow";
 const TOP: &[u8] = b"top";
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -33,7 +33,7 @@ tlsSecret: ""             # with ca.crt, tls.crt and tls.key
 rootSecret: ""            # with the key `password`, for the user root
 
 # Each user has the flags of `triune user set`, and a Secret with the key `password` unless it needs none:
-#   web: {secret: web-triune, rights: [--prefix=order, --cache=jobs]}
+#   web: {secret: web-triune, permissions: [--prefix=order, --cache=jobs]}
 users: {}
 # Each SQL source has a Secret with the database's URL, and a user of the same name:
 #   shop: {secret: shop-database, key: url}

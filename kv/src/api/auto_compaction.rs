@@ -10,15 +10,15 @@ use triune_member::api::Call;
 use triune_transport::Nanos;
 
 use crate::mvcc::CompactOp;
-use crate::store::compactor::{Compactor, Keep};
+use crate::store::compactor::{CompactionPolicy, Compactor};
 use crate::store::{self as kv, KvError};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compacts the history until it is dropped.
-pub(crate) async fn run(member_client: Arc<MemberClient>, keep: Keep, clock: impl Fn() -> Nanos + Send) {
-    let mut compactor = Compactor::new(keep, clock());
+pub(crate) async fn run(member_client: Arc<MemberClient>, policy: CompactionPolicy, clock: impl Fn() -> Nanos + Send) {
+    let mut compactor = Compactor::new(policy, clock());
     let mut ticks = interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {

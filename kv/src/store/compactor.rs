@@ -14,7 +14,7 @@ use triune_transport::Nanos;
 
 /// How much history is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Keep {
+pub enum CompactionPolicy {
     /// The changes made within this time.
     Time(Nanos),
     /// This number of revisions.
@@ -24,8 +24,8 @@ pub enum Keep {
 /// One member's view of when to compact.
 #[derive(Clone, Debug)]
 pub(crate) struct Compactor {
-    keep: Keep,
-    /// Samples of the revision at intervals of [`Compactor::every`], the oldest first. Only for [`Keep::Time`].
+    policy: CompactionPolicy,
+    /// Samples of the revision at intervals of [`Compactor::every`], the oldest first. Only for [`CompactionPolicy::Time`].
     samples: VecDeque<i64>,
     /// When the next sample is due.
     sample_at: Nanos,
@@ -37,8 +37,8 @@ pub(crate) struct Compactor {
 
 impl Compactor {
     /// Starts the first interval at `now`.
-    pub(crate) const fn new(keep: Keep, now: Nanos) -> Self {
-        Self { keep, samples: VecDeque::new(), sample_at: now, compacted_at: now, compacted_to: 0 }
+    pub(crate) const fn new(policy: CompactionPolicy, now: Nanos) -> Self {
+        Self { policy, samples: VecDeque::new(), sample_at: now, compacted_at: now, compacted_to: 0 }
     }
 
     /// Records the current revision. On the leader, returns the revision to compact to when a compaction is due.
@@ -49,9 +49,9 @@ impl Compactor {
 
         self.sample_at = now.after(self.every());
 
-        let target = match self.keep {
-            Keep::Revisions(count) => revision.saturating_sub(i64::try_from(count).unwrap_or(i64::MAX)),
-            Keep::Time(_) => {
+        let target = match self.policy {
+            CompactionPolicy::Revisions(count) => revision.saturating_sub(i64::try_from(count).unwrap_or(i64::MAX)),
+            CompactionPolicy::Time(_) => {
                 // The oldest sample is the target. It is old enough once a full retention period of samples follows it.
                 self.samples.push_back(revision);
                 if self.samples.len() <= self.samples_needed() || now.since(self.compacted_at) < self.interval() {
@@ -75,25 +75,27 @@ impl Compactor {
 
     /// The interval between samples of the revision.
     pub(crate) fn every(&self) -> Nanos {
-        match self.keep {
-            Keep::Time(_) => Nanos((self.interval().0 / 10).max(1)),
-            Keep::Revisions(_) => REVISION_EVERY,
+        match self.policy {
+            CompactionPolicy::Time(_) => Nanos((self.interval().0 / 10).max(1)),
+            CompactionPolicy::Revisions(_) => REVISION_EVERY,
         }
     }
 
     /// How often it compacts.
     fn interval(&self) -> Nanos {
-        match self.keep {
-            Keep::Time(keep) => keep.min(TIME_EVERY_MAX),
-            Keep::Revisions(_) => REVISION_EVERY,
+        match self.policy {
+            CompactionPolicy::Time(retention) => retention.min(TIME_EVERY_MAX),
+            CompactionPolicy::Revisions(_) => REVISION_EVERY,
         }
     }
 
     /// The number of samples that cover the retention period.
     fn samples_needed(&self) -> usize {
-        match self.keep {
-            Keep::Time(keep) => usize::try_from(keep.0 / self.every().0).unwrap_or(usize::MAX).min(SAMPLES_MAX),
-            Keep::Revisions(_) => 0,
+        match self.policy {
+            CompactionPolicy::Time(retention) => {
+                usize::try_from(retention.0 / self.every().0).unwrap_or(usize::MAX).min(SAMPLES_MAX)
+            }
+            CompactionPolicy::Revisions(_) => 0,
         }
     }
 }
@@ -110,8 +112,8 @@ mod tests {
     const MINUTE: Nanos = Nanos::from_secs(60);
 
     /// Runs `minutes` minutes in which revision = minute, and gives (minute, target) of each compaction.
-    fn run(keep: Keep, minutes: u64, leads: impl Fn(u64) -> bool) -> Vec<(u64, i64)> {
-        let mut compactor = Compactor::new(keep, Nanos::ZERO);
+    fn run(policy: CompactionPolicy, minutes: u64, leads: impl Fn(u64) -> bool) -> Vec<(u64, i64)> {
+        let mut compactor = Compactor::new(policy, Nanos::ZERO);
         let mut done = Vec::new();
         for minute in 0..=minutes {
             let now = Nanos(MINUTE.0 * minute);
@@ -128,13 +130,13 @@ mod tests {
     fn periodic_forgets_what_is_older_than_the_retention() {
         // With ten minutes kept, it samples every minute and compacts every ten, to the revision of ten minutes
         // earlier.
-        let done = run(Keep::Time(Nanos(MINUTE.0 * 10)), 40, |_| true);
+        let done = run(CompactionPolicy::Time(Nanos(MINUTE.0 * 10)), 40, |_| true);
         assert_eq!(done, [(11, 1), (21, 11), (31, 21)]);
     }
 
     #[test]
     fn a_long_retention_is_kept_and_looked_at_each_hour() {
-        let done = run(Keep::Time(Nanos(MINUTE.0 * 60 * 3)), 60 * 6, |_| true);
+        let done = run(CompactionPolicy::Time(Nanos(MINUTE.0 * 60 * 3)), 60 * 6, |_| true);
         assert!(done.windows(2).all(|w| (54..=66).contains(&(w[1].0 - w[0].0))), "{done:?}");
         assert!(done.iter().all(|(minute, to)| i64::try_from(*minute).unwrap() - to >= 180), "{done:?}");
         assert!(done.len() >= 2, "{done:?}");
@@ -142,19 +144,19 @@ mod tests {
 
     #[test]
     fn revisions_are_counted_each_five_minutes() {
-        assert_eq!(run(Keep::Revisions(7), 15, |_| true), [(10, 3), (15, 8)]);
+        assert_eq!(run(CompactionPolicy::Revisions(7), 15, |_| true), [(10, 3), (15, 8)]);
     }
 
     #[test]
     fn a_follower_only_samples_revisions_and_uses_them_as_leader() {
-        let keep = Keep::Time(Nanos(MINUTE.0 * 10));
-        assert!(run(keep, 40, |_| false).is_empty());
-        assert_eq!(run(keep, 25, |minute| minute >= 25), [(25, 15)]);
+        let policy = CompactionPolicy::Time(Nanos(MINUTE.0 * 10));
+        assert!(run(policy, 40, |_| false).is_empty());
+        assert_eq!(run(policy, 25, |minute| minute >= 25), [(25, 15)]);
     }
 
     #[test]
     fn nothing_new_is_not_compacted_twice() {
-        let mut compactor = Compactor::new(Keep::Revisions(1), Nanos::ZERO);
+        let mut compactor = Compactor::new(CompactionPolicy::Revisions(1), Nanos::ZERO);
         assert_eq!(compactor.step(Nanos::ZERO, 5, true), Some(4));
         compactor.compacted(Nanos::ZERO, 4);
         assert_eq!(compactor.step(REVISION_EVERY, 5, true), None);

@@ -48,7 +48,7 @@ pub struct Placement {
     /// A row for every group but 0.
     pub rows: BTreeMap<GroupId, Row>,
     /// How fast groups move, as an operator has set it.
-    pub pace: Pace,
+    pub throttle: Throttle,
 }
 
 impl Placement {
@@ -196,7 +196,7 @@ impl Row {
 
 /// How fast groups move.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct Pace {
+pub struct Throttle {
     /// The rate of each copy of a data group, at least [`Self::BYTES_PER_S_MIN`]. Default 64 MiB.
     #[prost(uint64, optional, tag = "1", default = "67108864")]
     pub bytes_per_s: Option<u64>,
@@ -205,7 +205,7 @@ pub struct Pace {
     pub is_paused: bool,
 }
 
-impl Pace {
+impl Throttle {
     /// The lowest rate. Below it, a leader would take the pause between two pieces of a copy for a stall.
     pub const BYTES_PER_S_MIN: u64 = 1 << 20;
 }

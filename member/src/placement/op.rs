@@ -8,7 +8,7 @@
 
 use prost::{Message, Oneof};
 
-use super::Pace;
+use super::Throttle;
 
 /// One change of the placement table.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -31,7 +31,7 @@ pub(crate) enum Change {
     Placed(Target),
     /// Sets how fast groups move.
     #[prost(message, tag = "4")]
-    Pace(Pace),
+    Throttle(Throttle),
     /// Continues a data group that has lost its majority from the one disk named here, if the row still has this
     /// version.
     #[prost(message, tag = "9")]

@@ -5,7 +5,7 @@
 
 use triune_transport::{GroupId, NodeId};
 
-use super::Pace;
+use super::Throttle;
 
 /// All groups of the cluster, as one member sees them. It is at most a second old unless that member is cut off.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -13,7 +13,7 @@ pub struct PlacementStatus {
     /// All groups, in the order of their numbers.
     pub groups: Vec<GroupPlacement>,
     /// How fast groups move, as an operator has set it.
-    pub pace: Pace,
+    pub throttle: Throttle,
     /// Whether the planner wants no further move or change of a preferred leader, and none is in progress.
     pub is_balanced: bool,
 }

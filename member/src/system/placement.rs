@@ -17,7 +17,7 @@ use triune_storage::{Index, Table};
 use triune_transport::{GroupId, NodeId};
 
 use super::reconcile::goal_of_groups;
-use super::tables::{PACE_KEY, PLACEMENT_PREFIX, System};
+use super::tables::{PLACEMENT_PREFIX, System, THROTTLE_KEY};
 use crate::error::RequestError;
 use crate::format::applied_state::META_TABLE;
 use crate::placement::op::{Change, Target, Targets};
@@ -57,9 +57,9 @@ impl System {
                 rows.push((group, row.recovered_on(*survivor, index)));
                 self.recovered = Some((Index(index), group));
             }
-            Change::Pace(pace) => {
-                self.dirty.insert(Bytes::from_static(PACE_KEY), Some(pace.encode_to_vec().into()));
-                Arc::make_mut(&mut self.placement).pace = pace;
+            Change::Throttle(throttle) => {
+                self.dirty.insert(Bytes::from_static(THROTTLE_KEY), Some(throttle.encode_to_vec().into()));
+                Arc::make_mut(&mut self.placement).throttle = throttle;
                 return Ok(1);
             }
         }

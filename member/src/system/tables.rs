@@ -21,7 +21,7 @@ use super::op::{AlarmOp, ConfigContext, MemberUpdate};
 use super::record::{GoneRow, MemberRecord};
 use crate::error::{RequestError, StateError};
 use crate::format::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE};
-use crate::placement::{Pace, Placement, Row, is_data_group};
+use crate::placement::{Placement, Row, Throttle, is_data_group};
 use crate::rng::mix;
 use crate::status::AlarmKind;
 
@@ -53,7 +53,7 @@ struct GroupsRow {
 /// | `alarm/` member id u64 be, kind u8 | empty |
 /// | `name` | the cluster's name in UTF-8; absent if it has none |
 /// | `parent` | the ID of the cluster that this one was restored from, u64 be; absent if there is none |
-/// | `pace` | [`Pace`]; absent: the default |
+/// | `throttle` | [`Throttle`]; absent: the default |
 /// | `place/` group u32 be | the group's [`Row`] of the placement table |
 /// | `ordinal` | the greatest ordinal ever given, u32 be |
 /// | `gone/` log index u64 be | `GoneRow` of the member whose removal took effect there, the last 256 |
@@ -118,8 +118,8 @@ impl System {
         } else if let Some(group) = suffix(key, PLACEMENT_PREFIX) {
             let row = Row::decode(value).map_err(|_| corrupt())?;
             Arc::make_mut(&mut self.placement).rows.insert(GroupId(u32::from_be_bytes(group)), row);
-        } else if key == PACE_KEY {
-            Arc::make_mut(&mut self.placement).pace = Pace::decode(value).map_err(|_| corrupt())?;
+        } else if key == THROTTLE_KEY {
+            Arc::make_mut(&mut self.placement).throttle = Throttle::decode(value).map_err(|_| corrupt())?;
         } else if key == ORDINAL_KEY {
             self.ordinal_max = u32::from_be_bytes(value.try_into().map_err(|_| corrupt())?);
         } else if key == PARENT_KEY {
@@ -362,7 +362,7 @@ pub(super) const FORMER_DISKS_MAX: usize = 16;
 const ORDINAL_KEY: &[u8] = b"ordinal";
 pub(super) const PARENT_KEY: &[u8] = b"parent";
 const NAME_KEY: &[u8] = b"name";
-pub(super) const PACE_KEY: &[u8] = b"pace";
+pub(super) const THROTTLE_KEY: &[u8] = b"pace";
 pub(super) const PLACEMENT_PREFIX: &[u8] = b"place/";
 const GONE_PREFIX: &[u8] = b"gone/";
 const GROUPS_KEY: &[u8] = b"groups";

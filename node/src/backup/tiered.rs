@@ -66,7 +66,7 @@ impl TieredCheck {
             Ok(())
         };
         std::thread::scope(|scope| {
-            let shares = objects.chunks(objects.len().div_ceil(REQUESTS_AT_ONCE));
+            let shares = objects.chunks(objects.len().div_ceil(CONCURRENT_REQUESTS));
             let threads = Vec::from_iter(shares.map(|share| scope.spawn(|| check_all(share))));
             for thread in threads {
                 thread.join().unwrap_or_else(|panic| resume_unwind(panic))?;
@@ -109,4 +109,4 @@ fn check_object(bucket: &dyn ObjectStore, key: &str, bytes_min: u64) -> anyhow::
 }
 
 /// A bucket can have millions of objects, and each request takes a round trip.
-const REQUESTS_AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS: usize = 16;

@@ -40,9 +40,8 @@ pub(super) fn run(options: Options) -> Result<ExitCode, ConfigError> {
     if let Some(from) = &options.copy.from {
         dev_copy::adjust(&mut layers);
         let members = members.unwrap_or(1);
-        let fresh = true;
         // Reading the backup can take long, so the settings and the ports are checked before.
-        let dev = Dev::resolve(&layers, fresh, members, tls)?;
+        let dev = Dev::resolve(&layers, members, tls)?;
         if !check_ports(&dev, &layers, tls) {
             return Ok(ExitCode::FAILURE);
         }
@@ -51,14 +50,15 @@ pub(super) fn run(options: Options) -> Result<ExitCode, ConfigError> {
             Err(error) => return Ok(run::start::fail(&error)),
         };
         layers.set_flag("node.groups", contents.groups.to_string());
-        let mut dev = Dev::resolve(&layers, fresh, members, tls)?;
+        let mut dev = Dev::resolve(&layers, members, tls)?;
+        dev.fresh = true;
         for member in &mut dev.members {
             member.is_read_only = true;
         }
         return Ok(start(dev, Some(contents.fill), show_settings));
     }
 
-    let dev = Dev::resolve(&layers, fresh, members.unwrap_or(3), tls)?;
+    let dev = Dev { fresh, ..Dev::resolve(&layers, members.unwrap_or(3), tls)? };
     Ok(if check_ports(&dev, &layers, tls) { start(dev, None, show_settings) } else { ExitCode::FAILURE })
 }
 
@@ -113,8 +113,7 @@ fn working_command(mut layers: Layers, members: u16, tls: bool) -> Option<String
     let (offset, dev) = loop {
         let offset = offsets.next()?;
         layers.set_flag("node.port_offset", offset.to_string());
-        let fresh = false;
-        if let Ok(dev) = Dev::resolve(&layers, fresh, members, tls)
+        if let Ok(dev) = Dev::resolve(&layers, members, tls)
             && port_in_use(&dev).is_none()
         {
             break (offset, dev);

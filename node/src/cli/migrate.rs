@@ -145,7 +145,7 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
         let switch = Arc::new(AtomicBool::new(false));
         let interrupt = signal(SignalKind::interrupt())?;
         let terminate = signal(SignalKind::terminate())?;
-        tokio::spawn(obey_signals(interrupt, terminate, Arc::clone(&switch)));
+        tokio::spawn(handle_signals(interrupt, terminate, Arc::clone(&switch)));
         // The import blocks, and this thread must stay free for the signals.
         let follow = move || {
             let result = import.follow(&source, &switch, &mut |event| status.show(&event));
@@ -168,7 +168,7 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
 }
 
 /// The first signal switches over. A later Ctrl-C gives up.
-async fn obey_signals(mut interrupt: Signal, mut terminate: Signal, switch: Arc<AtomicBool>) {
+async fn handle_signals(mut interrupt: Signal, mut terminate: Signal, switch: Arc<AtomicBool>) {
     tokio::select! {
         _ = interrupt.recv() => {}
         _ = terminate.recv() => {}

@@ -118,4 +118,4 @@ impl Collector for CommitMetrics {
     }
 }
 
-const OUTCOMES: [&str; 4] = ["committed", "guard_failed", "refused", "unknown"];
+const OUTCOMES: [&str; 4] = ["committed", "guard_failed", "rejected", "unknown"];

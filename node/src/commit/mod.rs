@@ -94,7 +94,7 @@ impl Commits {
 
         let CallOptions { principal, wait, trace } = options.clone();
         if let Some(context) = trace {
-            trace::pass_on(&mut transaction, context);
+            trace::propagate(&mut transaction, context);
         }
         let result = self.commit(transaction, Options { principal: Some(principal), wait }, attempt).await;
         let (committed, records) = result.map_err(|error| match error.into() {

@@ -62,7 +62,7 @@ pub(super) fn translate(transaction: &mut Transaction, exec: Exec) -> Result<Lay
         replies.push(add(transaction, *db, args)?);
     }
     if let Some(context) = trace_context(&commands) {
-        trace::pass_on(transaction, context);
+        trace::propagate(transaction, context);
     }
     if !watches.is_empty() || transaction.get::<cache_txn::Txn>().is_some() {
         let cache = transaction.part::<cache_txn::Txn>();

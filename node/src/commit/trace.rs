@@ -9,7 +9,7 @@ use triune_mq::{Step, Txn};
 use triune_txn::global::Transaction;
 
 /// Adds the header `traceparent` to each record of the transaction that has none.
-pub(super) fn pass_on(transaction: &mut Transaction, context: TraceContext) {
+pub(super) fn propagate(transaction: &mut Transaction, context: TraceContext) {
     if transaction.get::<Txn>().is_none() {
         return;
     }

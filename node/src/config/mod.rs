@@ -34,5 +34,5 @@ pub(crate) use sections::{
     InitialMember, LogFormat, PeerTransport, log_level as parse_log_level, parse_members, parse_name,
 };
 pub(crate) use sources::{SourceHistory, SourceUrl, SourceUrls};
-pub(crate) use throwaway::Throwaway;
+pub(crate) use throwaway::DevCertificates;
 pub(crate) use warnings::memory_warnings;

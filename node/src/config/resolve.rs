@@ -22,7 +22,7 @@ use super::memory;
 use super::origin::Origin;
 use super::sections::{Auth, InitialMember, Node, Oidc, Peer, Tls, advertised_host, host, memory_budget, parse_name};
 use super::sources::{self, SourceHistory, SourceUrls};
-use super::throwaway::Throwaway;
+use super::throwaway::DevCertificates;
 use crate::stores;
 
 /// All settings of one member. Most public fields are a section of the configuration file.
@@ -232,7 +232,7 @@ impl Dev {
     ///
     /// # Errors
     /// Reports the first invalid setting.
-    pub(crate) fn resolve(layers: &Layers, fresh: bool, count: u16, tls: bool) -> Result<Self, ConfigError> {
+    pub(crate) fn resolve(layers: &Layers, count: u16, tls: bool) -> Result<Self, ConfigError> {
         if !(1..=Self::MEMBERS_MAX).contains(&count) {
             return Err(InitialClusterProblem::Count(count.into()).into());
         }
@@ -250,7 +250,7 @@ impl Dev {
             layers.replace_text("node.data_dir", &data_dir);
             if tls {
                 for (key, file) in [("tls.ca", "ca"), ("tls.cert", "member"), ("tls.key", "member-key")] {
-                    layers.set_flag(key, Throwaway::under(root).path(file));
+                    layers.set_flag(key, DevCertificates::under(root).path(file));
                 }
             }
             let mut defaults = vec![
@@ -265,7 +265,7 @@ impl Dev {
             defaults.extend(Self::DIRS.map(|(key, name)| (key, Self::dir_under(root, name).display().to_string())));
             Resolved::of_member(Texts { layers: &layers, defaults }, index)
         });
-        Ok(Self { fresh, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
+        Ok(Self { fresh: false, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
     }
 
     /// Returns the [`Self::root`] that these layers select.

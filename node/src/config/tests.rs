@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use triune_cache::config::MemoryLimit;
-use triune_kv::testing::{Keep, history};
+use triune_kv::testing::{CompactionPolicy, history};
 use triune_listener::HostPort;
 use triune_member::memory::MemoryBudget;
 use triune_transport::Nanos;
@@ -158,13 +158,13 @@ fn invalid_settings_are_rejected_with_advice() {
 #[test]
 fn history_is_compacted_after_an_hour_unless_configured() {
     let kept = |written: &[(&str, &str)]| history(&start(written).unwrap().kv).unwrap();
-    let hours = |n: u64| Some(Keep::Time(Nanos::from_secs(n * 3_600)));
+    let hours = |n: u64| Some(CompactionPolicy::Time(Nanos::from_secs(n * 3_600)));
     let (mode, retention) = ("etcd.auto_compaction_mode", "etcd.auto_compaction_retention");
     assert_eq!(kept(&[]), hours(1));
     assert_eq!(kept(&[(retention, "0")]), None);
     assert_eq!(kept(&[(retention, "72h")]), hours(72));
-    assert_eq!(kept(&[(retention, "90m")]), Some(Keep::Time(Nanos::from_secs(5_400))));
-    assert_eq!(kept(&[(mode, "revision"), (retention, "1000")]), Some(Keep::Revisions(1_000)));
+    assert_eq!(kept(&[(retention, "90m")]), Some(CompactionPolicy::Time(Nanos::from_secs(5_400))));
+    assert_eq!(kept(&[(mode, "revision"), (retention, "1000")]), Some(CompactionPolicy::Revisions(1_000)));
     assert_eq!(kept(&[(mode, "revision"), (retention, "0")]), None);
     rejected(&[(mode, "revision")], retention, "number of revisions");
     rejected(&[(retention, "72")], retention, "with a unit");
@@ -207,8 +207,8 @@ fn a_closed_port_exposes_nothing() {
 
 #[test]
 fn dev_gives_each_member_its_own_ports_and_directory() {
-    let dev = Dev::resolve(&layers(&[("node.data_dir", "d"), ("node.port_offset", "10000")]).unwrap(), true, 3, false)
-        .unwrap();
+    let dev =
+        Dev::resolve(&layers(&[("node.data_dir", "d"), ("node.port_offset", "10000")]).unwrap(), 3, false).unwrap();
     let third = dev.members.last().unwrap();
     let ports: Vec<_> = third.listeners().map(|(_, addr)| addr.port()).collect();
     assert_eq!(ports, [12580, 12579, 16381, 17002, 19094, 18579]);
@@ -219,17 +219,17 @@ fn dev_gives_each_member_its_own_ports_and_directory() {
 #[test]
 fn a_member_that_joins_dev_learns_its_bucket() {
     let has_bucket = |it: &Resolved| it.shared_settings().iter().any(|setting| setting.starts_with("mq.bucket="));
-    let dev = Dev::resolve(&layers(&[]).unwrap(), false, 3, false).unwrap();
+    let dev = Dev::resolve(&layers(&[]).unwrap(), 3, false).unwrap();
     assert!(dev.members.iter().all(has_bucket) && !has_bucket(&start(&[]).unwrap()));
 }
 
 #[test]
 fn dev_rejects_what_it_chooses_itself() {
     let named = layers(&[("node.name", "x")]).expect("read");
-    assert!(matches!(Dev::resolve(&named, false, 3, false), Err(ConfigError::NotInDev { key: "node.name", .. })));
+    assert!(matches!(Dev::resolve(&named, 3, false), Err(ConfigError::NotInDev { key: "node.name", .. })));
     let none = layers(&[]).expect("read");
-    assert!(Dev::resolve(&none, false, 0, false).is_err());
-    assert!(Dev::resolve(&none, false, 6, false).is_err());
+    assert!(Dev::resolve(&none, 0, false).is_err());
+    assert!(Dev::resolve(&none, 6, false).is_err());
 }
 
 #[test]

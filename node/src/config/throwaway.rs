@@ -10,9 +10,9 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, 
 use super::sections::PEER_NAME;
 
 /// The directory `tls` beside the members' data.
-pub(crate) struct Throwaway(String);
+pub(crate) struct DevCertificates(String);
 
-impl Throwaway {
+impl DevCertificates {
     pub(crate) fn under(root: &str) -> Self {
         Self(format!("{}/tls", root.trim_end_matches('/')))
     }

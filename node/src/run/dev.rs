@@ -21,7 +21,7 @@ use super::assembly::{ProgressDisplay, run_member};
 use super::open_files::OpenFiles;
 use super::start::{fail, ignore_hangups, on_signals};
 use super::{dev_dirs, dev_examples, logs, settings};
-use crate::config::{Dev, Resolved, Throwaway};
+use crate::config::{Dev, DevCertificates, Resolved};
 use crate::stderr;
 
 /// The delay before a failed member is restarted. It doubles with each failure.
@@ -74,7 +74,7 @@ pub(crate) fn run(dev: Dev, fill: Option<Fill>) -> ExitCode {
         }
     }
     if first.tls.cert.is_some()
-        && let Err(error) = Throwaway::under(&dev.root).create()
+        && let Err(error) = DevCertificates::under(&dev.root).create()
     {
         return fail(&error.context(format!("cannot create certificates in {}", dev.root)));
     }
@@ -137,7 +137,7 @@ fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, stop_all: &watch::Sender
     let mut starting = BTreeSet::from_iter(0..dev.members.len());
     let mut ready = BTreeMap::new();
     let mut code = ExitCode::SUCCESS;
-    let mut give_up = |error: anyhow::Error| {
+    let mut abort = |error: anyhow::Error| {
         code = fail(&error);
         stop_all.send_replace(true);
     };
@@ -152,7 +152,7 @@ fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, stop_all: &watch::Sender
                 at
             }
             Report::Rejected(name, error) => {
-                give_up(error.context(format!("member {name}")));
+                abort(error.context(format!("member {name}")));
                 continue;
             }
         };
@@ -162,7 +162,7 @@ fn monitor(dev: &Dev, reports: &mpsc::Receiver<Report>, stop_all: &watch::Sender
             && starting.is_empty()
             && let Err(error) = announce(dev, &ready)
         {
-            give_up(error);
+            abort(error);
         }
     }
     code

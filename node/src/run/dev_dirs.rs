@@ -157,9 +157,8 @@ mod tests {
 
         async fn fresh(&self, members: u16) -> Result<(), String> {
             let flags = [(keys::find("node.data_dir").unwrap(), self.0.display().to_string())];
-            let dev =
-                Dev::resolve(&Layers::read(None, std::iter::empty(), flags).unwrap(), true, members, false).unwrap();
-            prepare(&dev, &watch::channel(false).1).await.map_err(|end| end.to_string())
+            let dev = Dev::resolve(&Layers::read(None, std::iter::empty(), flags).unwrap(), members, false).unwrap();
+            prepare(&Dev { fresh: true, ..dev }, &watch::channel(false).1).await.map_err(|end| end.to_string())
         }
 
         /// Leaves a lock file and an identity, as a stopped member does. Returns the identity's path.

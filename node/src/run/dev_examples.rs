@@ -4,15 +4,15 @@ use std::io::{IsTerminal as _, Write as _};
 
 use triune_listener::tls::ClientAuth;
 
-use crate::config::{Dev, Listener, Resolved, Throwaway};
+use crate::config::{Dev, DevCertificates, Listener, Resolved};
 use crate::shell::shell_quote;
 use crate::stderr;
 
 /// Prints a command to try for each store and one for a transaction, with the addresses of `member`. Those
 /// for a frozen copy only read.
 pub(super) fn print(dev: &Dev, member: &Resolved) {
-    // `Throwaway` is the directory with the certificates that `triune dev` generates.
-    let Options { etcdctl, redis_cli, kcat } = Options::new(member, &Throwaway::under(&dev.root));
+    // `DevCertificates` is the directory with the certificates that `triune dev` generates.
+    let Options { etcdctl, redis_cli, kcat } = Options::new(member, &DevCertificates::under(&dev.root));
     let scheme = if member.tls.cert.is_some() { "https://" } else { "" };
     let advertised = |listener| member.port(listener).map(|port| &port.advertise);
     let etcdctl = advertised(Listener::Etcd).map(|addr| format!("etcdctl --endpoints {scheme}{addr}{etcdctl}"));
@@ -60,7 +60,7 @@ struct Options {
 }
 
 impl Options {
-    fn new(member: &Resolved, files: &Throwaway) -> Self {
+    fn new(member: &Resolved, files: &DevCertificates) -> Self {
         let mut options = Self::default();
         if let Some(tls) = member.tls.clients() {
             options.redis_cli += " --tls";

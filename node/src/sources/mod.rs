@@ -11,7 +11,7 @@ use std::sync::Arc;
 use triune_listener::Listeners;
 use triune_member::host::Host;
 use triune_txn::postgres::PostgresOutbox;
-use triune_txn::source::{Connect, Keep, Sink, Sources};
+use triune_txn::source::{Connect, Retention, Sink, Sources};
 
 use self::metrics::SourceMetrics;
 use self::sink::StoreSink;
@@ -31,7 +31,7 @@ pub(crate) fn start(host: &mut Host, listeners: &Listeners, commits: &Arc<Commit
         logins: listeners.logins().clone(),
         recorder: listeners.requests().add_port("source"),
     });
-    commits.sources.start(host, &sink, Keep { time: history.retention, bytes: history.retention_bytes });
+    commits.sources.start(host, &sink, Retention { time: history.retention, bytes: history.retention_bytes });
     listeners.collectors().add(Arc::new(SourceMetrics(commits.sources.clone())));
 }
 

@@ -36,7 +36,7 @@ impl TraceExporter {
     /// If a variable is invalid, or names a file that cannot be read.
     pub(crate) fn of_environment(member: &str) -> anyhow::Result<Option<Self>> {
         let variables = Variables::of_process();
-        if !variables.ask_for_traces()? {
+        if !variables.is_export_enabled()? {
             return Ok(None);
         }
         let traces = Traces::new(variables.trace_settings()?);

@@ -22,7 +22,7 @@ impl Variables {
         Self(texts.filter(|(name, value)| name.starts_with("OTEL_") && !value.is_empty()).collect())
     }
 
-    pub(super) fn ask_for_traces(&self) -> anyhow::Result<bool> {
+    pub(super) fn is_export_enabled(&self) -> anyhow::Result<bool> {
         if self.get("OTEL_SDK_DISABLED").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             return Ok(false);
         }
@@ -92,7 +92,7 @@ mod tests {
             ("EXPORTER_OTLP_ENDPOINT=a TRACES_EXPORTER=none", false),
             ("EXPORTER_OTLP_ENDPOINT=a SDK_DISABLED=TRUE", false),
         ] {
-            assert_eq!(variables(line).ask_for_traces().unwrap(), expected, "{line}");
+            assert_eq!(variables(line).is_export_enabled().unwrap(), expected, "{line}");
         }
     }
 

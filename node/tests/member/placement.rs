@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use triune_consensus::MachineInput;
 use triune_member::ProtocolKind;
 use triune_member::api::{self, Call, Consistency, Request, RequestError};
-use triune_member::placement::{FIRST_DATA_GROUP, Pace, PlacementStatus, Wait};
+use triune_member::placement::{FIRST_DATA_GROUP, PlacementStatus, Throttle, Wait};
 use triune_member::testing::MemberLimits;
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::remote_arrival;
@@ -218,7 +218,7 @@ fn a_removal_is_rejected_if_it_leaves_too_few_members_or_zones_or_too_little_spa
 fn a_copy_keeps_the_pace_and_goes_on_after_its_link_was_cut() {
     let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, global: 1, data: 1 });
     (0..100).for_each(|_| produce(c, 0, 100_000));
-    c.call(0, Call::SetPace(Pace { bytes_per_s: Some(1 << 20), is_paused: false })).unwrap();
+    c.call(0, Call::SetThrottle(Throttle { bytes_per_s: Some(1 << 20), is_paused: false })).unwrap();
     join(c);
     c.run_for(Nanos::from_secs(2));
     let (leader, began) = (holders(c, FIRST_DATA_GROUP)[0], c.now);
@@ -243,7 +243,7 @@ fn a_copy_keeps_the_pace_and_goes_on_after_its_link_was_cut() {
 #[test]
 fn a_paused_planner_moves_nothing_to_a_new_member_and_a_removal_can_be_cancelled() {
     let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, global: 1, data: 4 });
-    c.call(0, Call::SetPace(Pace { is_paused: true, ..Pace::default() })).unwrap();
+    c.call(0, Call::SetThrottle(Throttle { is_paused: true, ..Throttle::default() })).unwrap();
     join(c);
     c.run_for(Nanos::from_secs(10));
     assert_eq!(c.member(3).groups().count(), 0);

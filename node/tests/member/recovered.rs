@@ -2,7 +2,7 @@
 
 use triune_member::ProtocolKind;
 use triune_member::api::{Call, Consistency, RequestError};
-use triune_member::placement::{FIRST_DATA_GROUP, Pace};
+use triune_member::placement::{FIRST_DATA_GROUP, Throttle};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender, TransactionReply};
 use triune_mq::wire::TopicPartitions;
@@ -16,7 +16,7 @@ use crate::typed::{Reply, read_call};
 /// Members 4, 5 and 6 have the only data group, with three records. Only the first of them votes in group 0.
 fn cluster(protocol: ProtocolKind) -> Cluster {
     let mut c = placed(protocol, Shape { members: 7, zones: 0, global: 2, data: 1 });
-    c.call(0, Call::SetPace(Pace { is_paused: true, ..Pace::default() })).unwrap();
+    c.call(0, Call::SetThrottle(Throttle { is_paused: true, ..Throttle::default() })).unwrap();
     let target = [6, 5, 4].map(|n| c.nodes[n].id).to_vec();
     c.call(0, Call::MoveGroup { group: FIRST_DATA_GROUP, target }).unwrap();
     balance(&mut c);

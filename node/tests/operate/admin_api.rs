@@ -31,7 +31,7 @@ const CHANGES: [&str; 14] = [
     "groups/move",
     "groups/recover",
     "members/remove",
-    "members/keep",
+    "members/cancel-removal",
     "slots/move",
     "slots/rebalance",
     "sources/resume",

@@ -13,7 +13,7 @@ fn near_its_budget_a_member_rejects_new_data_on_all_ports_until_some_is_deleted(
     let (cluster, addr) = one_member(&["--memory-budget=512MiB", "--maxmemory=0", "--cache-memory-databases=8-15"]);
     let endpoint = cluster.endpoints().swap_remove(0);
     let put = || runtime().block_on(async { put(&channel(&endpoint), "k", b"v").await });
-    let is_short = || runtime().block_on(metric(&endpoint, "triune_memory_short")) == Some(1.0);
+    let is_short = || runtime().block_on(metric(&endpoint, "triune_memory_pressure")) == Some(1.0);
     let mut durable = Redis::connect(&addr);
     until("the member serves", || (durable.call("SET a 1") == "+OK").then_some(()));
     let mut producer = kafka::client::Client::connect(&cluster.kafka_addrs()[0]);

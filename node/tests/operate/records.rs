@@ -167,7 +167,7 @@ fn commits_and_durable_cache_hits_are_counted() {
         for (series, expected) in [
             (r#"triune_commits_total{origin="redis",outcome="committed"}"#, 1.0),
             (r#"triune_commits_total{origin="redis",outcome="guard_failed"}"#, 1.0),
-            (r#"triune_commits_total{origin="redis",outcome="refused"}"#, 1.0),
+            (r#"triune_commits_total{origin="redis",outcome="rejected"}"#, 1.0),
             (r#"triune_commits_total{origin="etcd",outcome="committed"}"#, 1.0),
             (r#"triune_commit_duration_seconds_count{origin="redis"}"#, 3.0),
             ("triune_cache_durable_hits_total", 2.0),

@@ -17,7 +17,7 @@ use serde_json::json;
 use super::commands;
 use super::connector::{Connector, in_time};
 use crate::source::{
-    Backlog, Error, FailedCall, Invalidations, Keep, Outbox, OutboxPosition, Page, Settlement, TxnId, Waiting,
+    Backlog, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, Retention, Settlement, TxnId, Waiting,
 };
 
 /// The script for the client `mariadb` that creates the database `triune`. It can be run again, and it upgrades
@@ -145,7 +145,7 @@ impl Outbox for MariadbOutbox {
         Ok(Invalidations { calls, bookmark: Some(json!(ranges).to_string()), has_more })
     }
 
-    async fn maintain(&mut self, _keep: Keep) -> Result<bool, Error> {
+    async fn maintain(&mut self, _keep: Retention) -> Result<bool, Error> {
         Ok(false)
     }
 

@@ -14,7 +14,7 @@ use tokio_postgres::types::{FromSql, ToSql, Type};
 use super::change::{Change, Origin};
 use super::connector::{self, Connector, Session};
 use super::parts::{self, Prefix};
-use crate::source::{Backlog, Call, Error, Invalidations, Keep, Outbox, OutboxPosition, Page, Settlement};
+use crate::source::{Backlog, Call, Error, Invalidations, Outbox, OutboxPosition, Page, Retention, Settlement};
 
 /// The SQL script that creates the schema `triune`. It needs no extension or superuser, and can be run again.
 pub const MIGRATION: &str = concat!(
@@ -165,7 +165,7 @@ impl Outbox for PostgresOutbox {
         })
     }
 
-    async fn maintain(&mut self, keep: Keep) -> Result<bool, Error> {
+    async fn maintain(&mut self, keep: Retention) -> Result<bool, Error> {
         // The database subtracts the time from today's date, and the result must be a valid date.
         let keep_ms = i64::try_from(keep.time.as_millis()).unwrap_or(i64::MAX).min(KEEP_MS_MAX);
         let keep_bytes = i64::try_from(keep.bytes).unwrap_or(i64::MAX);

@@ -40,7 +40,8 @@ mod waits;
 
 pub use cursor::{Cursor, CursorState, Lineage};
 pub use outbox::{
-    Backlog, Call, Error, FailedCall, Invalidations, Keep, Outbox, OutboxPosition, Page, Settlement, TxnId, Waiting,
+    Backlog, Call, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, Retention, Settlement, TxnId,
+    Waiting,
 };
 pub use reader::Outcome;
 pub use sources::{Connect, Report, SourceError, Sources};

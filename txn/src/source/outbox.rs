@@ -48,7 +48,7 @@ pub trait Outbox: Send {
     async fn invalidations(&mut self, bookmark: Option<&str>) -> Result<Invalidations, Error>;
 
     /// Removes some of the history that exceeds `keep`, and returns space. Returns whether more is left to do.
-    async fn maintain(&mut self, keep: Keep) -> Result<bool, Error>;
+    async fn maintain(&mut self, keep: Retention) -> Result<bool, Error>;
 
     /// Records the next chunk of rows of each table whose backfill runs. Returns whether more is left to do.
     ///
@@ -159,7 +159,7 @@ pub struct Invalidations {
 
 /// How much history of applied calls a database keeps, for a cluster that is restored from a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Keep {
+pub struct Retention {
     /// The age at which a call is removed.
     pub time: Duration,
     /// The size above which the oldest calls are removed, whatever their age.

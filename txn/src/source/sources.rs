@@ -22,7 +22,7 @@ use triune_transport::{Channel, ServiceId};
 
 use super::client::StoreClient;
 use super::cursor::{Cursor, CursorRow, CursorState};
-use super::outbox::{Backlog, Error, Keep, Outbox};
+use super::outbox::{Backlog, Error, Outbox, Retention};
 use super::reader::CloneCheck;
 use super::task::{Signals, Sink, Task, leads};
 
@@ -170,7 +170,7 @@ impl Sources {
     }
 
     /// Reads the databases into `sink` whenever this member leads group 0. Each keeps as much history as `keep` says.
-    pub fn start(&self, host: &mut Host, sink: &Arc<dyn Sink>, keep: Keep) {
+    pub fn start(&self, host: &mut Host, sink: &Arc<dyn Sink>, keep: Retention) {
         for (name, database) in &self.0.databases {
             host.spawn(self.clone().follow_leadership(name.clone(), Arc::clone(database), Arc::clone(sink), keep));
         }
@@ -209,7 +209,7 @@ impl Sources {
         database.for_reports.lock().await.retry().await.map_err(SourceError::Database)
     }
 
-    async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>, keep: Keep) {
+    async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>, keep: Retention) {
         let mut topology = self.0.member_client.topology();
         // A follower reads the cursor too. If that has moved by the time it leads, it does not have to probe.
         let mut clone_check = loop {

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use triune_member::{MemberClient, Topology};
 
 use super::client::StoreClient;
-use super::outbox::{Call, Error, FailedCall, Keep, Outbox, OutboxPosition, Page, Settlement, TxnId};
+use super::outbox::{Call, Error, FailedCall, Outbox, OutboxPosition, Page, Retention, Settlement, TxnId};
 use super::reader::{CloneCheck, End, Limits, Note, Outcome, Reader, ReaderIo};
 use super::store::{Op, Part, View};
 use crate::global::Transaction;
@@ -103,7 +103,12 @@ impl<'a> Task<'a> {
     }
 
     /// Runs until it is dropped. It keeps `clone_check` up to date, for the next term.
-    pub(super) async fn run(mut self, member_client: &Arc<MemberClient>, clone_check: &mut CloneCheck, keep: Keep) {
+    pub(super) async fn run(
+        mut self,
+        member_client: &Arc<MemberClient>,
+        clone_check: &mut CloneCheck,
+        keep: Retention,
+    ) {
         let cluster_id = member_client.topology().borrow().cluster_id;
         let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT, *clone_check);
         let mut waits = self.signals.asked.subscribe();

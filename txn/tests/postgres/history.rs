@@ -108,12 +108,12 @@ async fn the_history_expires_by_size_and_by_age_and_a_rewind_reports_what_is_gon
     let day = Duration::from_secs(86_400);
     server.sql("UPDATE triune.applied SET applied_at = now() - interval '25 hours' WHERE from_batch < 2");
     for (time, bytes, left) in [(Duration::MAX, u64::MAX, "3"), (2 * day, 150_000, "2"), (day, u64::MAX, "1")] {
-        assert!(!outbox.maintain(Keep { time, bytes }).await.unwrap());
+        assert!(!outbox.maintain(Retention { time, bytes }).await.unwrap());
         assert_eq!(server.sql("SELECT count(*) FROM triune.applied"), left);
     }
     rewind(&mut outbox, 0).await;
     // What the cluster still lacks does not expire.
-    outbox.maintain(Keep { time: Duration::ZERO, bytes: 0 }).await.unwrap();
+    outbox.maintain(Retention { time: Duration::ZERO, bytes: 0 }).await.unwrap();
     let replayed = drain(&mut outbox).await;
     assert_eq!(replayed.iter().map(|waiting| &waiting.calls[0].args[1]).collect::<Vec<_>>(), ["c"]);
     assert!(server.sql("SELECT reason FROM triune.rejected").contains("the batches 1 to 2 are gone"));

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use server::Postgres;
 use triune_txn::postgres::{Connector, MIGRATION, PostgresOutbox, Session};
-use triune_txn::source::{Call, Keep, Outbox, OutboxPosition, Page, Settlement, Waiting};
+use triune_txn::source::{Call, Outbox, OutboxPosition, Page, Retention, Settlement, Waiting};
 
 /// Starts a server and runs the migration.
 fn migrated(settings: &[&str]) -> Postgres {
@@ -87,7 +87,7 @@ async fn call_the_rest(outbox: &mut PostgresOutbox) {
     outbox.backlog().await.unwrap();
     outbox.retry().await.unwrap();
     outbox.invalidations(None).await.unwrap();
-    outbox.maintain(Keep { time: Duration::ZERO, bytes: 0 }).await.unwrap();
+    outbox.maintain(Retention { time: Duration::ZERO, bytes: 0 }).await.unwrap();
     outbox.backfill(true).await.unwrap();
 }
 

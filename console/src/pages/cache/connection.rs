@@ -8,7 +8,7 @@ use tokio::io::{
 use triune_cache::encode_request;
 use triune_listener::{Client, Place, User};
 
-use crate::pages::visit::{Failure, Visit};
+use crate::pages::visit::{Failure, PageRequest};
 use crate::text::preview;
 
 pub(super) struct Connection {
@@ -20,7 +20,7 @@ pub(super) struct Connection {
 struct Replies {
     stream: BufReader<ReadHalf<DuplexStream>>,
     /// How many more bytes of strings this connection accepts.
-    room_bytes: u64,
+    remaining_bytes: u64,
 }
 
 /// A reply in RESP2.
@@ -33,7 +33,7 @@ pub(super) enum Reply {
 }
 
 impl Connection {
-    pub(super) async fn open(visit: &Visit, database: u8) -> Result<Self, Failure> {
+    pub(super) async fn open(visit: &PageRequest, database: u8) -> Result<Self, Failure> {
         // The visitor has already logged in. `User::Certificate` passes that name to the cache without a password.
         let user = match &visit.visitor.account {
             None => User::Anonymous,
@@ -42,7 +42,7 @@ impl Connection {
         };
         let client = Client { user, place: Place::default(), ..(*visit.client).clone() };
         let (replies, requests) = io::split(visit.site.cache.connect(client));
-        let replies = Replies { stream: BufReader::new(replies), room_bytes: REPLY_BYTES_MAX };
+        let replies = Replies { stream: BufReader::new(replies), remaining_bytes: REPLY_BYTES_MAX };
         let mut connection = Self { requests, replies };
 
         // The name tells the console's load from that of real clients. Another user may lack the right to set it.
@@ -116,7 +116,7 @@ impl Replies {
 
     async fn read_string(&mut self, length: u64) -> io::Result<Vec<u8>> {
         let too_large = || io::Error::other("the reply is too large for a page; use a Redis client");
-        self.room_bytes = self.room_bytes.checked_sub(length).ok_or_else(too_large)?;
+        self.remaining_bytes = self.remaining_bytes.checked_sub(length).ok_or_else(too_large)?;
         let mut text = vec![0; length as usize];
         self.stream.read_exact(&mut text).await?;
         let mut line_end = [0; 2];

@@ -6,7 +6,7 @@ use super::connection::{Connection, Reply};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{Details, key, stats, table, value};
-use crate::pages::visit::{Failure, ROWS_MAX, Visit};
+use crate::pages::visit::{Failure, PageRequest, ROWS_MAX};
 use crate::text::{count, duration, preview, size};
 
 #[derive(Clone, Copy)]
@@ -28,7 +28,7 @@ struct Part {
     count: u64,
 }
 
-pub(super) async fn show(visit: &Visit, cache: &mut Connection) -> Result<Markup, Failure> {
+pub(super) async fn show(visit: &PageRequest, cache: &mut Connection) -> Result<Markup, Failure> {
     let name = visit.bytes("key");
     let kind_name = preview(cache.call(&[b"TYPE", name]).await?.bytes());
     let Some(kind) = Kind::named(&kind_name) else {

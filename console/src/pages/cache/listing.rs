@@ -6,10 +6,10 @@ use super::connection::{Connection, Reply};
 use super::key::{expiry, memory};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, table};
-use crate::pages::visit::{Failure, Visit, link};
+use crate::pages::visit::{Failure, PageRequest, link};
 use crate::text::preview;
 
-pub(super) async fn show(visit: &Visit, cache: &mut Connection, database: u8) -> Result<Markup, Failure> {
+pub(super) async fn show(visit: &PageRequest, cache: &mut Connection, database: u8) -> Result<Markup, Failure> {
     let (found, next) = scan(visit, cache).await?;
     // `SCAN` also returns the keys that its user may not read. The page leaves them out.
     let kinds = cache.for_each_key(&[b"TYPE"], &found, &[]).await?;
@@ -39,7 +39,7 @@ pub(super) async fn show(visit: &Visit, cache: &mut Connection, database: u8) ->
 }
 
 /// Returns the next keys, sorted, and the cursor after them unless the database has no more.
-async fn scan(visit: &Visit, cache: &mut Connection) -> Result<(Vec<Vec<u8>>, Option<u64>), Failure> {
+async fn scan(visit: &PageRequest, cache: &mut Connection) -> Result<(Vec<Vec<u8>>, Option<u64>), Failure> {
     let pattern = Some(visit.bytes("pattern")).filter(|pattern| !pattern.is_empty()).unwrap_or(b"*");
     let mut next = Some(visit.number::<u64>("cursor").unwrap_or(0));
     let mut keys = Vec::new();

@@ -15,12 +15,12 @@ use tokio::time::timeout;
 use triune_cache::DATABASES;
 
 use self::connection::Connection;
-use super::visit::{Failure, Page, Visit, link, text_field};
+use super::visit::{Failure, Page, PageRequest, link, text_field};
 use crate::cluster::Cluster;
 use crate::markup::stats;
 use crate::text::{count, size};
 
-pub(super) async fn cache(visit: Visit) -> Response {
+pub(super) async fn cache(visit: PageRequest) -> Response {
     let database = visit.number::<u8>("database").unwrap_or(0);
     let fields = html! {
         label { span { "Database" } input type="number" name="database" min="0" max=(DATABASES - 1) value=(database); }
@@ -33,7 +33,7 @@ pub(super) async fn cache(visit: Visit) -> Response {
     visit.respond(Page::still("cache", "Cache").with_fields(fields), content)
 }
 
-async fn content(visit: &Visit, database: u8) -> Result<Markup, Failure> {
+async fn content(visit: &PageRequest, database: u8) -> Result<Markup, Failure> {
     visit.require_current_users()?;
     let mut cache = Connection::open(visit, database).await?;
     if !visit.bytes("key").is_empty() {

@@ -1,10 +1,10 @@
 {{- /*
-Gives the users their passwords and rights. The image has no shell, so each user has an init container, and these run in
+Gives the users their passwords and permissions. The image has no shell, so each user has an init container, and these run in
 order. A standby gets its users from the archive.
 */}}
 {{- $users := deepCopy .Values.users }}
 {{- if .Values.monitoring.enabled }}
-{{- $_ := set $users "prometheus" (dict "secret" (include "triune.monitoringSecret" .) "rights" (list "--role=monitor")) }}
+{{- $_ := set $users "prometheus" (dict "secret" (include "triune.monitoringSecret" .) "permissions" (list "--role=monitor")) }}
 {{- end }}
 {{- if and $users (not .Values.stopped) (not .Values.standby.url) }}
 {{- $names := keys $users | sortAlpha }}
@@ -43,7 +43,7 @@ spec:
             {{- else if not (hasPrefix "oidc:" $name) }}
             - --no-password
             {{- end }}
-            {{- range $user.rights }}
+            {{- range $user.permissions }}
             - {{ quote . }}
             {{- end }}
         {{- end }}

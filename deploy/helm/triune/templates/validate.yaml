@@ -7,9 +7,18 @@ point. Helm renders the templates from z to a, so these messages come first.
 {{- fail "--reuse-values hides the values that this version of the chart adds; use --reset-then-reuse-values" }}
 {{- end }}
 
+{{- range $user, $values := .Values.users }}
+{{- if hasKey $values "rights" }}
+{{- fail (printf "users.%s.rights no longer exists; use users.%s.permissions" $user $user) }}
+{{- end }}
+{{- end }}
+{{- if hasKey .Values.archive "keep" }}
+{{- fail "archive.keep no longer exists; use archive.retention" }}
+{{- end }}
+
 {{- range $source, $_ := .Values.sources }}
 {{- if not (hasKey $.Values.users $source) }}
-{{- fail (printf "the source %s needs a user with its name; set users.%s.rights" $source $source) }}
+{{- fail (printf "the source %s needs a user with its name; set users.%s.permissions" $source $source) }}
 {{- end }}
 {{- end }}
 {{- if and .Values.monitoring.enabled (hasKey .Values.users "prometheus") }}

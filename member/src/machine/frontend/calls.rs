@@ -25,7 +25,7 @@ use crate::format::command::{ControlOp, Probe};
 use crate::ids::{Ticket, is_data_group};
 use crate::limits::{self, SHARE, Usage};
 use crate::machine::queues::{Read, ReadKind, Shortage, ToGroup, ToReplicator, ToState, Turn};
-use crate::placement::Pace;
+use crate::placement::Throttle;
 use crate::placement::op::Change;
 use crate::sizes::{REQUEST_BYTES_CEILING, WRITE_BYTES_MAX};
 use crate::store::{LeaderRequest, Op, Ops, Space, Weight};
@@ -245,10 +245,10 @@ impl Frontend {
             Call::RecoverGroup { group, from, allow_empty } => {
                 self.plan_recovery(now, group, from, allow_empty)?.into()
             }
-            Call::SetPace(pace) if pace.bytes_per_s() < Pace::BYTES_PER_S_MIN => {
+            Call::SetThrottle(throttle) if throttle.bytes_per_s() < Throttle::BYTES_PER_S_MIN => {
                 return Err(RequestError::Invalid("the pace must be at least 1 MiB a second".into()));
             }
-            Call::SetPace(pace) => Change::Pace(pace).into(),
+            Call::SetThrottle(throttle) => Change::Throttle(throttle).into(),
             Call::MemberPromote { member } => change(member, Intent::Promote),
             Call::MemberUpdate { member, peer_addr } => {
                 system::Op::MemberAddress(MemberAddress { member, peer_addr: checked_addr(peer_addr)? })

@@ -266,7 +266,7 @@ impl Replicator {
         self.review_placement(turn);
         self.report_followers(turn);
         self.send_rejections(turn);
-        let bytes_per_s = self.placement.table.pace.bytes_per_s();
+        let bytes_per_s = self.placement.table.throttle.bytes_per_s();
         self.pacing.release(turn.now, bytes_per_s, |group, op| turn.push_group(group, ToGroup::SnapshotOp(op)));
     }
 

@@ -23,7 +23,7 @@ use triune_member::{MemberClient, Topology};
 
 use super::AdminApi;
 use super::error::ApiError;
-use super::notes::Notes;
+use super::notes::AuditContext;
 
 /// A client that may use the admin API. Its calls to the member carry its name.
 pub(super) struct Root {
@@ -52,7 +52,7 @@ impl FromRequestParts<AdminApi> for Root {
         if visitor.may_be_rebound(request) {
             return Err(forbidden("without users, address the admin API as localhost or by IP address"));
         }
-        Notes::of(&request.extensions).lock().user = visitor.principal.name.clone();
+        AuditContext::of(&request.extensions).lock().user = visitor.principal.name.clone();
         let root = Self { api: api.clone(), principal: visitor.principal };
         root.check_permissions()?;
         Ok(root)
@@ -119,7 +119,7 @@ impl<T: DeserializeOwned> FromRequest<AdminApi> for Body<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &AdminApi) -> Result<Self, ApiError> {
-        let notes = Notes::of(request.extensions());
+        let notes = AuditContext::of(request.extensions());
         let bytes = match timeout(BODY_TIMEOUT, axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX)).await {
             Ok(Ok(bytes)) => bytes,
             Ok(Err(_)) => {

@@ -15,11 +15,11 @@ use triune_member::clock::boot_time;
 
 use super::AdminApi;
 use super::access::Root;
-use super::error::{Answer, ApiError, Json};
-use super::notes::Notes;
+use super::error::{ApiError, ApiResult, Json};
+use super::notes::AuditContext;
 
 /// Returns the latest entries that match the query.
-pub(super) async fn list(root: Root, uri: Uri) -> Answer<AuditEntries> {
+pub(super) async fn list(root: Root, uri: Uri) -> ApiResult<AuditEntries> {
     let filter = parse_filter(uri.query().unwrap_or_default())?;
     root.api.console.audit(&filter).await.map(Json).map_err(ApiError::of_read)
 }
@@ -59,7 +59,7 @@ struct OpenRequest {
     log: AuditLog,
     record: Record,
     path: String,
-    notes: Arc<Mutex<Notes>>,
+    notes: Arc<Mutex<AuditContext>>,
 }
 
 impl OpenRequest {
@@ -79,7 +79,7 @@ impl OpenRequest {
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        let Notes { user, body } = &*self.notes.lock();
+        let AuditContext { user, body } = &*self.notes.lock();
         let (kind, target) = match body {
             _ if self.record.outcome == Outcome::Denied => (AuditKind::Denial, self.path.clone()),
             // Only the body of a change is read, and only after its client was admitted.

@@ -9,7 +9,7 @@ use triune_member::calls;
 use triune_member::system::{MemberRecord, Op};
 
 use super::access::{Body, Root};
-use super::error::{Answer, ApiError, Json};
+use super::error::{ApiError, ApiResult, Json};
 use super::types::{Empty, MemberRelease, Name, Upgrade};
 
 /// Asks all members for their state. This needs no leader.
@@ -18,25 +18,25 @@ pub(super) async fn status(root: Root) -> Json<Cluster> {
     Json(Cluster::clone(&cluster))
 }
 
-pub(super) async fn name(root: Root) -> Answer<Name> {
+pub(super) async fn name(root: Root) -> ApiResult<Name> {
     root.catch_up().await?;
     let status = root.read(calls::status()).await?;
     Ok(Json(Name { name: status.cluster_name }))
 }
 
-pub(super) async fn set_name(root: Root, Body(request): Body<Name>) -> Answer<Name> {
+pub(super) async fn set_name(root: Root, Body(request): Body<Name>) -> ApiResult<Name> {
     root.catch_up().await?;
     root.change(Call::write(Op::SetName(request.name.clone()))).await?;
     Ok(Json(request))
 }
 
-pub(super) async fn finish_upgrade(root: Root, _: Body<Empty>) -> Answer<Upgrade> {
+pub(super) async fn finish_upgrade(root: Root, _: Body<Empty>) -> ApiResult<Upgrade> {
     root.catch_up().await?;
     root.change(Call::RaiseVersion).await?;
     upgrade(root).await.map_err(ApiError::after_change)
 }
 
-pub(super) async fn upgrade(root: Root) -> Answer<Upgrade> {
+pub(super) async fn upgrade(root: Root) -> ApiResult<Upgrade> {
     let (cluster, mut members) = root.read(calls::versions()).await?;
     members.retain(MemberRecord::is_started);
 

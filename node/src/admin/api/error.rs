@@ -8,7 +8,7 @@ use triune_member::api::{AuthError, RequestError, TokenError};
 use super::types::ErrorBody;
 
 /// The result of most handlers.
-pub(super) type Answer<T> = Result<Json<T>, ApiError>;
+pub(super) type ApiResult<T> = Result<Json<T>, ApiError>;
 
 /// A response with status 200 and this body.
 pub(super) struct Json<T>(pub(super) T);

@@ -13,15 +13,15 @@ use tokio::time::timeout;
 use triune_console::Groups;
 use triune_member::Topology;
 use triune_member::api::Call;
-use triune_member::placement::Pace;
+use triune_member::placement::Throttle;
 use triune_transport::{GroupId, NodeId};
 
 use super::access::{Body, Root};
-use super::error::{Answer, ApiError, Json};
-use super::types::{GrowGroups, MoveGroup, RecoverGroup, Recovered, SetPace};
+use super::error::{ApiError, ApiResult, Json};
+use super::types::{GrowGroups, MoveGroup, RecoverGroup, Recovered, SetThrottle};
 
 /// Answers from this member's own state, so that it works without a leader, unless the query asks for more.
-pub(super) async fn list(root: Root, uri: Uri) -> Answer<Groups> {
+pub(super) async fn list(root: Root, uri: Uri) -> ApiResult<Groups> {
     match uri.query() {
         None | Some("linearizable=false") => {}
         Some("linearizable=true") => {
@@ -33,33 +33,33 @@ pub(super) async fn list(root: Root, uri: Uri) -> Answer<Groups> {
     local_groups(&root).await
 }
 
-pub(super) async fn grow(root: Root, Body(request): Body<GrowGroups>) -> Answer<Groups> {
+pub(super) async fn grow(root: Root, Body(request): Body<GrowGroups>) -> ApiResult<Groups> {
     root.await_member_table().await?;
     root.catch_up().await?;
     change_placement(&root, Call::AddDataGroups { total: request.data_groups }).await
 }
 
-pub(super) async fn set_pace(root: Root, Body(request): Body<SetPace>) -> Answer<Groups> {
+pub(super) async fn set_throttle(root: Root, Body(request): Body<SetThrottle>) -> ApiResult<Groups> {
     root.catch_up().await?;
-    let old = root.topology().placement.pace;
-    let new = Pace {
+    let old = root.topology().placement.throttle;
+    let new = Throttle {
         bytes_per_s: request.bytes_per_s.or(old.bytes_per_s),
         is_paused: request.is_paused.unwrap_or(old.is_paused),
     };
     if new == old {
         return local_groups(&root).await;
     }
-    change_placement(&root, Call::SetPace(new)).await
+    change_placement(&root, Call::SetThrottle(new)).await
 }
 
-pub(super) async fn begin_move(root: Root, Body(request): Body<MoveGroup>) -> Answer<Groups> {
+pub(super) async fn begin_move(root: Root, Body(request): Body<MoveGroup>) -> ApiResult<Groups> {
     root.catch_up().await?;
     let topology = root.topology();
     let target = request.to.iter().map(|name| disk_of(&topology, name)).collect::<Result<_, _>>()?;
     change_placement(&root, Call::MoveGroup { group: GroupId(request.group), target }).await
 }
 
-pub(super) async fn recover(root: Root, Body(request): Body<RecoverGroup>) -> Answer<Recovered> {
+pub(super) async fn recover(root: Root, Body(request): Body<RecoverGroup>) -> ApiResult<Recovered> {
     if !request.force {
         return Err(ApiError::bad_request("a recovery can lose records; confirm it with \"force\": true"));
     }
@@ -79,13 +79,13 @@ pub(super) async fn recover(root: Root, Body(request): Body<RecoverGroup>) -> An
 }
 
 /// Makes the call, and answers with the groups after it.
-pub(super) async fn change_placement(root: &Root, call: Call) -> Answer<Groups> {
+pub(super) async fn change_placement(root: &Root, call: Call) -> ApiResult<Groups> {
     tracing::info!(?call, "changing the placement");
     root.change(call).await?;
     local_groups(root).await.map_err(ApiError::after_change)
 }
 
-async fn local_groups(root: &Root) -> Answer<Groups> {
+async fn local_groups(root: &Root) -> ApiResult<Groups> {
     root.api.console.groups().await.map(Json).map_err(ApiError::of_read)
 }
 

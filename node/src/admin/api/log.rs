@@ -3,16 +3,16 @@
 //! They need no leader, because an operator raises the level to learn why there is none.
 
 use super::access::{Body, Root};
-use super::error::{Answer, ApiError, Json};
+use super::error::{ApiError, ApiResult, Json};
 use super::types::{Levels, NewLevel};
 use crate::config::parse_log_level;
 use crate::log_level::LogLevel;
 
-pub(super) async fn level(_: Root) -> Answer<Levels> {
+pub(super) async fn level(_: Root) -> ApiResult<Levels> {
     Ok(describe(installed()?))
 }
 
-pub(super) async fn set_level(_: Root, Body(request): Body<NewLevel>) -> Answer<Levels> {
+pub(super) async fn set_level(_: Root, Body(request): Body<NewLevel>) -> ApiResult<Levels> {
     let log = installed()?;
     let level = parse_log_level(request.level.as_ref().unwrap_or(&log.configured));
     let level = level.map_err(|expected| ApiError::bad_request(format!("invalid level; expected {expected}")))?;

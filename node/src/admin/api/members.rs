@@ -11,7 +11,7 @@ use triune_member::system::MemberRecord;
 use triune_member::{Topology, calls};
 
 use super::access::{Body, Root};
-use super::error::{Answer, ApiError, Json};
+use super::error::{ApiError, ApiResult, Json};
 use super::groups::change_placement;
 use super::types::{Removal, SelectMember};
 
@@ -43,7 +43,7 @@ pub(super) async fn remove(
 }
 
 /// Cancels the removal of a member whose groups are still moving away.
-pub(super) async fn keep(root: Root, Body(request): Body<SelectMember>) -> Answer<Groups> {
+pub(super) async fn cancel_removal(root: Root, Body(request): Body<SelectMember>) -> ApiResult<Groups> {
     root.catch_up().await?;
     let member = find(&root, &request.member).await?;
     change_placement(&root, Call::MemberKeep { member: member.member_id }).await

@@ -8,14 +8,14 @@ use parking_lot::Mutex;
 
 /// The notes about one request. They are shared through its extensions.
 #[derive(Debug, Default)]
-pub(super) struct Notes {
+pub(super) struct AuditContext {
     /// Empty without a login.
     pub(super) user: Bytes,
     /// The JSON of a change. No change of this API has a secret.
     pub(super) body: Option<Bytes>,
 }
 
-impl Notes {
+impl AuditContext {
     /// Returns the notes of a request. A request that is not audited gets notes that nobody reads.
     pub(super) fn of(extensions: &Extensions) -> Arc<Mutex<Self>> {
         extensions.get().cloned().unwrap_or_default()

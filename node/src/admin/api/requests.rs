@@ -3,12 +3,12 @@
 use triune_console::{Hottest, SlowRequests};
 
 use super::access::Root;
-use super::error::{Answer, Json};
+use super::error::{ApiResult, Json};
 
-pub(super) async fn slow(root: Root) -> Answer<SlowRequests> {
+pub(super) async fn slow(root: Root) -> ApiResult<SlowRequests> {
     Ok(Json(root.api.console.slow_requests().await))
 }
 
-pub(super) async fn top(root: Root) -> Answer<Hottest> {
+pub(super) async fn top(root: Root) -> ApiResult<Hottest> {
     Ok(Json(root.api.console.hottest().await))
 }

@@ -12,15 +12,15 @@ use triune_member::calls;
 use triune_transport::GroupId;
 
 use super::access::{Body, Root};
-use super::error::{Answer, ApiError, Json};
+use super::error::{ApiError, ApiResult, Json};
 use super::types::{Empty, MoveSlots, SlotMove, SlotRange, Slots};
 
-pub(super) async fn list(root: Root) -> Answer<Slots> {
+pub(super) async fn list(root: Root) -> ApiResult<Slots> {
     let owners = owners(&root).await?;
     describe(&root, &owners).await
 }
 
-pub(super) async fn begin_move(root: Root, Body(request): Body<MoveSlots>) -> Answer<Slots> {
+pub(super) async fn begin_move(root: Root, Body(request): Body<MoveSlots>) -> ApiResult<Slots> {
     let owners = owners(&root).await?;
     let span = Span::new(request.first..=request.last, GroupId(request.to));
     if !span.is_valid() || request.to as usize >= owners.len() {
@@ -31,13 +31,13 @@ pub(super) async fn begin_move(root: Root, Body(request): Body<MoveSlots>) -> An
     change_goal(&root, Step::Assign(span), &owners).await
 }
 
-pub(super) async fn rebalance(root: Root, _: Body<Empty>) -> Answer<Slots> {
+pub(super) async fn rebalance(root: Root, _: Body<Empty>) -> ApiResult<Slots> {
     let owners = owners(&root).await?;
     change_goal(&root, Step::Rebalance(owners.len() as u32), &owners).await
 }
 
 /// Logs `step`, the command that changes the goal, and answers with the slots after it.
-async fn change_goal(root: &Root, step: Step, owners: &[Option<String>]) -> Answer<Slots> {
+async fn change_goal(root: &Root, step: Step, owners: &[Option<String>]) -> ApiResult<Slots> {
     tracing::info!(?step, "changing the slot map");
     root.change(Call::write(Op::Step(step))).await?;
     describe(root, owners).await.map_err(ApiError::after_change)
@@ -57,7 +57,7 @@ async fn owners(root: &Root) -> Result<Vec<Option<String>>, ApiError> {
     Ok(with_slots.map(|status| name_of(status.leader_disk)).collect())
 }
 
-async fn describe(root: &Root, owners: &[Option<String>]) -> Answer<Slots> {
+async fn describe(root: &Root, owners: &[Option<String>]) -> ApiResult<Slots> {
     let reply = root.read(Call::read::<CacheStore>(Query::Ownership)).await?;
     let Some(CacheReply::Ownership(ownership)) = reply.answer() else { return Err(ApiError::unexpected_reply()) };
     let mut ranges = Vec::new();

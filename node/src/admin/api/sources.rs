@@ -10,10 +10,10 @@ use triune_member::api::Call;
 use triune_txn::source::{self, Op, Report, SourceError};
 
 use super::access::{Body, Root};
-use super::error::{Answer, ApiError, Json};
+use super::error::{ApiError, ApiResult, Json};
 use super::types::{Name, ResumeSource, Retried, SourceStatus};
 
-pub(super) async fn list(root: Root) -> Answer<Vec<SourceStatus>> {
+pub(super) async fn list(root: Root) -> ApiResult<Vec<SourceStatus>> {
     root.catch_up().await?;
     statuses(&root).await
 }
@@ -21,7 +21,7 @@ pub(super) async fn list(root: Root) -> Answer<Vec<SourceStatus>> {
 pub(super) async fn resume(
     root: Root,
     Body(ResumeSource { name, skip }): Body<ResumeSource>,
-) -> Answer<Vec<SourceStatus>> {
+) -> ApiResult<Vec<SourceStatus>> {
     root.catch_up().await?;
     let op = if skip { Op::skip(name.clone()) } else { Op::resume(name.clone()) };
     if !change(&root, op).await? {
@@ -34,7 +34,7 @@ pub(super) async fn resume(
     statuses(&root).await.map_err(ApiError::after_change)
 }
 
-pub(super) async fn retry(root: Root, Body(Name { name }): Body<Name>) -> Answer<Retried> {
+pub(super) async fn retry(root: Root, Body(Name { name }): Body<Name>) -> ApiResult<Retried> {
     root.catch_up().await?;
     let transactions = root.api.sources.retry(&name).await.map_err(|error| match error {
         SourceError::Database(source::Error::Unavailable(_)) => ApiError::outcome_unknown(error.to_string()),
@@ -44,7 +44,7 @@ pub(super) async fn retry(root: Root, Body(Name { name }): Body<Name>) -> Answer
     Ok(Json(Retried { transactions }))
 }
 
-pub(super) async fn forget(root: Root, Body(Name { name }): Body<Name>) -> Answer<Vec<SourceStatus>> {
+pub(super) async fn forget(root: Root, Body(Name { name }): Body<Name>) -> ApiResult<Vec<SourceStatus>> {
     root.catch_up().await?;
     if reports(&root).await?.iter().any(|report| report.name == name && report.is_configured) {
         return Err(ApiError::conflict(format!("remove --source {name} from all members first")));
@@ -58,14 +58,14 @@ pub(super) async fn forget(root: Root, Body(Name { name }): Body<Name>) -> Answe
 /// Returns whether the operation has changed the source's cursor.
 async fn change(root: &Root, op: Op) -> Result<bool, ApiError> {
     let reply = root.change(Call::write(op)).await?;
-    Ok(matches!(reply.answer(), Some(source::Answer::Changed(true))))
+    Ok(matches!(reply.answer(), Some(source::ApiResult::Changed(true))))
 }
 
 async fn reports(root: &Root) -> Result<Vec<Report>, ApiError> {
     root.api.sources.reports().await.map_err(|error| ApiError::unavailable(error.to_string()))
 }
 
-async fn statuses(root: &Root) -> Answer<Vec<SourceStatus>> {
+async fn statuses(root: &Root) -> ApiResult<Vec<SourceStatus>> {
     Ok(Json(reports(root).await?.iter().map(status_of).collect()))
 }
 

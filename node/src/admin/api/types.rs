@@ -28,7 +28,7 @@ pub(crate) mod path {
     pub(crate) const GROUPS_MOVE: &str = "/api/groups/move";
     pub(crate) const GROUPS_RECOVER: &str = "/api/groups/recover";
     pub(crate) const MEMBERS_REMOVE: &str = "/api/members/remove";
-    pub(crate) const MEMBERS_KEEP: &str = "/api/members/keep";
+    pub(crate) const MEMBERS_CANCEL_REMOVAL: &str = "/api/members/cancel-removal";
     pub(crate) const REQUESTS_SLOW: &str = "/api/requests/slow";
     pub(crate) const REQUESTS_TOP: &str = "/api/requests/top";
     pub(crate) const SLOTS: &str = "/api/slots";
@@ -141,7 +141,7 @@ pub(crate) struct GrowGroups {
 /// Changes how groups move. A missing field keeps its value.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-pub(crate) struct SetPace {
+pub(crate) struct SetThrottle {
     pub(crate) bytes_per_s: Option<u64>,
     pub(crate) is_paused: Option<bool>,
 }

@@ -143,7 +143,7 @@ fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
         "Groups whose state is lost and waits for a snapshot",
         status.groups_repairing,
     );
-    page.gauge("triune_groups_asleep", "Idle groups whose replica here is asleep", status.groups_asleep);
+    page.gauge("triune_groups_quiescent", "Idle groups whose replica here is asleep", status.groups_asleep);
     page.gauge(
         "triune_member_condition",
         "This member's speed beside the others: 0 healthy, 1 recovering, 2 slow, 3 stalled",
@@ -178,7 +178,7 @@ fn export_space(page: &mut Page, status: &Status) {
     page.gauge("triune_disk_level", "This member's disk: 0 ample, 1 low, 2 tight, 3 full, 4 dropping behind", own);
     page.gauge("triune_disk_quorum_level", "Writes refused for disk space: 0 none, 1 records, 3 all new data", quorum);
     let is_short = u64::from(status.room.is_short_of_memory());
-    page.gauge("triune_memory_short", "Whether this member is near its memory budget", is_short);
+    page.gauge("triune_memory_pressure", "Whether this member is near its memory budget", is_short);
     if let Some(memory) = status.memory {
         page.gauge("triune_memory_budget_bytes", "Memory that the process may use", memory.budget.0);
         page.gauge("triune_memory_allocated_bytes", "Memory that is allocated and not freed", memory.allocated_bytes);

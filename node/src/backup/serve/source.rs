@@ -84,14 +84,14 @@ pub(super) struct Response {
 pub(super) struct BackupSource {
     member_client: Arc<MemberClient>,
     groups: Vec<GroupId>,
-    answers: FirstAnswers,
+    answers: CachedResponses,
     /// Exists from the view to the close. It is shared because reads run on other threads.
     reader: Arc<Mutex<Option<Reader>>>,
 }
 
 /// The first answer to each step, kept because the relay may repeat a request.
 #[derive(Default)]
-struct FirstAnswers {
+struct CachedResponses {
     freeze: OnceCell<Response>,
     view: OnceCell<Response>,
     release: OnceCell<Response>,
@@ -113,7 +113,7 @@ impl BackupSource {
         Self {
             member_client: Arc::clone(member_client),
             groups,
-            answers: FirstAnswers::default(),
+            answers: CachedResponses::default(),
             reader: Arc::default(),
         }
     }

@@ -66,7 +66,7 @@ impl Backup {
     fn verify(mut file: File, identities: Option<&Identities>) -> anyhow::Result<Self> {
         let bytes = file.metadata()?.len();
         file.rewind()?;
-        let is_encrypted = encryption::is_encrypted(&read_piece(&mut file)?);
+        let is_encrypted = encryption::is_encrypted(&read_chunk(&mut file)?);
         file.rewind()?;
         let reader: Box<dyn ReadSeek> =
             if is_encrypted { Box::new(decrypt(file, identities)?) } else { Box::new(file) };
@@ -118,13 +118,13 @@ fn has_archive(bucket: &dyn ObjectStore, name: &str) -> bool {
 /// Copies a stream to a spool file.
 fn spool(stream: &mut dyn Read, identities: Option<&Identities>, dir: &Path) -> anyhow::Result<File> {
     let bar = progress::bar("receiving", Unit::Bytes, None);
-    let mut piece = read_piece(stream)?;
+    let mut chunk = read_chunk(stream)?;
     // A wrong key or a wrong stream must not fail only after hours, or after it has filled the disk.
-    ensure!(!piece.is_empty(), "it is empty; the command that writes it may have failed");
-    if encryption::is_encrypted(&piece) {
-        decrypt(Cursor::new(&piece), identities)?;
+    ensure!(!chunk.is_empty(), "it is empty; the command that writes it may have failed");
+    if encryption::is_encrypted(&chunk) {
+        decrypt(Cursor::new(&chunk), identities)?;
     } else {
-        Verified::recognize(&piece)?;
+        Verified::recognize(&chunk)?;
     }
 
     // A failure must not leave a new directory behind, so none is created.
@@ -132,19 +132,19 @@ fn spool(stream: &mut dyn Read, identities: Option<&Identities>, dir: &Path) -> 
     let dir = dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(&dir);
     let unwritable = || format!("cannot keep a temporary copy in {}", dir.display());
     let mut file = unnamed_file(dir).with_context(unwritable)?;
-    while !piece.is_empty() {
-        file.write_all(&piece).with_context(unwritable)?;
-        bar.inc(piece.len() as u64);
-        piece = read_piece(stream)?;
+    while !chunk.is_empty() {
+        file.write_all(&chunk).with_context(unwritable)?;
+        bar.inc(chunk.len() as u64);
+        chunk = read_chunk(stream)?;
     }
     Ok(file)
 }
 
-/// Reads the next [`PIECE_BYTES`], or all that is left.
-fn read_piece(stream: &mut dyn Read) -> io::Result<Vec<u8>> {
-    let mut piece = Vec::with_capacity(PIECE_BYTES);
-    stream.take(PIECE_BYTES as u64).read_to_end(&mut piece)?;
-    Ok(piece)
+/// Reads the next [`CHUNK_BYTES`], or all that is left.
+fn read_chunk(stream: &mut dyn Read) -> io::Result<Vec<u8>> {
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    stream.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
+    Ok(chunk)
 }
 
 /// Creates a file and removes its name. Some file systems lack `O_TMPFILE`, which does both at once.
@@ -182,4 +182,4 @@ impl Seek for TrackedFile<'_> {
 }
 
 /// The first piece has the whole header of an encrypted file, even with hundreds of recipients.
-const PIECE_BYTES: usize = 1 << 20;
+const CHUNK_BYTES: usize = 1 << 20;

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use triune_console::{Groups, Share};
+use triune_console::{Groups, MemberLoad};
 use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS, MEMBERS_MAX};
 
 use super::follow::follow;
@@ -101,7 +101,7 @@ fn plan(groups: &Groups, total: u32) -> String {
 }
 
 /// Warns unless the members are spread over enough zones. The planner counts a member without a zone as a zone of its own.
-fn zone_warning(members: &[Share]) -> Option<String> {
+fn zone_warning(members: &[MemberLoad]) -> Option<String> {
     let staying = members.iter().filter(|it| it.is_started && !it.is_leaving);
     let zones = BTreeSet::from_iter(staying.clone().filter_map(|it| it.zone.as_deref()));
     let without = Vec::from_iter(staying.filter(|it| it.zone.is_none()).map(|it| it.name.as_str()));
@@ -130,7 +130,7 @@ mod tests {
     fn only_three_zones_on_all_members_cause_no_warning() {
         let warning = |zones: &str| {
             let zone = |zone: char| Some(zone.to_string()).filter(|zone| zone != "-");
-            let share = |it| Share { name: "m".into(), zone: zone(it), is_started: true, ..Share::default() };
+            let share = |it| MemberLoad { name: "m".into(), zone: zone(it), is_started: true, ..MemberLoad::default() };
             zone_warning(&Vec::from_iter(zones.chars().map(share))).unwrap_or_default()
         };
         assert!(warning("---").starts_with("no member"));

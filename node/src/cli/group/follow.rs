@@ -28,7 +28,7 @@ pub(in crate::cli) async fn follow_with(
     mut groups: Groups,
     is_done: impl Fn(&Groups) -> bool,
 ) -> anyhow::Result<Groups> {
-    let mut display = MoveDisplay { bar: progress::bar(label, Unit::Count("moves"), Some(0)), obstacle: None };
+    let mut display = MoveDisplay { bar: progress::bar(label, Unit::Count("moves"), Some(0)), blocked_reason: None };
     let mut answered_at = Instant::now();
     while !is_done(&groups) {
         display.update(&groups);
@@ -48,7 +48,7 @@ pub(in crate::cli) async fn follow_with(
 struct MoveDisplay {
     bar: ProgressBar,
     /// Why a move was blocked at the last update.
-    obstacle: Option<String>,
+    blocked_reason: Option<String>,
 }
 
 impl MoveDisplay {
@@ -59,16 +59,16 @@ impl MoveDisplay {
         self.bar.set_length(total);
         self.bar.set_position(total - left);
 
-        let obstacle = groups.obstacle();
-        self.bar.set_message(obstacle.clone().unwrap_or_else(|| format!("{} left", size(groups.bytes_left()))));
+        let blocked_reason = groups.blocked_reason();
+        self.bar.set_message(blocked_reason.clone().unwrap_or_else(|| format!("{} left", size(groups.bytes_left()))));
         // The log of a script has no bar, but needs the reason too.
-        if let Some(reason) = &obstacle
-            && obstacle != self.obstacle
+        if let Some(reason) = &blocked_reason
+            && blocked_reason != self.blocked_reason
             && !progress::is_visible()
         {
             eprintln!("{reason}");
         }
-        self.obstacle = obstacle;
+        self.blocked_reason = blocked_reason;
     }
 }
 

@@ -11,7 +11,7 @@ mod recover;
 use std::process::ExitCode;
 
 use clap::Subcommand;
-use triune_console::{Group, Groups, Share};
+use triune_console::{Group, Groups, MemberLoad};
 use triune_member::settings::positive_size;
 
 use self::follow::follow;
@@ -20,7 +20,7 @@ use super::client::Target;
 use super::listing::Format;
 use super::output::print_line;
 use super::table::Table;
-use crate::admin::api::types::{MoveGroup, SetPace, path};
+use crate::admin::api::types::{MoveGroup, SetThrottle, path};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
@@ -78,7 +78,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
         Action::Throttle { rate, pause, resume, target } => {
             // `None` keeps the present value.
             let is_paused = (pause || resume).then_some(pause);
-            pace(&target, SetPace { bytes_per_s: rate, is_paused }).await?.summary()
+            throttle(&target, SetThrottle { bytes_per_s: rate, is_paused }).await?.summary()
         }
         Action::Move { group, to, no_wait, target } => move_group(&target, group, to, no_wait).await?,
         Action::Recover(options) => recover::run(options).await?,
@@ -90,14 +90,14 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
 /// Returns the groups once all members have started and nothing is to move.
 async fn wait_until_balanced(admin: &mut AdminClient) -> anyhow::Result<Groups> {
     let groups: Groups = admin.get(path::GROUPS_LINEARIZABLE).await?;
-    for Share { id, name, .. } in groups.members.iter().filter(|member| !member.is_started) {
+    for MemberLoad { id, name, .. } in groups.members.iter().filter(|member| !member.is_started) {
         eprintln!("waiting for {} to start", if name.is_empty() { id } else { name });
     }
     let is_done = |groups: &Groups| groups.is_balanced && groups.members.iter().all(|member| member.is_started);
     follow(admin, "balancing", groups, is_done).await
 }
 
-async fn pace(target: &Target, request: SetPace) -> anyhow::Result<Groups> {
+async fn throttle(target: &Target, request: SetThrottle) -> anyhow::Result<Groups> {
     let mut admin = AdminClient::new(target);
     // Only showing the pace needs no leader.
     if request.bytes_per_s.is_none() && request.is_paused.is_none() {
@@ -123,7 +123,7 @@ async fn move_group(target: &Target, number: u32, to: Vec<String>, no_wait: bool
 fn describe(groups: &Groups) -> String {
     let mut text = Table::of(Group::COLUMNS, groups.groups.iter().map(Group::cells)).to_string();
     if groups.data().next().is_some() {
-        text = format!("{text}\n\n{}", Table::of(Share::COLUMNS, groups.members.iter().map(Share::cells)));
+        text = format!("{text}\n\n{}", Table::of(MemberLoad::COLUMNS, groups.members.iter().map(MemberLoad::cells)));
     }
     format!("{text}\n\n{}", groups.summary())
 }

@@ -1,7 +1,7 @@
 //! What the `member` commands do in a cluster with data groups. There, a removal first *drains* the member: its groups
 //! move to others, which can take hours. etcd's API cannot show that, so these steps use the admin API.
 //!
-//! A *data group* is a replicated log with only queue partitions, on some of the members. `Share` is a member's row in
+//! A *data group* is a replicated log with only queue partitions, on some of the members. `MemberLoad` is a member's row in
 //! the admin API's list of groups.
 //!
 //! ```text
@@ -10,7 +10,7 @@
 //! ```
 
 use anyhow::{Context as _, bail, ensure};
-use triune_console::{Groups, Share};
+use triune_console::{Groups, MemberLoad};
 use triune_kv::pb::etcdserverpb::Member;
 
 use super::{MemberList, Server, id_text, label, list_without};
@@ -62,7 +62,7 @@ impl PlacementClient {
     }
 
     pub(super) fn is_leaving(&self, member: &Member) -> bool {
-        share_of(&self.groups, member).is_some_and(|share| share.is_leaving)
+        load_of(&self.groups, member).is_some_and(|share| share.is_leaving)
     }
 
     pub(super) fn has_zones(&self) -> bool {
@@ -70,9 +70,9 @@ impl PlacementClient {
     }
 
     /// Cancels the member's removal.
-    pub(super) async fn keep(&mut self, member: &Member) -> anyhow::Result<()> {
-        self.groups = self.admin.post(path::MEMBERS_KEEP, &select(member)).await?;
-        ensure!(share_of(&self.groups, member).is_some(), "{} is already removed", label(member));
+    pub(super) async fn cancel_removal(&mut self, member: &Member) -> anyhow::Result<()> {
+        self.groups = self.admin.post(path::MEMBERS_CANCEL_REMOVAL, &select(member)).await?;
+        ensure!(load_of(&self.groups, member).is_some(), "{} is already removed", label(member));
         Ok(())
     }
 
@@ -109,9 +109,9 @@ impl PlacementClient {
             Err(_) if list_without(&target, &before, leaving).await.is_some() => Ok(Groups::default()),
             Err(error) => Err(error),
         };
-        let has_ended = |groups: &Groups| leaving.iter().filter_map(|it| share_of(groups, it)).all(|it| !it.is_leaving);
+        let has_ended = |groups: &Groups| leaving.iter().filter_map(|it| load_of(groups, it)).all(|it| !it.is_leaving);
         let groups = follow_with(poll, "draining", self.groups, has_ended).await?;
-        if let Some(kept) = leaving.iter().find(|member| share_of(&groups, member).is_some()) {
+        if let Some(kept) = leaving.iter().find(|member| load_of(&groups, member).is_some()) {
             bail!("{} stays: its removal was cancelled, or too few voters would be running without it", label(kept));
         }
         let after = super::wait_until_removed(&target, &before, leaving).await;
@@ -129,7 +129,7 @@ impl PlacementClient {
             begun.push(member);
             if let Err(error) = self.begin(member).await {
                 for member in begun {
-                    if let Err(error) = self.keep(member).await {
+                    if let Err(error) = self.cancel_removal(member).await {
                         eprintln!("warning: cannot cancel the removal of {}: {error:#}", label(member));
                     }
                 }
@@ -147,7 +147,7 @@ impl PlacementClient {
         } else if let Some(share) = self.groups.members.iter_mut().find(|share| share.id == removal.id) {
             share.is_leaving = true;
         } else {
-            self.groups.members.push(Share { id: removal.id, is_leaving: true, ..Share::default() });
+            self.groups.members.push(MemberLoad { id: removal.id, is_leaving: true, ..MemberLoad::default() });
         }
         Ok(())
     }
@@ -157,6 +157,6 @@ fn select(member: &Member) -> SelectMember {
     SelectMember { member: format!("0x{}", id_text(member.id)) }
 }
 
-fn share_of<'a>(groups: &'a Groups, member: &Member) -> Option<&'a Share> {
+fn load_of<'a>(groups: &'a Groups, member: &Member) -> Option<&'a MemberLoad> {
     groups.members.iter().find(|share| share.id == id_text(member.id))
 }

@@ -97,7 +97,7 @@ pub(super) async fn run(action: MemberAction) -> anyhow::Result<ExitCode> {
         MemberAction::List(common) => list(common).await,
         MemberAction::Add(add) => self::add(*add).await,
         MemberAction::Remove { change, cancel: false } => remove(change).await,
-        MemberAction::Remove { change, cancel: true } => keep(change).await,
+        MemberAction::Remove { change, cancel: true } => cancel_removal(change).await,
         MemberAction::Promote(change) => promote(change).await,
         MemberAction::Update(update) => self::update(update).await,
         MemberAction::Set(options) => set::run(options).await,
@@ -196,13 +196,13 @@ async fn remove(Change { member, common }: Change) -> anyhow::Result<()> {
     common.report(&after, &message)
 }
 
-async fn keep(Change { member, common }: Change) -> anyhow::Result<()> {
+async fn cancel_removal(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
     let placement =
         PlacementClient::find(&server, &common.target).await?.filter(|placement| placement.is_leaving(&member));
     let mut placement = placement.with_context(|| format!("found no removal of {} to cancel", label(&member)))?;
-    placement.keep(&member).await?;
+    placement.cancel_removal(&member).await?;
     common.report(&server.members().await?, &format!("{} stays", title(&member)))
 }
 

@@ -63,7 +63,7 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
     if let Some(placement) = &mut placement {
         for member in &kept {
             if placement.is_leaving(member) {
-                placement.keep(member).await?;
+                placement.cancel_removal(member).await?;
                 changes.push(format!("member {} stays; its removal is cancelled", label(member)));
             }
         }

@@ -159,9 +159,10 @@ fn send(
     for result in client.call(&request)?.responses.into_iter().flat_map(|topic| topic.partition_responses) {
         // The outcome is unknown if the partition has moved to other members meanwhile. The sequence numbers make a
         // repeat safe.
-        let may_repeat = matches!(result.error_code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::REQUEST_TIMED_OUT);
+        let is_retriable =
+            matches!(result.error_code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::REQUEST_TIMED_OUT);
         match check(result.error_code, result.error_message).with_context(|| format!("partition {}", result.index)) {
-            Err(error) if may_repeat => rejected.push(((topic.into(), result.index), error)),
+            Err(error) if is_retriable => rejected.push(((topic.into(), result.index), error)),
             result => result?,
         }
     }

@@ -142,11 +142,11 @@ async fn set(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
 
 /// Prints the difference between two results of [`describe_permissions`].
 fn print_changes(before: &BTreeSet<String>, after: &BTreeSet<String>) {
-    for right in after.difference(before) {
-        print_line(&format!("granted {right}"));
+    for permission in after.difference(before) {
+        print_line(&format!("granted {permission}"));
     }
-    for right in before.difference(after) {
-        print_line(&format!("revoked {right}"));
+    for permission in before.difference(after) {
+        print_line(&format!("revoked {permission}"));
     }
 }
 

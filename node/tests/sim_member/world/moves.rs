@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use triune_consensus::MachineInput;
 use triune_member::api::{self, Call, Request, RequestError, RequestId};
-use triune_member::placement::{Pace, is_data_group};
+use triune_member::placement::{Throttle, is_data_group};
 use triune_member::testing::Member;
 use triune_storage::{Position, StreamBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -79,9 +79,9 @@ impl World {
             _ if table.data_groups() < self.moves.total => {
                 (Call::AddDataGroups { total: self.moves.total }, OF_MOVES[0])
             }
-            _ if self.quiet && table.pace.is_paused => (Call::SetPace(Pace::default()), "pace set"),
+            _ if self.quiet && table.throttle.is_paused => (Call::SetThrottle(Throttle::default()), "pace set"),
             Some(_) if !self.quiet && self.rng.below(12) == 0 => {
-                (Call::SetPace(Pace { bytes_per_s: Some(1 << 20), is_paused: self.rng.coin() }), "pace set")
+                (Call::SetThrottle(Throttle { bytes_per_s: Some(1 << 20), is_paused: self.rng.coin() }), "pace set")
             }
             Some(&(&group, row)) if !self.quiet => {
                 self.rng.shuffle(&mut disks);
@@ -103,7 +103,7 @@ impl World {
         if let Ok(Reply::Other(api::Reply::Placement(status))) = result
             && status.groups[0].leader == Some(self.nodes[n].id)
         {
-            self.moves.is_balanced = status.is_balanced && !status.pace.is_paused;
+            self.moves.is_balanced = status.is_balanced && !status.throttle.is_paused;
         }
     }
 

@@ -208,7 +208,7 @@ impl Frontend {
             || overview.next_vote().is_some();
         let is_balanced =
             !are_voters_changing && groups.iter().all(|group| group.target.is_none() && group.wait.is_none());
-        PlacementStatus { groups, pace: table.pace, is_balanced }
+        PlacementStatus { groups, throttle: table.throttle, is_balanced }
     }
 
     /// The space that groups may take on a disk. This member has none while it is full, or has refused a copy.

@@ -186,7 +186,7 @@ impl Overview<'_> {
         let data = Plan::new(&self.hosts, &self.data, DATA_VOTERS);
         // While an operator has paused the planner, it makes only the necessary moves. The leader of group 0 counts as
         // leading one more global group.
-        if self.table.pace.is_paused { [global, data] } else { [global.balanced(self.leader), data.balanced(None)] }
+        if self.table.throttle.is_paused { [global, data] } else { [global.balanced(self.leader), data.balanced(None)] }
     }
 }
 

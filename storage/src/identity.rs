@@ -72,7 +72,7 @@ pub struct Identity {
     #[prost(uint32, repeated, tag = "15")]
     pub stores: Vec<u32>,
     /// The oldest cluster version that the build which created the directory could read. A build that no longer reads
-    /// this one refuses the directory before it opens any other file.
+    /// this one rejects the directory before it opens any other file.
     #[prost(uint32, tag = "16")]
     pub format: u32,
     /// Whether the log has been created. If it is then missing, the member has lost its votes.
@@ -123,8 +123,8 @@ pub enum IdentityError {
          the earlier build"
     )]
     Outdated { found: u16, supported: u16 },
-    /// The file is damaged. Set the directory aside and rejoin with a new disk id.
-    #[error("identity: the file is damaged; move the data directory aside and start with an empty one")]
+    /// The file is corrupt. Set the directory aside and rejoin with a new disk id.
+    #[error("identity: the file is corrupt; move the data directory aside and start with an empty one")]
     Corrupt,
 }
 
@@ -225,7 +225,7 @@ impl Identity {
         if crc32c::crc32c_append(crc32c::crc32c(head), body) != crc {
             return Err(IdentityError::Corrupt);
         }
-        // Checked after the checksum, so that a flipped bit is reported as damage.
+        // Checked after the checksum, so that a flipped bit is reported as corruption.
         if version < VERSION {
             return Err(IdentityError::Outdated { found: version, supported: VERSION });
         }
@@ -241,7 +241,7 @@ fn array<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], IdentityErr
 const MAGIC: &[u8; 8] = b"TRIUNEID";
 const VERSION: u16 = 3;
 const HEADER_BYTES: usize = 20;
-/// The largest identity file, which is enough for a few hundred members. A longer one counts as damaged.
+/// The largest identity file, which is enough for a few hundred members. A longer one counts as corrupt.
 const BYTES_MAX: u64 = 1 << 20;
 
 #[cfg(test)]

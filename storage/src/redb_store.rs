@@ -3,8 +3,9 @@
 //! Each [`Table`] is a redb table, and each batch a redb transaction. A commit takes two syncs (redb's quick repair),
 //! so that reopening the file needs no repair.
 //!
-//! A stored value is `CRC32C(table, key, value) little-endian ‖ value`, so a damaged value is reported and never served.
-//! Damage to the tree around the values could hide rows, so opening the store verifies redb's checksum of every page.
+//! A stored value is `CRC32C(table, key, value) little-endian ‖ value`, so a corrupt value is reported and never
+//! served. Corruption to the tree around the values could hide rows, so opening the store verifies redb's checksum of
+//! every page.
 //!
 //! 1. A failed commit poisons the store, unless the disk was full. In that case redb can no longer read, so it is
 //!    reopened in place, as after a crash, and later commits proceed normally.
@@ -64,7 +65,7 @@ impl RedbStore {
     /// It reads every page that is in use.
     ///
     /// # Errors
-    /// [`StoreError::Disk`], or [`StoreError::Engine`] if the file is damaged or not a store.
+    /// [`StoreError::Disk`], or [`StoreError::Engine`] if the file is corrupt or not a store.
     pub fn open(disk: &dyn Disk, path: &str, config: RedbConfig) -> Result<Self, StoreError> {
         let exists = match disk.open(path, OpenMode::Read) {
             Ok(_) => true,

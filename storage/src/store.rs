@@ -25,9 +25,9 @@ pub enum StoreError {
     #[error("store: {0}")]
     Disk(#[from] DiskError),
     /// A value fails its checksum, cannot be decoded or is missing. Restore the data from another copy.
-    #[error("store: a value of table {table} is damaged or missing")]
+    #[error("store: a value of table {table} is corrupt or missing")]
     Corrupt {
-        /// The table of the damaged value.
+        /// The table of the corrupt value.
         table: u8,
     },
     /// An earlier commit failed; nothing more is written until the store is opened again.

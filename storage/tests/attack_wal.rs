@@ -214,7 +214,7 @@ impl Bench {
                 Err(error) => panic!("seed {}: {error}", self.seed),
             }
         };
-        assert!(!found.is_faulty(), "seed {}: nothing was damaged: {found:#?}", self.seed);
+        assert!(!found.is_faulty(), "seed {}: nothing was corrupt: {found:#?}", self.seed);
         assert_eq!(found.verdicts.batches_faulty, 0, "seed {}", self.seed);
         let picture = self.pictures.iter().rposition(|p| holds(p, &self.now, &wal, &found));
         let Some(picture) = picture else {

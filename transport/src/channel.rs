@@ -1,8 +1,7 @@
-//! Channels, lanes and link sessions: how traffic between two members is kept apart.
+//! Channels, lanes and link sessions: how traffic between two members is multiplexed.
 //!
-//! A *channel* orders frames, and a *lane* is a connection. The channels of the main lane take turns, also within a
-//! large frame, so none waits for the backlog of another. Snapshots have their own connection. A *link session* is a
-//! run of frames on one lane in which none was lost.
+//! A [`Channel`] orders frames, and a [`Lane`] is a connection. The channels of the main lane are interleaved, even
+//! within a large frame, which avoids head-of-line blocking. Snapshots have their own connection.
 
 /// A numbered stream of frames between two members.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -14,7 +13,7 @@ pub enum Channel {
     Vote = 1,
     /// Log replication.
     Log = 2,
-    /// Commands forwarded to the leader, and their refusals.
+    /// Commands forwarded to the leader, and their rejections.
     Forward = 3,
     /// Snapshot chunks, on a connection of their own.
     Bulk = 4,

@@ -1,8 +1,8 @@
 //! A conformance suite for [`Transport`] implementations.
 //!
-//! Implement [`World`] and run each case through [`transport_contract!`](crate::transport_contract).
-//! A case names no runtime: it awaits [`Transport::recv`] and [`World::pause`], so a real network runs
-//! it under a runtime and a simulated one under a poll-only executor in virtual time.
+//! Implement [`World`] and run each case through [`transport_contract!`](crate::transport_contract). A case is
+//! runtime-agnostic: it awaits [`Transport::recv`] and [`World::pause`], so a real network runs it under a runtime and
+//! a simulated one under a poll-only executor in virtual time.
 //!
 //! For a [`Network`](crate::Network), also implement [`Hosts`] and run [`network_contract!`](crate::network_contract).
 //!
@@ -10,10 +10,8 @@
 //! 2. All events pass through one checker, which verifies the order of sessions and frames.
 //! 3. A case panics at the first violation.
 //!
-//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. A
-//! *session* is a run of frames on one lane in which none was lost. An *end* is one member's transport, and the
-//! comments name ends by their ids: 1, 2 and 3.
-#![allow(clippy::panic, reason = "a test suite says what is wrong by panicking")]
+//! The comments refer to endpoints by their IDs: 1, 2 and 3.
+#![allow(clippy::panic, reason = "a test suite reports failures by panicking")]
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -39,27 +37,27 @@ const PAUSES_MAX: usize = 20_000;
 /// The network under test. Each call of [`World::ends`] begins a new one.
 #[async_trait(?Send)]
 pub trait World {
-    /// One member's end.
+    /// One member's endpoint.
     type End: Transport;
 
     /// Creates a fault-free network with endpoints 1 to `n`, which connect to each other.
     async fn ends(&mut self, n: u64) -> Vec<Self::End>;
 
-    /// Ends the sessions between two of the ends, both ways, until [`World::heal`].
+    /// Disconnects two endpoints in both directions until [`World::heal`].
     async fn cut(&mut self, ends: &[Self::End], a: NodeId, b: NodeId);
 
     /// Lets the two endpoints reconnect.
     async fn heal(&mut self, ends: &[Self::End], a: NodeId, b: NodeId);
 
-    /// Lets the network work for a moment: about a millisecond.
+    /// Lets the network run for about a millisecond.
     async fn pause(&mut self);
 
-    /// The size of the largest frame the ends take.
+    /// The size of the largest frame that the endpoints accept.
     fn frame_bytes_max(&self) -> usize;
 }
 
-/// Makes one `#[test]` of each case: `transport_contract!(run)`, where `run!(case)` is a macro whose expansion, given
-/// the path of a case, makes a [`World`](crate::contract::World) and runs the case on it to its end.
+/// Generates one `#[test]` for each case: `transport_contract!(run)`, where `run!(case)` is a macro whose expansion,
+/// given the path of a case, creates a [`World`](crate::contract::World) and runs the case on it to completion.
 #[macro_export]
 macro_rules! transport_contract {
     ($run:ident) => {
@@ -88,7 +86,7 @@ macro_rules! transport_contract {
     };
 }
 
-/// Two ends; 1 sends numbered frames on three channels at once, 2 receives them.
+/// 1 sends numbered frames on three channels concurrently, and 2 receives them.
 pub async fn frames_arrive_in_order_once_without_gap<W: World>(world: &mut W) {
     const FRAMES: u64 = 1_000;
     let ends = world.ends(2).await;
@@ -109,7 +107,7 @@ pub async fn frames_arrive_in_order_once_without_gap<W: World>(world: &mut W) {
         } else if let Some(event) = polled_once(b.recv()).await {
             checker.on_some(b, event);
         } else {
-            // Not linked yet, or all is on its way.
+            // Not connected yet, or all frames are in flight.
             tries += 1;
             assert!(tries < PAUSES_MAX, "no frame is accepted");
             world.pause().await;
@@ -123,7 +121,7 @@ pub async fn frames_arrive_in_order_once_without_gap<W: World>(world: &mut W) {
     close(ends).await;
 }
 
-/// The empty frame, a small one and the largest, on each of the five channels.
+/// The empty frame, a small one and the largest, on each channel.
 pub async fn every_channel_carries_frames_of_any_size<W: World>(world: &mut W) {
     let max = world.frame_bytes_max();
     let ends = world.ends(2).await;
@@ -140,7 +138,7 @@ pub async fn every_channel_carries_frames_of_any_size<W: World>(world: &mut W) {
     close(ends).await;
 }
 
-/// Each cut ends the session; each heal begins a larger one.
+/// Each disconnect ends the session, and each reconnect begins one with a higher number.
 pub async fn sessions_rise_across_cuts<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
@@ -171,13 +169,13 @@ pub async fn a_full_queue_hands_the_frame_back_and_loses_nothing<W: World>(world
     close(ends).await;
 }
 
-/// While the log queue refuses, heartbeats and votes are still taken, and arrive.
+/// While the log queue is full, heartbeats and votes are still accepted, and arrive.
 pub async fn a_full_log_queue_does_not_block_heartbeats<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
     let logs = fill_queue(world, a, b.local()).await;
     for channel in [Channel::Heartbeat, Channel::Vote, Channel::Forward] {
-        assert_eq!(a.send(b.local(), channel, numbered(0, 8)), Ok(()), "{channel:?} beside a full log queue");
+        assert_eq!(a.send(b.local(), channel, numbered(0, 8)), Ok(()), "{channel:?} despite a full log queue");
     }
     let mut checker = EventChecker::default();
     for channel in [Channel::Heartbeat, Channel::Vote, Channel::Forward] {
@@ -187,10 +185,10 @@ pub async fn a_full_log_queue_does_not_block_heartbeats<W: World>(world: &mut W)
     close(ends).await;
 }
 
-/// 2 does not receive and its queue is full; 3 hears 1, and 1 hears 3, all the same.
+/// 2 does not receive and its queue is full, but 1 and 3 can still communicate.
 pub async fn a_blocked_peer_does_not_block_another<W: World>(world: &mut W) {
     let ends = world.ends(3).await;
-    let [a, b, c] = &ends[..] else { panic!("three ends were asked for") };
+    let [a, b, c] = &ends[..] else { panic!("expected three endpoints") };
     let stuffed = fill_queue(world, a, b.local()).await;
     let mut at_a = EventChecker::default();
     let mut at_b = EventChecker::default();
@@ -205,7 +203,7 @@ pub async fn a_blocked_peer_does_not_block_another<W: World>(world: &mut W) {
     close(ends).await;
 }
 
-/// During a cut sends are refused; after it frames flow again, both ways, under new sessions.
+/// During a partition sends are rejected; after it frames flow again, both ways, under new sessions.
 pub async fn links_come_back_after_a_cut<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
@@ -249,7 +247,7 @@ pub async fn an_end_that_shuts_down_delivers_what_it_accepted<W: World>(world: &
     close(ends).await;
 }
 
-/// After its shutdown an end refuses frames as closed, and its receiver ends.
+/// After its shutdown an endpoint rejects frames as closed, and its receiver ends.
 pub async fn a_shut_down_end_takes_and_gives_nothing<W: World>(world: &mut W) {
     let ends = world.ends(2).await;
     let (a, b) = pair(&ends);
@@ -262,8 +260,8 @@ pub async fn a_shut_down_end_takes_and_gives_nothing<W: World>(world: &mut W) {
     while let Some(event) = a.recv().await {
         checker.on(event);
     }
-    assert_eq!(a.recv().await, None, "the end stays the end");
-    assert_eq!(a.recv_many(&mut Vec::new(), 8).await, 0, "for many as for one");
+    assert_eq!(a.recv().await, None, "a closed receiver stays closed");
+    assert_eq!(a.recv_many(&mut Vec::new(), 8).await, 0, "recv_many behaves like recv");
     a.shutdown(0).await;
     close(ends).await;
 }
@@ -279,7 +277,7 @@ pub async fn the_unknown_and_the_self_are_rejected<W: World>(world: &mut W) {
     close(ends).await;
 }
 
-/// One byte above the limit comes back and harms no session.
+/// A frame one byte above the limit is returned, and the session is unaffected.
 pub async fn too_large_a_frame_is_rejected_alone<W: World>(world: &mut W) {
     let large = Bytes::from(vec![0; world.frame_bytes_max() + 1]);
     let ends = world.ends(2).await;
@@ -293,7 +291,7 @@ pub async fn too_large_a_frame_is_rejected_alone<W: World>(world: &mut W) {
     close(ends).await;
 }
 
-/// Receives that are dropped after one poll take nothing with them.
+/// Receives that are dropped after one poll lose no events.
 pub async fn a_cancelled_receive_loses_nothing<W: World>(world: &mut W) {
     const FRAMES: u64 = 200;
     let ends = world.ends(2).await;
@@ -403,7 +401,7 @@ impl EventChecker {
 }
 
 fn pair<T>(ends: &[T]) -> (&T, &T) {
-    let [a, b] = ends else { panic!("two ends were asked for, {} came", ends.len()) };
+    let [a, b] = ends else { panic!("expected two endpoints, got {}", ends.len()) };
     (a, b)
 }
 
@@ -415,7 +413,7 @@ fn numbered(n: u64, bytes: usize) -> Bytes {
     frame.freeze()
 }
 
-/// Sends, trying again while the link is not there or its queue is full.
+/// Sends, retrying while the link is down or its queue is full.
 async fn send<W: World>(world: &mut W, from: &W::End, to: NodeId, channel: Channel, mut frame: Bytes) {
     for _ in 0..PAUSES_MAX {
         match from.send(to, channel, frame) {
@@ -432,12 +430,13 @@ const FILL_BYTES: usize = 4 << 10;
 /// Beyond what any queue and the sockets under it may hold.
 const FILL_FRAMES_MAX: u64 = 64 << 10;
 
-/// Fills the log queue from `from` to an end that does not receive, until it stays full. Returns the frames taken.
+/// Fills the log queue from `from` to an endpoint that does not receive, until it stays full. Returns the number of
+/// accepted frames.
 async fn fill_queue<W: World>(world: &mut W, from: &W::End, to: NodeId) -> u64 {
     let mut accepted = 0;
     let mut full = 0;
     let mut unlinked = 0;
-    // The queue may still drain into socket buffers. It counts as full after 50 refusals in a row.
+    // The queue may still drain into socket buffers. It counts as full after 50 consecutive rejections.
     while full < 50 {
         match from.send(to, Channel::Log, numbered(accepted, FILL_BYTES)) {
             Ok(()) => {
@@ -450,7 +449,7 @@ async fn fill_queue<W: World>(world: &mut W, from: &W::End, to: NodeId) -> u64 {
             Err(SendError::NotConnected(_)) => unlinked += 1,
             Err(other) => panic!("from {} to {to}: {other}", from.local()),
         }
-        assert!(unlinked < PAUSES_MAX, "{} never came to reach {to}", from.local());
+        assert!(unlinked < PAUSES_MAX, "{} never connected to {to}", from.local());
         world.pause().await;
     }
     assert!(accepted > 0);

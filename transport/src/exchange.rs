@@ -18,7 +18,7 @@ pub struct Exchange {
 }
 
 impl Exchange {
-    /// For implementations of a transport. `reply` passes the reply to the sender, and must not wait.
+    /// For implementations of a transport. `reply` passes the reply to the sender, and must not block.
     pub fn new(from: String, request: Bytes, reply: impl FnOnce(Bytes) + Send + Sync + 'static) -> Self {
         Self { from, request, reply: Box::new(reply) }
     }
@@ -40,7 +40,7 @@ impl fmt::Debug for Exchange {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ExchangeError {
-    /// The time limit passed. Retry.
+    /// The request timed out. Retry.
     #[error("timed out waiting for the peer")]
     Timeout,
     /// The other end is unreachable or rejected the request. Log the transport's own error, and retry.

@@ -17,8 +17,8 @@
 //! 3. All members of a cluster must use the same kind of network.
 //!
 //! **Proxies.** A member advertises an address that the proxy routes to that member alone. Calls last as long as their
-//! link and may be silent in either direction, so switch off the proxy's timeouts for requests and idle streams. Switch
-//! on its HTTP/2 keepalive in both directions, because a member only notices the death of the proxy. A proxy that
+//! link and may be silent in either direction, so disable the proxy's timeouts for requests and idle streams. Enable
+//! its HTTP/2 keepalive in both directions, because a member only notices the death of the proxy. A proxy that
 //! terminates TLS needs a member's certificate.
 
 use std::error::Error;

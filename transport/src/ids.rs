@@ -5,10 +5,10 @@
 
 use std::fmt;
 
-/// One voter's identity: the *disk id*, a random non-zero `u64` written to the data directory before the first vote.
+/// One voter's identity: the disk ID, a random non-zero `u64` written to the data directory before the first vote.
 ///
-/// A machine that lost its disk draws a new one, so a vote cast by the old disk can never be confused with one cast
-/// by the new. 0 means "nobody" in wire formats and never names a node.
+/// A machine that lost its disk generates a new one, so a vote cast by the old disk can never be confused with one cast
+/// by the new. 0 means "no node" in wire formats and never names a node.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeId(pub u64);
 
@@ -16,7 +16,7 @@ pub struct NodeId(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct GroupId(pub u32);
 
-/// The hash of the sorted (name, disk id) list that formed the cluster; 0 before formation.
+/// The hash of the sorted (name, disk id) list that formed the cluster; 0 before bootstrap.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ClusterId(pub u64);
 

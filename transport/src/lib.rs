@@ -9,7 +9,7 @@
 //! A member binds a [`Network`] to get its [`Transport`], so that it runs on any of them. [`Services`] lets several
 //! parts of a member share that transport.
 //!
-//! **Duties of the embedder.**
+//! **What the application must do.**
 //! 1. Give every member the ids and addresses of its peers.
 //! 2. Call [`Transport::recv`] from one task, promptly: receive queues are bounded, and a full one stops reading.
 //! 3. Treat [`SendError`] as loss: protocols must survive it.
@@ -45,7 +45,7 @@
 //! | `tcp` | `tcp`: framed, checksummed TCP with a handshake and reconnect |
 //! | `tls` | `tcp::Security::Tls`: mutual TLS through rustls, whose types it exposes |
 //! | `grpc` | `grpc`: the protocol of `tcp` inside gRPC calls, for networks that carry only HTTP/2 |
-//! | `contract` | `contract`: what every implementation must do, as tests to run on your own |
+//! | `contract` | `contract`: a conformance suite for implementations |
 
 #![forbid(unsafe_code)]
 

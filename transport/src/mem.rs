@@ -5,17 +5,11 @@
 //! [`Transport::exchange`] needs tokio's timer. Each pair of sender and channel has its own limit in that inbox, in
 //! place of a send queue. No frame of a session is ever lost. Tests end sessions with [`MemNetwork::cut`].
 //!
-//! Inside, the *hub* is the state that all members share, and an *end* is one member's receiving side. An end with a
-//! *sink* passes its events to that callback instead of to `recv`. An *exchange* is a single request and reply.
-//!
 //! 1. Lock order: the hub's table, then one inbox, then whatever its sink locks. A sink must not call the transport. No
 //!    lock is kept across an await.
 //! 2. A session's `Up` enters the inbox before its first frame, and its `Down` after the last.
 //! 3. The main lane is up as soon as the rules of [`Network`] allow it and the link is not cut. The bulk lane comes up
 //!    with its first frame.
-//!
-//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. A
-//! *session* is a run of frames on one lane in which none was lost.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::error::Error;
@@ -38,9 +32,10 @@ use crate::{
 pub struct MemConfig {
     /// Frames a peer may have waiting with one receiver on one channel. Default 4096.
     pub queue_frames_max: usize,
-    /// Bytes a peer may have waiting with one receiver on one channel; an empty queue takes any frame. Default 32 MiB.
+    /// Bytes a peer may have waiting with one receiver on one channel; an empty queue accepts any frame. Default 32
+    /// MiB.
     pub queue_bytes_max: usize,
-    /// The largest frame of an end from [`MemNetwork::join`]. Default 16 MiB, as with TCP.
+    /// The largest frame of an endpoint from [`MemNetwork::join`]. Default 16 MiB, as with TCP.
     pub frame_bytes_max: usize,
 }
 
@@ -50,15 +45,15 @@ impl Default for MemConfig {
     }
 }
 
-/// The hub that knows all ends of one process. Cloning shares it.
+/// The registry of all endpoints in one process. Clones share it.
 ///
-/// As a [`Network`], it takes any string as an address.
+/// As a [`Network`], it accepts any string as an address.
 #[derive(Clone)]
 pub struct MemNetwork {
     hub: Arc<Hub>,
 }
 
-/// One member's end of a [`MemNetwork`]. Dropping it ends its links, like [`Transport::shutdown`].
+/// One member's endpoint in a [`MemNetwork`]. Dropping it closes its links, like [`Transport::shutdown`].
 pub struct MemTransport {
     hub: Arc<Hub>,
     end: Arc<End>,
@@ -76,7 +71,7 @@ impl MemNetwork {
     ///
     /// This is a shortcut for a fixed set of peers. Do not mix it with [`Network::bind`] in one network.
     pub fn join(&self, id: NodeId) -> Option<MemTransport> {
-        // All ends of `join` share one cluster id, and each has its node id as its address.
+        // All endpoints of `join` share one cluster id, and each has its node id as its address.
         let transport = self.add(id, id.to_string(), ClusterId(1), self.hub.config.frame_bytes_max).ok()?;
         let mut table = self.hub.table_mut();
         for peer in table.ids().into_iter().filter(|peer| *peer != id) {
@@ -87,7 +82,7 @@ impl MemNetwork {
         Some(transport)
     }
 
-    /// Breaks the link between two ends, both ways. What was accepted is still delivered, then `Down`.
+    /// Breaks the link between two endpoints in both directions. Accepted frames are still delivered, then `Down`.
     pub fn cut(&self, a: NodeId, b: NodeId) {
         self.cut_one_way(a, b);
         self.cut_one_way(b, a);
@@ -109,7 +104,7 @@ impl MemNetwork {
         }
     }
 
-    /// Adds an end without links.
+    /// Adds an endpoint without links.
     fn add(
         &self,
         id: NodeId,
@@ -177,13 +172,13 @@ impl MemTransport {
         self.end.notify_receiver(self.end.inbox());
     }
 
-    /// The table, or `None` after shutdown: the id may belong to a new end by then.
+    /// The table, or `None` after shutdown: the id may belong to a new endpoint by then.
     fn table_mut(&self) -> Option<RwLockWriteGuard<'_, Table>> {
         let table = self.hub.table_mut();
         table.end(self.end.id).is_some_and(|end| Arc::ptr_eq(end, &self.end)).then_some(table)
     }
 
-    /// Removes this end from the network. Every peer gets `Down`, and its own inbox accepts nothing more.
+    /// Removes this endpoint from the network. Every peer gets `Down`, and its own inbox accepts nothing more.
     fn leave(&self) {
         if let Some(mut table) = self.table_mut() {
             let id = self.end.id;
@@ -338,9 +333,9 @@ struct Hub {
 
 #[derive(Default)]
 struct Table {
-    /// All ends by id. `None` for one that has left.
+    /// All endpoints by id. `None` for one that has left.
     ends: BTreeMap<NodeId, Option<Arc<End>>>,
-    /// Where each end receives exchanges. Removing the entry ends its `recv_exchange`.
+    /// Where each endpoint receives exchanges. Removing the entry ends its `recv_exchange`.
     requests: BTreeMap<NodeId, mpsc::Sender<Exchange>>,
     /// By (from, to): the address at which `from` expects `to`.
     routes: BTreeMap<(NodeId, NodeId), String>,
@@ -365,7 +360,7 @@ struct Inbox {
     events: VecDeque<Event>,
     links: BTreeMap<NodeId, Link>,
     closed: bool,
-    /// The events that the sink has refused, and is offered again first.
+    /// The events that the sink has rejected, and is offered again first.
     offered: Vec<Event>,
 }
 
@@ -419,7 +414,7 @@ impl Hub {
 }
 
 impl Table {
-    /// The ids of all ends, including those that have left.
+    /// The ids of all endpoints, including those that have left.
     fn ids(&self) -> Vec<NodeId> {
         self.ends.keys().copied().collect()
     }
@@ -438,7 +433,7 @@ impl Table {
         self.requests.get(&to).filter(|_| !is_cut).cloned()
     }
 
-    /// The end of `to`, or the reason why `from` cannot open a link to it.
+    /// The endpoint of `to`, or the reason why `from` cannot open a link to it.
     fn linkable(&self, from: NodeId, to: NodeId) -> Result<&End, &'static str> {
         let reached = self.routes.get(&(from, to)).and_then(|addr| self.at(addr));
         let (Some(sender), Some(receiver)) = (self.end(from), reached) else {
@@ -449,7 +444,7 @@ impl Table {
         }
         match [sender, receiver].map(|end| end.cluster.load(Ordering::Relaxed)) {
             _ if receiver.id != to => Err("wrong node id"),
-            // Cluster id 0 means that the end has not formed or joined a cluster.
+            // Cluster id 0 means that the endpoint has not formed or joined a cluster.
             [0, _] | [_, 0] => Err("not in a cluster yet"),
             [ours, theirs] if ours != theirs => Err("wrong cluster"),
             _ => Ok(receiver),
@@ -491,7 +486,7 @@ impl End {
             }
         };
         let event = Event::Frame { from, session, channel, frame };
-        // With no earlier event waiting, the frame can skip the queue. If the sink refuses it, it stays in `offered`.
+        // With no earlier event waiting, the frame can skip the queue. If the sink rejects it, it stays in `offered`.
         if let Some(sink) = self.sink.get()
             && inbox.offered.is_empty()
             && inbox.events.is_empty()
@@ -532,7 +527,7 @@ impl End {
             return;
         };
         let mut offered = std::mem::take(&mut inbox.offered);
-        // Refused events go first, and alone. Later ones stay in `events`, where they count towards the senders'
+        // Rejected events go first, and alone. Later ones stay in `events`, where they count towards the senders'
         // limits.
         if offered.is_empty() {
             let all = inbox.events.len();
@@ -593,6 +588,6 @@ impl Link {
     }
 }
 
-/// Exchanges that may wait for one end.
+/// Exchanges that may wait for one endpoint.
 const EXCHANGES_MAX: usize = 64;
 const UNREACHABLE: &str = "cannot connect";

@@ -8,7 +8,7 @@ use async_trait::async_trait;
 
 use crate::{ClusterId, EventSink, NodeId, Transport};
 
-/// Creates a member's transport. The embedder chooses the network; the member binds it once it knows its identity.
+/// Creates a member's transport. The application chooses the network; the member binds it once it knows its identity.
 ///
 /// The transport implements every method of [`Transport`]. It opens a link to a peer only if
 /// 1. [`Transport::set_peer`] has named the peer and its address,
@@ -23,7 +23,7 @@ pub trait Network: Debug + Send + Sync {
     async fn bind(&self, binding: Binding) -> Result<Arc<dyn Transport>, Box<dyn Error + Send + Sync>>;
 }
 
-/// What a member tells a [`Network`] about itself.
+/// The identity and settings with which a member binds a [`Network`].
 #[derive(Clone)]
 pub struct Binding {
     /// The member's disk id; never 0.
@@ -36,7 +36,7 @@ pub struct Binding {
     pub advertise: String,
     /// The largest frame that is sent or accepted.
     pub frame_bytes_max: usize,
-    /// Seeds the random pauses between attempts to connect.
+    /// Seeds the jitter of the reconnect backoff.
     pub seed: u64,
     /// Receives all events, in place of [`Transport::recv`].
     pub sink: Arc<dyn EventSink>,

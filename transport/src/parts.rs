@@ -1,11 +1,11 @@
 //! [`FrameParts`]: an outgoing frame whose large payloads are shared instead of copied.
 //!
-//! An encoder writes the headers and small payloads into one buffer, and notes where each large payload belongs. The
+//! An encoder writes the headers and small payloads into one buffer, and records where each large payload belongs. The
 //! TCP transport passes the slices to a vectored write.
 
 use bytes::Bytes;
 
-/// The bytes of one frame, as a list of slices. The receiver gets them in one piece.
+/// The bytes of one frame, as a list of slices. The receiver gets them as one buffer.
 ///
 /// A leader sends the same records to each follower. With this type it copies only the headers between them.
 #[derive(Clone, Debug, Default)]
@@ -26,7 +26,7 @@ impl FrameParts {
         Self { own, shared }
     }
 
-    /// Adds `trailer` behind the last byte.
+    /// Appends `trailer`.
     pub fn push(&mut self, trailer: Bytes) {
         self.shared.push((self.own.len(), trailer));
     }

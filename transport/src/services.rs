@@ -5,7 +5,7 @@
 //!  | version | number | zero   | body …
 //!    u16 LE    u16 LE   u32 LE
 //! ```
-//! A *service* is one such part, such as the cache. The frames of replication start with a header of the same layout,
+//! A [`Service`] is one such part, such as the cache. The frames of replication start with a header of the same layout,
 //! use the numbers below 0x100, and go to the default sink.
 
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::{Channel, Event, EventSink, NodeId};
 
 /// An [`EventSink`] that passes each frame of a registered [`Service`] to it, and all other events to a default sink.
 ///
-/// Services get their frames even from a batch that the default sink refuses. The rest of that batch is offered again,
+/// Services get their frames even from a batch that the default sink rejects. The rest of that batch is offered again,
 /// and its connection is not read until then.
 ///
 /// ```
@@ -59,14 +59,15 @@ pub struct ServiceId {
     pub channel: Channel,
 }
 
-/// Receives the frames with one [`ServiceId`]. Its methods must not wait, and must not call the transport.
+/// Receives the frames with one [`ServiceId`]. Its methods must not block, and must not call the transport.
 pub trait Service: Send + Sync + 'static {
-    /// Takes one frame, without its header. A service cannot refuse a frame, so its protocol must limit their number.
+    /// Receives one frame, without its header. A service cannot reject a frame, so its protocol must limit their
+    /// number.
     fn receive(&self, from: NodeId, body: Bytes);
 
     /// Reports that the session which carried this service's frames from `peer` has ended, so some may be lost.
     ///
-    /// The report is repeated each time that the default sink refuses the [`Event::Down`].
+    /// The report is repeated each time that the default sink rejects the [`Event::Down`].
     fn peer_down(&self, _peer: NodeId) {}
 }
 
@@ -187,7 +188,7 @@ mod tests {
         let mut services = Services::new(Arc::new(Full));
         services.register(CACHE, cache.clone());
         services.register(REPAIR, repair.clone());
-        assert!(services.deliver(&mut vec![event(CACHE.channel, CACHE.frame(b"a"))]), "nothing is left to refuse");
+        assert!(services.deliver(&mut vec![event(CACHE.channel, CACHE.frame(b"a"))]), "nothing is left to reject");
 
         let others = vec![
             event(Channel::Log, CACHE.frame(b"another channel")),

@@ -39,16 +39,16 @@ pub struct TransportStats {
     pub bytes_received: u64,
     /// Accepted frames dropped because their connection ended before they were written.
     pub frames_dropped: u64,
-    /// Sends refused because a queue was full.
+    /// Sends rejected because a queue was full.
     pub sends_full: u64,
-    /// Sends refused because the frame exceeded `frame_bytes_max`.
+    /// Sends rejected because the frame exceeded `frame_bytes_max`.
     pub sends_too_large: u64,
     /// Outbound connections established; all but the first of each peer's lane are reconnects.
     pub connects: u64,
-    /// Times a reader stopped because its receiver had no room.
+    /// Times a reader stopped because its receiver was full.
     pub inbox_stalls: u64,
     /// Dials that failed, by reason.
     pub dial_failures: BTreeMap<&'static str, u64>,
-    /// Inbound connections refused or ended for a fault of the other end, by reason.
+    /// Inbound connections rejected or closed because of a peer's error, by reason.
     pub inbound_faults: BTreeMap<&'static str, u64>,
 }

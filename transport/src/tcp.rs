@@ -10,14 +10,11 @@
 //! way. [`exchange`] uses the same port for a single request and response, when only an address is known. See [`codec`]
 //! for the formats. With TLS (see [`Security`]), all of this follows the TLS handshake.
 //!
-//! A *lane* is one of the two connections to a peer, main or bulk. A *session* is the run of frames on one inbound
-//! connection. A *disk id* identifies a member's data directory. The *embedder* is the program that uses this crate.
-//!
 //! 1. Nothing here is global: many transports live in one process, each on the runtime it was bound in.
-//! 2. `send` takes only short locks and never blocks. It writes a single small frame directly if the socket has room;
-//!    the socket's task writes everything else.
+//! 2. `send` takes only short locks and never blocks. It writes a single small frame directly if the socket buffer has
+//!    space; the socket's task writes everything else.
 //! 3. Invalid input closes only the connection that carried it.
-//! 4. Every queue is bounded: out by channel, in by events and bytes, connections and exchanges by number.
+//! 4. Every queue is bounded: outbound by channel, inbound by events and bytes, connections and exchanges by count.
 //! 5. A frame waits for less than 1 MiB of another channel's unsent data, however large its frames or its backlog are.
 //!
 //! ```
@@ -29,7 +26,7 @@
 //! let a = TcpTransport::bind(TcpConfig::new(NodeId(1))).await.unwrap();
 //! let b = TcpTransport::bind(TcpConfig::new(NodeId(2))).await.unwrap();
 //! a.set_peer(NodeId(2), b.local_addr().to_string());
-//! // `b` hears that `a` is there; from its own answer to that, `a` knows as much a moment later.
+//! // `b` sees the connection first; `a` is connected once it receives the handshake reply.
 //! assert!(matches!(b.recv().await, Some(Event::Up { peer: NodeId(1), .. })));
 //! let mut frame = Bytes::from_static(b"append 7");
 //! while let Err(error) = a.send(NodeId(2), Channel::Log, frame) {
@@ -100,7 +97,7 @@ pub mod codec {
     pub use super::hello::{HELLO_BODY_BYTES_MAX, HELLO_HEADER_BYTES, HelloHeader, HelloKind, Open, PROTOCOL_VERSION};
 }
 
-/// One member's end of a TCP network.
+/// One member's endpoint in a TCP network.
 pub struct TcpTransport {
     shared: Arc<Shared>,
     runtime: Handle,
@@ -127,13 +124,13 @@ pub enum BindError {
     #[error("cannot listen on {addr}")]
     Listen {
         addr: SocketAddr,
-        /// What the system said.
+        /// The operating system's error.
         #[source]
         source: io::Error,
     },
 }
 
-/// What the tasks of one transport have in common.
+/// The state that the tasks of one transport share.
 struct Shared {
     config: TcpConfig,
     /// Turns a connection into byte streams: itself with plain TCP, or one for each call with gRPC.
@@ -151,9 +148,9 @@ struct Shared {
     /// The number of the last inbound session.
     sessions: AtomicU64,
     inbox: Arc<Inbox>,
-    /// Where events go: the embedder's sink, or else `inbox`.
+    /// Where events go: the application's sink, or else `inbox`.
     sink: Arc<dyn EventSink>,
-    /// Wakes the readers whose events the sink has refused.
+    /// Wakes the readers whose events the sink has rejected.
     room: Arc<Notify>,
     stats: Counters,
 }
@@ -395,8 +392,8 @@ impl Transport for TcpTransport {
     }
 
     async fn exchange(&self, addr: &str, request: Bytes, within: Duration) -> Result<Bytes, ExchangeError> {
-        // Cluster 0 matches any cluster, so a member of another one can answer and explain the conflict.
-        // Node id 0 accepts whichever member is at the address.
+        // Cluster 0 matches any cluster, so a member of another one can respond and explain the conflict. Node id 0
+        // accepts whichever member is at the address.
         let hello = Hello { cluster: ClusterId(0), payload: request, ..self.shared.hello(NodeId(0)) };
         Ok(dial::exchange_over(self.shared.connect(addr, within), &hello, within).await?.payload)
     }
@@ -420,7 +417,7 @@ impl Transport for TcpTransport {
 }
 
 impl Drop for TcpTransport {
-    /// Without a shutdown first, what waits is lost and connections are cut.
+    /// Without a prior shutdown, queued frames are lost and connections are aborted.
     fn drop(&mut self) {
         for task in self.tasks().drain(..) {
             task.abort();

@@ -1,20 +1,18 @@
-//! The `Transport` trait: what a member needs of a network, and no more.
+//! The `Transport` trait: a member's interface to the network.
 //!
-//! It carries opaque frames on numbered channels and names no message, so a new message never needs a new method.
+//! It carries opaque frames on numbered channels and defines no message types, so a new message never needs a new
+//! method.
 //!
-//! 1. `send` never waits: it queues the frame or hands it back.
+//! 1. `send` never blocks: it queues the frame or returns it.
 //! 2. Per (peer, channel) the frames of one link session arrive in order, once, without gap.
 //! 3. A session ends with its connection, or when an accepted frame is lost. Frames of an ended session are not
 //!    delivered after its [`Event::Down`].
 //! 4. A full queue on one channel blocks no other channel of the same peer, and no other peer.
-//! 5. A frame for the local id, or for an unknown peer, is refused with [`SendError::Unknown`].
+//! 5. A frame for the local id, or for an unknown peer, is rejected with [`SendError::Unknown`].
 //!
-//! The *receiver* observes sessions: `Up`, frames, `Down`, then `Up` with a higher number. Protocols that need loss
+//! The receiver observes sessions: `Up`, frames, `Down`, then `Up` with a higher number. Protocols that need loss
 //! detection (Zab, Sequence Paxos) resynchronise on a new session. Raft needs none for safety, and only probes the peer
 //! again.
-//!
-//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. A
-//! *session* is a run of frames on one lane in which none was lost.
 
 use std::time::Duration;
 
@@ -44,8 +42,8 @@ pub enum Event {
         lane: Lane,
         session: LinkSession,
     },
-    /// The process of `peer` seems to be gone: its session on the main lane has ended, and its address then refused or
-    /// reset a new connection. The hint comes after that session's `Down`, and before the next `Up`.
+    /// The process of `peer` appears to have crashed: its session on the main lane has ended, and its address then
+    /// refused or reset a new connection. The hint comes after that session's `Down`, and before the next `Up`.
     ///
     /// It proves nothing, because a proxy or a firewall can do the same. A machine that loses power causes none, and a
     /// transport need not give any.
@@ -62,16 +60,15 @@ pub enum Event {
     },
 }
 
-/// Where a transport delivers events if the embedder runs a loop of its own and wants no task in between.
+/// Receives events by callback, for an application that runs its own event loop and needs no intermediate task.
 ///
-/// `deliver` is called from wherever events arise, one batch of one connection at a time, several connections at once.
-/// It must not wait.
+/// `deliver` is called on the thread that produces the events, with one batch from one connection. Calls for different
+/// connections can be concurrent. It must not block.
 pub trait EventSink: Send + Sync + 'static {
-    /// Takes all of `events` and returns true, leaving it empty; or returns false and leaves those that it has not
-    /// taken.
+    /// Drains `events` and returns true, or returns false and leaves the events that it did not accept.
     ///
     /// After false the transport waits for [`Transport::resume`], then offers only these again. Other connections
-    /// go on. Decide by what is already queued, never by the size of the batch.
+    /// continue. Decide by what is already queued, never by the size of the batch.
     fn deliver(&self, events: &mut Vec<Event>) -> bool;
 }
 
@@ -79,19 +76,19 @@ pub trait EventSink: Send + Sync + 'static {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SendError {
-    /// The peer's queue for this channel is at its limit. Retry later or drop; the session goes on.
+    /// The peer's queue for this channel is at its limit. Retry later or drop; the session continues.
     #[error("queue full")]
     Full(Bytes),
     /// The peer is not connected. The transport keeps dialling; retry later.
     #[error("peer not connected")]
     NotConnected(Bytes),
-    /// This transport does not know the peer's address. Tell it with [`Transport::set_peer`].
+    /// This transport does not know the peer's address. Set it with [`Transport::set_peer`].
     #[error("peer unknown")]
     Unknown(Bytes),
-    /// The frame exceeds the transport's `frame_bytes_max`. It will never be taken.
+    /// The frame exceeds the transport's `frame_bytes_max`. Do not retry.
     #[error("frame too large: {} bytes", .0.len())]
     TooLarge(Bytes),
-    /// The transport was shut down. Give up.
+    /// The transport was shut down. Do not retry.
     #[error("transport closed")]
     Closed(Bytes),
 }
@@ -112,16 +109,16 @@ impl SendError {
 /// them, and a wrapper around one must forward them.
 #[async_trait]
 pub trait Transport: Send + Sync + 'static {
-    /// This end's id.
+    /// The local node ID.
     fn local(&self) -> NodeId;
 
-    /// Queues `frame` for `to` and returns at once.
+    /// Queues `frame` for `to` and returns immediately.
     ///
     /// # Errors
     /// See [`SendError`]; each variant returns the frame.
     fn send(&self, to: NodeId, channel: Channel, frame: Bytes) -> Result<(), SendError>;
 
-    /// Like [`Transport::send`]. The provided form joins the parts, which an implementation can avoid.
+    /// Like [`Transport::send`]. The default implementation joins the parts, which an override can avoid.
     ///
     /// # Errors
     /// As [`Transport::send`].
@@ -140,7 +137,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Appends up to `max` waiting events to `events`, and waits until there is at least one. Returns how many it
     /// moved. That is 0 only if `max` is 0, or [`Transport::recv`] would return `None`.
     ///
-    /// The provided form moves one event. Override it to move many per wake-up.
+    /// The default implementation moves one event. Override it to move many per wake-up.
     ///
     /// # Cancel safety
     /// Cancel safe: every event is either in `events` or still there for the next call.
@@ -160,10 +157,10 @@ pub trait Transport: Send + Sync + 'static {
     /// id 0 are ignored.
     fn set_peer(&self, _peer: NodeId, _addr: &str) {}
 
-    /// Forgets a peer, ends the sessions to it and drops its queued frames. Links from it stay open.
+    /// Removes a peer, closes the sessions to it and drops its queued frames. Links from it stay open.
     fn remove_peer(&self, _peer: NodeId) {}
 
-    /// Sets the cluster id after formation. New links check it; existing links stay open.
+    /// Sets the cluster id after bootstrap. New links check it; existing links stay open.
     fn set_cluster(&self, _cluster: ClusterId) {}
 
     /// Every known peer, in the order of the ids.
@@ -171,9 +168,9 @@ pub trait Transport: Send + Sync + 'static {
         Vec::new()
     }
 
-    /// Lists the ends whose main lane to this one is open, in the order of the ids, with the addresses that they
-    /// advertise. A link has one direction, so an unknown one can be answered only after [`Transport::set_peer`].
-    /// A transport that overrides that method must override this one too.
+    /// Lists the peers whose main lane to this endpoint is open, in the order of the ids, with the addresses that they
+    /// advertise. A link has one direction, so an unknown one can be answered only after [`Transport::set_peer`]. A
+    /// transport that overrides that method must override this one too.
     fn inbound_peers(&self) -> Vec<(NodeId, String)> {
         Vec::new()
     }
@@ -183,7 +180,7 @@ pub trait Transport: Send + Sync + 'static {
         self.peers().iter().any(|status| status.peer == peer && status.connected)
     }
 
-    /// Reports that the [`EventSink`] has room again, after it refused events. It may be called at any time.
+    /// Reports that the [`EventSink`] has capacity again, after it rejected events. It may be called at any time.
     fn resume(&self) {}
 
     /// Sends one request to the member at `addr` and returns its reply. The two ends need not know each other, or be

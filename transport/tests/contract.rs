@@ -16,7 +16,7 @@ use triune_transport::{Network, NodeId, Transport};
 
 const FRAME_BYTES_MAX: usize = 1 << 20;
 
-/// One network of any kind hangs at most this long; a passing case takes a fraction of a second.
+/// The timeout of each case. A passing one takes a fraction of a second.
 const HUNG: Duration = Duration::from_secs(60);
 
 fn block_on<F: Future>(case: F) {
@@ -108,7 +108,7 @@ fn end(ends: &[TcpTransport], id: NodeId) -> &TcpTransport {
     ends.get(id.0 as usize - 1).unwrap()
 }
 
-/// The own id is ignored by `set_peer`.
+/// The local ID is ignored by `set_peer`.
 fn link(ends: &[TcpTransport], from: NodeId, to: NodeId) {
     end(ends, from).set_peer(to, end(ends, to).local_addr().to_string());
 }

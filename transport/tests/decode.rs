@@ -1,7 +1,7 @@
-//! The decoders against arbitrary and nearly right bytes, under an allocation cap of 16 × the input.
+//! Tests the decoders against arbitrary and almost valid bytes, under an allocation cap of 16 × the input.
 //!
 //! The cap is measured, not trusted: this binary's allocator counts what the running thread holds. One read buffer is
-//! free of charge, because a connection has it before a byte arrives.
+//! exempt, because a connection has it before a byte arrives.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 #![expect(unsafe_code, reason = "counting allocations takes an allocator of our own, which only forwards")]
@@ -50,7 +50,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// Runs `work` and returns the most it held at once.
+/// Runs `work` and returns its peak memory use.
 fn peak<T>(work: impl FnOnce() -> T) -> (T, usize) {
     let before = LIVE.get();
     PEAK.set(before);
@@ -58,7 +58,7 @@ fn peak<T>(work: impl FnOnce() -> T) -> (T, usize) {
     (out, usize::try_from(PEAK.get() - before).unwrap())
 }
 
-/// Feeds the wire in pieces, as a socket would; returns the frames before the first error, and the error.
+/// Feeds the wire in chunks, as a socket would; returns the frames before the first error, and the error.
 fn decode(wire: &[u8], step: usize) -> (Vec<(Channel, usize)>, bool) {
     let mut decoder = FrameDecoder::new(Lane::Main, FRAME_BYTES_MAX);
     let mut frames = Vec::new();

@@ -41,7 +41,7 @@ async fn until(what: &str, mut holds: impl FnMut() -> bool) {
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    panic!("gave up waiting until {what}");
+    panic!("timed out waiting until {what}");
 }
 
 async fn link(from: &TcpTransport, addr: SocketAddr) {
@@ -162,7 +162,7 @@ async fn proxy(target: SocketAddr) -> SocketAddr {
     addr
 }
 
-/// Refuses snapshots, and keeps all other events.
+/// Rejects snapshots, and keeps all other events.
 #[derive(Default)]
 struct NoSnapshots(Mutex<Vec<Event>>);
 

@@ -1,7 +1,7 @@
-//! What TCP adds to the contract: bad bytes, wrong peers, slow peers, exchanges, sinks, and coming back.
+//! What TCP adds to the contract: bad bytes, wrong peers, slow peers, exchanges, sinks, and reconnection.
 //!
-//! A raw socket plays the bad peer. Every fault must end the connection it came by, be counted under its reason, and
-//! leave a good link beside it untouched.
+//! A raw socket plays the bad peer. Every fault must close the connection that carried it, be counted under its reason,
+//! and leave other links unaffected.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::indexing_slicing, clippy::panic, reason = "a test")]
 
@@ -38,7 +38,7 @@ fn faults(end: &TcpTransport, reason: &str) -> u64 {
     end.stats().inbound_faults.get(reason).copied().unwrap_or(0)
 }
 
-/// A raw connection that has said hello as node `id` and was accepted.
+/// A raw connection that sent a hello as node `id` and was accepted.
 async fn raw_link(to: &TcpTransport, id: NodeId) -> TcpStream {
     let mut stream = TcpStream::connect(to.local_addr()).await.unwrap();
     let hello = Hello { node: id, expect: LOCAL, ..Hello::default() };
@@ -60,7 +60,7 @@ async fn raw_answer(stream: &mut TcpStream) -> Result<(HelloKind, Hello), HelloE
 async fn closed(stream: &mut TcpStream) {
     let mut rest = Vec::new();
     let _reset = stream.read_to_end(&mut rest).await;
-    assert_eq!(rest, b"", "nothing more is said on a bad connection");
+    assert_eq!(rest, b"", "nothing more is sent on a bad connection");
 }
 
 fn wire(channel: Channel, payload: &[u8]) -> Vec<u8> {
@@ -171,10 +171,10 @@ async fn another_cluster_is_rejected_by_name() {
     let other = bind(PEER, |c| c.cluster = ClusterId(8)).await;
     other.set_peer(LOCAL, addr(&end));
     let error = dial_error(&other, LOCAL).await;
-    assert_eq!(error.to_string(), "refused by m1 (1) of cluster 7: wrong cluster");
+    assert_eq!(error.to_string(), "rejected by m1 (1) of cluster 7: wrong cluster");
     assert!(faults(&end, "wrong_cluster") >= 1);
     assert!(other.stats().dial_failures["wrong_cluster"] >= 1);
-    // Once it says the right one, it is let in.
+    // With the correct cluster ID, it is accepted.
     other.set_cluster(ClusterId(7));
     send_until_taken(&other, LOCAL, b"home").await;
     assert_eq!(next_frame(&end).await, "home");
@@ -305,7 +305,7 @@ async fn silent_connections_keep_no_peer_out() {
     assert_eq!(next_frame(&end).await, "through");
     closed(&mut silent[0]).await;
     assert!(faults(&end, "handshake_evicted") >= 1);
-    // More of them turn out each other, never the link.
+    // Further idle connections evict each other, never the link.
     for _ in 0..8 {
         silent.push(TcpStream::connect(end.local_addr()).await.unwrap());
     }
@@ -455,7 +455,7 @@ async fn a_sink_without_room_is_asked_again_after_resume_and_misses_nothing() {
         }
         stream
     });
-    // The sink holds `Up`, so it refuses the first frames.
+    // The sink holds `Up`, so it rejects the first frames.
     while sink.rejections.load(Ordering::Relaxed) == 0 {
         tokio::task::yield_now().await;
     }
@@ -492,7 +492,7 @@ async fn frames_may_be_sent_from_a_thread_without_a_runtime() {
 }
 
 /// Small frames find the writer idle or busy, large ones never go straight to the socket, and the receiver lets the
-/// socket fill up: whoever writes a frame, none overtakes another.
+/// socket fill up. Frames stay in order, whichever thread writes them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn frames_written_by_their_sender_keep_their_place_among_the_others() {
     const FRAMES: u32 = 20_000;

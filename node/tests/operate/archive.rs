@@ -175,7 +175,7 @@ fn an_archive_that_is_added_later_begins_with_a_base_and_outlives_its_bucket_and
         site.put(&format!("during {n}"), "kept").unwrap();
     }
     let error = until("the status has the cause", || Some(site.status()?["archive"]["error"].as_str()?.to_owned()));
-    assert!(error.contains("is not a folder"), "{error}");
+    assert!(error.contains("is not a directory"), "{error}");
     let leader = (0..3).find(|at| site.metric(*at, "etcd_server_is_leader") == Some(1.0)).unwrap();
     site.cluster.kill(leader);
     site.cluster.launch(leader);

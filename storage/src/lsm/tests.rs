@@ -12,7 +12,7 @@ use crate::{Direction, MemStore};
 const TABLE: Table = Table(8);
 const PLAIN: Table = Table(9);
 
-/// Counts the bytes written, and refuses a commit that does not fit. Like a B-tree, it frees space only afterwards.
+/// Counts the bytes written, and rejects a commit that does not fit. Like a B-tree, it frees space only afterwards.
 #[derive(Debug, Default)]
 struct Metered {
     rows: MemStore,

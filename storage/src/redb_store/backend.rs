@@ -36,7 +36,7 @@ impl Backend {
         Self { margin_bytes: 16 << 20, ..Self::dense(Arc::clone(file)) }
     }
 
-    /// Creates a backend that reserves all growth up front, so that `file` can refuse it.
+    /// Creates a backend that reserves all growth up front, so that `file` can reject it.
     pub(super) const fn dense(file: Arc<dyn DiskFile>) -> Self {
         Self {
             file,

@@ -162,7 +162,7 @@ impl SegmentHeader {
         out
     }
 
-    /// Decodes the first intact copy in the first two blocks of a file. `None` if both are damaged.
+    /// Decodes the first intact copy in the first two blocks of a file. `None` if both are corrupt.
     pub(super) fn decode(bytes: &[u8]) -> Result<Option<Self>, NewerVersion> {
         for copy in bytes.chunks(BLOCK).take(2) {
             if let Some(found) = Self::decode_copy(copy) {
@@ -246,7 +246,7 @@ impl BatchHeader {
     }
 }
 
-/// The end of a batch. It repeats enough of the header to prove earlier batches if the header is damaged.
+/// The end of a batch. It repeats enough of the header to prove earlier batches if the header is corrupt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct CommitFrame {
     pub(super) crc: u32,
@@ -367,7 +367,7 @@ impl<'a> EntryRecord<'a> {
 }
 
 impl<'a> Record<'a> {
-    /// Decodes the record at the start of `b`. `None` if it is damaged.
+    /// Decodes the record at the start of `b`. `None` if it is corrupt.
     pub(super) fn decode(b: &'a [u8], salt: Salt) -> Option<Self> {
         if *b.first()? != RECORD_MAGIC {
             return None;

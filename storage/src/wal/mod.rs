@@ -18,7 +18,7 @@
 //! | boot | a counter that increases each time the log is opened |
 //! | watermark | the last durable batch when a batch was written. It proves to recovery that those were synced |
 //! | torn, faulty | invalid and not proven, so never acknowledged; invalid although proven |
-//! | doubt | a damaged batch may have contained a whole write of a stream |
+//! | doubt | a corrupt batch may have contained a whole write of a stream |
 //! | hard state | what a replica stores besides its entries, such as its term and vote |
 //! | reserve | a spare segment for the writes that free space on a full disk |
 //!
@@ -128,9 +128,9 @@ struct StreamTail {
     count: u32,
     /// The newest hard state, which every checkpoint repeats.
     state: Option<Bytes>,
-    /// Whether the newest hard state was lost to damage. The next write of a hard state clears it.
+    /// Whether the newest hard state was lost to corruption. The next write of a hard state clears it.
     state_faulty: bool,
-    /// Whether a whole write of this stream may have been lost to damage. A reset of the stream clears it.
+    /// Whether a whole write of this stream may have been lost to corruption. A reset of the stream clears it.
     doubt: bool,
 }
 

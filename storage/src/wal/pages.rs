@@ -46,7 +46,7 @@ impl PageWriter {
         let mut filled = 0;
         while filled < earlier.len() {
             match file.read_at(page_start + filled as u64, earlier.split_at_mut(filled).1)? {
-                // Damage has shortened the file. The rest stays zero, as it would read after any write past it.
+                // Corruption has shortened the file. The rest stays zero, as it would read after any write past it.
                 0 => break,
                 count => filled += count,
             }

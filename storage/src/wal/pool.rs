@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! in use ──freed──▶ unread?   ──▶ reserve missing: wal/reserve
-//!                                 else room:       wal/spare-<n>  ──taken──▶ in use
+//!                                 else if needed:  wal/spare-<n>  ──taken──▶ in use
 //!                                 else:            removed
 //! ```
 //! These renames are not synced. After a power loss a freed segment may have its old name again, which is harmless: the

@@ -35,7 +35,7 @@ impl WalReader {
     }
 
     /// Reads entries from `range`, up to `bytes_max` of payload but at least one. Stops before a hole, which is an
-    /// entry lost to damage. Costs two disk reads per group commit; payloads share the read buffers.
+    /// entry lost to corruption. Costs two disk reads per group commit; payloads share the read buffers.
     ///
     /// # Errors
     /// Any [`ReadError`] for the first entry; [`ReadError::Disk`] or [`ReadError::Faulty`] for a later one.
@@ -108,7 +108,7 @@ impl Span {
         // The distance from the first record to the first payload. It includes the records of the span.
         let between = first.data.saturating_sub(first.record) as usize;
         if between < records_len {
-            // The writer puts a batch's payload after its records, so these offsets come from a damaged record.
+            // The writer puts a batch's payload after its records, so these offsets come from a corrupt record.
             return Err(ReadError::Faulty { stream, index: self.first });
         }
 

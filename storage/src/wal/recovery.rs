@@ -18,7 +18,7 @@
 //! 1. Truncated data never reappears. Each open writes a batch with a new boot number at the truncation point, so stale
 //!    bytes do not chain and their watermarks are too low.
 //! 2. A stream that may have lost an entire write is in doubt, until its write counter shows that none is missing.
-//! 3. Damage before the first needed segment is ignored, because later tables and bases supersede it.
+//! 3. Corruption before the first needed segment is ignored, because later tables and bases supersede it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -41,7 +41,7 @@ pub(super) struct Replay {
     pub(super) segments: BTreeMap<u64, Arc<Segment>>,
     /// The last accepted batch.
     pub(super) seq: u64,
-    /// The commit checksum of the last batch. `None` if damage hides it, so that any batch may follow.
+    /// The commit checksum of the last batch. `None` if corruption hides it, so that any batch may follow.
     pub(super) chain: Option<u32>,
     pub(super) boot: u64,
     /// The oldest segment still needed.
@@ -90,7 +90,7 @@ pub(super) struct StreamReplay {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Doubt {
-    /// A damaged region may have contained a write of this stream. Its next write or table record will tell.
+    /// A corrupt region may have contained a write of this stream. Its next write or table record will tell.
     Suspect,
     /// A write was lost, so entries up to this index may be stale.
     Tainted(Index),
@@ -110,7 +110,7 @@ struct OpenedFile {
     seq: u64,
     path: String,
     file: Arc<dyn DiskFile>,
-    /// `None` if both copies are damaged, or belong to another segment or another log.
+    /// `None` if both copies are corrupt, or belong to another segment or another log.
     header: Option<SegmentHeader>,
 }
 
@@ -125,7 +125,7 @@ pub(super) fn recover(disk: &dyn Disk, dir: &str, log_salt: u64, watermark: u64)
     let replay = replay_from(&files, 0, watermark)?;
     let stale_corruption = replay.faulty_in.keys().any(|segment| *segment < replay.first_segment);
     if stale_corruption {
-        // The damage is in a segment that is no longer needed, so replay without it.
+        // The corruption is in a segment that is no longer needed, so replay without it.
         return replay_from(&files, replay.first_segment, watermark);
     }
     Ok(replay)
@@ -195,7 +195,7 @@ impl Replay {
         self.last_segment = opened.seq;
         self.end = None;
         let Some(header) = opened.header else {
-            tracing::warn!(segment = opened.seq, "log segment header is damaged");
+            tracing::warn!(segment = opened.seq, "log segment header is corrupt");
             self.record_loss(opened.seq, 1);
             return Ok(());
         };
@@ -243,7 +243,7 @@ impl Replay {
     /// Reads batch after batch. Returns where the log ends, and where its first unproven batch starts.
     fn walk(&mut self, segment: &Segment, bytes: &[u8], proven: u64) -> (usize, Option<usize>) {
         let mut at = DATA_START as usize;
-        // The number and the offset of each batch since the last damage.
+        // The number and the offset of each batch since the last corruption.
         let mut starts: Vec<(u64, usize)> = Vec::new();
         loop {
             if let Some(header) = self.next_header(bytes, at, segment.salt)
@@ -289,13 +289,13 @@ impl Replay {
         self.first_segment = self.first_segment.max(header.first_segment);
         self.clean = header.flags & FLAG_CLEAN != 0;
         if header.flags & FLAG_CHECKPOINT != 0 {
-            // A checkpoint lists every stream that its writer knew, so earlier damage can no longer hide one. Its flag
-            // says whether that writer was in doubt itself.
+            // A checkpoint lists every stream that its writer knew, so earlier corruption can no longer hide one. Its
+            // flag says whether that writer was in doubt itself.
             self.doubt = header.flags & FLAG_DOUBT != 0;
         }
     }
 
-    /// Classifies the break at `at`. Returns where to continue after damage, or `None` if the log ends here.
+    /// Classifies the break at `at`. Returns where to continue after corruption, or `None` if the log ends here.
     fn cross_break(&mut self, segment: &Segment, bytes: &[u8], at: usize, proven: u64) -> Option<usize> {
         let last_intact = self.seq;
         let candidates = self.candidates(bytes, at, segment.salt);
@@ -306,14 +306,14 @@ impl Replay {
         }
 
         self.clean = false;
-        // An intact header says how long the damaged batch is.
+        // An intact header says how long the corrupt batch is.
         if let Some(header) = self.next_header(bytes, at, segment.salt) {
             return Some(self.salvage_batch(segment, bytes, at, &header));
         }
 
-        // Otherwise find the last batch in the damaged region (`upto`), and the offset at which the region ends.
+        // Otherwise find the last batch in the corrupt region (`upto`), and the offset at which the region ends.
         let next = next_whole(bytes, &candidates, last_intact, proof, segment.salt);
-        // The last batch that is proven itself, or whose watermark proves the damage. It need not be intact.
+        // The last batch that is proven itself, or whose watermark proves the corruption. It need not be intact.
         let evidence = candidates.iter().filter(|c| c.seq <= proof || c.watermark > last_intact).max_by_key(|c| c.seq);
         let (upto, end) = match (next, evidence) {
             (Some(next), _) => (next.seq - 1, next.start),
@@ -327,7 +327,7 @@ impl Replay {
         self.seq = upto;
         self.chain = None;
         // No intact batch follows, so the boot, the watermark and the first needed segment come from the last intact
-        // header. `adopt_header` also sets `seq`, which must stay at the end of the damage.
+        // header. `adopt_header` also sets `seq`, which must stay at the end of the corruption.
         if let (None, Some(header)) = (next, evidence.and_then(|e| e.header)) {
             self.adopt_header(&header);
             self.seq = upto;
@@ -335,7 +335,7 @@ impl Replay {
         Some(end)
     }
 
-    /// Keeps the intact records of a proven batch that is damaged outside its header.
+    /// Keeps the intact records of a proven batch that is corrupt outside its header.
     fn salvage_batch(&mut self, segment: &Segment, bytes: &[u8], at: usize, header: &BatchHeader) -> usize {
         let end = at + header.total as usize;
         self.count_faulty(segment.seq, 1);
@@ -349,13 +349,13 @@ impl Replay {
         }
         let frame = bytes.get(end - COMMIT..end).and_then(|b| CommitFrame::decode(b, segment.salt));
         self.chain = frame.filter(|f| f.seq == header.seq).map(|f| f.crc);
-        tracing::warn!(segment = segment.seq, batch = header.seq, "log batch is damaged");
+        tracing::warn!(segment = segment.seq, batch = header.seq, "log batch is corrupt");
         end
     }
 
     /// Records the loss of batches whose streams are unknown.
     fn record_loss(&mut self, segment: u64, batches: u64) {
-        tracing::warn!(segment, batches, "log batches are damaged");
+        tracing::warn!(segment, batches, "log batches are corrupt");
         self.count_faulty(segment, batches);
         self.clean = false;
         self.suspect_all();
@@ -366,7 +366,7 @@ impl Replay {
         *count = count.saturating_add(batches);
     }
 
-    /// Puts every stream in doubt, because the damage does not say whose writes it hides.
+    /// Puts every stream in doubt, because the corruption does not say whose writes it hides.
     fn suspect_all(&mut self) {
         self.doubt = true;
         for stream in self.streams.values_mut() {
@@ -384,7 +384,7 @@ impl Replay {
                 found.insert(start, Candidate { start, end, seq: h.seq, watermark: h.watermark, header: Some(h) });
             }
 
-            // A commit frame ends a block, and stands in for its batch's header if that is damaged.
+            // A commit frame ends a block, and stands in for its batch's header if that is corrupt.
             let end = start + BLOCK;
             let frame = bytes.get(end - COMMIT..end).and_then(|b| CommitFrame::decode(b, salt));
             let Some(frame) = frame.filter(|f| f.seq > self.seq) else { continue };
@@ -469,7 +469,7 @@ impl StreamReplay {
     fn on_write(&mut self, write: &WriteRecord, bytes: &[u8]) {
         // Each write of a stream carries a count that increases by one.
         let has_lost_write = write.count != self.count.wrapping_add(1);
-        // The count has no gap, so the damage contained no write of this stream.
+        // The count has no gap, so the corruption contained no write of this stream.
         if !has_lost_write && self.doubt == Some(Doubt::Suspect) {
             self.doubt = None;
         }
@@ -513,7 +513,7 @@ impl StreamReplay {
         }
         self.log.truncate_from(entry.index);
         self.log.push_holes(entry.index.prev());
-        // The record is intact but its payload is damaged, so the entry becomes a hole.
+        // The record is intact but its payload is corrupt, so the entry becomes a hole.
         if !entry.pieces().all(|piece| piece_bytes(bytes, &piece).is_some()) {
             self.log.push_holes(entry.index);
             return;
@@ -551,7 +551,7 @@ impl StreamReplay {
         self.count = table.count;
     }
 
-    /// Replaces the hard state with the one at `piece`, or marks it as faulty if that is damaged.
+    /// Replaces the hard state with the one at `piece`, or marks it as faulty if that is corrupt.
     fn take_state(&mut self, piece: Option<Piece>, bytes: &[u8]) {
         let intact = piece.and_then(|piece| piece_bytes(bytes, &piece));
         self.state = intact.map(Bytes::copy_from_slice);
@@ -582,7 +582,7 @@ impl StreamReplay {
     }
 }
 
-/// Finds the first intact batch after a break that is proven itself, or whose watermark proves the damage.
+/// Finds the first intact batch after a break that is proven itself, or whose watermark proves the corruption.
 fn next_whole(bytes: &[u8], candidates: &[Candidate], last_intact: u64, proof: u64, salt: Salt) -> Option<Candidate> {
     let headers = candidates.iter().filter_map(|c| c.header);
     // The header with the highest watermark gives the proof. Only batches of its history may continue the log.

@@ -150,7 +150,7 @@ impl Bench {
     fn crash(&self, seed: u64, fate: &mut dyn FnMut(u64) -> Fate) -> Self {
         let disk = self.disk.power_loss(fate);
         let (wal, recovered) = open(&disk).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
-        assert!(!recovered.is_faulty(), "seed {seed}: power loss was reported as damage: {recovered:?}");
+        assert!(!recovered.is_faulty(), "seed {seed}: power loss was reported as corruption: {recovered:?}");
         let bases = &self.now;
         let found = self.pictures.iter().position(|m| matches(m, bases, &wal, &recovered));
         let Some(found) = found else {

@@ -35,7 +35,7 @@ impl Default for WalConfig {
 pub struct Recovered {
     /// Every stream the log knows.
     pub streams: BTreeMap<StreamId, RecoveredStream>,
-    /// A damaged batch may have held the only writes of a stream that is not listed here.
+    /// A corrupt batch may have held the only writes of a stream that is not listed here.
     pub doubt: bool,
     /// Counts of intact, torn and faulty batches and entries.
     pub verdicts: Verdicts,
@@ -72,7 +72,7 @@ pub struct RecoveredStream {
     pub runs: Vec<EpochRange>,
     /// Entries that existed and are lost, ascending. Never treat them as missing.
     pub holes: Vec<Hole>,
-    /// A damaged batch may have contained an entire write of this stream.
+    /// A corrupt batch may have contained an entire write of this stream.
     pub doubt: bool,
     /// The [`seq`](crate::StreamBatch::seq) of the stream's newest recovered write.
     pub last_seq: IoSeq,
@@ -165,7 +165,8 @@ pub enum WalError {
         /// The limit.
         bytes_max: u64,
     },
-    /// The batch ends at an index of 2^63 or more, which recovery treats as damage. Nothing was written; do not retry.
+    /// The batch ends at an index of 2^63 or more, which recovery treats as corruption. Nothing was written; do not
+    /// retry.
     #[error("wal: {stream:?}: index {index:?} is too large")]
     IndexTooLarge {
         /// The stream that the batch was for.
@@ -190,7 +191,7 @@ pub enum ReadError {
     #[error("wal: {stream:?}: entries up to {base:?} are released")]
     Released { stream: StreamId, base: Position },
     /// The entry existed and is lost, or fails its checksum now. Repair from a peer; never treat it as missing.
-    #[error("wal: {stream:?}: entry {index:?} is damaged")]
+    #[error("wal: {stream:?}: entry {index:?} is corrupt")]
     Faulty { stream: StreamId, index: Index },
     /// There is no such entry yet.
     #[error("wal: {stream:?}: entry {index:?} does not exist; the last entry is {last:?}")]

@@ -1,7 +1,4 @@
 //! The cases for a [`Network`]: addresses, clusters, exchanges and sinks, as a member uses them.
-//!
-//! An *exchange* is a single request and reply, which needs only an address. A *sink* receives a transport's events by
-//! callback, and may refuse them while it is full.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -25,7 +22,7 @@ pub trait Hosts {
     /// Returns a host with an unused address.
     fn host(&mut self) -> Host;
 
-    /// Lets the network work for a moment: about a millisecond.
+    /// Lets the network run for about a millisecond.
     async fn pause(&mut self);
 }
 
@@ -89,13 +86,13 @@ pub async fn a_link_needs_the_same_cluster_and_the_expected_node<H: Hosts>(hosts
         b.transport.set_cluster(ClusterId(theirs));
         a.transport.remove_peer(b.id());
         a.transport.set_peer(b.id(), &b.addr);
-        until(hosts, "the link is refused", || is_rejected(b.id())).await;
+        until(hosts, "the link is rejected", || is_rejected(b.id())).await;
         assert_eq!(a.send(&b, 0), Err(SendError::NotConnected(numbered(0, 8))));
     }
     b.transport.set_cluster(ClusterId(7));
     until(hosts, "the link is up", || a.transport.is_connected(b.id())).await;
     a.transport.set_peer(NodeId(3), &b.addr);
-    until(hosts, "another node at the address is refused", || is_rejected(NodeId(3))).await;
+    until(hosts, "another node at the address is rejected", || is_rejected(NodeId(3))).await;
     assert!(!a.transport.is_connected(NodeId(3)));
 }
 
@@ -125,7 +122,7 @@ pub async fn an_exchange_without_a_reply_fails<H: Hosts>(hosts: &mut H) {
     assert!(matches!(ask(1, LONG).await, Err(ExchangeError::Failed(_))));
 }
 
-/// Frames wait in the transport while the sink refuses them.
+/// Frames wait in the transport while the sink rejects them.
 pub async fn a_sink_without_room_gets_every_frame_after_resume<H: Hosts>(hosts: &mut H) {
     const FRAMES: u64 = 100;
     let a = End::bind(hosts.host(), 1, CLUSTER).await;
@@ -133,7 +130,7 @@ pub async fn a_sink_without_room_gets_every_frame_after_resume<H: Hosts>(hosts: 
     a.link(hosts, &b).await;
     b.sink.is_full.store(true, Ordering::SeqCst);
     (0..FRAMES).for_each(|n| assert_eq!(a.send(&b, n), Ok(())));
-    until(hosts, "the sink refuses", || b.sink.has_rejected.load(Ordering::SeqCst)).await;
+    until(hosts, "the sink rejects", || b.sink.has_rejected.load(Ordering::SeqCst)).await;
     b.sink.is_full.store(false, Ordering::SeqCst);
     b.transport.resume();
     until(hosts, "all frames arrive", || b.sink.frames(a.id()) == FRAMES).await;
@@ -237,10 +234,10 @@ async fn until<H: Hosts>(hosts: &mut H, what: &str, mut holds: impl FnMut() -> b
         }
         hosts.pause().await;
     }
-    panic!("gave up waiting until {what}");
+    panic!("timed out waiting until {what}");
 }
 
-/// Runs `helper` for as long as `main` takes.
+/// Runs `helper` until `main` completes.
 async fn alongside<T>(main: impl Future<Output = T>, helper: impl Future<Output = ()>) -> T {
     let mut main = pin!(main);
     let mut helper = pin!(helper);

@@ -1,5 +1,5 @@
 //! The gRPC [`Carrier`]: it turns each streaming call into a [`Pipe`], a byte stream over which the TCP transport runs
-//! its usual handshake, the *hello*, and its frames. tonic encodes the messages, and hyper runs HTTP/2.
+//! its usual handshakeand framing. tonic encodes the messages, and hyper runs HTTP/2.
 //!
 //! tonic's own server and channel are not used: the transport dials, accepts, limits and encrypts connections itself.
 
@@ -86,7 +86,7 @@ impl Carrier for Tunnel {
             server::conn::http2::Builder::new(TokioExecutor::new())
                 .max_concurrent_streams(CALLS_MAX)
                 .initial_stream_window_size(CALL_WINDOW_BYTES)
-                // Room for every call's window, so that a call that is not read never blocks another.
+                // Enough for every call's window, so that a call that is not read never blocks another.
                 .initial_connection_window_size(CALL_WINDOW_BYTES * CALLS_MAX)
                 .serve_connection(TokioIo::new(stream), service),
         );
@@ -196,7 +196,7 @@ type Codec = ProstCodec<Bytes, Bytes>;
 const PATH: &str = "/triune.peer.v1.Peer/Connect";
 /// Concurrent calls on one accepted connection.
 const CALLS_MAX: u32 = 128;
-/// Bytes of one call that may be on their way or unread.
+/// Bytes of one call that may be in flight or unread.
 const CALL_WINDOW_BYTES: u32 = 2 << 20;
 /// Written bytes that may wait for HTTP/2. The largest hello must fit, because it is written before the call is made.
 const UNSENT_BYTES_MAX: usize = 256 << 10;

@@ -1,9 +1,6 @@
-//! What lies between a connection and the hello: nothing, or a protocol such as gRPC that tunnels byte streams.
+//! The layer between a connection and the handshake: nothing, or a protocol such as gRPC that tunnels byte streams.
 //!
 //! Everything above (handshake, frames, sessions, queues, reconnecting) sees only a [`Pipe`].
-//!
-//! The *hello* is the handshake message. A *link* carries frames one way. An *exchange* is a single request and reply,
-//! which needs only an address.
 
 use std::io::{self, IoSlice};
 
@@ -34,7 +31,7 @@ pub(crate) trait Pipe: AsyncRead + AsyncWrite + Send + Unpin {
 /// Serves the pipes of an accepted connection.
 #[async_trait]
 pub(crate) trait PipeHandler: Sync {
-    /// Must run to its end once it has begun: it reports the end of the pipe's session.
+    /// Must run to completion once it has begun: it reports the end of the pipe's session.
     async fn handle(&self, pipe: Box<dyn Pipe>);
 }
 

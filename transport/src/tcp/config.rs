@@ -1,7 +1,4 @@
 //! The settings of a [`TcpTransport`](super::TcpTransport).
-//!
-//! The *hello* is the handshake message. A *link* carries frames one way. An *exchange* is a single request and reply,
-//! which needs only an address.
 
 use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -18,13 +15,13 @@ use crate::{ClusterId, EventSink, NodeId};
 pub struct TcpConfig {
     /// This member's disk id; never 0.
     pub local: NodeId,
-    /// This member's cluster. 0 before formation; set it later with [`set_cluster`](crate::Transport::set_cluster).
+    /// This member's cluster. 0 before bootstrap; set it later with [`set_cluster`](crate::Transport::set_cluster).
     pub cluster: ClusterId,
-    /// Refuse links where either end has no cluster yet. Exchanges are served all the same. Default false.
+    /// Reject links where either end has no cluster yet. Exchanges are still served. Default false.
     pub require_cluster: bool,
     /// This member's name, for the other end's logs.
     pub name: String,
-    /// Where to listen. Port 0 picks one; ask [`local_addr`](super::TcpTransport::local_addr).
+    /// Where to listen. Port 0 picks one; see [`local_addr`](super::TcpTransport::local_addr).
     pub listen: SocketAddr,
     /// Where peers can reach this member; empty for the address it listens on.
     pub advertise: String,
@@ -32,35 +29,35 @@ pub struct TcpConfig {
     pub security: Security,
     /// Opaque bytes sent in every link's hello.
     pub hello_payload: Bytes,
-    /// The largest frame, in bytes, sent or taken. Default 16 MiB; below 4 GiB.
+    /// The largest frame, in bytes, sent or received. Default 16 MiB; below 4 GiB.
     pub frame_bytes_max: usize,
     /// Frames that may wait for one peer on one channel. Default 4096.
     pub queue_frames_max: usize,
-    /// Bytes that may wait for one peer on one channel; an empty queue takes any frame. Default 32 MiB.
+    /// Bytes that may wait for one peer on one channel; an empty queue accepts any frame. Default 32 MiB.
     pub queue_bytes_max: usize,
-    /// Received events that may wait for `recv`. A batch of one read may go over it. Default 8192.
+    /// Received events that may wait for `recv`. A batch of one read may exceed it. Default 8192.
     pub inbox_events_max: usize,
-    /// Received bytes that may wait for `recv`. A batch of one read may go over it. Default 64 MiB.
+    /// Received bytes that may wait for `recv`. A batch of one read may exceed it. Default 64 MiB.
     pub inbox_bytes_max: usize,
     /// Maximum inbound connections. At the limit, a new one replaces the oldest that has not sent a hello, or is
     /// closed. Default 256.
     pub inbound_max: usize,
     /// Exchanges that may wait for [`recv_exchange`](crate::Transport::recv_exchange). Default 64.
     pub exchanges_max: usize,
-    /// A connection that has not finished its handshake by then is closed, in ms. Default 10,000.
+    /// The handshake timeout, in ms. Default 10,000.
     pub handshake_ms: u64,
     /// How long one address may take to connect, and then for the TLS handshake, in ms. Default 2,000.
     pub connect_ms: u64,
-    /// First pause before dialling again, in ms; doubles with each failure. Default 50.
+    /// The initial reconnect backoff, in ms. It doubles with each failure. Default 50.
     pub backoff_ms_min: u64,
-    /// Longest pause, in ms. Half of each pause is drawn at random. Default 1,000.
+    /// The maximum backoff, in ms. Half of each backoff is random jitter. Default 1,000.
     pub backoff_ms_max: u64,
     /// Close a connection if sent bytes stay unacknowledged, or writes block, for this many ms. Default 5,000: longer
     /// than an election and far shorter than TCP's own timeout.
     pub stall_ms: u64,
     /// Seeds the jitter.
     pub seed: u64,
-    /// Takes the events instead of `recv`; `None` for `recv`.
+    /// If set, receives the events instead of `recv`.
     pub sink: Option<Arc<dyn EventSink>>,
 }
 
@@ -117,7 +114,7 @@ impl TcpConfig {
     /// Checks the ranges of the fields and their relations.
     ///
     /// # Errors
-    /// The first thing found wrong, see [`ConfigError`].
+    /// The first invalid setting; see [`ConfigError`].
     pub fn validate(&self) -> Result<(), ConfigError> {
         if self.local == NodeId(0) {
             return Err(ConfigError::LocalIdZero);

@@ -2,10 +2,6 @@
 //!
 //! The dialer resolves the address, connects, runs the TLS handshake if configured, sends its [`Hello`] and checks the
 //! reply. `outbound` does this for links, and [`exchange`] for a single request.
-//!
-//! The *hello* is the handshake message. A *link* carries frames one way. An *exchange* is a single request and reply,
-//! which needs only an address. A *pipe* is the byte stream of either: the connection itself, or one gRPC call on it. A
-//! *disk id* identifies a member's data directory.
 
 use std::io;
 use std::time::Duration;
@@ -28,7 +24,7 @@ pub enum DialError {
     /// The host name did not resolve. Retry.
     #[error("cannot resolve the address")]
     Resolve(#[source] io::Error),
-    /// No address answered. Retry.
+    /// No address accepted the connection. Retry.
     #[error("cannot connect")]
     Connect(#[source] io::Error),
     /// The TLS handshake failed. Check the certificates, and that the peer uses TLS.
@@ -41,7 +37,7 @@ pub enum DialError {
     #[error("timed out waiting for the peer")]
     Timeout,
     /// The peer rejected the handshake. Retry after [`Rejection::Busy`]; otherwise correct the configuration.
-    #[error("refused by {} ({}) of cluster {}: {rejection}", .by.name, .by.node, .by.cluster)]
+    #[error("rejected by {} ({}) of cluster {}: {rejection}", .by.name, .by.node, .by.cluster)]
     Rejected {
         rejection: Rejection,
         /// The peer's own hello.
@@ -59,7 +55,7 @@ pub enum DialError {
 }
 
 impl DialError {
-    /// Whether the machine at the address has refused or closed the connection without an answer. Silence suggests
+    /// Whether the machine at the address refused the connection or closed it without a response. A timeout suggests
     /// nothing: the network may be slow.
     pub(super) fn suggests_crash(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionRefused, ConnectionReset, UnexpectedEof};
@@ -150,7 +146,7 @@ pub(super) async fn connect(
     Err(DialError::Connect(last))
 }
 
-/// Sends the hello, then reads and checks the reply. The caller sets the time limit.
+/// Sends the hello, then reads and checks the reply. The caller sets the timeout.
 pub(super) async fn introduce(stream: &mut Box<dyn Pipe>, hello: &Hello, open: Open) -> Result<Hello, DialError> {
     stream.write_all(&hello.encode(HelloKind::Open(open))).await.map_err(DialError::Lost)?;
     stream.flush().await.map_err(DialError::Lost)?;

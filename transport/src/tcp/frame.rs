@@ -10,9 +10,9 @@
 //! streams of HTTP/2 do. Each fragment has a header, whose `length` counts the bytes from there to the end of the frame.
 //!
 //! 1. The checksum covers bytes 0–8 and the payload: no field is trusted on its own.
-//! 2. A length above `frame_bytes_max` is refused from the header alone, before a byte is allocated for it.
+//! 2. A length above `frame_bytes_max` is rejected from the header alone, before a byte is allocated for it.
 //! 3. For each channel, the decoder allocates at most twice what it was given, whatever a header claims.
-//! 4. The first error is final: the stream has lost its framing and the connection must end.
+//! 4. The first error is final: the stream has lost its framing and the connection must be closed.
 
 use std::collections::BTreeMap;
 
@@ -25,14 +25,14 @@ use crate::{Channel, FrameParts, Lane};
 pub const FRAME_HEADER_BYTES: usize = 12;
 /// The only frame version there is.
 pub const FRAME_VERSION: u8 = 1;
-/// The largest payload behind one header. It takes 10 ms at 100 Mbit/s.
+/// The largest payload after one header. It takes 10 ms at 100 Mbit/s.
 pub const FRAGMENT_BYTES: usize = 128 << 10;
 /// The size of one read: a single system call for several hundred small frames.
 pub const READ_BYTES: usize = 64 << 10;
 
 /// Below this much free space the buffer grows, so that no read is for a handful of bytes.
 const SPACE_BYTES_MIN: usize = 4 << 10;
-/// The room that is reserved after a large frame. The next frame begins there, so at most this much of it is copied
+/// The space that is reserved after a large frame. The next frame begins there, so at most this much of it is copied
 /// when the buffer grows again.
 const SPARE_BYTES: usize = 2 * SPACE_BYTES_MIN;
 /// A payload of at least this size shares the buffer's memory. A smaller one is copied.
@@ -56,14 +56,14 @@ pub enum FrameError {
     #[error("frame checksum mismatch")]
     Checksum,
     /// A fragment does not continue the frame that its channel has begun.
-    #[error("a fragment announces {bytes} more bytes, but its frame lacks {expected}")]
+    #[error("a fragment announces {bytes} more bytes, but its frame is missing {expected}")]
     Fragment { bytes: usize, expected: usize },
     /// The stream ended inside a frame.
     #[error("stream ended inside a frame")]
     Truncated,
 }
 
-/// What is written behind one header: a whole frame, or a part of a large one.
+/// The payload that follows one header: a whole frame, or a part of a large one.
 #[derive(Debug)]
 pub(super) struct Fragment {
     pub(super) channel: Channel,
@@ -132,18 +132,18 @@ impl FrameDecoder {
         Self { buffer: BytesMut::new(), lane, frame_bytes_max, largest_bytes: 0, partial: BTreeMap::new() }
     }
 
-    /// The buffer to append read bytes to, with room for a good read. Large frames taken out earlier share its
-    /// memory.
+    /// The buffer to append read bytes to, with capacity for an efficient read. Large frames taken out earlier share
+    /// its memory.
     ///
     /// A header alone must not cause a large allocation. So while a frame arrives, the buffer at most doubles at a
-    /// time. But each growth copies the frame. So a frame that is no larger than an earlier one gets all its room at
-    /// once.
+    /// time. But each growth copies the frame. So a frame that is no larger than an earlier one is allocated in full up
+    /// front.
     pub fn space(&mut self) -> &mut BytesMut {
         let missing = self.missing();
         let free = self.buffer.capacity() - self.buffer.len();
         // Trust a header's length only as far as the peer has already sent bytes (invariant 3).
         let growth_max = self.buffer.len().max(self.largest_bytes).max(READ_BYTES);
-        // If the frame does not fit and may get all its room, grow now, while there is little of it to copy.
+        // If the frame does not fit and may be allocated in full, grow now, while there is little of it to copy.
         let grows_early = self.buffer.len() >= FRAME_HEADER_BYTES && free < missing && missing <= growth_max;
         if grows_early || free < SPACE_BYTES_MIN.min(missing) {
             self.buffer.reserve((missing.min(growth_max) + SPARE_BYTES).max(READ_BYTES));
@@ -266,7 +266,7 @@ mod tests {
         fragments(channel, payload).concat()
     }
 
-    /// Feeds `wire` in pieces of `step` bytes and returns what came out.
+    /// Feeds `wire` in chunks of `step` bytes and returns what came out.
     fn decode(wire: &[u8], step: usize, lane: Lane) -> Result<Vec<(Channel, Bytes)>, FrameError> {
         let mut decoder = FrameDecoder::new(lane, 1 << 20);
         let mut out = Vec::new();
@@ -337,7 +337,7 @@ mod tests {
             let (mut frames, mut copied) = (Vec::new(), 0);
             while !rest.is_empty() {
                 let (before, mut space) = (decoder.buffer.as_ptr(), decoder.read_space());
-                // The first frame has to earn its room.
+                // The buffer grows gradually for the first frame.
                 copied +=
                     if frames.is_empty() || space.get_ref().as_ptr() == before { 0 } else { space.get_ref().len() };
                 let count = rest.len().min(space.chunk_mut().len());

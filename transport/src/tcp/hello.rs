@@ -9,12 +9,9 @@
 //! ```
 //!
 //! 1. The header keeps this layout in every version, so that two versions can always tell each other apart.
-//! 2. The dialer sends `Open` first. The acceptor replies once, with `Accepted` or a refusal, and always identifies
+//! 2. The dialer sends `Open` first. The acceptor replies once, with `Accepted` or a rejection, and always identifies
 //!    itself for the dialer's log.
 //! 3. The checksum covers the header up to itself and the body.
-//!
-//! A *link* carries frames one way on one *lane*: bulk for snapshots, or main for the rest. An *exchange* is a single
-//! request and reply, which needs only an address. A *disk id* identifies a member's data directory.
 
 use std::fmt;
 
@@ -27,22 +24,22 @@ pub const HELLO_HEADER_BYTES: usize = 20;
 /// The version of the handshake and the frames. Peers with any other version are rejected, so changing it rules out a
 /// rolling upgrade.
 ///
-/// It does not cover the messages inside the frames. The embedder sends a new one only when all peers understand it.
+/// It does not cover the messages inside the frames. The application sends a new one only when all peers understand it.
 pub const PROTOCOL_VERSION: u16 = 15;
-/// The size limit of the embedder's payload.
+/// The size limit of the application's payload.
 pub const HELLO_PAYLOAD_BYTES_MAX: usize = crate::EXCHANGE_BYTES_MAX;
 /// The size limit of a name or address.
 pub const HELLO_TEXT_BYTES_MAX: usize = 512;
 /// The largest body: payload, two texts, and the fixed fields.
 pub const HELLO_BODY_BYTES_MAX: usize = HELLO_PAYLOAD_BYTES_MAX + 2 * HELLO_TEXT_BYTES_MAX + 32;
 
-/// Ends in CR LF so that a link that rewrites line ends is found out at once.
+/// Ends in CR LF so that a link that rewrites line endings is detected immediately.
 const MAGIC: [u8; 8] = *b"triune\r\n";
 
-/// The sender's identity and the peer that it expects.
+/// The handshake message: the sender's identity and the peer that it expects.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Hello {
-    /// The sender's cluster; 0 before formation.
+    /// The sender's cluster; 0 before bootstrap.
     pub cluster: ClusterId,
     /// The sender's disk id; 0 for a client such as a command-line tool.
     pub node: NodeId,
@@ -52,14 +49,14 @@ pub struct Hello {
     pub name: String,
     /// The sender's peer address, or empty. At most [`HELLO_TEXT_BYTES_MAX`] bytes.
     pub peer_addr: String,
-    /// Opaque bytes from the embedder. At most [`HELLO_PAYLOAD_BYTES_MAX`] bytes.
+    /// Opaque bytes from the application. At most [`HELLO_PAYLOAD_BYTES_MAX`] bytes.
     pub payload: Bytes,
 }
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Open {
-    /// A link, which carries frames on this lane.
+    /// A link, which carries frames in one direction on this lane.
     Link(Lane),
     /// One request and its reply, both in the hello's payload.
     Exchange,
@@ -79,7 +76,7 @@ pub enum Rejection {
     SameNode,
     /// The exchange was not handled in time. Retry.
     Busy,
-    /// One end has no cluster yet and the other insists on one.
+    /// One end has no cluster yet and the other requires one.
     NoCluster,
     /// The hello is invalid, for example a link request without a node id.
     BadHello,

@@ -1,20 +1,14 @@
 //! The receiving half of the TCP transport. [`accept_all`] accepts connections. Each is served by one task, which
-//! checks the hello and then answers an exchange, or reads a link's frames until the connection ends.
+//! checks the hello and then serves an exchange, or reads a link's frames until the connection closes.
 //!
-//! A connection needs one of `inbound_max` *places*, and is *silent* until its first hello. A silent connection is
-//! *evicted* if a new one needs its place. A pipe is *admitted* once its hello is accepted. A link's *claim* marks it
-//! as the newest of its peer and lane. Events go to the *sink*, the receiver that the embedder has chosen.
+//! A connection needs one of `inbound_max` permits. Until its first hello it is in [`SilentConnections`], and is
+//! evicted if a new connection needs its permit.
 //!
 //! 1. An error closes only its own connection. It is logged and counted by reason.
 //! 2. At most one session of a (peer, lane) is open. A newer link replaces the older one and waits for its `Down`.
 //! 3. A full receiver stops the reading of that connection, and of no other.
 //! 4. `Up`, the frames, `Down` and any crash hint of a session are delivered by one task, in that order.
 //! 5. Idle connections cannot lock out peers: at the limit, the oldest one without a hello is closed.
-//!
-//! The *hello* is the handshake message. A *lane* is one of the two connections to a peer: *bulk* for snapshots, and
-//! *main* for all other channels. A *session* is a run of frames on one lane in which none was lost. An *exchange* is a
-//! single request and reply, which needs only an address. A *pipe* is a byte stream: the connection itself, or one gRPC
-//! call on it.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -48,7 +42,7 @@ struct Connection {
     from: SocketAddr,
     /// The connection's key in [`SilentConnections`].
     number: u64,
-    /// The connection's place, which moves here from [`SilentConnections`] at the first hello.
+    /// The connection's permit, which moves here from [`SilentConnections`] at the first hello.
     place: OnceLock<OwnedSemaphorePermit>,
     exchanges: mpsc::Sender<Exchange>,
 }
@@ -57,9 +51,9 @@ struct Connection {
 #[derive(Default)]
 pub(super) struct Claims(Mutex<BTreeMap<(NodeId, Lane), Claim>>);
 
-/// A connection's right to be the session of its peer and lane.
+/// Registers a connection as the session of its peer and lane.
 struct Claim {
-    /// Distinguishes this claim from earlier and later ones of the same peer and lane.
+    /// Distinguishes this registration from earlier and later ones of the same peer and lane.
     token: u64,
     /// Locked while a session of this peer and lane is open. A newer connection waits for it, so its `Up` follows the
     /// older one's `Down`.
@@ -69,12 +63,12 @@ struct Claim {
     hello: Hello,
 }
 
-/// The connections that have not said hello yet, by age.
+/// The connections that have not sent a hello yet, by age.
 #[derive(Default)]
 pub(super) struct SilentConnections(Mutex<BTreeMap<u64, Waiting>>);
 
 struct Waiting {
-    /// One of the `inbound_max` places. It passes to whichever connection removes this entry.
+    /// One of the `inbound_max` permits. It passes to whichever connection removes this entry.
     place: OwnedSemaphorePermit,
     /// Dropped to close the connection.
     _evict: oneshot::Sender<()>,
@@ -124,7 +118,7 @@ pub(super) async fn accept_all(
                     connections.spawn(connection.serve(socket, evicted).instrument(span));
                 }
                 Err(error) => {
-                    // Mostly no file descriptors left; accepting again at once would spin.
+                    // Usually the process is out of file descriptors; retrying immediately would spin.
                     shared.stats.inbound_faults.add("accept");
                     warn!(%error, "cannot accept connections");
                     sleep(Duration::from_millis(50)).await;
@@ -162,8 +156,8 @@ impl Connection {
     /// Returns when the connection must be closed as idle: it is evicted or times out before its first hello, or later
     /// stays without an admitted pipe.
     async fn wait_until_idle(&self, evicted: oneshot::Receiver<()>) {
-        // `evicted` ends whenever the connection leaves the silent ones: by eviction, but also by its first hello. Only
-        // after a hello does it have its place.
+        // `evicted` resolves whenever the connection leaves the silent ones: by eviction, but also by its first hello.
+        // Only after a hello does it have its permit.
         let waited = timeout(self.handshake_timeout(), evicted).await;
         match waited {
             _ if self.place.get().is_some() => self.wait_until_unused().await,
@@ -172,8 +166,8 @@ impl Connection {
         }
     }
 
-    /// Returns once the connection has had no admitted pipe for the handshake timeout. With gRPC, a refusal ends only
-    /// one call, and not the connection. Without this limit, a client could keep its place by making further calls.
+    /// Returns once the connection has had no admitted pipe for the handshake timeout. With gRPC, a rejection ends only
+    /// one call, and not the connection. Without this limit, a client could keep its permit by making further calls.
     async fn wait_until_unused(&self) {
         let mut admitted = self.admitted.subscribe();
         loop {
@@ -242,7 +236,7 @@ impl PipeHandler for Connection {
     }
 }
 
-/// Checks a hello, and either refuses it or serves its exchange or link.
+/// Checks a hello, and either rejects it or serves its exchange or link.
 async fn admit(connection: &Connection, mut stream: Box<dyn Pipe>, open: Open, hello: Hello) {
     let shared = &*connection.shared;
     let from = connection.from;
@@ -250,11 +244,11 @@ async fn admit(connection: &Connection, mut stream: Box<dyn Pipe>, open: Open, h
     if let Err(rejection) = hello.judge(open, shared.config.local, shared.cluster(), shared.config.require_cluster) {
         // This is normal while a cluster forms: the members that are ready first dial the others too early.
         if rejection == Rejection::NoCluster {
-            debug!(%from, peer = %hello.node, name = hello.name, reason = %rejection, "connection refused");
+            debug!(%from, peer = %hello.node, name = hello.name, reason = %rejection, "connection rejected");
         } else {
             warn!(
                 %from, peer = %hello.node, name = hello.name, cluster = %hello.cluster, expected = %hello.expect,
-                reason = %rejection, "connection refused"
+                reason = %rejection, "connection rejected"
             );
         }
         shared.stats.inbound_faults.add(rejection.label());
@@ -303,7 +297,7 @@ async fn serve_link(
     send_hello(shared, &mut stream, HelloKind::Accepted, shared.config.hello_payload.clone(), within).await;
 
     let (token, session_mutex, mut replaced) = shared.claims.claim(peer, lane, hello);
-    // Wait for the previous session to end. Give up if a still newer connection replaces this one meanwhile.
+    // Wait for the previous session to end. Stop waiting if a still newer connection replaces this one meanwhile.
     let session_lock = tokio::select! {
         session_lock = session_mutex.lock_owned() => session_lock,
         _ = &mut replaced => return,
@@ -336,7 +330,7 @@ async fn serve_link(
     shared.claims.release(peer, lane, token);
 }
 
-/// Dials a peer whose link has ended, once, and delivers a hint if no process answers there.
+/// Dials a peer whose link has ended, once, and delivers a hint if no process responds there.
 ///
 /// An open connection is not enough. The kernel closes the sockets of a dying process one by one, so its listener can
 /// outlive the link. A proxy accepts connections too. So the probe is a whole exchange, as for a round trip.
@@ -364,7 +358,7 @@ async fn read_until_end(
     // `Up` is delivered even if the link is replaced meanwhile, because `Down` follows in any case.
     deliver(shared, &mut events).await;
     loop {
-        // Cancel safe: what a read brought is in the decoder before anything else is awaited.
+        // Cancel safe: the bytes of a read are in the decoder before anything else is awaited.
         let mut space = decoder.read_space();
         let read = tokio::select! {
             read = stream.read_buf(&mut space) => read,
@@ -398,10 +392,11 @@ async fn read_until_end(
     }
 }
 
-/// Passes `events` to the sink, and waits for room if necessary. Cancel safe: `events` keeps those that were not taken.
+/// Passes `events` to the sink, and waits for capacity if necessary. Cancel safe: `events` keeps those that were not
+/// accepted.
 async fn deliver(shared: &Shared, events: &mut Vec<Event>) {
     loop {
-        // Register before the offer, so that a wake-up between the refusal and the await is not lost.
+        // Register before the offer, so that a wake-up between the rejection and the await is not lost.
         let room = shared.room.notified();
         if shared.sink.deliver(events) {
             return;
@@ -426,24 +421,24 @@ async fn send_hello(
         stream.flush().await
     };
     if let Ok(Err(error)) = timeout(within, sending).await {
-        debug!(%error, "answer to a handshake not heard");
+        debug!(%error, "cannot send the handshake reply");
     }
 }
 
 impl SilentConnections {
-    /// Gives a new connection its place; the receiver ends when it is evicted. Numbers only grow.
+    /// Registers a new connection with its permit. The receiver resolves when it is evicted. Numbers only increase.
     fn enter(&self, number: u64, place: OwnedSemaphorePermit) -> oneshot::Receiver<()> {
         let (evict, evicted) = oneshot::channel();
         self.lock().insert(number, Waiting { place, _evict: evict });
         evicted
     }
 
-    /// Removes a connection and returns its place. `None` if it was evicted or has left before.
+    /// Removes a connection and returns its permit. `None` if it was evicted or has left before.
     fn leave(&self, number: u64) -> Option<OwnedSemaphorePermit> {
         self.lock().remove(&number).map(|waiting| waiting.place)
     }
 
-    /// Closes the connection that has been silent longest, and returns its place.
+    /// Closes the connection that has been silent longest, and returns its permit.
     fn evict_oldest(&self) -> Option<OwnedSemaphorePermit> {
         self.lock().pop_first().map(|(_, waiting)| waiting.place)
     }
@@ -454,8 +449,9 @@ impl SilentConnections {
 }
 
 impl Claims {
-    /// Registers a link as the newest of its (peer, lane), and ends the one before it. Returns the token for `release`,
-    /// the lock that the session must hold, and a receiver that ends when a newer link replaces this one.
+    /// Registers a link as the newest of its (peer, lane), and closes the one before it. Returns the token for
+    /// `release`, the lock that the session must hold, and a receiver that resolves when a newer link replaces this
+    /// one.
     fn claim(
         &self,
         peer: NodeId,
@@ -472,7 +468,7 @@ impl Claims {
         (token, session_mutex, replaced)
     }
 
-    /// Forgets a claim, unless a newer one took its place.
+    /// Removes a registration, unless a newer one has replaced it.
     fn release(&self, peer: NodeId, lane: Lane, token: u64) {
         let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if claims.get(&(peer, lane)).is_some_and(|claim| claim.token == token) {
@@ -495,7 +491,7 @@ impl Claims {
 }
 
 impl FrameError {
-    /// A short fixed word, for metrics.
+    /// A short, stable label for metrics.
     const fn label(&self) -> &'static str {
         match self {
             Self::TooLarge { .. } => "frame_too_large",

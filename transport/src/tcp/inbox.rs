@@ -3,7 +3,7 @@
 //! 1. A batch is accepted or rejected as a whole, based on the current fill level. Each connection exceeds the limits
 //!    by at most one batch.
 //! 2. Blocked readers wake when the queue is half empty.
-//! 3. After `close` nothing is taken in; what is inside can still be taken out.
+//! 3. After `close` no events are accepted, but queued ones can still be received.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +15,7 @@ use crate::{Event, EventSink};
 pub(super) struct Inbox {
     state: Mutex<State>,
     readable: Notify,
-    /// Shared with the readers: there is room again.
+    /// Notifies the readers when there is capacity again.
     room: Arc<Notify>,
     events_max: usize,
     bytes_max: usize,
@@ -25,7 +25,7 @@ pub(super) struct Inbox {
 struct State {
     events: VecDeque<Event>,
     bytes: usize,
-    /// Whether a batch was refused since the readers were last woken.
+    /// Whether a batch was rejected since the readers were last woken.
     rejected: bool,
     closed: bool,
 }
@@ -146,7 +146,7 @@ mod tests {
             assert!(inbox.deliver(&mut batch(3)), "below its limits it takes a whole batch");
             let mut rejected = batch(1);
             assert!(!inbox.deliver(&mut rejected));
-            assert_eq!(rejected.len(), 1, "a refused batch is untouched");
+            assert_eq!(rejected.len(), 1, "a rejected batch is untouched");
             let mut out = Vec::new();
             assert_eq!(inbox.take(&mut out, 100), Some(6));
             assert!(inbox.deliver(&mut rejected));

@@ -1,14 +1,13 @@
 //! The sending half. One task per peer and lane connects, performs the handshake, writes batches and reconnects.
 //!
-//! 1. A lane has one connection at a time. Its frames leave in the order of [`LaneQueue::fill`].
-//! 2. The writer also reads, because an end of the stream is the only way to hear that the peer closed it.
+//! 1. A lane has one connection at a time. Its frames are sent in the order of [`LaneQueue::fill`].
+//! 2. The writer also reads, because EOF is the only way to detect that the peer closed it.
 //! 3. A draining lane dials only for frames that it already accepted. It writes them, closes its half, and waits for
 //!    the peer to close, which shows that the peer has read everything.
 //!
-//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels. The main
-//! lane always dials, and the bulk lane only when a frame waits. A lane *drains* at shutdown. The *hello* is the
-//! handshake message. Senders write small frames to the socket themselves while this task is idle, and leave it the
-//! *rest* of a frame that the socket has taken only in part.
+//! The main lane always dials, and the bulk lane only when a frame waits. A lane drains at shutdown. Senders write
+//! small frames to the socket themselves while this task is idle, and leave it the rest of a frame that the socket has
+//! accepted only in part.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -33,11 +32,11 @@ use super::queue::{LaneQueue, Phase};
 use super::socket::SharedSocket;
 use crate::{FrameParts, Lane, NodeId};
 
-/// Frames and parts of frames below this are copied beside their headers; larger ones are written from where they lie.
+/// Frames and parts of frames below this are copied next to their headers; larger ones are written without copying.
 const COPY_BYTES_MAX: usize = 4 << 10;
-/// Failures in a row that a peer which is just starting may cause before it is worth a warning.
+/// The number of consecutive failures that a starting peer may cause before a warning is logged.
 const FORMING_FAILURES: u32 = 8;
-/// Pieces given to one system call.
+/// The maximum number of slices per system call.
 const SLICES_MAX: usize = 64;
 
 /// One known peer, shared by the senders and its two lane tasks.
@@ -73,7 +72,7 @@ enum End {
     /// The peer closed the connection, or the dial failed.
     Closed,
     Io(io::Error),
-    /// The peer took nothing for `stall_ms`.
+    /// The peer read nothing for `stall_ms`.
     Stalled,
     /// Everything accepted was written and the peer has read it.
     Drained,
@@ -120,7 +119,7 @@ pub(super) struct LaneTask {
     lane: Lane,
     control: watch::Receiver<LaneControl>,
     jitter: Jitter,
-    /// The number of dials that have failed in a row. It sets the backoff.
+    /// The number of consecutive failed dials. It sets the backoff.
     failures: u32,
     /// The label of the last failure that was logged as a warning. Repeats of it are logged at `debug`.
     warned: Option<&'static str>,
@@ -215,10 +214,10 @@ impl LaneTask {
         self.shared.stats.dial_failures.add(error.label());
         let error = Arc::new(error);
         let cause = std::error::Error::source(&*error).map(ToString::to_string).unwrap_or_default();
-        // A peer that is just forming, joining or coming back under another id is not ready for a moment.
+        // A peer that is bootstrapping, joining or rejoining under a new ID is briefly unavailable.
         let is_expected = self.failures <= FORMING_FAILURES && matches!(error.label(), "no_cluster" | "wrong_node");
         if is_expected || self.warned == Some(error.label()) {
-            debug!(peer = %self.peer.id, addr, %error, cause, "peer still not reached");
+            debug!(peer = %self.peer.id, addr, %error, cause, "peer still unreachable");
         } else {
             warn!(peer = %self.peer.id, addr, %error, cause, "cannot reach peer; retrying");
             self.warned = Some(error.label());
@@ -303,11 +302,11 @@ pub(super) fn set_tcp_timeouts(stream: &TcpStream, within: Duration) {
     let probing = socket2::TcpKeepalive::new().with_time(within).with_interval(within);
     // Either may be missing on some system; the connection then only dies later.
     if let Err(error) = socket.set_tcp_keepalive(&probing) {
-        debug!(%error, "no keep-alive");
+        debug!(%error, "cannot enable TCP keepalive");
     }
     #[cfg(target_os = "linux")]
     if let Err(error) = socket.set_tcp_user_timeout(Some(within)) {
-        debug!(%error, "no user timeout");
+        debug!(%error, "cannot set TCP_USER_TIMEOUT");
     }
 }
 
@@ -368,7 +367,7 @@ async fn write(socket: &SharedSocket, batch: &mut Batch, stall: Duration) -> Res
 #[derive(Default)]
 struct Batch {
     pieces: VecDeque<Bytes>,
-    /// Reused once the pieces split off it are written.
+    /// Reused once the chunks split off it are written.
     copied: BytesMut,
 }
 
@@ -390,7 +389,7 @@ impl Batch {
                     self.copied.extend_from_slice(&slice);
                     return;
                 }
-                // Two large payloads can be adjacent, with nothing copied between them. An empty piece is left out,
+                // Two large payloads can be adjacent, with nothing copied between them. An empty chunk is left out,
                 // because a write of 0 bytes counts as a broken connection.
                 if !self.copied.is_empty() {
                     self.pieces.push_back(self.copied.split().freeze());

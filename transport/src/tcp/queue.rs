@@ -1,19 +1,17 @@
 //! The frames that wait to be written on one lane: a bounded queue for each channel, drained in batches. Senders push
-//! frames from any thread, and the lane's task in `outbound`, the *writer*, takes them.
+//! frames from any thread, and the lane's task in `outbound`, the writer, takes them.
 //!
 //! ```text
 //! Down ── dial ──► Dialing ── handshake ──► Open ── connection ends ──► Down      (main)
 //! Parked ─ first frame ─► Dialing ─────────► Open ── connection ends ─► Down ─ pause ─► Parked   (bulk)
 //! ```
-//! 1. Frames are taken in while `Open`, and by the bulk lane also while `Parked` or `Dialing`.
+//! 1. Frames are accepted while `Open`, and by the bulk lane also while `Parked` or `Dialing`.
 //! 2. A batch takes from every channel that has frames, in the order of the channels' numbers, up to a share each: an
 //!    urgent frame goes first in the next batch, and no channel starves. A large frame takes several batches.
 //! 3. While the writer is idle, the queue is empty and no frame is partly written. The sender then writes a small frame
 //!    directly, which avoids a thread switch.
 //! 4. Only the first queued frame wakes the writer.
-//! 5. What is left when the connection ends is dropped: the session is over, and its receiver is told so.
-//!
-//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels.
+//! 5. Frames still queued when the connection closes are dropped: the session is over, and its receiver is notified.
 
 use std::collections::VecDeque;
 use std::io::IoSlice;
@@ -128,7 +126,7 @@ impl LaneQueue {
         let Some(waiting) = state.waiting.get_mut(channel as usize) else {
             return Err(SendError::NotConnected(frame.into_bytes()));
         };
-        // An empty queue takes a frame of any size. Otherwise one above `bytes_max` could never be sent.
+        // An empty queue accepts a frame of any size. Otherwise one above `bytes_max` could never be sent.
         let exceeds_bytes = !waiting.frames.is_empty() && waiting.bytes + frame.len() > self.bytes_max;
         if exceeds_bytes || waiting.frames.len() >= self.frames_max {
             return Err(SendError::Full(frame.into_bytes()));
@@ -198,7 +196,7 @@ impl LaneQueue {
     }
 }
 
-/// What became of a frame that was to be written at once.
+/// The result of a direct write.
 enum Written {
     /// The kernel has all of the frame, with this many bytes.
     Whole(usize),

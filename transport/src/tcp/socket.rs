@@ -2,8 +2,6 @@
 //!
 //! 1. The lock is kept for one non-blocking call, and no other lock is taken under it.
 //! 2. Senders write only while the task is idle, so they never replace the waker of a pending write.
-//!
-//! A *lane* is one of the two connections to a peer: *bulk* for snapshots, and *main* for all other channels.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};

@@ -67,7 +67,7 @@ impl Security {
 
 /// A TCP connection, with or without TLS.
 ///
-/// Flush after writing: TLS keeps what the socket has no room for. The pieces of a vectored write share TLS records.
+/// Flush after writing: TLS buffers what the socket cannot accept. The slices of a vectored write share TLS records.
 ///
 /// A close without TLS's `close_notify` reads as an ordinary end of the stream. The protocol on top must therefore
 /// detect truncated messages itself.
@@ -93,7 +93,7 @@ pub enum Unread {
 }
 
 impl Stream {
-    /// Looks into the socket without reading. It asks the kernel, because tokio learns of a close only at its next
+    /// Peeks at the socket without reading. It queries the kernel, because tokio learns of a close only at its next
     /// poll. Just after the process was suspended, tokio's knowledge can be far out of date.
     pub fn unread(&self) -> Unread {
         match SockRef::from(self.socket()).peek(&mut [MaybeUninit::uninit()]) {

@@ -33,7 +33,7 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     command(&cluster, &format!("{CREATE} --set triune.group=1"), "").unwrap();
 
     let (mut client, values) = (connect(&cluster, 0), write(&cluster, 0..6));
-    await_log(&cluster, "is not a folder; create or mount it");
+    await_log(&cluster, "is not a directory; create or mount it");
     assert_eq!((offsets(&cluster), read(&mut client, "tiered", 6)), ([0, 0, -1], values.clone()));
     fs::create_dir(&bucket).unwrap();
     await_upload(&mut cluster, 3, 6);

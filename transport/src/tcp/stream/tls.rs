@@ -1,4 +1,4 @@
-//! TLS for a [`Stream`], through rustls. Loading and renewing certificates is left to the embedder.
+//! TLS for a [`Stream`], through rustls. Loading and renewing certificates is left to the application.
 
 use std::fmt::Debug;
 use std::io::{self, IoSlice, Write as _};
@@ -17,7 +17,7 @@ use super::{Kind, Stream, starts_tls};
 
 /// A member's TLS settings. They are requested for each new connection, so they may change at any time.
 pub trait PeerTls: Debug + Send + Sync {
-    /// For accepted connections. It must ask for a client certificate, or every peer is rejected.
+    /// For accepted connections. It must request a client certificate, or every peer is rejected.
     fn server_config(&self) -> Arc<ServerConfig>;
 
     /// For dialled connections. It must present this member's certificate.
@@ -31,7 +31,7 @@ pub trait PeerTls: Debug + Send + Sync {
 }
 
 impl Stream {
-    /// Runs the server's side of the handshake. The caller sets the time limit.
+    /// Runs the server's side of the handshake. The caller sets the timeout.
     ///
     /// # Errors
     /// If the handshake fails. A client that does not use TLS is first sent `plain_reply`.
@@ -47,7 +47,7 @@ impl Stream {
         Ok(Self(Kind::Tls(Box::new(session.into()))))
     }
 
-    /// Runs the client's side of the handshake with the server at `addr` (`host:port`). The caller sets the time limit.
+    /// Runs the client's side of the handshake with the server at `addr` (`host:port`). The caller sets the timeout.
     ///
     /// # Errors
     /// If the handshake fails. With TLS 1.3, a rejected client certificate fails the first read instead.

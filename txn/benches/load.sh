@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Two-phase commit beside two PostgreSQL servers with PREPARE TRANSACTION: starts the servers (Debian's 15) on two free
+# Two-phase commit versus two PostgreSQL servers with PREPARE TRANSACTION: starts the servers (Debian's 15) on two free
 # ports with everything at its default but max_prepared_transactions, runs the load bench, stops them. Arguments go to the bench.
 set -euo pipefail
 cd "$(dirname "$0")/../.."

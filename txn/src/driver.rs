@@ -5,7 +5,7 @@
 //!  frames ───┼▶ thread ▶ machines ┼── Send ─────▶ transport (never waits), or a machine here             │
 //!  deadline ─┘   ▲      of a node ├── Resource ─▶ polled once here, the rest as a task of its own        │
 //!                │                └── Reply ────▶ the waiting clients                                    │
-//!                └────────────────────────── Persisted, resource's answer ◀──────────────────────────────┘
+//!                └────────────────────────── Persisted, resource response ◀──────────────────────────────┘
 //! ```
 //!
 //! It contains no protocol logic. One thread owns the node's machines and their log. Each turn steps all queued inputs
@@ -55,9 +55,9 @@ pub type ClockFn = Arc<dyn Fn() -> Nanos + Send + Sync>;
 pub struct DriverConfig {
     /// The machines' configuration.
     pub machine: Arc<Config>,
-    /// The roles played at this node. Default: coordinator and participant.
+    /// The roles hosted at this node. Default: coordinator and participant.
     pub roles: Vec<Role>,
-    /// Requests that wait for the machines; more are refused with [`HandleError::Busy`]. Default 16,384.
+    /// Requests that wait for the machines; more are rejected with [`HandleError::Busy`]. Default 16,384.
     pub requests_max: usize,
     /// How long to delay a record that only an acknowledgement depends on, so that it can share a sync. Keep it well
     /// below `Config::resend`. Default 2 ms.
@@ -103,7 +103,7 @@ pub enum StartError {
     /// The log cannot be read.
     #[error("{role:?}: {source}")]
     Log { role: Role, source: LogError },
-    /// A participant needs a resource. Give one, or leave the role out.
+    /// A participant needs a resource. Supply one, or omit the role.
     #[error("a participant needs a resource")]
     NoResource,
     /// The resource could not confirm a prepared branch. Start again when it is healthy; running without the branch's
@@ -155,10 +155,10 @@ impl DriverStats {
 /// prepared branches and unfinished transactions are resuming.
 ///
 /// The driver runs until it is stopped or every [`DriverHandle`] is dropped. [`Role::Participant`] requires `resource`;
-/// its futures are polled on that thread, in a tokio runtime of its own.
+/// its futures are polled on that thread, in a dedicated tokio runtime.
 ///
 /// # Errors
-/// If the log is damaged or invalid, or the resource cannot restore a prepared branch. See [`StartError::advice`].
+/// If the log is corrupt or invalid, or the resource cannot restore a prepared branch. See [`StartError::advice`].
 pub async fn spawn<P>(
     config: DriverConfig,
     mut log: Box<dyn DecisionLog>,

@@ -1,7 +1,7 @@
 //! Atomic commit across resources, by the protocol of your choice; and one commit across replicated stores.
 //!
-//! A program that updates two stores needs both updates or neither, despite crashes. Each commit protocol has its own
-//! cost and failure modes. This crate implements them as pure state machines behind [`commit::Protocol`], with a
+//! An application that updates two stores needs both updates or neither, despite crashes. Each commit protocol has its
+//! own cost and failure modes. This crate implements them as pure state machines behind [`commit::Protocol`], with a
 //! driver, a durable log and ready-made resources.
 //!
 //! It does not replicate the coordinator's log, except through the acceptors of Paxos Commit. It does not provide
@@ -58,7 +58,7 @@
 //! With the driver, call `driver::spawn` at each node and `DriverHandle::commit` at the coordinator's: see
 //! `examples/transfer.rs`, `examples/recovery.rs` and `examples/nonblocking.rs`.
 //!
-//! **Duties of the embedder**, if it runs machines itself rather than with the driver:
+//! **Duties of the application**, if it runs machines itself rather than with the driver:
 //! 1. Recover each machine from its own log, and execute the resulting effects.
 //! 2. Take `now` after the input was dequeued, then call [`commit::Protocol::step`].
 //! 3. Execute each effect only when the write named by its `after` is durable, in order per transaction and receiver.
@@ -66,8 +66,8 @@
 //! 4. Call with [`commit::Input::Timeout`] at [`commit::Protocol::next_deadline`].
 //! 5. Respond to every resource call. Report an error or panic as a no vote for *prepare*, and as "not done" for an
 //!    outcome.
-//! 6. After a failed write: [`commit::Input::IoFailed`], then end the machine. Never retry a sync. While the log has no
-//!    space: [`commit::Input::NoSpace`] once, and try again.
+//! 6. After a failed write: [`commit::Input::IoFailed`], then stop the machine. Never retry a sync. While the log has
+//!    no space: [`commit::Input::NoSpace`] once, and retry.
 //! 7. Increase [`commit::Recovered::boot`] each time the log is opened. Unique transaction ids depend on it.
 //!
 //! **Guarantees.** A transaction has one outcome, unless an operator or a configured heuristic overrides it. An
@@ -84,11 +84,11 @@
 //! | `paxos-commit` | `paxos_commit`: classic and faster, with acceptors |
 //! | `driver` | `driver`: tokio, logs in memory and on disk, resources |
 //! | `global` | `global`: one transaction across the stores of a `triune-member` |
-//! | `source` | `source`: applies what the transactions of a SQL database name, exactly once |
+//! | `source` | `source`: transactional outbox and change data capture (CDC) for SQL databases |
 //! | `postgres` | `postgres`: PostgreSQL as a source with `source`, and as a resource with `driver` |
 //! | `mariadb` | `mariadb`: MariaDB as a source |
 //! | `testing` | `global::Coordinator`, so that a simulator can run it step by step |
-//! | `mutants` | known bugs, for tests of tests; never in production |
+//! | `mutants` | injected bugs, for mutation testing; never in production |
 
 #![forbid(unsafe_code)]
 

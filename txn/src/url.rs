@@ -18,7 +18,7 @@ pub(crate) fn parse(text: &str, schemes: [&str; 2], names: &[&'static str]) -> R
     let mut options = Options::new();
     for (name, value) in url.map_or_else(|| split_pairs(text, schemes[0]), split_url)? {
         let known = names.iter().find(|known| **known == name);
-        let unknown = || UrlError(format!("an option is unknown; the options are {}", names.join(", ")));
+        let unknown = || UrlError(format!("unknown option; valid options are {}", names.join(", ")));
         options.insert(known.ok_or_else(unknown)?, value);
     }
     options.retain(|_, value| !value.is_empty());

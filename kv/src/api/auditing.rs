@@ -1,7 +1,7 @@
-//! Marks the gRPC calls that go into the [audit log](triune_listener::requests::AuditLog), and says what they change.
+//! Flags gRPC calls for the [audit log](triune_listener::requests::AuditLog), and describes what they change.
 //!
-//! A call is marked before it runs, so a client cannot avoid its entry by hanging up. Only a caller with the right
-//! to the change gets a mark. Any other could otherwise push older entries out, with calls that fail for another reason.
+//! A call is flagged before it runs, so a client cannot evade the audit log by disconnecting. Only authorized calls are
+//! flagged. Otherwise an unauthorized caller could evict older entries with calls that fail for another reason.
 
 use bytes::Bytes;
 use prost::Message;
@@ -16,7 +16,7 @@ use crate::pb::etcdserverpb::request_op::Request as Step;
 use crate::pb::etcdserverpb::response_op::Response as StepResult;
 use crate::pb::etcdserverpb::{self as pb};
 
-/// Marks a call that administers the cluster, or compacts its history. Each of them needs the role `root`.
+/// Flags a call that administers the cluster, or compacts its history. Each of them needs the role `root`.
 pub(super) fn mark_change(record: &mut Record, logins: &Logins, request: &Request<Bytes>) {
     if let Some(target) = target_of(record.operation, request.get_ref())
         && is_allowed(logins, request, |_| false)
@@ -27,7 +27,7 @@ pub(super) fn mark_change(record: &mut Record, logins: &Logins, request: &Reques
     }
 }
 
-/// Marks a request that can delete a range, and returns it.
+/// Flags a request that can delete a range, and returns it.
 pub(super) fn mark_deletion<M: Deletes>(record: &mut Record, logins: &Logins, request: Request<M>) -> Request<M> {
     if let Some(pb::DeleteRangeRequest { key, range_end, .. }) = request.get_ref().deleted_range()
         && is_allowed(logins, &request, |account| account.allows(Access::Write, Resource::Keys(key, range_end)))
@@ -38,7 +38,7 @@ pub(super) fn mark_deletion<M: Deletes>(record: &mut Record, logins: &Logins, re
     request
 }
 
-/// Takes the mark back if the call has deleted only a few keys, and returns its result.
+/// Clears the audit flag if the call deleted only a few keys, and returns its result.
 pub(super) fn weigh_deletion<M: HasDeleted>(
     record: &mut Record,
     result: Result<Response<M>, Status>,
@@ -67,7 +67,7 @@ fn target_of(method: &str, message: &Bytes) -> Option<String> {
         }
         "UserGrantRole" | "UserRevokeRole" => {
             let pb::AuthUserGrantRoleRequest { user, role } = parse(message)?;
-            // The role comes first, so that a long name of a user cannot cut it off.
+            // The role comes first, so that it survives truncation after a long user name.
             format!("role {role}, user {user}")
         }
         "RoleGrantPermission" => {
@@ -105,7 +105,7 @@ fn range(key: &[u8], range_end: &[u8]) -> String {
 
 /// A request that may delete keys.
 pub(super) trait Deletes {
-    /// Returns its first deletion of a range. A single key is no range.
+    /// Returns its first range deletion. Single-key deletions do not count.
     fn deleted_range(&self) -> Option<&pb::DeleteRangeRequest>;
 }
 
@@ -148,5 +148,5 @@ impl HasDeleted for pb::TxnResponse {
     }
 }
 
-/// A request that deletes this many keys deletes much at once.
+/// The threshold for a bulk delete.
 const KEYS_MIN: i64 = 100;

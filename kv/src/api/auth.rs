@@ -1,7 +1,7 @@
 //! The Auth service: logins, and the administration of the users and roles of all ports.
 //!
-//! The router calls `auth` for every method of the service. `Logins` has this member's copy of the user table, and logs
-//! its changes. The copy may lag, and `catch_up` waits until it has the changes that were acknowledged so far.
+//! `Logins` holds this member's replica of the user table, and proposes changes to it. The replica may lag: `catch_up`
+//! waits until it includes all acknowledged changes.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -45,7 +45,7 @@ impl EtcdApi {
     }
 }
 
-/// Serves one call of the Auth service with the rights of its caller.
+/// Serves one call of the Auth service with the permissions of its caller.
 struct Auth<'a> {
     logins: &'a Logins,
     caller: Principal,
@@ -66,7 +66,7 @@ impl Auth<'_> {
         request: Request<pb::AuthenticateRequest>,
     ) -> Result<pb::AuthenticateResponse, RequestError> {
         if !self.logins.catch_up().await.is_enabled() {
-            // A member whose table may have missed a change answers `NotReady` instead, so that the client tries
+            // A member whose table may have missed a change returns `NotReady` instead, so that the client tries
             // another.
             return Err(self.logins.if_ready(AuthError::NotEnabled).into());
         }
@@ -74,7 +74,7 @@ impl Auth<'_> {
         let login = request.into_inner();
         let principal = self.logins.login(from, login.name.as_bytes(), login.password.as_bytes()).await?;
         if principal.claims.is_some() {
-            // The password is a token of the issuer. Every member accepts it, and no other token may outlive it.
+            // The password is an OIDC token. Every member accepts it, and no other token may outlive it.
             return Ok(pb::AuthenticateResponse { header: header(Header::default()), token: login.password });
         }
         let (h, token) = self.logins.issue_token(principal).await?;
@@ -84,8 +84,8 @@ impl Auth<'_> {
     /// Serves the methods that only read. A user may read its own record and its own roles.
     async fn read(&self, method: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
         if method == "AuthStatus" && self.logins.catch_up().await.authorize(&self.caller, |_| true).is_err() {
-            // The caller has no valid login. Unlike etcd, tell it no revisions, because they reveal how many changes
-            // were made.
+            // The caller has no valid login. Unlike etcd, omit the revisions, because they reveal how many changes were
+            // made.
             return respond(pb::AuthStatusResponse {
                 header: header(Header::default()),
                 enabled: true,
@@ -159,7 +159,7 @@ impl Auth<'_> {
         self.edit(&request.name, Edit::SetPassword(password)).await
     }
 
-    /// Hashes `plain` as the successor of the `earlier` passwords, or else takes the client's own bcrypt hash.
+    /// Hashes `plain` as the successor of the `earlier` passwords, or else accepts the client's own bcrypt hash.
     async fn password(&self, plain: String, hashed: &str, earlier: Vec<Password>) -> Result<Password, RequestError> {
         if hashed.is_empty() || !plain.is_empty() {
             return Ok(self.logins.blocking(move || Password::hash_after(plain.as_bytes(), &earlier)).await);
@@ -230,18 +230,18 @@ fn respond(message: impl Message) -> Result<http::Response<Body>, Status> {
 
 const REQUIRED: &str = "etcdserver: authentication is required; restart the members without --root-password-file first";
 
-/// Refuses a permission under `.triune/` that no store would understand. It would grant nothing.
+/// Rejects a permission under `.triune/` that no store would understand. It would grant nothing.
 ///
-/// Keys with that prefix stand for the resources of the other ports: `.triune/mq/orders` is the topic `orders`.
+/// Keys with that prefix represent the resources of the other ports: `.triune/mq/orders` is the topic `orders`.
 fn check_named(key: &[u8]) -> Result<(), &'static str> {
     let Some(rest) = key.strip_prefix(b".triune/") else { return Ok(()) };
     let mut parts = rest.splitn(2, |byte| *byte == b'/');
     match (parts.next().unwrap_or_default(), parts.next()) {
         (b"cache", Some(name)) if !name.starts_with(b"*/") => {
-            Err("rights in the cache apply to all databases: use .triune/cache/*/<pattern>")
+            Err("cache permissions apply to all databases: use .triune/cache/*/<pattern>")
         }
         (b"mq", Some(name)) if name.contains(&b'/') || name.contains(&b'*') => {
-            Err("rights in the queue apply to whole topics: use .triune/mq/<topic>, or a prefix")
+            Err("queue permissions apply to whole topics: use .triune/mq/<topic>, or a prefix")
         }
         (b"cache" | b"channel" | b"mq" | b"group" | b"transaction" | b"acl" | b"cursor", Some(_)) => Ok(()),
         (b"scripts", Some(b"run")) => Ok(()),

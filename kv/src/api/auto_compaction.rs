@@ -45,7 +45,7 @@ async fn compact(member_client: &MemberClient, revision: i64) -> bool {
             // A client that compacts more often, such as kube-apiserver, is always ahead.
             let done = matches!(error.rejection.as_own(), Some(KvError::Compacted { .. }));
             if !done {
-                tracing::warn!(revision, reason = %error.rejection, "auto-compaction failed; it will be retried");
+                tracing::warn!(revision, reason = %error.rejection, "auto-compaction failed; retrying");
             }
             done
         }

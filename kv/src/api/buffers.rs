@@ -1,7 +1,7 @@
-//! Bounds the memory of unfinished requests and unread answers. HTTP/2 flow control bounds neither.
+//! Bounds the memory of partially received requests and unread responses. HTTP/2 flow control bounds neither.
 //!
-//! While all connections together hold more than the limit, a connection that already has [`MESSAGES_FREE`] such
-//! messages gets no further one. So a client that stalls is refused, and the others are not.
+//! While the total exceeds the limit, further messages are rejected on connections that already buffer
+//! [`MESSAGES_FREE`] of them. Only stalled clients are affected.
 //!
 //! The router, the reader of requests and the JSON gateway take a `Charge` for each message that they keep in memory.
 
@@ -20,7 +20,7 @@ use triune_member::Gauges;
 
 use crate::store::limits;
 
-/// The memory that the messages of all connections take.
+/// The memory used by the buffered messages of all connections.
 #[derive(Clone, Debug)]
 pub(super) struct Buffers(Arc<Mutex<Usage>>);
 
@@ -61,7 +61,7 @@ impl Buffers {
         Some(Charge { buffers: self.clone(), owner, bytes })
     }
 
-    /// Counts a unary answer until its last byte has left the HTTP/2 library.
+    /// Counts a unary response until its last byte has left the HTTP/2 library.
     pub(super) fn charge_body(&self, owner: Owner, body: &mut Body) -> Result<(), Status> {
         if let Some(charge) = self.charge_answer(owner, body.size_hint().lower() as usize)? {
             *body = Body::new(Charged(std::mem::take(body), Arc::new(charge)));
@@ -69,7 +69,7 @@ impl Buffers {
         Ok(())
     }
 
-    /// Counts an answer of `bytes`. Returns `None` if it is too small to count.
+    /// Counts a response of `bytes`. Returns `None` if it is too small to count.
     pub(super) fn charge_answer(&self, owner: Owner, bytes: usize) -> Result<Option<Charge>, Status> {
         if bytes < COUNTED_BYTES_MIN {
             return Ok(None);
@@ -83,7 +83,7 @@ impl Buffers {
 }
 
 impl Charge {
-    /// Ties the charge to `bytes`: it ends when the returned bytes are dropped.
+    /// Ties the charge to `bytes`: it is released when the returned bytes are dropped.
     pub(super) fn attach(self, bytes: Bytes) -> Bytes {
         Bytes::from_owner(Charged(bytes, Arc::new(self)))
     }
@@ -119,9 +119,9 @@ impl AsRef<[u8]> for Charged<Bytes> {
     }
 }
 
-/// The messages that a connection may have whatever the others hold.
+/// The number of messages that a connection may always buffer.
 const MESSAGES_FREE: usize = 64;
-/// A smaller answer costs no more than the call's own state, which the limit on open calls bounds.
+/// A smaller response costs no more than the call's own state, which the limit on open calls bounds.
 const COUNTED_BYTES_MIN: usize = 4 << 10;
 
 #[cfg(test)]

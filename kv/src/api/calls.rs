@@ -1,9 +1,8 @@
-//! Limits the open calls of the etcd port. One HTTP/2 connection can open more calls than the member has room for.
+//! Limits the open calls of the etcd port. One HTTP/2 connection can open more calls than the member can serve.
 //!
-//! A connection may have at most [`SHARE`] times as many calls as are still free, so the one that has most is refused
-//! first. It may always have [`GUARANTEED`] calls. Otherwise one client could use up the free calls with many
-//! connections, and lock out all others. So the total can exceed the limit. Calls that stay open for long have their
-//! own limit. A call's `Owner` is its connection: the client's address, or `None` if it did not come through a port.
+//! A connection may have at most [`SHARE`] times as many calls as are still free, so the busiest one is rejected first.
+//! It may always have [`GUARANTEED`] calls. Otherwise one client could use up the free calls with many connections, and
+//! lock out all others. So the total can exceed the limit. Long-lived calls have their own limit.
 
 use std::collections::HashMap;
 use std::pin::Pin;
@@ -51,11 +50,11 @@ impl Calls {
         Self { short: Pool::new(gauges, limits::CALLS), watching: Pool::new(gauges, limits::WATCH_STREAMS) }
     }
 
-    /// Counts a call of the method `path`, or refuses it. Returns `None` for the methods that are never refused: those
-    /// that an operator needs during an overload, and renewals of leases.
+    /// Counts a call of the method `path`, or rejects it. Returns `None` for the methods that are never rejected: those
+    /// that an operator needs during an overload, and lease renewals.
     pub(super) fn admit(&self, owner: Owner, path: &str) -> Result<Option<OpenCall>, Status> {
         Ok(Some(match path.rsplit_once('/').unwrap_or_default() {
-            // etcd's client opens a watch again only after `Unavailable`.
+            // etcd's client reopens a watch only after `Unavailable`.
             ("/etcdserverpb.Watch", _) | (_, "Lock" | "Campaign" | "Observe") => {
                 self.watching.admit(owner).ok_or_else(|| Status::unavailable("etcdserver: too many watch streams"))?
             }

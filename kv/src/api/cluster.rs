@@ -63,7 +63,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
         let options = CallOptions::of(&request);
         let consistency = Consistency::linearizable_if(request.into_inner().linearizable);
         let (h, members) = self.ask_typed(&options, calls::list_members(consistency)).await?;
-        // etcd's message has no place for the names of these members, so they travel as metadata.
+        // etcd's message has no field for the names of these members, so they are sent as metadata.
         let unstarted = members.iter().filter(|member| !member.is_started() && !member.name.is_empty());
         let names =
             Vec::from_iter(unstarted.flat_map(|member| format!("{}={}", member.member_id, member.name).parse()));
@@ -90,7 +90,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
 }
 
 impl EtcdApi {
-    /// Makes a call that is answered with the list of members.
+    /// Makes a call that returns the member list.
     async fn ask_members(
         &self,
         options: &CallOptions,
@@ -117,7 +117,7 @@ fn member(record: MemberRecord, peer_scheme: &str) -> pb::Member {
     let started = record.is_started();
     pb::Member {
         id: record.member_id,
-        // An empty name is how etcd's clients know a member that has not started.
+        // etcd's clients recognise an unstarted member by its empty name.
         name: if started { record.name } else { String::new() },
         peer_ur_ls: vec![format!("{peer_scheme}://{}", record.peer_addr)],
         client_ur_ls: record.client_urls,

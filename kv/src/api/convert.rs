@@ -47,7 +47,7 @@ fn op(op: pb::RequestOp) -> RequestOp {
 }
 
 /// Whether the transaction has ranges and all of them are serializable. A transaction with only compares is
-/// linearizable here, although etcd answers it from local state.
+/// linearizable here, although etcd serves it from local state.
 pub(super) fn all_serializable(op: &TxnOp) -> bool {
     let mut asked = ranges(op).peekable();
     asked.peek().is_some() && asked.all(|serializable| serializable)
@@ -94,7 +94,7 @@ fn response(result: OpResult) -> pb::ResponseOp {
     pb::ResponseOp { response: Some(response) }
 }
 
-/// The header of an answer: complete for the outermost (`h` is set), and only the revision for a step, as in etcd.
+/// The header of a response: complete for the outermost (`h` is set), and only the revision for a step, as in etcd.
 const fn inner(h: Option<Header>, revision: i64) -> Option<pb::ResponseHeader> {
     match h {
         Some(h) => header(Header { revision, ..h }),

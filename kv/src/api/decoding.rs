@@ -1,4 +1,4 @@
-//! Gives etcd's status to requests that tonic rejects while it decodes them.
+//! Translates tonic's decoding errors into etcd's statuses.
 //!
 //! tonic has no hook for these errors, so they are recognised by code and text. `tests/operate/requests.rs` fails if
 //! an upgrade changes either.

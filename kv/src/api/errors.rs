@@ -1,7 +1,5 @@
-//! Maps each refusal to a gRPC code and etcd's text. Client libraries compare the texts, so they must match
+//! Maps each `RequestError` to a gRPC code and etcd's text. Client libraries compare the texts, so they must match
 //! `api/v3rpc/rpctypes/error.go` of etcd 3.5 exactly.
-//!
-//! A `RequestError` is the member's error for a call. Every handler of the port passes it through `status_of`.
 
 use std::error::Error as _;
 use std::sync::Arc;
@@ -12,19 +10,19 @@ use triune_member::api::{AuthError, RequestError, TokenError};
 
 use crate::store::KvError;
 
-/// The status a client of etcd expects for this refusal. The refusal is kept as its `source`, which is not sent.
+/// Returns the status that etcd's clients expect for this error. The error is kept as its `source`, which is not sent.
 pub fn status_of(error: &RequestError) -> Status {
     caused_by(wire_status(error), error.clone())
 }
 
-/// Whether a status that a client has received stands for this refusal. etcd's protocol has no error numbers: the code
+/// Whether a status that a client has received represents this error. etcd's protocol has no error numbers: the code
 /// and the exact text together identify an error.
 pub fn is_status_of(status: &Status, error: impl Into<RequestError>) -> bool {
     let expected = wire_status(&error.into());
     status.code() == expected.code() && status.message() == expected.message()
 }
 
-/// Returns the refusal from which this server has made `status`.
+/// Returns the error from which this server created `status`.
 pub(super) fn rejection_of(status: &Status) -> Option<&RequestError> {
     status.source()?.downcast_ref()
 }
@@ -72,7 +70,7 @@ fn auth_status(error: AuthError) -> Status {
     Status::new(code, format!("etcdserver: {error}"))
 }
 
-/// Refuses a request for its token of an OpenID Connect issuer.
+/// The status for a rejected OIDC token.
 fn token_status(reason: TokenError) -> Status {
     match reason {
         // etcd's clients log in again only after this exact text, so the reason goes into the metadata.
@@ -97,14 +95,14 @@ pub(super) fn login_status(error: RequestError) -> Status {
     }
 }
 
-/// The code and the text of a refusal that carries no text of its own.
+/// The code and the text of an error that carries no text of its own.
 fn code_and_text(error: &RequestError) -> (Code, &'static str) {
     match error {
         // `Own` carries the error of a store, which on this port is a `KvError`.
         RequestError::Own(_) => kv(error.as_own().unwrap_or(&KvError::Unnamed)),
         RequestError::NoLeader => (Code::Unavailable, "etcdserver: no leader"),
-        // The write timed out before it reached a leader, and has no effect. etcd's Go client repeats a write after
-        // this code, so it must never stand for an unknown outcome.
+        // The write timed out before it reached a leader, and has no effect. etcd's Go client retries a write after
+        // this code, so it must never be used for an unknown outcome.
         RequestError::NeverProposed => (Code::DeadlineExceeded, "context deadline exceeded"),
         RequestError::NotLeader => (Code::FailedPrecondition, "etcdserver: not leader"),
         RequestError::Busy => (Code::ResourceExhausted, "etcdserver: too many requests"),
@@ -162,7 +160,7 @@ const fn kv(error: &KvError) -> (Code, &'static str) {
         KvError::LeaseNotFound => (Code::NotFound, "etcdserver: requested lease not found"),
         KvError::LeaseExists => (Code::FailedPrecondition, "etcdserver: lease already exists"),
         KvError::LeaseTtlTooLarge { .. } => (Code::OutOfRange, "etcdserver: too large lease TTL"),
-        // etcd has no such error. Its clients get this code too when the answer to an applied write is too large.
+        // etcd has no such error. Its clients get this code too when the response to an applied write is too large.
         KvError::DeletedPairsTooLarge => (
             Code::ResourceExhausted,
             "etcdserver: the keys were deleted, but their prev_kv exceeds an eighth of the memory budget; \

@@ -1,7 +1,7 @@
 //! The requests of the etcd port that concern more than the key-value store.
 //!
-//! A *reserved key*, such as `.triune/cache/0/a`, addresses the cache or the queue. The cache can also keep *copies* of
-//! ordinary keys. A write to such a key is answered only after `sync`, so that no client then reads the old value.
+//! A reserved key, such as `.triune/cache/0/a`, addresses the cache or the queue. The cache can also keep copies of
+//! ordinary keys. A write to such a key is acknowledged only after `sync`, so that no client then reads a stale value.
 
 use std::fmt;
 
@@ -15,15 +15,15 @@ use crate::mvcc::{self, TxnOp, TxnResult};
 use crate::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
 use crate::store::{CACHE_PREFIX, OFFSET_PREFIX, QUEUE_PREFIX};
 
-/// What a program with several stores adds to the etcd port.
+/// Extends the etcd port in an application with several stores.
 ///
-/// Without one, reserved keys are refused, and `Maintenance.Snapshot` is not implemented.
+/// Without one, reserved keys are rejected, and `Maintenance.Snapshot` is not implemented.
 #[tonic::async_trait]
 pub trait Extension: fmt::Debug + Send + Sync {
     /// Runs a transaction whose outermost level has a reserved key: one that addresses another store.
     async fn commit(&self, etcd: &EtcdApi, options: &CallOptions, txn: TxnOp) -> Result<(Header, TxnResult), Status>;
 
-    /// Whether the answer to `call` must wait for [`Self::sync`].
+    /// Whether the response to `call` must wait for [`Self::sync`].
     fn needs_sync(&self, call: &Call) -> bool;
 
     /// Waits until no copy of a key from before this revision is served any more.
@@ -55,7 +55,7 @@ pub fn key_of(step: &mvcc::RequestOp) -> Option<&Bytes> {
     }
 }
 
-/// Whether the outermost level of the transaction has a reserved key. The store refuses one at a deeper level.
+/// Whether the outermost level of the transaction has a reserved key. The store rejects one at a deeper level.
 pub fn spans_stores(txn: &TxnOp) -> bool {
     txn.compares.iter().any(|compare| is_reserved(&compare.key))
         || txn.success.iter().chain(&txn.failure).filter_map(key_of).any(|key| is_reserved(key))

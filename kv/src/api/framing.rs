@@ -3,8 +3,8 @@
 //! A message has a prefix of five bytes: a flag for compression, and its length. Most requests are one uncompressed
 //! message in one HTTP/2 frame, which is decoded in place. tonic reads all others and produces their errors.
 //!
-//! A request that arrives in pieces stays in memory while its client is slow. It is therefore *charged*: counted in
-//! `Buffers`, a memory limit that all connections share. A request in one frame is complete, and needs no charge.
+//! A request that spans several frames stays in memory while its client is slow, so it is charged to `Buffers`. A
+//! request in one frame is complete, and needs no charge.
 
 use std::future::poll_fn;
 use std::marker::PhantomData;
@@ -70,8 +70,8 @@ impl Incoming {
         ))
     }
 
-    /// Reads the body of a refused request for up to a second. Otherwise the answer is followed by a reset of the
-    /// stream, and curl 7.88 reports the reset instead of the answer.
+    /// Reads the body of a rejected request for up to a second. Otherwise the response is followed by a reset of the
+    /// stream, and curl 7.88 reports the reset instead of the response.
     pub(super) async fn discard(&mut self) {
         let reading = async { while let Some(Ok(_)) = poll_fn(|cx| Pin::new(&mut self.body).poll_frame(cx)).await {} };
         let _still_open = tokio::time::timeout(Duration::from_secs(1), reading).await;
@@ -111,7 +111,7 @@ pub(super) fn decode<M: Message + Default>(mut request: Request<Bytes>) -> Resul
 /// If it is too large.
 pub(super) fn unary<M: Message>(answer: Response<M>) -> Result<http::Response<Body>, Status> {
     let (metadata, message, mut extensions) = answer.into_parts();
-    // The handler of a large answer has encoded it already, and has left it in the extensions as an `Encoded`.
+    // The handler of a large response has encoded it already, and has left it in the extensions as an `Encoded`.
     let encoded = extensions.remove().map_or_else(|| Encoded::whole(&message), Ok)?;
     Ok(response(metadata, Body::new(encoded)))
 }

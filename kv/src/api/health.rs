@@ -16,7 +16,7 @@ use crate::pb::health::health_check_response::ServingStatus;
 use crate::pb::health::health_server::Health;
 use crate::pb::health::{HealthCheckRequest, HealthCheckResponse};
 
-/// How long a check waits for the cluster before it reports `NOT_SERVING`.
+/// How long a check waits for a quorum before it reports `NOT_SERVING`.
 const CHECK_TIMEOUT: Nanos = Nanos::from_secs(2);
 
 /// How often the health is checked for a watcher.

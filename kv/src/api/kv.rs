@@ -1,10 +1,7 @@
 //! The KV service: ranges, puts, deletions, transactions and compactions.
 //!
-//! Each handler makes a call to the member and converts its reply. A request with a *reserved* key addresses another
-//! store, and goes to the [`Extension`](super::Extension) instead. The member answers a large range in chunks.
-//!
-//! Reserved keys have the prefixes of the cache and the queue, as in `.triune/cache/0/a`. `encoder.respond` encodes a
-//! large response on another thread.
+//! Each handler makes a call to the member and converts its reply. A request with a reserved key addresses another
+//! store, and goes to the [`Extension`](super::Extension) instead. The member returns a large range in chunks.
 
 use std::pin::Pin;
 
@@ -40,7 +37,7 @@ impl pb::kv_server::Kv for EtcdApi {
         let mut encoded = Encoded::default();
         encoded.push(&first)?;
         while let Some(unread) = rest {
-            // The caller's rights, deadline and need for a leader apply to the first chunk only.
+            // The caller's permissions, deadline and leader requirement apply to the first chunk only.
             let (chunk, more) = self.range_chunk(&CallOptions::default(), rest_call(unread)).await?;
             encoded.push(&chunk)?;
             rest = more;
@@ -54,12 +51,12 @@ impl pb::kv_server::Kv for EtcdApi {
         &self,
         request: Request<pb::RangeRequest>,
     ) -> Result<Response<Self::RangeStreamStream>, Status> {
-        // Unlike `range`, this never calls the extension. The store refuses a reserved key.
+        // Unlike `range`, this never calls the extension. The store rejects a reserved key.
         let unsupported = || Status::unimplemented("RangeStream does not support custom sort orders");
         let order = request.get_ref().sort_order();
         let has_other_sort_target = request.get_ref().sort_target() != SortTarget::Key;
-        // As in etcd, another target than the key is accepted only without an explicit order. The range is then
-        // sorted by that target, ascending.
+        // As in etcd, a target other than the key is accepted only without an explicit order. The range is then sorted
+        // by that target, ascending.
         if order == SortOrder::Descend || (order == SortOrder::Ascend && has_other_sort_target) {
             return Err(unsupported());
         }
@@ -72,13 +69,13 @@ impl pb::kv_server::Kv for EtcdApi {
             let Some(call) = call else { return Ok(None) };
             let (chunk, mut rest) = etcd.range_chunk(&options, call).await?;
             if let Some(rest) = &mut rest {
-                // A sorted range of more than one chunk is refused. Its sorted rest would stay in memory for as long as
-                // the client takes to read it.
+                // A sorted range of more than one chunk is rejected. Its sorted remainder would stay in memory for as
+                // long as the client takes to read it.
                 if has_other_sort_target {
                     return Err(unsupported());
                 }
-                // The client may take any time, so the read must not delay the removal of compacted rows.
-                // As in etcd, the stream fails if its revision is removed meanwhile.
+                // The client may be arbitrarily slow, so the read must not delay the removal of compacted rows. As in
+                // etcd, the stream fails if its revision is removed meanwhile.
                 rest.pace_by_client();
             }
             let response = pb::RangeStreamResponse { range_response: Some(chunk) };
@@ -86,7 +83,7 @@ impl pb::kv_server::Kv for EtcdApi {
             Ok(Some((response, next)))
         });
 
-        // The member checks the rights only for the first chunk, so they are checked here for each one.
+        // The member checks the permissions only for the first chunk, so they are checked here for each one.
         let accounts = self.logins.subscribe();
         Ok(Response::new(Box::pin(chunks.map(move |chunk| {
             let keys = Resource::Keys(&range.key, &range.range_end);
@@ -144,7 +141,7 @@ impl pb::kv_server::Kv for EtcdApi {
 }
 
 impl EtcdApi {
-    /// Whether the extension serves this key. Without an extension, the store refuses a reserved key.
+    /// Whether the extension serves this key. Without an extension, the store rejects a reserved key.
     fn is_extended(&self, key: &[u8]) -> bool {
         self.extension.is_some() && is_reserved(key)
     }
@@ -188,7 +185,7 @@ fn rest_call(rest: Box<kv::RangeRest>) -> Call {
     Call::read_local::<kv::KvStore>(kv::Query::RangeRest(rest))
 }
 
-/// Estimates the work of encoding pairs, in bytes copied. Stops counting once the answer is sure to be large.
+/// Estimates the work of encoding pairs, in bytes copied. Stops counting once the response is sure to be large.
 fn weight(kvs: &[KeyValue]) -> usize {
     kvs.iter().take(LARGE_BYTES / PAIR_WEIGHT).map(|kv| PAIR_WEIGHT + kv.key.len() + kv.value.len()).sum()
 }

@@ -1,10 +1,10 @@
-//! Answers that are too large to encode in one go.
+//! Responses that are too large to encode in one step.
 //!
-//! A message is encoded on the runtime's worker, which also runs the member. For a million pairs that takes longer
-//! than a heartbeat interval. So a handler encodes such an answer itself, in pieces or on another thread, and attaches
-//! the bytes to an empty response. [`super::framing::unary`] then sends those bytes as the body.
+//! A message is encoded on the runtime's worker, which also runs the member. For a million pairs that takes longer than
+//! a heartbeat interval. So a handler encodes such a response itself, in chunks or on another thread, and attaches the
+//! bytes to an empty response. [`super::framing::unary`] then sends those bytes as the body.
 //!
-//! Pieces work because protobuf defines the concatenation of two messages as their merge.
+//! Chunked encoding works because protobuf defines the concatenation of two messages as their merge.
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;
@@ -18,7 +18,7 @@ use tonic::codec::EncodeBuf;
 use tonic::codegen::http;
 use tonic::{Response, Status};
 
-/// One message, encoded in pieces.
+/// One message, encoded in chunks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Encoded {
     pieces: VecDeque<Bytes>,
@@ -26,11 +26,11 @@ pub(super) struct Encoded {
     trailers_sent: bool,
 }
 
-/// Keeps answers that are ready together from occupying the worker.
+/// Keeps a burst of responses from monopolising the worker thread.
 #[derive(Debug, Default)]
 pub(super) struct Encoder(tokio::sync::Mutex<()>);
 
-/// One message of a stream, on its way to [`StreamEncoder`].
+/// One message of a stream, as the input of [`StreamEncoder`].
 pub(super) enum Streamed<M> {
     Message(M),
     Encoded(Vec<u8>),
@@ -64,7 +64,7 @@ impl<M: Message> tonic::codec::Encoder for StreamEncoder<M> {
 }
 
 impl Encoder {
-    /// Makes a response of about `bytes`. A medium one lets other tasks run first; a large one uses another thread.
+    /// Builds a response of about `bytes`. A medium one lets other tasks run first; a large one uses another thread.
     pub(super) async fn respond<M: Message + Default + 'static>(
         &self,
         message: M,
@@ -87,7 +87,7 @@ impl Encoder {
 }
 
 impl Encoded {
-    /// Encodes a message and its prefix into one piece of the exact size.
+    /// Encodes a message and its prefix into one chunk of the exact size.
     pub(super) fn whole(message: &impl Message) -> Result<Self, Status> {
         let length = i32::try_from(message.encoded_len()).map_err(|_| too_large())?;
         let prefix = prefix(length);
@@ -139,7 +139,7 @@ impl hyper::body::Body for Encoded {
     }
 }
 
-/// Does `work` on another thread if it `is_large`, and otherwise at once.
+/// Does `work` on another thread if it `is_large`, and otherwise inline.
 pub(super) async fn offload_if<T: Send + 'static>(
     is_large: bool,
     work: impl FnOnce() -> T + Send + 'static,
@@ -160,7 +160,7 @@ fn too_large() -> Status {
     Status::resource_exhausted("the response exceeds 2 GiB; set a limit or use RangeStream")
 }
 
-/// From this size on, an answer is encoded on another thread. It takes about half a millisecond.
+/// Responses of at least this size are encoded on another thread. Encoding takes about half a millisecond.
 pub(super) const LARGE_BYTES: usize = 2 << 20;
-/// From this size on, an answer lets other tasks run before it is encoded.
+/// Responses of at least this size yield to other tasks before they are encoded.
 const MEDIUM_BYTES: usize = 64 << 10;

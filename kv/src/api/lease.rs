@@ -1,5 +1,5 @@
-//! The Lease service. Grants and revocations are log entries. Renewals and questions about the remaining time are
-//! not: they go to the leader, which alone has the clock.
+//! The Lease service. Grants and revocations are log entries. Renewals and TTL queries are not: they go to the leader,
+//! which alone tracks expiry.
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt as _, TryFutureExt as _};
@@ -58,7 +58,7 @@ impl pb::lease_server::Lease for EtcdApi {
             // Otherwise this task and the member keep waking each other, and the runtime rarely polls its sockets.
             tokio::task::yield_now().await;
             let (page, more) = self.time_to_live(&options, LeaseKeys { id, from }).await?;
-            // The lease has ended meanwhile, so the keys so far are deleted.
+            // The lease was revoked meanwhile, so the keys listed so far are deleted.
             if page.ttl < 0 {
                 return Ok(Response::new(page));
             }
@@ -80,7 +80,7 @@ impl EtcdApi {
     /// Returns the TTL that a lease was granted with, in seconds.
     ///
     /// # Errors
-    /// If the lease does not exist, or if the leader does not answer.
+    /// If the lease does not exist, or if the leader does not respond.
     pub async fn granted_ttl_s(&self, options: &CallOptions, id: i64) -> Result<u64, Status> {
         let (lease, _) = self.execute(options, pb::LeaseTimeToLiveRequest { id, keys: false }).await?;
         match lease.granted_ttl {
@@ -89,7 +89,8 @@ impl EtcdApi {
         }
     }
 
-    /// Asks the leader about a lease. The request travels without its user, so the keys are authorized here.
+    /// Queries the leader for a lease's TTL. The request is forwarded without its user, so the keys are authorized
+    /// here.
     async fn time_to_live(
         &self,
         options: &CallOptions,
@@ -102,7 +103,7 @@ impl EtcdApi {
         Ok((page, next))
     }
 
-    /// Answers renewals in order. Renewals that have already arrived go to the member together and share a round trip.
+    /// Serves renewals in order. Renewals that have already arrived go to the member together and share a round trip.
     async fn keep_alive(
         self,
         requests: Streaming<pb::LeaseKeepAliveRequest>,
@@ -132,7 +133,8 @@ impl EtcdApi {
     ) -> Result<pb::LeaseKeepAliveResponse, Status> {
         let id = request.map_err(decoding::translate)?.id;
 
-        // A renewal reaches the leader without its user. Unless the caller may do everything, check its rights first.
+        // A renewal reaches the leader without its user. Unless the caller is unrestricted, check its permissions
+        // first.
         let may_do_everything = self.logins.accounts().authorize(&options.principal, |_| false).is_ok();
         if !may_do_everything {
             retry_busy(|| self.check_renewal(id, options)).await?;
@@ -169,8 +171,8 @@ impl EtcdApi {
             result => return result.map(drop),
         };
 
-        // A member whose disk hangs applies nothing, but still reaches the leader. So its own state decides, as for a
-        // serializable read. A lease that it does not know may have anybody's keys.
+        // A member whose disk is stalled applies nothing, but still reaches the leader. So its own state decides, as
+        // for a serializable read. An unknown lease may hold any user's keys.
         let (_, reply) = check(Consistency::Local).await?;
         if matches!(reply.answer(), Some(kv::KvReply::CheckLease { exists: true })) { Ok(()) } else { Err(rejection) }
     }
@@ -178,6 +180,6 @@ impl EtcdApi {
 
 /// Renewals of one stream that wait in the member at the same time.
 const BATCH_MAX: usize = 256;
-/// Renewals read ahead on all streams. The renewals of five members fill half of the leader's 10,000 places for waiting
+/// Renewals read ahead on all streams. The renewals of five members fill half of the leader's 10,000 slots for pending
 /// calls.
 pub(super) const READ_AHEAD_MAX: usize = 4 * BATCH_MAX;

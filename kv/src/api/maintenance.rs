@@ -1,4 +1,4 @@
-//! The Maintenance service: alarms, status, defragmentation, hashes, moving the leader.
+//! The Maintenance service: alarms, status, defragmentation, hashes, leadership transfer.
 
 use std::pin::Pin;
 
@@ -68,7 +68,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
         request: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
         // A follower first applies any compaction that another member has just acknowledged: `Call::Health` is a
-        // linearizable read. Defragmentation is local, so it goes ahead without a quorum.
+        // linearizable read. Defragmentation is local, so it proceeds without a quorum.
         let _no_quorum = self.member_client.call(Call::Health).timeout(CATCH_UP_TIMEOUT).require_leader().await;
         let (h, _) = self.ask(&CallOptions::of(&request), Call::Defragment).await?;
         Ok(Response::new(pb::DefragmentResponse { header: header(h) }))
@@ -86,7 +86,8 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
     type SnapshotStream = Pin<Box<dyn Stream<Item = Result<pb::SnapshotResponse, Status>> + Send>>;
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
-        let extension = self.extension.as_ref().ok_or_else(|| Status::unimplemented("this server makes no backups"))?;
+        let extension =
+            self.extension.as_ref().ok_or_else(|| Status::unimplemented("this server does not support snapshots"))?;
         extension.snapshot(self, &request).map(Response::new)
     }
 
@@ -99,7 +100,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
         Ok(Response::new(pb::MoveLeaderResponse { header: header(h) }))
     }
 
-    /// The data has no format of an older etcd to return to, so no target is valid and there is nothing to cancel.
+    /// The data cannot be downgraded to an older etcd format, so no target is valid and there is nothing to cancel.
     async fn downgrade(
         &self,
         request: Request<pb::DowngradeRequest>,

@@ -31,7 +31,7 @@ impl Collector for StoreMetrics {
         );
         page.gauge("etcd_debugging_mvcc_keys_total", "Keys, including deleted ones until compaction", keys);
         page.gauge("etcd_debugging_mvcc_current_revision", "The current revision", header.revision);
-        page.gauge("etcd_debugging_mvcc_watcher_total", "Watchers at this member", watchers);
+        page.gauge("etcd_debugging_mvcc_watcher_total", "Watchers on this member", watchers);
         page.gauge("triune_leases", "Leases in the store", leases);
     }
 }

@@ -1,13 +1,10 @@
 //! The etcd v3 API: its gRPC services and their JSON gateway, with etcd's codes and texts.
 //!
-//! [`serve`] adds the store to a member and opens the port. A request then takes this way:
+//! [`serve`] adds the store to a member and opens the port. A request then follows this path:
 //!
 //! ```text
 //! port: HTTP/2 ─▶ (gateway: JSON) ─▶ router: login, limits ─▶ a service of EtcdApi ─▶ MemberClient ─▶ member
 //! ```
-//!
-//! The *member* is this server's part of the cluster, and the `MemberClient` carries calls to it. A `Host` collects the
-//! stores and ports of a member before it starts.
 
 mod auditing;
 mod auth;
@@ -73,7 +70,7 @@ const ETCD_VERSION: &str = "3.7.4";
 /// Metadata of a `MemberAdd` response, one entry for each shared setting. etcd's messages have no field for them.
 pub const SETTING_HEADER: &str = "triune-setting";
 
-/// Metadata of a `MemberList` response, one entry for each port of the member that answers.
+/// Metadata of a `MemberList` response, one entry for each port of the responding member.
 pub const PORT_HEADER: &str = "triune-port";
 
 /// Metadata with the names of members that have not started, which etcd's messages must leave empty. A `MemberAdd`
@@ -100,7 +97,8 @@ pub fn add_store(
     listeners.collectors().add(Arc::new(metrics::StoreMetrics));
     let cache_bytes_max = host.settings().memory.buffer_bytes(Limits::default().cache_bytes_max);
     let read_ahead_bytes = host.settings().memory.buffer_bytes(Limits::default().read_ahead_bytes);
-    // The pairs are held twice while they are encoded. This much fits above the level of a shortage of memory.
+    // The pairs are held twice while they are encoded. This much fits in the headroom above the memory pressure
+    // threshold.
     let deleted_pairs_bytes_max = host.settings().memory.0 / 8;
     // As in etcd, a lease lasts at least 1.5 election timeouts, so that it survives a failover.
     let failover_s = (host.settings().consensus.election_timeout.as_secs_f64() * 1.5).ceil() as i64;
@@ -112,14 +110,15 @@ pub fn add_store(
         cache_bytes_max,
         read_ahead_bytes,
         deleted_pairs_bytes_max,
-        // No limit in the store: the API limits streams and reads itself, because it knows which connection has most.
+        // No limit in the store: the API limits streams and reads itself, because it knows which connection has the
+        // most.
         streams_max: usize::MAX,
         scans_max: usize::MAX,
         ..Limits::default()
     }))
 }
 
-/// Adds the key-value store to `host`, and serves it on `addr`. Clients are sent to the same address.
+/// Adds the key-value store to `host`, and serves it on `addr`. The same address is advertised to clients.
 ///
 /// To advertise another address, or to add to the API, use [`add_store`], [`EtcdApi::new`] and [`listen`].
 ///
@@ -247,7 +246,7 @@ impl EtcdApi {
         Ok((header, reply))
     }
 
-    /// Makes a cheap call that the member answers locally, after it has taken all earlier requests from its inbox.
+    /// Makes a cheap call that the member serves locally, after it has processed all earlier requests in its inbox.
     async fn ping(&self) -> Result<(), RequestError> {
         let call = Call::MemberList(Consistency::Local);
         self.member_client.ask(call).await.map(drop)
@@ -261,7 +260,7 @@ pub struct CallOptions {
     pub principal: Principal,
     /// The client's own timeout, and whether it requires a leader.
     pub wait: WaitPolicy,
-    /// The span of the client's trace that has made the call.
+    /// The parent span in the client's trace.
     pub trace: Option<TraceContext>,
 }
 
@@ -279,7 +278,8 @@ impl CallOptions {
         }
     }
 
-    /// Like [`status_of`], for a call that began at `start`. It tells the client's own time limit from the member's.
+    /// Like [`status_of`], for a call that began at `start`. It distinguishes the client's deadline from the member's
+    /// timeout.
     pub fn status(&self, start: Instant, error: &RequestError) -> tonic::Status {
         if *error == RequestError::TimedOut
             && self.wait.timeout.is_some_and(|timeout| Nanos::from(start.elapsed()) >= timeout)

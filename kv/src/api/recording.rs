@@ -36,7 +36,7 @@ pub(super) fn open<'a>(recorder: &'a Recorder, path: &str, incoming: &Incoming) 
     request
 }
 
-/// Notes the key that a request names, and returns the request.
+/// Records the request's key, and returns the request.
 pub(super) fn note_key<M: NamesKey>(record: &mut Record, request: Request<M>) -> Request<M> {
     record.subject = request.get_ref().first_key().map(|key| Subject::Key(None, Name::new(without_headers(key))));
     request
@@ -50,7 +50,7 @@ fn without_headers(key: &[u8]) -> &[u8] {
     key.split(|byte| *byte == b';').next().unwrap_or(key)
 }
 
-/// Notes the result of a call, and counts the use of its key.
+/// Records the result of a call, and counts the access to its key.
 pub(super) fn note_result(recorder: &Recorder, record: &mut Record, result: &Result<Response<Body>, Status>) {
     record.outcome = match result {
         Ok(response) => {
@@ -60,7 +60,7 @@ pub(super) fn note_result(recorder: &Recorder, record: &mut Record, result: &Res
         Err(status) if is_denial(status) => Outcome::Denied,
         Err(_) => Outcome::Failed,
     };
-    // Tools delete a role before they add it, in case it exists. That is no change, and would alarm an auditor.
+    // Tools delete a role before they add it, in case it exists. That changes nothing, and would alarm an auditor.
     if let Err(status) = result
         && record.operation == "RoleDelete"
         && matches!(rejection_of(status), Some(RequestError::Auth(AuthError::RoleNotFound)))

@@ -9,7 +9,7 @@ use crate::mvcc::{CompactOp, LeaseGrantOp, LeaseRevokeOp, TxnOp, TxnResult};
 use crate::pb::etcdserverpb as pb;
 use crate::store::{self, KvReply, KvStore, Op, Query};
 
-/// A request that the store answers with one reply.
+/// A unary request to the store.
 pub(super) trait KvRequest {
     type Response;
 

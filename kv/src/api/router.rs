@@ -3,8 +3,8 @@
 //! The handlers implement the service traits from `proto/generate`. This table replaces tonic's servers, which
 //! compile their own copy of the framing code for each method and allocate two 8 KiB buffers for each call.
 //!
-//! `serve` first identifies the caller. A method's *audience* says who may call it. A caller without a login is a
-//! *guest*: its open calls are limited for each address, and its messages must be small.
+//! `serve` first authenticates the caller, and checks it against the method's `Audience`. An unauthenticated caller is
+//! a `Guest`: its open calls are limited per address, and its messages must be small.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -76,8 +76,8 @@ async fn admit(
         }
         // The caller has no login and needs none, so the limits of guests do not apply.
         Ok(None) if audience != Audience::Anyone || !logins.accounts().is_enabled() => return Ok(None),
-        // The method needs a login, and the caller is refused. Its body is read first, because some clients report a
-        // reset stream instead of the error. That takes time, so it needs a place as a guest.
+        // The method needs a login, and the caller is rejected. Its body is read first, because some clients report a
+        // reset stream instead of the error. That takes time, so it needs a guest slot.
         Err(error) if audience != Audience::Anyone => {
             if let Some(_guest) = logins.admit_guest(remote_ip(&incoming.extensions)) {
                 Box::pin(incoming.discard()).await;
@@ -109,7 +109,7 @@ async fn serve(
     let audience = audience_of(path);
     // A guest counts against its limit until the handler has returned.
     let admitted = admit(&etcd.logins, audience, &mut incoming).await;
-    // The login is valid, but the method needs `root`. The record of the refusal should name the user.
+    // The login is valid, but the method needs `root`. The record of the denial should name the user.
     if matches!(admitted, Err(RequestError::Auth(AuthError::PermissionDenied)))
         && let Ok(Some(principal)) = Audience::Users.admit(&etcd.logins, &incoming.headers, &incoming.extensions).await
     {
@@ -152,13 +152,13 @@ async fn dispatch(
     };
     record.bytes = request.get_ref().len() as u64;
     mark_change(record, logins, &request);
-    // A client could open many calls while its token holds, and send their messages later.
+    // A client could open many calls while its token is valid, and send their messages later.
     if logins.issuer().is_some() && request.extensions().get().is_some_and(has_expired) {
         return Err(status(AuthError::Token(TokenError::Expired)));
     }
     // Check the login again: a client can send its headers, and delay its message until after a revocation. The KV
     // service needs no second check, because the member makes one for keys and leases. `authorize` always accepts
-    // `root`, and asks the closure about any other user.
+    // `root`, and calls the closure for any other user.
     if audience != Audience::Anyone && !path.starts_with("/etcdserverpb.KV/") {
         logins
             .accounts()

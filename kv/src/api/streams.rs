@@ -1,6 +1,6 @@
 //! What the bidirectional calls, `Watch` and `LeaseKeepAlive`, have in common: a task each, and back-pressure.
 //!
-//! One stream carries all watches or all leases of a client, so overload must not end it. While the member is busy or
+//! One stream carries all watches or all leases of a client, so overload must not close it. While the member is busy or
 //! the client does not read, the task reads no requests, and HTTP/2 flow control stops the client.
 
 use std::pin::Pin;
@@ -33,7 +33,7 @@ impl<T> Responder<T> {
 }
 
 /// Runs `serve` in a task that may queue `queue_len` responses. Its result is the call's status. Dropping the returned
-/// stream ends the task.
+/// stream cancels the task.
 pub fn spawn<T, F>(queue_len: usize, serve: impl FnOnce(Responder<T>) -> F) -> Responses<T>
 where
     T: Send + 'static,
@@ -66,25 +66,25 @@ pub(super) fn holding<T: 'static>(
     tonic::Response::new(Box::pin(responses))
 }
 
-/// When a stream must end, because its caller's token of the issuer and the grace time have passed. Other logins have
-/// no such end.
+/// The deadline of a stream that was opened with an OIDC token: the token's expiry plus a grace period. Other logins
+/// have no deadline.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Grace(Option<Instant>);
 
 impl Grace {
-    /// Finds the end for a request that the router has admitted.
+    /// Finds the deadline for a request that the router has admitted.
     pub(super) fn of(logins: &Logins, extensions: &tonic::Extensions) -> Self {
         let left = extensions.get().and_then(time_left);
         Self(left.zip(logins.issuer()).map(|(left, issuer)| Instant::now() + left + issuer.grace()))
     }
 
-    /// Makes the responses end in time.
+    /// Terminates the response stream at the deadline.
     pub(super) fn limit<T: Send + 'static>(
         self,
         response: tonic::Response<Responses<T>>,
     ) -> tonic::Response<Responses<T>> {
         let Some(end) = self.0 else { return response };
-        // A task of its own also ends the call of a client that does not read.
+        // A separate task also terminates the call of a client that does not read.
         response.map(|mut responses| {
             spawn(1, |out| async move {
                 let relay = async {
@@ -99,13 +99,13 @@ impl Grace {
     }
 }
 
-/// Ends a stream whose token has expired. After `Unavailable`, etcd's clients open it again with their present token,
-/// and go on where they were.
+/// The status that closes a stream whose token has expired. After `Unavailable`, etcd's clients reopen the stream with
+/// their current token, and resume.
 pub(super) fn token_expired() -> Status {
     Status::unavailable("etcdserver: the token has expired")
 }
 
-/// Repeats `attempt`, with growing pauses, for as long as the member is too busy to accept it.
+/// Retries `attempt` with backoff while the member is too busy to accept it.
 pub(super) async fn retry_busy<T, F>(mut attempt: impl FnMut() -> F) -> Result<T, Status>
 where
     F: Future<Output = Result<T, RequestError>>,
@@ -122,7 +122,7 @@ where
 }
 
 const BUSY_PAUSE_MIN: Duration = Duration::from_millis(5);
-/// The longest pause between attempts, well below the shortest lease.
+/// The maximum backoff, well below the shortest lease.
 const BUSY_PAUSE_MAX: Duration = Duration::from_millis(100);
 
 #[cfg(test)]
@@ -165,7 +165,7 @@ mod tests {
         (EtcdApi::new(Logins::new(member_client, Default::default()), EtcdConfig::default()), inbox)
     }
 
-    /// Waits in virtual time until the API is idle, then empties the inbox and answers its calls in reverse order.
+    /// Waits in virtual time until the API is idle, then empties the inbox and completes its calls in reverse order.
     async fn turn(etcd: &EtcdApi, inbox: &Inbox) -> Vec<Request> {
         tokio::time::sleep(BUSY_PAUSE_MAX * 2).await;
         let requests = std::mem::take(&mut *inbox.requests.lock());

@@ -1,10 +1,11 @@
 //! The Watch service: one task for each stream relays the client's requests and the member's responses.
 //!
-//! 1. The member sends responses against a credit, which the task returns when gRPC has taken them. A slow client
-//!    therefore delays only itself.
+//! 1. Flow control is credit-based: the task returns credit to the member when gRPC has consumed the responses. A slow
+//!    client therefore delays only itself.
 //! 2. At most [`REQUESTS_AHEAD`] of a client's requests on one stream wait in the member's inbox.
 //! 3. Watches continue after the client closes its sending side, until the call is cancelled.
-//! 4. A stream ends when its user loses the right to any of its ranges, before any later event. etcd keeps it open.
+//! 4. A stream is closed when its user loses read permission for any of its ranges, before any later event. etcd keeps
+//!    it open.
 
 use std::future::ready;
 
@@ -24,9 +25,9 @@ use crate::mvcc;
 use crate::pb::etcdserverpb as pb;
 use crate::store::WatchRequest;
 
-/// Responses handed to the gRPC stream and not yet taken by it.
+/// Responses handed to the gRPC stream and not yet consumed by it.
 const RESPONSES_AHEAD: usize = 32;
-/// Requests after which a stream waits for the member to catch up. So few do not keep the member from other work.
+/// Requests after which a stream waits for the member to catch up. The limit is low enough not to starve other work.
 const REQUESTS_AHEAD: u64 = 64;
 /// Encoding this many events takes about a millisecond.
 const LARGE_EVENTS: usize = 8_192;
@@ -42,13 +43,13 @@ impl pb::watch_server::Watch for EtcdApi {
         let CallOptions { principal, wait, .. } = CallOptions::of(&request);
         let logins = &self.logins;
         let watched = Watched::new(principal);
-        // This member's user table may lag, so a refusal is checked again after catching up.
+        // This member's user table may lag, so a denial is checked again after catching up.
         if watched.check_all(&logins.accounts()).is_err()
             && let Err(error) = watched.check_all(&*logins.catch_up().await)
         {
             let (_, extensions, requests) = request.into_parts();
             // The router has left the reason for a failed login in the extensions. A member that may have missed a
-            // change of the users answers `NotReady`, so that the client tries another.
+            // change to the user table returns `NotReady`, so that the client tries another.
             return match logins.if_ready(extensions.get().cloned().unwrap_or(error)) {
                 AuthError::NotReady => Err(status(AuthError::NotReady)),
                 error => {
@@ -69,7 +70,7 @@ pub(super) const fn is_large(response: &pb::WatchResponse) -> bool {
     response.events.len() >= LARGE_EVENTS
 }
 
-/// Makes the entry for a stream without a valid login. The call itself succeeds, so its record makes none.
+/// Writes the audit entry for a stream without a valid login. The call itself succeeds, so it is not audited otherwise.
 fn audit_rejection(etcd: &EtcdApi, extensions: &Extensions) {
     let caller =
         Caller { addr: client(extensions).map_or(Caller::default().addr, |it| it.remote), ..Caller::default() };
@@ -103,15 +104,15 @@ async fn run(
     let mut accounts = etcd.logins.subscribe();
     accounts.mark_changed();
     loop {
-        // All branches are cancel safe: a message is taken whole or not at all.
+        // All branches are cancel safe: a message is received whole or not at all.
         tokio::select! {
             _ = accounts.changed() => watched.check_all(&etcd.logins.accounts()).map_err(status)?,
             request = requests.message(), if !half_closed => {
                 let request = request.map_err(decoding::translate)?;
                 half_closed = request.is_none();
                 let Some(request) = request.and_then(decode) else { continue };
-                // Only running watches have a grace time. A refusal of the new one would be final for etcd's clients,
-                // while they open an ended stream again.
+                // Only running watches get a grace period. etcd's clients treat a rejected watch as final, but reopen a
+                // closed stream.
                 if matches!(request, WatchRequest::Create(_)) && watched.has_expired() {
                     return Err(streams::token_expired());
                 }
@@ -121,10 +122,10 @@ async fn run(
                 }
                 retry_busy(|| ready(stream.send(request.clone()))).await?;
                 forwarded += 1;
-                // Wait until the member has taken the requests so far (invariant 2). `ping` shows that. Counting
+                // Wait until the member has processed the requests so far (invariant 2). `ping` shows that. Counting
                 // responses would not, because some requests have none.
                 if forwarded.is_multiple_of(REQUESTS_AHEAD) {
-                    // Any answer will do. A member that stops ends the stream itself.
+                    // Any response will do. A member that stops closes the stream itself.
                     let _caught_up = retry_busy(|| etcd.ping()).await;
                     // Lets the runtime poll its sockets, so that a burst does not delay other clients.
                     tokio::task::yield_now().await;
@@ -151,7 +152,7 @@ async fn run(
 }
 
 /// Returns whether the user may create this watch, and records the request. This member's user table may lag, so a
-/// refusal is checked again after catching up.
+/// denial is checked again after catching up.
 async fn admit(etcd: &EtcdApi, watched: &mut Watched, create: &mvcc::WatchCreate) -> bool {
     let mut verdict = watched.check(&etcd.logins.accounts(), create);
     if verdict.is_err() {
@@ -169,7 +170,7 @@ async fn send_rejections(watched: &mut Watched, out: &Responder<pb::WatchRespons
     Ok(())
 }
 
-/// The response that refuses a watch. Its reason is the text of a Go gRPC error, which etcd's clients compare.
+/// The response that rejects a watch. Its reason is the text of a Go gRPC error, which etcd's clients compare.
 fn rejection(error: AuthError) -> pb::WatchResponse {
     let status = status(error);
     pb::WatchResponse {

@@ -1,9 +1,9 @@
 //! Connects the tasks of watch streams to the store.
 //!
-//! The store sends a stream only a limited number of bytes ahead, its *credit*. The stream's task returns the credit
-//! with `taken` when it has written them.
+//! Flow control is credit-based: the store limits each stream's bytes in flight, and the stream's task returns credit
+//! with `release_credit` when it has written them.
 //!
-//! 1. The responses of a stream arrive in order. The bytes on their way are bounded by the store's credit.
+//! 1. The responses of a stream arrive in order. The bytes in flight are bounded by the store's credit.
 //! 2. Returned credit and closures are retried while the member is busy. Otherwise a stream would stall or leak.
 
 use std::collections::HashMap;
@@ -22,7 +22,7 @@ use crate::store::{self, Event, KvStore, StreamId, WatchRequest};
 /// What a watch stream's task receives.
 #[derive(Debug)]
 pub(super) enum WatchItem {
-    /// Responses to write to the client. Afterwards, give the bytes back with [`WatchStream::taken`].
+    /// Responses to write to the client. Afterwards, return their credit with [`WatchStream::taken`].
     Responses {
         /// The header of all these responses.
         header: Header,
@@ -40,7 +40,7 @@ pub(super) struct Watches {
 }
 
 impl Watches {
-    /// Opens a stream at the store. With `require_leader`, it ends when this member stops following the log.
+    /// Opens a stream at the store. With `require_leader`, it is closed when this member stops following the log.
     pub(super) fn open(
         self: &Arc<Self>,
         member_client: &Arc<MemberClient>,
@@ -69,7 +69,7 @@ impl Watches {
 }
 
 impl Observer for Watches {
-    /// Takes the events of this port's streams, and passes all other output on.
+    /// Consumes the events of this port's streams, and forwards all other output.
     fn observe(&self, output: Output) -> Option<Output> {
         let is_ours = |event: Option<&Event>| match event {
             Some(Event::Responses { stream, .. } | Event::End { stream, .. }) => {
@@ -93,7 +93,7 @@ impl Observer for Watches {
     }
 }
 
-/// One watch stream of a client. Dropping it ends its watches.
+/// One watch stream of a client. Dropping it cancels its watches.
 #[derive(Debug)]
 pub(super) struct WatchStream {
     watches: Arc<Watches>,
@@ -107,14 +107,14 @@ impl WatchStream {
         self.member_client.request(store::watch(self.id, request))
     }
 
-    /// The next item; `None` when the member has ended. It is cancel safe.
+    /// The next item; `None` when the member has stopped. It is cancel safe.
     pub(super) async fn next(&mut self) -> Option<WatchItem> {
         self.items.recv().await
     }
 
-    /// Gives back the bytes of an item that was written, however busy the member is.
+    /// Returns the credit of an item that was written, retrying while the member is busy.
     ///
-    /// This is not cancel safe: the bytes may stay owed, so drop the stream too.
+    /// This is not cancel safe: the credit may be lost, so drop the stream too.
     pub(super) async fn taken(&self, bytes: usize) {
         self.member_client.tell(|| store::watch(self.id, WatchRequest::Taken { bytes })).await;
     }
@@ -124,7 +124,7 @@ impl Drop for WatchStream {
     fn drop(&mut self) {
         self.watches.streams.lock().remove(&self.id);
 
-        // A busy member refuses the request, so a task repeats it. Without a runtime, the member is ending too.
+        // A busy member rejects the request, so a task retries it. Without a runtime, the member is stopping too.
         if matches!(self.send(WatchRequest::Close), Err(RequestError::Busy))
             && let Ok(runtime) = Handle::try_current()
         {

@@ -2,7 +2,7 @@
 //! write. Only a disk failure can differ between members, and it stops the member.
 //!
 //! Each method takes the entry's log index, and ends with `end` (keys have changed), `seal` (something else has) or
-//! `reject`. All three record that index and add the entry to the *digest*, a hash that members compare.
+//! `reject`. All three record that index and add the entry to the digest.
 
 use triune_storage::{Index, StoreError};
 
@@ -107,7 +107,7 @@ impl Store {
         Ok(Applied { result, events: Events::default() })
     }
 
-    /// Ends a lease and deletes its keys in one revision, in one call. The server does this in slices.
+    /// Revokes a lease and deletes its keys in one revision, in one call. The server does this incrementally.
     ///
     /// # Errors
     /// [`LeaseRevokeError`].
@@ -213,7 +213,7 @@ impl Store {
     }
 }
 
-// These numbers tell the kinds of entries apart in the digest.
+// These tags distinguish the kinds of entry in the digest.
 const TAG_COMPACT: i64 = 1;
 const TAG_GRANT: i64 = 2;
 const TAG_REVOKE: i64 = 3;

@@ -1,10 +1,9 @@
-//! The measure of work for long operations. They run in *slices*: each call does as much as its `Budget` allows and
-//! then pauses, so that the caller can do other work in between.
+//! Work budgets, which split long operations into time slices so that the caller can interleave other work.
 
-/// How much work a call may do before it pauses.
+/// How much work one time slice may do before it yields.
 ///
 /// The store has no clock, so it counts instead. One unit is the work of visiting one key in the index, roughly 20 ns.
-/// A call with at least one unit makes progress. It overdraws its budget by at most one row.
+/// A call with at least one unit makes progress. It exceeds its budget by at most one row.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Budget(usize);
 
@@ -15,7 +14,7 @@ impl Budget {
         Self(units)
     }
 
-    /// Lets any operation run to its end.
+    /// Lets any operation run to completion.
     #[must_use]
     pub(crate) const fn unlimited() -> Self {
         Self(usize::MAX)

@@ -151,7 +151,7 @@ impl Footprint {
     }
 }
 
-/// Refuses a branch in which one path writes a key twice, or writes a key that it deletes. Returns its footprint.
+/// Rejects a branch in which one path writes a key twice, or writes a key that it deletes. Returns its footprint.
 ///
 /// The cost is O(n log n) for each level, because nested transactions can hold tens of thousands of steps.
 fn check_overlaps(steps: &[RequestOp]) -> Result<Footprint, RequestError> {

@@ -1,7 +1,7 @@
 //! A position in a key range that stays valid while the index changes.
 //!
-//! Ranges and compares pause when their `Budget` of work is spent, and keep a cursor until they continue.
-//! The cursor stores the next key, not an iterator.
+//! Ranges and compares pause when their `Budget` of work is spent, and keep a cursor until they resume. The cursor
+//! stores the next key, not an iterator.
 
 use bytes::Bytes;
 use triune_storage::StoreError;

@@ -1,10 +1,12 @@
-//! Deletes the keys of a range or a lease, in slices.
+//! Deletes the keys of a range or a lease, in time slices.
 //!
-//! Every later entry waits for a deletion, so it does only what they need: one walk over the index, which marks the keys
-//! in place and copies their names into shared rows. It reads nothing from the disk. If the client wants the deleted
-//! pairs, [`DeletedPairs`] reads them afterwards. Most keys of a large deletion leave their leases afterwards too.
+//! Every later entry waits for a deletion, so it does only what they need: one walk over the index, which marks the
+//! keys in place and copies their names into shared rows. It reads nothing from the disk. If the client wants the
+//! deleted pairs, [`DeletedPairs`] reads them afterwards. Most keys of a large deletion are detached from their leases
+//! afterwards too.
 //!
-//! A *stretch* is a run of neighbouring keys that is walked without a search. It ends with a row or with the `Budget`.
+//! Adjacent keys are deleted in one index scan, without a seek. A scan ends when a row is full or the `Budget` is
+//! spent.
 
 use std::collections::VecDeque;
 use std::hint::black_box;
@@ -37,7 +39,7 @@ pub(super) struct Deletion {
     versions: Option<VecDeque<Point>>,
 }
 
-/// Reads the pairs that the deletions of one entry have removed, for the answer's `prev_kvs`. Later entries may be
+/// Reads the pairs that the deletions of one entry have removed, for the response's `prev_kvs`. Later entries may be
 /// applied meanwhile, if a [`HistoryPin`](super::HistoryPin) keeps the rows.
 #[derive(Debug, Default)]
 pub(crate) struct DeletedPairs {
@@ -142,10 +144,10 @@ impl Deletion {
         }
     }
 
-    /// Removes the keys of a stretch from their leases, now or later.
+    /// Detaches the keys of one scan from their leases, immediately or lazily.
     fn detach(&self, store: &mut Store, write: &Write, deleted: DeletedKeys, budget: &mut Budget) {
-        // Detaching a key takes several times as long as deleting it. A small entry does it at once all the same, so
-        // that stale keys are rare.
+        // Detaching a key takes several times as long as deleting it. A small entry does it immediately anyway, so that
+        // stale keys are rare.
         if write.changes <= DETACHED_AT_ONCE_MAX {
             store.leases.detach(deleted, &store.index, budget);
         } else if self.lease.is_none() {
@@ -164,7 +166,7 @@ impl DeletedPairs {
     /// Runs the next slice. Returns whether all pairs are read.
     ///
     /// # Errors
-    /// A failure of the disk.
+    /// A storage error.
     pub(crate) fn step(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
         while let Some(unread) = self.unread.front_mut() {
             if unread.is_empty() && self.batch.is_empty() {
@@ -207,7 +209,7 @@ fn next_leased(store: &Store, lease: LeaseId, from: &[u8]) -> Option<Bytes> {
 
 /// Yields the same items, but touches their keys in batches first.
 ///
-/// Each key is an allocation of its own, so a walk mostly waits for memory. In a tight loop these waits overlap.
+/// Each key is a separate allocation, so a walk mostly waits for memory. In a tight loop these waits overlap.
 fn prefetched<'a, T>(mut items: impl Iterator<Item = (&'a [u8], T)>) -> impl Iterator<Item = (&'a [u8], T)> {
     let mut batch: VecDeque<(&'a [u8], T)> = VecDeque::new();
     std::iter::from_fn(move || {
@@ -221,11 +223,11 @@ fn prefetched<'a, T>(mut items: impl Iterator<Item = (&'a [u8], T)>) -> impl Ite
     })
 }
 
-/// The keys that an entry may change before it leaves the deleted ones in the lease table.
+/// The number of changes in an entry above which deleted keys are detached from their leases lazily.
 const DETACHED_AT_ONCE_MAX: u32 = 4_096;
 /// The keys in one batch of `prefetched`: a few times the number of reads that a processor can overlap.
 const PREFETCHED_KEYS: usize = 32;
-/// After this many keys of other leases in a row, a search for the lease's next key is cheaper than walking on.
+/// After this many consecutive keys of other leases, seeking the lease's next key is cheaper than scanning.
 const SKIPPED_MAX: usize = 16;
 /// The rows that are read together, in the order of the disk.
 const BATCH_BYTES: usize = 16 << 20;

@@ -1,7 +1,7 @@
 //! The store's digest: a hash chain over the index and the effects of every applied entry.
 //!
 //! Two members that applied the same log up to the same index hold the same value; a difference proves that one of them
-//! computed another state. It guards against faults, not against forgers.
+//! has diverged. It detects faults, not tampering.
 
 use triune_storage::Index;
 
@@ -43,12 +43,12 @@ impl Digest {
         }
     }
 
-    /// Adds an entry that was refused.
+    /// Adds an entry that was rejected.
     pub(crate) fn rejection(&mut self, index: Index) {
         self.effect(index, &[-1]);
     }
 
-    /// The finaliser of `SplitMix64` over a running sum: each bit of the past moves half of the result's bits.
+    /// The finaliser of `SplitMix64` over a running sum: each input bit flips about half of the result's bits.
     const fn mix(&mut self, word: u64) {
         let mut z = self.0.rotate_left(5).wrapping_add(word).wrapping_add(0x9e37_79b9_7f4a_7c15);
         z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

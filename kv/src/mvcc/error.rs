@@ -41,7 +41,7 @@ pub enum RequestError {
 pub enum RangeError {
     /// The revision is below the compaction; read a later one.
     /// etcd: `etcdserver: mvcc: required revision has been compacted`.
-    #[error("the revision has been compacted, the oldest is {compacted}")]
+    #[error("the revision has been compacted; the oldest available revision is {compacted}")]
     Compacted {
         /// The oldest revision that can be read.
         compacted: Revision,
@@ -54,7 +54,7 @@ pub enum RangeError {
     Store(#[from] StoreError),
 }
 
-/// Why a put was refused.
+/// Why a put was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum PutError {
@@ -78,7 +78,7 @@ pub enum TxnError {
     #[error("key not found")]
     KeyNotFound,
     /// As [`RangeError::Compacted`].
-    #[error("the revision has been compacted, the oldest is {compacted}")]
+    #[error("the revision has been compacted; the oldest available revision is {compacted}")]
     Compacted {
         /// The oldest revision that can be read.
         compacted: Revision,
@@ -88,7 +88,7 @@ pub enum TxnError {
     FutureRev { current: Revision },
 }
 
-/// Why a compaction was refused.
+/// Why a compaction was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -135,7 +135,7 @@ pub enum NoRejection {}
 /// Why an operation of the log had no effect.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApplyError<E: std::error::Error + 'static> {
-    /// Every member rejects it in the same way. Answer the client and continue with the log.
+    /// Every member rejects it in the same way. Respond to the client and continue with the log.
     #[error(transparent)]
     Rejected(E),
     /// The underlying store failed on this member. Stop; recover by opening again.
@@ -157,10 +157,10 @@ pub enum OpenError {
     /// The underlying store failed.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// Written by a later version; use that one.
+    /// The store was written by a newer release. Upgrade.
     #[error("mvcc: unsupported format version {found} (newest supported: {known}); use a newer release")]
     Newer { found: u32, known: u32 },
-    /// A row does not decode: retire the disk id and return as a replaced member.
+    /// A row is corrupt. Discard this disk ID and rejoin as a replacement member.
     #[error("mvcc: cannot decode a row of table {table}")]
     Corrupt { table: u8 },
 }

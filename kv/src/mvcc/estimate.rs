@@ -1,6 +1,6 @@
 //! Estimates what a writing transaction will read, before it changes anything.
 //!
-//! The result may refuse a log entry, so it depends only on replicated state. It must not depend on what is in memory,
+//! The result may reject a log entry, so it depends only on replicated state. It must not depend on what is in memory,
 //! or on which compacted rows this member has already removed. `KvStore` calls it before it applies the transaction.
 
 use super::budget::cost;
@@ -17,7 +17,7 @@ struct Estimate<'a> {
     /// In the units of [`Budget`](super::Budget).
     work: usize,
     work_max: usize,
-    /// The work that the pairs of the earlier puts add to any later read of rows. They are not in the index yet.
+    /// The work that earlier puts add to any later read of rows. They are not in the index yet.
     written_work: usize,
     /// Whether an earlier step deleted a range.
     has_deleted: bool,
@@ -104,7 +104,7 @@ impl Estimate<'_> {
     }
 }
 
-/// The most pairs that a range reads. Its limit helps only if the answer is the first keys in key order.
+/// The maximum number of pairs that a range reads. Its limit helps only if the response is the first keys in key order.
 fn rows_read(op: &RangeOp) -> usize {
     let filters = [op.min_mod_revision, op.max_mod_revision, op.min_create_revision, op.max_create_revision];
     let reads_the_first =

@@ -1,9 +1,8 @@
 //! `HashKV`: a checksum of the history above the compaction. It does not depend on which rows are on disk yet, or on
-//! the *sweep*, which removes the compacted rows in the background.
+//! the progress of garbage collection.
 //!
-//! The hash reads every row, so it runs in *slices*: each call of `hash_step` does the work that its `Budget` allows.
-//! Entries applied between two slices do not change it. If the sweep of a later compaction begins, the hash starts
-//! again; a [`HistoryPin`](super::HistoryPin) prevents that by delaying the sweep.
+//! The hash reads every row, so it runs in time slices. Entries applied between two slices do not change it. If garbage
+//! collection begins for a later compaction, the hash restarts; a [`HistoryPin`](super::HistoryPin) prevents that.
 
 use super::budget::{Budget, cost};
 use super::error::RangeError;
@@ -18,7 +17,7 @@ use super::store::Store;
 #[derive(Clone, Debug)]
 pub(crate) struct HashWalk {
     hash_revision: Revision,
-    /// The compaction in force when it began.
+    /// The compaction revision when it began.
     compacted: Revision,
     /// Rows at or below the compaction count only if they are visible at this revision.
     keep_at: Revision,
@@ -65,10 +64,9 @@ impl Store {
     /// Runs the next slice of a hash. `None`: the budget is spent; call again.
     ///
     /// # Errors
-    /// As a range at that revision, which a compaction may make unreadable meanwhile, and when the underlying store
-    /// fails.
+    /// The errors of a range read at that revision, which may be compacted meanwhile, or a storage error.
     pub(crate) fn hash_step(&self, walk: &mut HashWalk, budget: &mut Budget) -> Result<Option<HashKv>, RangeError> {
-        // The sweep of a later compaction has begun to remove rows that this walk would count.
+        // Garbage collection for a later compaction has begun to remove rows that this walk would count.
         if walk.compacted < self.intact_from() {
             *walk = self.hash_begin(walk.hash_revision)?;
         }

@@ -1,11 +1,11 @@
 //! The rows of the history, in memory and on disk.
 //!
-//! A put is one row, with etcd's bytes. Consecutive deletions share a row, so that deleting a million keys makes a few
-//! thousand rows. Its value is etcd's rows of these deletions back to back, and its key is that of the last one.
+//! A put is one row, with etcd's bytes. Consecutive deletions share a row, so that deleting a million keys creates a
+//! few thousand rows. Its value is etcd's rows of these deletions back to back, and its key is that of the last one.
 //!
-//! The *sweep* finds compacted versions in the order of their keys, and removes the oldest that it has found first. The
-//! keys of a row ascend, so a shared row goes only after all the versions that it has ended. A crash in the middle of a
-//! sweep therefore brings no key back.
+//! Garbage collection finds compacted versions in key order, and removes the oldest that it has found first. The keys
+//! of a row ascend, so a shared row is removed only after all the versions that it supersedes. A crash during garbage
+//! collection therefore resurrects no key.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
@@ -91,7 +91,7 @@ impl Row {
         }
     }
 
-    /// The room that [`Self::encode`] needs.
+    /// The capacity that [`Self::encode`] needs.
     pub(super) fn buffer_bytes(&self) -> usize {
         let value_bytes = match self {
             Self::Put(change) => change.kv.encoded_len(),
@@ -104,7 +104,7 @@ impl Row {
         matches!(self, Self::Deletions(_))
     }
 
-    /// The place of the first change.
+    /// The position of the first change.
     pub(super) const fn first(&self) -> Rev {
         match self {
             Self::Put(change) => change.rev,
@@ -112,7 +112,7 @@ impl Row {
         }
     }
 
-    /// The place of the last change.
+    /// The position of the last change.
     pub(super) const fn last(&self) -> Rev {
         match self {
             Self::Put(change) => change.rev,
@@ -189,7 +189,7 @@ impl OpenDeletions {
         self.encoded.len() >= DELETIONS_BYTES
     }
 
-    /// Takes the deletions so far, if there are any. `next` is the place after the last one.
+    /// Takes the deletions so far, if there are any. `next` is the position after the last one.
     pub(super) fn close(&mut self, next: Rev) -> Option<Row> {
         let count = std::mem::take(&mut self.count);
         if count == 0 {
@@ -232,5 +232,5 @@ fn take_key<'a>(encoded: &mut &'a [u8]) -> Option<&'a [u8]> {
 
 /// The protobuf tag of [`KeyValue::key`].
 const KEY_TAG: u8 = 0x0a;
-/// A row of deletions ends with the key that reaches this size, so that it usually fits into a page of the disk.
+/// A row of deletions ends with the key that reaches this size, so that it usually fits into a disk page.
 const DELETIONS_BYTES: usize = 3 << 10;

@@ -1,16 +1,16 @@
 //! The in-memory key index. It maps each key to the rows that hold its versions.
 //!
-//! A *point* names one version: `main` is its revision, and `sub` its position in that revision. After a compaction,
-//! the store calls `sweep` on some keys at a time, and deletes the rows of the points that it gets back (`obsolete`).
+//! After a compaction, the store calls `collect_garbage` on a few keys at a time, and deletes the rows of the
+//! `obsolete` versions that it returns.
 //!
 //! An entry costs 64 bytes plus its key, and 16 bytes for each additional uncompacted version. A deletion adds nothing.
 //!
 //! Invariants:
 //! 1. An entry's points ascend by (main, sub); `head` is the last.
-//! 2. After sweeping a compaction at C, a key has at most one point below C, which is visible at C. All changes at C
-//!    stay, including deletions, because a watch from C must see them.
-//! 3. A key whose only point is then its deletion at C loses its entry, and only the point is kept, for a later sweep.
-//!    A member that is short of memory takes no put, so no compaction above C might ever become possible.
+//! 2. After garbage collection for a compaction at C, a key has at most one point below C, which is visible at C. All
+//!    changes at C stay, including deletions, because a watch from C must see them.
+//! 3. A key whose only point is then its deletion at C loses its entry, and only the point is kept, for a later garbage
+//!    collection. A member under memory pressure rejects puts, so no compaction above C might ever become possible.
 
 use std::collections::{BTreeMap, VecDeque, btree_map};
 use std::ops::Bound;
@@ -18,12 +18,13 @@ use std::ops::Bound;
 use super::op::{LeaseId, Revision};
 use super::revision::Rev;
 
-/// One version of a key. Points are ordered as their rows are.
+/// A reference to one version of a key: `main` is its revision, and `sub` its position in that revision. Points sort as
+/// their rows do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Point {
     main: Revision,
     sub: u32,
-    /// Bytes of its row; the top bit says it is a tombstone.
+    /// The size of its row. The top bit flags a tombstone.
     bytes_and_flag: u32,
 }
 
@@ -70,7 +71,7 @@ impl Point {
 pub(crate) struct Versions {
     head: Point,
     /// While the key exists, its [`Self::numbers`]. A deleted key has none, so the space holds the point that the
-    /// deletion has ended, or zeros. Deleting a million keys then allocates nothing.
+    /// deletion superseded, or zeros. Deleting a million keys then allocates nothing.
     words: [i64; 2],
     /// See [`Self::lease`].
     lease: LeaseId,
@@ -198,7 +199,7 @@ pub(crate) struct KeyIndex {
     unlisted: VecDeque<Point>,
 }
 
-/// The place of one key in the index, whether or not it has an entry.
+/// The position of one key in the index, whether or not it has an entry.
 pub(crate) struct Slot<'a>(btree_map::Entry<'a, Box<[u8]>, Versions>);
 
 impl Slot<'_> {
@@ -236,7 +237,7 @@ pub(crate) enum Span<'a> {
 }
 
 impl<'a> Span<'a> {
-    /// An empty `end` is one key, a single zero byte is no end.
+    /// An empty `end` selects one key, and a single zero byte means no upper bound.
     pub(crate) const fn new(key: &'a [u8], end: &'a [u8]) -> Self {
         match end {
             [] => Self::Point(key),
@@ -282,7 +283,7 @@ impl KeyIndex {
         self.keys.range_mut::<[u8], _>(bounds)
     }
 
-    /// Finds the place of a key, so that one search serves to read its versions and to add one.
+    /// Finds the position of a key, so that one search serves to read its versions and to add one.
     pub(crate) fn slot(&mut self, key: &[u8]) -> Slot<'_> {
         Slot(self.keys.entry(key.into()))
     }
@@ -292,8 +293,9 @@ impl KeyIndex {
         self.unlisted.push_back(deletion);
     }
 
-    /// Sweeps up to `keys_max` keys for a compaction at `at`, beginning with `from` (`None`: the first). Returns the key
-    /// to continue with, or `None` when the end was reached. It may stop in the middle of a key with many versions.
+    /// Garbage-collects up to `keys_max` keys for a compaction at `at`, beginning with `from` (`None`: the first).
+    /// Returns the key to continue with, or `None` when the end was reached. It may stop in the middle of a key with
+    /// many versions.
     pub(crate) fn sweep(
         &mut self,
         from: Option<&[u8]>,
@@ -329,9 +331,10 @@ impl KeyIndex {
         next.or_else(|| self.sweep_unlisted(at, room, obsolete))
     }
 
-    /// Sweeps up to `count_max` unlisted deletions. If more are due, returns the last key as the one to continue with.
+    /// Garbage-collects up to `count_max` unlisted deletions. If more are due, returns the last key as the one to
+    /// continue with.
     ///
-    /// They go last, because a row of deletions must outlive every version that it has ended.
+    /// They are removed last, because a row of deletions must outlive every version that it supersedes.
     fn sweep_unlisted(&mut self, at: Revision, count_max: usize, obsolete: &mut Vec<Point>) -> Option<Box<[u8]>> {
         let due = self.unlisted.partition_point(|point| point.main < at);
         obsolete.extend(self.unlisted.drain(..due.min(count_max)));
@@ -342,13 +345,13 @@ impl KeyIndex {
         None
     }
 
-    /// The number of keys, including deleted ones that are not swept yet.
+    /// The number of keys, including deleted ones that are not garbage-collected yet.
     pub(crate) fn len(&self) -> usize {
         self.keys.len()
     }
 }
 
-/// One call of [`KeyIndex::sweep`] removes at most this many versions for each key that it may look at.
+/// One call of [`KeyIndex::sweep`] removes at most this many versions for each key that it may visit.
 pub(super) const SWEPT_VERSIONS_PER_KEY: usize = 4;
 
 const _: () = assert!(size_of::<Point>() == 16);
@@ -414,7 +417,7 @@ mod tests {
         put(&mut index, "k", 2, 1);
         delete(&mut index, "k", 3);
         assert_eq!(sweep(&mut index, 3), [2]);
-        assert_eq!(index.len(), 0, "the key's memory is free before the row goes");
+        assert_eq!(index.len(), 0, "the key's memory is free before the row is removed");
         assert_eq!(sweep(&mut index, 4), [3]);
         assert!(index.unlisted.is_empty());
     }

@@ -4,12 +4,12 @@
 //! by proposing a revoke. A new leader restarts every lease with its full or checkpointed time, because it cannot know
 //! about recent renewals.
 //!
-//! A *checkpoint* is a log entry with a lease's remaining time. Without it, frequent elections would keep a long lease
+//! A checkpoint is a log entry with a lease's remaining TTL. Without it, frequent elections would keep a long lease
 //! alive forever.
 //!
-//! A large deletion leaves its keys in the table as *stale* keys, and each member removes them later at its own pace.
-//! The index names the lease of each key, so a lease's key is stale exactly if the index does not name that lease. No
-//! result may depend on stale keys.
+//! A large deletion leaves stale keys in the table, and each member removes them later at its own pace. The index
+//! records the lease of each key, so a lease's key is stale exactly if the index does not record that lease. No result
+//! may depend on stale keys.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
@@ -28,7 +28,7 @@ use super::op::LeaseId;
 pub(crate) struct Lease {
     /// Unique among the live leases.
     pub id: LeaseId,
-    /// Seconds granted.
+    /// The granted TTL in seconds.
     pub ttl_s: i64,
     /// Seconds left at the last checkpoint; 0 if there is none.
     pub remaining_s: i64,
@@ -44,7 +44,7 @@ impl Lease {
         granted == 0 || self.granted == granted
     }
 
-    /// The time a new leader gives it.
+    /// The TTL with which a new leader restarts it.
     fn full(&self) -> Nanos {
         let seconds = if self.remaining_s > 0 { self.remaining_s } else { self.ttl_s };
         Nanos::from_secs(u64::try_from(seconds).unwrap_or(0))
@@ -59,7 +59,7 @@ pub struct LeaseTable {
     dirty: BTreeSet<LeaseId>,
     /// Where the live leases have stale keys.
     stale: VecDeque<DeletedKeys>,
-    /// The stale keys of revoked leases. Freeing a million at once would take too long.
+    /// The stale keys of revoked leases. Freeing a million in one step would take too long.
     revoked: Vec<BTreeSet<Bytes>>,
 }
 
@@ -72,13 +72,13 @@ pub(super) struct DeletedKeys {
 }
 
 impl LeaseTable {
-    /// The lease with this number.
+    /// The lease with this ID.
     #[must_use]
     pub(crate) fn get(&self, id: LeaseId) -> Option<&Lease> {
         self.leases.get(&id)
     }
 
-    /// All leases, by number.
+    /// All leases, ordered by ID.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &Lease> {
         self.leases.values()
     }
@@ -110,12 +110,12 @@ impl LeaseTable {
         Ok(())
     }
 
-    /// Takes a lease as it was stored.
+    /// Restores a lease from disk.
     pub(crate) fn restore(&mut self, id: LeaseId, ttl_s: i64, remaining_s: i64, granted: u64) {
         self.leases.insert(id, Lease { id, ttl_s, remaining_s, granted, keys: BTreeSet::new() });
     }
 
-    /// Ends a lease whose keys are deleted.
+    /// Removes a lease whose keys are deleted.
     pub(crate) fn remove(&mut self, id: LeaseId) {
         let lease = self.leases.remove(&id).expect("only a lease that exists is revoked");
         if !lease.keys.is_empty() {
@@ -132,7 +132,7 @@ impl LeaseTable {
         true
     }
 
-    /// Moves `key` from the lease `old` to the lease `new`. 0 stands for no lease.
+    /// Moves `key` from the lease `old` to the lease `new`. 0 means no lease.
     pub(crate) fn attach(&mut self, key: &[u8], old: LeaseId, new: LeaseId) {
         if old == new {
             return;
@@ -203,20 +203,20 @@ impl LeaseTable {
 pub(crate) enum Renewal {
     /// The TTL restarts. If `checkpointed` is set, propose a checkpoint of 0 to clear the outdated one.
     Renewed {
-        /// Seconds granted, the answer to the client.
+        /// The granted TTL in seconds, which is returned to the client.
         ttl_s: i64,
         /// Whether a checkpoint is to be cleared.
         checkpointed: bool,
     },
-    /// The lease expired and is being revoked. Wait for that, then answer as for `NotFound`.
+    /// The lease expired and is being revoked. Wait for that, then respond as for `NotFound`.
     Expired,
-    /// The lease does not exist. Answer with a TTL of 0.
+    /// The lease does not exist. Respond with a TTL of 0.
     NotFound,
-    /// This member does not lead; ask the leader.
+    /// This member is not the leader. Forward the request.
     NotLeader,
 }
 
-/// The leader's clock over the leases. Durations only; never compared between members.
+/// Tracks lease expiry on the leader. Its times are local, and never compared between members.
 ///
 /// ```text
 ///            promote                       deadline passed            revoke applied
@@ -246,13 +246,13 @@ struct Timer {
 }
 
 impl LeaseClock {
-    /// A clock of a member that does not lead.
+    /// Creates a stopped clock, as on a follower.
     #[must_use]
     pub(crate) fn new() -> Self {
         Self::default()
     }
 
-    /// Starts the clock on a new leader. Each lease gets its time plus `extend`, the election timeout during which
+    /// Starts the clock on a new leader. Each lease gets its TTL plus `extend`, the election timeout during which
     /// renewal was impossible. At most 750 leases expire per second.
     pub(crate) fn promote(&mut self, now: Nanos, table: &LeaseTable, extend: Nanos) {
         self.demote();
@@ -290,7 +290,7 @@ impl LeaseClock {
         self.leading
     }
 
-    /// Moves every deadline by `span`, a time in which this member could not take renewals. Costs O(leases).
+    /// Extends every deadline by `span`, a time in which this member could not accept renewals. Costs O(leases).
     pub(crate) fn extend_all(&mut self, span: Nanos) {
         for timer in self.timers.values_mut().filter(|timer| !timer.expired) {
             timer.deadline = timer.deadline.after(span);
@@ -311,7 +311,7 @@ impl LeaseClock {
         self.remove(id);
     }
 
-    /// Restarts the time of a lease for a keep-alive. The caller has just proved that this member leads.
+    /// Restarts the TTL of a lease for a keep-alive. The caller has just confirmed this member's leadership.
     pub(crate) fn renew(&mut self, now: Nanos, id: LeaseId) -> Renewal {
         if !self.leading {
             return Renewal::NotLeader;
@@ -324,7 +324,7 @@ impl LeaseClock {
         Renewal::Renewed { ttl_s: timer.ttl_s, checkpointed: timer.checkpointed }
     }
 
-    /// The time left; `None` for an unknown lease, zero for one that ran out.
+    /// The time left; `None` for an unknown lease, zero for an expired one.
     #[must_use]
     pub(crate) fn remaining(&self, now: Nanos, id: LeaseId) -> Option<Nanos> {
         self.timers.get(&id).map(|timer| timer.deadline.since(now))
@@ -424,7 +424,7 @@ fn seconds(ttl_s: i64) -> Nanos {
     Nanos::from_secs(u64::try_from(ttl_s).unwrap_or(0))
 }
 
-/// The longest lease, etcd's bound.
+/// The maximum lease TTL, as in etcd.
 pub(crate) const LEASE_TTL_MAX_S: i64 = 9_000_000_000;
 /// The limit on expiries per second after a leader change. etcd uses ¾ of 1,000.
 pub(crate) const LEASE_EXPIRIES_PER_S_MAX: usize = 750;
@@ -535,7 +535,7 @@ mod tests {
         for second in 10..=13 {
             per_second.push(clock.expired(at(second), usize::MAX).len());
         }
-        // The fourth second offers the first batch again: nobody revoked it.
+        // The fourth second offers the first batch again: it was not revoked.
         let batch = LEASE_EXPIRIES_PER_S_MAX;
         assert_eq!(per_second, [batch, batch, batch, batch]);
     }

@@ -1,8 +1,8 @@
 //! The operations, results and rows of a multi-version key-value store with etcd's semantics.
 //!
-//! Every write that changes a key creates a *revision*, and old revisions stay readable until a *compaction*. Changes
-//! stay in memory until a *flush* writes them to the disk. After a compaction, the *sweep* removes the old rows, some
-//! with each flush.
+//! Every write that changes a key creates a revision, and old revisions stay readable until they are compacted. Changes
+//! stay in memory until they are flushed to disk. After a compaction, garbage collection (GC) removes the obsolete
+//! rows, some with each flush.
 
 // The state machine is private. `crate::testing` exports a part of it.
 //
@@ -12,24 +12,25 @@
 // |---|---|
 // | start | `Store::open`, then replay the log from the entry after `Store::applied` |
 // | validate a request | `check_put`, `check_range`, `check_delete_range`, `check_txn`, `floor_ttl` |
-// | apply an entry | `Store::apply_put` and its like, then `WatcherHub::notify`; or `Store::skip` |
+// | apply an entry | `Store::apply_put` and similar, then `WatcherHub::notify`; or `Store::skip` |
 // | read | `Store::range`, `Store::hash_kv` |
 // | flush | `Store::take_flush`, commit the batch, then `Store::flushed` or `Store::flush_rejected` |
 // | watch | `WatcherHub::open_stream`, `WatcherHub::create`, `WatcherHub::catch_up`, `WatcherHub::poll` |
 // | expire leases | `LeaseClock::promote` at the leader, `LeaseClock::renew`, `LeaseClock::expired` |
 // | install a snapshot | import the rows of `Store::tables`, open again, then `WatcherHub::resync` |
 //
-// These calls run to their end. The module `store` uses forms of them that pause when a `Budget` is spent.
+// These calls run to completion. The module `store` uses forms of them that pause when a `Budget` is spent.
 //
 // The duties of that thread:
 // 1. Validate each request before proposing it (`check_put` and similar). Raise lease TTLs to the minimum.
 // 2. Apply the same entries in index order on every member. Continue after a rejected request; stop after a storage
 //    error.
-// 3. Hand the events of each apply to the hub at once, `WatcherHub::notify`.
+// 3. Pass the events of each applied entry to `WatcherHub::notify` immediately.
 // 4. Between entries, take a batch (`Store::take_flush`), commit it in the background, and report it
 //    (`Store::flushed`). Keep the log after `Store::durable`.
-// 5. Drive `LeaseClock` at the leader alone, and propose the revokes it asks for.
-// 6. Poll a stream when its client has room. Stop reading requests from a client that does not read its responses.
+// 5. Drive `LeaseClock` only on the leader, and propose the revocations that it returns.
+// 6. Poll a stream when its client can accept more. Stop reading requests from a client that does not read its
+//    responses.
 
 pub(crate) mod apply;
 mod budget;

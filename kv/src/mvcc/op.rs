@@ -7,7 +7,7 @@ use bytes::Bytes;
 /// A point in the history of the store. One per transaction that changed something; the empty store is at 1.
 pub type Revision = i64;
 
-/// A lease's number, chosen by the API. 0 is "no lease".
+/// A lease's ID, chosen by the API. 0 is "no lease".
 pub type LeaseId = i64;
 
 /// A key and its value at `mod_revision`.
@@ -105,25 +105,25 @@ pub struct RangeOp {
     /// A [`SortTarget`].
     #[prost(enumeration = "SortTarget", tag = "6")]
     pub sort_target: i32,
-    /// Served by this member alone. The store does not look at it.
+    /// Whether a local read suffices. The store ignores this flag.
     #[prost(bool, tag = "7")]
     pub serializable: bool,
-    /// Leave the values out of the answer.
+    /// Omit the values from the response.
     #[prost(bool, tag = "8")]
     pub keys_only: bool,
     /// Return only the count.
     #[prost(bool, tag = "9")]
     pub count_only: bool,
-    /// Least modification revision; 0 for any.
+    /// Minimum modification revision; 0 for any.
     #[prost(int64, tag = "10")]
     pub min_mod_revision: Revision,
-    /// Highest modification revision; 0 for any.
+    /// Maximum modification revision; 0 for any.
     #[prost(int64, tag = "11")]
     pub max_mod_revision: Revision,
-    /// Least creation revision; 0 for any.
+    /// Minimum creation revision; 0 for any.
     #[prost(int64, tag = "12")]
     pub min_create_revision: Revision,
-    /// Highest creation revision; 0 for any.
+    /// Maximum creation revision; 0 for any.
     #[prost(int64, tag = "13")]
     pub max_create_revision: Revision,
 }
@@ -156,7 +156,7 @@ pub enum CompareResult {
     NotEqual = 3,
 }
 
-/// What a compare looks at.
+/// The field that a compare checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, prost::Enumeration)]
 #[repr(i32)]
 pub enum CompareTarget {
@@ -212,7 +212,7 @@ pub enum CompareOperand {
     Lease(LeaseId),
 }
 
-/// If all `compares` hold `success`, else `failure`; atomically, in at most one revision.
+/// Runs `success` if all `compares` hold, and otherwise `failure`. It is atomic, and creates at most one revision.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct TxnOp {
     /// All must be true to select `success`.
@@ -229,7 +229,7 @@ pub struct TxnOp {
 /// One step of a branch.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct RequestOp {
-    /// The step; a missing one is refused.
+    /// The step; a missing one is rejected.
     #[prost(oneof = "Request", tags = "1, 2, 3, 4")]
     pub request: Option<Request>,
 }
@@ -265,7 +265,7 @@ pub struct CompactOp {
 /// Creates a lease.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct LeaseGrantOp {
-    /// Time to live in seconds, already raised to the floor by the proposer.
+    /// Time to live in seconds, already raised to the minimum by the proposer.
     #[prost(int64, tag = "1")]
     pub ttl_s: i64,
     /// Never 0. The API generates an id if the client sent 0.
@@ -273,7 +273,7 @@ pub struct LeaseGrantOp {
     pub id: LeaseId,
 }
 
-/// Ends a lease and deletes its keys, in one revision.
+/// Revokes a lease and deletes its keys, in one revision.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct LeaseRevokeOp {
     /// The lease to revoke.
@@ -325,7 +325,7 @@ impl TxnOp {
     }
 }
 
-/// Returns the end of the range of all keys with this prefix. As in etcd, one zero byte stands for no end.
+/// Returns the end of the range of all keys with this prefix. As in etcd, one zero byte means no upper bound.
 #[must_use]
 pub fn prefix_end(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();

@@ -20,7 +20,7 @@ pub struct Event {
     pub kind: EventKind,
     /// The pair after the change.
     pub kv: KeyValue,
-    /// The previous pair, for watchers that asked for it; `None` if there was none.
+    /// The previous pair, for watchers that requested it; `None` if there was none.
     pub prev_kv: Option<KeyValue>,
 }
 
@@ -31,7 +31,7 @@ impl Event {
         self.kind == EventKind::Put && self.kv.create_revision == self.kv.mod_revision
     }
 
-    /// Bytes of keys and values, the measure of queues and budgets.
+    /// The size of the keys and values, as counted by queues and budgets.
     #[must_use]
     pub(crate) fn bytes(&self) -> usize {
         let prev = self.prev_kv.as_ref().map_or(0, |kv| kv.key.len() + kv.value.len());
@@ -45,22 +45,22 @@ pub type Events = Arc<[Event]>;
 /// The outcome of an operation of the log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Applied<T> {
-    /// The answer for the client.
+    /// The response for the client.
     pub result: T,
     /// Pass these to the watcher hub immediately. Empty if nothing changed.
     pub events: Events,
 }
 
-/// Answer to a put.
+/// The result of a put.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PutResult {
     /// The revision of the put.
     pub revision: Revision,
-    /// The previous pair, if asked for and there was one.
+    /// The previous pair, if it was requested and exists.
     pub prev_kv: Option<KeyValue>,
 }
 
-/// Answer to a range.
+/// The result of a range read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RangeResult {
     /// The store's current revision, also for a read at an old one.
@@ -73,29 +73,29 @@ pub struct RangeResult {
     pub more: bool,
 }
 
-/// Answer to a deletion.
+/// The result of a deletion.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeleteRangeResult {
     /// The revision of the deletion, or the current one if nothing was deleted.
     pub revision: Revision,
     /// The number of keys deleted.
     pub deleted: i64,
-    /// The previous pairs, if asked for, by key.
+    /// The previous pairs in key order, if requested.
     pub prev_kvs: Vec<KeyValue>,
 }
 
-/// Answer to a transaction.
+/// The result of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TxnResult {
-    /// The store's revision after it. 0 in a nested answer, as etcd leaves it.
+    /// The store's revision after it. 0 in a nested response, as etcd leaves it.
     pub revision: Revision,
     /// Whether all compares held.
     pub succeeded: bool,
-    /// One answer per step of the branch taken.
+    /// One response per step of the branch taken.
     pub responses: Vec<OpResult>,
 }
 
-/// Answer to a step of a transaction.
+/// The result of one step of a transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OpResult {
     /// The result of a range.
@@ -108,25 +108,25 @@ pub enum OpResult {
     Txn(TxnResult),
 }
 
-/// Answer to a compaction.
+/// The result of a compaction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CompactResult {
     /// The current revision.
     pub revision: Revision,
 }
 
-/// Answer to a grant.
+/// The result of a lease grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseGrantResult {
     /// The current revision.
     pub revision: Revision,
     /// The id of the new lease.
     pub id: LeaseId,
-    /// Seconds granted.
+    /// The granted TTL in seconds.
     pub ttl_s: i64,
 }
 
-/// Answer to a revoke.
+/// The result of a lease revocation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeaseRevokeResult {
     /// The store's revision after it.
@@ -135,19 +135,19 @@ pub(crate) struct LeaseRevokeResult {
     pub deleted: i64,
 }
 
-/// Answer to a lease checkpoint.
+/// The result of a lease checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LeaseCheckpointResult {
     /// The current revision.
     pub revision: Revision,
 }
 
-/// The hash of all revisions above the compaction, up to one.
+/// The hash of the history from the compaction revision up to a given revision.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HashKv {
-    /// CRC-32C over the rows, the bytes and order etcd hashes.
+    /// CRC-32C of the rows, with the same bytes and order as in etcd.
     pub hash: u32,
-    /// The compaction in force; -1 if there never was one.
+    /// The compaction revision, or -1 before the first compaction.
     pub compact_revision: Revision,
     /// The last revision included.
     pub hash_revision: Revision,

@@ -1,5 +1,4 @@
-//! Reads changes by their place in history. The newest ones come from the *tail*, which keeps them in memory, and all
-//! others from the disk. A `Point` is the index's reference to one change.
+//! Reads changes by their position in history: the newest from the in-memory `Tail`, and all others from disk.
 
 use std::ops::Bound;
 

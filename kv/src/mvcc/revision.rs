@@ -4,7 +4,7 @@ use bytes::BufMut;
 
 use super::op::Revision;
 
-/// A change's place in history.
+/// A change's position in history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Rev {
     /// The transaction.
@@ -15,7 +15,7 @@ pub(crate) struct Rev {
 
 /// The length of a put's row key: `main` big-endian, `_`, and `sub` big-endian as i64.
 const PLAIN_LEN: usize = 17;
-/// The mark behind the key of a deletion's row.
+/// The suffix of a tombstone's row key.
 const TOMBSTONE_MARK: u8 = b't';
 
 impl Rev {

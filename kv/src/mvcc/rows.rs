@@ -1,5 +1,5 @@
-//! The rows beside the history: one for each lease, and the *mark*, which says up to which log entry the rows on disk
-//! are complete. They are public for tools that convert a store without opening it.
+//! The lease rows and the metadata row, which records the applied index. They are public for tools that convert a store
+//! without opening it.
 
 use bytes::Bytes;
 use prost::Message;
@@ -43,10 +43,10 @@ pub struct LeaseRow {
 }
 
 impl MarkRow {
-    /// The mark of a store without rows.
+    /// The metadata of an empty store.
     pub const BLANK: Self = Self { format: FORMAT, applied: 0, revision: 1, compacted: -1, digest: 0, swept: -1 };
 
-    /// Reads the mark, or returns [`Self::BLANK`] if there is none.
+    /// Reads the metadata, or returns [`Self::BLANK`] if there is none.
     ///
     /// # Errors
     /// If the row is unreadable, invalid or of a newer format.
@@ -59,23 +59,24 @@ impl MarkRow {
         }
     }
 
-    /// Returns the operation that stores this mark.
+    /// Returns the operation that stores this metadata.
     #[must_use]
     pub fn row(&self, tables: Tables) -> (Table, Bytes, Option<Bytes>) {
         (tables.mark, Bytes::from_static(MARK_KEY), Some(self.encode_to_vec().into()))
     }
 }
 
+/// Part of the on-disk format.
 const MARK_KEY: &[u8] = b"mark";
 const FORMAT: u32 = 1;
 
-/// The store's tables. The embedder must reserve their numbers.
+/// The store's tables. The application must reserve their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tables {
     /// One row for each put, and one for several deletions: see [`etcd_rows`](super::etcd_rows).
     pub revisions: Table,
     /// One row per lease.
     pub leases: Table,
-    /// The mark row: applied index, revision, compaction, digest.
+    /// The metadata row: applied index, revision, compaction, digest.
     pub mark: Table,
 }

@@ -1,18 +1,18 @@
 //! The store: current state, history and flushing.
 //!
-//! Every change of a key is in a row of the `history`. The `index` finds a key's rows, the `tail` has the newest rows in memory, and the
-//! disk has those that were flushed. After a compaction, the *sweep* removes the rows that no read can reach, a slice
-//! with each flush. Other files of this module add the reads and writes to [`Store`].
+//! Every change of a key is in a row of the `history`. The `index` finds a key's rows, the `tail` has the newest rows
+//! in memory, and the disk has those that were flushed. After a compaction, garbage collection (GC) removes the
+//! unreachable rows, some with each flush. Other files of this module add the reads and writes to [`Store`].
 //!
-//! A *flush* writes the changes since the last one: the caller takes a batch with `take_flush`, commits it, and reports
-//! that with `flushed`. Each batch includes the *mark row*, which has the index of the last entry in it.
+//! To flush, the caller takes a batch with `take_flush`, commits it, and reports that with `flushed`. Each batch
+//! includes the metadata row, which records the applied index.
 //!
 //! Invariants:
-//! 1. State is a function of the applied entries alone; nothing of it depends on when a flush ran.
-//! 2. What is on disk is the state after exactly one index, named in its mark row.
-//! 3. A read at a revision ≥ the compaction answers the same before, during and after the sweep.
-//! 4. `approx_bytes` counts the rows that are still readable, not those that the sweep has not reached yet.
-//! 5. The sweep of a compaction does not begin while a [`HistoryPin`] from before that compaction exists.
+//! 1. The state depends only on the applied entries, not on the timing of flushes.
+//! 2. The disk holds the state after exactly one index, which is recorded in the metadata row.
+//! 3. A read at a revision ≥ the compaction returns the same result before, during and after GC.
+//! 4. `approx_bytes` counts the rows that are still readable, not those that GC has not reached yet.
+//! 5. GC for a compaction does not begin while a [`HistoryPin`] from before that compaction exists.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -34,12 +34,12 @@ use super::revision::Rev;
 use super::rows::{LeaseRow, MarkRow, Tables};
 use super::tail::Tail;
 
-/// How much a store holds in memory and does at a time.
+/// Limits on a store's memory and on its work per flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
     /// Bytes of changes kept in memory after their flush. Default 32 MiB.
     pub cache_bytes_max: usize,
-    /// Keys one flush looks at for a compaction. Default 16,384: about a millisecond.
+    /// Keys that garbage collection visits per flush. Default 16,384: about a millisecond.
     pub sweep_keys_max: usize,
 }
 
@@ -54,7 +54,7 @@ impl Default for StoreLimits {
 pub struct FlushBatch {
     /// The rows.
     pub batch: StoreBatch,
-    /// To be handed to [`Store::flushed`] once the commit returned.
+    /// Pass this to [`Store::flushed`] when the commit has completed.
     pub mark: FlushMark,
 }
 
@@ -65,7 +65,7 @@ pub struct FlushMark {
     pub applied: Index,
     /// The revision after that entry.
     pub revision: Revision,
-    /// The number of the batch.
+    /// The sequence number of the batch.
     seq: u64,
     /// The newest compaction whose rows are all removed once this flush is durable.
     swept: Revision,
@@ -99,40 +99,40 @@ pub struct Store {
     /// (revision, bytes): what a compaction at or above `revision` frees. Ascending, all above `compacted`.
     freeable: VecDeque<(Revision, u64)>,
     sweep: Sweep,
-    /// The number of batches taken, which tells their marks apart.
+    /// The sequence number of the latest batch.
     flush_seq: u64,
-    /// The batch that was taken, and is not yet reported as flushed or refused.
+    /// The batch that was taken, and is not yet reported as flushed or rejected.
     in_flight: Option<FlushMark>,
-    /// Whether the last batch was refused, and nothing was flushed since.
+    /// Whether the last batch was rejected, and nothing was flushed since.
     was_flush_rejected: bool,
-    /// The contents of the mark row on disk.
+    /// The contents of the metadata row on disk.
     durable: Durable,
 }
 
-/// The removal that follows a compaction. Each compaction is named by its revision, and -1 is none.
+/// Garbage collection of compacted rows. A compaction is identified by its revision, and -1 means none.
 #[derive(Debug)]
 struct Sweep {
     /// The compaction whose removal is complete in memory.
     done: Revision,
-    /// The compaction being swept, and how far that has come. `None` if nothing is to sweep.
+    /// The compaction being collected, and its progress. `None` if GC is idle.
     at: Option<(Revision, SweepStage)>,
     /// The versions that have left the index, and whose rows are still to be removed.
     obsolete: BinaryHeap<Reverse<Point>>,
     /// The newest compaction whose removal may have begun.
     begun: Revision,
-    /// The pin for the compaction in force.
+    /// The pin for the current compaction revision.
     pin: HistoryPin,
     /// The pins for earlier compactions that may still be held, each with its compaction.
     old_pins: Vec<(Revision, Weak<Revision>)>,
 }
 
-/// The index is in the order of the keys, and the disk in that of the revisions. So a sweep gathers the versions first.
-/// If it removed their rows as it found them, each slice would rewrite most pages of the file.
+/// The index is in key order, and the disk in revision order, so GC gathers the versions first. If it removed their
+/// rows as it found them, each time slice would rewrite most pages of the file.
 #[derive(Debug)]
 enum SweepStage {
-    /// It walks the index, and continues with this key. `None` is the first.
+    /// Scanning the index from this key. `None` is the first key.
     Index(Option<Box<[u8]>>),
-    /// It removes the gathered rows, the oldest first.
+    /// Removing the gathered rows, oldest first.
     Rows,
 }
 
@@ -170,19 +170,19 @@ impl Write {
         if self.changes == 0 { self.main - 1 } else { self.main }
     }
 
-    /// The revision a put of the transaction answers with.
+    /// The revision a put of the transaction returns.
     pub(super) const fn main(&self) -> Revision {
         self.main
     }
 
-    /// The place of the next change.
+    /// The position of the next change.
     pub(super) const fn next(&self) -> Rev {
         Rev::new(self.main, self.changes)
     }
 }
 
 impl Store {
-    /// Opens the store over `disk`; a blank one starts at revision 1. Reads every row once.
+    /// Opens the store over `disk`; an empty one starts at revision 1. Reads every row once.
     ///
     /// # Errors
     /// When a row cannot be read or does not decode.
@@ -210,7 +210,7 @@ impl Store {
                 done: mark.swept,
                 at: pending,
                 obsolete: BinaryHeap::new(),
-                // The disk does not say how far an unfinished sweep has come, so it counts as begun.
+                // The progress of an unfinished GC is not persisted, so assume that it has begun.
                 begun: mark.compacted,
                 pin: HistoryPin(Arc::new(mark.compacted)),
                 old_pins: Vec::new(),
@@ -230,7 +230,7 @@ impl Store {
         self.limits.cache_bytes_max = bytes_max;
     }
 
-    /// Frees all that grows with the keys. The store must not be read, written or flushed afterwards.
+    /// Frees all per-key memory. The store must not be read, written or flushed afterwards.
     pub(crate) fn unload(&mut self) {
         self.index = KeyIndex::default();
         self.tail = Tail::default();
@@ -239,7 +239,7 @@ impl Store {
         self.sweep.obsolete = BinaryHeap::new();
     }
 
-    /// How many versions the sweep has gathered and not yet removed.
+    /// How many versions garbage collection has gathered and not yet removed.
     #[cfg(test)]
     pub(crate) fn gathered_versions(&self) -> usize {
         self.sweep.obsolete.len()
@@ -257,13 +257,13 @@ impl Store {
         self.revision
     }
 
-    /// The compaction in force, -1 if there never was one: the oldest revision that can be read.
+    /// The compaction revision, which is the oldest readable one, or -1 before the first compaction.
     #[must_use]
     pub(crate) const fn compacted(&self) -> Revision {
         self.compacted
     }
 
-    /// A chain over (index, effects) of all entries applied: equal at equal index on every member.
+    /// A hash chain over the index and effects of all applied entries. It is equal on all members at the same index.
     #[must_use]
     pub(crate) const fn digest(&self) -> u64 {
         self.digest.value()
@@ -287,8 +287,8 @@ impl Store {
         &self.leases
     }
 
-    /// The tables whose rows, together, are the state: what a snapshot carries. Install = import into a blank store
-    /// and open that one; see `WatcherHub::resync`.
+    /// The tables that a snapshot contains. To install one, import it into an empty store and open that; see
+    /// `WatcherHub::resync`.
     #[must_use]
     pub const fn tables(&self) -> [Table; 3] {
         [self.tables.revisions, self.tables.leases, self.tables.mark]
@@ -300,8 +300,8 @@ impl Store {
         self.sweep.pin.clone()
     }
 
-    /// Whether the history that `pin` protects is here. Always true for this store's own pins; a store opened from a
-    /// snapshot may lack it.
+    /// Whether the history that `pin` protects is available. Always true for this store's own pins; a store opened from
+    /// a snapshot may lack it.
     #[must_use]
     pub(crate) fn retains(&self, pin: &HistoryPin) -> bool {
         *pin.0 >= self.intact_from()
@@ -319,8 +319,8 @@ impl Store {
         self.durable.swept >= self.compacted
     }
 
-    /// Whether [`Store::take_flush`] has changes to write or a compaction to sweep. False while a batch is outstanding.
-    /// Keep flushing while it is true, even if the store is idle, because flushes advance the sweep.
+    /// Whether [`Store::take_flush`] has changes to write or garbage to collect. False while a batch is outstanding.
+    /// Keep flushing while it is true, even if the store is idle, because flushes drive garbage collection.
     #[must_use]
     pub(crate) fn wants_flush(&self) -> bool {
         let changed = self.tail.has_pending() || self.leases.is_dirty() || self.applied != self.durable.applied;
@@ -329,7 +329,7 @@ impl Store {
     }
 
     /// Returns the next batch to commit, or `None` if there is no work or a batch is outstanding. Call it only between
-    /// entries, at most about every 100 ms. Each batch also sweeps a slice of the compaction.
+    /// entries, at most about every 100 ms. Each batch also removes some compacted rows.
     ///
     /// # Panics
     /// If an entry is half applied.
@@ -379,7 +379,8 @@ impl Store {
         Some(FlushBatch { batch: StoreBatch { ops }, mark })
     }
 
-    /// The batch of `mark` is durable. Until this call its changes stay in memory, and no other batch goes out.
+    /// Reports that the batch of `token` is durable. Until then its changes stay in memory, and no other batch is
+    /// issued.
     ///
     /// # Panics
     /// If `mark` does not belong to the outstanding batch.
@@ -397,19 +398,19 @@ impl Store {
     /// # Panics
     /// If `mark` does not belong to the outstanding batch.
     pub(crate) fn flush_rejected(&mut self, mark: FlushMark) {
-        assert_eq!(self.in_flight, Some(mark), "a batch is refused once, and only while it is out");
+        assert_eq!(self.in_flight, Some(mark), "a batch is refused once, and only while it is in flight");
         self.in_flight = None;
         self.was_flush_rejected = true;
     }
 
-    /// The last entry known to be on disk: the log may be cut up to here.
+    /// The last entry known to be on disk: the log may be compacted up to here.
     #[must_use]
     #[cfg(test)]
     pub(crate) const fn durable(&self) -> Index {
         self.durable.applied
     }
 
-    /// The oldest revision that the sweep has left complete. At most the compaction in force.
+    /// The oldest revision that GC has left intact. At most the compaction revision.
     pub(super) const fn intact_from(&self) -> Revision {
         self.sweep.begun
     }
@@ -544,10 +545,10 @@ impl Store {
         }
     }
 
-    /// Puts a compaction in force. The sweep follows with the flushes.
+    /// Sets the compaction revision. Later flushes collect the garbage.
     pub(super) fn set_compacted(&mut self, at: Revision) {
         assert!(at > self.compacted, "compactions ascend");
-        assert!(at <= self.revision, "history is compacted, not the future");
+        assert!(at <= self.revision, "a future revision cannot be compacted");
         let old_pin = std::mem::replace(&mut self.sweep.pin, HistoryPin(Arc::new(at)));
         self.sweep.old_pins.push((self.compacted, Arc::downgrade(&old_pin.0)));
         self.compacted = at;
@@ -557,17 +558,17 @@ impl Store {
             self.bytes -= bytes;
             self.freeable.pop_front();
         }
-        // The memory of a long history must come back, or a member that is short of it would stay so.
+        // Release the memory of a long history, or memory pressure would persist.
         if self.freeable.len() < self.freeable.capacity() / 4 {
             self.freeable.shrink_to_fit();
         }
-        // A sweep in progress finishes first.
+        // A GC pass in progress finishes first.
         if self.sweep.at.is_none() {
             self.sweep.at = Some((at, SweepStage::Index(None)));
         }
     }
 
-    /// Runs a slice of the sweep, and adds the versions to remove to `removed`. Returns the compaction whose removal is
+    /// Runs a time slice of GC, and adds the versions to remove to `removed`. Returns the compaction whose removal is
     /// complete once those are gone.
     fn sweep_slice(&mut self, removed: &mut Vec<Point>) -> Revision {
         // Use small slices on a full disk, because removing a row may allocate a page before it frees one.
@@ -578,7 +579,7 @@ impl Store {
         };
         // A long read may still need what the compaction removes (invariant 5).
         self.sweep.old_pins.retain(|(_, pin)| pin.strong_count() > 0);
-        // The oldest pin allows sweeps up to the compaction at which it was taken. Without a pin, all are allowed.
+        // The oldest pin allows GC up to the compaction at which it was taken. Without a pin, there is no limit.
         let pinned = self.sweep.old_pins.first().map_or(Revision::MAX, |(compacted, _)| *compacted);
         let Some((at, mut stage)) = self.sweep.at.take_if(|(at, _)| *at <= pinned) else { return self.sweep.done };
         self.sweep.begun = at;
@@ -590,7 +591,7 @@ impl Store {
             stage = next.map_or(SweepStage::Rows, |key| SweepStage::Index(Some(key)));
         }
         let is_walking = matches!(stage, SweepStage::Index(_));
-        // A full disk needs the space at once.
+        // A full disk needs the space immediately.
         let gathered_max = if is_walking && !self.was_flush_rejected { GATHERED_VERSIONS_MAX } else { 0 };
         let excess = self.sweep.obsolete.len().saturating_sub(gathered_max);
         for _ in 0..excess.min(keys_max.saturating_mul(SWEPT_VERSIONS_PER_KEY)) {
@@ -602,7 +603,7 @@ impl Store {
         } else {
             self.sweep.done = at;
             self.sweep.obsolete.shrink_to_fit();
-            // A compaction that has arrived during this sweep is swept next.
+            // A compaction that has arrived during this pass is collected next.
             self.sweep.at = (at < self.compacted).then_some((self.compacted, SweepStage::Index(None)));
         }
         self.sweep.done
@@ -625,10 +626,10 @@ impl Store {
     fn restore_change(&mut self, change: &Change) {
         let Change { rev, kv, .. } = change;
         let point = point_of(change);
-        // A restart also reads old puts, whose lease may have ended since.
+        // A restart also reads old puts, whose lease may have been revoked since.
         let lease = self.leases.get(kv.lease).map_or(0, |lease| lease.id);
         let slot = self.index.slot(&kv.key);
-        // The sweep has dropped this key's entry. A restart must not need that memory again.
+        // GC has dropped this key's entry. A restart must not need that memory again.
         let previous = if point.is_tombstone() && rev.main <= self.compacted && slot.versions().is_none() {
             self.index.push_unlisted(point);
             None
@@ -674,7 +675,7 @@ fn row_bytes(change: &Change) -> u64 {
     }
 }
 
-/// What the deletion of a key counts for the quota: as much as a row of its own.
+/// What the deletion of a key counts for the quota: as much as a separate row.
 pub(super) fn tombstone_bytes(key: &[u8]) -> u64 {
     row_bytes_of(18, deleted_key_bytes(key))
 }
@@ -698,9 +699,9 @@ fn lease_key(id: LeaseId) -> Bytes {
     Bytes::copy_from_slice(&id.to_be_bytes())
 }
 
-/// Keys one flush looks at for a compaction while the disk is full.
+/// Keys that GC visits per flush while the disk is full.
 const SWEEP_KEYS_FULL: usize = 256;
-/// A sweep that has gathered this many versions begins to remove their rows. They take 16 MB.
+/// A GC pass that has gathered this many versions begins to remove their rows. They take 16 MB.
 const GATHERED_VERSIONS_MAX: usize = 1_000_000;
 /// A pair of at least this size shares the memory of its log entry.
 const SHARED_BYTES_MIN: usize = 32 << 10;

@@ -1,7 +1,7 @@
 //! The newest changes in memory: all unflushed ones, and a bounded cache of flushed ones.
 //!
-//! A *flush* writes changes to the disk. `Store` pushes each row as *pending*, calls `begin_flush` when it builds
-//! the batch of a flush, and `finish_flush` when that batch is durable.
+//! `Store` pushes each row as pending, calls `begin_flush` when it builds the batch of a flush, and `finish_flush` when
+//! that batch is durable.
 //!
 //! ```text
 //!        ◀─ cached, evictable ─▶◀─ in flight ─▶◀─ pending ─▶
@@ -67,8 +67,8 @@ impl Tail {
         self.rows.len() > self.cached + self.in_flight
     }
 
-    /// Marks the pending rows as in flight, and returns them. If the disk has refused the last flush, its rows
-    /// stay in flight too. They are not returned again, because the caller still has them.
+    /// Marks the pending rows as in flight, and returns them. If the last flush failed on a full disk, its rows stay in
+    /// flight too. They are not returned again, because the caller still has them.
     pub(crate) fn begin_flush(&mut self) -> impl ExactSizeIterator<Item = &Row> + Clone {
         let from = self.cached + self.in_flight;
         self.in_flight = self.rows.len() - self.cached;

@@ -1,7 +1,6 @@
 //! Transactions: choosing the path, checking it, and running its reads. `write` runs the writes.
 //!
-//! The *path* is the sequence of steps of the chosen branches, with nested transactions flattened. A *slice* is the
-//! work of one call, bounded by a `Budget`.
+//! The execution path is the sequence of steps of the chosen branches, with nested transactions flattened.
 //!
 //! All compares, including those of nested transactions, see the state before the outermost transaction. The whole
 //! path is chosen and checked before the first write. So a rejected transaction has changed nothing, and every member
@@ -45,11 +44,11 @@ pub(super) struct TxnRun {
     path: VecDeque<Step>,
     /// The range read that is in progress.
     scan: Option<Box<RangeScan>>,
-    /// The answers of the transactions that have begun and not ended, outermost first.
+    /// The responses of the transactions that have begun and not ended, outermost first.
     open: Vec<TxnResult>,
 }
 
-/// Why [`TxnRun::advance`] returned. The caller carries out a write and passes its result to [`TxnRun::record`].
+/// Why [`TxnRun::advance`] returned. The caller executes a write and passes its result to [`TxnRun::record`].
 pub(super) enum Next {
     Paused,
     Put(PutOp),
@@ -97,8 +96,8 @@ impl TxnScan {
     /// Runs the next slice. `None`: the budget is spent; call again.
     ///
     /// # Errors
-    /// [`TxnError`], or a failure of the disk. Without a [`HistoryPin`](super::HistoryPin), a compaction between two
-    /// slices can end the transaction with [`TxnError::Compacted`].
+    /// [`TxnError`], or a storage error. Without a [`HistoryPin`](super::HistoryPin), a compaction between two slices
+    /// can end the transaction with [`TxnError::Compacted`].
     pub(crate) fn step(
         &mut self,
         store: &Store,
@@ -122,7 +121,7 @@ impl Store {
     /// Returns whether all of `compares` hold at the current revision.
     ///
     /// # Errors
-    /// A failure of the disk.
+    /// A storage error.
     pub(crate) fn compares_hold(&self, compares: &[Compare]) -> Result<bool, StoreError> {
         let mut reader = self.reader();
         for compare in compares {
@@ -137,7 +136,7 @@ impl Store {
     /// Checks that [`TxnWrite::decided`](super::TxnWrite::decided) can run `branch` now. Changes nothing.
     ///
     /// # Errors
-    /// The error with which the branch would be rejected, or a failure of the disk.
+    /// The error with which the branch would be rejected, or a storage error.
     pub(crate) fn check_branch(&self, branch: &[RequestOp]) -> Result<(), ApplyError<TxnError>> {
         // etcd checks all puts first, then all ranges.
         let mut range_error = None;
@@ -145,7 +144,7 @@ impl Store {
         range_error.map_or(Ok(()), |error| Err(ApplyError::Rejected(error)))
     }
 
-    /// Fails at the first put of the path that cannot run, and notes the error of the first such range. The depth of
+    /// Fails at the first put of the path that cannot run, and records the error of the first such range. The depth of
     /// nesting is limited when the request is decoded.
     fn check_steps(&self, steps: &[RequestOp], range_error: &mut Option<TxnError>) -> Result<(), ApplyError<TxnError>> {
         for request in steps.iter().filter_map(|step| step.request.as_ref()) {
@@ -189,7 +188,7 @@ impl TxnRun {
         Ok(if self.choice.is_some() { Next::Paused } else { self.follow_path(store, current, budget)? })
     }
 
-    /// Takes the branch that `succeeded` selects, whatever the outermost compares say.
+    /// Takes the branch that `succeeded` selects, regardless of the outermost compares.
     pub(super) fn decided(store: &Store, op: TxnOp, succeeded: bool) -> Self {
         let choice = Choice { verdict: Some(succeeded), ..Choice::new(op) };
         Self { choice: Some(choice), ..Self::new(store, TxnOp::default()) }
@@ -210,7 +209,7 @@ impl TxnRun {
         Ok(())
     }
 
-    /// Adds the result of a step to the answer of the innermost open transaction.
+    /// Adds the result of a step to the response of the innermost open transaction.
     pub(super) fn record(&mut self, result: OpResult) {
         self.open.last_mut().expect("a step is inside a transaction").responses.push(result);
     }

@@ -1,11 +1,11 @@
-//! Entries that can touch any number of keys, applied in slices: deletions, transactions and lease revocations.
+//! Entries that can touch any number of keys, applied in time slices: deletions, transactions and lease revocations.
 //!
-//! A *slice* is the work of one call, bounded by a `Budget`. The caller repeats `step` until it returns the result.
+//! The caller invokes `step` until it returns the result.
 //!
 //! 1. The outcome, the events and the digest do not depend on where the slices end.
 //! 2. Between two slices the entry is half applied. The caller must not use the store for anything else until the last
 //!    slice, and [`Store::take_flush`] asserts that. It is free for other work, such as heartbeats.
-//! 3. A result lacks the `prev_kvs` of its deletions. It comes with the [`DeletedPairs`] that read them.
+//! 3. A result omits the `prev_kvs` of its deletions. It comes with the [`DeletedPairs`] that read them.
 
 use triune_storage::Index;
 
@@ -83,7 +83,7 @@ impl TxnWrite {
     /// Runs the next slice.
     ///
     /// # Errors
-    /// [`TxnError`], always before the first change, or a failure of the disk.
+    /// [`TxnError`], always before the first change, or a storage error.
     pub(crate) fn step(
         &mut self,
         store: &mut Store,

@@ -5,7 +5,7 @@
 //! | periodic | the revision of `retention` ago | each `retention`, at most each hour |
 //! | revision | the newest minus the count kept | each 5 minutes |
 //!
-//! Every member samples the revision, so a new leader can continue at once. Only the leader requests compactions.
+//! Every member samples the revision, so a new leader can continue immediately. Only the leader requests compactions.
 //! `api::auto_compaction` supplies the clock and makes the calls.
 
 use std::collections::VecDeque;

@@ -1,4 +1,4 @@
-//! The errors with which the key-value store refuses a request.
+//! The errors with which the key-value store rejects a request.
 
 use triune_member::api::RequestError;
 
@@ -31,7 +31,7 @@ pub enum KvError {
     #[error("invalid sort option")]
     InvalidSortOption,
     /// etcd: `etcdserver: mvcc: required revision has been compacted`.
-    #[error("the revision has been compacted, the oldest is {compacted}")]
+    #[error("the revision has been compacted; the oldest available revision is {compacted}")]
     Compacted { compacted: mvcc::Revision },
     /// etcd: `etcdserver: mvcc: required revision is a future revision`.
     #[error("the revision is in the future; the current revision is {current}")]
@@ -45,7 +45,7 @@ pub enum KvError {
     /// etcd: `etcdserver: too large lease TTL`.
     #[error("the lease's time to live exceeds {max} s")]
     LeaseTtlTooLarge { max: i64 },
-    /// Unlike after the other errors, the write is applied. Do not repeat it; read the pairs at an earlier revision.
+    /// Unlike after the other errors, the write is applied. Do not retry it; read the pairs at an earlier revision.
     #[error("the write is applied, but its deleted pairs are too large to return")]
     DeletedPairsTooLarge,
     /// An error of the store that has no variant here.

@@ -1,7 +1,7 @@
-//! Reports changes of *followed* keys to the program around this member, before their writes are answered.
+//! Notifies the application of changes to followed keys, before their writes are acknowledged.
 //!
-//! A key is followed if it has a prefix of [`Limits::followed`](super::Limits::followed). The server uses this to drop
-//! the cache's copies of such keys.
+//! A key is followed if it has a prefix of [`Limits::followed`](super::Limits::followed). The server uses this to
+//! invalidate the cache's copies of such keys.
 
 use triune_member::store::Context;
 
@@ -9,7 +9,7 @@ use super::{Event, KvStore};
 use crate::mvcc::EventKind;
 
 impl KvStore {
-    /// Reports the changes of the write that has just ended. Call it after every write, before the answer.
+    /// Reports the changes of the write that has just ended. Call it after every write, before the response.
     pub(super) fn report_followed_changes(&mut self, cx: &mut Context<Self>) {
         let revision = self.store.revision();
         // A write that has changed no key leaves the revision as it is, and has nothing to report.
@@ -42,5 +42,5 @@ impl KvStore {
     }
 }
 
-/// The most changes of one write that are listed. Looking at more would block the member for too long.
+/// The maximum number of changes of one write that are listed. Scanning more would block the member for too long.
 const CHANGES_MAX: usize = 10_000;

@@ -1,10 +1,10 @@
 //! The leader's part of leases. Renewals are not logged: only the leader knows how long a lease has left.
 //!
-//! The leader proposes a revocation when a lease expires. Now and then it also logs a *checkpoint*, the remaining time
-//! of a long lease, so that changes of leader cannot extend the lease without limit.
+//! The leader proposes a revocation when a lease expires. It also periodically checkpoints the remaining TTL of long
+//! leases, so that leader changes cannot extend them indefinitely.
 //!
-//! The member calls `begin` and `end` when it gains and loses the leadership, `request` for a client's question that
-//! any member has forwarded, and `tick` at the time that `next_tick` names.
+//! The member calls `begin` and `end` when it gains and loses the leadership, `request` for a client's request that any
+//! member has forwarded, and `tick` at the time that `next_tick` returns.
 
 use bytes::Bytes;
 use triune_member::store::{Context, LeaderReply, LeaderState};
@@ -15,15 +15,15 @@ use super::KvStore;
 use super::messages::{KvReply, Op};
 use crate::mvcc::{self, LeaseId, Renewal};
 
-/// A question about a lease.
+/// A keep-alive or TTL request, which the leader serves.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Request {
     #[prost(sfixed64, tag = "1")]
     pub(crate) id: LeaseId,
-    /// Whether to renew the lease. Otherwise the question is how long it has left.
+    /// Whether to renew the lease. Otherwise only its remaining TTL is returned.
     #[prost(bool, tag = "2")]
     renew: bool,
-    /// Whether the answer lists the lease's keys.
+    /// Whether the response lists the lease's keys.
     #[prost(bool, tag = "3")]
     keys: bool,
     /// The key at which that list begins.
@@ -32,12 +32,12 @@ pub struct Request {
 }
 
 impl Request {
-    /// Renews a lease. The answer is [`KvReply::LeaseKeepAlive`].
+    /// Renews a lease. The response is [`KvReply::LeaseKeepAlive`].
     pub const fn keep_alive(id: LeaseId) -> Self {
         Self { id, renew: true, keys: false, from: Bytes::new() }
     }
 
-    /// Asks how long a lease has left, and optionally for its first keys. The answer is [`KvReply::LeaseTimeToLive`].
+    /// Requests a lease's remaining TTL, and optionally its first keys. The response is [`KvReply::LeaseTimeToLive`].
     pub const fn time_to_live(id: LeaseId, keys: bool) -> Self {
         Self { id, renew: false, keys, from: Bytes::new() }
     }
@@ -48,7 +48,7 @@ impl Request {
     }
 }
 
-/// The leader's answer to a [`Request`], as it travels between members.
+/// The leader's response to a [`Request`], as sent between members.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Response {
     #[prost(sfixed64, tag = "1")]

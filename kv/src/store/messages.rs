@@ -1,4 +1,4 @@
-//! The key-value store's operations, queries and answers, and the rules that a request must meet to be admitted.
+//! The key-value store's operations, queries and responses, and the rules that a request must meet to be admitted.
 //!
 //! The member that a client has called runs `admit` before it proposes a write or starts a read. A request that fails
 //! there never reaches the log.
@@ -32,7 +32,7 @@ pub enum Op {
     /// A transaction without etcd's rules on its steps: any number of them, and a key may be written several times.
     Sequence(mvcc::TxnOp),
     Compact(mvcc::CompactOp),
-    /// Creates a lease. For id 0, the member draws an id.
+    /// Creates a lease. For id 0, the member generates an id.
     LeaseGrant(mvcc::LeaseGrantOp),
     LeaseRevoke(mvcc::LeaseRevokeOp),
     LeaseCheckpoint(mvcc::LeaseCheckpointOp),
@@ -41,17 +41,17 @@ pub enum Op {
 /// A read.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
-    /// Reads a range of keys. A large range is answered in chunks.
+    /// Reads a range of keys. A large range is returned in chunks.
     Range(mvcc::RangeOp),
     /// Continues a range after an [`KvReply::RangeChunk`] from this member.
     RangeRest(Box<RangeRest>),
-    /// A transaction that only reads. It is refused if any branch writes.
+    /// A transaction that only reads. It is rejected if any branch writes.
     Txn(mvcc::TxnOp),
     /// The hash of all revisions up to this one. 0 selects the current revision.
     HashKv(mvcc::Revision),
     /// The ids of all leases, ascending.
     Leases,
-    /// Reads nothing, but is refused unless the caller has this access to every key of this lease.
+    /// Reads nothing, but is rejected unless the caller has this access to every key of this lease.
     CheckLease(Access, mvcc::LeaseId),
 }
 
@@ -109,8 +109,8 @@ pub struct RangeRest {
 }
 
 impl RangeRest {
-    /// Prepares for a client that may take any time to ask for more. The range then reads only a few MiB ahead and
-    /// does not delay compactions. As in etcd, it fails if its revision is removed meanwhile.
+    /// Prepares for a client that may be arbitrarily slow. The range then reads only a few MiB ahead and does not delay
+    /// compactions. As in etcd, it fails if its revision is removed meanwhile.
     pub fn pace_by_client(&mut self) {
         self.pin = None;
     }
@@ -129,15 +129,14 @@ pub struct Limits {
     pub scans_max: usize,
     /// The interval of progress notifications for watches that want them. Default 10 min, as in etcd.
     pub progress_every: Nanos,
-    /// The work that long reads may do in one *turn*, a run of the member over its waiting inputs. It is in units of
-    /// `mvcc::Budget`, and at least 1. Large writes and watches that catch up get fixed multiples of it. Default
-    /// 8,192: up to half a millisecond.
+    /// The work that long reads may do in one turn. It is in units of `mvcc::Budget`, and at least 1. Large writes and
+    /// watches that catch up get fixed multiples of it. Default 8,192: up to half a millisecond.
     pub slice_work: usize,
-    /// A range with more bytes is answered in chunks. Default 256 KiB.
+    /// A range with more bytes is returned in chunks. Default 256 KiB.
     pub chunk_bytes: usize,
     /// The bytes that all ranges in progress may read ahead together. Default 256 MiB.
     pub read_ahead_bytes: usize,
-    /// A write that deletes more with `prev_kv` is applied, but answered with an error. Default 2 GiB, like the quota.
+    /// A write that deletes more with `prev_kv` is applied, but returns an error. Default 2 GiB, like the quota.
     pub deleted_pairs_bytes_max: u64,
     /// The newest changes stay in memory after their flush, up to this size. Default 32 MiB.
     pub cache_bytes_max: usize,
@@ -201,7 +200,7 @@ impl Operation for Op {
         })
     }
 
-    // The alarm NOSPACE refuses `Growing` operations. Deletions and compactions must pass it, to free space.
+    // The alarm NOSPACE rejects `Growing` operations. Deletions and compactions must pass it, to free space.
     fn weight(&self) -> Weight {
         match self {
             Self::Put(_) | Self::LeaseGrant(_) => Weight::Growing,
@@ -256,7 +255,7 @@ impl Query {
     }
 }
 
-/// Refuses keys that address another store.
+/// Rejects keys that address another store.
 pub(super) fn check_key(key: &[u8]) -> Result<(), RequestError> {
     for (store, prefix) in [("the cache", CACHE_PREFIX), ("the queue", QUEUE_PREFIX), ("the queue", OFFSET_PREFIX)] {
         if key.starts_with(prefix.as_bytes()) {

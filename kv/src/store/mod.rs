@@ -1,13 +1,11 @@
-//! Connects the key-value store, [`crate::mvcc`], to the member. It exists only in group 0, the first of the member's
-//! replicated logs.
+//! Connects the key-value store, [`crate::mvcc`], to the member. It exists only in group 0.
 //!
 //! The member calls [`KvStore`] as an [`Engine`]: it applies an [`Op`], answers a [`Query`] with a [`KvReply`], and
-//! takes the changed rows for each *flush*, which writes them to the disk. A transaction across stores calls
-//! `compares_hold`, `check` and `execute` instead of `apply`.
+//! takes the changed rows for each flush. A transaction across stores calls `compares_hold`, `check` and `execute`
+//! instead of `apply`.
 //!
-//! A *turn* is one run of the member over its waiting inputs. Work that can be long runs in *slices*, one in each turn,
-//! so that heartbeats continue. While a write is paused between two slices, nothing else uses the store. A `Ticket`
-//! names a client's call that is answered later.
+//! Long operations run in time slices, one per turn, so that heartbeats continue. While a write is paused between two
+//! slices, nothing else uses the store.
 
 #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "only `api` compacts automatically"))]
 pub(crate) mod compactor;
@@ -67,7 +65,7 @@ pub fn txn(op: mvcc::TxnOp, consistency: Consistency) -> Call {
     if op.is_read_only() { Call::read_with::<KvStore>(Query::Txn(op), consistency) } else { Call::write(Op::Txn(op)) }
 }
 
-/// Makes a message about a watch stream.
+/// Creates a message about a watch stream.
 pub fn watch(stream: StreamId, request: WatchRequest) -> triune_member::api::Request {
     let input = member::Input::new::<KvStore>(Input { stream, request });
     triune_member::api::Request::Store { group: FIRST_GROUP, input }
@@ -84,7 +82,7 @@ pub struct KvStore {
     lease_clock: mvcc::LeaseClock,
     /// The write that is half applied.
     paused: Option<(SlicedWrite, Receiver)>,
-    /// What entries may still do in this turn.
+    /// The remaining budget for applying entries in this turn.
     write_budget: Budget,
     /// Physical compactions that wait until the compacted rows are removed.
     physical_compactions: Vec<Ticket>,
@@ -101,7 +99,8 @@ pub struct KvStore {
     peak_since: Nanos,
     /// The shortest election timeout, which a new leader adds to every lease.
     election_min: Nanos,
-    /// The prefixes of the keys whose changes are reported as events, so that the cache can drop its copies of them.
+    /// The prefixes of the keys whose changes are reported as events, so that the cache can invalidate its copies of
+    /// them.
     followed: Vec<Bytes>,
     /// The last revision whose changes of followed keys were reported.
     reported_revision: mvcc::Revision,
@@ -122,7 +121,7 @@ impl Engine for KvStore {
 
     const TABLES: &'static [Table] = &[TABLES.revisions, TABLES.leases, TABLES.mark];
     const IN_EVERY_GROUP: bool = false;
-    // One HTTP/2 connection can make any number of calls at once, so they get only a part of the member's room.
+    // One HTTP/2 connection can make any number of concurrent calls, so they get only a part of the member's capacity.
     const IS_MULTIPLEXED: bool = true;
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
@@ -291,7 +290,7 @@ impl Engine for KvStore {
 
     fn next_turn(&self) -> Option<Nanos> {
         let has_work = self.reads.has_work() || self.store.leases().has_stale();
-        // The time zero has passed, so it asks for another turn at once.
+        // The time zero has passed, so it requests another turn immediately.
         if has_work { Some(Nanos::ZERO) } else { self.watches.next_turn() }
     }
 
@@ -316,7 +315,7 @@ impl Engine for KvStore {
                 cx.answer(ticket, Ok(KvReply::Compact));
             }
         } else {
-            // Each flush removes a slice of the compacted rows, so ask for another. It is urgent if a client waits.
+            // Each flush removes some of the compacted rows, so request another. It is urgent if a client waits.
             let is_awaited = !self.physical_compactions.is_empty();
             cx.request_flush(if is_awaited { FlushPriority::Urgent } else { FlushPriority::Background });
         }
@@ -350,7 +349,7 @@ impl Engine for KvStore {
 }
 
 impl KvStore {
-    /// Refuses a writing transaction that reads too much, because every later entry waits for it.
+    /// Rejects a writing transaction that reads too much, because every later entry waits for it.
     fn check_work(&self, op: &Op) -> Result<(), RequestError> {
         let (Op::Txn(txn) | Op::Sequence(txn)) = op else { return Ok(()) };
         let work =
@@ -359,8 +358,8 @@ impl KvStore {
         if work > self.work_max { Err(RequestError::Invalid(TOO_MUCH_WORK.into())) } else { Ok(()) }
     }
 
-    /// Passes all revisions that clients can have seen before a rewind. The compaction ends their watches with an error,
-    /// so that they read their keys again.
+    /// Skips past all revisions that clients can have seen before a rewind. The compaction cancels their watches with
+    /// an error, so that they read their keys again.
     fn jump(&mut self, cx: &mut Context<Self>, jump: Jump) {
         self.store.jump_to(jump.ahead_of(self.store.revision()));
         self.watches.hub.resync(&self.store);
@@ -377,7 +376,7 @@ impl KvStore {
         };
         self.report_followed_changes(cx);
 
-        // An answer that is dropped needs no pairs.
+        // A response that is dropped needs no pairs.
         if matches!(receiver, Receiver::Nobody) || answer.step(&self.store, &mut self.write_budget)? {
             return Ok(Step::Done(answer.reply));
         }
@@ -396,12 +395,12 @@ impl KvStore {
             return Ok(Step::Done(KvReply::Compact));
         }
 
-        // A physical compaction is answered in `rows_done`. Only the member that the client called has a ticket.
+        // A physical compaction is acknowledged in `rows_done`. Only the member that the client called has a ticket.
         if let Some(ticket) = origin.ticket {
             self.physical_compactions.push(ticket);
         }
         cx.request_flush(FlushPriority::Urgent);
-        // The removal takes as long as there are rows. As in etcd, only the client can give up waiting for it.
+        // The removal time grows with the number of rows. As in etcd, only the client's deadline applies.
         Ok(Step::Reading)
     }
 }

@@ -1,4 +1,4 @@
-//! The rights that each operation and query needs. Anything not named here needs the role `root`.
+//! The permissions that each operation and query needs. Anything not named here needs the role `root`.
 //!
 //! These rules decide the result of an entry: they are part of the log's format.
 
@@ -11,7 +11,7 @@ use triune_member::users::{Access, Account, Resource};
 use super::messages::{Op, Query};
 use crate::mvcc::{self, Request};
 
-/// Checks one user's rights against the current state of the store.
+/// Checks one user's permissions against the current state of the store.
 pub(super) struct Checker<'a> {
     pub(super) account: &'a Account,
     pub(super) store: &'a mvcc::Store,
@@ -35,12 +35,12 @@ impl Checker<'_> {
             Query::Txn(op) => self.txn(op),
             Query::Leases => self.store.leases().iter().try_for_each(|lease| self.lease(Read, lease.id)),
             Query::CheckLease(access, id) => self.lease(*access, *id),
-            // The member does not ask about a `RangeRest`, because the range's first query has passed this check.
+            // The member does not authorize a `RangeRest`, because the range's first query has passed this check.
             Query::RangeRest(_) | Query::HashKv(_) => Err(AuthError::PermissionDenied.into()),
         }
     }
 
-    /// As in etcd, both branches need their rights.
+    /// As in etcd, both branches need their permissions.
     fn txn(&self, txn: &mvcc::TxnOp) -> Result<(), RequestError> {
         for compare in &txn.compares {
             self.keys(Read, &compare.key, &compare.range_end)?;
@@ -75,7 +75,7 @@ impl Checker<'_> {
         if self.account.allows_each(access, &lease.keys) {
             return Ok(());
         }
-        // Members remove deleted keys from a lease at different times, so such keys must not cause a refusal.
+        // Members remove deleted keys from a lease at different times, so such keys must not cause a denial.
         if leases.has_stale() {
             let attached: BTreeSet<_> =
                 lease.keys.iter().filter(|key| self.store.lease_of(key) == id).cloned().collect();

@@ -1,19 +1,18 @@
-//! Reads of the key-value store. A short read is answered at once; a long one runs in slices between other work.
+//! Reads of the key-value store. A short read completes immediately; a long one runs in time slices between other work.
 //!
-//! `KvStore` calls `read` for each query, and `turn` each time that the member runs. A *slice* is the work that one
-//! `Budget` allows. A *ticket* names the client's call. A *pin* delays the removal of compacted rows that a read needs.
+//! `KvStore` calls `read` for each query, and `turn` each time that the member runs.
 //!
 //! ```text
-//! read ─ first slice ─▶ answer
-//!             └─▶ queue ─▶ turn: the next slice, round robin ─▶ answer, under the same ticket
+//! read ─ first slice ─▶ response
+//!             └─▶ queue ─▶ turn: the next slice, round robin ─▶ response, under the same ticket
 //! ```
 //!
 //! 1. A read sees the revision at which it began, whatever is applied or compacted meanwhile.
 //! 2. A turn does a bounded amount of work, however many reads are queued.
-//! 3. A large range is answered in chunks. The rest of the read travels with each chunk and comes back when the API
-//!    wants the next one, so a slow client holds nothing here.
+//! 3. A large range is returned in chunks. A continuation accompanies each chunk and is passed back when the API wants
+//!    the next one, so a slow client holds nothing here.
 //!
-//! A read that has begun has no deadline. It ends with its answer or when its client cancels it.
+//! A read that has begun has no deadline. It ends with its response or when its client cancels it.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -53,7 +52,7 @@ enum Scan {
     Deleted(Answer),
 }
 
-/// What `HashKV` answered for a revision before that revision was compacted.
+/// What `HashKV` returned for a revision before that revision was compacted.
 #[derive(Debug)]
 enum CompactionHash {
     Running(mvcc::HashWalk, HistoryPin),
@@ -65,9 +64,9 @@ impl Reads {
         Self { limits, queue: VecDeque::new(), compactions: VecDeque::new() }
     }
 
-    /// Begins a read. Returns `None` if the read is queued, and a later turn answers it.
+    /// Begins a read. Returns `None` if the read is queued, and a later turn completes it.
     pub(super) fn read(&mut self, store: &Store, ticket: Ticket, query: Query) -> Deferrable<KvReply> {
-        // The rest of a range is never refused, because its client already has the first chunks.
+        // The rest of a range is never rejected, because its client already has the first chunks.
         let may_queue = self.queue.len() < self.limits.scans_max || matches!(query, Query::RangeRest(_));
         let (scan, pin) = match query {
             Query::Range(op) => (Scan::Range(store.range_begin(op, self.limits.chunk_bytes)?), Some(store.pin())),
@@ -88,7 +87,7 @@ impl Reads {
             },
         };
 
-        // A read that ends in its first slice needs no place in the queue, so the limit is enforced afterwards.
+        // A read that ends in its first slice needs no slot in the queue, so the limit is enforced afterwards.
         let mut budget = Budget::new(self.limits.slice_work.div_ceil(FIRST_SLICE_DIVISOR));
         let reply = self.step(store, Read { ticket, scan, pin }, &mut budget)?;
         if reply.is_none() && !may_queue {
@@ -98,12 +97,13 @@ impl Reads {
         Ok(reply)
     }
 
-    /// Queues the reading that the answer to a write still needs. It always gets a place, because the write is applied.
+    /// Queues the read of the deleted pairs for a write's response. It bypasses the limit, because the write is already
+    /// applied.
     pub(super) fn complete(&mut self, store: &Store, ticket: Ticket, answer: Answer) {
         self.queue.push_back(Read { ticket, scan: Scan::Deleted(answer), pin: Some(store.pin()) });
     }
 
-    /// Does one slice of work and passes on the answers that are ready.
+    /// Does one slice of work and passes on the responses that are ready.
     pub(super) fn turn(
         &mut self,
         store: &Store,
@@ -151,7 +151,7 @@ impl Reads {
         self.compactions.retain(|(_, hash)| matches!(hash, CompactionHash::Done(_)));
     }
 
-    /// Runs one slice of a read, and queues the read if that gives no answer.
+    /// Runs one slice of a read, and queues the read if it is not complete.
     fn step(&mut self, store: &Store, read: Read, budget: &mut Budget) -> Deferrable<KvReply> {
         let Read { ticket, mut scan, pin } = read;
         if let Scan::Range(scan) = &mut scan {
@@ -180,7 +180,7 @@ impl Reads {
                 Some(hash) => return Ok(Some(hash_reply(hash))),
                 None => Scan::Hash(walk),
             },
-            // A deletion is never refused, so only its answer can give way. Values stay on disk, and may be many times
+            // A deletion is never rejected, so only its response can fail. Values stay on disk, and may be many times
             // the member's memory.
             Scan::Deleted(answer) if answer.pairs_bytes() > self.limits.deleted_pairs_bytes_max => {
                 return Err(Failure::Rejected(KvError::DeletedPairsTooLarge.into()));

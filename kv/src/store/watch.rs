@@ -1,9 +1,8 @@
 //! Watch streams. They are local to a member. `KvStore` passes the API's requests to `input`, and calls `turn` each
-//! time that the member runs. The *hub* (`mvcc::WatcherHub`) routes events to the watches, and `feed` sends them on.
+//! time that the member runs. `mvcc::WatcherHub` routes events to the watches, and `feed` sends them on.
 //!
-//! Each stream has a *credit*: it gets at most [`WATCH_CREDIT_BYTES`] that its API has not written yet. A watch that
-//! falls *behind* reads the rest from the history when the credit returns, in *slices* of bounded work. A slow client
-//! therefore costs no memory.
+//! Flow control is credit-based: at most [`WATCH_CREDIT_BYTES`] are in flight per stream. A watch that falls behind
+//! catches up from the history, in time slices, when credit is returned. A slow client therefore costs no memory.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +16,10 @@ use super::KvStore;
 use super::messages::{Limits, check_key};
 use crate::mvcc::{self, Budget, Store, StreamKey};
 
-/// Bytes of responses that may be on their way to one stream's API.
+/// Bytes of responses that may be in flight to one stream's API.
 pub const WATCH_CREDIT_BYTES: usize = 1 << 20;
 
-/// Names a watch stream at this member. The API that opens the stream chooses it.
+/// Identifies a watch stream at this member. The API that opens the stream chooses it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
@@ -36,13 +35,13 @@ pub struct Input {
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum WatchRequest {
-    /// Opens the stream. With `require_leader`, it ends when this member stops following the log.
+    /// Opens the stream. With `require_leader`, it is closed when this member stops following the log.
     Open { require_leader: bool },
     /// Adds a watch to the stream.
     Create(mvcc::WatchCreate),
     /// Removes a watch from the stream.
     Cancel { watch_id: i64 },
-    /// Asks for the revision up to which the stream is complete.
+    /// Requests the revision up to which the stream is complete.
     Progress,
     /// Returns the credit of an [`Event::Responses`].
     Taken { bytes: usize },
@@ -75,7 +74,7 @@ pub(super) struct Watches {
     ready: Vec<StreamKey>,
     /// The first stream that the last turn had no time for.
     feed_from: StreamKey,
-    /// Whether the last turn left work that can be done at once. `next_turn` then returns the time zero.
+    /// Whether the last turn left work that can be done immediately. `next_turn` then returns the time zero.
     has_backlog: bool,
     last_write_at: Nanos,
     /// Watches that are behind get their next slice no earlier than this.
@@ -119,7 +118,7 @@ impl Watches {
 
     pub(super) fn input(&mut self, cx: &mut Context<KvStore>, store: &Store, Input { stream: id, request }: Input) {
         let Some(stream) = self.streams.get_mut(&id) else {
-            // Any other request is for a stream that has ended while the request was on its way, and is ignored.
+            // Any other request is for a stream that was closed while the request was in flight, and is ignored.
             if let WatchRequest::Open { require_leader } = request {
                 self.open(cx, id, require_leader);
             }
@@ -177,13 +176,13 @@ impl Watches {
         }
         let fed_bytes = self.feed(cx, store);
 
-        // Without writers, catching up delays nobody, so the next slice follows at once.
+        // Without writers, catching up delays nothing, so the next slice follows immediately.
         if now.since(self.last_write_at) >= WRITERS_GONE {
             self.catch_up_at = now;
             self.has_backlog |= self.hub.is_catching_up();
         } else if is_due {
-            // Each slice of history makes responses, whose returned credit causes another turn with another slice. That
-            // loop would crowd out the writers, so pause in proportion to the bytes sent.
+            // Each slice of history produces responses, whose returned credit causes another turn with another slice.
+            // That loop would starve the writers, so pause in proportion to the bytes sent.
             self.catch_up_at = now.after(Nanos(fed_bytes as u64 * CATCH_UP_PAUSE_PER_BYTE.0).min(WRITERS_GONE));
         }
         Ok(())
@@ -261,13 +260,14 @@ impl Watches {
     }
 }
 
-/// Unsent control responses at which a stream is ended. The API stops reading from a client that does not read, so
-/// this is a last resort. It has room for a progress notice and a cancellation for each of a stream's 100,000 watches.
+/// Unsent control responses at which a stream is closed. The API stops reading from a client that does not read, so
+/// this is a last resort. It allows for a progress notification and a cancellation for each of a stream's 100,000
+/// watches.
 const CONTROL_MAX: usize = 250_000;
 /// Watches that catch up get this much less of a turn than reads. A put needs several turns, and each slice in them
 /// adds to its latency.
 const CATCH_UP_DIVISOR: usize = 8;
-/// Beside writers, history is sent at about 50 MB/s.
+/// During concurrent writes, history is sent at about 50 MB/s.
 const CATCH_UP_PAUSE_PER_BYTE: Nanos = Nanos(20);
 /// After this long without an entry, watches catch up at full speed.
 const WRITERS_GONE: Nanos = Nanos::from_millis(3);

@@ -1,12 +1,12 @@
-//! A log entry that can change any number of keys. It is applied in *slices* of bounded work, one each time that the
-//! member runs. `KvStore` calls `step` until the write is done.
+//! A log entry that can change any number of keys. It is applied in time slices, one per turn. `KvStore` calls `step`
+//! until the write is done.
 //!
 //! ```text
-//! change the keys ─▶ hand the events to the watches ─▶ read the deleted pairs ─▶ answer
+//! change the keys ─▶ hand the events to the watches ─▶ read the deleted pairs ─▶ respond
 //! ```
 //!
-//! While such an entry is half applied, the part of the member that applies entries and answers reads takes no other
-//! input, so no client sees a part of it. The other parts continue: heartbeats, votes and replication do not wait.
+//! While such an entry is half applied, the state machine accepts no other input, so no client sees a partial write.
+//! The other parts continue: heartbeats, votes and replication do not wait.
 //!
 //! Only the first step grows with the number of keys. Watches read a huge revision later by themselves, and `Reads` takes
 //! over the reading of many deleted pairs.
@@ -30,21 +30,21 @@ pub(super) enum SlicedWrite {
     Answering(Answer),
 }
 
-/// The answer to an applied write. It may still lack the pairs that its deletions return.
+/// The response to an applied write. It may still lack the pairs that its deletions return.
 #[derive(Debug)]
 pub(super) struct Answer {
     pub(super) reply: KvReply,
     pairs: mvcc::DeletedPairs,
 }
 
-/// Who gets the answer to a write.
+/// The recipient of a write's response.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Receiver {
     /// The client waits at another member.
     Nobody,
-    /// This client, who can get the answer after later entries are applied.
+    /// This client, who can get the response after later entries are applied.
     Client(Ticket),
-    /// A transaction across stores, which needs the answer before its entry ends.
+    /// A transaction across stores, which needs the response before its entry ends.
     Transaction,
 }
 

@@ -218,7 +218,7 @@ fn a_source_waits_for_its_database_and_repeats_nothing_after_a_failover() {
     standby.sql("SELECT triune.allow('reader', 'source')");
     push(&standby, "c");
     assert_eq!(redis.call(&format!("{WAIT};LRANGE list 0 -1")), "+OK *3 $1 a $1 b $1 c");
-    cluster.await_log(0, "the database went back");
+    cluster.await_log(0, "the database was rolled back");
 }
 
 #[test]

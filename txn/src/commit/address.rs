@@ -1,7 +1,4 @@
 //! Roles, addresses, transaction ids and the coordinator's low-water mark.
-//!
-//! A *boot*, or incarnation, is one run of a coordinator. Boots are counted in its log, so ids stay unique after a
-//! crash.
 
 use std::fmt;
 
@@ -11,13 +8,13 @@ use triune_transport::NodeId;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
 pub enum Role {
-    /// Begins transactions, asks for votes.
+    /// Begins transactions and requests votes.
     Coordinator = 0,
     /// Owns a resource, votes, and applies the outcome.
     Participant = 1,
     /// Finishes the transactions of a failed coordinator, in protocols that have a separate machine for this.
     Recovery = 2,
-    /// Remembers votes for others (Paxos Commit).
+    /// Stores the participants' votes (Paxos Commit).
     Acceptor = 3,
     /// Proposes on behalf of unresponsive participants (Paxos Commit).
     Leader = 4,
@@ -78,7 +75,8 @@ impl Address {
 
 /// A transaction id. It is never reused and identifies the coordinator.
 ///
-/// The ids of one coordinator sort in the order they were issued.
+/// The ids of one coordinator sort in the order they were issued. An id includes the coordinator's incarnation, or boot
+/// number, which its log counts, so ids stay unique after a crash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TxnId {
     /// Only this node may presume the transaction's outcome.
@@ -101,10 +99,10 @@ impl TxnId {
     }
 }
 
-/// A coordinator's low-water mark. All its transactions *below* the mark are finished, and other sites can forget them.
+/// A coordinator's low-water mark. All its transactions below the mark are finished, and other sites can forget them.
 ///
-/// The mark never decreases within a boot. After a crash the coordinator may announce a lower one, which has no effect:
-/// transactions below any announced mark are durably finished.
+/// The low-water mark never decreases within a boot. After a crash the coordinator may announce a lower one, which has
+/// no effect: transactions below any announced mark are durably finished.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LowWaterMark {
     /// The coordinator's boot number.

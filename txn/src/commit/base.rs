@@ -1,15 +1,12 @@
 //! The messages that three-phase commit, E3PC and Paxos Commit share. They distribute work, announce outcomes and
 //! collect acknowledgements.
 //!
-//! The *low-water mark* tells the receiver that the coordinator's transactions below it are finished and can be
-//! forgotten. A participant is *in doubt* between its yes vote and the outcome.
-//!
 //! | message | from → to | when |
 //! |--|--|--|
 //! | `Prepare` | coordinator → participant | the work, the participants, the low-water mark |
 //! | `Rejected` | participant → coordinator | it has not voted yes, and has logged that it never will |
 //! | `Decide` | deciding site → participants, coordinator | the outcome |
-//! | `Inquire` | participant → anybody | it is in doubt |
+//! | `Inquire` | participant → any site | it is in doubt |
 //! | `Collect` | coordinator → participant | outcomes not yet acknowledged, many at a time |
 //! | `Done` | participant → coordinator | these outcomes are durable here |
 //! | `Forgotten` | any site → requester | below the low-water mark, and no record |
@@ -24,7 +21,7 @@ use triune_transport::NodeId;
 use super::codec::Fields;
 use super::{LowWaterMark, Outcome, TxnId, WireError};
 
-/// The most outcomes in one `Collect`.
+/// The maximum number of outcomes in one `Collect`.
 pub(crate) const COLLECT_MAX: usize = 256;
 
 /// A message shared by three-phase commit, E3PC and Paxos Commit.

@@ -1,4 +1,4 @@
-//! Messages and log records as Protocol Buffers. All share one schema, [`Fields`]; the kind says which fields count.
+//! Messages and log records as Protocol Buffers. All share one schema, [`Fields`]; the kind says which fields apply.
 //!
 //! Decoding allocates at most a small multiple of the input size. Payloads share the frame's memory, and lists are
 //! packed numbers, because an empty element of a repeated message takes two bytes on the wire and dozens in memory.
@@ -12,7 +12,7 @@ use triune_transport::NodeId;
 
 use super::{LowWaterMark, Outcome, TxnId};
 
-/// A message as bytes.
+/// A message with a binary encoding.
 pub trait Wire: Sized + Clone + fmt::Debug + Eq + Ord + Hash {
     /// Appends the encoding to `buf`.
     fn encode(&self, buf: &mut BytesMut);
@@ -132,7 +132,8 @@ pub(crate) struct Fields {
     pub(crate) kind: u32,
 }
 
-/// A number within one boot (one run) of a node: a transaction id, a ballot, or without the node a low-water mark.
+/// A sequence number within one incarnation of a node: a transaction id, a ballot, or (without the node) a low-water
+/// mark.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct IdFields {
     #[prost(fixed64, tag = 1)]
@@ -182,7 +183,7 @@ impl Fields {
         self.encode_to_vec().into()
     }
 
-    /// Accepts only what [`Fields::write`] writes. Protocol Buffers alone would skip a damaged field as unknown, and
+    /// Accepts only what [`Fields::write`] writes. Protocol Buffers alone would skip a corrupt field as unknown, and
     /// give a missing one its default.
     pub(crate) fn read(bytes: Bytes) -> Result<Self, WireError> {
         Self::decode(bytes.clone()).ok().filter(|fields| fields.encode_to_vec() == bytes).ok_or(WireError::ENCODING)

@@ -1,8 +1,4 @@
 //! Timeouts, limits and options of every protocol, in one place.
-//!
-//! A *forced* write is one that is synced at once. *Redo* is what a participant logs so that its resource can restore
-//! prepared work after a crash; a *flush* makes outcomes durable at the resource, so that their redo can be dropped.
-//! Below a coordinator's *low-water mark*, every site may forget its transactions.
 
 use triune_transport::{Nanos, NodeId};
 
@@ -15,22 +11,22 @@ pub struct Config {
     pub node: NodeId,
     /// Limits on request size, concurrency and memory.
     pub limits: Limits,
-    /// How long to wait for an answer before asking again. Default 200 ms: many round trips and forced writes.
+    /// The retransmission timeout. Default 200 ms, which allows for many round trips and forced writes.
     pub resend: Nanos,
-    /// How often a vote is asked for before its absence counts as a no. Default 10, so 2 s with `resend`.
+    /// How many times a vote is requested before its absence counts as a no. Default 10, so 2 s with `resend`.
     pub vote_attempts: u32,
-    /// How long a participant waits for a decision before it asks about it, and then between questions. Also the
-    /// pause before a coordinator repeats the decisions that are not acknowledged. Default 500 ms.
+    /// How long a participant waits for a decision before it inquires, and the interval between inquiries. Also the
+    /// delay before a coordinator resends unacknowledged decisions. Default 500 ms.
     pub inquire: Nanos,
     /// The timeout for resource calls. A late prepare counts as a no vote, and a late commit or abort is retried.
     /// Default 5 s.
     pub resource_timeout: Nanos,
     /// Log records before a checkpoint is written. Default 4,096.
     pub checkpoint_records: usize,
-    /// Lets an in-doubt participant of two-phase commit decide by itself. Default `None`: never. An operator can settle
-    /// a participant of any protocol manually.
+    /// Lets an in-doubt participant of two-phase commit decide unilaterally. Default `None`: never. An operator can
+    /// resolve a participant of any protocol manually.
     pub heuristic: Option<Heuristic>,
-    /// Two-phase commit's variants and shortcuts.
+    /// Two-phase commit's variants and optimizations.
     pub two_phase: TwoPhaseOptions,
     /// Paxos Commit's sites.
     pub paxos: PaxosOptions,
@@ -49,7 +45,7 @@ pub struct Limits {
     /// Maximum concurrent transactions at one machine. Default 10,000. In Paxos Commit, acceptors need at least the
     /// coordinators' value; they keep twice this many, plus `remembered_max`, per coordinator.
     pub transactions_max: usize,
-    /// Outcomes a coordinator keeps for clients that ask again; its low-water mark follows. Default 65,536.
+    /// Outcomes a coordinator keeps for clients that retry; its low-water mark follows. Default 65,536.
     pub remembered_max: usize,
     /// Maximum redo bytes that a participant keeps for in-doubt branches and unflushed outcomes. It requests a flush
     /// after each quarter of the limit and votes no above it. At least `request_bytes_max`; at most 96 MiB, so that a
@@ -79,19 +75,19 @@ pub enum Presumption {
     Commit = 2,
 }
 
-/// Variants and shortcuts of two-phase commit. Each is the coordinator's choice, and travels with the transaction.
+/// Variants and optimizations of two-phase commit. Each is the coordinator's choice, and is sent with the transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TwoPhaseOptions {
     /// What is presumed. Default [`Presumption::Abort`].
     pub presumption: Presumption,
     /// Whether participants without changes may drop out at the vote. Default true.
     pub read_only: bool,
-    /// Whether a lone participant decides by itself. Default true.
+    /// Whether a transaction with a single participant uses one-phase commit. Default true.
     pub one_phase: bool,
     /// Whether the last participant decides for all once the others have prepared. Default false: it makes the
     /// coordinator wait for that participant's recovery.
     pub last_agent: bool,
-    /// Whether participants in doubt ask each other too. Default true.
+    /// Whether in-doubt participants also query each other (cooperative termination). Default true.
     pub cooperative: bool,
 }
 
@@ -108,7 +104,7 @@ pub struct PaxosOptions {
     pub acceptors: Vec<NodeId>,
     /// Nodes that may lead, in the order of precedence.
     pub leaders: Vec<NodeId>,
-    /// Whether acceptors tell the participants directly (section 5: faster Paxos Commit).
+    /// Whether acceptors notify the participants directly (section 5: faster Paxos Commit).
     pub faster: bool,
     /// How many ids a coordinator reserves with one forced write, so that starting a transaction needs none. After a
     /// crash it has a leader decide each reserved id that it has no record of. At most 65,536. Default 64.

@@ -72,7 +72,7 @@ impl<'a> Digest<'a> {
         self.mark(txn.position());
     }
 
-    /// Adds a mark.
+    /// Adds a low-water mark.
     pub(crate) const fn mark(&mut self, mark: LowWaterMark) {
         self.u64(mark.incarnation);
         self.u64(mark.seq);

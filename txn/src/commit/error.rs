@@ -1,8 +1,4 @@
 //! Errors, with advice for the caller.
-//!
-//! A *machine* is the state machine of one role at one node, also called a *site*. A *branch* is one participant's
-//! work. An operator can *settle* a transaction that is in doubt by choosing its outcome, and later *forget* that
-//! record. Below its *low-water mark*, a coordinator no longer keeps outcomes.
 
 use triune_transport::NodeId;
 
@@ -24,23 +20,23 @@ pub enum Advice {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum CommitError {
-    /// No participant is named. Give up.
+    /// The participant list is empty. Do not retry.
     #[error("the transaction has no participants")]
     Empty,
-    /// A participant is named twice. Give up; put its work into one branch.
+    /// A participant is listed twice. Merge its work into one branch.
     #[error("participant {node} is listed twice")]
     Duplicate { node: NodeId },
-    /// More participants than [`Limits::participants_max`](crate::commit::Limits). Give up; split the transaction.
+    /// More participants than [`Limits::participants_max`](crate::commit::Limits). Split the transaction.
     #[error("{count} participants exceed the limit of {count_max}")]
     TooManyParticipants {
         count: usize,
         /// The limit.
         count_max: usize,
     },
-    /// Fewer participants than the protocol needs. Give up; use another protocol.
+    /// Fewer participants than the protocol needs. Use another protocol.
     #[error("this protocol needs at least {count_min} participants; found {count}")]
     TooFewParticipants { count: usize, count_min: usize },
-    /// More bytes than [`Limits::request_bytes_max`](crate::commit::Limits). Give up; split the transaction.
+    /// More bytes than [`Limits::request_bytes_max`](crate::commit::Limits). Split the transaction.
     #[error("a request of {bytes} bytes exceeds the limit of {bytes_max}")]
     TooLarge {
         bytes: usize,
@@ -53,14 +49,14 @@ pub enum CommitError {
         /// The limit.
         count_max: usize,
     },
-    /// This coordinator cannot have issued the id: it names another node, or a start of this one that has not happened.
-    /// Give up, or send the request to the id's own coordinator.
+    /// This coordinator cannot have issued the id: it names another node, or a future incarnation of this one. Send the
+    /// request to the id's own coordinator.
     #[error("the transaction belongs to another coordinator")]
     Foreign,
-    /// The id was already used for different work. Give up; the first request remains valid.
+    /// The id was already used for different work. Do not retry; the first request remains valid.
     #[error("the id was used for another request")]
     Conflict,
-    /// The id is below the low-water mark, so its outcome is no longer stored here. Ask a participant.
+    /// The id is below the low-water mark, so its outcome is no longer stored here. Query a participant.
     #[error("the outcome is no longer known here")]
     Forgotten,
     /// The machine stopped after a failed write. Wait for it to recover, then retry with the same id.
@@ -78,7 +74,7 @@ impl CommitError {
     }
 }
 
-/// Why a transaction cannot be settled or forgotten by hand.
+/// Why a transaction cannot be resolved or forgotten manually.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -89,10 +85,10 @@ pub enum SettleError {
     /// The transaction is already decided, and the decision is final.
     #[error("already decided: {outcome:?}")]
     Decided { outcome: Outcome },
-    /// The transaction may still be decided in the ordinary way. Wait.
+    /// The transaction may still be decided normally. Wait.
     #[error("the transaction is not in doubt")]
     NotInDoubt,
-    /// This role does not take manual decisions. Settle the transaction at the participants.
+    /// This role does not accept manual decisions. Resolve the transaction at the participants.
     #[error("this role cannot settle transactions")]
     NotHere,
 }
@@ -118,7 +114,7 @@ pub enum RecoverError {
     /// This protocol has no such role.
     #[error("this protocol does not have the role {role:?}")]
     Role { role: Role },
-    /// A record is damaged or belongs to another role. Restore the log before starting.
+    /// A record is corrupt or belongs to another role. Restore the log before starting.
     #[error("record {index} of the log: {source}")]
     Record {
         /// The record's position, from 0.

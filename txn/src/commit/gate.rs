@@ -5,7 +5,7 @@
 //! reports each sync to `persisted`, and executes what these two release.
 //!
 //! 1. An effect leaves the gate only when every write ≤ its `after` is durable.
-//! 2. There is one queue for each transaction and receiver. Its effects leave in the order in which they came.
+//! 2. There is one queue for each transaction and receiver. Its effects are released in FIFO order.
 //! 3. A waiting effect blocks no other queue, so no transaction waits for another's write.
 //!
 //! The gate is pure. The driver, simulator and model checker use the same implementation.
@@ -24,7 +24,7 @@ enum Receiver {
     Operator,
 }
 
-/// Names a queue: the unit within which effects stay in order.
+/// Identifies a queue: the unit within which effects stay in order.
 type QueueKey = (Option<TxnId>, Receiver);
 
 /// Effects that wait for a write.

@@ -1,8 +1,7 @@
 //! A machine's view of its log: numbered writes, recovery and checkpoints.
 //!
 //! A machine of a commit protocol does no I/O. `Journal` turns each record into an `Effect::Persist` with the next
-//! number, and the embedder later reports up to which number the writes are durable. A *forced* write is synced at
-//! once. A *checkpoint* is a write whose records replace the whole log.
+//! number, and the application later reports up to which number the writes are durable.
 
 use bytes::Bytes;
 use triune_storage::IoSeq;
@@ -73,14 +72,14 @@ impl Journal {
         self.is_full || (is_long && frees_half)
     }
 
-    /// Notes that the log has no space: a checkpoint is due.
+    /// Records that the log has no space: a checkpoint is due.
     pub(crate) const fn no_space(&mut self) {
         self.is_full = true;
     }
 
-    /// Notes that every write ≤ `seq` is durable.
+    /// Records that every write ≤ `seq` is durable.
     pub(crate) fn persisted(&mut self, seq: IoSeq) {
-        assert!(seq <= self.last, "a write was confirmed that was never asked for");
+        assert!(seq <= self.last, "a write was confirmed that was never issued");
         self.durable = self.durable.max(seq);
     }
 
@@ -89,7 +88,7 @@ impl Journal {
         seq <= self.durable
     }
 
-    /// The number of the last write asked for.
+    /// The sequence number of the last write issued.
     pub(crate) const fn last(&self) -> IoSeq {
         self.last
     }
@@ -106,7 +105,7 @@ impl Journal {
 /// How soon a write must be durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Urgency {
-    /// The write is synced at once.
+    /// The write is synced immediately.
     Forced,
     /// Forced, but no client waits for it, so it may share the next sync.
     Soon,

@@ -1,7 +1,7 @@
 //! What a site knows of each coordinator's low-water mark. Transactions below it are finished and can be forgotten.
 //!
-//! A `LowWaterMark` is a position in one coordinator's sequence of transaction ids. Coordinators send their mark with their
-//! messages, which can arrive out of order, so participants, acceptors and leaders keep only the highest.
+//! Coordinators send their mark with their messages, which can arrive out of order, so participants, acceptors and
+//! leaders keep only the highest.
 //!
 //! The participant of two-phase commit uses the same type for another bound: the end of the ids that it has reserved
 //! for read-only votes.
@@ -12,12 +12,12 @@ use triune_transport::NodeId;
 
 use super::{Digest, LowWaterMark, TxnId};
 
-/// The highest mark heard from each coordinator.
+/// The highest low-water mark received from each coordinator.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LowWaterMarks(BTreeMap<NodeId, LowWaterMark>);
 
 impl LowWaterMarks {
-    /// Notes a mark; returns whether it is higher than what was known.
+    /// Records a low-water mark; returns whether it is higher than what was known.
     pub(crate) fn raise(&mut self, coordinator: NodeId, mark: LowWaterMark) -> bool {
         let is_higher = mark > self.of(coordinator);
         if is_higher {
@@ -26,7 +26,7 @@ impl LowWaterMarks {
         is_higher
     }
 
-    /// The highest mark heard from `coordinator`. If there is none, the result is below every id.
+    /// The highest low-water mark received from `coordinator`. If there is none, the result is below every id.
     pub(crate) fn of(&self, coordinator: NodeId) -> LowWaterMark {
         self.0.get(&coordinator).copied().unwrap_or_default()
     }

@@ -1,8 +1,8 @@
-//! What the protocols of atomic commit share: the trait, its vocabulary, the durability gate, the codec.
+//! What the atomic commit protocols share: the trait, its types, the durability gate and the codec.
 //!
-//! **A protocol** is an enum of its roles' machines that implements [`Protocol`]: `two_phase::TwoPhase`, and beside it
-//! `three_phase`, `e3pc` and `paxos_commit`. One driver, one simulator and one exhaustive model run every protocol
-//! through that trait alone.
+//! **A protocol** is an enum of its roles' machines that implements [`Protocol`]: `two_phase::TwoPhase`, and likewise
+//! `three_phase`, `e3pc` and `paxos_commit`. One driver, one simulator and one model checker run every protocol through
+//! that trait alone.
 //!
 //! ```text
 //!  client ── Input::Commit ─▶ ┌─────────────┐ Effect::Send ─▶ machines of other roles, here or at other nodes
@@ -22,8 +22,8 @@
 //! 5. Make `step` total. A late, duplicate, misdirected or invalid message changes nothing or emits
 //!    [`Event::Misbehaved`], and never affects another transaction.
 //!
-//! An [`Address`] identifies a site by node and role. One node may run several roles. Messages between them still go
-//! through `Send`.
+//! An [`Address`] identifies a site, which is one state machine, by node and role. One node may run several roles.
+//! Messages between them still go through `Send`.
 
 #![cfg_attr(
     not(all(feature = "two-phase", feature = "three-phase", feature = "e3pc", feature = "paxos-commit")),

@@ -1,10 +1,10 @@
-//! Planted bugs, chosen at run time. The simulator must find each of them. Production builds do not contain them.
+//! Injected bugs, chosen at run time. The simulator must find each of them. Production builds do not contain them.
 
 /// A bug that tests can inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
 pub enum Mutant {
-    /// A decision leaves the coordinator before it is durable.
+    /// The coordinator sends a decision before it is durable.
     DecisionBeforeDurable,
     /// A recovered coordinator inverts its presumption.
     PresumptionReversed,
@@ -12,9 +12,9 @@ pub enum Mutant {
     LatePrepareJoins,
     /// A participant that voted yes aborts when it has waited too long.
     VoteChangedAfterTimeout,
-    /// A vote leaves the participant before it is durable.
+    /// A participant sends its vote before it is durable.
     VoteBeforeDurable,
-    /// A participant reports an abort to a peer before its refusal is durable.
+    /// A participant reports an abort to a peer before its rejection is durable.
     RejectionNotForced,
     /// The coordinator forgets a decision before all participants have acknowledged it.
     ForgottenBeforeAcks,
@@ -24,7 +24,7 @@ pub enum Mutant {
     RedoOutOfOrder,
     /// The log drops redo data before the resource has flushed.
     RedoForgottenBeforeFlush,
-    /// An acceptor that has promised a higher ballot still takes votes of ballot 0.
+    /// An acceptor that has promised a higher ballot still accepts votes of ballot 0.
     VoteAfterPromise,
 }
 

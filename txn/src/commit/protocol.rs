@@ -1,4 +1,4 @@
-//! The `Protocol` trait: the machine of one role at one node, whichever protocol commits.
+//! The `Protocol` trait: the state machine of one role at one node, in any commit protocol.
 //!
 //! After each `step`, execute each effect only after the write in its `after` field is durable, and keep the order of
 //! the effects for one transaction and receiver. Safety depends on this rule.

@@ -35,7 +35,7 @@ pub enum Vote {
 /// Empty if the resource has its own log.
 pub type Redo = Bytes;
 
-/// The work of one participant.
+/// The work of one participant in a transaction, as in XA.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Branch {
     /// The participant that executes the branch.
@@ -44,10 +44,10 @@ pub struct Branch {
     pub body: Bytes,
 }
 
-/// A transaction to execute. Repeating a request with the same id does not execute it again.
+/// A transaction to execute. Retrying a request with the same id does not execute it again.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Request {
-    /// The embedder assigns [`TxnId::incarnation`] and [`TxnId::seq`].
+    /// The application assigns [`TxnId::incarnation`] and [`TxnId::seq`].
     pub txn: TxnId,
     /// One branch per participant.
     pub branches: Vec<Branch>,

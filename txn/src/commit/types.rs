@@ -1,9 +1,5 @@
 //! The inputs and effects that all commit protocols share.
 //!
-//! A *machine* is the state machine of one role at one node, and the *embedder* is the code that runs it. A
-//! participant's *resource* is the store that does its work. That work in one transaction is a *branch*, and its *redo*
-//! is what the resource needs to restore it after a crash. A *heuristic* outcome is one applied without the decision.
-//!
 //! `after: IoSeq` on an effect is the safety contract. Writes are numbered densely per machine; an effect with
 //! `after = n` may be executed once every write ≤ n is durable, and 0 waits for nothing. Effects keep their order only
 //! within one transaction and receiver, so one transaction never waits for another's write.
@@ -14,7 +10,7 @@ use triune_transport::{Nanos, NodeId};
 
 use super::{Address, CommitError, LowWaterMark, Outcome, Redo, Request, Role, SettleError, TxnId, Vote};
 
-/// An event that the embedder passes to a machine.
+/// An event that the application passes to a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -25,18 +21,18 @@ pub enum Input<M> {
     Timeout,
     /// Every write ≤ this is durable.
     Persisted(IoSeq),
-    /// A client asks to commit, perhaps again. Answered by [`Effect::Reply`]. Coordinators only.
+    /// A client requests a commit, or retries one. Answered by [`Effect::Reply`]. Coordinators only.
     Commit(Request),
-    /// The resource answers. Participants only.
+    /// The resource responds. Participants only.
     Resource(ResourceAnswer),
-    /// An operator settles an in-doubt transaction. Answered by [`Effect::Settled`], logged with `by`.
+    /// An operator resolves an in-doubt transaction. Answered by [`Effect::Settled`], logged with `by`.
     Settle {
         txn: TxnId,
         outcome: Outcome,
         /// The operator and reason, for the audit. At most 1 KiB is kept.
         by: Bytes,
     },
-    /// An operator has resolved a heuristic outcome, so it can be forgotten. Answered by [`Effect::Settled`].
+    /// An operator has dealt with a heuristic outcome, so it can be forgotten. Answered by [`Effect::Settled`].
     Forget { txn: TxnId },
     /// The log is full and writes are waiting. The machine writes a checkpoint as soon as possible, using reserved
     /// space, to free the log.
@@ -73,7 +69,7 @@ impl ResourceOp {
     }
 }
 
-/// A resource's response. The embedder responds on its behalf if it fails, hangs or panics.
+/// A resource's response. The application responds on its behalf if it fails, hangs or panics.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -118,12 +114,12 @@ pub struct LogWrite {
     pub records: Vec<Bytes>,
 }
 
-/// An action that the embedder must execute.
+/// An action that the application must execute.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Effect<M> {
-    /// Write this to the machine's log; answer [`Input::Persisted`].
+    /// Write this to the machine's log; respond with [`Input::Persisted`].
     Persist(LogWrite),
     /// Send a message to another machine, possibly on the same node.
     Send {
@@ -139,7 +135,7 @@ pub enum Effect<M> {
         /// The write that must be durable first.
         after: IoSeq,
     },
-    /// Answer every client that waits for this transaction.
+    /// Respond to every client that waits for this transaction.
     Reply {
         txn: TxnId,
         /// The outcome, or the reason for rejecting the request.
@@ -164,7 +160,7 @@ pub enum Effect<M> {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Event {
-    /// A transaction was settled here without its coordinator: by hand, or by [`Config::heuristic`](super::Config).
+    /// A transaction was resolved here without its coordinator: manually, or by [`Config::heuristic`](super::Config).
     Heuristic {
         txn: TxnId,
         outcome: Outcome,
@@ -214,7 +210,7 @@ impl<M> Effects<M> {
         self.push(Effect::Resource { op, after });
     }
 
-    /// Appends an answer to the client.
+    /// Appends a response to the client.
     pub(crate) fn reply(&mut self, txn: TxnId, result: Result<Outcome, CommitError>, after: IoSeq) {
         self.push(Effect::Reply { txn, result, after });
     }
@@ -224,7 +220,7 @@ impl<M> Effects<M> {
         self.push(Effect::Event(event));
     }
 
-    /// Takes all effects out, leaving the capacity.
+    /// Drains all effects, and keeps the capacity.
     pub fn drain(&mut self) -> impl Iterator<Item = Effect<M>> + '_ {
         self.0.drain(..)
     }
@@ -247,7 +243,7 @@ pub enum Phase {
     Terminating,
     /// Decided, with notifications or acknowledgements outstanding.
     Deciding,
-    /// Complete, and kept to answer late or repeated messages.
+    /// Complete, and kept to respond to late or repeated messages.
     Finished,
 }
 
@@ -269,7 +265,7 @@ pub struct TxnView {
     pub outcome: Option<Outcome>,
     /// The outcome applied here without the coordinator, if any.
     pub heuristic: Option<Outcome>,
-    /// The operator and reason given to [`Input::Settle`]. Empty unless it was settled manually.
+    /// The operator and reason given to [`Input::Settle`]. Empty unless it was resolved manually.
     pub settled_by: Bytes,
     /// The machines whose responses are outstanding.
     pub waits_for: Vec<Address>,

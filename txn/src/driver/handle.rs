@@ -1,7 +1,6 @@
-//! The embedder's handle to a driver, the thread that runs one node's state machines of a commit protocol.
+//! The application's handle to a driver, the thread that runs one node's state machines of a commit protocol.
 //!
-//! Each method queues a `Command` for that thread and waits for its reply. A *branch* is one participant's work in a
-//! transaction. The *boot* number counts the coordinator's starts, and keeps transaction ids unique across them.
+//! Each method queues a `Command` for that thread and waits for its reply.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -37,7 +36,7 @@ pub enum DriverExit {
     Panicked,
 }
 
-/// Why a request was not taken or not answered.
+/// Why a request was not accepted, or got no response.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum HandleError {
@@ -116,9 +115,9 @@ impl DriverHandle {
     ///
     /// # Panics
     /// If this node does not run a coordinator.
-    #[expect(clippy::expect_used, reason = "a program that begins transactions runs a coordinator")]
+    #[expect(clippy::expect_used, reason = "an application that begins transactions runs a coordinator")]
     pub fn begin(&self) -> TxnId {
-        let (node, boot) = self.coordinator.expect("this driver plays no coordinator");
+        let (node, boot) = self.coordinator.expect("this driver runs no coordinator");
         TxnId::new(node, boot, self.next.fetch_add(1, Ordering::Relaxed))
     }
 
@@ -160,11 +159,11 @@ impl DriverHandle {
         answer.await.map_err(|_| HandleError::Ended)
     }
 
-    /// Settles an in-doubt transaction manually. `by` names the operator and reason for the log. It may contradict the
+    /// Resolves an in-doubt transaction manually. `by` names the operator and reason for the log. It may contradict the
     /// coordinator's decision: then [`Event::Damage`](crate::commit::Event) is reported at both ends.
     ///
     /// # Errors
-    /// The outer error if the driver is unavailable; the inner one if there is nothing to settle.
+    /// The outer error if the driver is unavailable; the inner one if there is nothing to resolve.
     pub async fn settle(
         &self,
         role: Role,
@@ -178,7 +177,7 @@ impl DriverHandle {
         answer.await.map_err(|_| HandleError::Ended)
     }
 
-    /// Forgets a heuristic outcome after an operator has resolved it.
+    /// Forgets a heuristic outcome after an operator has dealt with it.
     ///
     /// # Errors
     /// The outer error if the driver is unavailable; the inner one if there is nothing to forget.

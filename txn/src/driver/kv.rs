@@ -1,7 +1,7 @@
 //! A small key-value store that takes part in transactions, on any [`OrderedStore`].
 //!
-//! The driver calls it as a participant's `Resource`. The *redo* lists a prepared transaction's keys and new values;
-//! the participant logs it with its vote. The *overlay* holds committed writes in memory until a *flush* stores them.
+//! The driver calls it as a participant's `Resource`. The redo lists a prepared transaction's keys and new values; the
+//! participant logs it with its vote. An overlay holds committed writes in memory until a flush stores them.
 //!
 //! ```text
 //! prepare: lock the keys, check the conditions, compute the values ──▶ redo
@@ -32,9 +32,9 @@ pub enum KvOp {
     Put { key: Bytes, value: Bytes },
     /// Deletes a key.
     Delete { key: Bytes },
-    /// Refuses unless the key has this value (`None`: unless it is absent).
+    /// Rejects unless the key has this value (`None`: unless it is absent).
     Expect { key: Bytes, value: Option<Bytes> },
-    /// Adds to a number written in decimal (absent: 0); refuses if the sum falls below `min`.
+    /// Adds to a number written in decimal (absent: 0); rejects if the sum falls below `min`.
     Add {
         key: Bytes,
         delta: i64,
@@ -239,7 +239,7 @@ impl KvStore {
                         Some(value) => number(&value).ok_or_else(|| rejected("not a number"))?,
                     };
                     let sum = before.checked_add(*delta).filter(|sum| sum >= min);
-                    let sum = sum.ok_or_else(|| rejected("the sum is out of bounds"))?;
+                    let sum = sum.ok_or_else(|| rejected("the sum is out of range"))?;
                     writes.insert(key.clone(), Some(Bytes::from(sum.to_string())));
                 }
             }
@@ -286,7 +286,7 @@ impl Resource for KvStore {
 
         let mut state = self.state();
         if state.prepared.contains_key(&txn) {
-            return Err(rejected("prepared before"));
+            return Err(rejected("the transaction is already prepared"));
         }
         if keys.iter().any(|key| state.locks.contains_key(key)) {
             return Err(rejected("a key is locked by another transaction"));

@@ -1,7 +1,6 @@
 //! The driver's log interface, and an in-memory implementation.
 //!
-//! The driver runs one node's state machines of a commit protocol, one for each role, and stores their records here. A
-//! *checkpoint* is a write with `replaces` set: its records replace all earlier ones of that role.
+//! The driver runs one node's state machines of a commit protocol, one for each role, and stores their records here.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -22,9 +21,9 @@ pub enum LogError {
     /// A write, sync or read failed. Reopen the log before writing again.
     #[error("log failed: {0}")]
     Failed(#[source] Arc<dyn Error + Send + Sync>),
-    /// Acknowledged records are lost. Do not start. Restore the log, or retire the node's id and settle its
+    /// Acknowledged records are lost. Do not start. Restore the log, or retire the node's id and resolve its
     /// transactions manually at the other sites.
-    #[error("log damaged: {what}")]
+    #[error("the log is corrupt: {what}")]
     Corrupt { what: String },
 }
 
@@ -66,7 +65,8 @@ pub trait DecisionLog: Send + 'static {
     }
 }
 
-/// A log in memory: for tests, benches and programs whose decisions need not survive the process. Clones share it.
+/// A log in memory: for tests, benchmarks and applications whose decisions need not survive the process. Clones share
+/// it.
 ///
 /// A later driver of the same process finds what was committed, so a test can crash one and recover it.
 #[derive(Clone, Debug, Default)]

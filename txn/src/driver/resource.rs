@@ -1,7 +1,6 @@
 //! The interface to a transactional resource, such as a store, a queue or another database.
 //!
-//! The driver calls a resource on behalf of the participant of an atomic commit. A *branch* is the resource's work in
-//! one transaction. Its *redo* is what the participant logs with its yes vote, and hands back after a crash.
+//! The driver calls a resource on behalf of the participant of an atomic commit.
 
 use std::future::Future;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -20,7 +19,7 @@ pub enum Promise {
     /// The resource can still commit or abort, even after a crash. `redo` is durable in the participant's log before
     /// the vote is sent. It is empty if the resource has its own log.
     Yes {
-        /// Given back by [`Resource::recover`].
+        /// Passed to [`Resource::recover`].
         redo: Redo,
     },
     /// The resource changed nothing, has no locks and does not need the outcome.
@@ -34,7 +33,7 @@ pub enum Promise {
 pub enum ResourceError {
     /// The work was rejected, for example by a precondition or a lock conflict. The transaction aborts; the resource
     /// keeps nothing for it.
-    #[error("refused: {why}")]
+    #[error("rejected: {why}")]
     Rejected { why: String },
     /// The call failed and the resource may still have locks. A failed prepare is followed by an abort. A failed commit
     /// or abort is retried until it succeeds.
@@ -66,13 +65,13 @@ pub trait Resource: Send + Sync + 'static {
     /// Makes the work visible and releases its locks. Must return `Ok` for repeated calls and forgotten transactions.
     ///
     /// # Errors
-    /// The driver repeats the call later.
+    /// The driver retries the call later.
     async fn commit(&self, txn: TxnId) -> Result<(), ResourceError>;
 
     /// Undoes the work and releases its locks. Must return `Ok` for repeated calls and unknown transactions.
     ///
     /// # Errors
-    /// The driver repeats the call later.
+    /// The driver retries the call later.
     async fn abort(&self, txn: TxnId) -> Result<(), ResourceError>;
 
     /// Makes all applied outcomes durable, so that the log can discard their redo. The default assumes that they

@@ -1,11 +1,8 @@
 //! The thread that owns the machines of a node, and their log.
 //!
-//! A *machine* is the pure state machine of one role, such as the coordinator. Its `Gate` holds each effect back until
-//! the write that the effect depends on is durable. The *resource* is the store that does a participant's work. A
-//! *checkpoint* is a write that replaces a role's whole log. The *backlog* is what is queued while the disk is full.
 //! `driver::spawn` calls `recover` and then `run`.
 //!
-//! In each *turn* the thread takes a bounded batch of inputs, reads the clock, steps the inputs and expired timers, and
+//! In each turn the thread takes a bounded batch of inputs, reads the clock, steps the inputs and expired timers, and
 //! writes all due records with one sync. Inputs that arrive during a sync share the next one. A separate log thread
 //! would add two handoffs to each forced write, which costs more than it saves.
 
@@ -70,7 +67,7 @@ pub(super) struct Site<P: Protocol> {
     log: Box<dyn DecisionLog>,
     resource: Option<Arc<dyn Resource>>,
     transport: Arc<dyn Transport>,
-    /// The tasks of slow resource calls send their answers here.
+    /// The tasks of slow resource calls send their responses here.
     completed: UnboundedSender<ResourceAnswer>,
     stats: Arc<DriverStats>,
     /// The inputs of this turn.
@@ -86,7 +83,7 @@ pub(super) struct Site<P: Protocol> {
     in_flight: BTreeMap<Option<TxnId>, VecDeque<ResourceOp>>,
     /// The clients of each transaction. No queue is empty, and the front of each has been submitted to the machine.
     clients: BTreeMap<TxnId, VecDeque<PendingRequest>>,
-    /// The operators that wait for the answer to a `Settle` or a `Forget`, in the order of their requests.
+    /// The operators that wait for the response to a `Settle` or a `Forget`, in the order of their requests.
     operators: BTreeMap<(Role, TxnId), VecDeque<Operator>>,
     out: Effects<P::Msg>,
     released: Vec<Effect<P::Msg>>,
@@ -378,7 +375,7 @@ where
         }
     }
 
-    /// Answers the first group of clients of `txn`, and submits the request of the next group.
+    /// Responds to the first group of clients of `txn`, and submits the request of the next group.
     fn on_reply(&mut self, txn: TxnId, result: &Result<Outcome, CommitError>) {
         let Some(pending_requests) = self.clients.get_mut(&txn) else { return };
         for client in pending_requests.pop_front().into_iter().flat_map(|pending_request| pending_request.clients) {
@@ -484,12 +481,12 @@ where
             }
             return;
         }
-        // Vote no if too many resource calls are outstanding, or the log has no room for the vote.
+        // Vote no if too many resource calls are outstanding, or the log has no space for the vote.
         let is_busy = self.in_flight.len() >= self.in_flight_max() || self.has_backlog_of(self.backlog_bytes_max());
         if is_busy && let ResourceOp::Prepare { txn, .. } = &op {
-            // For a `Prepare`, the failure answer is a no vote.
+            // For a `Prepare`, the failure response is a no vote.
             let busy = failure_answer(&op);
-            tracing::debug!(%txn, "too much is under way at the resource, or waits for the log: votes no");
+            tracing::debug!(%txn, "voting no: too many pending resource calls or log writes");
             self.inputs.push_back((Role::Participant, Input::Resource(busy)));
             return;
         }
@@ -500,7 +497,7 @@ where
         self.config.machine.limits.transactions_max
     }
 
-    /// Whether the node must stop taking messages and requests. From `backlog_bytes_max` on it votes no, but each no
+    /// Whether the node must stop accepting messages and requests. From `backlog_bytes_max` on it votes no, but each no
     /// vote also queues a record, so there is a second limit at twice that.
     fn is_backlog_full(&self) -> bool {
         self.has_backlog_of(self.backlog_bytes_max() * 2)
@@ -510,12 +507,12 @@ where
         self.backlog_bytes.is_some_and(|backlog| backlog >= bytes)
     }
 
-    /// The backlog at which the node votes no. It lets the machines ask for a flush and a checkpoint first.
+    /// The backlog at which the node votes no. It lets the machines request a flush and a checkpoint first.
     fn backlog_bytes_max(&self) -> usize {
         self.config.machine.limits.redo_bytes_max
     }
 
-    /// Calls the resource. Only a call that is not ready at once becomes a task.
+    /// Calls the resource. Only a call that is not ready immediately becomes a task.
     fn start(&mut self, op: ResourceOp) {
         let Some(resource) = self.resource.clone() else { return };
         let mut asked = ask(resource, op.clone());
@@ -526,7 +523,7 @@ where
         self.in_flight.insert(op.txn(), VecDeque::new());
         let completed = self.completed.clone();
         tokio::spawn(async move {
-            // The inner task contains a panic, so that the participant always gets an answer.
+            // The inner task catches a panic, so that the participant always gets a response.
             let answer = tokio::spawn(asked).await.unwrap_or_else(|_| failure_answer(&op));
             let _ = completed.send(answer);
         });
@@ -547,7 +544,7 @@ where
     }
 }
 
-/// The number of writes in the next batch. A checkpoint goes alone, because the log may have room only for it.
+/// The number of writes in the next batch. A checkpoint is written alone, because the log may have space only for it.
 fn batch_len(writes: &[(Role, LogWrite)]) -> usize {
     let mut bytes = 0;
     let mut count = 0;
@@ -566,7 +563,7 @@ fn bytes_of(write: &LogWrite) -> usize {
     write.records.iter().map(|record| record.len() + RECORD_BYTES).sum()
 }
 
-/// Calls the resource with a timeout, in a separate task that contains a panic.
+/// Calls the resource with a timeout, in a separate task that catches a panic.
 async fn ask_and_wait(resource: Arc<dyn Resource>, op: ResourceOp, limit: Duration) -> ResourceAnswer {
     let asked = tokio::spawn(ask(resource, op.clone()));
     match tokio::time::timeout(limit, asked).await {
@@ -586,7 +583,7 @@ async fn recover_branch(
     let is_restored = match tokio::time::timeout(limit, asked).await {
         Ok(Ok(Ok(()))) => true,
         Ok(Ok(Err(error @ ResourceError::Rejected { .. }))) => {
-            tracing::error!(%txn, %error, "the resource has lost a branch it had prepared");
+            tracing::error!(%txn, %error, "the resource lost a prepared branch");
             false
         }
         Ok(Ok(Err(source))) => return Err(StartError::Resource { txn, source }),
@@ -594,7 +591,7 @@ async fn recover_branch(
             return Err(StartError::Resource { txn, source: ResourceError::Failed { why: panic.to_string() } });
         }
         Err(_) => {
-            let why = format!("no answer in {} ms", limit.as_millis());
+            let why = format!("no response within {} ms", limit.as_millis());
             return Err(StartError::Resource { txn, source: ResourceError::Failed { why } });
         }
     };

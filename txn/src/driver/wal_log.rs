@@ -1,15 +1,11 @@
 //! The log on disk: `triune-storage`'s write-ahead log, a stream for each role.
 //!
-//! The driver keeps the records of its commit protocol here. A *checkpoint* is a write whose records replace all
-//! earlier ones of its role. A stream's *hard state* is one value that the write-ahead log stores beside the entries.
-//! To *release* entries is to let the log reuse their space.
-//!
 //! Each record is a log entry. A checkpoint is the stream's hard state, and names the last entry that it replaces:
 //!
 //! ```text
 //! state: | version u8 | upto u64 | length u32, record | length u32, record | …
 //! ```
-//! Entries up to `upto` are released once the checkpoint is durable, and skipped if they reappear after a crash. On a
+//! Entries up to `upto` are compacted once the checkpoint is durable, and skipped if they reappear after a crash. On a
 //! full disk a checkpoint may use the space that the log keeps in reserve, because it frees more than it uses.
 
 use std::collections::BTreeMap;
@@ -38,14 +34,14 @@ pub struct WalLog {
 }
 
 const CHECKPOINT_VERSION: u8 = 2;
-/// Bytes of records read from the log at once.
+/// Bytes of records read from the log per call.
 const READ_BYTES: usize = 1 << 20;
 
 impl WalLog {
-    /// Opens the log in `dir` on `disk`, or makes one.
+    /// Opens the log in `dir` on `disk`, or creates one.
     ///
     /// # Errors
-    /// When the disk fails, or a newer program wrote the log.
+    /// When the disk fails, or a newer release wrote the log.
     pub fn open(disk: Arc<dyn Disk>, dir: &str, config: WalConfig) -> Result<Self, OpenError> {
         let (wal, recovered) = Wal::open(disk, dir, config)?;
         let last = recovered.streams.iter().map(|(id, stream)| (*id, stream.last.index)).collect();
@@ -114,7 +110,7 @@ impl DecisionLog for WalLog {
             let batch = batches.entry(stream).or_insert_with(|| StreamBatch { stream, ..StreamBatch::default() });
             let end = last.entry(stream).or_default();
             batch.seq = write.seq;
-            // The write-ahead log wants a leader's epoch. This log is not replicated, so the epoch never changes.
+            // The write-ahead log requires a leader's epoch. This log is not replicated, so the epoch never changes.
             batch.epoch = Epoch(1);
             if write.replaces {
                 batch.state = Some(encode_checkpoint(*end, &write.records));
@@ -138,12 +134,12 @@ impl DecisionLog for WalLog {
         if !has_checkpoint {
             return Ok(());
         }
-        // Release immediately, because the next write may need the space. An empty append records the release.
+        // Compact immediately, because the next write may need the space. An empty append records the compaction.
         for (stream, upto) in released {
             wal.release(stream, upto);
         }
         match wal.append_reserved(&[]).and_then(|_| wal.sync()) {
-            // The checkpoint is durable. The next write records the release.
+            // The checkpoint is durable. The next write records the compaction.
             Ok(()) | Err(WalError::NoSpace) => Ok(()),
             Err(error) => Err(failed(error)),
         }

@@ -1,27 +1,18 @@
 //! The coordinator of enhanced three-phase commit (E3PC): a site without a resource, which counts towards quorums
 //! (Keidar, Dolev 1998, 5.1).
 //!
-//! A *site* is the coordinator or a participant, and a quorum is a majority of the sites. An *attempt* is one site's
-//! numbered try to move a quorum to pre-commit or pre-abort. Its leader first has a quorum *elect* it, as in phase 1 of
-//! Paxos. Attempt 1 is the coordinator's, and needs no election.
-//!
-//! `Ledger`, which the coordinators of all protocols share, keeps the transactions, the log and the timers. A *boot* is
-//! one run of the coordinator, and is part of each transaction id. The *mark* is the coordinator's low-water mark: its
-//! transactions below the mark are finished, and every site may forget them. The coordinator sends `Collect` to get
-//! outcomes acknowledged in batches, and `Done` is the answer. To *force* a record is to sync it at once, and a
-//! message's `after` names the write that must be durable before it leaves. `resend` and `inquire` are timeouts of
-//! `Config`.
+//! `Ledger` keeps the transactions, the log and the timers. `resend` and `inquire` are timeouts in `Config`.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | request | force *begun*, then `Prepare` to the participants | W, voting |
-//! | W, voting | `Voted` of all, and nobody else elected | force PC, `Move` to PC in attempt 1 | PC |
-//! | W, voting | `Rejected` | write *abort*, answer the client, `Decide` | decided |
+//! | W, voting | `Voted` of all, and no other site elected | force PC, `Move` to PC in attempt 1 | PC |
+//! | W, voting | `Rejected` | write *abort*, respond to the client, `Decide` | decided |
 //! | W, voting | `resend` passed | `Prepare` again; after `vote_attempts` as on `Rejected` | W, decided |
-//! | PC | `Moved` of a quorum, its own write included | write *commit*, answer the client, `Decide` | decided |
+//! | PC | `Moved` of a quorum, its own write included | write *commit*, respond to the client, `Decide` | decided |
 //! | W, PC, PA | `Elect`, `Move` of others | elect the sender or move, unless a rival was elected | same |
-//! | W not voting, PC, PA | timer | start or repeat an attempt of its own | same |
-//! | W, PC, PA | `Decide` of others | as they say | decided |
+//! | W not voting, PC, PA | timer | start or retransmit an attempt of its own | same |
+//! | W, PC, PA | `Decide` of others | adopt the outcome | decided |
 //! | decided | `inquire` passed | `Collect` | decided |
 //! | decided | `Done` of all | write *ended* | ended |
 //!
@@ -52,7 +43,8 @@ use crate::commit::{
 #[derive(Clone, Debug)]
 pub struct Coordinator {
     ledger: Ledger<OpenTxn>,
-    /// Elections and moves that are not durable yet, in order. A leader counts its own answer only once it is durable.
+    /// Elections and moves that are not durable yet, in order. A leader counts its own response only once it is
+    /// durable.
     own_writes: Vec<(IoSeq, TxnId)>,
 }
 
@@ -94,7 +86,7 @@ impl Coordinator {
     /// Processes one input.
     pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
-            // After a failed write, `admit` only answers the client with `CommitError::Stopped`.
+            // After a failed write, `admit` only responds to the client with `CommitError::Stopped`.
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
             }
@@ -148,7 +140,7 @@ impl Coordinator {
                 self.ledger.on_done(from.node, &txns, out);
                 return;
             }
-            // No site's mark is above the coordinator's own, so this message is late.
+            // No site's low-water mark is above the coordinator's own, so this message is late.
             Msg::Base(Base::Forgotten { .. }) => return,
             _ => {}
         }
@@ -186,7 +178,7 @@ impl Coordinator {
         }
     }
 
-    /// Answers a site in doubt with the outcome, or else takes part in its attempt.
+    /// Responds to a site in doubt with the outcome, or else takes part in its attempt.
     fn on_asked(&mut self, now: Nanos, from: Address, txn: TxnId, msg: Msg, out: &mut Effects<Msg>) {
         if let Some((outcome, after)) = self.ledger.outcome(txn) {
             let mark = self.ledger.mark();
@@ -211,7 +203,7 @@ impl Coordinator {
         match self.ledger.admit(&request, out) {
             Admission::Answered => {}
             // The id is of an earlier boot and has no record. *Begun* is forced, so that boot sent no `Prepare` for it.
-            // This boot cannot begin it, because the mark may have passed it.
+            // This boot cannot begin it, because the low-water mark may have passed it.
             Admission::EarlierBoot => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
             Admission::New => {
                 let site = SiteState::new(self.me());
@@ -266,7 +258,7 @@ impl Coordinator {
             self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
         }
         match self.ledger.outcome(txn) {
-            // A refusal is durable at its sender, so it also acknowledges the abort.
+            // A rejection is durable at its sender, so it also acknowledges the abort.
             Some((Outcome::Abort, _)) => self.ledger.on_done(from.node, &[txn], out),
             _ => super::misbehaved(from, &Base::Rejected { txn }.into(), out),
         }

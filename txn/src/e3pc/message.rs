@@ -1,16 +1,12 @@
 //! The messages of E3PC, and their encoding. `mod.rs` shows their order.
-//!
-//! E3PC is enhanced three-phase commit. A *site* is the coordinator or a participant, and a quorum is a majority of the
-//! sites. An *attempt* is one site's numbered try to move a quorum to pre-commit or pre-abort. Its leader first has a
-//! quorum *elect* it, as in phase 1 of Paxos. Attempt 1 is the coordinator's, and needs no election. Every message is
-//! encoded as one `Fields` record.
 
 use bytes::{Bytes, BytesMut};
 
 use crate::commit::codec::{Fields, variant};
 use crate::commit::{Base, LowWaterMark, OWN_KINDS, TxnId, Wire, WireError};
 
-/// The number of an attempt to decide. The coordinator starts with 1, and a recovering site picks a higher number.
+/// Numbers an attempt by one site to move a quorum to pre-commit or pre-abort. A quorum first elects that site, as in
+/// phase 1 of Paxos. Attempt 1 is the coordinator's and needs no election; a recovering site picks a higher number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Attempt(pub u32);
 

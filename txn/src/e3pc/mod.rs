@@ -16,7 +16,7 @@
 //! **Cost of a failure-free commit** until the last participant releases its locks, with the coordinator and N
 //! participants in separate processes:
 //!
-//! | messages | forced writes | message delays to the decision, to the last release | forced writes on the way |
+//! | messages | forced writes | message delays to the decision, to the last release | forced writes on the critical path |
 //! |--|--|--|--|
 //! | N `Prepare` + N `Voted` + N `Move` + N `Moved` + N `Decide` = **5N** | *begun* + N *prepared* + PC + N PC = **2N + 2** | 4, 5 | 3 |
 //!
@@ -27,8 +27,8 @@
 //! **Survives**: any minority of sites; loss, delay, duplication, reordering, partition. **Blocks**: without a
 //! connected majority. **Never**: a mixed outcome.
 //!
-//! Deviations from the paper: see `site` (elections in one round) and `coordinator` (a refusal or silence before
-//! attempt 1 aborts at once); views and their changes are replaced by timers, which only determine when recovery
+//! Deviations from the paper: see `site` (elections in one round) and `coordinator` (a rejection or a timeout before
+//! attempt 1 aborts immediately); views and their changes are replaced by timers, which only determine when recovery
 //! starts.
 
 mod coordinator;
@@ -124,7 +124,7 @@ impl Protocol for E3pc {
     }
 }
 
-/// A connected quorum never blocks, so this role takes no manual decisions.
+/// A connected quorum never blocks, so this role accepts no manual decisions.
 fn nothing_to_settle(txn: TxnId, out: &mut Effects<Msg>) {
     out.push(Effect::Settled { txn, result: Err(SettleError::NotHere), after: IoSeq::NONE });
 }

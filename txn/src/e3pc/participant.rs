@@ -1,25 +1,17 @@
 //! A participant of enhanced three-phase commit (E3PC): a site with a resource (Keidar, Dolev 1998, 5).
 //!
-//! A *site* is the coordinator or a participant, and a quorum is a majority of the sites. An *attempt* is one site's
-//! numbered try to move a quorum to pre-commit or pre-abort. Its leader first has a quorum *elect* it, as in phase 1 of
-//! Paxos. Attempt 1 is the coordinator's, and needs no election. A message is *outdated* if this site has elected
-//! another leader for the same or a later attempt. *Recovery* is to start an attempt of one's own.
-//!
-//! `Cohort`, which the participants of all protocols share, calls the resource, writes the log and keeps each *branch*:
-//! this participant's work in one transaction. `E3pcBranch` is what E3PC adds to a branch. The *mark* is the
-//! coordinator's low-water mark: its transactions below the mark are finished, and every site may forget them. The
-//! coordinator sends `Collect` to get outcomes acknowledged in batches, and `Done` is the answer. To *force* a record
-//! is to sync it at once, and a message's `after` names the write that must be durable before it leaves.
+//! `Cohort` calls the resource, writes the log and keeps the branches. A message is outdated if this site has elected
+//! another leader for the same or a later attempt.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Prepare` | resource works | WORKING |
 //! | WORKING | resource: yes | force *prepared*, then `Voted` | W |
-//! | WORKING | resource: no, or nothing in time | force *refused*, then `Rejected` to the coordinator | finished |
-//! | –, WORKING | `Elect` | force *refused*, then `Decide` abort to the sender | finished |
+//! | WORKING | resource: no, or a timeout | force *rejected*, then `Rejected` to the coordinator | finished |
+//! | –, WORKING | `Elect` | force *rejected*, then `Decide` abort to the sender | finished |
 //! | W, PC, PA | `Move` to PC or PA, not outdated | force it, then `Moved` | PC, PA |
 //! | W, PC, PA | `Elect`, not outdated | force the election, then `Report` | same |
-//! | W, PC, PA | `Decide` | write the outcome, resource carries it out | finished |
+//! | W, PC, PA | `Decide` | write the outcome, resource applies it | finished |
 //! | W, PC, PA | `inquire` passed | first `Inquire` to the coordinator, then recovery | same |
 //! | finished | `Elect`, `Move` | `Decide` | finished |
 //! | finished | `Prepare` | aborted: `Rejected` again; committed: nothing | finished |
@@ -29,8 +21,8 @@
 //!
 //! 1. Votes, elections and moves are durable before they are sent.
 //! 2. The outcome is not forced, because it follows from the state of a quorum.
-//! 3. A late `Prepare` never restarts a finished transaction: its id is kept until the mark passes it, and nothing
-//!    below the mark is prepared.
+//! 3. A late `Prepare` never restarts a finished transaction: its id is kept until the low-water mark passes it, and
+//!    nothing below the mark is prepared.
 
 use std::sync::Arc;
 
@@ -50,7 +42,8 @@ use crate::commit::{
 #[derive(Clone, Debug)]
 pub struct Participant {
     cohort: Cohort<E3pcBranch>,
-    /// Elections and moves that are not durable yet, in order. A leader counts its own answer only once it is durable.
+    /// Elections and moves that are not durable yet, in order. A leader counts its own response only once it is
+    /// durable.
     own_writes: Vec<(IoSeq, TxnId)>,
 }
 
@@ -60,7 +53,7 @@ struct E3pcBranch {
     participants: Vec<NodeId>,
     /// This site's elections and moves in the transaction. `site.after` is the last write of them or of the vote.
     site: SiteState,
-    /// The coordinator has been asked, so the next timeout starts recovery.
+    /// The coordinator has been queried, so the next timeout starts recovery.
     has_asked: bool,
 }
 
@@ -138,7 +131,7 @@ impl Participant {
         }
     }
 
-    /// Counts this site's own answer in each attempt that it leads and whose state is now durable.
+    /// Counts this site's own response in each attempt that it leads and whose state is now durable.
     fn on_persisted(&mut self, now: Nanos, seq: IoSeq, out: &mut Effects<Msg>) {
         self.cohort.on_persisted(seq);
         let durable = self.own_writes.partition_point(|(write, _)| *write <= seq);
@@ -173,8 +166,8 @@ impl Participant {
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
                 self.cohort.on_collect(now, from, mark, &outcomes, out);
             }
-            // `Forgotten` says that the transaction is below the mark. The mark passes it only after this participant
-            // has acknowledged the outcome, so the message is of no use to a branch in doubt.
+            // `Forgotten` says that the transaction is below the low-water mark. The mark passes it only after this
+            // participant has acknowledged the outcome, so the message is of no use to a branch in doubt.
             Msg::Base(Base::Forgotten { .. }) => {}
             Msg::Elect { txn, mark, attempt } if has_site_role(from, txn) => {
                 self.cohort.raise_mark(txn.coordinator, mark);
@@ -200,14 +193,14 @@ impl Participant {
         }
     }
 
-    /// Whether `from` can know the outcome of `txn`. A branch in doubt takes it only from a site of the transaction.
+    /// Whether `from` can know the outcome of `txn`. A branch in doubt accepts it only from a site of the transaction.
     fn may_decide(&mut self, from: Address, txn: TxnId) -> bool {
         has_site_role(from, txn) && self.cohort.prepared_state(txn).is_none_or(|branch| branch.includes(from, txn))
     }
 
     /// Returns true if the branch is in doubt, so that the caller must handle the request of `from`. Otherwise this
-    /// answers it, normally with the outcome. A branch that has not voted is first refused for good: the transaction
-    /// cannot commit without its vote, so the sender may abort.
+    /// responds to it, normally with the outcome. A branch that has not voted is first rejected permanently: the
+    /// transaction cannot commit without its vote, so the sender may abort.
     fn check_in_doubt(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
         if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working(_)) {
@@ -232,7 +225,7 @@ impl Participant {
     }
 
     /// Whether `from` may count towards this site's quorum: it is another site of the transaction. Without a prepared
-    /// branch any other sender passes, because a late answer is no misbehaviour and its handler ignores it.
+    /// branch any other sender passes, because a late response is no misbehaviour and its handler ignores it.
     fn is_other_site(&mut self, from: Address, txn: TxnId) -> bool {
         let me = self.me();
         from != me && self.cohort.prepared_state(txn).is_none_or(|branch| branch.includes(from, txn))
@@ -244,7 +237,7 @@ impl Participant {
         }
     }
 
-    /// Handles the timeout of a prepared branch: asks the coordinator once, then starts recovery.
+    /// Handles the timeout of a prepared branch: queries the coordinator once, then starts recovery.
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let Some(branch) = self.cohort.prepared_state(txn) else { return };

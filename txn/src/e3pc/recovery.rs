@@ -1,11 +1,9 @@
 //! The recovery procedure of enhanced three-phase commit (E3PC), the same at every site, coordinator or participant
 //! (Keidar, Dolev 1998, 5.2, 5.3).
 //!
-//! Both machines call it, through `Machine`, with the messages and timeouts of an undecided transaction. `SiteState` is
-//! this site's state in one transaction. `Elect` asks the others to ignore lower attempts and to report their states,
-//! as in phase 1 of Paxos. `Move` asks them to adopt the state that follows from the reports. A quorum is a majority of
-//! the sites. To *force* a record is to sync it at once, and a message's `after` names the write that must be durable
-//! before it leaves.
+//! Both machines call it, through `Machine`, with the messages and timeouts of an undecided transaction. `Elect` asks
+//! the others to ignore lower attempts and to report their states, as in phase 1 of Paxos. `Move` asks them to adopt
+//! the state that follows from the reports.
 //!
 //! ```text
 //!  in doubt too long ── elect myself, forced ──▶ Elect ──▶ a quorum Report ── decide, forced ──▶ Move
@@ -13,12 +11,10 @@
 //!        ╰── a rival was elected: back off, then try again with a higher number ◀─────────── or a quorum Moved: decided
 //! ```
 //!
-//! An *attempt* is one site's numbered try to move a quorum to PC (pre-commit) or PA (pre-abort).
-//!
 //! 1. `Elect` is sent only after this site's own election is durable, so a crash cannot cause an attempt to be reused.
 //! 2. `Move` need not wait for this site's own move, because an attempt has only one target state.
-//! 3. A decided site answers every message with the outcome, and an unprepared site first refuses durably. The first
-//!    two cases of the paper's rule (a site aborted, a site committed) therefore need no quorum.
+//! 3. A decided site responds to every message with the outcome, and an unprepared site first votes no durably. The
+//!    first two cases of the paper's rule (a site aborted, a site committed) therefore need no quorum.
 //! 4. Sites keep retrying. A site with a quorum and no rival succeeds in its next attempt.
 
 use triune_transport::Nanos;
@@ -97,7 +93,7 @@ pub(super) fn on_move<S: Machine>(
     out.send(txn, from, Msg::Moved { txn, attempt }, after);
 }
 
-/// Handles a site's answer to `Elect`.
+/// Handles a site's response to `Elect`.
 pub(super) fn on_report<S: Machine>(
     machine: &mut S,
     now: Nanos,
@@ -112,7 +108,7 @@ pub(super) fn on_report<S: Machine>(
     advance_termination(machine, now, txn, next, out);
 }
 
-/// Handles a site's answer to `Move`.
+/// Handles a site's response to `Move`.
 pub(super) fn on_moved<S: Machine>(
     machine: &mut S,
     now: Nanos,
@@ -127,14 +123,14 @@ pub(super) fn on_moved<S: Machine>(
     advance_termination(machine, now, txn, next, out);
 }
 
-/// Notes that a site has elected a rival, so the next attempt needs a higher number.
+/// Records that a site has elected a rival, so the next attempt needs a higher number.
 pub(super) fn on_outdated<S: Machine>(machine: &mut S, txn: TxnId, attempt: Attempt, last_elected: Attempt) {
     if let Some(site) = machine.site(txn) {
         site.on_outdated(attempt, last_elected);
     }
 }
 
-/// Counts this site's own answer, now that its write for `txn` is durable.
+/// Counts this site's own response, now that its write for `txn` is durable.
 pub(super) fn on_durable<S: Machine>(machine: &mut S, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
     let me = machine.me();
     let quorum = quorum_of(machine.participants(txn).len());
@@ -156,7 +152,7 @@ pub(super) fn on_timeout<S: Machine>(machine: &mut S, now: Nanos, txn: TxnId, ou
     arm_backoff(machine, now, txn, number);
 }
 
-/// Sends the current attempt's message to the sites that have not answered.
+/// Sends the current attempt's message to the sites that have not responded.
 pub(super) fn send_stage<S: Machine>(machine: &mut S, txn: TxnId, out: &mut Effects<Msg>) {
     let me = machine.me();
     let mark = machine.mark(txn);
@@ -175,7 +171,7 @@ pub(super) fn send_stage<S: Machine>(machine: &mut S, txn: TxnId, out: &mut Effe
     }
 }
 
-/// Acts on what a counted answer has led to: starts moving the sites, or announces the outcome.
+/// Acts on a counted response: starts moving the sites, or announces the outcome.
 fn advance_termination<S: Machine>(machine: &mut S, now: Nanos, txn: TxnId, next: Next, out: &mut Effects<Msg>) {
     match next {
         Next::Nothing => {}

@@ -1,11 +1,6 @@
 //! One site's state in E3PC: its last election, its last attempt and any attempt that it leads (Keidar, Dolev 1998, 5,
 //! figure 6; the decision rule is figure 7).
 //!
-//! E3PC is enhanced three-phase commit. A *site* is the coordinator or a participant, and a quorum is a majority of the
-//! sites. An *attempt* is one site's numbered try to move a quorum to pre-commit or pre-abort. Its leader first has a
-//! quorum *elect* it, as in phase 1 of Paxos. Attempt 1 is the coordinator's, and needs no election. Each site has one
-//! `SiteState` for each undecided transaction.
-//!
 //! The states are W (wait), PC (pre-commit) and PA (pre-abort). `recovery.rs` sends the messages and writes the log.
 //!
 //! | the site | on | does |
@@ -15,11 +10,11 @@
 //! | any | either, below | `Outdated` |
 //! | leads, collecting | `Report` of a quorum, its own included | moves the sites to PC if the highest reported attempt was to PC, else to PA ([`decide`]) |
 //! | leads, moving | `Moved` of a quorum, its own included | commit from PC, abort from PA |
-//! | leads | elects another | leads no more |
+//! | leads | elects another | stops leading |
 //!
 //! 1. `last_elected` and `last_attempt` never decrease, and `last_attempt <= last_elected`.
 //! 2. Each site elects one leader per attempt. Quorums intersect, so an attempt has one leader and one target state.
-//! 3. A site counts its own answer only once it is durable.
+//! 3. A site counts its own response only once it is durable.
 //! 4. Once an attempt has moved a quorum to PC or PA, all later attempts have the same target. Each later quorum
 //!    includes one of those sites, and the rule follows the highest attempt.
 //!
@@ -50,7 +45,7 @@ pub(super) struct SiteState {
     /// The write that makes this state durable.
     pub(super) after: IoSeq,
     pub(super) lead: Option<Lead>,
-    /// The highest attempt heard of.
+    /// The highest attempt seen.
     pub(super) heard: Attempt,
 }
 
@@ -81,7 +76,7 @@ pub(super) enum Next {
     Decided(Outcome),
 }
 
-/// A site's answer to `Elect`.
+/// A site's response to `Elect`.
 #[derive(Clone, Copy)]
 pub(super) struct Report {
     /// The attempt that the election is for.
@@ -184,7 +179,7 @@ impl SiteState {
         }
     }
 
-    /// Counts this site's own answer, which is now durable.
+    /// Counts this site's own response, which is now durable.
     pub(super) fn on_own_durable(&mut self, me: Address, quorum: usize) -> Next {
         match &self.lead {
             None => Next::Nothing,
@@ -208,7 +203,7 @@ impl SiteState {
         }
     }
 
-    /// Notes that a site rejected `attempt`, because it has elected a rival for `last_elected`.
+    /// Records that a site rejected `attempt`, because it has elected a rival for `last_elected`.
     pub(super) fn on_outdated(&mut self, attempt: Attempt, last_elected: Attempt) {
         self.heard = self.heard.max(last_elected);
         if let Some(lead) = &mut self.lead
@@ -273,10 +268,13 @@ impl SiteState {
     }
 
     pub(super) fn check_invariants(&self) {
-        assert!(self.last_attempt <= self.last_elected, "one attempts what one has elected");
+        assert!(self.last_attempt <= self.last_elected, "a site moves only in an attempt that it has elected");
         assert_eq!(self.last_attempt == NEVER, self.state == State::Wait, "attempts lead out of W");
-        assert!(self.heard >= self.last_elected, "what is elected was heard of");
-        assert!(self.lead.as_ref().is_none_or(|lead| lead.attempt == self.last_elected), "it leads what it elected");
+        assert!(self.heard >= self.last_elected, "the elected attempt was seen");
+        assert!(
+            self.lead.as_ref().is_none_or(|lead| lead.attempt == self.last_elected),
+            "a site leads only its last elected attempt"
+        );
     }
 }
 
@@ -322,7 +320,7 @@ mod tests {
         let second = Address::participant(NodeId(2));
         let mut site = SiteState::new(Address::coordinator(NodeId(9)));
         assert!(site.elect(Attempt(3), first));
-        assert!(!site.elect(Attempt(3), first), "again is not new");
+        assert!(!site.elect(Attempt(3), first), "a duplicate election changes nothing");
         assert!(!site.admits(Attempt(3), second) && !site.admits(Attempt(2), first));
         assert!(site.admits(Attempt(4), second));
     }

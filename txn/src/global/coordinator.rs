@@ -1,30 +1,25 @@
 //! The coordinator of one transaction, as a pure state machine. It runs at the member that the client called.
 //!
-//! A transaction has one *part* for each store. A *group* is one replicated log. All parts run in group 0, except the
-//! *split part* (the cache's), whose keys can be in any group. The other groups lock their keys and vote, and then one
-//! entry in the *home* group decides. This is two-phase commit. Deadlines are in *log time*, which a leader writes into
-//! each entry. If the coordinator stops, *recovery* at the groups' leaders commits or aborts what it has prepared.
+//! This is two-phase commit: the other groups lock their keys and vote, and then one entry in the home group decides.
+//! If the coordinator stops, the groups' leaders commit or abort what it has prepared.
 //!
 //! ```text
 //!             ┌───────────── one group has everything ─────────────┐
 //! ready ─▶ locating ─▶ preparing ─── all have voted ──────────▶ deciding ─▶ committing ─▶ done
-//!   ▲                      │ refused, or no answer                 │ refused
+//!   ▲                      │ rejected, or no response              │ rejected
 //!   └─── RetryReason ─ aborting ◀─────────────────────────────────┘
 //! ```
-//! The coordinator writes no log of its own, and may stop anywhere. It works in rounds: all calls of a round leave
-//! together, and the next step takes all their answers.
+//! The coordinator writes no log of its own, and may stop anywhere. It works in rounds: all calls of a round are sent
+//! concurrently, and the next step takes all their responses.
 //!
-//! The first attempt prepares in all groups at once, and does not wait for a locked key. If it meets one, it aborts,
-//! and the later attempts take the groups in ascending order and wait. A transaction therefore waits only for groups
-//! above those in which it has locks, and no cycle can form.
+//! The first attempt prepares in all groups concurrently, and does not wait for a locked key. If it meets one, it
+//! aborts, and the later attempts lock the groups in ascending order and wait. A transaction therefore waits only for
+//! groups above those in which it has locks, and no cycle can form.
 //!
-//! If a single command, such as `RENAME`, needs keys of several groups, *copying* follows locating: the coordinator
-//! reads those keys and runs the command on the copies ([`Shares::run_on_copies`]). The votes confirm that the keys
-//! have not changed.
+//! If a single command, such as `RENAME`, needs keys of several groups, a copying phase follows locating: the
+//! coordinator reads those keys and runs the command on the copies ([`Shares::run_on_copies`]). The votes confirm that
+//! the keys have not changed.
 //!
-//! A *share* is the piece of a store's part that belongs to one group. As in etcd, a transaction has compares, and a
-//! success and a failure *branch*. A group's vote says whether its compares hold, and *vetoes* each branch that it
-//! cannot run. `RequestError::as_own` extracts this crate's own errors, such as `RetryReason`, from a group's refusal.
 //! `shell.rs` makes the calls and reads the clocks.
 
 use std::any::TypeId;
@@ -53,9 +48,9 @@ pub struct Coordinator {
     ids: Rng,
     /// Whether an attempt first looks up the groups of the keys. Otherwise it assumes that group 0 has them all.
     locates: bool,
-    /// Whether an attempt takes the groups in ascending order and waits for locked keys.
+    /// Whether an attempt locks the groups in ascending order and waits for locked keys.
     is_ordered: bool,
-    /// Whether the client has gone.
+    /// Whether the client has disconnected.
     is_abandoned: bool,
     /// How long the next attempt may lock keys without a decision.
     lock_ms: u64,
@@ -74,14 +69,14 @@ pub struct Now {
 /// What to do before the next [`Coordinator::step`].
 #[derive(Debug)]
 pub enum Next {
-    /// Make these calls at once, and pass on their answers in the same order.
+    /// Make these calls concurrently, and pass on their responses in the same order.
     Calls {
         /// The calls, which may go to different groups.
         calls: Vec<Call>,
         /// The timeout of each call. With `None`, only the member's own applies.
         timeout: Option<Nanos>,
     },
-    /// Wait this long, and pass on no answers.
+    /// Wait this long, and pass on no responses.
     Pause(Nanos),
     /// The transaction has ended. Take no further step.
     Done(Result<Committed, Error>),
@@ -89,7 +84,7 @@ pub enum Next {
 
 type Answer = Result<(Header, Reply), RequestError>;
 
-/// The round whose answers the next step takes.
+/// The round whose responses the next step takes.
 #[derive(Debug)]
 enum Phase {
     Ready,
@@ -104,7 +99,7 @@ enum Phase {
     Aborting(RequestError),
 }
 
-/// One try at committing the transaction, under an id of its own.
+/// One attempt to commit the transaction, with its own id.
 #[derive(Debug)]
 struct Attempt {
     shares: Box<dyn Shares>,
@@ -128,7 +123,7 @@ struct Decided {
 impl Coordinator {
     /// Creates the coordinator of `transaction`. `seed` must be random, because it yields the ids of the attempts.
     ///
-    /// `has_groups` says whether the cluster has groups beside group 0. If not, the first attempt skips locating.
+    /// `has_groups` says whether the cluster has groups other than group 0. If not, the first attempt skips locating.
     pub fn new(transaction: Transaction, options: Options, seed: u64, has_groups: bool) -> Self {
         let Transaction { parts } = transaction;
         Self {
@@ -145,7 +140,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes the answers that the last [`Next`] asked for. The first step takes none.
+    /// Takes the responses to the calls of the last [`Next`]. The first step takes none.
     ///
     /// # Panics
     /// If `answers` belong to other calls.
@@ -157,15 +152,15 @@ impl Coordinator {
             Phase::Preparing(attempt, asked) => self.on_votes(now, attempt, asked.into_iter().zip(answers)),
             Phase::Deciding(attempt) => self.on_decision(now, attempt, answers.remove(0)),
             Phase::Committing(attempt, decided) => self.on_commits(now, attempt, decided, answers),
-            // The answers to the aborts are ignored. If one has failed, recovery releases those locks after the
+            // The responses to the aborts are ignored. If one has failed, recovery releases those locks after the
             // deadline.
             Phase::Aborting(reason) => self.retry(now, reason),
         }
     }
 
-    /// Records that the client has gone, so that no further decision is proposed.
+    /// Records that the client has disconnected, so that no further decision is proposed.
     ///
-    /// Returns whether groups may have locked keys. If so, go on with the steps: they release the locks, which would
+    /// Returns whether groups may have locked keys. If so, continue with the steps: they release the locks, which would
     /// otherwise block other clients until the deadline.
     pub fn abandon(&mut self) -> bool {
         self.is_abandoned = true;
@@ -215,13 +210,13 @@ impl Coordinator {
             _ => FIRST_GROUP,
         };
 
-        // The transaction must not commit after its client has given up.
+        // The transaction must not commit after its client has timed out.
         let lock_ms = self.time_left(now).map_or(self.lock_ms, |left| left.as_millis().min(self.lock_ms));
         let prepare = Prepare { id: self.ids.draw(), deadline_ms: now.log_ms + lock_ms, waits: self.is_ordered };
         self.prepare(now, Attempt { shares, home, prepare, votes: BTreeMap::new() })
     }
 
-    /// Phase 1: asks the groups that have not voted yet, or decides if all have.
+    /// Phase 1: prepares the groups that have not voted yet, or decides if all have.
     fn prepare(&mut self, now: Now, attempt: Attempt) -> Next {
         if self.is_abandoned {
             return self.abort(now, &attempt, Vec::new(), RequestError::Late);
@@ -249,7 +244,7 @@ impl Coordinator {
 
     fn on_votes(&mut self, now: Now, mut attempt: Attempt, answers: impl Iterator<Item = (GroupId, Answer)>) -> Next {
         let mut rejections = Vec::new();
-        // The groups that did not answer. Their prepare may have taken effect.
+        // The groups that did not respond. Their prepare may have taken effect.
         let mut silent = Vec::new();
 
         for (group, answer) in answers {
@@ -257,7 +252,7 @@ impl Coordinator {
                 Ok((_, reply)) => {
                     attempt.votes.insert(group, attempt.shares.vote(reply).expect("a prepare is answered by a vote"));
                 }
-                // The group's wait for a lock has run out. The next round asks it again, and keeps the lower locks.
+                // The group's lock wait timed out. The next round retries it, and keeps the locks in lower groups.
                 Err(rejection) if attempt.prepare.waits && rejection.as_own() == Some(&RetryReason::Locked) => {}
                 Err(rejection) => {
                     if rejection.is_outcome_unknown() {
@@ -281,7 +276,7 @@ impl Coordinator {
         let mut ops = self.ops.clone();
         if let (Some(Attempt { shares, home, prepare, votes }), Some((at, _))) = (&attempt, self.split_part) {
             // The home group runs only its own share of the split part, or nothing of it. That share has no `Prepare`,
-            // so it runs at once and takes no locks.
+            // so it runs immediately and takes no locks.
             let home_share = shares.groups().contains(home).then(|| shares.op(*home, None));
             ops.splice(at..=at, home_share);
             if !votes.is_empty() {
@@ -328,7 +323,7 @@ impl Coordinator {
         let calls: Vec<Call> = attempt.unfinished(&decided).into_iter().map(finish).collect();
         if !calls.is_empty() {
             self.phase = Phase::Committing(attempt, decided);
-            // The client's time limit no longer applies, because the locks must be released in any case.
+            // The client's timeout no longer applies, because the locks must be released in any case.
             return Next::Calls { calls, timeout: None };
         }
 
@@ -357,7 +352,7 @@ impl Coordinator {
             None => self.commit(attempt, decided),
             Some(RequestError::Stopped | RequestError::Ended) => Next::Done(Err(Error::Unknown(RequestError::Ended))),
             Some(_) if self.has_given_up(now) => Next::Done(Err(Error::Unknown(RequestError::TimedOut))),
-            // After the pause, the next step has no answers, and so repeats the calls to the unfinished groups.
+            // After the pause, the next step has no responses, and so retries the calls to the unfinished groups.
             Some(_) => {
                 self.phase = Phase::Committing(attempt, decided);
                 Next::Pause(RETRY_PAUSE)
@@ -382,7 +377,7 @@ impl Coordinator {
             return Next::Done(Err(Error::Rejected(rejection)));
         };
         if self.is_abandoned || self.has_given_up(now) {
-            // No attempt has changed anything, so the client gets a definite refusal.
+            // No attempt has changed anything, so the client gets a definite rejection.
             return Next::Done(Err(Error::Rejected(match reason {
                 RetryReason::Late => RequestError::NeverProposed,
                 RetryReason::Stale => rejection,
@@ -390,7 +385,7 @@ impl Coordinator {
             })));
         }
 
-        // An attempt that skipped locating may have been refused because a key is not in group 0.
+        // An attempt that skipped locating may have been rejected because a key is not in group 0.
         self.locates = true;
         match reason {
             // The group's leader lets the next attempt wait, so it needs no pause.
@@ -413,7 +408,7 @@ impl Coordinator {
         Next::Done(Ok(Committed { header, branch, replies }))
     }
 
-    /// Returns a write that runs with the client's rights.
+    /// Returns a write that runs with the client's permissions.
     fn call(&self, group: GroupId, ops: Ops) -> Call {
         let call = Call::Write { group, ops };
         match &self.options.principal {
@@ -433,7 +428,7 @@ impl Coordinator {
 
 impl Attempt {
     /// Returns the call of phase 2, which runs the branch `outcome`, or aborts with `None`. It names no user, so that a
-    /// revoked right cannot leave the keys locked.
+    /// revoked permission cannot leave the keys locked.
     fn finish(&self, group: GroupId, outcome: Option<Branch>) -> Call {
         Call::Write { group, ops: Ops::One(self.shares.finish(self.prepare.id, outcome)) }
     }
@@ -451,7 +446,7 @@ impl Attempt {
     }
 }
 
-/// Replaces "outcome unknown" by a definite refusal. Before the decision, no call can have committed anything.
+/// Replaces "outcome unknown" by a definite rejection. Before the decision, no call can have committed anything.
 fn definite(rejection: RequestError) -> RequestError {
     match rejection {
         RequestError::TimedOut | RequestError::Unknown | RequestError::NeverProposed => RetryReason::Late.into(),
@@ -464,6 +459,6 @@ fn definite(rejection: RequestError) -> RequestError {
 const LOCK_MS_MIN: u64 = 1_000;
 /// No attempt begins after this. It is longer than an election, and than the pause for a backup whose member dies.
 const RETRY_TIME_MAX: Nanos = Nanos::from_secs(10);
-/// The time limit of an abort.
+/// The timeout of an abort.
 const ABORT_WAIT: Nanos = Nanos::from_secs(1);
 const RETRY_PAUSE: Nanos = Nanos::from_millis(20);

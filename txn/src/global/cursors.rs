@@ -1,11 +1,7 @@
-//! Named counters that make a transaction safe to repeat.
+//! Named counters that make a transaction safe to retry.
 //!
-//! The counters are a store of the member, in its first replicated log (group 0). To apply a transaction, the member
-//! calls `compares_hold`, then `check` for the selected branch, and then `execute`, which cannot refuse. A *flush*
-//! later saves the changed rows through `take_rows`. *Log time* is the time that the leader writes into each entry.
-//!
-//! As in etcd, the compares select the success or the failure *branch*. A *guard* is such a compare. A *step* is one
-//! read or write in a branch; the member's `Step::Done` is unrelated, and only says that an operation is fully applied.
+//! The counters are a store of the member, in group 0. To apply a transaction, the member calls `compares_hold`, then
+//! `check` for the selected branch, and then `execute`, which cannot fail.
 //!
 //! A consumer keeps its position in a cursor, and guards each commit with "the cursor is at most where I began". An
 //! idempotency key is a cursor that goes from 0 to 1 and expires. Unlike a key of the key-value store, a cursor has no
@@ -75,14 +71,14 @@ pub struct CursorStep {
     /// The new value. 0 deletes the cursor, and `None` leaves it.
     #[prost(uint64, optional, tag = "2")]
     pub value: Option<u64>,
-    /// How long the new value lives. With `None` it never expires.
+    /// The TTL of the new value. With `None` it never expires.
     #[prost(uint64, optional, tag = "3")]
     pub ttl_ms: Option<u64>,
 }
 
-/// The store of cursors, in group 0. Its query is a name and a log time in ms.
+/// The store of cursors, in group 0.
 ///
-/// Rights are granted as `.triune/cursor/<name>`. A guard needs the right to write, because it only serves a write.
+/// Permissions are granted as `.triune/cursor/<name>`. A guard needs write permission, because it only serves a write.
 #[derive(Debug, Default)]
 pub struct Cursors {
     cursors: BTreeMap<Arc<str>, Cursor>,
@@ -125,7 +121,7 @@ impl Engine for Cursors {
         rows.view()?.scan(TABLE, (Unbounded, Unbounded), &mut |key, row| {
             match (str::from_utf8(key), Cursor::decode(row)) {
                 (Ok(name), Ok(cursor)) => cursors.insert(name.into(), cursor),
-                _ => corruption = Some(StateError::Invalid(format!("cursor \"{}\" is damaged", key.escape_ascii()))),
+                _ => corruption = Some(StateError::Invalid(format!("cursor \"{}\" is corrupt", key.escape_ascii()))),
             }
             corruption.is_none()
         })?;
@@ -146,7 +142,7 @@ impl Engine for Cursors {
 
     fn admit(txn: &mut CursorTxn, (): &(), _: &mut Rng) -> Result<(), RequestError> {
         let is_valid = txn.uses().all(|(name, _)| (1..=NAME_BYTES_MAX).contains(&name.len()));
-        if is_valid { Ok(()) } else { Err(RequestError::Invalid("the name of a cursor has 1 to 512 bytes".into())) }
+        if is_valid { Ok(()) } else { Err(RequestError::Invalid("cursor name must be 1 to 512 bytes long".into())) }
     }
 
     fn may_apply(&self, account: &Account, txn: &CursorTxn) -> Result<(), RequestError> {
@@ -165,7 +161,7 @@ impl Engine for Cursors {
         let steps = txn.branch(branch);
         let creates = |step: &&CursorStep| step.stores_cursor() && !self.cursors.contains_key(&*step.name);
         let added: u64 = steps.iter().filter(creates).map(|step| cost(&step.name)).sum();
-        // Count the expired cursors that `execute` will remove as free. A refused operation removes none, so a full
+        // Count the expired cursors that `execute` will remove as free. A rejected operation removes none, so a full
         // store would otherwise stay full forever.
         let freed: u64 = self.removable(steps, origin.stamp_ms).map(|name| cost(name)).sum();
         if added > freed && self.bytes + added - freed > self.bytes_max {
@@ -219,7 +215,7 @@ impl LeaderState for Cursors {
     type Response = NoResponse;
 }
 
-/// The response type of a store whose leader takes no requests.
+/// The response type of a store whose leader accepts no requests.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct NoResponse {}
 
@@ -269,7 +265,7 @@ impl Cursors {
         self.changed.insert(name);
     }
 
-    /// The expired cursors that an operation removes: more than it can add, so that they do not pile up.
+    /// The expired cursors that an operation removes: more than it can add, so that they do not accumulate.
     fn removable(&self, steps: &[CursorStep], now_ms: u64) -> impl Iterator<Item = &Arc<str>> {
         let expired = self.deadlines.iter().take_while(move |(at_ms, _)| *at_ms <= now_ms);
         expired.map(|(_, name)| name).take(2 * steps.len() + 16)
@@ -299,7 +295,7 @@ impl CursorTxn {
         }
     }
 
-    /// Lists the cursors of the guards and both branches, each with the right that it needs.
+    /// Lists the cursors of the guards and both branches, each with the permission that it needs.
     fn uses(&self) -> impl Iterator<Item = (&str, Access)> {
         let access = |step: &CursorStep| if step.value.is_some() { Access::Write } else { Access::Read };
         let steps = self.success.iter().chain(&self.failure).map(move |step| (step.name.as_str(), access(step)));
@@ -373,7 +369,7 @@ mod tests {
         }
     }
 
-    /// Returns whether the guard held, or `None` if the operation was refused.
+    /// Returns whether the guard held, or `None` if the operation was rejected.
     fn apply(cursors: &mut Cursors, stamp_ms: u64, txn: CursorTxn) -> Option<bool> {
         let command = CommandId { session: 1, seq: 1 };
         let origin = Origin { index: Index(1), stamp_ms, seed: 0, command, ticket: None };

@@ -1,8 +1,7 @@
 //! One commit across the stores and the groups of a member: a row, a cache key and a record change together or not
 //! at all.
 //!
-//! A *group* is one replicated log with the stores that are built from it. Group 0 has all stores, and the keys of the
-//! cache can also be in other groups. *Log time* is the time that a leader writes into each entry.
+//! Group 0 contains all stores, and the cache's keys can also be in other groups.
 //!
 //! A [`Transaction`] has one part for each store that it concerns: that store's compares, and its steps for both
 //! branches. If the compares of all parts hold, all parts take their success branch, and otherwise their failure
@@ -15,7 +14,7 @@
 //!               └─ …               ─┘
 //! ```
 //! The stores of one group share a log, so they need no protocol. The entry is the decision. Each member asks every
-//! store for its vote when it applies the entry, and all get the same votes. If one store refuses its branch, none
+//! store for its vote when it applies the entry, and all get the same votes. If one store rejects its branch, none
 //! changes.
 //!
 //! # Across groups: two-phase commit
@@ -39,8 +38,8 @@
 //!
 //! 1. A transaction commits if and only if group 0 applies its decision. That needs the vote of every other group,
 //!    and a log time up to the transaction's deadline.
-//! 2. A group that has voted can run each branch that it has not vetoed. Its *prepared locks* last until it learns the
-//!    outcome, and nothing else reads or changes those keys. This is strict two-phase locking, so no client sees half a
+//! 2. A group that has voted can run each branch that it has not vetoed. Its locks last until it learns the outcome,
+//!    and nothing else reads or changes those keys. This is strict two-phase locking, so no client sees half a
 //!    transaction.
 //! 3. A group aborts only if the coordinator knows that there will be no decision, or if group 0 has passed the
 //!    deadline without one. Log time never decreases, and safety rests on no other clock.
@@ -54,7 +53,7 @@
 //!
 //! # The other protocols of this crate
 //! Two-phase commit blocks when the coordinator's log is unreachable. The modules `three_phase`, `e3pc` and
-//! `paxos_commit` each answer that for sites with a single disk. Here every log is replicated already, so the protocol
+//! `paxos_commit` each solve that for sites with a single disk. Here every log is replicated already, so the protocol
 //! blocks only while a group has no quorum. Paxos Commit has the same guarantee and saves a message delay, but needs a
 //! consensus instance for each vote (Gray and Lamport, "Consensus on Transaction Commit", 2006). This module does not
 //! use the machines of `two_phase` either: they bring their own log, retries and recovery, which a group provides.
@@ -95,7 +94,7 @@ pub trait Participant: Any + fmt::Debug + Default + Send {
     fn steps(&mut self, branch: Branch) -> &mut Vec<Self::Step>;
     /// Returns the store's operation. It must be one that the store can apply in an entry with others.
     fn into_op(self) -> Op;
-    /// Returns `None` if `reply` does not answer that operation.
+    /// Returns `None` if `reply` does not belong to that operation.
     fn results(reply: Reply) -> Option<Self::Results>;
 }
 
@@ -135,7 +134,7 @@ impl Transaction {
 /// On whose behalf a transaction runs, and how its client waits.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
-    /// The user whose rights all parts need. `None` has all rights.
+    /// The user whose permissions all parts need. `None` has all permissions.
     pub principal: Option<Principal>,
     /// The timeout of the whole transaction, and whether each of its calls requires a leader.
     pub wait: WaitPolicy,
@@ -144,7 +143,7 @@ pub struct Options {
 /// Why a transaction has no results.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Error {
-    /// Nothing has changed, and nothing will. The refusal says whether a retry can succeed.
+    /// Nothing has changed, and nothing will. The rejection says whether a retry can succeed.
     #[error(transparent)]
     Rejected(RequestError),
     /// The transaction takes effect completely or not at all, possibly later. Retry only if it has a guard.

@@ -1,7 +1,6 @@
 //! Runs a [`Coordinator`] against a member. It makes the calls and reads the clocks, and decides nothing.
 //!
-//! The coordinator is the pure state machine that commits one transaction. If the cluster has several *groups*
-//! (replicated logs) with cache keys, it may lock keys in them, and so runs in a task of its own.
+//! If several groups hold cache keys, the coordinator may lock keys in them, and so runs in a separate task.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::mem;
@@ -20,7 +19,7 @@ use super::coordinator::{Coordinator, Next, Now};
 use super::{Committed, Error, Options, Transaction};
 
 impl Transaction {
-    /// Commits the transaction with the rights of `principal`, or with all rights.
+    /// Commits the transaction with the permissions of `principal`, or with all permissions.
     ///
     /// # Errors
     /// [`Error`] says whether the transaction may have taken effect.
@@ -48,8 +47,8 @@ impl Transaction {
         let (client, result) = oneshot::channel();
         let run = run(coordinator, Arc::clone(member_client), require_leader, client);
         if has_groups {
-            // The coordinator must outlive this future, to release its locks. `DisconnectSignal` ties its calls to the client's
-            // connection, so that the member does not send a decision again after the client has hung up.
+            // The coordinator must outlive this future, to release its locks. `DisconnectSignal` ties its calls to the
+            // client's connection, so that the member does not resend a decision after the client has disconnected.
             let mut stopwatch = Stopwatch::current();
             tokio::spawn(DisconnectSignal::current().scope(async move { stopwatch.time(pin!(run)).await }));
         } else {
@@ -76,7 +75,7 @@ async fn run(
             Next::Calls { calls, timeout } => (calls, timeout, None),
             Next::Pause(time) => (Vec::new(), None, Some(Duration::from_nanos(time.0))),
             Next::Done(result) => {
-                // The client may have gone.
+                // The client may have disconnected.
                 let _ = client.send((result, Stopwatch::current()));
                 return;
             }
@@ -95,7 +94,8 @@ async fn run(
         });
         tokio::select! {
             biased;
-            // The client has gone. If keys may be locked, finish this round and go on, so that they are released.
+            // The client has disconnected. If keys may be locked, finish this round and continue, so that they are
+            // released.
             () = client.closed() => {
                 let may_have_locks = coordinator.abandon();
                 if !may_have_locks {

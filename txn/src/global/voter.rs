@@ -1,11 +1,6 @@
 //! What a store does to take part in two-phase commit: it divides its part among the groups, votes, and locks keys.
 //!
-//! A transaction has one *part* for each store. A *group* is one replicated log, and group 0 logs the decision. *Log
-//! time* is the time that a leader writes into each entry. *Recovery* finishes the transactions whose coordinator has
-//! stopped. As in etcd, a transaction has compares, and a success and a failure *branch* of *steps*: reads or writes.
-//!
-//! The coordinator uses [`Splitter`] and [`Shares`], and recovery uses [`Voter`]. The cache implements all three. A
-//! *share* is the piece of the store's part that belongs to one group.
+//! The coordinator uses [`Splitter`] and [`Shares`], and recovery uses [`Voter`]. The cache implements all three.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -18,26 +13,26 @@ use super::Branch;
 
 /// Divides a store's part of a transaction among the groups that have its keys.
 pub trait Splitter: fmt::Debug + Sync {
-    /// Returns a local read that tells where the keys are. If its answer is out of date, a group refuses with
-    /// [`RetryReason::Moved`], and the coordinator asks again.
+    /// Returns a local read that locates the keys. If its response is stale, a group fails with [`RetryReason::Moved`],
+    /// and the coordinator retries.
     fn locate(&self) -> Call;
 
-    /// Divides `op`, the part's operation, by `located`, the answer to [`Self::locate`].
+    /// Divides `op`, the part's operation, by `located`, the response to [`Self::locate`].
     ///
     /// # Errors
     /// If a step cannot run with its keys where they are.
     fn split(&self, op: &Op, located: Reply) -> Result<Box<dyn Shares>, RequestError>;
 }
 
-/// One store's part of a transaction, divided among groups.
+/// One store's part of a transaction, divided into one share per group.
 pub trait Shares: fmt::Debug + Send {
     /// Lists the groups that have a share, in ascending order. There is at least one.
     fn groups(&self) -> Vec<GroupId>;
-    /// Returns the local reads that copy the keys of the steps that need several groups at once. Usually there are
+    /// Returns the local reads that copy the keys of the steps that need several groups together. Usually there are
     /// none.
     fn reads(&self) -> Vec<Call>;
     /// Runs the steps that need several groups on the replies to [`Self::reads`], at log time `now_ms`. The shares then
-    /// carry the writes, and a group whose keys have changed meanwhile refuses with [`RetryReason::Stale`].
+    /// carry the writes, and a group whose keys have changed meanwhile fails with [`RetryReason::Stale`].
     fn run_on_copies(&mut self, replies: Vec<Reply>, now_ms: u64, seed: u64);
     /// Returns a group's share. With `prepare`, the operation only locks the keys and votes.
     fn op(&self, group: GroupId, prepare: Option<Prepare>) -> Op;
@@ -60,7 +55,7 @@ pub trait Voter: LeaderState {
     fn prepared(&self) -> impl Iterator<Item = PreparedTxn>;
     /// The [`Vote::serial`] of the last prepare that this replica has applied, or 0.
     fn last_serial(&self) -> u64;
-    /// Returns the operation that runs a branch, or aborts with `None`, and releases the keys. Nothing may refuse it.
+    /// Returns the operation that runs a branch, or aborts with `None`, and releases the keys. Nothing may reject it.
     /// It has no effect unless the transaction `id` is prepared.
     fn finish(id: u64, outcome: Option<Branch>) -> Self::Op;
 }
@@ -78,11 +73,11 @@ pub struct Prepare {
 }
 
 impl Prepare {
-    /// A group refuses a deadline that is further ahead, because a dead coordinator would block its keys that long.
+    /// A group rejects a deadline that is further ahead, because a dead coordinator would block its keys that long.
     pub const LOCK_MS_MAX: u64 = 16_000;
 }
 
-/// The answer of phase 1. The group has locked the keys, and can run each branch that it has not vetoed.
+/// The response of phase 1. The group has locked the keys, and can run each branch that it has not vetoed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Vote {
     /// Counts the group's prepares from 1.
@@ -100,15 +95,15 @@ pub struct PreparedTxn {
     pub id: u64,
     /// The attempt's [`Prepare::deadline_ms`].
     pub deadline_ms: u64,
-    /// The [`Vote::serial`] with which the group answered.
+    /// The [`Vote::serial`] with which the group voted.
     pub serial: u64,
 }
 
-/// Why a group refuses one attempt at a transaction. The coordinator tries again. A client sees only
-/// [`Self::Stale`], once the coordinator has given up.
+/// Why a group rejects one attempt at a transaction. The coordinator retries. A client sees only [`Self::Stale`], once
+/// the coordinator has stopped retrying.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RetryReason {
-    /// Take the groups in order, and wait for the keys.
+    /// Lock the groups in order, and wait for the keys.
     #[error("another transaction holds a key")]
     Locked,
     /// Locate the keys again.
@@ -118,9 +113,9 @@ pub enum RetryReason {
     #[error("other clients keep changing the keys of a command that needs several groups; give them the same hash tag")]
     Stale,
     /// Allow more time.
-    #[error("the transaction has missed its deadline")]
+    #[error("the transaction missed its deadline")]
     Late,
-    /// Wait a moment.
+    /// Retry after a short delay.
     #[error("a backup has paused the transactions across groups")]
     Paused,
 }

@@ -13,8 +13,8 @@ pub(super) fn decode(commands: &[u8], called_ms: i64) -> Vec<Call> {
     let calls = commands.and_then(|commands| {
         commands.iter().zip(0..).map(|(command, number)| call(command, number, called_ms)).collect::<Option<Vec<_>>>()
     });
-    // The server's JSON parser is more lenient than ours. An unknown command gets the row rejected, and the source goes
-    // on.
+    // The server's JSON parser is more lenient than ours. An unknown command gets the row rejected, and the source
+    // continues.
     calls.unwrap_or_else(|| {
         vec![Call { db: 0, args: vec![Bytes::from_static(b"(invalid JSON)")], invalidates: false, number: 0 }]
     })
@@ -43,7 +43,7 @@ fn argument(json: &str) -> Option<Bytes> {
     Some(bytes(json).map_or_else(|| Bytes::copy_from_slice(json.as_bytes()), Bytes::from))
 }
 
-/// Returns the bytes that an object such as `{"$hex": "00ff"}` stands for, or `None` for any other value.
+/// Returns the bytes that an object such as `{"$hex": "00ff"}` represents, or `None` for any other value.
 fn bytes(json: &str) -> Option<Vec<u8>> {
     let object = serde_json::from_str::<BTreeMap<String, String>>(json).ok()?;
     let digits = object.get("$hex").filter(|_| object.len() == 1)?;

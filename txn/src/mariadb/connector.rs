@@ -129,7 +129,7 @@ impl fmt::Debug for Connector {
     }
 }
 
-/// Waits for the driver, and tells its errors apart.
+/// Awaits a driver call with a timeout, and classifies its error.
 pub(super) async fn in_time<T>(
     limit: Duration,
     reply: impl Future<Output = Result<T, mysql_async::Error>>,
@@ -137,9 +137,10 @@ pub(super) async fn in_time<T>(
     let silent = |_| Error::Unavailable(format!("no reply within {} s", limit.as_secs()));
     timeout(limit, reply).await.map_err(silent)?.map_err(|error| match error {
         mysql_async::Error::Server(error) => match error.code {
-            // No right for the database; a wrong password; a host that may not connect; no right for the procedure.
+            // No privilege on the database; a wrong password; a host that may not connect; no privilege on the
+            // procedure.
             1044 | 1045 | 1130 | 1370 => Error::Denied(format!("{error} (in MariaDB, grant EXECUTE on triune.*)")),
-            // No such database, column, table or procedure; another number of arguments.
+            // No such database, column, table or procedure; a wrong number of arguments.
             1049 | 1054 | 1146 | 1305 | 1318 => Error::NotInstalled(error.to_string()),
             _ => Error::Unavailable(error.to_string()),
         },

@@ -1,9 +1,5 @@
 //! Reads the outbox of a MariaDB server. Each call is one statement, which runs a procedure of `migration.sql`.
 //!
-//! The *outbox* is the set of tables in which committed transactions leave commands for Triune. Triune's reader calls
-//! `read` for the first of them, applies these as one numbered batch, and calls `settle` to delete them. The *mark* is
-//! the row with the number of the last settled batch, and with the cluster that reads the outbox.
-//!
 //! MariaDB keeps no history of applied calls and tracks no tables, so `maintain` and `backfill` have nothing to do.
 
 use std::collections::BTreeMap;
@@ -48,7 +44,7 @@ impl MariadbOutbox {
 
     /// Returns the last row of all results, and the rows before it.
     async fn call<T: FromRow>(&mut self, statement: &str, values: Params) -> Result<(T, Vec<Row>), Error> {
-        // Only a call that succeeds puts the connection back. Closing it rolls back what a failed one left open.
+        // Only a call that succeeds keeps the connection for reuse. Closing it rolls back what a failed one left open.
         let mut connection = match self.connection.take() {
             Some(Connection(connection)) => connection,
             None => self.connector.connect().await?,
@@ -158,7 +154,7 @@ impl Outbox for MariadbOutbox {
 fn waiting(row: Row) -> Result<Waiting, Error> {
     let (id, seq, called_ms, commands, failed): ([u8; 16], u64, i64, Vec<u8>, Option<String>) = columns(row)?;
     let mut calls = commands::decode(&commands, called_ms);
-    // The other commands of this call have taken effect, and a retry must not repeat them.
+    // The other commands of this call have taken effect, and a retry must not reapply them.
     if let Some(failed) = failed {
         let positions = serde_json::from_str::<Vec<i64>>(&failed).unwrap_or_default();
         calls.retain(|call| positions.contains(&call.number));
@@ -187,7 +183,7 @@ fn without(ranges: &[(i64, i64)], seq: i64) -> Vec<(i64, i64)> {
     let halves = ranges.iter().flat_map(|&(low, high)| [(low, high.min(seq - 1)), (low.max(seq + 1), high)]);
     let mut rest = Vec::from_iter(halves.filter(|(low, high)| low <= high));
     // Each rollback leaves a gap that is never filled. If a forgotten gap is filled after all, that call's
-    // invalidations run only in their place.
+    // invalidations run only in commit order.
     rest.split_off(rest.len().saturating_sub(RANGES_MAX))
 }
 
@@ -205,6 +201,6 @@ fn unexpected() -> Error {
 
 /// What `triune.version()` returns after [`MIGRATION`].
 const VERSION: u32 = 2;
-/// An answer takes no further call once it has this many invalidations.
+/// A response includes no further call once it has this many invalidations.
 const INVALIDATIONS_MAX: usize = 1_000;
 const RANGES_MAX: usize = 1_000;

@@ -1,15 +1,13 @@
 //! An acceptor stores votes and promises (Gray, Lamport 2006, 4.1, 4.2; Lamport 2001, 2.5).
 //!
-//! Participants send it their yes votes. A *leader* is a site that decides a stalled transaction with Paxos's phases 1
-//! and 2, in a ballot whose *round* is above 0. The *mark* is a coordinator's low-water mark: its transactions below
-//! the mark are finished, so their entries are dropped. To *force* a record is to sync it at once, and a message's
-//! `after` names the write that must be durable before it leaves.
+//! Participants send it their yes votes. A leader decides a stalled transaction with Paxos's phases 1 and 2, in a round
+//! above 0.
 //!
-//! Each participant has its own *instance* of consensus. It proposes in ballot 0, and a leader in the higher ones.
+//! Each participant has its own instance of consensus. It proposes in ballot 0, and a leader in the higher ones.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
-//! | –, COLLECTING | `Prepared` of some | notes the vote, in memory | COLLECTING |
+//! | –, COLLECTING | `Prepared` of some | records the vote, in memory | COLLECTING |
 //! | COLLECTING | `Prepared` of the last | force all votes in one record, then one bundled `Accepted` | VOTED |
 //! | VOTED | `Prepared` again | `Accepted` again | VOTED |
 //! | –, COLLECTING, VOTED | `Phase1a` of a higher round | force the promise, then `Phase1b` with the votes | PROMISED |
@@ -20,10 +18,11 @@
 //!
 //! 1. A vote or promise is durable before it is sent.
 //! 2. Promises never decrease, and only one ballot per round is promised.
-//! 3. In ballot 0 an instance is either *prepared* or has no vote. A participant that refuses notifies the coordinator
+//! 3. In ballot 0 an instance is either *prepared* or has no vote. A participant that votes no notifies the coordinator
 //!    and proposes nothing.
-//! 4. An entry is dropped only below the coordinator's mark. Later requests for it get `Forgotten`.
-//! 5. Each coordinator has room of its own (`entries_max`). Beyond it, only the transaction at its mark is admitted.
+//! 4. An entry is dropped only below the coordinator's low-water mark. Later requests for it get `Forgotten`.
+//! 5. Each coordinator has its own quota (`entries_max`). Beyond it, only the transaction at its low-water mark is
+//!    admitted.
 //!
 //! Deviation: ballot 0 votes stay in memory until all have arrived, so one write and one message serve all instances
 //! (the bundling of section 4.2). A crash may lose them, which is safe because they were not announced.
@@ -162,11 +161,11 @@ impl Acceptor {
             let last = TxnId::new(*coordinator, u64::MAX, u64::MAX);
             assert_eq!(self.entries.range(first..=last).count(), *count, "entries are counted: {coordinator:?}");
         }
-        assert_eq!(self.counts.values().sum::<usize>(), self.entries.len(), "nothing else is there");
+        assert_eq!(self.counts.values().sum::<usize>(), self.entries.len(), "the counts cover all entries");
         for (txn, entry) in &self.entries {
             assert!(!self.marks.covers(*txn), "entries lie above the mark: {txn:?}");
             assert!(entry.accepted.is_none_or(|(ballot, _)| ballot.round <= entry.promised.round), "{txn:?}");
-            assert!(entry.after <= self.journal.last(), "{txn:?} waits for a write that was asked for");
+            assert!(entry.after <= self.journal.last(), "{txn:?} waits for a write that was issued");
         }
     }
 
@@ -217,7 +216,8 @@ impl Acceptor {
         if !entry.is_complete() {
             return;
         }
-        // In faster Paxos Commit the participants hear of the result directly. A repeated vote answers only its sender.
+        // In faster Paxos Commit the participants receive the result directly. For a duplicate vote, only its sender is
+        // notified.
         let also_notified = if !is_faster {
             vec![]
         } else if was_complete {
@@ -286,7 +286,7 @@ impl Acceptor {
         out.send(txn, from, Msg::Phase2b { txn, ballot }, after);
     }
 
-    /// Finds or creates the entry of `txn`. Returns `None` if there is no room, or after answering `Forgotten`.
+    /// Finds or creates the entry of `txn`. Returns `None` if there is no space, or after responding with `Forgotten`.
     fn entry(
         &mut self,
         now: Nanos,
@@ -306,7 +306,7 @@ impl Acceptor {
 
         if !self.entries.contains_key(&txn) {
             let count = self.counts.get(&txn.coordinator).copied().unwrap_or_default();
-            // Only a rising mark frees room, so the transaction that keeps the mark down must always get in.
+            // Only a rising low-water mark frees space, so the transaction that holds it back must always be admitted.
             let is_at_mark = txn.position() == self.marks.of(txn.coordinator);
             if count >= entries_max(&self.config.limits) && !is_at_mark {
                 // The sender retries.
@@ -333,7 +333,7 @@ impl Acceptor {
         Some(entry)
     }
 
-    /// Notes a coordinator's mark, and drops its entries below it.
+    /// Records a coordinator's low-water mark, and drops its entries below it.
     fn raise_mark(&mut self, coordinator: NodeId, mark: LowWaterMark) {
         if self.marks.raise(coordinator, mark) {
             let first = TxnId::new(coordinator, 0, 0);
@@ -409,7 +409,8 @@ impl Entry {
         !self.participants.is_empty() && self.participants.iter().all(|node| self.prepared.contains(node))
     }
 
-    /// Encodes the entry for the log. The record includes the mark, so that recovery does not restore dropped entries.
+    /// Encodes the entry for the log. The record includes the low-water mark, so that recovery does not restore dropped
+    /// entries.
     fn record(&self, txn: TxnId, mark: LowWaterMark) -> Bytes {
         let fields = Fields { promised: self.promised.encode(), ..Fields::about(0, txn).with_mark(mark) };
         with_accepted(fields.with_participants(&self.participants).with_subset(&self.prepared), self.accepted)

@@ -1,41 +1,39 @@
 //! The coordinator is the failure-free part of the paper's transaction manager. It begins transactions, learns the
 //! result of ballot 0 and announces it. It passes stalled transactions to a leader (Gray, Lamport 2006, 4.2).
 //!
-//! `Ledger`, which the coordinators of all protocols share, keeps the transactions, the log and the timers. A *boot* is
-//! one run of the coordinator, and is part of each transaction id. The *mark* is the coordinator's low-water mark: its
-//! transactions below the mark are finished, and every site may forget them. `Prepare`, `Resolve` and `Decide` carry
-//! the mark, and participants and leaders pass it on to the acceptors.
+//! `Ledger` keeps the transactions, the log and the timers. `Prepare`, `Resolve` and `Decide` carry the low-water mark,
+//! and participants and leaders forward it to the acceptors.
 //!
-//! An id is *lost* if an earlier boot reserved it and the log has no record of it: the transaction may or may not have
-//! been begun. It is *unresolved* until a leader has decided it, or a client's retry has given it an entry.
+//! A lost id (`commit/ledger/reserved.rs`) is unresolved until a leader has decided it, or a client's retry has given
+//! it an entry.
 //!
 //! In the table, F+1 is a majority of the acceptors, `resend` and `inquire` are timeouts of `Config`, and numbers in
-//! parentheses refer to the invariants below. With the option `faster`, the acceptors tell the participants themselves.
-//! The coordinator sends `Collect` to get outcomes acknowledged in batches, and `Done` is the answer.
+//! parentheses refer to the invariants below. With the option `faster`, the acceptors notify the participants directly.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | request | write *begun* (no force), `Prepare` to the participants | VOTING |
-//! | – | request with an unresolved lost id (2) | write *begun*, `Resolve` to a leader: it may be under way | RESOLVING |
-//! | VOTING | `Accepted` of F+1 acceptors | write *commit* (no force), answer the client, `Decide` to the participants (unless `faster`) | DECIDED |
-//! | VOTING, RESOLVING | `Rejected` | write *abort* (no force), answer the client, `Decide` to the participants | DECIDED |
+//! | – | request with an unresolved lost id (2) | write *begun*, `Resolve` to a leader: it may be in progress | RESOLVING |
+//! | VOTING | `Accepted` of F+1 acceptors | write *commit* (no force), respond to the client, `Decide` to the participants (unless `faster`) | DECIDED |
+//! | VOTING, RESOLVING | `Rejected` | write *abort* (no force), respond to the client, `Decide` to the participants | DECIDED |
 //! | VOTING | `resend` passed | `Prepare` again; after `vote_attempts` `Resolve` to a leader | VOTING, RESOLVING |
 //! | VOTING, RESOLVING | `Resolved` | adopt the outcome; the leader has notified the participants | DECIDED |
 //! | RESOLVING | `resend` passed | `Resolve` to the next leader | RESOLVING |
 //! | DECIDED | `inquire` passed | `Collect` | DECIDED |
 //! | DECIDED | `Done` of all | write *ended* (no force) | ENDED |
-//! | – | request with any other unrecorded id of an earlier boot | answer *abort*: it was never begun, or a leader has aborted it | – |
+//! | – | request with any other unrecorded id of an earlier boot | respond *abort*: it was never begun, or a leader has aborted it | – |
 //! | recovered | – | `Resolve` for each undecided transaction and each lost id (2) | RESOLVING |
 //!
 //! 1. No write is forced on the critical path, because the acceptors store the outcome. A crash may lose the begin
 //!    record.
 //! 2. Ids are therefore reserved in advance, `PaxosOptions::reserve` per forced write. After a crash, a leader resolves
-//!    every lost id, and aborts it if no acceptor knows it. Each such id takes an entry at the acceptors until the mark
-//!    passes it. So the oldest are resolved first, a limited number at a time, and the acceptors have room however
-//!    often the coordinator crashes. For the same reason, unresolved ids count towards the limit on transactions.
-//! 3. The mark passes a transaction when every participant has acknowledged its outcome, or when it was a lost id
-//!    and the leader found no participant, which means abort. A participant that is still in doubt below the mark can
-//!    therefore conclude that it was aborted.
+//!    every lost id, and aborts it if no acceptor knows it. Each such id takes an entry at the acceptors until the
+//!    low-water mark passes it. So the oldest are resolved first, a limited number at a time, and the acceptors have
+//!    space however often the coordinator crashes. For the same reason, unresolved ids count towards the limit on
+//!    transactions.
+//! 3. The low-water mark passes a transaction when every participant has acknowledged its outcome, or when it was a
+//!    lost id and the leader found no participant, which means abort. A participant that is still in doubt below the
+//!    mark can therefore conclude that it was aborted.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -57,11 +55,11 @@ pub struct Coordinator {
     ledger: Ledger<Voting>,
     /// This boot's reserved blocks of ids, by block number, each with the write that reserves it.
     reserved: BTreeMap<u64, IoSeq>,
-    /// The unresolved lost ids. None has an entry in the ledger. The ledger is told the oldest, which its mark must not
-    /// pass, and their number.
+    /// The unresolved lost ids. None has an entry in the ledger. The ledger is told the oldest, which its low-water
+    /// mark must not pass, and their number.
     unresolved: BTreeSet<TxnId>,
-    /// The lost ids that the mark has not passed, resolved or not, oldest first. Acceptors store a resolved id until
-    /// the mark passes it, so only the first `lost_window` of these are sent to a leader.
+    /// The lost ids that the low-water mark has not passed, resolved or not, oldest first. Acceptors store a resolved
+    /// id until the mark passes it, so only the first `lost_window` of these are sent to a leader.
     lost_above_mark: VecDeque<TxnId>,
     /// The last lost id that was sent to a leader. `None` before the first.
     last_asked: Option<TxnId>,
@@ -72,7 +70,7 @@ pub struct Coordinator {
 /// A transaction without a decision.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 struct Voting {
-    /// The work, to be sent again; none after a crash.
+    /// The work, for retransmission; none after a crash.
     branches: Vec<Branch>,
     /// The write that reserves the transaction's id.
     after: IoSeq,
@@ -85,7 +83,7 @@ struct Voting {
 }
 
 impl Coordinator {
-    /// Rebuilds the machine from its log, reserves ids, and asks about what is open.
+    /// Rebuilds the machine from its log, reserves ids, and starts to resolve undecided transactions.
     ///
     /// # Errors
     /// If the log does not contain valid records of this role.
@@ -113,7 +111,7 @@ impl Coordinator {
     /// Processes one input.
     pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
-            // After a failed write, `admit` only answers the client with `CommitError::Stopped`.
+            // After a failed write, `admit` only responds to the client with `CommitError::Stopped`.
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
             }
@@ -186,9 +184,9 @@ impl Coordinator {
             Msg::Base(Base::Inquire { txn }) if from.role == Role::Participant => self.on_inquire(from, txn, out),
             Msg::Base(Base::Forgotten { txn }) if from.role == Role::Leader => {
                 if self.unresolved.contains(&txn) || self.ledger.txn_state(txn).is_some() {
-                    // The acceptors know a mark that a crash lost here, so all ids up to `txn` are finished everywhere.
-                    // `forget_upto` restores that mark. `abandon` drops the undecided entry, if there is one, and
-                    // answers its waiting client with `CommitError::Forgotten`.
+                    // The acceptors know a low-water mark that a crash lost here, so all ids up to `txn` are finished
+                    // everywhere. `forget_upto` restores that mark. `abandon` drops the undecided entry, if there is
+                    // one, and responds to its waiting client with `CommitError::Forgotten`.
                     self.ledger.forget_upto(txn, out);
                     self.ledger.abandon(txn, out);
                     let upto: Vec<TxnId> = self.unresolved.range(..=txn).copied().collect();
@@ -250,7 +248,7 @@ impl Coordinator {
             Some((Outcome::Commit, _)) => super::misbehaved(from, &Base::Rejected { txn }.into(), out),
             _ => {
                 self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
-                // A refusal is durable at its sender, so it also acknowledges the abort.
+                // A rejection is durable at its sender, so it also acknowledges the abort.
                 self.ledger.on_done(from.node, &[txn], out);
             }
         }
@@ -290,7 +288,7 @@ impl Coordinator {
     fn on_timeout(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         // Timers are keyed by transaction id. This unused id keys the timer for outstanding acknowledgements.
         let ack_timer = self.ledger.ack_timer();
-        // Another unused id keys the timer that repeats the questions about lost ids, with the next leader.
+        // Another unused id keys the timer that retries the resolution of lost ids, with the next leader.
         let lost_timer = self.ledger.lost_timer();
         while let Some(txn) = self.ledger.timers.pop_due(now) {
             if txn == ack_timer {
@@ -347,7 +345,7 @@ impl Coordinator {
         self.ledger.timers.arm(txn, now.after(config.resend));
     }
 
-    /// Asks a leader to decide the oldest lost ids, and arms the timer that repeats the question.
+    /// Asks a leader to decide the oldest lost ids, and arms the retransmission timer.
     fn resolve_lost(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         if self.unresolved.is_empty() {
             return;
@@ -366,7 +364,7 @@ impl Coordinator {
         self.ledger.timers.arm(lost_timer, now.after(config.resend));
     }
 
-    /// Takes a lost id off the unresolved ones, so that only its entry, if it has one, holds the mark back.
+    /// Marks a lost id as resolved, so that only its entry, if it has one, holds the low-water mark back.
     fn remove_unresolved(&mut self, txn: TxnId) {
         if self.unresolved.remove(&txn) {
             self.ledger.set_unresolved(&self.unresolved);
@@ -377,7 +375,8 @@ impl Coordinator {
         }
     }
 
-    /// Drops the lost ids that the mark has passed. Acceptors drop them too, which makes room to resolve more.
+    /// Drops the lost ids that the low-water mark has passed. Acceptors drop them too, which frees capacity to resolve
+    /// more.
     fn drop_lost_below_mark(&mut self, now: Nanos, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
         if self.lost_above_mark.front().is_none_or(|txn| txn.position() >= mark) {
@@ -397,7 +396,7 @@ impl Coordinator {
         }
     }
 
-    /// How many lost ids above the mark may have been sent to a leader at a time.
+    /// How many lost ids above the low-water mark may have been sent to a leader at a time.
     fn lost_window(&self) -> usize {
         LOST_WINDOW_MAX.min(self.ledger.config.limits.transactions_max)
     }
@@ -423,7 +422,8 @@ impl Coordinator {
         let size = self.block_size();
         let after = self.ledger.reserve(block.saturating_mul(size).saturating_add(1), size, out);
         self.reserved.insert(block, after);
-        // Forget the blocks that lie wholly below the mark. A mark in an earlier boot has passed none of them.
+        // Forget the blocks that lie wholly below the low-water mark. A mark in an earlier boot has passed none of
+        // them.
         let mark = self.ledger.mark();
         if mark.incarnation == self.ledger.boot {
             let passed = mark.seq.saturating_sub(1) / size;
@@ -466,6 +466,6 @@ impl CoordinatorState for Voting {
     }
 }
 
-/// The most lost ids that are resolved ahead of the mark, or [`Limits::transactions_max`](crate::commit::Limits) if
-/// that is less. Acceptors have room for this many.
+/// The maximum number of lost ids that are resolved ahead of the low-water mark, or
+/// [`Limits::transactions_max`](crate::commit::Limits) if that is less. Acceptors have space for this many.
 const LOST_WINDOW_MAX: usize = 1_024;

@@ -1,30 +1,27 @@
 //! A leader resolves stalled transactions in its own ballot (Gray, Lamport 2006, 4.2, "the leader's phase 1"; Lamport
-//! 2001, 2.2). There may be several at once; they only delay each other.
+//! 2001, 2.2). There may be several at a time; they only delay each other.
 //!
-//! A coordinator or a participant in doubt sends `Resolve`. The leader's work on that transaction is a *run*. Each
-//! participant has its own *instance* of consensus, in which it proposes *prepared* in ballot 0; an instance without
-//! such a vote is *free*. F+1 is a majority of the acceptors. A *round* is the number of a ballot, and a *boot* is one
-//! start of this leader. The *mark* is a coordinator's low-water mark: its transactions below the mark are finished and
-//! forgotten.
+//! A coordinator or an in-doubt participant sends `Resolve`. F+1 is a majority of the acceptors. As in the paper, an
+//! instance without a vote in ballot 0 is free.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Resolve` | `Phase1a` to all acceptors, in a new round | PROMISING |
 //! | PROMISING | `Phase1b` of F+1 acceptors | chooses the outcome, `Phase2a` to all acceptors | PROPOSING |
 //! | PROPOSING | `Phase2b` of F+1 acceptors | `Decide` to the participants, `Resolved` to the coordinator | DECIDED |
-//! | PROMISING, PROPOSING | `Preempted` | notes the round, waits for its timer | same |
+//! | PROMISING, PROPOSING | `Preempted` | records the round, waits for its timer | same |
 //! | PROMISING, PROPOSING | `resend` passed, preempted | `Phase1a` in a round above | PROMISING |
-//! | PROMISING, PROPOSING | `resend` passed | resend to acceptors that have not answered | same |
+//! | PROMISING, PROPOSING | `resend` passed | resend to acceptors that have not responded | same |
 //! | PROMISING, PROPOSING | `Forgotten` | `Forgotten` to the requesters | – |
-//! | PROMISING, PROPOSING | no room for another, and no request since `resend` passed | drop the run; requesters retry | – |
+//! | PROMISING, PROPOSING | no space for another, and no request since `resend` passed | drop the resolution; requesters retry | – |
 //! | DECIDED | `Resolve` | the outcome to the sender | DECIDED |
 //!
-//! 1. The outcome chosen is that of the highest round among F+1 answers; without one it is commit if every instance was
-//!    voted *prepared* in ballot 0 by one of them, else abort. If ballot 0 chose commit, F+1 acceptors voted *prepared*
-//!    in all instances, and one of them answers.
+//! 1. The outcome chosen is that of the highest round among F+1 responses; without one it is commit if every instance
+//!    was voted *prepared* in ballot 0 by one of them, else abort. If ballot 0 chose commit, F+1 acceptors voted
+//!    *prepared* in all instances, and one of them responds.
 //! 2. A ballot proposes only once, because it includes the boot number and rounds increase within a boot. The leader
 //!    therefore needs no log.
-//! 3. The backoff grows with the round and the leader's place in the list of leaders, so that one of two rivals
+//! 3. The backoff grows with the round and the leader's position in the list of leaders, so that one of two rivals
 //!    succeeds.
 //!
 //! Deviation: from round 1 on all instances are decided as one. The paper's leader proposes *aborted* in each free
@@ -50,9 +47,9 @@ pub struct Leader {
     timers: Timers,
     marks: LowWaterMarks,
     runs: BTreeMap<TxnId, Run>,
-    /// The number of decided runs.
+    /// The number of decided resolutions.
     decided: usize,
-    /// New runs start above this round, so that ballots of evicted runs are not reused. Never decreases.
+    /// New resolutions start above this round, so that ballots of evicted resolutions are not reused. Never decreases.
     rounds_used: u32,
     is_stopped: bool,
 }
@@ -63,11 +60,11 @@ struct Run {
     /// Empty while the participants are unknown.
     participants: Vec<NodeId>,
     round: u32,
-    /// The highest round that an acceptor has promised to another leader, or 0 if no acceptor has refused this run.
+    /// The highest round that an acceptor has promised to another leader, or 0 if no acceptor has rejected this ballot.
     preempted: u32,
-    /// The sites that have asked for the outcome.
+    /// The sites that have requested the outcome.
     askers: BTreeSet<Address>,
-    /// The run has timed out since the last request, so it may be evicted.
+    /// The resolution has timed out since the last request, so it may be evicted.
     is_idle: bool,
     stage: Stage,
     since: Nanos,
@@ -80,7 +77,7 @@ enum Stage {
     Decided(Outcome),
 }
 
-/// An acceptor's answer in phase 1.
+/// An acceptor's response in phase 1.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Promise {
     /// The participants whose yes votes it has accepted in ballot 0.
@@ -187,10 +184,10 @@ impl Leader {
     /// Panics if an invariant does not hold.
     pub(super) fn check_invariants(&self) {
         let is_decided = |run: &&Run| matches!(run.stage, Stage::Decided(_));
-        assert_eq!(self.runs.values().filter(is_decided).count(), self.decided, "decided runs are counted");
+        assert_eq!(self.runs.values().filter(is_decided).count(), self.decided, "decided resolutions are counted");
         for (txn, run) in &self.runs {
             assert!(run.round > 0, "round 0 is the participants': {txn:?}");
-            assert_eq!(is_decided(&run), !self.timers.is_armed(*txn), "a run that is not over has a timer: {txn:?}");
+            assert_eq!(is_decided(&run), !self.timers.is_armed(*txn), "an undecided resolution has a timer: {txn:?}");
         }
     }
 
@@ -242,7 +239,7 @@ impl Leader {
         if self.runs.len() - self.decided >= self.config.limits.transactions_max {
             let has_room = self.evict_idle_run();
             if !has_room {
-                // The sender asks again.
+                // The sender retries.
                 return;
             }
         }
@@ -306,7 +303,8 @@ impl Leader {
         }
     }
 
-    /// Ends an undecided run that is below an acceptor's mark, and passes `Forgotten` on to the sites that asked.
+    /// Ends an undecided resolution that is below an acceptor's low-water mark, and passes `Forgotten` on to the
+    /// requesters.
     fn on_forgotten(&mut self, txn: TxnId, out: &mut Effects<Msg>) {
         if self.runs.get(&txn).is_none_or(|run| matches!(run.stage, Stage::Decided(_))) {
             return;
@@ -328,7 +326,7 @@ impl Leader {
         }
     }
 
-    /// Sends the current stage's message to the acceptors that have not answered.
+    /// Sends the current stage's message to the acceptors that have not responded.
     fn ask(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let mark = self.marks.of(txn.coordinator);
         let Some(ballot) = self.ballot(txn) else { return };
@@ -347,7 +345,7 @@ impl Leader {
             out.send(txn, Address::acceptor(*node), msg, IoSeq::NONE);
         }
 
-        // A leader waits longer the later it is in the list, so that one of two rivals gets through (invariant 3).
+        // A leader waits longer the later it is in the list, so that one of two rivals succeeds (invariant 3).
         let place = self.config.paxos.leaders.iter().position(|node| *node == self.config.node).unwrap_or(0);
         let backoff = u64::from(run.round.min(BACKOFF_FACTOR_MAX)) * (place as u64 + 1);
         self.timers.arm(txn, now.after(Nanos(self.config.resend.0.saturating_mul(backoff))));
@@ -385,7 +383,7 @@ impl Leader {
         }
     }
 
-    /// Evicts an idle run, and returns whether there was one. A later request restarts it.
+    /// Evicts an idle resolution, and returns whether there was one. A later request restarts it.
     fn evict_idle_run(&mut self) -> bool {
         let is_idle = |(_, run): &(&TxnId, &Run)| run.is_idle && !matches!(run.stage, Stage::Decided(_));
         let Some(txn) = self.runs.iter().find(is_idle).map(|(txn, _)| *txn) else { return false };

@@ -1,11 +1,4 @@
 //! The messages and ballots of Paxos Commit.
-//!
-//! Each participant has its own *instance* of consensus, and proposes *prepared* there in ballot 0. An instance without
-//! such a vote is *free*. A *leader* decides a stalled transaction in a higher ballot. The *low-water mark* tells the
-//! receiver that the coordinator's transactions below it are finished. Every message is encoded as one `Fields` record.
-//!
-//! The `digest` functions hash a state for the model checker. `OWN_KINDS` is the first message kind that is not shared
-//! with the other protocols.
 
 use bytes::{Bytes, BytesMut};
 use triune_transport::NodeId;
@@ -86,7 +79,7 @@ pub enum Msg {
     Resolved {
         txn: TxnId,
         outcome: Outcome,
-        /// All participants; empty if no acceptor ever heard of one.
+        /// All participants; empty if no acceptor knows any.
         participants: Vec<NodeId>,
     },
     /// Leader → acceptors.

@@ -14,21 +14,22 @@
 //! **Cost of a failure-free commit** until the last participant releases its locks, with each role in a separate
 //! process:
 //!
-//! | | messages | forced writes | message delays to the decision, to the last release | forced writes on the way |
+//! | | messages | forced writes | message delays to the decision, to the last release | forced writes on the critical path |
 //! |--|--|--|--|--|
 //! | classic | N `Prepare` + N(F+1) `Prepared` + (F+1) `Accepted` + N `Decide` = **N(F+3)+F+1** | N + F+1 | 3, 4 | 2 |
 //! | faster | N `Prepare` + N(F+1) `Prepared` + (N+1)(F+1) `Accepted` = **N(2F+3)+F+1** | N + F+1 | 3, 3 | 2 |
 //!
-//! The extra F+1 messages of the faster variant go to the coordinator, so that it can tell the client. Acknowledgements
-//! follow in batches ([`Base::Collect`]); reserved ids cost one forced write in [`PaxosOptions::reserve`] transactions.
-//! Gray and Lamport's counts differ, because they let some roles share a node; here all are separate.
+//! The extra F+1 messages of the faster variant go to the coordinator, so that it can notify the client.
+//! Acknowledgements follow in batches ([`Base::Collect`]); reserved ids cost one forced write in
+//! [`PaxosOptions::reserve`] transactions. Gray and Lamport's counts differ, because they let some roles share a node;
+//! here all are separate.
 //!
 //! **Survives**: any F acceptors, any coordinator, any leader while another is running; loss, delay, duplication,
 //! reordering, partition. **Blocks**: without F+1 connected acceptors, or without any leader. **Never**: a mixed
 //! outcome.
 //!
 //! Deviations from the paper: the roles of its transaction manager are two machines, a coordinator that only collects
-//! ballot 0 and a leader for ballots above; a refusal goes straight to the coordinator (it is final, see
+//! ballot 0 and a leader for ballots above; a rejection goes straight to the coordinator (it is final, see
 //! `participant`); above ballot 0 all instances are decided as one; participants are known from the start, so there is
 //! no registrar.
 //!
@@ -155,7 +156,7 @@ impl Protocol for PaxosCommit {
     }
 }
 
-/// This role never blocks, so it takes no manual decisions.
+/// This role never blocks, so it accepts no manual decisions.
 fn nothing_to_settle(txn: TxnId, out: &mut Effects<Msg>) {
     out.push(Effect::Settled { txn, result: Err(SettleError::NotHere), after: IoSeq::NONE });
 }

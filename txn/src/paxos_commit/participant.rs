@@ -1,37 +1,32 @@
 //! A participant (the paper's resource manager): proposes *prepared* in its own instance of consensus, in ballot 0, and
 //! learns what all instances chose (Gray, Lamport 2006, 4.2).
 //!
-//! `Cohort`, which the participants of all protocols share, calls the resource, writes the log and keeps each *branch*:
-//! this participant's work in one transaction. The *mark* is the coordinator's low-water mark: its transactions below
-//! the mark are finished, and every site may forget them. To *force* a record is to sync it at once, and a message's
-//! `after` names the write that must be durable before it leaves.
+//! `Cohort` calls the resource, writes the log and keeps the branches.
 //!
-//! F+1 is a majority of the acceptors, and the *active* ones are the first F+1. With the option `faster`, they report
-//! to the participants directly. A *leader* decides stalled transactions. After a crash, the coordinator has a leader
-//! decide each id that it may have used without a record. The coordinator sends `Collect` to get
-//! outcomes acknowledged in batches, and `Done` is the answer. `inquire` is a timeout of `Config`.
+//! F+1 is a majority of the acceptors, and the active ones are the first F+1. With the option `faster`, they report to
+//! the participants directly. `inquire` is a timeout of `Config`.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Prepare` | resource works | WORKING |
 //! | WORKING | resource: yes | force *prepared*, then `Prepared` to the F+1 active acceptors | PREPARED |
-//! | WORKING | resource: no, or nothing in time | force *refused*, then `Rejected` to the coordinator | finished |
+//! | WORKING | resource: no, or a timeout | force *rejected*, then `Rejected` to the coordinator | finished |
 //! | – | `Decide` abort | write *aborted* | finished |
 //! | PREPARED | `Prepare` again | `Prepared` to all acceptors | PREPARED |
-//! | PREPARED | `Decide`; faster: `Accepted` of F+1 acceptors | write the outcome, resource carries it out | finished |
+//! | PREPARED | `Decide`; faster: `Accepted` of F+1 acceptors | write the outcome, resource applies it | finished |
 //! | PREPARED | `Forgotten` | as `Decide` abort (invariant 4) | finished |
 //! | PREPARED | `inquire` passed, first | `Prepared` to all acceptors, `Inquire` to the coordinator | PREPARED |
 //! | PREPARED | `inquire` passed, later | `Resolve` to the leaders in turn, then from the start | PREPARED |
 //! | finished | `Prepare` | aborted: `Rejected` again; committed: nothing | finished |
 //! | finished | `Collect` | `Done`, when the outcome is durable | finished |
 //!
-//! 1. A participant logs either *prepared* or a refusal, and the record is durable before it is announced. A refusal
-//!    decides the outcome, because no ballot can choose *prepared* unless the participant proposed it.
-//! 2. The outcome is not forced. Acceptors and leaders can repeat it until it is acknowledged.
-//! 3. A late `Prepare` never restarts a finished transaction: its id is kept until the mark passes it, and nothing
-//!    below the mark is prepared.
-//! 4. The mark passes a transaction when every participant has acknowledged its outcome, or when a crash of the
-//!    coordinator lost it and a leader aborted it without finding a participant. A participant in doubt has not
+//! 1. A participant logs either *prepared* or a rejection, and the record is durable before it is announced. A
+//!    rejection decides the outcome, because no ballot can choose *prepared* unless the participant proposed it.
+//! 2. The outcome is not forced. Acceptors and leaders can resend it until it is acknowledged.
+//! 3. A late `Prepare` never restarts a finished transaction: its id is kept until the low-water mark passes it, and
+//!    nothing below the mark is prepared.
+//! 4. The low-water mark passes a transaction when every participant has acknowledged its outcome, or when a crash of
+//!    the coordinator lost it and a leader aborted it without finding a participant. A participant in doubt has not
 //!    acknowledged, so if the mark has passed its transaction, the outcome is abort.
 
 use std::collections::BTreeSet;
@@ -59,7 +54,7 @@ struct PaxosBranch {
     participants: Vec<NodeId>,
     /// The write of the yes vote.
     after: IoSeq,
-    /// The next site to ask: 0 is the coordinator, followed by the leaders.
+    /// The next site to query: 0 is the coordinator, followed by the leaders.
     next_site: usize,
     /// Acceptors that accepted *prepared* in all instances (faster).
     accepted: BTreeSet<NodeId>,
@@ -149,7 +144,7 @@ impl Participant {
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
                 self.cohort.on_collect(now, from, mark, &outcomes, out);
             }
-            // The mark has passed a branch that is still in doubt here, which means abort (invariant 4).
+            // The low-water mark has passed a branch that is still in doubt here, which means abort (invariant 4).
             Msg::Base(Base::Forgotten { txn }) if from.role != Role::Participant => {
                 if self.cohort.prepared_state(txn).is_some() {
                     self.cohort.learn(now, from, txn, Outcome::Abort, Urgency::Lazy, out);

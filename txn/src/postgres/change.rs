@@ -1,7 +1,8 @@
-//! Renders the change of a tracked row to calls: a `DEL` for each cache key, and then the records. It does no I/O.
+//! Change data capture (CDC): renders a row change in a tracked table as calls: a `DEL` for each cache key, and then
+//! the records. It does no I/O.
 //!
-//! The trigger stores only what it alone knows, so the application's transaction does not pay for an envelope. The
-//! same row always gives the same bytes: every time in a record is that of the commit.
+//! The trigger stores only what it alone knows, so the application's transaction does not pay for an envelope. The same
+//! row always gives the same bytes: every timestamp in a record is that of the commit.
 //!
 //! | format | key | value | a delete |
 //! |---|---|---|---|
@@ -16,18 +17,18 @@ use serde_json::value::RawValue;
 
 use crate::source::Call;
 
-/// Where a row of `triune.calls` stands among all others.
+/// The position of a row of `triune.calls` in commit order.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Origin {
     pub(super) txn: i64,
     pub(super) n: i64,
     pub(super) seq: i64,
-    /// Microseconds since 1970.
+    /// Unix time in microseconds.
     pub(super) committed_us: i64,
 }
 
 impl Origin {
-    /// Makes a call of this row. A record gets the time of the commit.
+    /// Creates a call for this row. A record gets the commit timestamp.
     pub(super) fn call(self, db: u8, mut args: Vec<Bytes>, invalidates: bool) -> Call {
         if args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"MQ.PRODUCE")) {
             args.extend([Bytes::from_static(b"TIMESTAMP"), Bytes::from((self.committed_us / 1_000).to_string())]);

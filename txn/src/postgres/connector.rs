@@ -20,7 +20,7 @@ use super::passfile;
 use super::tls::Tls;
 use crate::url::{self, Options, UrlError, positive};
 
-/// Opens connections to a primary. Parse it from a URL or from `key=value` pairs, as libpq takes them.
+/// Opens connections to a primary. Parse it from a URL or from `key=value` pairs, as libpq accepts them.
 ///
 /// ```
 /// let url = "postgres://triune:secret@db1,db2:6432/shop?sslmode=verify-full&sslrootcert=/etc/db/ca.pem";
@@ -33,7 +33,7 @@ use crate::url::{self, Options, UrlError, positive};
 /// defaults to `~/.pgpass`. Files are read for each connection. The book's page on SQL sources lists all options.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Connector {
-    /// The settings without the hosts. The driver's own loop over them would wait forever at one that stays silent.
+    /// The settings without the hosts. The driver's own loop over them would wait forever at an unresponsive one.
     config: Config,
     hosts: Vec<(String, u16)>,
     tls: Tls,
@@ -87,7 +87,7 @@ impl Connector {
                     }
                     Ok(_) => {}
                     Err(error) => {
-                        return tracing::debug!(error = %Error::from(error), "a connection to PostgreSQL ended");
+                        return tracing::debug!(error = %Error::from(error), "a connection to PostgreSQL was closed");
                     }
                 }
             }
@@ -166,7 +166,7 @@ impl fmt::Debug for Connector {
     }
 }
 
-/// One connection. Dropping it closes the socket at once, even while a statement runs.
+/// One connection. Dropping it closes the socket immediately, even while a statement runs.
 #[derive(Debug)]
 pub struct Session {
     client: Client,
@@ -200,7 +200,7 @@ impl Session {
         self.in_time(self.client.batch_execute(statements)).await
     }
 
-    /// Whether the connection is known to have ended.
+    /// Whether the connection is known to be closed.
     pub(super) fn is_closed(&self) -> bool {
         self.client.is_closed()
     }
@@ -234,30 +234,30 @@ impl Drop for Session {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
 pub enum Error {
-    /// No host is a primary that accepts the login. Try again; if one has denied the login, correct it first.
+    /// No host is a primary that accepts the login. Retry; if one has denied the login, correct it first.
     #[error("cannot connect to a primary: {reasons}")]
     Connect { reasons: String, is_denied: bool },
     /// The file of passwords or of certificates is unusable. Correct it.
     #[error("{0}")]
     File(String),
-    /// The server answered with an error. `code` is its SQLSTATE.
+    /// The server returned an error. `code` is its SQLSTATE.
     #[error("{message} (SQLSTATE {code})")]
     Server { code: String, message: String },
-    /// The connection broke, or a reply was not understood. Connect again.
+    /// The connection broke, or a reply was not understood. Reconnect.
     #[error("{0}")]
     Driver(String),
-    /// The server was silent for this long. Connect again.
+    /// The server did not respond within this time. Reconnect.
     #[error("no reply within {} s", .0.as_secs())]
     TimedOut(Duration),
 }
 
 impl Error {
-    /// The SQLSTATE, if the server answered a statement with an error.
+    /// The SQLSTATE, if the server returned an error.
     pub fn code(&self) -> Option<&str> {
         if let Self::Server { code, .. } = self { Some(code) } else { None }
     }
 
-    /// Whether the server refused the login, or a statement for lack of a right.
+    /// Whether the server rejected the login, or a statement for lack of a privilege.
     pub fn is_denied(&self) -> bool {
         match self {
             Self::Connect { is_denied, .. } => *is_denied,
@@ -366,7 +366,7 @@ mod tests {
             ("target_session_attrs=standby", "only a primary"),
             ("connect_timeout=0", "connect_timeout must be a positive integer"),
             ("port=1,2", "one for each host"),
-            ("sslcert=client.pem", "an option is unknown"),
+            ("sslcert=client.pem", "unknown option"),
         ] {
             let error = format!("postgres://db/shop?{option}").parse::<Connector>().unwrap_err();
             assert!(error.to_string().contains(message), "{option}: {error}");

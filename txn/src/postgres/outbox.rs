@@ -1,9 +1,5 @@
 //! Reads the outbox of a PostgreSQL database. Each statement runs one function of `migration/reader.sql`.
 //!
-//! The *outbox* is the set of tables in which committed transactions leave commands for Triune. Triune's reader calls
-//! `read` for the first of them, applies these as one numbered batch, and calls `settle` to remove them. The *mark* is
-//! the row with the number of the last settled batch, and with the cluster that reads the outbox.
-//!
 //! The database returns rows. `change.rs` renders those of tracked tables, and `parts.rs` makes a page of them.
 
 use async_trait::async_trait;
@@ -28,7 +24,7 @@ pub const MIGRATION: &str = concat!(
     include_str!("migration/upgrade.sql"),
 );
 
-/// The [`Outbox`] of a database that has run [`MIGRATION`]. Its role needs the right `source` of `triune.allow`.
+/// The [`Outbox`] of a database that has run [`MIGRATION`]. Its role needs the permission `source` of `triune.allow`.
 #[derive(Debug)]
 pub struct PostgresOutbox {
     connector: Connector,
@@ -45,7 +41,7 @@ impl PostgresOutbox {
 
     /// Returns the last row of the result, and the rows before it.
     async fn query(&mut self, statement: &str, values: &Values<'_>) -> Result<(Row, Vec<Row>), Error> {
-        // Only a call that succeeds puts the connection back. After any other, the primary may be another host.
+        // Only a call that succeeds keeps the connection for reuse. After any other, the primary may be another host.
         let connection = match self.connection.take().filter(|connection| !connection.session.is_closed()) {
             Some(connection) => connection,
             None => Connection::open(&self.connector).await.map_err(classify)?,
@@ -253,8 +249,8 @@ fn invalidation(row: &Row) -> Result<Call, Error> {
     Ok(Call { db: database(row)?, args, invalidates: true, number: 0 })
 }
 
-/// Only an edit by hand makes a number out of range. `u8::MAX` is no valid database, so the transaction is rejected and
-/// the source goes on.
+/// Only a manual edit puts a number out of range. `u8::MAX` is no valid database, so the transaction is rejected and
+/// the source continues.
 fn database(row: &Row) -> Result<u8, Error> {
     Ok(get::<Option<i16>>(row, "db")?.unwrap_or(0).try_into().unwrap_or(u8::MAX))
 }

@@ -1,7 +1,7 @@
-//! Cuts the rows that `triune.read` returns into parts, and the parts into a page. It does no I/O.
+//! Splits the rows that `triune.read` returns into parts, and assembles the parts into a page. It does no I/O.
 //!
-//! A *part* is a run of one transaction's rows that fits into an entry of Triune's log. The reader treats it as a
-//! transaction, and recognizes one that it has applied by its id, which names its last row. So the same rows must
+//! A part holds as many consecutive rows of one transaction as fit into an entry of Triune's log. The reader treats it
+//! as a transaction, and recognizes one that it has applied by its id, which names its last row. So the same rows must
 //! always give the same parts, whatever else is in the page and whatever its limits are.
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ pub(super) struct Row {
     pub(super) calls: Vec<Call>,
 }
 
-/// The first rows of all that wait in one snapshot.
+/// The first pending rows of one snapshot.
 #[derive(Clone, Debug)]
 pub(super) struct Prefix {
     pub(super) rows: Vec<Row>,
@@ -38,7 +38,7 @@ impl Prefix {
         let mut unordered = Vec::new();
         let mut transactions = self.rows.chunk_by(Row::shares_transaction).peekable();
         while let Some(rows) = transactions.next() {
-            // Any subject may come again among the rows that were not read.
+            // Any subject may recur among the rows that were not read.
             let has_more = self.is_cut && transactions.peek().is_none();
             let mut seen = BTreeSet::new();
             if rows.iter().filter_map(|row| row.subject).any(|subject| has_more || !seen.insert(subject)) {

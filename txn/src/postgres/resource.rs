@@ -1,18 +1,17 @@
 //! PostgreSQL as a participant of atomic commit, through `PREPARE TRANSACTION`.
 //!
-//! The driver calls it as a participant's `Resource`. A *branch* is this database's work in one transaction. Its *redo*
-//! is what the participant logs with its yes vote and hands back after a crash; here that is an `Evidence`.
+//! The driver calls it as a participant's `Resource`. Its redo data is an `Evidence`.
 //!
-//! A reply of the server says less than it seems to:
+//! The server's responses are ambiguous:
 //!
 //! | sent | reply | means | so |
 //! |---|---|---|---|
 //! | `PREPARE` | success | prepared, or that no transaction was open; only the command tag differs | check before that ours is open |
 //! | `PREPARE` | success, after the wait for a standby was cancelled | a failover can lose it | roll back, vote no |
 //! | `PREPARE` | an error, and the session lives | rolled back | vote no |
-//! | `PREPARE` | nothing, or the session ends | the session may still be preparing | end it, roll back, vote no |
-//! | `COMMIT PREPARED` | does not exist | finished either way, or never on this server | ask about its xid |
-//! | `COMMIT PREPARED` | busy, nothing, or any other error | unknown | the driver repeats it |
+//! | `PREPARE` | nothing, or the session ends | the session may still be preparing | terminate it, roll back, vote no |
+//! | `COMMIT PREPARED` | does not exist | finished either way, or never on this server | query the status of its xid |
+//! | `COMMIT PREPARED` | busy, nothing, or any other error | unknown | the driver retries it |
 //!
 //! `ROLLBACK PREPARED` is treated like `COMMIT PREPARED`.
 
@@ -37,8 +36,8 @@ use crate::driver::{Promise, Resource, ResourceError};
 /// synchronous standby. The statements run with the connector's role, so coordinators must be trusted with it. They
 /// must not end the transaction, use `NOTIFY` or temporary tables, or change the session: use `SET LOCAL`.
 ///
-/// If somebody else has finished a branch the other way, or a failover may have lost it, applying the outcome keeps
-/// failing with a message that says so. Repair the data, then call [`Self::forget`].
+/// If another session has finished a branch with the opposite outcome, or a failover may have lost it, applying the
+/// outcome keeps failing with a message that says so. Repair the data, then call [`Self::forget`].
 ///
 /// `examples/bank.rs` uses it with three protocols.
 #[derive(Debug)]
@@ -81,9 +80,9 @@ enum Fate {
 impl PostgresResource {
     /// Creates a resource that connects when it is first used.
     ///
-    /// `name` marks its prepared transactions in `pg_prepared_xacts`. It must stay the same across restarts, and differ
-    /// from that of every other participant on the server: at startup, a participant rolls back all of its name that
-    /// its log does not have.
+    /// `name` identifies its prepared transactions in `pg_prepared_xacts`. It must stay the same across restarts, and
+    /// differ from that of every other participant on the server: at startup, a participant rolls back all of its name
+    /// that its log does not have.
     ///
     /// # Panics
     /// Unless `name` has 1 to 100 ASCII letters, digits, `_` or `-`. It becomes part of SQL statements.
@@ -151,7 +150,7 @@ impl PostgresResource {
         Ok(row.try_get::<_, Option<String>>(2)?.map(|xid| Evidence { xid, system, timeline, is_replicated }))
     }
 
-    /// Rolls the branch back, and tries until it succeeds. After a no vote, nothing else would try again.
+    /// Rolls the branch back, and retries until it succeeds. After a no vote, nothing else would retry.
     async fn withdraw(&self, txn: TxnId) {
         while let Err(error) = self.abort(txn).await {
             tracing::warn!(%txn, %error, "cannot yet roll back a branch that may be prepared");
@@ -159,8 +158,8 @@ impl PostgresResource {
         }
     }
 
-    /// Ends the sessions that may still send or run a `PREPARE` of the branch, or with `None` of any branch of ours.
-    /// It finds them by the advisory lock that `work` takes.
+    /// Terminates the sessions that may still send or run a `PREPARE` of the branch, or with `None` of any branch of
+    /// ours. It finds them by the advisory lock that `work` takes.
     async fn end_sessions(&self, session: &Session, txn: Option<TxnId>) -> Result<(), Error> {
         // The locks of a prepared transaction have no pid.
         let terminate = "SELECT pg_terminate_backend(pid) FROM pg_locks
@@ -173,7 +172,7 @@ impl PostgresResource {
         Ok(())
     }
 
-    /// Commits or rolls back the prepared transaction of `txn`. It is safe to repeat.
+    /// Commits or rolls back the prepared transaction of `txn`. It is idempotent.
     async fn finish(&self, txn: TxnId, outcome: Outcome) -> Result<(), ResourceError> {
         let session = self.take_session().await?;
         let id = self.id(txn);
@@ -190,7 +189,7 @@ impl PostgresResource {
             (Err(error), Some(evidence)) if error.code() == Some(UNDEFINED_OBJECT) => {
                 match fate(&session, &evidence).await? {
                     Fate::Finished(other) if other != outcome => {
-                        return Err(failed(format!("somebody else finished {id} with {other:?}; {REPAIR}")));
+                        return Err(failed(format!("another session finished {id} with {other:?}; {REPAIR}")));
                     }
                     Fate::Lost if outcome == Outcome::Commit => return Err(failed(format!("{id} {LOST}; {REPAIR}"))),
                     // An earlier attempt has finished the branch here, but a standby may not have that yet. A failover
@@ -296,7 +295,7 @@ impl Resource for PostgresResource {
     }
 }
 
-/// Asks the server what became of a branch that is not in `pg_prepared_xacts`.
+/// Queries the status of a branch that is not in `pg_prepared_xacts`.
 async fn fate(session: &Session, evidence: &Evidence) -> Result<Fate, Error> {
     // `pg_xact_status` fails for an xid that has not been issued.
     let ask = format!(
@@ -309,7 +308,7 @@ async fn fate(session: &Session, evidence: &Evidence) -> Result<Fate, Error> {
         Some("committed") if is_our_xid => Fate::Finished(Outcome::Commit),
         Some("aborted") if is_our_xid => Fate::Finished(Outcome::Abort),
         None if is_our_xid => Fate::Forgotten,
-        // If it is "in progress" but not listed, it is either being finished or another transaction. Ask again.
+        // If it is "in progress" but not listed, it is either being finished or another transaction. Retry.
         Some("in progress") if is_our_xid => return Err(Error::Driver("another session is finishing it".into())),
         _ => Fate::Lost,
     })

@@ -1,18 +1,14 @@
 //! A source's position in Triune, and whether its database agrees.
 //!
-//! A *source* is a SQL database whose transactions leave calls for Triune in outbox tables. Its *reader* applies them
-//! in numbered batches, and then deletes their rows and advances the mark. Triune *keeps* the transaction ids of recent
-//! batches, so that it can delete rows again that a failover or a restore has brought back.
-//!
-//! The *cursor* is the replicated number of the last applied batch. The *mark* is the database's own copy of that
-//! number. The reader compares them in each round, and stops the source at a [`Conflict`].
+//! The reader compares the replicated [`Cursor`] with the database's [`OutboxPosition`] in each round, and stops the
+//! source on a [`Conflict`]. It claims a database by writing the cursor's `owner` into the outbox position.
 //!
 //! ```text
-//! absent ─ start ─▶ running ─ stop ─▶ stopped ─ an operator resumes ─▶ resumed ─ start, adopting the mark ─▶ running
+//! absent ─ start ─▶ running ─ stop ─▶ stopped ─ an operator resumes ─▶ resumed ─ start, adopt position ─▶ running
 //! ```
 //!
-//! A *call* is a row that describes an operation on one of Triune's stores. The reader *claims* a database by writing
-//! the cursor's `owner` into its mark.
+//! The transaction ids of recent batches are retained, so that rows which reappear after a failover or a restore can be
+//! deleted again.
 
 use prost::Message;
 
@@ -21,15 +17,16 @@ use super::outbox::OutboxPosition;
 /// The replicated position of one source.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
-    /// The cluster and the source's name, as they appear in the database's mark. A backup carries it to a new cluster.
+    /// The cluster and the source's name, as they appear in the database's position. A backup carries it to a new
+    /// cluster.
     pub owner: String,
     /// The number of the last batch.
     pub batch: u64,
-    /// The ids of all batches after this one are kept. A database with a lower mark may have rows that were applied but
-    /// can no longer be recognized.
+    /// The ids of all batches after this one are kept. A database with a lower position may have rows that were applied
+    /// but can no longer be recognized.
     pub floor: u64,
-    /// A mark that an operator has accepted, although it proves nothing. The outbox rows of all kept ids are deleted
-    /// from any database that shows it. It is cleared when `floor` next rises, because ids are then forgotten.
+    /// A position that an operator has accepted, although it proves nothing. The outbox rows of all kept ids are
+    /// deleted from any database that shows it. It is cleared when `floor` next rises, because ids are then forgotten.
     pub adopted: Option<OutboxPosition>,
     /// Whether readers may add batches.
     pub state: CursorState,
@@ -37,8 +34,8 @@ pub struct Cursor {
     pub applied: u64,
     /// How many transactions were rejected so far.
     pub rejected: u64,
-    /// This cursor's mark before it took over `adopted`. A database that shows `adopted` repeats its history from here
-    /// on. It is cleared together with `adopted`.
+    /// This cursor's position before it took over `adopted`. A database that shows `adopted` replays its history from
+    /// here on. It is cleared together with `adopted`.
     pub rewind: Option<OutboxPosition>,
     /// Whether a reader has ever started the source. A source that stops at its first round has a cursor without it.
     pub was_started: bool,
@@ -108,7 +105,7 @@ pub(super) struct CursorRow {
 }
 
 impl Cursor {
-    /// Returns the mark that the reader writes when it deletes the rows of all applied batches.
+    /// Returns the position that the reader writes when it deletes the rows of all applied batches.
     pub(super) fn position(&self) -> OutboxPosition {
         OutboxPosition { cluster: Some(self.owner.clone()), batch: self.batch }
     }
@@ -136,12 +133,13 @@ impl Cursor {
         CursorRow::from(self.clone()).encode_to_vec()
     }
 
-    /// Whether the cursor has accepted this mark without proof.
+    /// Whether the cursor has accepted this position without proof.
     pub(super) fn has_adopted(&self, position: &OutboxPosition) -> bool {
         self.adopted.as_ref() == Some(position) || self.takes_over(position)
     }
 
-    /// Whether the mark is the old cluster's, after a promotion. That may still run, and move the mark at any time.
+    /// Whether the position is the old cluster's, after a promotion. That may still run, and move the position at any
+    /// time.
     pub(super) fn takes_over(&self, position: &OutboxPosition) -> bool {
         let follows = |adopted: &OutboxPosition| {
             adopted.cluster == position.cluster && (adopted.batch..self.batch).contains(&position.batch)
@@ -149,15 +147,16 @@ impl Cursor {
         self.lineage == Lineage::Promoted && self.adopted.as_ref().is_some_and(follows)
     }
 
-    /// Whether a promoted cluster may adopt this mark by itself: the old cluster has written it, and it loses nothing.
+    /// Whether a promoted cluster may adopt this position by itself: the old cluster has written it, and it loses
+    /// nothing.
     pub(super) fn may_inherit(&self, position: &OutboxPosition) -> bool {
         self.lineage == Lineage::Promoted && matches!(self.settled_until(position), Ok(_) | Err(Conflict::Ahead { .. }))
     }
 
-    /// Returns the batch after which a database with this mark may still have rows.
+    /// Returns the batch after which a database with this position may still have rows.
     pub(super) fn settled_until(&self, position: &OutboxPosition) -> Result<u64, Conflict> {
         match &position.cluster {
-            // An adopted mark says nothing about what was deleted. Batch 0 makes the caller delete the rows of all
+            // An adopted position says nothing about what was deleted. Batch 0 makes the caller delete the rows of all
             // kept ids.
             _ if self.has_adopted(position) => Ok(0),
             Some(other) if *other != self.owner => Err(Conflict::Foreign { other: other.clone() }),
@@ -205,7 +204,7 @@ impl From<CursorRow> for Cursor {
     }
 }
 
-/// Why a mark and a cursor do not fit together. Each text says what resuming the source would mean.
+/// Why an outbox position conflicts with the cursor. Each message explains the effect of resuming the source.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Conflict {
     #[error(
@@ -232,13 +231,13 @@ pub(super) enum Conflict {
     Ahead { position: u64, cursor: u64 },
     #[error(
         "the database is at batch {position}, but this cluster remembers only the transactions after batch {floor}; \
-         it is an old backup or another database, and what waits in it may have been applied before"
+         it is an old backup or another database, and its pending calls may have been applied before"
     )]
     Behind { position: u64, floor: u64 },
 }
 
 impl Conflict {
-    /// Compares a database's mark with the cursor, for the reader that calls itself `owner`.
+    /// Compares a database's position with the cursor, for the reader that calls itself `owner`.
     pub(super) fn find(owner: &str, cursor: Option<&Cursor>, position: &OutboxPosition) -> Option<Self> {
         match (cursor, &position.cluster) {
             (None, None) if position.batch == 0 => None,

@@ -1,24 +1,27 @@
-//! Applies what the transactions of a SQL database name: exactly once, together, and in commit order.
+//! Transactional outbox and change data capture (CDC): applies the commands that SQL transactions record, exactly once,
+//! atomically and in commit order.
 //!
-//! A SQL transaction writes its *calls* into an [`Outbox`], so they are committed with its rows. A row stays there
-//! until Triune has applied it. A *source* is one such database, and its *reader* moves the calls in numbered batches:
+//! A SQL transaction writes its [`Call`]s into an [`Outbox`], so they are committed with its rows. A row stays there
+//! until Triune has applied it. A source is one such database, and its reader moves the calls in numbered batches. The
+//! database's [`OutboxPosition`] tracks the replicated [`Cursor`]:
 //!
 //! ```text
 //!  database                              reader                     group 0
-//!  mark m, transactions by seq ─ read ──▶       ─ view ───────────▶ cursor n, ids of recent batches
+//!  position m, pending rows ──── read ──▶       ─ view ───────────▶ cursor n, ids of recent batches
 //!                                         m = n ─ one entry ──────▶ if the cursor is n: the effects, the ids, n + 1
-//!  delete the ids, set the mark ◀─ settle ─ m < n
+//!  delete the ids, set position ◀─ settle ─ m < n
 //! ```
-//! 1. A batch and its effects are one commit, whose guard is "the cursor is *n*". Its page showed the mark *n*.
-//! 2. The mark becomes *n* only in a SQL transaction that deletes the ids of all batches since the old mark.
-//! 3. So a page with the mark *n* has nothing of the batches up to *n*, and no transaction is applied twice. This needs
-//!    no leader and no clock: two readers only waste work.
-//! 4. A failover or a restore takes the mark back together with the rows. The kept ids then delete those rows again.
-//! 5. Where the mark and the cursor do not prove all this, the source stops until an operator resumes it.
-//! 6. A cluster that was restored from a backup has the database repeat its history from the backup's cursor on.
-//!    It waits for an operator first, unless it is a promoted standby, which takes the database over by itself.
-//! 7. A cluster on a copy of another's disks cannot be told from it by any number. So a reader of a cluster that has
-//!    just started probes the database first, and a running original answers. Only this depends on a clock.
+//! 1. A batch and its effects are one commit, whose guard is "the cursor is *n*". Its page showed the position *n*.
+//! 2. The position becomes *n* only in a SQL transaction that deletes the ids of all batches since the old position.
+//! 3. So a page with the position *n* has nothing of the batches up to *n*, and no transaction is applied twice. This
+//!    needs no leader and no clock: two readers only waste work.
+//! 4. A failover or a restore rolls the position back together with the rows. The kept ids then delete those rows
+//!    again.
+//! 5. Where the position and the cursor do not prove all this, the source stops until an operator resumes it.
+//! 6. A cluster that was restored from a backup has the database replay its history from the backup's cursor on. It
+//!    waits for an operator first, unless it is a promoted standby, which takes the database over by itself.
+//! 7. A cluster on a copy of another's disks cannot be distinguished from it by any number. So a reader of a cluster
+//!    that has just started probes the database first, and a running original responds. Only this depends on a clock.
 //!
 //! This is the transactional outbox (Richardson, *Microservices Patterns*, section 3.3.7) with a polling publisher. The
 //! consumer's record of what it has seen is in the same commit as the effects, so the consumer sees no duplicates.

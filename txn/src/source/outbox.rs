@@ -1,8 +1,7 @@
-//! The database's side of a source: the tables in which committed calls wait, as a round sees them.
+//! The database side of a source: the outbox tables, which hold committed calls until they are applied.
 //!
-//! A *source* is a SQL database whose transactions record *calls*, which are commands for Triune, in outbox tables. In
-//! each *round*, its reader reads a *page* of waiting transactions, applies them as one numbered *batch*, and *settles*
-//! it: the rows are deleted, and the database's *mark* is set to the batch's number.
+//! In each round, the reader reads a [`Page`] of pending transactions, applies them as one numbered batch, and then
+//! removes them with [`Outbox::settle`].
 
 use std::fmt;
 use std::time::Duration;
@@ -12,18 +11,18 @@ use bytes::Bytes;
 
 /// The outbox tables of one database.
 ///
-/// Each call must fail in time if the database is silent. After an error, and after a call that was cancelled, the next
-/// call connects again.
+/// Each call must time out if the database does not respond. After an error, and after a call that was cancelled, the
+/// next call reconnects.
 #[async_trait]
 pub trait Outbox: Send {
-    /// Reads the mark and the first transactions by `seq`, in one snapshot of the primary. It removes no call.
+    /// Reads the position and the first transactions by `seq`, in one snapshot of the primary. It removes no call.
     ///
     /// The page is a prefix of all that the snapshot sees, and has whole [`Waiting`]s only: at most `transactions_max`,
     /// whose arguments have at most `bytes_max` bytes in all. The first transaction is returned whatever its size.
     async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error>;
 
-    /// In one durable SQL transaction: locks the mark and, if it equals `from`, carries out `settlement`, clears the
-    /// clone probe, and sets the mark to `to`. Returns whether it did.
+    /// Acknowledges finished batches. In one durable SQL transaction: locks the position and, if it equals `from`,
+    /// applies `settlement`, clears the clone probe, and sets the position to `to`. Returns whether it did.
     ///
     /// Ids that are not in the outbox are skipped. A settlement can have 100,000 ids.
     async fn settle(
@@ -33,21 +32,21 @@ pub trait Outbox: Send {
         settlement: &Settlement,
     ) -> Result<bool, Error>;
 
-    /// Asks whether another reader serves the outbox: pages have [`Page::is_probed`] until the next settlement.
+    /// Checks whether another reader serves the outbox: pages have [`Page::is_probed`] until the next settlement.
     async fn probe(&mut self) -> Result<(), Error>;
 
-    /// Counts what waits and what was rejected. It writes nothing.
+    /// Counts the pending and the rejected transactions. It writes nothing.
     async fn backlog(&mut self) -> Result<Backlog, Error>;
 
-    /// Puts what was rejected back into the outbox, before all that waits. Returns the number of transactions.
+    /// Requeues the rejected transactions ahead of all pending ones. Returns the number of transactions.
     async fn retry(&mut self) -> Result<u64, Error>;
 
-    /// Returns the invalidations of waiting transactions, which stay in the outbox. It writes nothing.
+    /// Returns the invalidations of pending transactions, which stay in the outbox. It writes nothing.
     ///
-    /// With the bookmark of an earlier answer, it leaves out what was returned up to that answer.
+    /// With the bookmark of an earlier response, it leaves out what was returned up to that response.
     async fn invalidations(&mut self, bookmark: Option<&str>) -> Result<Invalidations, Error>;
 
-    /// Removes some of the history that exceeds `keep`, and returns space. Returns whether more is left to do.
+    /// Removes some of the history that exceeds `keep`, and reclaims space. Returns whether more is left to do.
     async fn maintain(&mut self, keep: Retention) -> Result<bool, Error>;
 
     /// Records the next chunk of rows of each table whose backfill runs. Returns whether more is left to do.
@@ -69,7 +68,7 @@ impl fmt::Display for TxnId {
     }
 }
 
-/// One effect that a transaction names.
+/// One command that a SQL transaction records for Triune.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Call {
     /// The cache's database. Only Redis commands use it.
@@ -82,7 +81,7 @@ pub struct Call {
     pub number: i64,
 }
 
-/// How far the database has been cleaned, and for whom: the row of `triune.state`. The default is a new database's.
+/// The last settled batch and the owner of the outbox: the row of `triune.state`. The default is a new database's.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct OutboxPosition {
     /// The reader that owns the outbox, as text that only Triune interprets. `None` until one has claimed it.
@@ -98,7 +97,8 @@ pub struct OutboxPosition {
 pub struct Waiting {
     /// The transaction's id, which stays the same after a failover or a restore.
     pub id: TxnId,
-    /// The number that the transaction drew at its commit. A higher one can become visible before a lower one.
+    /// The sequence number that the transaction was assigned at commit. A higher one can become visible before a lower
+    /// one.
     ///
     /// It can repeat: the parts of a transaction share it, and so can transactions that commit at the same time.
     pub seq: u64,
@@ -109,28 +109,30 @@ pub struct Waiting {
 /// What one snapshot of the database shows.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Page {
-    /// The mark in that snapshot.
+    /// The position in that snapshot.
     pub position: OutboxPosition,
-    /// The waiting transactions, in the order of `seq`.
+    /// The pending transactions, in the order of `seq`.
     pub transactions: Vec<Waiting>,
-    /// If a limit cut the page short, the highest `seq` in the snapshot. `None` promises that the page has everything.
+    /// If a limit truncated the page, the highest `seq` in the snapshot. `None` guarantees that the page has
+    /// everything.
     pub more_until: Option<u64>,
     /// Whether a reader has written a clone probe since the last settlement.
     pub is_probed: bool,
 }
 
-/// What became of the transactions of some batches.
+/// The outcomes of the transactions in some batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Settlement {
-    /// The transactions that took effect. They leave the outbox for the history.
+    /// The transactions that took effect. They move from the outbox to the history.
     pub applied: Vec<TxnId>,
-    /// The transactions that were refused, with the reasons. They move to the table of rejections.
+    /// The transactions that were rejected, with the reasons. They move to the dead-letter table.
     pub rejected: Vec<(TxnId, String)>,
-    /// The calls of `applied` that failed while they ran. They are copied to the table of rejections.
+    /// The calls of `applied` that failed while they ran. They are copied to the dead-letter table.
     pub failed: Vec<FailedCall>,
-    /// The mark that the cursor had before it adopted the outbox. Later pages repeat the history after that mark.
+    /// The position that the cursor had before it adopted the outbox. Later pages replay the history after that
+    /// position.
     pub rewind: Option<OutboxPosition>,
-    /// Whether any mark of the expected cluster will do, whatever its batch. A busy reader could otherwise keep the
+    /// Whether any position of the expected cluster will do, whatever its batch. A busy reader could otherwise keep the
     /// outbox from the cluster that replaces its own.
     pub takes_over: bool,
 }
@@ -151,9 +153,9 @@ pub struct FailedCall {
 pub struct Invalidations {
     /// One `DEL` for each key.
     pub calls: Vec<Call>,
-    /// Where the next request goes on, as text that only the outbox interprets.
+    /// Where the next request continues, as text that only the outbox interprets.
     pub bookmark: Option<String>,
-    /// Whether a limit cut the answer short.
+    /// Whether a limit truncated the result.
     pub has_more: bool,
 }
 
@@ -166,16 +168,16 @@ pub struct Retention {
     pub bytes: u64,
 }
 
-/// What an operator wants to know about an outbox.
+/// The statistics of an outbox.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Backlog {
-    /// The number of transactions that wait.
+    /// The number of pending transactions.
     #[prost(uint64, tag = "1")]
     pub transactions: u64,
-    /// The age of the oldest waiting transaction by the database's clock, or 0 if there is none.
+    /// The age of the oldest pending transaction by the database's clock, or 0 if there is none.
     #[prost(uint64, tag = "2")]
     pub oldest_ms: u64,
-    /// The number of transactions in the table of rejections.
+    /// The number of transactions in the dead-letter table.
     #[prost(uint64, tag = "3")]
     pub rejected: u64,
     /// Why the changes of a tracked table are not recorded as they should be, if there is such a table.
@@ -183,17 +185,17 @@ pub struct Backlog {
     pub tracking_failure: Option<String>,
 }
 
-/// Why a call to the database failed. A source tries again in every case. No text may contain a password.
+/// Why a call to the database failed. A source retries in every case. No text may contain a password.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No primary answered, or the connection broke. A write may have been committed.
+    /// No primary responded, or the connection broke. A write may have been committed.
     #[error("the database is unavailable: {0}")]
     Unavailable(String),
     /// The outbox tables are missing, or are not those of this version. An operator must run the migration.
     #[error("the database has no usable outbox: {0}; run the migration that `triune source sql` prints")]
     NotInstalled(String),
-    /// The database refused the login or a statement. An operator must correct the URL or grant the right.
+    /// The database rejected the login or a statement. An operator must correct the URL or grant the permission.
     #[error("the database denied access: {0}; check the source's URL, and that triune.allow(ROLE, 'source') was run")]
     Denied(String),
 }

@@ -8,7 +8,7 @@
 //!                ├─ the position is behind ─▶ flush ─▶ settle
 //!                ├─ probed ─▶ write an empty batch ─▶ settle
 //!                └─ commit ─┬─ applied ─▶ settle
-//!                     ▲     └─ refused ─┬─ one transaction ─▶ reject ─▶ settle
+//!                     ▲     └─ rejected ┬─ one transaction ─▶ reject ─▶ settle
 //!                     └─── first half ──┘
 //! ```
 //! A round may fail or be dropped at any `await`, whether that call took effect or not. The next one starts from the
@@ -28,9 +28,9 @@ pub(super) struct Reader {
     /// The cluster's id and the source's name. The outbox position carries this text, to show who reads it.
     owner: String,
     limits: Limits,
-    /// The most transactions in the next batch. A refusal halves it, and a batch doubles it.
+    /// The maximum number of transactions in the next batch. A rejection halves it, and a batch doubles it.
     window: usize,
-    /// The cursor that the previous view showed. It tells a real conflict from a race with another reader.
+    /// The cursor that the previous view showed. It distinguishes a real conflict from a race with another reader.
     previous: Option<View>,
     /// The last position that was known to equal the cursor.
     settled: Option<OutboxPosition>,
@@ -48,8 +48,8 @@ pub(super) struct Reader {
 ///
 /// A cluster on a copy of another's disks has the same id and cursor, and would take transactions away from it. So a
 /// reader changes no row until it has passed this check. It writes a probe to the database, and waits. A running
-/// original answers with an empty batch, which puts the outbox ahead of the clone's cursor and so stops the clone.
-/// An original that does not answer in time is not protected.
+/// original responds with an empty batch, which puts the outbox ahead of the clone's cursor and so stops the clone. An
+/// original that does not respond in time is not protected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum CloneCheck {
     /// The cursor was at this batch when the process started. A higher one is the work of a reader of this cluster
@@ -74,7 +74,7 @@ impl CloneCheck {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Limits {
     pub(super) transactions_max: usize,
-    /// The most bytes of arguments.
+    /// The maximum number of bytes of arguments.
     pub(super) bytes_max: usize,
     pub(super) calls_max: usize,
     /// The ids to keep, of all batches together.
@@ -125,7 +125,7 @@ pub(super) trait ReaderIo {
     fn log(&mut self, note: Note);
 }
 
-/// What became of a commit.
+/// The outcome of a commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The commit took effect, and the effects are readable.
@@ -144,13 +144,13 @@ pub enum Outcome {
 /// When the next round should begin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// At once.
+    /// Immediately.
     Again,
     /// At the next poll or wait.
     Idle,
-    /// After a pause that grows.
+    /// After a backoff.
     Failed(String),
-    /// Now and then, to notice that it was resumed. The waits that came before this round have failed.
+    /// Periodically, to notice that it was resumed. The waits that came before this round have failed.
     Stopped(String),
 }
 
@@ -327,7 +327,7 @@ impl Reader {
         io.complete_waits(self.waits.answered);
 
         if page.is_probed {
-            // The answer has no calls, so that a full store cannot block it.
+            // The response has no calls, so that a full store cannot block it.
             cut(&mut page, 0);
             return match io.write(self.advance(&page, Batch::default())).await {
                 Outcome::Applied { .. } => self.settle_batch(io, &page, Settlement::default()).await,
@@ -444,7 +444,7 @@ fn end(outcome: Outcome) -> End {
     }
 }
 
-/// Keeps the first transactions that have at most `calls_max` calls in total, and at least one.
+/// Truncates the page to the first transactions that have at most `calls_max` calls in total, and at least one.
 fn limit_calls(page: &mut Page, calls_max: usize) {
     let mut calls = 0;
     let mut count = 0;
@@ -482,12 +482,12 @@ fn failed_calls(page: &Page, errors: Vec<(usize, String)>) -> Vec<FailedCall> {
     let mut failed = Vec::from_iter(errors.into_iter().filter_map(|(index, reason)| {
         rows.get(index).map(|&(id, number)| FailedCall { id, number, reason: storable(reason) })
     }));
-    // The database keeps one reason for a row, which can stand for several calls.
+    // The database keeps one reason for a row, which can represent several calls.
     failed.dedup_by_key(|call| (call.id, call.number));
     failed
 }
 
-/// Makes a reason fit for the log of group 0 and for the table of rejections.
+/// Sanitizes a reason for the log of group 0 and for the dead-letter table.
 fn storable(mut reason: String) -> String {
     reason.truncate(reason.floor_char_boundary(REASON_BYTES_MAX));
     // A reason may quote a key, and SQL text cannot hold this character.

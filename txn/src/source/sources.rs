@@ -1,10 +1,5 @@
-//! The sources of a member: starts their tasks, and takes waits and questions to the leader of group 0, which runs
-//! them.
-//!
-//! A *source* is a SQL database whose transactions record commands for Triune in outbox tables. Its task polls the
-//! database in *rounds*, each of which applies one batch, and its *cursor* is its replicated position. A *wait* is a
-//! client's request to be told when all earlier SQL commits are applied. Group 0 is the replicated log that has the
-//! cursors.
+//! The sources of a member: starts their tasks, and forwards wait and status requests to the leader of group 0, which
+//! runs them.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -38,7 +33,7 @@ pub struct Sources(Arc<Shared>);
 struct Shared {
     member_client: Arc<MemberClient>,
     store: StoreClient,
-    /// Carries requests from this member to the leader, and repeats them until they are answered.
+    /// Carries requests from this member to the leader, and retransmits them until it responds.
     relay: Arc<Relay>,
     databases: BTreeMap<String, Arc<Database>>,
 }
@@ -59,9 +54,9 @@ pub struct Report {
     pub is_configured: bool,
     /// The source's position. `None` until the database has been reached once.
     pub cursor: Option<Cursor>,
-    /// What waits in the database. `None` if it does not answer.
+    /// The pending transactions in the database. `None` if it does not respond.
     pub backlog: Option<Backlog>,
-    /// Why the last round failed, or why there is no backlog. The source tries again by itself.
+    /// Why the last round failed, or why there is no backlog. The source retries automatically.
     pub failure: Option<String>,
 }
 
@@ -81,14 +76,14 @@ impl Report {
     }
 }
 
-/// Why a wait or a question failed.
+/// Why a wait or a status request failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SourceError {
-    /// The time limit has passed. The transactions are still applied later.
+    /// The timeout expired. The transactions are still applied later.
     #[error("the source has not caught up in time, or the cluster has no leader; see `triune source list`")]
     TimedOut,
-    /// The source is unknown or stopped, or the cluster does not serve. The text says what to do.
+    /// The source is unknown or stopped, or the cluster is unavailable. The text says what to do.
     #[error("{0}")]
     Failed(String),
     /// The source's database has failed. See the error for what to do.
@@ -98,7 +93,7 @@ pub enum SourceError {
 
 #[derive(Clone, PartialEq, Message)]
 struct Request {
-    /// The source to wait for. `None` asks for the reports.
+    /// The source to wait for. `None` requests the reports.
     #[prost(string, optional, tag = "1")]
     wait_for: Option<String>,
     #[prost(uint64, tag = "2")]
@@ -179,7 +174,7 @@ impl Sources {
     /// Returns when every transaction that the database committed before this call is applied and readable, or
     /// rejected.
     ///
-    /// It starts a round at once. Waits that arrive during one round share the next, and none writes to the log.
+    /// It starts a round immediately. Waits that arrive during one round share the next, and none writes to the log.
     ///
     /// # Errors
     /// If `limit` passes first, or if the source is unknown or stopped.
@@ -192,12 +187,12 @@ impl Sources {
     /// It costs one query in each database, which may take two seconds.
     ///
     /// # Errors
-    /// If no leader answers within four seconds.
+    /// If no leader responds within four seconds.
     pub async fn reports(&self) -> Result<Vec<Report>, SourceError> {
         self.ask_leader(Request::REPORTS, 2 * BACKLOG_TIMEOUT).await
     }
 
-    /// Puts what the source has rejected back into its outbox, and returns the number of transactions.
+    /// Requeues the source's rejected transactions, and returns their number.
     ///
     /// It uses this member's own connection, and does not wait until they are applied.
     ///
@@ -262,7 +257,8 @@ impl Sources {
         }
     }
 
-    /// Answers a [`Request`]. A member that no longer leads lets a wait time out, and the sender asks the new leader.
+    /// Handles a [`Request`]. A member that no longer leads lets a wait time out, and the sender retries at the new
+    /// leader.
     async fn respond(self, request: Bytes) -> Bytes {
         let Request { wait_for, timeout_ms } = Request::decode(request).unwrap_or_default();
         let work = async {
@@ -331,7 +327,8 @@ impl fmt::Debug for Sources {
 async fn report(name: String, database: Arc<Database>) -> Report {
     let query = async {
         let mut outbox = Arc::clone(&database.for_reports).lock_owned().await;
-        // The query goes on after the timeout. Otherwise it would never get past a silent host to the new primary.
+        // The query continues after the timeout. Otherwise it would never get past an unresponsive host to the new
+        // primary.
         tokio::spawn(async move { outbox.backlog().await }).await
     };
     // A timeout or a panic leaves the report without a backlog. Only an error of the database counts as a failure.

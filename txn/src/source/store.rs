@@ -1,17 +1,14 @@
 //! The replicated store of sources: each one's [`Cursor`], and the ids of its recent batches. Only group 0 has it.
 //!
-//! A *source* is a SQL database whose transactions record commands for Triune in outbox tables. Its *reader* commits
-//! them in numbered *batches*, each together with an `Op` of this store. The *cursor* has the number of the last batch.
-//! An operation's *guard* is its compare, which fails if another reader has moved the cursor.
+//! The reader commits each batch together with an [`Op`] of this store, whose guard fails if another reader has moved
+//! the cursor.
 //!
-//! The reader then *settles* the batch: it deletes the rows, and sets the database's *mark* to the batch's number. The
-//! ids are kept, so that rows which are still there, or which a failover brings back, are deleted and not applied
-//! again. The cursor's *floor* is the batch after which all ids are kept.
+//! The batch's ids are retained, so that rows which are still in the outbox, or which reappear after a failover, are
+//! deleted and not applied again.
 //!
-//! If the mark does not fit the cursor, the source stops. When an operator resumes it, the cursor *adopts* that mark:
-//! it accepts it without proof, and has all kept ids deleted from the database. The database also *rewinds*: it repeats
-//! the calls that it has settled after the cursor's old mark. A *page* is what the reader has read from one snapshot of
-//! the outbox.
+//! If the outbox position conflicts with the cursor, the source stops. When an operator resumes it, the cursor adopts
+//! that position without proof, and all retained ids are deleted from the outbox. The database also rewinds: it replays
+//! the calls that it has settled since the cursor's old position.
 //!
 //! | table | key | row |
 //! |--|--|--|
@@ -40,7 +37,8 @@ use super::cursor::{Cursor, CursorRow, CursorState, Lineage};
 use super::outbox::{OutboxPosition, Settlement, TxnId};
 use crate::global::{Branch, Participant};
 
-/// The most sources that a cluster remembers. It decides the result of an entry, so it is part of the log's format.
+/// The maximum number of sources that a cluster remembers. It decides the result of an entry, so it is part of the
+/// log's format.
 pub(super) const SOURCES_MAX: usize = 64;
 
 /// The cursors of all sources, as a store of a member.
@@ -76,7 +74,7 @@ pub(super) enum Change {
     Advance(Advance),
     #[prost(message, tag = "5")]
     Stop(Stop),
-    /// Ends a stop. With true, the database does not repeat its history.
+    /// Resumes a stopped source. With true, the database does not replay its history.
     #[prost(bool, tag = "6")]
     Resume(bool),
     #[prost(message, tag = "7")]
@@ -87,7 +85,7 @@ pub(super) enum Change {
 pub(super) struct Start {
     #[prost(string, tag = "1")]
     pub(super) owner: String,
-    /// The database's mark, if an operator has resumed the source although that mark conflicts with the cursor.
+    /// The database's position, if an operator has resumed the source although that position conflicts with the cursor.
     #[prost(message, optional, tag = "2")]
     pub(super) adopts: Option<OutboxPosition>,
 }
@@ -110,7 +108,7 @@ pub(super) struct Stop {
     pub(super) reason: String,
 }
 
-/// Transactions that were applied together, or one that was rejected. The answer to a clone probe has none.
+/// Transactions that were applied together, or one that was rejected. The response to a clone probe has none.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct Batch {
     /// The ids of the transactions, 16 big-endian bytes each.
@@ -129,7 +127,7 @@ pub enum Query {
     View {
         /// The name of the source.
         name: String,
-        /// The mark of the page.
+        /// The position of the page.
         position: OutboxPosition,
         /// The ids of the page's transactions.
         ids: Vec<TxnId>,
@@ -143,7 +141,7 @@ pub enum Answer {
     Changed(bool),
     /// The cursors, by the names of their sources.
     Cursors(BTreeMap<String, Cursor>),
-    /// Answers [`Query::View`].
+    /// The result of [`Query::View`].
     View(Box<View>),
 }
 
@@ -152,7 +150,7 @@ pub enum Answer {
 pub struct View {
     /// The source's cursor. `None` for a new source.
     pub cursor: Option<Cursor>,
-    /// What is done, but may still be in the database. Empty unless the source runs and accepts the mark.
+    /// What is done, but may still be in the database. Empty unless the source runs and accepts the position.
     pub unsettled: Settlement,
 }
 
@@ -175,7 +173,7 @@ struct Source {
 }
 
 impl Op {
-    /// Lets a stopped source go on from whatever its database holds. The guard is that it is stopped.
+    /// Lets a stopped source continue from whatever its database holds. The guard is that it is stopped.
     pub const fn resume(name: String) -> Self {
         Self { name, batch: 0, change: Some(Change::Resume(false)) }
     }
@@ -234,7 +232,7 @@ impl Source {
         if let Some(position) = adopts {
             // Without a batch since the last adoption, the cluster still lacks what it lacked then.
             let is_adopted_again = cursor.adopted.is_some() && cursor.batch == cursor.floor;
-            // A skip has given up only the calls that were lost before it.
+            // A skip has abandoned only the calls that were lost before it.
             let was_rewound_since_skip = cursor.rewind.is_none() && cursor.lineage != Lineage::Own;
             if matches!(cursor.state, CursorState::Resumed { skips_history: true }) {
                 cursor.rewind = None;
@@ -242,8 +240,8 @@ impl Source {
                 // A cursor that never ran has no place in the history. Cursors of older versions lack the flag.
                 cursor.rewind = (cursor.was_started || cursor.batch > 0).then(|| cursor.position());
             }
-            // Go on from a number that neither the cursor nor the database has used. If the database is later restored
-            // to a state from before the adoption, its mark cannot be mistaken for the current one.
+            // Continue from a number that neither the cursor nor the database has used. If the database is later
+            // restored to a state from before the adoption, its position cannot be mistaken for the current one.
             let distance = if cursor.lineage == Lineage::Promoted { TAKEOVER_BATCHES } else { 1 };
             cursor.batch = cursor.batch.max(position.batch).saturating_add(distance);
             cursor.floor = cursor.batch;
@@ -290,8 +288,8 @@ impl Source {
         }
         self.weight -= batch.weight();
         self.checksum = self.checksum.wrapping_sub(batch.checksum());
-        // A database that still has the adopted mark may have rows of this batch, which can no longer be recognized.
-        // The operator accepted that risk only for the batches before the adoption, so the adoption ends.
+        // A database that still has the adopted position may have rows of this batch, which can no longer be
+        // recognized. The operator accepted that risk only for the batches before the adoption, so the adoption ends.
         if number > self.cursor.floor {
             self.cursor.floor = number;
             self.cursor.adopted = None;
@@ -300,8 +298,8 @@ impl Source {
         Some(number)
     }
 
-    /// Finds the transactions that are done but may still be in a database with this mark: all of the batches after the
-    /// mark, and those among the page's `ids` that belong to an earlier batch.
+    /// Finds the transactions that are done but may still be in a database with this position: all of the batches after
+    /// the position, and those among the page's `ids` that belong to an earlier batch.
     fn view(&self, position: &OutboxPosition, ids: &[TxnId]) -> View {
         let mut unsettled = Settlement::default();
         if self.cursor.is_running()
@@ -404,7 +402,8 @@ impl Engine for SourceStore {
         *self = Self { sources, changed: BTreeSet::new() };
     }
 
-    /// A batch runs as the source's user. No client can send one, and the other stores check the rights to its effects.
+    /// A batch runs as the source's user. No client can send one, and the other stores check the permissions for its
+    /// effects.
     fn may_apply(&self, _: &Account, op: &Op) -> Result<(), RequestError> {
         if matches!(op.change, Some(Change::Advance(_))) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
     }
@@ -542,8 +541,8 @@ impl Participant for Part {
     }
 }
 
-/// How far a promoted cluster's batches begin above the old cluster's, which may go on until the outbox is taken over.
-/// The database's history needs ascending numbers.
+/// How far a promoted cluster's batches begin above the old cluster's, which may continue until the outbox is taken
+/// over. The database's history needs ascending numbers.
 const TAKEOVER_BATCHES: u64 = 1 << 32;
 
 const CURSORS: Table = Table(42);

@@ -1,8 +1,8 @@
 //! Runs the rounds of one source while this member leads group 0: provides the reader's I/O, and paces it.
 //! `Sources` starts the task, and drops it when the leadership ends.
 //!
-//! While the sink holds a round up, the task applies the *invalidations* of all waiting transactions early, so that
-//! the cache does not stay stale. They are applied again in their place. Between rounds it does the *chores*: it
+//! While the sink blocks a round, the task applies the cache invalidations of all pending transactions early, so that
+//! the cache does not stay stale. They are applied again in commit order. Between rounds it does maintenance: it
 //! expires the database's history and drives the backfills of tracked tables.
 
 use std::sync::Arc;
@@ -22,13 +22,14 @@ use crate::global::Transaction;
 /// The stores that the calls of sources go to.
 #[async_trait]
 pub trait Sink: Send + Sync {
-    /// Checks the setup of an idle source, so that a mistake shows before its first transaction. It must be cheap.
+    /// Checks the setup of an idle source, so that a configuration error is reported before its first transaction. It
+    /// must be cheap.
     ///
     /// # Errors
     /// Why every commit of this source would fail now.
     async fn check(&self, source: &str) -> Result<(), String>;
 
-    /// Adds `calls` to the success branch of `transaction`, and commits it with the rights of the source's user.
+    /// Adds `calls` to the success branch of `transaction`, and commits it with the permissions of the source's user.
     async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome;
 
     /// Returns the deletions that must happen although `calls` are rejected or late, so that no cache stays stale.
@@ -44,7 +45,7 @@ pub trait Sink: Send + Sync {
     async fn flush(&self) -> Result<(), String>;
 }
 
-/// What the task of a source shares with those who wait for it.
+/// What the task of a source shares with its waiters.
 #[derive(Debug, Default)]
 pub(super) struct Signals {
     /// The number of the last wait.
@@ -69,7 +70,7 @@ pub(super) struct Task<'a> {
     outbox: Box<dyn Outbox>,
     store: StoreClient,
     sink: &'a dyn Sink,
-    /// Where the early invalidations go on. `None` starts with the first waiting transaction.
+    /// Where the early invalidations continue. `None` starts with the first pending transaction.
     bookmark: Option<String>,
     sink_state: SinkState,
 }
@@ -126,7 +127,7 @@ impl<'a> Task<'a> {
             if reader.is_serving() && (maintenance.take_turn() || maintenance.has_more) {
                 maintenance.record(self.name, self.outbox.maintain(keep).await);
             }
-            // A backfill adds to the outbox, so it goes on only when the source has caught up.
+            // A backfill adds to the outbox, so it continues only when the source has caught up.
             if reader.is_serving() && end == End::Idle {
                 let checks_all = backfill.take_turn();
                 if checks_all || backfill.has_more {
@@ -140,7 +141,7 @@ impl<'a> Task<'a> {
                 End::Idle if backfill.has_more && self.sink_state == SinkState::Applied => Duration::ZERO,
                 End::Idle => POLL_INTERVAL,
                 End::Stopped(_) => PAUSE_MAX,
-                // Waits do not shorten this pause, or they would flood a database that is in trouble.
+                // Waits do not shorten this backoff, or they would flood a database that is in trouble.
                 End::Failed(_) if self.sink_state == SinkState::Failed => {
                     self.invalidate_during(sleep(pause), Duration::ZERO).await;
                     Duration::ZERO
@@ -170,7 +171,7 @@ impl<'a> Task<'a> {
         Ok(end)
     }
 
-    /// Awaits `blocked`. From `delay` on, it applies waiting invalidations meanwhile.
+    /// Awaits `blocked`. From `delay` on, it applies pending invalidations meanwhile.
     async fn invalidate_during<T>(&mut self, blocked: impl Future<Output = T>, mut delay: Duration) -> T {
         let (end, mut ended) = oneshot::channel::<()>();
         let blocked = async move {
@@ -194,7 +195,7 @@ impl<'a> Task<'a> {
         tokio::join!(blocked, invalidate).0
     }
 
-    /// Applies the next waiting invalidations, without a guard. Returns whether there are more.
+    /// Applies the next pending invalidations, without a guard. Returns whether there are more.
     async fn invalidate(&mut self) -> Result<bool, String> {
         let waiting = self.outbox.invalidations(self.bookmark.as_deref()).await.map_err(|it| it.to_string())?;
         if !waiting.calls.is_empty() {
@@ -216,11 +217,11 @@ impl<'a> Task<'a> {
         let source = self.name;
         match (last, end) {
             _ if last == end => {}
-            (_, End::Failed(reason)) => tracing::warn!(source, %reason, "the source waits, and will try again"),
+            (_, End::Failed(reason)) => tracing::warn!(source, %reason, "source failed; retrying"),
             (_, End::Stopped(reason)) => {
-                tracing::error!(source, %reason, "the source has stopped; `triune source resume` continues it");
+                tracing::error!(source, %reason, "source stopped; run `triune source resume` to continue");
             }
-            (End::Failed(_) | End::Stopped(_), _) => tracing::info!(source, "the source runs again"),
+            (End::Failed(_) | End::Stopped(_), _) => tracing::info!(source, "source recovered"),
             _ => {}
         }
         self.signals.progress.send_if_modified(|progress| {
@@ -333,7 +334,7 @@ impl Chore {
             // A call that takes long to fail must still leave time for rounds.
             self.due = Instant::now() + CHORE_INTERVAL;
             if failure != self.failure {
-                tracing::warn!(source, %error, "the {} has failed, and will be tried again", self.name);
+                tracing::warn!(source, %error, "{} failed; retrying", self.name);
             }
         }
         self.failure = failure;
@@ -357,7 +358,7 @@ fn log(source: &str, note: &Note) {
             source,
             from_batch = from,
             to_batch = to,
-            "the database went back, after a failover or a restore, or it was created again. Nothing is applied twice, \
+            "the database was rolled back by a failover or a restore, or was recreated. Nothing is applied twice, \
              but it may have lost transactions whose effects are already visible"
         ),
         Note::Rejected { id, reason } => {
@@ -381,10 +382,10 @@ fn log(source: &str, note: &Note) {
 /// The time between the starts of two rounds, unless a backlog remains. A commit waits half of it on average.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
-/// How long a clone probe waits for its answer. A running reader looks at least once in [`PAUSE_MAX`].
+/// How long a clone probe waits for its response. A running reader polls at least once in [`PAUSE_MAX`].
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the sink may take before invalidations are applied early, and how often they are then looked for.
+/// How long the sink may take before invalidations are applied early, and how often they are then polled.
 const INVALIDATION_INTERVAL: Duration = Duration::from_millis(250);
-/// The most early invalidations in one commit.
+/// The maximum number of early invalidations in one commit.
 const INVALIDATIONS_MAX: usize = 1_000;
 const CHORE_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,12 +1,8 @@
-//! Decides when everything that was committed before a wait is applied.
-//!
-//! A *wait* is a client's request to be told when all earlier commits of a SQL database have taken effect in Triune.
-//! Those transactions wait in the database's *outbox*, ordered by `seq`, a number drawn at commit. In each *round*, the
-//! reader reads a *page*: the first transactions of one snapshot of the outbox.
+//! Decides when a client's wait completes: when all SQL transactions that committed before it have been applied.
 //!
 //! Waits are numbered as they arrive. The first page that is read after a wait sees every transaction that it waits
-//! for, and so gives it a *target*: the highest `seq` in that snapshot. The wait ends when a snapshot has nothing left
-//! up to its target. Later commits mostly draw higher numbers, so it also ends under continuous load.
+//! for, and so gives it a target: the highest `seq` in that snapshot. The wait completes when a snapshot has nothing
+//! left up to its target. Later commits mostly get higher numbers, so it also completes under continuous load.
 //!
 //! It is not enough that the target itself was applied earlier: a lower `seq` can become visible after it.
 //! And several transactions can share a `seq`, so a page can end among them.
@@ -20,17 +16,17 @@ use super::outbox::Page;
 pub(super) struct Waits {
     /// The last wait that arrived before this round began.
     pub(super) asked: u64,
-    /// All waits up to this one are over.
+    /// All waits up to this one are complete.
     pub(super) answered: u64,
     /// The last wait of each entry, and its target. Both ascend.
     pending: VecDeque<(u64, u64)>,
 }
 
 impl Waits {
-    /// Gives the new waits their target, and ends those that the page shows to be over. The caller makes sure that the
+    /// Gives the new waits their target, and completes those that the page satisfies. The caller makes sure that the
     /// effects of all transactions that have already left the outbox are readable.
     pub(super) fn observe(&mut self, page: &Page) {
-        // `more_until` is the snapshot's highest `seq` if the page was cut short. An empty snapshot gives the target 0.
+        // `more_until` is the snapshot's highest `seq` if the page was truncated. An empty snapshot gives the target 0.
         let highest = page.more_until.or(page.transactions.last().map(|last| last.seq)).unwrap_or(0);
         // After a restore, the database may never reach an old target again.
         for (_, target) in &mut self.pending {
@@ -46,7 +42,7 @@ impl Waits {
         self.release(page.transactions.first().map_or(u64::MAX, |first| first.seq));
     }
 
-    /// Ends the waits that need nothing beyond `page`, whose transactions have taken effect.
+    /// Completes the waits that need nothing beyond `page`, whose transactions have taken effect.
     pub(super) fn pass(&mut self, page: &Page) {
         match (page.more_until, page.transactions.last()) {
             (None, _) => self.release(u64::MAX),
@@ -56,7 +52,7 @@ impl Waits {
         }
     }
 
-    /// Ends the waits whose target is below `seq`. The snapshot of the last page must have nothing left below it.
+    /// Completes the waits whose target is below `seq`. The snapshot of the last page must have nothing left below it.
     fn release(&mut self, seq: u64) {
         while let Some((wait, _)) = self.pending.pop_front_if(|(_, target)| *target < seq) {
             self.answered = wait;

@@ -1,27 +1,21 @@
 //! The coordinator of three-phase commit (Skeen 1981, 5, figure 3; Bernstein, Hadzilacos, Goodman 1987, 7.5).
 //!
-//! The states are Skeen's: w (wait), p (pre-commit), a (aborted) and c (committed). A *backup coordinator* is a
-//! participant that takes over when the coordinator seems dead. Leaders are numbered by *rank*, and the coordinator has
-//! rank 0.
+//! The states are Skeen's: w (wait), p (pre-commit), a (aborted) and c (committed).
 //!
-//! `Ledger`, which the coordinators of all protocols share, keeps the transactions, the log and the timers. A *boot* is
-//! one run of the coordinator, and is part of each transaction id. The *mark* is the coordinator's low-water mark: its
-//! transactions below the mark are finished, and every site may forget them. The coordinator sends `Collect` to get
-//! outcomes acknowledged in batches, and `Done` is the answer. To *force* a record is to sync it at once, and a
-//! message's `after` names the write that must be durable before it leaves.
+//! `Ledger` keeps the transactions, the log and the timers.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | request | force *begun*, then `Prepare` to the participants | w |
 //! | w | `Voted` of all | `PreCommit` to the participants | p |
-//! | w | `Rejected` | write *abort*, answer the client, `Decide` | a |
+//! | w | `Rejected` | write *abort*, respond to the client, `Decide` | a |
 //! | w | `resend` passed | `Prepare` again; after `vote_attempts` silent sites count as dead: as on `Rejected` | w, a |
-//! | p | `PreCommitted` of all | write *commit*, answer the client, `Decide` | c |
+//! | p | `PreCommitted` of all | write *commit*, respond to the client, `Decide` | c |
 //! | p | `resend` passed | `PreCommit` again; after `vote_attempts` silent sites count as dead: commit (invariant 3) | p, c |
-//! | w, p | `Decide` of a backup coordinator | as it says | a, c |
-//! | recovered | – | `Recovered` to every participant; leads nothing any more | – |
-//! | recovered | `Decide` | as it says | a, c |
-//! | a, c | `Collect` is due | asks for acknowledgements | a, c |
+//! | w, p | `Decide` of a backup coordinator | adopt the outcome | a, c |
+//! | recovered | – | `Recovered` to every participant; no longer leads | – |
+//! | recovered | `Decide` | adopt the outcome | a, c |
+//! | a, c | `Collect` is due | requests acknowledgements | a, c |
 //!
 //! 1. Nothing is sent before *begun* is durable, so a crash loses no transaction.
 //! 2. It aborts only before any pre-commit, and commits only when no operational participant is in state w.
@@ -89,7 +83,7 @@ impl Coordinator {
     /// Processes one input.
     pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
-            // After a failed write, `admit` only answers the client with `CommitError::Stopped`.
+            // After a failed write, `admit` only responds to the client with `CommitError::Stopped`.
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
             }
@@ -141,7 +135,7 @@ impl Coordinator {
                 self.ledger.on_done(from.node, &txns, out);
                 return;
             }
-            // No site's mark is above the coordinator's own, so this message is late.
+            // No site's low-water mark is above the coordinator's own, so this message is late.
             Msg::Base(Base::Forgotten { .. }) => return,
             _ => {}
         }
@@ -174,7 +168,7 @@ impl Coordinator {
         match self.ledger.admit(&request, out) {
             Admission::Answered => {}
             // The id is of an earlier boot and has no record. *Begun* is forced, so that boot sent no `Prepare` for it.
-            // This boot cannot begin it, because the mark may have passed it.
+            // This boot cannot begin it, because the low-water mark may have passed it.
             Admission::EarlierBoot => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
             Admission::New => {
                 let stage = Stage::Voting { branches: request.branches.clone(), voted: BTreeSet::new() };
@@ -214,7 +208,7 @@ impl Coordinator {
             self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
         }
         match self.ledger.outcome(txn) {
-            // A refusal is durable at its sender, so it also acknowledges the abort.
+            // A rejection is durable at its sender, so it also acknowledges the abort.
             Some((Outcome::Abort, _)) => self.ledger.on_done(from.node, &[txn], out),
             _ => super::misbehaved(from, &Base::Rejected { txn }.into(), out),
         }
@@ -252,7 +246,7 @@ impl Coordinator {
         }
     }
 
-    /// Answers a participant in doubt with the outcome or the current stage's message.
+    /// Responds to a participant in doubt with the outcome or the current stage's message.
     fn on_inquire(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         match self.ledger.outcome(txn) {
             Some((outcome, after)) => {
@@ -287,7 +281,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends the current stage's message to the participants that have not answered: to `only`, or with `None` to all.
+    /// Sends the current stage's message to the participants that have not responded: to `only`, or with `None` to all.
     /// Only a message to all counts as an attempt and restarts the timer.
     fn send_stage(&mut self, now: Nanos, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
@@ -297,7 +291,7 @@ impl Coordinator {
         let after = undecided.after;
         let mut silent = undecided.silent(&participants);
         if only.is_none() && silent.is_empty() && matches!(undecided.stage, Stage::Recovered { .. }) {
-            // All were undecided when they answered. One may have decided since, and its message may be lost.
+            // All were undecided when they responded. One may have decided since, and its message may be lost.
             silent.clone_from(&participants);
         }
 
@@ -316,7 +310,7 @@ impl Coordinator {
 
         if only.is_none() {
             let is_recovered = matches!(undecided.stage, Stage::Recovered { .. });
-            // A restarted coordinator never gives up on a participant, so it counts no attempts.
+            // A restarted coordinator never declares a participant dead, so it counts no attempts.
             undecided.attempts = if is_recovered { 0 } else { undecided.attempts + 1 };
             let wait = if is_recovered { config.inquire } else { config.resend };
             self.ledger.timers.arm(txn, now.after(wait));
@@ -325,7 +319,7 @@ impl Coordinator {
 }
 
 impl Undecided {
-    /// The participants that have not answered.
+    /// The participants that have not responded.
     fn silent(&self, participants: &[NodeId]) -> Vec<NodeId> {
         let has_answered = |node: &NodeId| match &self.stage {
             Stage::Voting { voted, .. } => voted.contains(node),

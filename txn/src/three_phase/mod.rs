@@ -19,7 +19,7 @@
 //! **Cost of a failure-free commit** until the last participant releases its locks, with the coordinator and N
 //! participants in separate processes:
 //!
-//! | messages | forced writes | message delays to the decision, to the last release | forced writes on the way |
+//! | messages | forced writes | message delays to the decision, to the last release | forced writes on the critical path |
 //! |--|--|--|--|
 //! | N `Prepare` + N `Voted` + N `PreCommit` + N `PreCommitted` + N `Decide` = **5N** | *begun* + N *prepared* + N *pre-committed* = **2N + 1** | 4, 5 | 3 |
 //!

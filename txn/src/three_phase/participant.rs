@@ -1,35 +1,31 @@
 //! A participant of three-phase commit (Skeen 1981, 5; Bernstein, Hadzilacos, Goodman 1987, 7.5).
 //!
-//! The states are Skeen's: q (not voted), w (voted yes, waiting), p (pre-committed), a (aborted) and c (committed). A
-//! *site* is the coordinator or a participant. Leaders are numbered by *rank*: 0 is the coordinator, and the
-//! participants follow in turn as *backup coordinators*. A backup asks for all states. It aborts if no running
-//! participant has pre-committed, and otherwise pre-commits the others and commits (`termination.rs`).
+//! The states are Skeen's: q (not voted), w (voted yes, waiting), p (pre-committed), a (aborted) and c (committed). If
+//! the coordinator fails, the participants take over as backup coordinator in the order of their `Rank`. A backup
+//! requests all states. It aborts if no running participant has pre-committed, and otherwise pre-commits the others and
+//! commits (`termination.rs`).
 //!
-//! `Cohort`, which the participants of all protocols share, calls the resource, writes the log and keeps each *branch*:
-//! this participant's work in one transaction. The *mark* is the coordinator's low-water mark: its transactions below
-//! the mark are finished, and every site may forget them. The coordinator sends `Collect` to get outcomes acknowledged
-//! in batches, and `Done` is the answer. To *force* a record is to sync it at once, and a message's `after` names the
-//! write that must be durable before it leaves.
+//! `Cohort` calls the resource, writes the log and keeps the branches.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Prepare` | resource works | q |
 //! | q | resource: yes | force *prepared*, then `Voted` | w |
-//! | q | resource: no, or nothing in time | force *refused*, then `Rejected` to the coordinator | a |
-//! | –, q | a backup coordinator or a recovered site asks | force *refused*, then `Decide` abort | a |
+//! | q | resource: no, or a timeout | force *rejected*, then `Rejected` to the coordinator | a |
+//! | –, q | a backup coordinator or a recovered site asks | force *rejected*, then `Decide` abort | a |
 //! | w, p | `PreCommit`, from its leader or a higher rank | force *pre-committed*, then `PreCommitted` | p |
-//! | w, p | `Decide` | write the outcome, resource carries it out | a, c |
+//! | w, p | `Decide` | write the outcome, resource applies it | a, c |
 //! | w, p | timeout | `Inquire` to the leader, then the next is elected: see `termination` | w, p |
 //! | w, p | `Elected` | leads: see `termination` | w, p |
 //! | w, p | `StateReq`, from its leader or a higher rank | `Report` | w, p |
-//! | w, p, recovered | – | `Recovered` to every site; leads nothing | w, p |
-//! | a, c | anything asked | `Decide` | a, c |
+//! | w, p, recovered | – | `Recovered` to every site; no longer leads | w, p |
+//! | a, c | any request | `Decide` | a, c |
 //! | a, c | `Collect` | `Done`, when the outcome is durable | a, c |
 //!
-//! 1. *Prepared*, *refused* and *pre-committed* are durable before they are sent.
+//! 1. *Prepared*, *rejected* and *pre-committed* are durable before they are sent.
 //! 2. A received outcome is not forced. One decided by the termination protocol is.
-//! 3. A late `Prepare` never restarts a finished transaction: its id is kept until the mark passes it, and nothing
-//!    below the mark is prepared.
+//! 3. A late `Prepare` never restarts a finished transaction: its id is kept until the low-water mark passes it, and
+//!    nothing below the mark is prepared.
 
 use std::sync::Arc;
 
@@ -153,8 +149,8 @@ impl Participant {
             Msg::Base(Base::Collect { mark, outcomes }) if from.role == Role::Coordinator => {
                 self.cohort.on_collect(now, from, mark, &outcomes, out);
             }
-            // `Forgotten` says that the transaction is below the mark. The mark passes it only after this participant
-            // has acknowledged the outcome, so the message is of no use to a branch in doubt.
+            // `Forgotten` says that the transaction is below the low-water mark. The mark passes it only after this
+            // participant has acknowledged the outcome, so the message is of no use to a branch in doubt.
             Msg::Base(Base::Forgotten { .. }) => {}
             Msg::PreCommitted { txn, rank } if from.role == Role::Participant => {
                 self.on_pre_committed(now, from, txn, rank, out);
@@ -178,14 +174,14 @@ impl Participant {
         }
     }
 
-    /// Whether `from` can know the outcome of `txn`. A branch in doubt takes it only from a site of the transaction.
+    /// Whether `from` can know the outcome of `txn`. A branch in doubt accepts it only from a site of the transaction.
     fn may_decide(&mut self, from: Address, txn: TxnId) -> bool {
         has_site_role(from, txn) && self.cohort.prepared_state(txn).is_none_or(|branch| branch.includes(from))
     }
 
     /// Returns true if the branch is in doubt, so that the caller must handle the request of `from`. Otherwise this
-    /// answers it, normally with the outcome. A branch that has not voted is first refused for good: the transaction
-    /// cannot commit without its vote, so the sender may abort.
+    /// responds to it, normally with the outcome. A branch that has not voted is first rejected permanently: the
+    /// transaction cannot commit without its vote, so the sender may abort.
     fn check_in_doubt(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
         if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working(_)) {
@@ -342,7 +338,7 @@ impl Participant {
         }
     }
 
-    /// Handles the timeout of a prepared branch: asks the leader once, then elects the next one.
+    /// Handles the timeout of a prepared branch: queries the leader once, then elects the next one.
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let attempts_max = self.cohort.config.vote_attempts;
@@ -402,7 +398,7 @@ impl Participant {
         let awaited = branch.termination.awaited(branch.me, &branch.participants);
         let is_new = branch.termination.lead.as_ref().is_some_and(|lead| lead.attempts == 0);
         if !awaited.is_empty() && silent == Silent::Awaited {
-            // Send only at the start of a stage or after a timeout, not after each answer.
+            // Send only at the start of a stage or after a timeout, not after each response.
             if is_new || !self.cohort.timers.is_armed(txn) {
                 self.send_stage(txn, None, out);
                 self.cohort.timers.arm(txn, now.after(resend));
@@ -426,7 +422,7 @@ impl Participant {
         }
     }
 
-    /// Sends the current stage's message to the participants that have not answered: to `only`, or with `None` to all.
+    /// Sends the current stage's message to the participants that have not responded: to `only`, or with `None` to all.
     /// It does nothing unless this site leads.
     fn send_stage(&mut self, txn: TxnId, only: Option<NodeId>, out: &mut Effects<Msg>) {
         let Some(branch) = self.cohort.prepared_state(txn) else { return };

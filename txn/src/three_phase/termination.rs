@@ -1,23 +1,22 @@
 //! The termination protocol of three-phase commit: what participants do when the coordinator is dead (Skeen 1981, 4 and
 //! 6; Bernstein, Hadzilacos, Goodman 1987, 7.5: "the cooperative termination protocol with election").
 //!
-//! This file has the state and the rules; `participant.rs` sends the messages. Leaders are numbered by *rank*: 0 is the
-//! coordinator, and the participants follow in turn as *backup coordinators*. A participant is *operational* if it
-//! answers and has not crashed since it voted. To *force* a record is to sync it before anything is announced.
+//! This file has the state and the rules; `participant.rs` sends the messages. A participant counts as operational if
+//! it responds and has not crashed since it voted.
 //!
 //! ```text
 //!  waits for rank r ── timeout ──▶ asks it once ── timeout ──▶ r + 1: elects that one, or leads
 //!                                                                 │
 //!                        leads: StateReq ── all answer or are dead ──▶ the rule
 //!                                                                 │
-//!                                                                 ├─ somebody decided: the same
-//!                                                                 ├─ nobody pre-committed: abort
-//!                                                                 └─ else: PreCommit to who waits, then commit
+//!                                                                 ├─ a site decided: the same
+//!                                                                 ├─ no site pre-committed: abort
+//!                                                                 └─ else: PreCommit to the waiting sites, then commit
 //! ```
 //!
 //! | rule (7.5) | among operational participants | does |
 //! |--|--|--|
-//! | TR1, TR2 | one has decided (it answers with the outcome) | the same |
+//! | TR1, TR2 | one has decided (it responds with the outcome) | the same |
 //! | TR3 | all wait | force *abort*, notify all |
 //! | TR4 | one has pre-committed | pre-commit the waiting sites, then force *commit*, notify all |
 //!
@@ -71,12 +70,12 @@ pub(super) enum Stage {
     PreCommitting(BTreeSet<NodeId>),
 }
 
-/// How a backup coordinator treats the participants that have not answered.
-/// `participant.rs` chooses, by the number of attempts.
+/// How a backup coordinator treats the participants that have not responded. `participant.rs` chooses, by the number of
+/// attempts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Silent {
     Awaited,
-    /// They were asked `Config::vote_attempts` times, so the protocol goes on without them.
+    /// They were asked `Config::vote_attempts` times, so the protocol continues without them.
     Dead,
 }
 
@@ -126,7 +125,7 @@ impl Termination {
         self.lead = Some(Lead { attempts: 0, stage: Stage::Asking(BTreeMap::new()) });
     }
 
-    /// The participants that have not answered.
+    /// The participants that have not responded.
     pub(super) fn awaited(&self, me: NodeId, participants: &[NodeId]) -> Vec<NodeId> {
         match self.lead.as_ref().map(|lead| &lead.stage) {
             None => Vec::new(),
@@ -137,8 +136,8 @@ impl Termination {
         }
     }
 
-    /// Applies the termination rule to the operational sites, including the leader. All others must have answered or be
-    /// dead. Returns `None` unless this participant leads and is still asking for states.
+    /// Applies the termination rule to the operational sites, including the leader. All others must have responded or
+    /// be dead. Returns `None` unless this participant leads and is still collecting states.
     pub(super) fn rule(&self) -> Option<Rule> {
         let Some(Lead { stage: Stage::Asking(reported), .. }) = &self.lead else { return None };
         let operational = || reported.iter().filter_map(|(node, state)| state.map(|state| (*node, state)));

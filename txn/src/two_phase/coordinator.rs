@@ -1,26 +1,22 @@
 //! The coordinator of two-phase commit: begins transactions, collects votes, decides and announces outcomes, and
 //! finishes what its earlier boots left (Gray 1978, 5.8.3.3; Mohan, Lindsay, Obermarck 1986, 2–4).
 //!
-//! `Ledger`, which the coordinators of all protocols share, keeps the transactions, the log and the timers. A *boot* is
-//! one run of the coordinator, and is part of each transaction id. The *mark* is the coordinator's low-water mark: its
-//! transactions below the mark are finished, and every site may forget them. Old outcomes are *evicted* from memory,
-//! and the *floor* is the id below which that may have happened. To *force* a record is to sync it at once, and a
-//! message's `after` names the write that must be durable before it leaves.
+//! `Ledger` keeps the transactions, the log and the timers.
 //!
-//! The *presumption* is the outcome reported for a transaction without a record. An *agent* is a participant to which
-//! the coordinator *delegates* the decision: the only participant, or the last one once all others have voted.
+//! The coordinator may delegate the decision to an agent: the only participant (one-phase commit), or the last one once
+//! all others have voted (last agent).
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Commit` | presumed commit: force *begun*; send `Prepare` | VOTING |
 //! | – | `Commit`, one participant | send `Prepare` that decides | DELEGATED |
-//! | – | `Commit` of an earlier boot | answer *abort*; but ask a lone participant, which may have decided | –, DELEGATED |
-//! | – | `Inquire` | answer by presumption | – |
-//! | VOTING | the last `Vote` | force *decided commit*, then tell; nothing is written if all are read-only | DECIDED |
+//! | – | `Commit` of an earlier boot | respond *abort*; but query a lone participant, which may have decided | –, DELEGATED |
+//! | – | `Inquire` | respond by presumption | – |
+//! | VOTING | the last `Vote` | force *decided commit*, then announce; nothing is written if all are read-only | DECIDED |
 //! | VOTING | the last `Vote`, with a last agent | force *delegated*, then send `Prepare` that decides | DELEGATED |
 //! | VOTING | `Vote` no, asked `vote_attempts` times, or a crash | decide abort; notify possible yes voters | DECIDED |
-//! | DELEGATED | `Answer` decided | write lazily: the agent can be asked again; tell the others | DECIDED |
-//! | DELEGATED | a crash | `Inquire` to the agent, until it answers | DELEGATED |
+//! | DELEGATED | `Answer` decided | write lazily: the agent can be queried again; notify the others | DECIDED |
+//! | DELEGATED | a crash | `Inquire` to the agent, until it responds | DELEGATED |
 //! | DECIDED | `inquire` passed, or a crash | `Decision` again, where an acknowledgement is missing | DECIDED |
 //! | DECIDED | the last `Ack` | write *ended*, lazily | ENDED |
 //!
@@ -33,7 +29,7 @@
 //! 1. No `Prepare` before *begun* is durable; no `Decision(commit)` before *decided* is; no deciding `Prepare` of a
 //!    last agent before *delegated* is.
 //! 2. After delegating, the coordinator neither decides nor presumes, unless an operator intervenes.
-//! 3. A decision is forgotten only when the presumption gives the right answer to every participant that may be in
+//! 3. A decision is forgotten only when the presumption gives the correct outcome to every participant that may be in
 //!    doubt (Mohan, Lindsay, Obermarck 1986, 3).
 //!
 //! Deviations: `Prepare` carries the work. A finished commit stays in the log until it is evicted, so that a client can
@@ -64,7 +60,7 @@ pub struct Coordinator {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Undecided {
     presumption: Presumption,
-    /// The work, to be sent again. Empty if an earlier boot began the transaction.
+    /// The work, for retransmission. Empty if an earlier boot began the transaction.
     branches: Vec<Branch>,
     /// The participants that are or may be prepared, and so need the outcome. Never includes the agent.
     voters: BTreeSet<NodeId>,
@@ -107,7 +103,7 @@ impl Coordinator {
     /// As [`Protocol::step`](crate::commit::Protocol::step).
     pub(super) fn step(&mut self, now: Nanos, input: Input<Msg>, out: &mut Effects<Msg>) {
         if self.ledger.is_stopped {
-            // After a failed write, `admit` only answers the client with `CommitError::Stopped`.
+            // After a failed write, `admit` only responds to the client with `CommitError::Stopped`.
             if let Input::Commit(request) = input {
                 self.ledger.admit(&request, out);
             }
@@ -205,12 +201,12 @@ impl Coordinator {
         let cooperative = config.two_phase.cooperative;
         let mode = Mode { presumption, read_only, cooperative, decides };
 
-        // An agent may have committed, so its silence must never count up to an abort.
+        // An agent may have committed, so a timeout must never cause an abort.
         undecided.attempts = if decides { 0 } else { undecided.attempts + 1 };
         for node in undecided.awaited() {
             let msg = match undecided.branches.iter().find(|branch| branch.node == node) {
                 Some(branch) => Msg::Prepare { txn, mark, mode, peers: peers.clone(), body: branch.body.clone() },
-                // The work was lost in a crash. An agent that never received it refuses.
+                // The work was lost in a crash. An agent that never received it aborts.
                 None => Msg::Inquire { txn, presumption },
             };
             out.send(txn, Address::participant(node), msg, undecided.after);
@@ -271,11 +267,11 @@ impl Coordinator {
         self.announce(now, txn, outcome, urgency, out);
     }
 
-    /// Records an outcome, answers the client and tells the participants that may be in doubt.
+    /// Records an outcome, responds to the client and notifies the participants that may be in doubt.
     fn announce(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, urgency: Urgency, out: &mut Effects<Msg>) {
         let Some(undecided) = self.ledger.txn_state(txn) else { return };
         let voters = std::mem::take(&mut undecided.voters);
-        // The presumed outcome needs no acknowledgement, because it is still the answer after it is forgotten.
+        // The presumed outcome needs no acknowledgement, because it is still the response after it is forgotten.
         let ack = match undecided.presumption {
             Presumption::Nothing => true,
             Presumption::Abort => outcome == Outcome::Commit,
@@ -338,7 +334,7 @@ impl Coordinator {
         Outcome::commit_if(is_committed)
     }
 
-    /// Handles an agent's answer.
+    /// Handles an agent's response.
     fn on_answer(&mut self, now: Nanos, from: NodeId, txn: TxnId, answer: TxnStatus, out: &mut Effects<Msg>) {
         if let (Some((decided, _)), TxnStatus::Decided(taken)) = (self.ledger.outcome(txn), answer) {
             // An operator may have decided otherwise in the agent's place.
@@ -354,8 +350,8 @@ impl Coordinator {
             TxnStatus::Decided(outcome) => self.announce(now, txn, outcome, Urgency::Lazy, out),
             // The lone participant was not asked to decide. It waits for a decision that was never written.
             TxnStatus::Undecided if is_assumed_agent => self.announce(now, txn, Outcome::Abort, Urgency::Lazy, out),
-            // A later boot has announced a mark above this id, so the agent has forgotten the outcome. No other
-            // participant waits for it, and the client gets `CommitError::Forgotten`.
+            // A later boot has announced a low-water mark above this id, so the agent has forgotten the outcome. No
+            // other participant waits for it, and the client gets `CommitError::Forgotten`.
             TxnStatus::Unknown if is_assumed_agent => self.ledger.abandon(txn, out),
             TxnStatus::Undecided | TxnStatus::Unknown => {}
         }

@@ -2,8 +2,8 @@
 //!
 //! Sources: Gray, *Notes on data base operating systems*, 1978, 5.8.3.3; Mohan, Lindsay, Obermarck, *Transaction
 //! management in the R\* distributed database management system*, 1986; Lampson, Lomet, *A new presumed commit
-//! optimization*, 1993 (why a coordinator's memory is bounded by a mark); Bernstein, Hadzilacos, Goodman 1987, 7.4
-//! (cooperative termination).
+//! optimization*, 1993 (why a coordinator's memory is bounded by a low-water mark); Bernstein, Hadzilacos, Goodman
+//! 1987, 7.4 (cooperative termination).
 //!
 //! **Survives** any crash of any site that comes back with its log, any loss, delay, duplication and reordering of
 //! messages. **Blocks** while the coordinator is down and no live participant knows the outcome or has yet to vote.

@@ -1,40 +1,35 @@
 //! A participant of two-phase commit. It owns a resource, votes and applies the outcome (Gray 1978, 5.8.3.3; Mohan,
-//! Lindsay, Obermarck 1986, 2–4). If no outcome arrives, it asks all sites (cooperative termination: Bernstein,
+//! Lindsay, Obermarck 1986, 2–4). If no outcome arrives, it queries all sites (cooperative termination: Bernstein,
 //! Hadzilacos, Goodman 1987, 7.4).
 //!
-//! `Cohort`, which the participants of all protocols share, calls the resource, writes the log and keeps each *branch*:
-//! this participant's work in one transaction. The *mark* is the coordinator's low-water mark: its transactions below
-//! the mark are finished, and every site may forget them. To *force* a record is to sync it at once, and a message's
-//! `after` names the write that must be durable before it leaves.
+//! `Cohort` calls the resource, writes the log and keeps the branches.
 //!
-//! A participant *drops out* when it votes read-only: it keeps no branch and needs no outcome. It *decides* if the
-//! coordinator has delegated the decision to it, as the only or the last participant. A branch is *settled* when an
-//! operator or `Config::heuristic` applies an outcome without the coordinator. If the real outcome differs, that is
-//! *damage*. A *boot* is one run of this participant.
+//! A participant that votes read-only drops out: it keeps no branch and needs no outcome. It decides if the coordinator
+//! has delegated the decision to it, as the only or the last participant.
 //!
 //! | state | on | does | next |
 //! |--|--|--|--|
 //! | – | `Prepare` | resource works | WORKING |
 //! | – | `Prepare`, perhaps voted on before a crash | vote no | – |
-//! | – | `Inquire` of a peer, below the mark or perhaps read-only before a crash | say *unknown* | – |
-//! | –, WORKING | `Inquire` | force *refused*, then say *aborted* | finished |
+//! | – | `Inquire` of a peer, below the mark or perhaps read-only before a crash | respond *unknown* | – |
+//! | –, WORKING | `Inquire` | force *rejected*, then respond *aborted* | finished |
 //! | WORKING | resource: yes | force *prepared* with its redo, then vote yes | PREPARED |
-//! | WORKING | resource: yes, and it decides | force *prepared, decided commit*, then answer *committed* | finished |
+//! | WORKING | resource: yes, and it decides | force *prepared, decided commit*, then respond *committed* | finished |
 //! | WORKING | resource: read-only | vote read-only; nothing is written except a reservation (invariant 3) | dropped out |
-//! | WORKING | resource: no, or nothing in time | vote no | finished |
+//! | WORKING | resource: no, or a timeout | vote no | finished |
 //! | PREPARED | `Decision`, `Answer` decided | write *decided* (forced where it is acknowledged), acknowledge | finished |
-//! | PREPARED | `inquire` passed | ask the coordinator, and the others | PREPARED |
-//! | PREPARED | settled by hand or by configuration | force *settled*, report, keep asking | PREPARED |
-//! | finished, dropped out | `Prepare`, `Decision`, `Inquire` | the same answer again; never joins again | same |
+//! | PREPARED | `inquire` passed | query the coordinator, and the others | PREPARED |
+//! | PREPARED | resolved manually or by configuration | force *resolved*, report, keep inquiring | PREPARED |
+//! | finished, dropped out | `Prepare`, `Decision`, `Inquire` | the same response again; never joins again | same |
 //!
 //! 1. A yes vote is sent only after *prepared* is durable. Only a heuristic decision overrides it. A conflict with the
 //!    outcome is reported here and in the acknowledgement.
-//! 2. A refusal is durable before a peer receives *aborted*, because the peer treats it as final.
-//! 3. Read-only votes are not written, yet a crash must not turn one into a refusal. So a participant reserves ids, 64
-//!    at a time, before it drops out of the first of them; after a crash it answers *unknown* for the reserved ones,
-//!    and refuses to prepare them.
-//! 4. A late `Prepare` never restarts a finished transaction: its id is kept until the mark passes it, and nothing
-//!    below the mark is prepared.
+//! 2. A rejection is durable before a peer receives *aborted*, because the peer treats it as final.
+//! 3. Read-only votes are not written, yet a crash must not turn one into a rejection. So a participant reserves ids,
+//!    64 at a time, before it drops out of the first of them; after a crash it responds *unknown* for the reserved
+//!    ones, and does not prepare them.
+//! 4. A late `Prepare` never restarts a finished transaction: its id is kept until the low-water mark passes it, and
+//!    nothing below the mark is prepared.
 //!
 //! Deviations: the work comes with `Prepare`; the redo of the resource travels in the *prepared* record, so that one
 //! forced write serves both.
@@ -57,7 +52,7 @@ use crate::commit::{
 #[derive(Clone, Debug)]
 pub struct Participant {
     cohort: Cohort<TwoPhaseBranch>,
-    /// The read-only votes of this boot, until the mark passes them.
+    /// The read-only votes of this boot, until the low-water mark passes them.
     dropped_out: BTreeSet<TxnId>,
     /// The last write that reserved ids for such votes.
     reserved_after: IoSeq,
@@ -184,7 +179,7 @@ impl Participant {
                 self.on_inquire(now, from, txn, out);
             }
             Msg::Answer { answer, .. } if is_coordinator || from.role == Role::Participant => {
-                // Several sites were asked, so all answers but the first find the branch finished.
+                // Several sites were queried, so all responses but the first find the branch finished.
                 let Some(branch) = self.cohort.prepared_state(txn) else { return };
                 if !is_coordinator && !branch.peers.contains(&from.node) {
                     out.event(Event::Misbehaved { from, txn, what: "is not a participant in the transaction" });
@@ -222,14 +217,14 @@ impl Participant {
             BranchStatus::Unheard if !decides && self.reserved_by_earlier_boots.covers(txn) => {
                 vote(txn, Vote::No, IoSeq::NONE, out);
             }
-            // The coordinator has missed this participant's decision, so repeat it.
+            // The coordinator has missed this participant's decision, so resend it.
             BranchStatus::Finished(Outcome::Commit, _) if decides => self.on_inquire(now, coordinator, txn, out),
             _ => {
                 let peers = branch.peers.clone();
                 let prepare = Prepare { txn, mark, participants: &peers, body };
                 let result = self.cohort.on_prepare(now, coordinator, prepare, branch, out);
-                // A settled branch may already be rolled back, so it must not repeat its yes vote. Without an answer,
-                // the coordinator aborts.
+                // A heuristically resolved branch may already be rolled back, so it must not repeat its yes vote.
+                // Without a response, the coordinator aborts.
                 if result == PrepareResult::Again
                     && self.cohort.heuristic(txn).is_none()
                     && let Some(branch) = self.cohort.prepared_state(txn)
@@ -276,7 +271,7 @@ impl Participant {
             }
             BranchStatus::Finished(..) => {}
             _ => {
-                // The coordinator must hear of damage, even where it does not wait for acknowledgements.
+                // The coordinator must learn of heuristic damage, even where it does not wait for acknowledgements.
                 if heuristic.is_some() {
                     acknowledges = true;
                 }
@@ -296,7 +291,7 @@ impl Participant {
         }
     }
 
-    /// Answers a peer in doubt, or a coordinator that delegated its decision here.
+    /// Responds to a peer in doubt, or a coordinator that delegated its decision here.
     fn on_inquire(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         // A coordinator asks only its deciding participant, to which the reservations of earlier boots do not apply.
         let is_read_only = if from.role == Role::Coordinator {
@@ -308,13 +303,13 @@ impl Participant {
             BranchStatus::Unheard => !is_read_only,
             status => matches!(status, BranchStatus::Working(_)),
         };
-        // A participant that has not voted may still abort, which frees the asker. A read-only voter may not, because
-        // the transaction may have committed with its vote.
+        // A participant that has not voted may still abort, which unblocks the requester. A read-only voter may not,
+        // because the transaction may have committed with its vote.
         if can_reject {
             self.cohort.learn(now, from, txn, Outcome::Abort, Urgency::Soon, out);
         }
-        // Below the mark, a checkpoint keeps only the outcome that the resource applied. That may be a heuristic one
-        // and not the decision, so it must not be passed on.
+        // Below the low-water mark, a checkpoint keeps only the outcome that the resource applied. That may be a
+        // heuristic one and not the decision, so it must not be passed on.
         let is_below_mark = self.cohort.marks.covers(txn);
         let (answer, after) = match self.cohort.branch_status(txn) {
             BranchStatus::Prepared(_) => (TxnStatus::Undecided, IoSeq::NONE),
@@ -329,7 +324,8 @@ impl Participant {
         self.dropped_out.contains(&txn) || self.reserved_by_earlier_boots.covers(txn)
     }
 
-    /// Handles a prepared branch whose outcome is overdue: reports it, applies the heuristic if due, and asks again.
+    /// Handles a prepared branch whose outcome is overdue: reports it, applies the heuristic if due, and inquires
+    /// again.
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let heuristic = self.cohort.config.heuristic;
         let is_settled = self.cohort.heuristic(txn).is_some();
@@ -345,7 +341,7 @@ impl Participant {
                 self.cohort.become_settled(now, txn, heuristic.outcome, Bytes::new(), out);
             }
         }
-        // A settled branch keeps asking, so that damage is detected.
+        // A heuristically resolved branch keeps inquiring, so that damage is detected.
         self.inquire(now, txn, out);
     }
 
@@ -380,7 +376,7 @@ impl BranchState for TwoPhaseBranch {
             let msg = Msg::Answer { txn, answer: TxnStatus::Decided(Outcome::Abort) };
             return NoVote { msg, urgency: Urgency::Forced };
         }
-        // If a crash loses the refusal, a late `Prepare` can leave the branch in doubt after the coordinator has
+        // If a crash loses the rejection, a late `Prepare` can leave the branch in doubt after the coordinator has
         // forgotten the abort. That is harmless only where abort is presumed.
         let urgency = if self.mode.presumption == Presumption::Commit { Urgency::Forced } else { Urgency::Lazy };
         NoVote { msg: Msg::Vote { txn, vote: Vote::No }, urgency }

@@ -1,4 +1,4 @@
-//! Two-phase commit's messages and their bytes.
+//! Two-phase commit's messages and their encoding.
 //!
 //! | message | from → to | Mohan et al. 1986 | deviation |
 //! |--|--|--|--|
@@ -9,12 +9,12 @@
 //! | `Inquire` | participant → coordinator or participant; coordinator → deciding participant | inquiry | to participants: cooperative termination (Bernstein, Hadzilacos, Goodman 1987, 7.4) |
 //! | `Answer` | the queried site | response | also a deciding participant's decision |
 //!
-//! `Prepare` also carries the work, the other participants and the *low-water mark*: the coordinator's transactions
-//! below that mark are finished and can be forgotten. With `Mode::decides`, the receiver decides instead of voting. It
-//! is then the only participant (one-phase commit), or the last one to be asked (last agent).
+//! `Prepare` also carries the work, the other participants and the low-water mark. With `Mode::decides`, the receiver
+//! decides instead of voting. It is then the only participant (one-phase commit), or the last one to be asked (last
+//! agent).
 //!
-//! All messages are encoded as one record, `Fields`. An enum travels as `value as u32`, so each list that is passed to
-//! `variant` must be in the order of the enum's numbers.
+//! All messages are encoded as one record, `Fields`. An enum is encoded as `value as u32`, so each list that is passed
+//! to `variant` must be in the order of the enum's numbers.
 
 use bytes::{Bytes, BytesMut};
 use triune_transport::NodeId;
@@ -29,7 +29,7 @@ pub struct Mode {
     pub presumption: Presumption,
     /// Whether a participant without changes may drop out at the vote.
     pub read_only: bool,
-    /// Whether participants in doubt ask each other.
+    /// Whether participants in doubt query each other.
     pub cooperative: bool,
     /// Whether the receiver decides for all: one-phase, or the last agent.
     pub decides: bool,

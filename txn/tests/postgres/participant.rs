@@ -116,8 +116,8 @@ async fn a_branch_that_somebody_finished_the_other_way_is_reported() {
     prepared(&resource, 1).await;
     prepared(&resource, 2).await;
     server.sql("ROLLBACK PREPARED 'triune:ours:ab.1.1'; COMMIT PREPARED 'triune:ours:ab.1.2'");
-    assert_failed(resource.commit(txn(1)).await, "somebody else finished");
-    assert_failed(resource.abort(txn(2)).await, "somebody else finished");
+    assert_failed(resource.commit(txn(1)).await, "another session finished");
+    assert_failed(resource.abort(txn(2)).await, "another session finished");
     resource.forget(txn(1));
     resource.commit(txn(1)).await.unwrap();
 }

@@ -1,4 +1,4 @@
-//! The Election service. The leader is the oldest key of the waiting list that the parent module keeps.
+//! The Election service. The leader is the oldest key of the wait queue that the parent module keeps.
 
 use bytes::Bytes;
 use tonic::{Code, Request, Response, Status};
@@ -65,7 +65,7 @@ impl Caller {
                 result => result?,
             };
 
-            // Watch the leader's key, or the whole list while it is empty.
+            // Watch the leader's key, or the whole queue while it is empty.
             let (key, range_end) = match &kv {
                 Some(leader) => (leader.key.clone(), Bytes::new()),
                 None => {

@@ -1,4 +1,4 @@
-//! The Lock service. The lock belongs to the oldest key of the waiting list that the parent module keeps.
+//! The Lock service. The lock belongs to the oldest key of the wait queue that the parent module keeps.
 
 use bytes::Bytes;
 use tonic::{Request, Response, Status};

@@ -1,4 +1,4 @@
-//! The Lock and Election services. Both are a waiting list of ordinary keys, so they add no replicated state.
+//! The Lock and Election services. Both are a wait queue of ordinary keys, so they add no replicated state.
 //!
 //! A candidate writes the key `NAME/LEASE`, attached to its lease. The key with the lowest create revision holds the
 //! lock, or leads. etcd's `client/v3/concurrency` uses the same layout, so both kinds of client exclude each other.
@@ -7,7 +7,8 @@
 //! 2. A candidate watches only the key before its own, so a release wakes one candidate.
 //! 3. A call that stops waiting deletes its key, unless a later call has written that key again. Otherwise a slow
 //!    member could release the lock that the client's retry has acquired through another member.
-//! 4. Watches only signal changes. Keys and values come from reads, for which the member checks the caller's rights.
+//! 4. Watches only signal changes. Keys and values come from reads, for which the member checks the caller's
+//!    permissions.
 
 mod election;
 mod lock;
@@ -39,13 +40,13 @@ pub(super) fn error(path: &str, status: Status) -> Status {
     if loses_code && is_final { Status::unknown(status.message()) } else { status }
 }
 
-/// Uses the store with the rights and options of one request.
+/// Uses the store with the permissions and options of one request.
 struct Caller {
     etcd: EtcdApi,
     options: CallOptions,
 }
 
-/// A candidate's key, and the header of the answer in which it was the oldest.
+/// A candidate's key, and the header of the response in which it was the oldest.
 type Acquired = (Header, KeyValue);
 
 impl Caller {
@@ -53,7 +54,7 @@ impl Caller {
         (Self { etcd: etcd.clone(), options: CallOptions::of(&request) }, request.into_inner())
     }
 
-    /// Joins the list `name` and waits to be its first. Returns `None` if the key was deleted meanwhile.
+    /// Joins the wait queue `name` and waits to reach its head. Returns `None` if the key was deleted meanwhile.
     async fn acquire(self, name: Bytes, lease: i64, value: Bytes) -> Result<Option<Acquired>, Status> {
         let timeout = self.options.wait.timeout.map_or(Duration::MAX, |timeout| Duration::from_nanos(timeout.0));
         let (mut answer, answered) = oneshot::channel();
@@ -84,7 +85,7 @@ impl Caller {
         let steps = vec![Step::RequestPut(put), get(&key), Step::RequestRange(oldest(name))];
         let (header, joined) = self.txn(None, steps).await?;
 
-        // Step 1 has read the candidate's own key, and step 2 the oldest key of the list.
+        // Step 1 has read the candidate's own key, and step 2 the oldest key of the queue.
         let own = first_key(&joined, 1).ok_or_else(mismatch)?;
         let is_first = first_key(&joined, 2).is_some_and(|first| first.key == key);
         if is_first && own.version > 1 {
@@ -93,8 +94,8 @@ impl Caller {
             return Ok(Some((header, own)));
         }
 
-        // Cancellation is checked first, so that a caller that has left does not get the lock. A candidate that is
-        // first already does not wait.
+        // Cancellation is checked first, so that a caller that has disconnected does not get the lock. A candidate that
+        // is first already does not wait.
         let result = tokio::select! {
             biased;
             () = cancelled => Err(Status::cancelled("the call was cancelled")),
@@ -107,7 +108,7 @@ impl Caller {
             let unchanged = equals(&key, CompareTarget::Mod, TargetUnion::ModRevision(own.mod_revision));
             self.options.wait.require_leader = false;
             if let Err(status) = self.txn(Some(unchanged), vec![delete(&key)]).await {
-                tracing::debug!(%status, lease, "cannot delete a waiting candidate's key; it ends with its lease");
+                tracing::debug!(%status, lease, "failed to delete a waiting candidate's key; it will be deleted when its lease expires");
             }
         }
         Ok(result?.map(|header| (header, own)))
@@ -176,7 +177,7 @@ fn candidate_key(name: &[u8], lease: i64) -> Bytes {
     [name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
 }
 
-/// Reads the first key of the list `name`.
+/// Reads the first key of the wait queue `name`.
 fn oldest(name: &[u8]) -> pb::RangeRequest {
     pb::RangeRequest {
         key: [name, b"/"].concat().into(),
@@ -210,5 +211,5 @@ fn first_key(result: &TxnResult, step: usize) -> Option<KeyValue> {
     range.kvs.first().cloned()
 }
 
-/// The time to live of the lease that a request without one gets, as in etcd.
+/// The TTL of the lease that is granted for a request without one, as in etcd.
 const DEFAULT_TTL_S: i64 = 60;

@@ -8,7 +8,7 @@ use super::{from_json, to_json};
 /// Returns whether `json` is a valid request for the gateway's path number `route`.
 ///
 /// # Panics
-/// If the request changes on a round trip through protobuf, or a stream would cut it in the wrong place.
+/// If the request changes on a round trip through protobuf, or a stream would split it in the wrong place.
 pub fn json_request(route: usize, json: &[u8]) -> bool {
     let Some(method) = ROUTES.get(route).and_then(|(_, path)| Method::find(path)) else { return false };
     let normalize = |json: &[u8]| {

@@ -4,8 +4,9 @@
 //! JSON ─ translate_request ─▶ gRPC request ─▶ Router ─▶ gRPC response ─ translate_response ─▶ JSON
 //! ```
 //!
-//! The gateway only converts, guided by the tables in [`schema`]. Logins, rights and limits are those of the router.
-//! Bodies are converted as they are read, so a slow client holds back its stream as it does with gRPC.
+//! The gateway only converts, guided by the tables in [`schema`]. Logins, permissions and limits are those of the
+//! router. Bodies are converted as they are read, so a slow client applies backpressure to its stream as it does with
+//! gRPC.
 
 mod from_json;
 #[cfg(feature = "testing")]

@@ -23,7 +23,7 @@ pub(crate) fn is_gateway_path(path: &str) -> bool {
     route(path).is_some()
 }
 
-/// Returns the request to pass to the router, or the answer to an HTTP request that is not a call.
+/// Returns the request to pass to the router, or the response to an HTTP request that is not a call.
 pub(crate) fn translate_request(
     router: &Router,
     request: Request<Body>,
@@ -59,7 +59,7 @@ fn find_method(head: &http::request::Parts) -> Result<&'static Method, Status> {
     if head.method != http::Method::POST {
         return Err(Status::unimplemented("Method Not Allowed"));
     }
-    // Any web page can make a browser post to a loopback address, or with the user's client certificate.
+    // Any web page can make a browser POST to a loopback address, or with the user's client certificate.
     if head.headers.contains_key(header::ORIGIN) {
         return Err(Status::permission_denied("requests from web pages are not accepted; remove the Origin header"));
     }

@@ -16,7 +16,7 @@ pub(super) struct Malformed;
 /// Appends the encoded `message` in `wire` to `out`, as a JSON object.
 pub(super) fn convert(message: &Message, wire: &[u8], out: &mut String) -> Result<(), Malformed> {
     out.push('{');
-    // One pass for each field, because the elements of a list are not adjacent in an answer encoded in pieces.
+    // One pass for each field, because the elements of a list are not adjacent in a response encoded in chunks.
     for field in message.0 {
         write_field(field, wire, out)?;
     }

@@ -1,8 +1,8 @@
 //! Runs the HTTP/2 calls of a connection inside the connection's task.
 //!
-//! With a task for each call, every answer wakes the connection, which writes it alone. Here all requests of one read
-//! reach the member together, and the answers that are ready together leave in one write. In return a handler must not
-//! compute for long, and one connection uses one core at a time.
+//! With a task for each call, every response wakes the connection, which writes it alone. Here all requests of one read
+//! reach the member together, and the responses that are ready together are sent in one write. In return a handler must
+//! not compute for long, and one connection uses one core at a time.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(super) struct Calls {
 
 impl Calls {
     /// Returns the executor for the HTTP library. That must run in the same task, before [`Calls::poll`], because
-    /// adding a call wakes nobody.
+    /// adding a call wakes no task.
     pub(super) fn executor(&self) -> Executor {
         self.executor.clone()
     }
@@ -43,7 +43,7 @@ impl Calls {
     }
 }
 
-/// Takes new calls from the HTTP library.
+/// Accepts new calls from the HTTP library.
 #[derive(Clone, Default)]
 pub(super) struct Executor(Arc<Shared>);
 

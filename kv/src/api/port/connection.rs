@@ -1,4 +1,4 @@
-//! Serves one connection of the etcd port: gRPC over HTTP/2, and pages over HTTP/1.
+//! Serves one connection of the etcd port: gRPC over HTTP/2, and plain endpoints over HTTP/1.
 //!
 //! The HTTP/2 library closes a connection, with all its watches, when one of three counters passes a limit. Ordinary
 //! etcd clients reach the default limits. Each limit is therefore placed behind a bound that slows the client down:
@@ -9,7 +9,7 @@
 //! | calls cancelled before they started       | many calls with one timeout | the [`Pacer`]'s slices                |
 //! | messages for calls that the server ended  | any long-lived connection   | the [`Pacer`]'s check of the output   |
 //!
-//! The `Pacer` gives the library its input in *slices* of 32 KiB, and grants the next one only when all calls have
+//! The `Pacer` gives the library its input in slices of 32 KiB, and grants the next one only when all calls have
 //! started and the client accepts output. Deadlines (`grpc-timeout`) are enforced by the member, not here.
 
 use std::pin::pin;
@@ -27,7 +27,7 @@ use tonic::codegen::{Service, StdError};
 use super::calls::{Calls, Executor};
 use super::pacing::{Pacer, SLICE_BYTES};
 
-/// Serves until the client disconnects. After `stop` it accepts no new call and ends with the last running one.
+/// Serves until the client disconnects. After `stop` it accepts no new call and returns when the last one completes.
 pub(super) async fn serve<T, S, B>(socket: T, routes: S, header_bytes_max: u32, stop: impl Future<Output = ()>)
 where
     T: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -57,7 +57,7 @@ where
 
 fn settings(executor: Executor, header_bytes_max: u32) -> Builder<Executor> {
     let mut builder = Builder::new(executor);
-    // The timer enables the default time limit for reading request headers.
+    // The timer enables the default timeout for reading request headers.
     builder.http1().timer(TokioTimer::new());
     builder
         .http2()
@@ -75,7 +75,7 @@ fn settings(executor: Executor, header_bytes_max: u32) -> Builder<Executor> {
     builder
 }
 
-/// How long a client may be silent before it is pinged.
+/// How long a client may be idle before it is pinged.
 const PING_INTERVAL: Duration = Duration::from_secs(30);
 const PING_TIMEOUT: Duration = Duration::from_secs(20);
 /// Open calls of a connection. It exceeds the member's own limits, which give the client a clearer error.

@@ -78,8 +78,7 @@ impl Check {
                 // A read needs no disk, so it can succeed although no write does.
                 fail_if(status(member_client).await?.health.is_disk_stuck(), "the disk hangs")?;
                 read(member_client, Consistency::Linearizable).await?;
-                // The read covers only the main log. The member must also have caught up in its other *groups*, that is
-                // replicated logs.
+                // The read covers only the main log. The member must also have caught up in its other groups.
                 if let Some(group) = member_client.lagging_group() {
                     return Err(format!("catching up in group {}", group.0));
                 }
@@ -93,8 +92,8 @@ impl Check {
     }
 }
 
-/// Whether a learner counts as a complete member. The cluster chooses at most five voters, and the other members stay
-/// learners. Such a member is complete unless it is about to vote, or its disk has yet to replace a lost one.
+/// Whether a learner counts as a full member. The cluster chooses at most five voters, and the other members stay
+/// learners. Such a member counts as full unless it is about to be promoted, or its disk has yet to replace a lost one.
 fn is_full_member(Topology { node, members, .. }: &Topology) -> bool {
     triune_member::system::is_spare(members, *node)
 }
@@ -145,11 +144,11 @@ async fn check_health(member_client: &MemberClient, uri: &Uri) -> Result<(), Str
     if let Some((_, alarm)) = status.alarms.iter().find(|(_, alarm)| !is_excluded(uri, alarm.name())) {
         return Err(format!("ALARM {}", alarm.name()));
     }
-    // Without a quorum of disks that have space, writes are refused. That is reported as etcd's alarm.
+    // Without a quorum of disks that have space, writes are rejected. That is reported as etcd's alarm.
     if status.room.quorum >= DiskLevel::Full && !is_excluded(uri, AlarmKind::NoSpace.name()) {
         return Err(format!("ALARM {}", AlarmKind::NoSpace.name()));
     }
-    // With `serializable`, older tools use this page as a liveness probe.
+    // With `serializable`, older tools use this endpoint as a liveness probe.
     if !serializable {
         // The read below would fail as if there were no leader.
         if status.health.is_disk_stuck() {

@@ -2,7 +2,7 @@
 //!
 //! 1. Every request carries its connection's `Arc<Client>` as an extension.
 //! 2. A connection that does not complete its handshake within [`HANDSHAKE_TIMEOUT`] is closed.
-//! 3. While authentication is enabled, so is a connection to the etcd port without a login after [`LOGIN_TIMEOUT`].
+//! 3. While authentication is enabled, a connection that has not logged in after [`LOGIN_TIMEOUT`] is closed.
 //! 4. After the stop signal no connection is accepted. Running requests may finish until the host drops the task.
 
 use std::io;
@@ -25,14 +25,14 @@ use super::connection;
 use super::metrics::Measured;
 use super::pages::Routes;
 
-/// The time for a login, as on the Redis and Kafka ports. Running calls then get as long again.
+/// The login timeout, as on the Redis and Kafka ports. Running calls then get a grace period of the same length.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// HTTP/2's preface and the header of the settings that follow it.
 const FIRST_BYTES: usize = 24 + 9;
 /// The size of a read while the rewriter is active.
 const PIECE_BYTES: usize = 4 << 10;
 
-/// Serves gRPC and HTTP/1 pages. After `stop`, returns when the last request has ended.
+/// Serves gRPC and HTTP/1 endpoints. After `stop`, returns when the last request has completed.
 pub(super) async fn serve_grpc(
     acceptor: Acceptor,
     routes: Measured<Routes>,
@@ -50,8 +50,8 @@ pub(super) async fn serve_grpc(
                     () = login_overdue(&place, &accounts) => {}
                 }
             };
-            // A graceful end waits for open calls, which the client may never finish.
-            // So the connection is dropped after a second period.
+            // A graceful shutdown waits for open calls, which the client may never finish. So the connection is dropped
+            // after a second period.
             let abort = async {
                 login_overdue(&place, &accounts).await;
                 login_overdue(&place, &accounts).await;
@@ -63,8 +63,8 @@ pub(super) async fn serve_grpc(
                 end,
             );
             tokio::select! {
-                // `DisconnectSignal` tells the member whether the client is still there. gRPC can also cancel a call and keep
-                // the connection.
+                // `DisconnectSignal` tells the member whether the client is still connected. gRPC can also cancel a
+                // call and keep the connection.
                 () = DisconnectSignal::current().cancelling_in_band().scope(serving) => {}
                 () = abort => {}
             }
@@ -85,7 +85,7 @@ async fn login_overdue(place: &Place, accounts: &watch::Receiver<Arc<Accounts>>)
     std::future::pending().await
 }
 
-/// A client's socket, with the handshake timeout. Its *rewriter* replaces the invalid `:authority` header of some etcd
+/// A client's socket, with the handshake timeout. Its rewriter replaces the invalid `:authority` header of some etcd
 /// clients, which the HTTP/2 library would reject.
 struct ClientSocket {
     stream: ClientStream,

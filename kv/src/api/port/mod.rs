@@ -1,4 +1,4 @@
-//! The etcd port below its services: connections, HTTP/2, the pages beside gRPC, and the metrics of calls.
+//! The transport of the etcd port: connections, HTTP/2, plain HTTP endpoints, and gRPC metrics.
 
 mod authority;
 mod calls;
@@ -21,7 +21,8 @@ use self::metrics::{GrpcMetrics, Measured};
 use super::EtcdApi;
 use crate::store::limits;
 
-/// Serves `etcd` on `addr` until the member ends, and lists `advertise` for it. `pages` are served beside etcd's own.
+/// Serves `etcd` on `addr` until the member stops, and advertises `advertise`. `pages` are served in addition to etcd's
+/// HTTP endpoints.
 ///
 /// # Errors
 /// If the port cannot be bound.

@@ -9,7 +9,7 @@
 //! 3. No slice is granted while the client accepts no output, because input causes output that would have to be queued.
 //! 4. Output is collected, and written when the connection has nothing more to do or [`OUTPUT_BYTES_MAX`] are waiting.
 //!    The library itself makes a system call for every message of 256 bytes or more.
-//! 5. A client that accepts no output for [`STALL_MAX`] is disconnected. The library would wait to send its goodbye.
+//! 5. A client that accepts no output for [`STALL_MAX`] is disconnected. The library would wait to send `GOAWAY`.
 
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
@@ -74,7 +74,7 @@ impl<T: AsyncWrite + Unpin> Pacer<T> {
         connection: Pin<&mut F>,
         calls: &mut Calls,
     ) -> Poll<io::Result<Option<F::Output>>> {
-        // Answers first, so that the connection finds them. Then the calls that the connection has just accepted.
+        // Responses first, so that the connection finds them. Then the calls that the connection has just accepted.
         calls.poll(cx);
         let ended = connection.poll(cx);
         calls.poll(cx);

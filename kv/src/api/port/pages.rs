@@ -60,7 +60,8 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
         } else if gateway::is_gateway_path(path) {
             self.call_gateway(request.map(Body::new))
         } else if let Some(guest) = self.logins.admit_guest(remote_ip(request.extensions())) {
-            // Pages need no login, so each request counts against the limit on anonymous calls until it is answered.
+            // HTTP endpoints need no login, so each request counts against the limit on anonymous calls until it
+            // completes.
             Box::pin(self.pages.call(request).inspect_ok(|_| drop(guest)).map_ok(|page| page.map(Body::new)))
         } else {
             Box::pin(std::future::ready(Ok(StatusCode::TOO_MANY_REQUESTS.into_response().map(Body::new))))
@@ -68,13 +69,13 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
     }
 }
 
-/// Adds the pages to the API's gRPC services.
+/// Adds the HTTP endpoints to the API's gRPC services.
 pub(super) fn beside(etcd: &EtcdApi, pages: axum::Router, metrics: Arc<GrpcMetrics>) -> Routes {
     let pages = health::routes(Arc::clone(&etcd.member_client)).merge(pages).route("/version", get(version));
     Routes { grpc: etcd.routes(), logins: etcd.logins.clone(), pages: pages.fallback(not_found), metrics }
 }
 
-/// Answers an unknown path. A gRPC error has the HTTP status 200, so other clients get a 404 instead.
+/// Handles an unknown path. A gRPC error has the HTTP status 200, so other clients get a 404 instead.
 async fn not_found(uri: Uri, headers: HeaderMap) -> Response {
     let is_grpc =
         headers.get(header::CONTENT_TYPE).is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"));

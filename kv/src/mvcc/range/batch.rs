@@ -1,4 +1,4 @@
-//! Reads many rows in the order of the disk and returns them in the order of the answer.
+//! Reads many rows in disk order and returns them in response order.
 //!
 //! Rows are stored by revision, and a range wants them by key. Reading them one by one costs a tree descent and
 //! usually a page for each. Sorted by revision, each page is read once. MySQL calls this a multi-range read.
@@ -7,7 +7,7 @@
 //! add … add ─▶ seal ─▶ load, a slice at a time ─▶ next … next ─▶ empty, and open again
 //! ```
 //!
-//! A range read (`RangeScan`) drives these steps, and so does `DeletedPairs`. A *slice* is the work of one call, bounded by a `Budget`.
+//! A range read (`RangeScan`) drives these steps, and so does `DeletedPairs`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;
@@ -27,7 +27,7 @@ use crate::mvcc::store::Store;
 pub(in crate::mvcc) struct RowBatch {
     /// Rows not loaded yet, each with its position in `slots`.
     wanted: BTreeMap<Rev, usize>,
-    /// Where each row is, in the order of the answer.
+    /// Where each row is, in the order of the response.
     slots: VecDeque<Slot>,
     /// The loaded rows, back to back. A few large buffers are quick to free, unlike a million small ones.
     blocks: Vec<Bytes>,
@@ -38,7 +38,7 @@ pub(in crate::mvcc) struct RowBatch {
     sealed: bool,
 }
 
-/// The place of one row in `blocks`.
+/// The position of one row in `blocks`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Slot {
     block: u32,
@@ -118,7 +118,7 @@ impl RowBatch {
         Ok(())
     }
 
-    /// Reads on from `after` for as long as that is cheaper than seeking the next wanted row.
+    /// Scans from `after` for as long as that is cheaper than seeking the next wanted row.
     fn load_neighbours(
         &mut self,
         view: &dyn StoreView,

@@ -1,18 +1,14 @@
-//! Range reads, at once or in slices, with etcd's order of limiting, filtering and sorting.
-//!
-//! A *slice* is the work of one call, bounded by a `Budget`. A *chunk* is a part of a large answer. The *sweep* removes
-//! compacted rows in the background.
+//! Range reads, in one call or in time slices, with etcd's order of limiting, filtering and sorting.
 //!
 //! ```text
 //! index ─▶ select: count, filter, sort, limit ─▶ batch: read the rows in disk order ─▶ chunks of pairs
 //! ```
 //!
-//! 1. A scan reads one revision. Entries applied between two slices do not change its answer.
+//! 1. A scan reads one revision. Entries applied between two slices do not change its response.
 //! 2. A scan does not borrow the store or keep a view of the disk between slices.
-//! 3. A scan that loses its revision to the sweep fails. A [`HistoryPin`](super::HistoryPin) prevents that.
+//! 3. A scan whose revision is garbage-collected fails. A [`HistoryPin`](super::HistoryPin) prevents that.
 //!
-//! A `Point` is the index's reference to one version of a key. The batch is *sealed* when it takes no more points. Its
-//! rows are then read and handed out, before the selection continues.
+//! When the batch is sealed, its rows are read and returned before the selection continues.
 
 mod batch;
 mod select;
@@ -30,7 +26,7 @@ use select::Selection;
 /// A range read in progress. [`Store::range_begin`] creates it, and `step` continues it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RangeScan {
-    /// The store's revision when the scan began, for the answer's header.
+    /// The store's revision when the scan began, for the response's header.
     current: Revision,
     selection: Selection,
     /// Pairs that may still be read one by one. Most ranges are short and never need a batch.
@@ -46,13 +42,13 @@ pub(crate) struct RangeScan {
 pub(crate) enum RangeStep {
     /// The budget is spent. Call again.
     Paused,
-    /// The next pairs of the answer. Call again.
+    /// The next pairs of the response. Call again.
     Chunk(Vec<KeyValue>),
     /// The last pairs, with the count of the whole range.
     Done(RangeResult),
 }
 
-/// Pairs that are read and not handed out yet.
+/// Pairs that are read and not returned yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Chunk {
     kvs: Vec<KeyValue>,
@@ -65,7 +61,7 @@ impl Store {
     /// Reads a range in one call. The cost is linear in the number of keys in the range.
     ///
     /// # Errors
-    /// [`RangeError::Compacted`], [`RangeError::FutureRev`], or a failure of the disk.
+    /// [`RangeError::Compacted`], [`RangeError::FutureRev`], or a storage error.
     pub fn range(&self, op: &RangeOp) -> Result<RangeResult, RangeError> {
         let mut scan = self.range_begin(op.clone(), usize::MAX)?;
         loop {
@@ -75,7 +71,7 @@ impl Store {
         }
     }
 
-    /// Begins a range read that runs in slices. A chunk of its answer ends with the pair that reaches `chunk_bytes`.
+    /// Begins a range read that runs in slices. A chunk of its response ends with the pair that reaches `chunk_bytes`.
     ///
     /// # Errors
     /// [`RangeError::Compacted`] or [`RangeError::FutureRev`].
@@ -101,7 +97,7 @@ impl RangeScan {
     /// Runs the next slice.
     ///
     /// # Errors
-    /// [`RangeError::Compacted`] if the sweep has passed the scan's revision, or a failure of the disk.
+    /// [`RangeError::Compacted`] if the scan's revision was garbage-collected, or a storage error.
     pub(crate) fn step(&mut self, store: &Store, budget: &mut Budget) -> Result<RangeStep, RangeError> {
         if self.selection.revision() < store.intact_from() {
             return Err(RangeError::Compacted { compacted: store.compacted });
@@ -175,7 +171,7 @@ impl RangeScan {
 impl Chunk {
     fn push(&mut self, mut kv: KeyValue) {
         if self.keys_only {
-            // A copy, because the key shares its buffer with values that the answer must not keep alive.
+            // A copy, because the key shares its buffer with values that the response must not keep alive.
             kv.key = kv.key.to_vec().into();
             kv.value = bytes::Bytes::new();
         }
@@ -196,5 +192,5 @@ impl Chunk {
 /// The pairs that a scan reads one by one before it begins to batch.
 const DIRECT_PAIRS: usize = 2;
 const READ_AHEAD_BYTES: usize = 16 << 20;
-/// About what the numbers and tags of a pair take on the wire.
+/// The approximate encoded size of a pair's integers and tags.
 const PAIR_BYTES: usize = 32;

@@ -1,7 +1,7 @@
 //! Decides which versions a range returns, and in which order.
 //!
-//! The index answers almost everything. A row is read here only to sort by value, or for the creation revision or the
-//! version number of a key that has changed since the scan's revision.
+//! The index suffices for almost everything. A row is read here only to sort by value, or for the creation revision or
+//! the version number of a key that has changed since the scan's revision.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -26,11 +26,11 @@ pub(super) struct Selection {
     count: i64,
     /// Keys that passed the filters.
     matched: i64,
-    /// The best `limit` matches so far, when the answer is not in key order. Ties keep key order.
+    /// The best `limit` matches so far, when the response is not in key order. Ties keep key order.
     sorted: BTreeMap<(Rank, i64), Point>,
 }
 
-/// A match's place in the answer. All matches of one scan use the same variant.
+/// A match's position in the response. All matches of one scan use the same variant.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Number(i64),
@@ -64,7 +64,7 @@ impl Selection {
         self.matched > self.op.limit
     }
 
-    /// Passes versions to `emit` in the order of the answer, until it returns false or the budget is spent.
+    /// Passes versions to `emit` in the order of the response, until it returns false or the budget is spent.
     pub(super) fn step(
         &mut self,
         store: &Store,
@@ -85,7 +85,7 @@ impl Selection {
             }
             *matched += 1;
             if in_key_order {
-                // Past the limit nothing is emitted, but the walk goes on: `count` covers the whole range.
+                // Past the limit nothing is emitted, but the walk continues: `count` covers the whole range.
                 return if *matched > op.limit { Ok(true) } else { emit(found.point, budget) };
             }
             budget.spend(cost::TREE);
@@ -96,7 +96,7 @@ impl Selection {
             Ok(true)
         })?;
 
-        // A sorted answer can begin only when every key has been seen.
+        // A sorted response can begin only when every key has been seen.
         while cursor.is_done()
             && !budget.is_spent()
             && let Some((_, point)) = sorted.pop_first()

@@ -1,5 +1,5 @@
-//! A naive store: every version ever written in one list, everything else computed from it; and a seeded source of
-//! operations. Slow and plain on purpose, so that it can be believed.
+//! A reference model of the store, and a seeded generator of operations. The model keeps every version in one list and
+//! derives everything else from it. It is deliberately simple, so that it is obviously correct.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::mvcc::{
 };
 use bytes::Bytes;
 
-/// xorshift64*: enough to wander, and the seed is all there is to replay.
+/// A xorshift64* generator. The seed alone reproduces a run.
 pub struct Rng(pub u64);
 
 impl Rng {
@@ -54,7 +54,7 @@ pub enum Op {
     Skip,
 }
 
-/// What an operation answered, refusals as the name of their variant.
+/// The result of an operation. An error is represented by the name of its variant.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome {
     Put(PutResult),
@@ -363,7 +363,7 @@ fn delete_op(rng: &mut Rng) -> DeleteRangeOp {
     DeleteRangeOp { key: key(rng), range_end: end(rng), prev_kv: rng.chance(50) }
 }
 
-/// A revision near what is there: compacted, old, current, future, absurd.
+/// A compacted, old, current, future or invalid revision.
 fn revision(rng: &mut Rng, model: &Model) -> i64 {
     match rng.below(12) {
         0..4 => 0,

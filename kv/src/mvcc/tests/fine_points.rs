@@ -1,4 +1,4 @@
-//! etcd's fine points, one test each, named by the behaviour: what partial servers get wrong.
+//! Edge cases of etcd's semantics that other implementations often get wrong, one test each.
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,
@@ -92,7 +92,7 @@ impl World {
         self.store.apply_lease_grant(index, &LeaseGrantOp { id, ttl_s: 60 }).unwrap();
     }
 
-    /// Ends the lease that entry `granted` granted, as an expiry does.
+    /// Revokes the lease that entry `granted` granted, as an expiry does.
     fn expire(&mut self, id: i64, granted: u64) -> bool {
         let index = self.next();
         self.store.apply_lease_revoke(index, &LeaseRevokeOp { id, granted }).is_ok()
@@ -582,7 +582,7 @@ fn the_hash_is_etcds() {
     assert_eq!(world.store.hash_kv(9), Err(RangeError::FutureRev { current: 8 }));
 }
 
-/// A serving member hashes a little at a time: what is applied, flushed and compacted meanwhile changes nothing.
+/// A member hashes incrementally. Concurrent writes, flushes and compactions do not affect the result.
 #[test]
 fn a_hash_in_slices_is_the_hash_at_its_beginning() {
     let mut world = World::new();
@@ -620,7 +620,7 @@ fn a_hash_in_slices_is_the_hash_at_its_beginning() {
             break found;
         }
     };
-    assert_eq!(found, world.store.hash_kv(revision).unwrap(), "it began again");
+    assert_eq!(found, world.store.hash_kv(revision).unwrap(), "the hash restarted");
 
     let mut walk = world.store.hash_begin(0).unwrap();
     assert_eq!(world.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap(), None);
@@ -822,7 +822,7 @@ fn progress_is_reported_once_when_all_watches_have_caught_up() {
     assert_eq!((progress.watch_id, progress.revision, place), (WATCH_ID_NONE, 11, told.len() - 1));
     let idle = world.hub.open_stream();
     world.hub.request_progress(idle);
-    assert_eq!(world.poll(idle), [], "nothing to be level with");
+    assert_eq!(world.poll(idle), [], "the stream has no watches");
 }
 
 #[test]
@@ -889,8 +889,8 @@ fn a_hundred_watches_of_a_key_share_its_events() {
     assert!(told.iter().all(|events| Arc::ptr_eq(events, &told[0])));
 }
 
-/// The leader decides an expiry, a client revokes the lease and grants another under the same number, then the expiry
-/// is applied: it must not end the new one. Nor must a checkpoint of the old one shorten it. Also after a restart.
+/// The leader decides an expiry, a client revokes the lease and grants another under the same ID, then the expiry is
+/// applied: it must not revoke the new one. Nor must a checkpoint of the old one shorten it. Also after a restart.
 #[test]
 fn an_expiry_ends_only_the_lease_that_ran_out() {
     let mut world = World::new();

@@ -3,15 +3,15 @@
 //!
 //! | guarantee | says |
 //! |---|---|
-//! | ordered | revisions never go back |
-//! | unique | no event comes twice |
+//! | ordered | revisions never decrease |
+//! | unique | no event is delivered twice |
 //! | atomic | one revision is one response (fragments of it count as one) |
-//! | bookmarkable | after progress to R no event ≤ R comes |
-//! | reliable | between two events that came, none is missing |
+//! | bookmarkable | after progress to R no event ≤ R is delivered |
+//! | reliable | between two delivered events, none is missing |
 //! | resumable | the first event is the first from the start revision on |
-//! | prev-kv | the pair as it was is the one history had |
+//! | prev-kv | the previous pair matches the history |
 //! | is-create | an event creates its key if, and only if, history did not have it |
-//! | filter | nothing comes that was not asked for |
+//! | filter | only matching events are delivered |
 
 use std::collections::BTreeMap;
 
@@ -84,7 +84,7 @@ pub(super) enum Violation {
     #[error("wrong about creation at revision {0}")]
     IsCreate(Revision),
     /// The event does not match the watch.
-    #[error("not asked for at revision {0}")]
+    #[error("unexpected event at revision {0}")]
     Filter(Revision),
     /// An event up to the end is missing.
     #[error("incomplete from revision {0} on")]

@@ -1,4 +1,4 @@
-//! The multi-version store against a model, etcd's fine points and the watch guarantees.
+//! The multi-version store against a model, etcd's edge cases and the watch guarantees.
 
 #[allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, reason = "tests")]
 mod common;

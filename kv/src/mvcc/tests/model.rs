@@ -1,4 +1,4 @@
-//! The store against the naive model: every answer, every event, reads at every old revision, over flushes, crashes
+//! The store against the naive model: every response, every event, reads at every old revision, over flushes, crashes
 //! and compactions at any point.
 #![allow(
     clippy::unwrap_used,
@@ -53,7 +53,7 @@ fn apply(store: &mut Store, index: u64, op: &Op) -> (Outcome, Vec<Event>) {
         Op::Put(op) => settle(store.apply_put(index, op), Outcome::Put),
         Op::Delete(op) => settle(store.apply_delete_range(index, op), Outcome::Delete),
         Op::Txn(op) => {
-            // A transaction across stores relies on these two to foretell the branch and the refusal.
+            // A transaction across stores relies on these two to predict the branch and the rejection.
             let holds = store.compares_hold(&op.compares).unwrap();
             let foretold = store.check_branch(if holds { &op.success } else { &op.failure }).map(|()| holds);
             let applied = store.apply_txn(index, op);
@@ -121,7 +121,7 @@ struct SlowRead {
 }
 
 impl SlowRead {
-    /// Returns whether the read goes on.
+    /// Returns whether the read continues.
     fn step(&mut self, store: &Store, units: usize, seed: u64, seen: &mut Seen) -> bool {
         match self.scan.step(store, &mut Budget::new(units)) {
             Ok(RangeStep::Paused) => {}
@@ -165,7 +165,7 @@ fn rows(disk: &MemStore) -> Vec<(Table, Bytes, Bytes)> {
     rows
 }
 
-/// With everything flushed and swept, the quota counts exactly the rows that etcd would have.
+/// With everything flushed and garbage-collected, the quota counts exactly the rows that etcd would have.
 fn check_bytes(store: &Store, disk: &MemStore, seed: u64) {
     if store.wants_flush() || !store.compaction_done() {
         return;
@@ -219,7 +219,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
     let mut model = Model::new();
     let mut log: Vec<Op> = Vec::new();
     let mut out: Option<FlushBatch> = None;
-    // The disk had no room for it.
+    // The batch that failed on a full disk.
     let mut held = StoreBatch::default();
     let flush_percent = *rng.pick(&[5, 40, 90]);
     let mut durable = 0;
@@ -291,7 +291,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
                 }
                 seen.sweeps_done += u64::from(model.compacted >= 0 && store.compaction_done());
             } else {
-                // The commit came through, the news of it did not: the crash is due now.
+                // Crash after the commit, but before the store is notified.
                 crash(&mut store, &disk, limits, durable, &log, seed, seen);
             }
         }
@@ -356,7 +356,7 @@ fn every_answer_equals_the_models_over_flushes_crashes_and_compactions() {
         seen.replayed,
         seen.sweeps_done,
     ] {
-        assert!(counter > 0, "a case was never met");
+        assert!(counter > 0, "a case was never covered");
     }
 }
 
@@ -373,7 +373,7 @@ fn an_invalid_store_is_rejected_at_open() {
     check(TABLES.mark, b"mark", b"\x08\x02", OpenError::Newer { found: 2, known: 1 });
     check(TABLES.leases, b"short", b"", OpenError::Corrupt { table: 2 });
     check(TABLES.revisions, b"short", b"", OpenError::Corrupt { table: 1 });
-    // A pair of a revision that the mark has not reached.
+    // A pair whose revision is ahead of the metadata row.
     check(
         TABLES.revisions,
         b"\0\0\0\0\0\0\0\x02_\0\0\0\0\0\0\0\0",

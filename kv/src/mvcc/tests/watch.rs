@@ -48,7 +48,7 @@ struct Client {
     stream: StreamKey,
     poll_percent: u64,
     budget: usize,
-    /// Watches asked for and not answered yet, in order.
+    /// Pending create requests, in order.
     asked: Vec<(WatchCreate, i64)>,
     open: BTreeMap<i64, Recorded>,
     closed: Vec<Recorded>,
@@ -101,13 +101,13 @@ impl Client {
             if response.created {
                 let (watch_request, created_at) = self.asked.remove(0);
                 if let Some(reason) = response.canceled {
-                    assert_eq!(response.watch_id, WATCH_ID_NONE, "a refused watch has no number");
+                    assert_eq!(response.watch_id, WATCH_ID_NONE, "a refused watch has no ID");
                     let rejected = [CancelReason::Compacted, CancelReason::EmptyRange, CancelReason::DuplicateId];
                     assert!(rejected.contains(&reason));
                     seen.rejected += 1;
                 } else {
                     let record = Recorded { watch_request, created_at, responses: Vec::new() };
-                    assert!(self.open.insert(response.watch_id, record).is_none(), "numbers are unique");
+                    assert!(self.open.insert(response.watch_id, record).is_none(), "IDs are unique");
                 }
             } else if response.watch_id == WATCH_ID_NONE {
                 assert!(response.is_progress());
@@ -168,7 +168,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
         };
         index += 1;
         let (_, expected) = model.apply(&op);
-        // Sometimes the state comes by snapshot: events go by that the hub never hears of.
+        // Sometimes a snapshot is installed, so the hub is not notified of some events.
         let unheard = rng.chance(3);
         let events = apply(&mut store, index, &op);
         assert_eq!(&*events, &expected[..], "seed {seed} step {step}");
@@ -268,6 +268,6 @@ fn every_client_sees_the_nine_guarantees_kept() {
         seen.publish_paused,
         seen.rejected,
     ] {
-        assert!(counter > 0, "a case was never met: {seen:?}");
+        assert!(counter > 0, "a case was never covered: {seen:?}");
     }
 }

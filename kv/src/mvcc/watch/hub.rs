@@ -1,9 +1,10 @@
 //! The hub routes events to matching watches. Each stream consumes them at its own pace.
 //!
-//! The hub's user calls `notify` after each write, `catch_up` while watches are behind, and `poll` when a client has
-//! room.
+//! The hub's user calls `notify` after each write, `catch_up` while watches are behind, and `poll` when a client can
+//! accept more.
 //!
-//! A live watch receives events as they are applied. A watch that is behind receives them from history (`catch_up`):
+//! A live watch receives events as they are applied. A watch that is behind receives them from history (`catch_up`).
+//! etcd calls these synced and unsynced watchers.
 //!
 //! ```text
 //!  create, start > revision ──▶ live ◀── reached the current revision ── behind ◀── create, start ≤ revision
@@ -17,7 +18,7 @@
 //! Invariants:
 //! 1. A stream's `heads` holds (seq of the first queued item, watch) of exactly its watches with a non-empty queue.
 //! 2. A live watch has, in its queue or delivered, every event ≥ its start and ≤ `notified`.
-//! 3. A progress message of a stream leaves only while all its watches are live, after all they had queued.
+//! 3. A progress message of a stream is sent only while all its watches are live, after all they had queued.
 //! 4. A watch that is behind either has one batch in its queue or is known to `catch_up`, never both.
 
 mod catch_up;
@@ -56,11 +57,11 @@ pub struct WatcherHub {
     ready: BTreeSet<StreamKey>,
     /// Streams whose progress waits for a watch that has not started.
     waiting: BTreeSet<StreamKey>,
-    /// The revision of the last event handed in.
+    /// The revision of the last event published.
     notified: Revision,
     streams_opened: u64,
     watchers_made: u64,
-    /// Numbers everything that is queued, so that a stream sends it in that order.
+    /// The sequence number of queued items, which a stream sends in order.
     seq: u64,
 }
 
@@ -68,7 +69,7 @@ pub struct WatcherHub {
 struct Stream {
     watches: BTreeMap<WatchId, WatcherKey>,
     next_id: WatchId,
-    /// Answers to requests, and periodic progress.
+    /// Responses to requests, and periodic progress.
     control: VecDeque<(u64, WatchResponse)>,
     /// The oldest queued item of each watch that has one (invariant 1).
     heads: BTreeSet<(u64, WatcherKey)>,
@@ -267,8 +268,8 @@ impl WatcherHub {
         (self.watchers.len(), self.streams.values().map(|stream| stream.behind).sum())
     }
 
-    /// Takes about `budget_bytes` of what a stream has to send. Call it when the client has room. Returns at least one
-    /// response if there is one, and never a part of a revision.
+    /// Takes about `budget_bytes` of what a stream has to send. Call it when the client can accept more. Returns at
+    /// least one response if there is one, and never a part of a revision.
     pub fn poll(&mut self, stream: StreamKey, store: &Store, budget_bytes: usize) -> Vec<WatchResponse> {
         self.take(stream, store, budget_bytes).into_responses()
     }
@@ -288,7 +289,7 @@ impl WatcherHub {
         out
     }
 
-    /// Adds a watch to a stream and returns its id, or the reason to refuse it.
+    /// Adds a watch to a stream and returns its id, or the reason to reject it.
     fn admit(
         &mut self,
         stream: StreamKey,
@@ -368,7 +369,7 @@ impl WatcherHub {
         true
     }
 
-    /// Queues an answer.
+    /// Queues a response.
     fn queue_response(&mut self, stream: StreamKey, response: WatchResponse) {
         self.seq += 1;
         if let Some(state) = self.streams.get_mut(&stream) {
@@ -438,7 +439,7 @@ impl WatcherHub {
     /// Takes the oldest of what the stream has queued.
     fn take_next(&mut self, stream: StreamKey) -> Option<Part> {
         let state = self.streams.get_mut(&stream)?;
-        // `u64::MAX` stands for an empty queue, so that any real `seq` is lower.
+        // `u64::MAX` represents an empty queue, so that any real `seq` is lower.
         let control = state.control.front().map_or(u64::MAX, |(seq, _)| *seq);
         let progress = state.progress.map_or(u64::MAX, |(seq, _)| seq);
         let (head, key) = state.heads.first().copied().unwrap_or((u64::MAX, WatcherKey(0)));
@@ -474,7 +475,7 @@ impl WatcherHub {
         Some(Part::Events { watch_id: watcher.id, revision: item.revision, batch: item.batch, fragment_bytes })
     }
 
-    /// Queues the progress response that the client asked for, once all its watches are live and have started.
+    /// Queues the progress response that the client requested, once all its watches are live and have started.
     fn answer_progress(&mut self, stream: StreamKey, store: &Store) {
         let Some(state) = self.streams.get_mut(&stream) else { return };
         if !state.progress_wanted || state.behind > 0 {

@@ -9,20 +9,20 @@ use crate::mvcc::outcome::Events;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamKey(pub u64);
 
-/// A watch's number in its stream, as the client sees it.
+/// A watch's ID in its stream, as the client sees it.
 pub type WatchId = i64;
 
-/// In a created response: the watch was refused. In a progress response: all watches of the stream.
+/// In a created response: the watch was rejected. In a progress response: all watches of the stream.
 pub const WATCH_ID_NONE: WatchId = -1;
 
 /// A request to create a watch.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WatchCreate {
-    /// The first key; empty means one zero byte, the least key there is.
+    /// The first key; empty means one zero byte, the lowest possible key.
     pub key: Bytes,
     /// As [`RangeOp::range_end`](crate::mvcc::RangeOp::range_end).
     pub range_end: Bytes,
-    /// The first revision wanted, which may be a future one; 0 for the next. Below 0: refused as compacted.
+    /// The first revision wanted, which may be a future one; 0 for the next. Below 0: rejected as compacted.
     pub start_revision: Revision,
     /// Whether events carry the previous pair.
     pub prev_kv: bool,
@@ -30,9 +30,9 @@ pub struct WatchCreate {
     pub progress_notify: bool,
     /// Whether a large revision may be split over responses.
     pub fragment: bool,
-    /// Leave puts out.
+    /// Filter out puts.
     pub no_put: bool,
-    /// Leave deletions out.
+    /// Filter out deletions.
     pub no_delete: bool,
     /// The id chosen by the client, or 0 to assign one.
     pub watch_id: WatchId,
@@ -48,7 +48,7 @@ pub enum CancelReason {
     /// The range holds no key. etcd: `mvcc: watcher range is empty`.
     #[error("mvcc: watcher range is empty")]
     EmptyRange,
-    /// The id is taken. etcd: `mvcc: duplicate watch ID provided on the WatchStream`.
+    /// The id is in use. etcd: `mvcc: duplicate watch ID provided on the WatchStream`.
     #[error("mvcc: duplicate watch ID provided on the WatchStream")]
     DuplicateId,
     /// The watch's next revision is below the compaction; see [`WatchResponse::compact_revision`].
@@ -63,11 +63,11 @@ pub enum CancelReason {
 /// One message to a watch's client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WatchResponse {
-    /// Which watch; [`WATCH_ID_NONE`] for a refused one, and for the progress of the whole stream.
+    /// Which watch; [`WATCH_ID_NONE`] for a rejected one, and for the progress of the whole stream.
     pub watch_id: WatchId,
     /// The header's revision. In a progress message: every event up to it was delivered.
     pub revision: Revision,
-    /// Answers a creation.
+    /// Whether this responds to a create request.
     pub created: bool,
     /// Set if this is the last response of the watch.
     pub canceled: Option<CancelReason>,

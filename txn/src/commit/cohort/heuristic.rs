@@ -1,9 +1,7 @@
 //! Heuristic decisions: outcomes that a participant applies without its coordinator.
 //!
-//! A *branch* is this participant's work in one transaction. It is *in doubt* between its yes vote and the outcome.
-//!
-//! An operator or `Config::heuristic` *settles* a branch that is in doubt. If the real outcome differs, that is
-//! *damage*. The decision is kept with its author until an operator clears it.
+//! An operator or `Config::heuristic` can resolve an in-doubt branch. If the real outcome differs, that is heuristic
+//! damage, as in XA. The decision is kept with its author until an operator clears it.
 
 use bytes::Bytes;
 use triune_transport::Nanos;

@@ -1,10 +1,5 @@
 //! The participant's log: its records, checkpoints and recovery.
 //!
-//! A *branch* is this participant's work in one transaction, and its *redo* is what the resource needs to restore it. A
-//! `Completion` is an outcome passed to the resource. Its redo is kept until a *flush* has made the outcome durable
-//! there; `unflushed` has the completions whose branches are already forgotten. A *mark* is a coordinator's low-water
-//! mark, below which its transactions are finished. *By hand* means decided without the coordinator.
-//!
 //! Recovery replays the [`Record`]s to rebuild the branches. It then gives the resource every outcome that it may have
 //! lost, in the original order, and restores the branches that are still in doubt.
 

@@ -1,26 +1,21 @@
 //! The participant logic that all protocols share: resource calls, logging and finished branches. The protocol's
 //! [`BranchState`] defines what a vote guarantees and which sites are queried.
 //!
-//! Each protocol's participant owns one `Cohort`, and passes it `Prepare`, outcomes, the resource's answers and
-//! timeouts. The resource gets an outcome at once, but makes it durable only at a later *flush*. An outcome *by hand*
-//! is one that an operator or a configured heuristic has applied without the coordinator. To *force* a record is to
-//! sync it at once, and an effect's `after` names the write that must be durable first.
-//!
-//! A *branch* is this participant's work in one transaction. Its *redo* is what the resource needs to restore it after
-//! a crash. The *mark* is a coordinator's low-water mark, below which all its transactions are finished.
+//! Each protocol's participant owns one `Cohort`, and passes it `Prepare`, outcomes, the resource's responses and
+//! timeouts. The resource applies an outcome immediately, but makes it durable only at a later flush.
 //!
 //! ```text
-//!           the resource votes yes            outcome learned              the resource answers
+//!           the resource votes yes            outcome learned              the resource responds
 //! WORKING ─────────────────────────▶ PREPARED ───────────────▶ FINISHED ───────────────────────▶ outcome applied
-//!    ╰── refusal: a no vote, a timeout, or another site asks ────▲
+//!    ╰── rejection: a no vote, a timeout, or a peer's inquiry ───▲
 //! ```
 //!
 //! 1. A yes vote is sent only after *prepared* is durable. The same record contains the resource's redo data.
-//! 2. A refusal is durable before it is sent, if other sites treat it as final ([`BranchState::rejection`]).
-//! 3. A finished id is kept until its coordinator's mark passes it, so a late `Prepare` cannot restart it. Nothing
-//!    below the mark is prepared.
+//! 2. A rejection is durable before it is sent, if other sites treat it as final ([`BranchState::rejection`]).
+//! 3. A finished id is kept until its coordinator's low-water mark passes it, so a late `Prepare` cannot restart it.
+//!    Nothing below the mark is prepared.
 //! 4. The log drops redo data only after the resource has made the outcome durable.
-//! 5. A branch that an operator settles stays prepared, and the protocol continues. A conflicting outcome is reported
+//! 5. A branch that an operator resolves stays prepared, and the protocol continues. A conflicting outcome is reported
 //!    and kept until the operator clears it.
 
 mod heuristic;
@@ -47,7 +42,7 @@ pub(crate) trait BranchState: Clone + fmt::Debug + Eq {
     /// The protocol's messages.
     type Msg;
 
-    /// Returns the vote that refuses this branch.
+    /// Returns the vote that rejects this branch.
     fn rejection(&self, txn: TxnId) -> NoVote<Self::Msg>;
     /// Whether a yes vote here commits the whole transaction, because the coordinator has delegated the decision.
     fn decides(&self) -> bool {
@@ -88,7 +83,7 @@ pub(crate) struct Cohort<S> {
     /// Outcomes applied since the last flush request, and their redo bytes.
     applied_count: usize,
     applied_bytes: usize,
-    /// Whether room for redo data is short. A flush is then due, and a checkpoint follows it.
+    /// Whether space for redo data is low. A flush is then due, and a checkpoint follows it.
     is_low_on_room: bool,
     /// Whether the resource was asked to flush.
     is_flushing: bool,
@@ -124,7 +119,7 @@ struct Finished {
     /// The write that records the outcome.
     after: IoSeq,
     completion: Completion,
-    /// An operator settled the branch before the outcome was known, possibly differently.
+    /// An operator resolved the branch before the outcome was known, possibly differently.
     is_by_hand: bool,
 }
 
@@ -135,7 +130,7 @@ struct Completion {
     /// The data needed to replay the outcome. `None` if it is durable, or if the resource had nothing prepared.
     redo: Option<Redo>,
     is_applied: bool,
-    /// Whether the flush in progress covers the outcome.
+    /// Whether the flush in progress covers the outcome, because it was requested after the outcome was applied.
     is_covered: bool,
     /// The position in the order of application, or 0 if the outcome is not applied yet.
     number: u64,
@@ -175,7 +170,7 @@ impl<S> Stage<S> {
     }
 }
 
-/// What the resource may have of a branch that ends without a vote.
+/// What the resource may hold for a branch that ends without a vote.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AtResource {
     /// The resource may have done work, so it must get the outcome.
@@ -252,7 +247,7 @@ impl<S: BranchState> Cohort<S> {
         })
     }
 
-    /// Handles a `Prepare`: starts the work, refuses it, or repeats an earlier answer. A new branch gets
+    /// Handles a `Prepare`: starts the work, rejects it, or repeats an earlier response. A new branch gets
     /// `branch_state`.
     pub(crate) fn on_prepare(
         &mut self,
@@ -294,7 +289,7 @@ impl<S: BranchState> Cohort<S> {
                 if is_invalid {
                     out.event(Event::Misbehaved { from, txn, what: "sent an invalid participant list" });
                 }
-                // A rejected `Prepare` gets an explicit refusal. If it were only dropped, a coordinator that has
+                // A rejected `Prepare` gets an explicit rejection. If it were only dropped, a coordinator that has
                 // delegated the decision to this participant would wait forever.
                 if is_invalid || is_full || !self.has_room(body.len()) {
                     self.reject_with(now, txn, branch_state.rejection(txn), AtResource::MayHaveLocks, out);
@@ -319,7 +314,7 @@ impl<S: BranchState> Cohort<S> {
         self.journal.force(Record::Moved { txn, branch_state }.to_bytes(), out)
     }
 
-    /// Permanently refuses an unprepared branch, because another site asks about it.
+    /// Permanently rejects an unprepared branch, because another site inquires about it.
     pub(crate) fn reject<M: From<Base>>(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<M>) {
         self.reject_with(
             now,
@@ -330,7 +325,7 @@ impl<S: BranchState> Cohort<S> {
         );
     }
 
-    /// Ends an unprepared branch and tells the coordinator.
+    /// Aborts an unprepared branch and notifies the coordinator.
     fn reject_with<M>(
         &mut self,
         now: Nanos,
@@ -419,7 +414,7 @@ impl<S: BranchState> Cohort<S> {
         }
     }
 
-    /// Notes a mark; finished branches below it are forgotten.
+    /// Raises a coordinator's low-water mark, and forgets the finished branches below it.
     pub(crate) fn raise_mark(&mut self, coordinator: NodeId, mark: LowWaterMark) {
         if self.marks.raise(coordinator, mark) {
             self.forget_below_mark(coordinator);
@@ -503,17 +498,17 @@ impl<S: BranchState> Cohort<S> {
     pub(crate) fn check_invariants(&self) {
         let live = self.branches.values().filter(|b| !matches!(b.stage, Stage::Finished(_))).count();
         assert_eq!(live, self.live, "live branches are counted");
-        assert!(self.count_redo() <= self.redo_bytes, "what is kept is counted");
+        assert!(self.count_redo() <= self.redo_bytes, "redo_bytes is an upper bound");
         for (txn, branch) in &self.branches {
             let is_over = matches!(&branch.stage, Stage::Finished(finished) if finished.completion.is_applied);
-            assert_eq!(is_over, !self.timers.is_armed(*txn), "what is not over has a timer: {txn:?}");
+            assert_eq!(is_over, !self.timers.is_armed(*txn), "exactly the unfinished branches have a timer: {txn:?}");
             if let Stage::Finished(finished) = &branch.stage {
-                assert!(finished.after <= self.journal.last(), "an end waits for a write that was asked for");
+                assert!(finished.after <= self.journal.last(), "a finished branch waits for a write that was issued");
             }
             if let Some(completion) = branch.stage.completion() {
                 assert!(
                     completion.is_applied || completion.redo.is_some(),
-                    "what is to be carried out can be: {txn:?}"
+                    "an unapplied outcome has redo data: {txn:?}"
                 );
             }
             let is_by_hand = branch.stage.heuristic().is_some();
@@ -584,8 +579,8 @@ impl<S: BranchState> Cohort<S> {
         after
     }
 
-    /// Forgets the finished branches below the mark, except those with an unapplied or a heuristic outcome. Redo that
-    /// is not flushed yet moves to `unflushed`.
+    /// Forgets the finished branches below the low-water mark, except those with an unapplied or a heuristic outcome.
+    /// Redo that is not flushed yet moves to `unflushed`.
     fn forget_below_mark(&mut self, coordinator: NodeId) {
         let LowWaterMark { incarnation, seq } = self.marks.of(coordinator);
         let first = TxnId::new(coordinator, 0, 0);

@@ -1,11 +1,9 @@
-//! The participant's dealings with its resource: votes, applied outcomes, timeouts and flushes.
+//! The participant's interaction with its resource: votes, applied outcomes, timeouts and flushes.
 //!
-//! A *branch* is this participant's work in one transaction, and its *redo* is what the resource needs to restore it
-//! after a crash. A `Completion` is an outcome passed to the resource. A flush *covers* the completions that were
-//! applied before it was requested. Each protocol's participant calls this file with the resource's answers, on
-//! timeouts and at the end of each step.
+//! Each protocol's participant calls these methods with the resource's responses, on timeouts and at the end of each
+//! step.
 //!
-//! The log keeps the redo of an applied outcome until a *flush* has made it durable at the resource. A checkpoint then
+//! The log keeps the redo of an applied outcome until a flush has made it durable at the resource. A checkpoint then
 //! drops it. `Limits::redo_bytes_max` bounds what is kept, and the participant votes no above it.
 
 use bytes::Bytes;
@@ -49,7 +47,7 @@ impl<S: BranchState> Cohort<S> {
     ) -> Option<(TxnId, IoSeq)> {
         let Some(branch) = self.branches.get_mut(&txn) else {
             // The resource must release a branch that was not requested.
-            out.event(Event::Resource { txn, what: "answered for an unknown transaction" });
+            out.event(Event::Resource { txn, what: "responded for an unknown transaction" });
             out.resource(ResourceOp::Finish { txn, outcome: Outcome::Abort }, IoSeq::NONE);
             return None;
         };
@@ -123,9 +121,9 @@ impl<S: BranchState> Cohort<S> {
         None
     }
 
-    /// Requests a flush when a checkpoint is worthwhile or room is short. Called at the end of each step.
+    /// Requests a flush when a checkpoint is worthwhile or space is low. Called at the end of each step.
     pub(crate) fn flush_if_due<M>(&mut self, out: &mut Effects<M>) {
-        // Flush after each quarter of the limit, so that room is freed before the participant has to vote no.
+        // Flush after each quarter of the limit, so that space is freed before the participant has to vote no.
         if self.applied_bytes >= self.config.limits.redo_bytes_max.div_ceil(4) {
             self.is_low_on_room = true;
         }
@@ -176,7 +174,7 @@ impl<S: BranchState> Cohort<S> {
     }
 
     fn on_applied<M>(&mut self, txn: TxnId, is_done: bool, out: &mut Effects<M>) {
-        // Without a branch, this was the abort of work that nobody had requested.
+        // Without a branch, this was the abort of work that was never requested.
         let Some(branch) = self.branches.get_mut(&txn) else { return };
         let is_finished = matches!(branch.stage, Stage::Finished(_));
         let Some(completion) = branch.stage.completion_mut() else { return };
@@ -208,7 +206,7 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// Handles the resource's list of prepared branches. One without a durable *prepared* record never voted yes. It is
-    /// refused and aborted, so that a late `Prepare` cannot revive it.
+    /// rejected and aborted, so that a late `Prepare` cannot revive it.
     fn on_listed<M>(&mut self, now: Nanos, txns: &[TxnId], out: &mut Effects<M>) {
         for txn in txns.iter().copied() {
             match self.branch_status(txn) {

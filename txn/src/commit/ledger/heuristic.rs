@@ -1,8 +1,7 @@
-//! Heuristic decisions at the coordinator: an operator's own, and the damage that participants report. Both are logged
-//! and shown until an operator clears them.
+//! Heuristic decisions at the coordinator: an operator's own, and the heuristic damage that participants report. Both
+//! are logged and shown until an operator clears them.
 //!
-//! A *heuristic* outcome is one that was chosen without waiting for the site that decides. It is *damage* if the real
-//! decision differs. Only two-phase commit uses this file.
+//! Only two-phase commit uses this file.
 
 use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};

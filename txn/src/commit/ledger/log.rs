@@ -1,11 +1,10 @@
 //! The coordinator's log: its records, checkpoints and recovery.
 //!
-//! A *boot* is one run of the coordinator, and is part of each id. The *mark* is its low-water mark, below which every
-//! site may forget its transactions. Paxos Commit *reserves* blocks of ids, so that it can begin a transaction without
-//! a sync and still knows after a crash which ids it may have used.
+//! Paxos Commit reserves blocks of ids, so that it can begin a transaction without a sync and still knows after a crash
+//! which ids it may have used.
 //!
-//! Each [`Record::Entry`] has the whole state of one transaction, so recovery keeps only the last. The *floor* bounds
-//! the outcomes that were evicted from memory and from the log.
+//! Each [`Record::Entry`] has the whole state of one transaction, so recovery keeps only the last. [`Record::Floor`]
+//! bounds the outcomes that were evicted from memory and from the log.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -142,7 +141,8 @@ pub(super) enum Record<C> {
     Floor { mark: LowWaterMark },
     /// A block of ids that may be used without a record of their own.
     Reserved(Reservation),
-    /// All ids reserved by the boots before `boot` are resolved and below the mark, so recovery skips those blocks.
+    /// All ids reserved by the boots before `boot` are resolved and below the low-water mark, so recovery skips those
+    /// blocks.
     Released { boot: u64 },
     /// A heuristic decision, made here or by a participant.
     Reported { txn: TxnId, report: Report },
@@ -185,7 +185,7 @@ impl<C: CoordinatorState> Record<C> {
                 Self::Entry { txn: f.txn()?, request: f.request_hash, participants: f.participants()?, stage }
             }
             1 => Self::Floor { mark: f.mark()? },
-            // Recovery keeps each reserved id in memory, so a damaged count must not pass.
+            // Recovery keeps each reserved id in memory, so a corrupt count must not pass.
             2 if f.count > RESERVE_BOUND => return Err(WireError::Malformed { field: "count" }),
             2 => Self::Reserved(Reservation { boot: f.mark()?.incarnation, first: f.mark()?.seq, count: f.count }),
             3 => Self::Released { boot: f.mark()?.incarnation },

@@ -1,23 +1,18 @@
 //! The coordinator logic that all protocols share: admission, remembered outcomes, acknowledgements and the low-water
 //! mark. Each protocol makes its own decisions.
 //!
-//! Each protocol's coordinator owns one `Ledger`. It calls `admit` for a request, then `begin` or `begin_logged`.
-//! It records the outcome with `decide`, or with `conclude` if it sends its own messages, and calls `on_done` for each
-//! acknowledgement. The oldest ended transactions are *evicted*, and the *floor* is the id below which that may have
-//! happened. A *forced* write is synced at once; a *lazy* one may be lost in a crash.
-//!
-//! The *mark* is the coordinator's low-water mark: every site may forget the transactions below it. A *boot* is one
-//! run of the coordinator, and is part of each id. In Paxos Commit, an id is *lost* if an earlier boot reserved it and
-//! the log has no record of it. Its transaction may be under way, so it holds the mark back until it is resolved.
+//! Each protocol's coordinator owns one `Ledger`. It calls `admit` for a request, then `begin` or `begin_logged`. It
+//! records the outcome with `decide`, or with `conclude` if it sends its own messages, and calls `on_done` for each
+//! acknowledgement. The oldest ended transactions are evicted.
 //!
 //! ```text
-//!             decided, told        all acknowledged        beyond `remembered_max`
+//!             decided, sent        all acknowledged        beyond `remembered_max`
 //! OPEN ─────────────────▶ DECIDED ─────────────────▶ ENDED ──────────────────────▶ below the mark
 //! ```
 //!
-//! 1. A repeated request is answered but not executed again.
-//! 2. The mark passes a transaction only when its outcome is durable here and no acknowledgement is outstanding.
-//!    Other sites forget it below the mark, so this coordinator could not ask them after a crash.
+//! 1. A retried request gets a response, but is not executed again.
+//! 2. The low-water mark passes a transaction only when its outcome is durable here and no acknowledgement is
+//!    outstanding. Other sites forget it below the mark, so this coordinator could not query them after a crash.
 //! 3. At most `transactions_max` transactions are active, and at most `remembered_max` ended ones are kept.
 
 mod heuristic;
@@ -61,15 +56,15 @@ pub(crate) struct Ledger<C> {
     entries: BTreeMap<TxnId, Entry<C>>,
     /// Exactly the transactions that have not ended.
     live: BTreeSet<TxnId>,
-    /// Unforced outcomes that are not durable yet, with their writes. The mark does not pass them.
+    /// Unforced outcomes that are not durable yet, with their writes. The low-water mark does not pass them.
     unsynced_outcomes: BTreeMap<TxnId, IoSeq>,
     /// Outstanding acknowledgements by participant. Mirrors the entries' `missing`; no set is empty.
     unacked_by_node: BTreeMap<NodeId, BTreeSet<TxnId>>,
-    /// Ids that may have been given out. Only for protocols that begin without a forced write.
+    /// Ids that may have been issued. Only for protocols that begin without a forced write.
     reserved: Vec<Reservation>,
     /// Every evicted outcome is below this mark, which never decreases.
     floor: LowWaterMark,
-    /// The oldest lost id that is not resolved yet. It never decreases, and the mark does not pass it.
+    /// The oldest lost id that is not resolved yet. It never decreases, and the low-water mark does not pass it.
     oldest_unresolved: Option<TxnId>,
     /// The number of unresolved lost ids. They count towards the limit, because an acceptor may have an entry for each.
     lost_count: usize,
@@ -92,7 +87,7 @@ struct Entry<C> {
     request: u64,
     participants: Vec<NodeId>,
     stage: Stage<C>,
-    /// Whether a client waits for the answer.
+    /// Whether a client waits for the response.
     is_awaited: bool,
     /// Whether the log has a record of the transaction. Later states must then supersede that record.
     is_logged: bool,
@@ -136,18 +131,18 @@ pub(crate) struct Decision {
     pub(crate) missing: BTreeSet<NodeId>,
 }
 
-/// Whom the coordinator tells about a decision, beside the client.
+/// Whom the coordinator notifies of a decision, in addition to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Tell {
     Participants,
-    /// Another site tells the participants.
+    /// Another site notifies the participants.
     Nobody,
 }
 
 /// What to do about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// The request is answered, or will be.
+    /// The request has a response, or will get one.
     Answered,
     New,
     /// The id is of an earlier boot and has no entry. That boot may have begun the transaction without logging it.
@@ -163,8 +158,9 @@ impl<C: CoordinatorState> Ledger<C> {
 
     /// Returns the low-water mark. Every transaction below it is finished everywhere.
     pub(crate) fn mark(&self) -> LowWaterMark {
-        // A client may take id 5 of this boot and submit it after id 6 has ended. So within this boot, the mark rises
-        // only with the floor, below which requests are rejected. It never passes an unfinished transaction.
+        // A client may allocate id 5 of this boot and submit it after id 6 has ended. So within this boot, the
+        // low-water mark rises only with the floor, below which requests are rejected. It never passes an unfinished
+        // transaction.
         let ceiling = LowWaterMark { incarnation: self.boot, seq: 1 }.max(self.floor);
         self.oldest().map_or(ceiling, |txn| ceiling.min(txn.position()))
     }
@@ -174,7 +170,7 @@ impl<C: CoordinatorState> Ledger<C> {
         txn.position() < self.floor
     }
 
-    /// The oldest transaction that the mark must not pass.
+    /// The oldest transaction that the low-water mark must not pass.
     fn oldest(&self) -> Option<TxnId> {
         [self.live.first(), self.unsynced_outcomes.keys().next(), self.oldest_unresolved.as_ref()]
             .into_iter()
@@ -189,11 +185,11 @@ impl<C: CoordinatorState> Ledger<C> {
         self.unsynced_outcomes.retain(|_, write| *write > seq);
     }
 
-    /// Checks a request, and answers it if it is invalid or already decided.
+    /// Checks a request, and responds to it if it is invalid or already decided.
     pub(crate) fn admit<M>(&mut self, request: &Request, out: &mut Effects<M>) -> Admission {
         match self.check_request(request) {
             Ok(Some((outcome, after))) => out.reply(request.txn, Ok(outcome), after),
-            // The request repeats one that is under way, and the decision answers both.
+            // The request is a retry of one in progress, and the decision completes both.
             Ok(None) if self.entries.contains_key(&request.txn) => {}
             Ok(None) if request.txn.incarnation < self.boot => return Admission::EarlierBoot,
             Ok(None) => return Admission::New,
@@ -204,7 +200,7 @@ impl<C: CoordinatorState> Ledger<C> {
 
     /// Returns the outcome of a decided request and its write, or `None` for a new or undecided one.
     ///
-    /// An undecided transaction is marked as awaited, so that its decision is answered.
+    /// An undecided transaction is marked as awaited, so that the client is notified of its decision.
     fn check_request(&mut self, request: &Request) -> Result<Option<(Outcome, IoSeq)>, CommitError> {
         let txn = request.txn;
         let limits = &self.config.limits;
@@ -234,7 +230,7 @@ impl<C: CoordinatorState> Ledger<C> {
             return Err(CommitError::Forgotten);
         }
         limits.check(&request.branches)?;
-        // Eviction goes in id order, so ended entries pile up behind one old transaction that has not ended.
+        // Eviction is in id order, so ended entries accumulate behind one old transaction that has not ended.
         let is_full =
             self.entries.len() + self.lost_count >= limits.remembered_max.saturating_add(limits.transactions_max);
         if self.live.len() >= limits.transactions_max || is_full {
@@ -272,7 +268,7 @@ impl<C: CoordinatorState> Ledger<C> {
         self.live.insert(request.txn);
     }
 
-    /// Reports the outcome of a recovered transaction even if its client does not ask again.
+    /// Reports the outcome of a recovered transaction even if its client does not retry.
     pub(crate) fn await_outcome(&mut self, txn: TxnId) {
         if let Some(entry) = self.entries.get_mut(&txn) {
             entry.is_awaited = true;
@@ -326,7 +322,7 @@ impl<C: CoordinatorState> Ledger<C> {
         }
     }
 
-    /// Whether nothing is known of `txn` because it lies below the mark.
+    /// Whether nothing is known of `txn` because it lies below the low-water mark.
     pub(crate) fn is_forgotten(&self, txn: TxnId) -> bool {
         !self.entries.contains_key(&txn) && txn.position() < self.mark()
     }
@@ -336,8 +332,8 @@ impl<C: CoordinatorState> Ledger<C> {
         !self.entries.contains_key(&txn)
     }
 
-    /// Logs the outcome, answers the client and notifies those that `tell` names. With [`Urgency::Forced`], these
-    /// messages wait for the write.
+    /// Logs the outcome, responds to the client and notifies the sites that `notify` selects. With [`Urgency::Forced`],
+    /// these messages wait for the write.
     pub(crate) fn decide<M: From<Base>>(
         &mut self,
         now: Nanos,
@@ -357,14 +353,14 @@ impl<C: CoordinatorState> Ledger<C> {
             if tell == Tell::Participants {
                 out.send(txn, Address::participant(node), Base::Decide { txn, mark, outcome }.into(), after);
             }
-            // A full batch of acknowledgements is requested at once, without waiting for the timer.
+            // A full batch of acknowledgements is requested immediately, without waiting for the timer.
             if self.unacked_by_node.get(&node).is_some_and(|txns| txns.len().is_multiple_of(COLLECT_MAX)) {
                 self.collect_from(node, out);
             }
         }
     }
 
-    /// Records the outcome of an undecided transaction and answers the client. Returns the write that announcements
+    /// Records the outcome of an undecided transaction and responds to the client. Returns the write that announcements
     /// must wait for.
     pub(crate) fn conclude<M>(
         &mut self,
@@ -386,7 +382,7 @@ impl<C: CoordinatorState> Ledger<C> {
         let is_awaited = std::mem::take(&mut entry.is_awaited);
 
         let mut write = IoSeq::NONE;
-        // An unforced outcome can be presumed or asked for, so it is written only to supersede an earlier record.
+        // An unforced outcome can be presumed or queried, so it is written only to supersede an earlier record.
         if force || entry.is_logged {
             write = self.write(txn, if force { Urgency::Forced } else { Urgency::Lazy }, out);
             self.unsynced_outcomes.insert(txn, write);
@@ -498,11 +494,12 @@ impl<C: CoordinatorState> Ledger<C> {
         }
     }
 
-    /// Forgets the oldest ended transactions beyond the limit; the mark follows.
+    /// Forgets the oldest ended transactions beyond the limit; the low-water mark follows.
     fn evict(&mut self) {
         while self.entries.len() > self.config.limits.remembered_max {
             let Some((txn, _)) = self.entries.first_key_value().filter(|(_, e)| e.stage.is_ended()) else { return };
-            // The floor moves the mark, which must not pass an outcome that a crash can lose, or an unresolved id.
+            // The floor moves the low-water mark, which must not pass an outcome that a crash can lose, or an
+            // unresolved id.
             if self.unsynced_outcomes.contains_key(txn) || self.oldest_unresolved.is_some_and(|lost| lost < *txn) {
                 return;
             }
@@ -583,24 +580,27 @@ impl<C: CoordinatorState> Ledger<C> {
     /// Panics if an invariant does not hold.
     pub(crate) fn check_invariants(&self) {
         let oldest = self.oldest();
-        assert!(oldest.is_none_or(|txn| txn.position() >= self.mark()), "the mark passes nothing unfinished or unsure");
+        assert!(
+            oldest.is_none_or(|txn| txn.position() >= self.mark()),
+            "the low-water mark passes only durably finished transactions"
+        );
         for (txn, write) in &self.unsynced_outcomes {
-            assert!(!self.journal.is_durable(*write), "what is durable is sure: {txn:?}");
-            assert!(self.outcome(*txn).is_some(), "only an outcome is unsure: {txn:?}");
+            assert!(!self.journal.is_durable(*write), "an unsynced outcome is not durable: {txn:?}");
+            assert!(self.outcome(*txn).is_some(), "an unsynced outcome is known: {txn:?}");
         }
         let mut live = 0;
         let mut unacked_count = 0;
         for (txn, entry) in &self.entries {
             assert!(is_set(&entry.participants), "participants are a set: {txn:?}");
             let is_open = matches!(entry.stage, Stage::Open(_));
-            assert_eq!(is_open, self.timers.is_armed(*txn), "what is undecided has a timer: {txn:?}");
+            assert_eq!(is_open, self.timers.is_armed(*txn), "exactly the undecided transactions have a timer: {txn:?}");
             let is_live = !entry.stage.is_ended();
             assert_eq!(is_live, self.live.contains(txn), "live transactions are indexed: {txn:?}");
             live += usize::from(is_live);
             let Stage::Decided { missing, .. } = &entry.stage else { continue };
             for node in missing {
                 let is_known = self.unacked_by_node.get(node).is_some_and(|unacked| unacked.contains(txn));
-                assert!(is_known, "what is missing is indexed: {txn:?}");
+                assert!(is_known, "missing acknowledgements are indexed: {txn:?}");
             }
             unacked_count += missing.len();
         }
@@ -608,12 +608,12 @@ impl<C: CoordinatorState> Ledger<C> {
         assert_eq!(
             unacked_count,
             self.unacked_by_node.values().map(BTreeSet::len).sum::<usize>(),
-            "nothing else is missing"
+            "only missing acknowledgements are indexed"
         );
         assert!(self.unacked_by_node.values().all(|unacked| !unacked.is_empty()), "no set is empty");
         assert!(
             self.unacked_by_node.is_empty() || self.timers.is_armed(self.ack_timer()),
-            "what is missing is asked for"
+            "missing acknowledgements have a timer"
         );
     }
 }

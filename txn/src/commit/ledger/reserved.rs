@@ -1,12 +1,12 @@
 //! Ids that are reserved in advance, for a coordinator that begins transactions without a forced write and must
 //! resolve them all after a crash (Paxos Commit).
 //!
-//! A *boot* is one run of the coordinator, and is part of each id. An id is *lost* if an earlier boot reserved it and
-//! the log has no record of it. At its start the coordinator gets these ids from `find_lost`, and has a leader decide
-//! each. It reports the remaining ones with `set_unresolved`, and finally calls `release_earlier_reservations`.
+//! An id is lost if an earlier boot reserved it and the log has no record of it. At startup the coordinator gets these
+//! ids from `find_lost`, and has a leader decide each. It reports the remaining ones with `set_unresolved`, and finally
+//! calls `release_earlier_reservations`.
 //!
-//! The coordinator's low-water *mark*, below which every site may forget its transactions, does not pass an unresolved
-//! id. The *floor* is the id below which outcomes are no longer kept here.
+//! The transaction of a lost id may still be in progress, so the low-water mark does not pass that id until it is
+//! resolved.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::commit::base::is_set;
 use crate::commit::{Effects, IoSeq, LowWaterMark, TxnId, Urgency};
 
 impl<C: CoordinatorState> Ledger<C> {
-    /// The key of the timer that repeats the questions about lost ids. Timers are keyed by transaction id, and no
+    /// The key of the timer that retries the resolution of lost ids. Timers are keyed by transaction id, and no
     /// transaction has this one, because boots count from 1.
     pub(crate) fn lost_timer(&self) -> TxnId {
         TxnId::new(self.config.node, 0, 1)
@@ -45,8 +45,8 @@ impl<C: CoordinatorState> Ledger<C> {
         self.write(txn, Urgency::Lazy, out);
     }
 
-    /// Restores a mark above `txn` that other sites know but a crash lost here. All transactions up to `txn` are
-    /// finished everywhere.
+    /// Restores a low-water mark above `txn` that other sites know but a crash lost here. All transactions up to `txn`
+    /// are finished everywhere.
     pub(crate) fn forget_upto<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
         let LowWaterMark { incarnation, seq } = txn.position();
         let floor = LowWaterMark { incarnation, seq: seq.saturating_add(1) };
@@ -79,14 +79,15 @@ impl<C: CoordinatorState> Ledger<C> {
         self.oldest_unresolved
     }
 
-    /// Records which lost ids are unresolved. They hold the mark back, and count towards the limit on transactions.
+    /// Records which lost ids are unresolved. They hold the low-water mark back, and count towards the limit on
+    /// transactions.
     pub(crate) fn set_unresolved(&mut self, ids: &BTreeSet<TxnId>) {
         self.oldest_unresolved = ids.first().copied();
         self.lost_count = ids.len();
     }
 
-    /// Records that all ids reserved by earlier boots are resolved and below the mark, so that the next boot skips
-    /// them.
+    /// Records that all ids reserved by earlier boots are resolved and below the low-water mark, so that the next boot
+    /// skips them.
     pub(crate) fn release_earlier_reservations<M>(&mut self, out: &mut Effects<M>) {
         let boot = self.boot;
         self.reserved.retain(|block| block.boot >= boot);

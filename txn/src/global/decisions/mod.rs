@@ -1,14 +1,12 @@
 //! The coordinator's log of two-phase commit, as a store in group 0.
 //!
-//! A *group* is one replicated log. In a transaction across groups, the other groups lock their keys and vote, and one
-//! entry in group 0 then decides. To apply that entry, the member calls `compares_hold`, `check` and `execute`. A
-//! *flush* later saves the changed rows through `take_rows`. *Log time* is the time that the leader writes into each
-//! entry. As in etcd, a transaction takes its success or its failure *branch*; both are commits. A group's vote
-//! *vetoes* each branch that it cannot run.
+//! In a transaction across groups, the other groups lock their keys and vote, and one entry in group 0 then decides. To
+//! apply that entry, the member calls `compares_hold`, `check` and `execute`. As in etcd, a transaction takes its
+//! success or its failure branch; both are commits.
 //!
-//! Only commits are recorded: a transaction without a record is *presumed aborted* (Mohan, Lindsay and Obermarck,
-//! 1986). In the paper, the coordinator knows which of its transactions are still running. Here any member
-//! coordinates, and may be cut off, so each transaction has a deadline in log time instead:
+//! Only commits are recorded: a transaction without a record is presumed aborted (Mohan, Lindsay and Obermarck, 1986).
+//! In the paper, the coordinator knows which of its transactions are still running. Here any member coordinates, and
+//! may be partitioned, so each transaction has a deadline in log time instead:
 //!
 //! ```text
 //!               ┌─ Decide, up to the deadline ─▶ committed ─ all groups have finished it ─▶ forgotten
@@ -49,7 +47,7 @@ use super::voter::{PreparedTxn, RetryReason, Vote, Voter};
 pub struct Decisions<V> {
     log: DecisionLog,
     recovery: Recovery,
-    /// Whether log time stands still, so that neither a deadline nor a pause ever ends by it.
+    /// Whether log time is frozen, so that deadlines and pauses never expire.
     is_read_only: bool,
     /// On a read-only member, each group's last serial at the start. The prepares up to it have no coordinator.
     restored_serials: Option<BTreeMap<GroupId, u64>>,
@@ -75,9 +73,10 @@ pub enum DecisionOp {
     Decide(Decide),
     /// Removes the records with these ids. Without any, it only shows that log time has passed.
     Forget(Vec<u64>),
-    /// Stops all decisions for `ms`, so that a backup can take views of the groups that fit together. 0 ends the pause.
+    /// Stops all decisions for `ms`, so that a backup can take mutually consistent views of the groups. 0 ends the
+    /// pause.
     ///
-    /// The answer is false if a pause with another id is in force, or if the one to end has run out.
+    /// The result is false if a pause with another id is in force, or if the one to end has expired.
     #[expect(missing_docs, reason = "the variant describes its fields")]
     Pause { id: u64, ms: u64 },
 }
@@ -102,7 +101,7 @@ pub struct Decide {
     serials: BTreeMap<u32, u64>,
 }
 
-/// Refuses a [`Decide`] whose branch another group cannot run. The coordinator has that group's reason.
+/// Rejects a [`Decide`] whose branch another group cannot run. The coordinator has that group's reason.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("another group cannot run its share of the transaction")]
 pub(super) struct Veto(pub(super) Branch);
@@ -185,7 +184,7 @@ impl<V: Voter> Engine for Decisions<V> {
     }
 
     /// `Decide` shares an entry with the user's own operations, so it must pass. The member builds it, from votes for
-    /// which the user had the rights. Only `root` and the member itself may send the other operations.
+    /// which the user had the permissions. Only `root` and the member itself may send the other operations.
     fn may_apply(&self, _: &Account, op: &DecisionOp) -> Result<(), RequestError> {
         if matches!(op, DecisionOp::Decide(_)) { Ok(()) } else { Err(AuthError::PermissionDenied.into()) }
     }
@@ -245,7 +244,7 @@ impl<V: Voter> LeaderState for Decisions<V> {
     type Response = bool;
 
     fn begin(&mut self, cx: &mut Context<Self>, _: Epoch) {
-        // A backup has the pause in which it was taken. It would never run out, and reads across groups would fail.
+        // A backup contains the pause in which it was taken. It would never expire, and reads across groups would fail.
         let Header { pause_id, paused_until_ms, clock_ms } = self.log.header;
         if self.is_read_only && clock_ms < paused_until_ms {
             cx.propose(DecisionOp::Pause { id: pause_id, ms: 0 });
@@ -257,7 +256,7 @@ impl DecisionLog {
     fn check(&self, decide: &Decide, branch: Branch, now_ms: u64) -> Result<(), RequestError> {
         let is_vetoed = if branch == Branch::Success { decide.vetoes_success } else { decide.vetoes_failure };
         // After the deadline, a group may already have aborted, so the commit must fail. An id that has a record
-        // belongs to another transaction. In both cases the coordinator tries again under a new id.
+        // belongs to another transaction. In both cases the coordinator retries under a new id.
         if now_ms > decide.deadline_ms || self.records.contains_key(&decide.id) {
             Err(RetryReason::Late.into())
         } else if now_ms < self.header.paused_until_ms {
@@ -271,7 +270,7 @@ impl DecisionLog {
         }
     }
 
-    /// Applies `op`, and returns its answer. Only a pause can answer false.
+    /// Applies `op`, and returns its result. Only a pause can return false.
     fn execute(&mut self, op: DecisionOp, succeeded: bool, now_ms: u64) -> bool {
         self.header.clock_ms = now_ms;
         self.has_new_header = true;
@@ -293,7 +292,8 @@ impl DecisionLog {
             DecisionOp::Pause { id, ms } => {
                 self.header.pause_id = id;
                 self.header.paused_until_ms = now_ms.saturating_add(ms);
-                // A backup that ends its pause must learn if it had run out, because its views may then not fit.
+                // A backup that ends its pause must learn if it had expired, because its views may then be
+                // inconsistent.
                 let has_run_out = ms == 0 && !is_paused;
                 return !has_run_out;
             }
@@ -392,7 +392,8 @@ const DECIDE: u32 = 134;
 const FORGET: u32 = 135;
 const PAUSE: u32 = 136;
 const TABLE: Table = Table(41);
-/// The most records. One normally stays for a tenth of a second, so they pile up only while a group is stuck.
+/// The maximum number of records. One normally stays for a tenth of a second, so they accumulate only while a group is
+/// stuck.
 const RECORDS_MAX: usize = 1 << 16;
 
 #[cfg(test)]

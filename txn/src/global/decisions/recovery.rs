@@ -1,12 +1,10 @@
 //! The termination protocol: finishes the transactions whose coordinator has died, and forgets the finished ones.
 //!
-//! A *group* is one replicated log. A *voting group* has prepared a transaction, and keeps its keys locked until it
-//! learns the outcome. Group 0 has a *record* of each commit. A transaction without one is aborted once group 0's *log
-//! time*, the time in its entries, has passed the deadline. Each group numbers its prepares with a *serial*. The member
-//! calls `run` through `Engine::coordinate`.
+//! A voting group keeps the keys of a prepared transaction locked until it learns the outcome. The member calls `run`
+//! through `Engine::coordinate`.
 //!
-//! Every member has a replica of every group, so no message is needed. A few times a second, each leader looks at
-//! the replicas beside it:
+//! Every member has a replica of every group, so no message is needed. A few times a second, each leader scans the
+//! local replicas:
 //!
 //! | leader of | sees | proposes |
 //! |---|---|---|
@@ -17,7 +15,7 @@
 //! | group 0 | a record whose groups have all prepared and finished it | to forget it |
 //!
 //! A replica that lags only delays these steps: what it shows is committed, and each conclusion stays true. Nothing
-//! here is durable, and the local clock only decides when to look.
+//! here is durable, and the local clock only decides when to scan.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,16 +26,16 @@ use triune_transport::{GroupId, Nanos};
 use super::{DecisionOp, Decisions, Record, Verdict};
 use crate::global::voter::Voter;
 
-/// What a member remembers between two looks.
+/// What a member remembers between two scans.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// When to look next. `None` while there are neither prepared transactions nor records.
+    /// When to scan next. `None` while there are neither prepared transactions nor records.
     pub(super) next_look: Option<Nanos>,
-    /// Each group's last serial at the previous look. Later prepares are left to their coordinators.
+    /// Each group's last serial at the previous scan. Later prepares are left to their coordinators.
     seen: BTreeMap<GroupId, u64>,
 }
 
-/// Takes a look if one is due, and proposes what the table above says for the groups that this member leads.
+/// Runs a scan if one is due, and proposes what the table above says for the groups that this member leads.
 pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
     let now = groups.now();
     let Some(Decisions { log, recovery, is_read_only, restored_serials, .. }) = groups.get(FIRST_GROUP) else { return };
@@ -59,7 +57,7 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
     let mut finishes = Vec::new();
     let mut needs_time = false;
     for (group, voter) in voters() {
-        // A transaction lingers if it was already prepared at the previous look. Serials count from 1.
+        // A transaction lingers if it was already prepared at the previous scan. Serials count from 1.
         let seen = recovery.seen.get(&group).copied().unwrap_or(0);
         let lingering = || voter.prepared().filter(|txn| txn.serial <= seen);
         if lingering().any(|txn| log.verdict(txn) == Verdict::Undecided) {
@@ -83,7 +81,7 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
     if groups.leads(FIRST_GROUP) {
         let unfinished: BTreeSet<_> = voters().flat_map(|(_, voter)| voter.prepared()).map(|txn| txn.id).collect();
         // A transaction is also missing from `unfinished` if this member's replica has not applied its prepare yet. The
-        // serial tells the two cases apart. Forgetting the record too early would abort a committed transaction.
+        // serial distinguishes the two cases. Forgetting the record too early would abort a committed transaction.
         let has_applied = |(group, serial): (&u32, &u64)| seen.get(&GroupId(*group)).is_some_and(|last| last >= serial);
         let was_prepared = |record: &Record| record.serials.iter().all(has_applied);
         let finished = log.records.iter().filter(|(id, record)| was_prepared(record) && !unfinished.contains(id));
@@ -104,7 +102,8 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
     }
 }
 
-/// The time between two looks. It is far longer than a transaction, so recovery seldom overtakes a live coordinator.
+/// The interval between scans. It is far longer than a transaction, so recovery seldom overtakes a live coordinator.
 const LOOK_EVERY: Nanos = Nanos::from_millis(100);
-/// The most outcomes that one look proposes to one group. A slow log gets each of them again at the next look.
+/// The maximum number of outcomes that one scan proposes to one group. A slow log gets each of them again at the next
+/// scan.
 const FINISHES_MAX: usize = 128;

@@ -1,7 +1,7 @@
 //! The real reader and the real store, between a model database and a checker.
 //!
 //! Each I/O request of a reader takes two steps: it is performed, and later its result arrives. Anything can happen
-//! before and between them. A request whose reader has died or given up may still be performed, much later.
+//! before and between them. A request whose reader has crashed or timed out may still be performed, much later.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,22 +19,22 @@ use crate::source::{Answer, Call, Cursor, Op, OutboxPosition, Query, Settlement,
 
 pub(super) const NAME: &str = "shop";
 
-/// A mistake that the checker must find.
+/// An injected bug that the checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mistake {
     /// A batch is applied wherever the cursor is.
     NoGuard,
     /// A read continues after the highest `seq` that was applied.
     ResumeAfterHighestSeq,
-    /// Only the last batch is deleted from a database that went back.
+    /// Only the last batch is deleted from a database that was rolled back.
     NoKeptIds,
     /// A transaction draws its `seq` at its first call, before it has its locks.
     SeqAtCall,
-    /// A batch is settled while its effects are still on their way.
+    /// A batch is settled while its effects are still in flight.
     NoFlush,
-    /// A cluster that has just started reads at once.
+    /// A cluster that has just started reads immediately.
     NoProbe,
-    /// A restored cluster does not ask for the history.
+    /// A restored cluster does not request the history.
     NoRewind,
 }
 
@@ -143,7 +143,8 @@ impl World {
         self.conclude();
     }
 
-    /// Runs a copy of the cluster beside it. The copy must stop without touching a row, and the original must go on.
+    /// Runs a copy of the cluster concurrently with it. The copy must stop without touching a row, and the original
+    /// must continue.
     pub(super) fn run_with_copy(&mut self, steps: usize) {
         self.drain(0);
         self.take_steps(steps / 2, false);
@@ -199,7 +200,7 @@ impl World {
         self.run_with_rewind(steps, Recovery::Promotion);
     }
 
-    /// Gives the cluster a new id, and tells its store of the rewind.
+    /// Gives the cluster a new id, and notifies its store of the rewind.
     pub(super) fn rewind(&mut self, recovery: Recovery) {
         let is_promotion = recovery == Recovery::Promotion;
         self.cluster_id += 1;
@@ -290,7 +291,7 @@ impl World {
         assert!(self.readers.iter().all(|process| process.answered == process.waits.len()), "a wait never ends");
     }
 
-    /// Runs rounds until two in a row have nothing to do, and returns how the last one ended.
+    /// Runs rounds until two consecutive ones have nothing to do, and returns how the last one ended.
     pub(super) fn drain(&mut self, at: usize) -> End {
         let mut quiet = 0;
         for _ in 0..1_000 {
@@ -301,7 +302,7 @@ impl World {
                 return end;
             }
         }
-        panic!("the reader never rests");
+        panic!("the reader never becomes idle");
     }
 
     pub(super) fn round(&mut self, at: usize) -> End {
@@ -313,7 +314,7 @@ impl World {
         }
     }
 
-    /// Commits one transaction at once.
+    /// Commits one transaction immediately.
     pub(super) fn commit(&mut self, is_bad: bool) -> TxnId {
         let id = self.open(is_bad);
         self.begin_commit();
@@ -561,7 +562,7 @@ impl World {
         for id in batch.ids().map(original) {
             let facts = &self.transactions[&id];
             assert_eq!(facts.is_bad, batch.rejection.is_some(), "the wrong verdict: {id}");
-            // A documented limit: the mark says nothing about such a transaction, so only its kept id protects it.
+            // A documented limit: the position says nothing about such a transaction, so only its kept id protects it.
             let is_forgotten = facts.is_recommitted && self.transactions.len() as u64 > self.limits.kept_max / 2;
             assert!(!facts.is_done || facts.may_repeat || is_forgotten, "repeated: {id}");
             let skipped = facts.after.iter().find(|earlier| !self.is_done(**earlier));

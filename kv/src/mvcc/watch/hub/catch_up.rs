@@ -1,15 +1,12 @@
 //! Brings watches that are behind up to date. One pass over history serves many of them.
 //!
-//! A watch is *behind* if it needs revisions that were applied earlier, and *live* once it gets them as they are
-//! applied. Each call of `catch_up` does one *slice*: the work that its `Budget` allows.
-//!
 //! The pass moves towards the present. A watch joins when the pass reaches its next revision. A watch that arrives
-//! behind the pass waits for the next one, so newcomers never hold back a watch that is further ahead (the circular
-//! scan of disk schedulers).
+//! behind the pass waits for the next one, so newcomers never delay a watch that is further ahead (the circular scan of
+//! disk schedulers).
 //!
-//! A *lane* is one such pass with its watches. There are two, and they take turns. Watches that will leave soon,
-//! because they are near the present or fill a response quickly, have the short lane. Otherwise each of their responses
-//! would wait for a scan of all history.
+//! There are two such passes, each a `Lane`, and they alternate. Watches that will leave soon, because they are near
+//! the current revision or fill a response quickly, use the short lane. Otherwise each of their responses would wait
+//! for a scan of all history.
 //!
 //! ```text
 //!            ┌─ one key with few changes: read through the index ─────────┐
@@ -127,7 +124,7 @@ impl WatcherHub {
     /// Reads a slice of history for the watches that are behind, and queues their responses.
     ///
     /// # Errors
-    /// A failure of the disk.
+    /// A storage error.
     pub(crate) fn catch_up(&mut self, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
         budget.grant(std::mem::take(&mut self.catch_up.allowance));
         self.catch_up.is_short_turn = !self.catch_up.is_short_turn;
@@ -185,7 +182,7 @@ impl WatcherHub {
         (points.len() <= count_max && bytes <= INDEXED_BYTES_MAX).then_some(points)
     }
 
-    /// Does one thing: a watch leaves the pass, a watch joins it, or the pass reads on.
+    /// Takes one step: a watch leaves the pass, a watch joins it, or the pass advances.
     fn advance_pass(&mut self, store: &Store, budget: &mut Budget) -> Result<(), StoreError> {
         let lane = self.catch_up.lane();
         let at = lane.pass.next;

@@ -1,8 +1,7 @@
 //! Sorts changes into one batch for each watch. An event that several watches want is stored once.
 //!
-//! [`Cuts`] handles one small revision in one call: a *cut* is the part of its events that one watch wants.
-//! [`Gathering`] handles any stretch of history, and pauses when its `Budget` of work is spent. The hub (`hub.rs`) uses
-//! both.
+//! [`EventSubsets`] handles one small revision in one call. [`Gathering`] handles any range of history, and pauses when
+//! its `Budget` is spent.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -180,7 +179,7 @@ impl Gathered {
     }
 }
 
-/// The parts of one revision that watches want, each made once and shared.
+/// The subsets of one revision's events that watches select. Each is built once and shared.
 pub(super) struct Cuts<'a> {
     store: &'a Store,
     events: &'a Events,

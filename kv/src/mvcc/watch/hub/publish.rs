@@ -1,13 +1,9 @@
-//! Hands a large revision to the *live* watches, which get events as they are applied. It works in *slices*: each call
-//! of `publish` does what its `Budget` allows.
+//! Publishes a large revision to the live watches, in time slices.
 //!
 //! Watches with the same range and options get the same response. It is gathered once, for one of them.
 //!
 //! Later entries wait meanwhile, so the slices are limited. If a revision needs more, the watches that it may concern
-//! fall behind, and read it from the history beside other work.
-//!
-//! `Gathering` reads the revision's changes and sorts them into a batch for each watch. `notified` is the last revision
-//! that was handed out.
+//! fall behind, and read it from the history in the background.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +18,7 @@ use crate::mvcc::revision::Rev;
 use crate::mvcc::store::Store;
 use crate::mvcc::watch::interval::{KeySpan, SpanIndex, WatcherKey};
 
-/// A revision that is partly handed out. A *class* is a set of watches with the same range and options.
+/// A partly published revision. Watches with the same range and options form a class.
 #[derive(Debug)]
 pub(super) struct Publishing {
     gathering: Gathering,
@@ -39,17 +35,17 @@ impl WatcherHub {
     /// Until then, do not use the hub or the store for anything else.
     ///
     /// # Errors
-    /// A failure of the disk.
+    /// A storage error.
     pub(crate) fn publish(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
         let revision = store.revision();
         let changes = store.last_change_count();
-        // A write that has changed no key makes no new revision, and has nothing to publish.
+        // A write that has changed no key creates no new revision, and has nothing to publish.
         if self.watchers.is_empty() || revision <= self.notified {
             self.notified = revision;
             return Ok(true);
         }
 
-        // Slicing begins with a walk over all watches, which does not pay for a few changes.
+        // Slicing begins with a walk over all watches, which is not worthwhile for a few changes.
         let is_small = changes <= self.watchers.len().div_ceil(WATCHES_PER_CHANGE).min(SMALL_CHANGES_MAX);
         if self.publishing.is_none() && (is_small || budget.covers(changes * cost::SEEK)) {
             budget.spend(changes * cost::SEEK);
@@ -60,8 +56,8 @@ impl WatcherHub {
         let mut work = self.publishing.take().unwrap_or_else(|| self.classify(revision));
         work.gathering.read(store, &work.spans, |key| self.watchers.get(&key), revision + 1, &self.limits, budget)?;
         if work.gathering.next.main <= revision {
-            // Give up as soon as the pace shows that the slices will not suffice. The first one does not count, because
-            // it had only what the write had left of its budget.
+            // Stop as soon as the rate of progress shows that the slices will not suffice. The first one does not
+            // count, because it had only what the write had left of its budget.
             let is_on_pace = work.gathering.next.sub as usize * SLICES_MAX >= changes * work.slices;
             work.slices += 1;
             if is_on_pace && work.slices < SLICES_MAX {

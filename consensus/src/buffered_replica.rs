@@ -116,7 +116,7 @@ impl<P: Protocol> BufferedReplica<P> {
         self.replica.next_deadline()
     }
 
-    /// Whether the replica is idle and asleep.
+    /// Whether the replica is quiescent.
     pub fn is_quiescent(&self) -> bool {
         self.replica.is_quiescent()
     }

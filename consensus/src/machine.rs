@@ -1,8 +1,8 @@
 //! The `Machine` trait: what the driver runs.
 //!
-//! A machine is a pure composition of replicas: one [`crate::BufferedReplica`] with a state machine, or a whole member with many
-//! groups. The driver owns the clock, network, log and threads; the machine makes all decisions. Its effects have
-//! passed the durability gate, so the driver executes them immediately, in order.
+//! A machine is a pure composition of replicas: one [`crate::BufferedReplica`] with a state machine, or a whole member
+//! with many groups. The driver owns the clock, network, log and threads; the machine makes all decisions. Its effects
+//! have passed the durability gate, so the driver executes them immediately, in order.
 
 use bytes::Bytes;
 use triune_storage::{Entry, Index, IoSeq, StreamBatch};

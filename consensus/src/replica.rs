@@ -145,7 +145,7 @@ pub struct ReplicaConfig {
     pub pending_max: usize,
     /// The largest snapshot accepted from a peer, in bytes. Default 1 GiB.
     pub snapshot_bytes_max: u64,
-    /// Save the state and release the log after this many entries. 0, the default, disables it.
+    /// Save the state and compact the log after this many entries. 0, the default, disables it.
     pub save_every: u64,
     /// Whether the application saves states ([`ReplicaOutput::Save`]). If false, nothing is saved, and a replica whose
     /// log was compacted cannot be recovered. Default true.

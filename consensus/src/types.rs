@@ -51,8 +51,8 @@ pub struct Recovered {
     pub holes: Vec<(Index, Index)>,
     /// The position that the state machine has durably applied, and the configuration there.
     ///
-    /// If it is before `base`, the state was lost. The replica then votes and stores entries, but neither applies nor leads
-    /// until it has installed a snapshot from a leader.
+    /// If it is before `base`, the state was lost. The replica then votes and stores entries, but neither applies nor
+    /// leads until it has installed a snapshot from a leader.
     pub applied: Option<SnapshotMark>,
     /// The number of the last write found durable; numbering continues after it.
     pub last_seq: IoSeq,

@@ -1,5 +1,5 @@
-//! The `Wire` trait, which encodes and decodes the messages of a protocol, and its errors. [`crate::BufferedReplica`] calls it, so
-//! the protocols themselves handle only typed messages.
+//! The `Wire` trait, which encodes and decodes the messages of a protocol, and its errors. [`crate::BufferedReplica`]
+//! calls it, so the protocols themselves handle only typed messages.
 
 use std::fmt;
 

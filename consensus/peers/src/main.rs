@@ -1,7 +1,8 @@
 //! Compares Triune's consensus, in one process, with openraft 0.9.21, raft-rs 0.7.0 and omnipaxos 0.2.4: the same three
 //! replicas, load and runtime for each.
 //!
-//! `cargo run --release` prints both tables as markdown, then as JSON. See README.md for what is compared, and what not.
+//! `cargo run --release` prints both tables as markdown, then as JSON. See README.md for what is compared, and what
+//! not.
 
 mod load;
 mod omni_paxos;

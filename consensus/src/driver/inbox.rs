@@ -431,8 +431,8 @@ impl EventSink {
     }
 
     /// Takes all of `events` and returns true, or takes none and returns false if the queue is full. In that case,
-    /// retry when the [`super::Driver::on_capacity`] callback runs. A stopped driver discards the events. The limit applies
-    /// to what is already queued, so a batch of any size is eventually accepted.
+    /// retry when the [`super::Driver::on_capacity`] callback runs. A stopped driver discards the events. The limit
+    /// applies to what is already queued, so a batch of any size is eventually accepted.
     pub fn push_all(&self, events: &mut Vec<Event>) -> bool {
         events.is_empty() || self.inbox.push_all(events)
     }

@@ -15,7 +15,7 @@
 //! | `Accept` | promised b | its log is a prefix of `history[b]` |
 //! | `AcceptSync` | promised b, and its log reaches `synced` (P5) | the same, accepted b |
 //! | `Decide` | leader of b, from `synced` on: once on a quorum's disks with b accepted | the decided prefix |
-//! | `Handover` | not a leader | its log is a prefix of what is decided |
+//! | `Migrate` | not a leader | its log is a prefix of what is decided |
 //! | `InstallSnapshot` | the snapshot ends at a decided position | its log ends there |
 //! | `Learn` | its log agrees with the decided prefix so far | its decided mark |
 //! | `Ground` | a stop-sign is decided here, and always then (P4) | promised and accepted, at least the next configuration's |
@@ -182,7 +182,7 @@ impl PaxosModel {
         Ok(())
     }
 
-    /// `Pull`, `Accept`, `Handover` or `InstallSnapshot`: returns the end of the log after the copied entries.
+    /// `Pull`, `Accept`, `Migrate` or `InstallSnapshot`: returns the end of the log after the copied entries.
     fn copy(
         &self,
         before: &Server,
@@ -227,7 +227,7 @@ impl PaxosModel {
         }
 
         // The new log must be a prefix of one of three logs: one that was promised to this candidate (`Pull`), that of
-        // the promised ballot's leader (`Accept`), or the decided one (`Handover`).
+        // the promised ballot's leader (`Accept`), or the decided one (`Migrate`).
         let campaigns = before.role == Role::Candidate && before.promised == after.promised;
         let promises = if campaigns { self.promises.get(&after.promised) } else { None };
         let promised = promises.into_iter().flatten();

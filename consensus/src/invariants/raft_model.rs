@@ -303,8 +303,8 @@ fn at(log: &[Epoch], index: Index) -> Option<Epoch> {
 mod tests {
     use super::*;
 
-    /// A follower had 8 entries, of which `intact` can be read. Its state machine installs a snapshot. Before the replica
-    /// learns of that, it truncates its log from `first`, in a term without a leader.
+    /// A follower had 8 entries, of which `intact` can be read. Its state machine installs a snapshot. Before the
+    /// replica learns of that, it truncates its log from `first`, in a term without a leader.
     fn truncate_after_a_snapshot(intact: u64, first: u64) -> Result<Position, String> {
         let (node, last, mut model) = (NodeId(1), Position::new(1, intact), RaftModel::default());
         model.history.insert(Epoch(1), vec![Epoch(1); 10]);

@@ -110,7 +110,8 @@ impl Failover {
         sticky_until.max(self.no_vote_before)
     }
 
-    /// The time until which this replica does not support `candidate`. Contact with the candidate itself does not count.
+    /// The time until which this replica does not support `candidate`. Contact with the candidate itself does not
+    /// count.
     #[cfg(feature = "zab")]
     pub(crate) fn no_vote_for_until(&self, candidate: NodeId, cfg: &Config) -> Nanos {
         if self.last_leader() == Some(candidate) { self.no_vote_before } else { self.no_vote_until(cfg) }

@@ -2,7 +2,8 @@
 //!
 //! Each protocol's replica has these components as fields and calls them from its `step`. A component owns its state,
 //! takes its context as arguments and emits effects. None depends on a protocol, decides commits or elects leaders.
-//! Steps that span several components are provided methods of [`Replicates`], [`InstallsSnapshots`] and [`ServesReads`].
+//! Steps that span several components are provided methods of [`Replicates`], [`InstallsSnapshots`] and
+//! [`ServesReads`].
 //!
 //! | module | responsibility |
 //! |--|--|

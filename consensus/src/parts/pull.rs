@@ -3,7 +3,7 @@
 use super::Cursor;
 use crate::WireError;
 
-/// What a request for entries requests.
+/// The kind of a request for entries.
 ///
 /// A late response may be lost, or large and still arriving. Repeating the request would make a busy link carry the
 /// entries twice, so the requester sends a probe instead. Both responses use one ordered channel. If the probe's comes

@@ -49,8 +49,8 @@ pub(crate) trait ReadMsg: Sized {
 /// A replica's role in serving reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReadRole {
-    /// The replica leads and knows what is committed. `is_immediate` is set if no round is needed, because it is the only
-    /// voter or has a lease.
+    /// The replica leads and knows what is committed. `is_immediate` is set if no round is needed, because it is the
+    /// only voter or has a lease.
     Leader { commit: Index, is_immediate: bool },
     /// The replica follows this leader.
     Follower(NodeId),

@@ -69,8 +69,8 @@ mod tests {
         [Configuration::of([1, 2, 3].map(NodeId)), Configuration::of([1, 2, 3, 4].map(NodeId))]
     }
 
-    /// A survivor of three that promised 1.9.2 and accepted the log of 1.4.0: entries 1 to 9, known decided up to 6, the
-    /// last an undecided stop-sign.
+    /// A survivor of three that promised 1.9.2 and accepted the log of 1.4.0: entries 1 to 9, known decided up to 6,
+    /// the last an undecided stop-sign.
     fn survivor() -> Recovered {
         let [before, after] = before_and_after();
         let state = HardState {

@@ -4,7 +4,7 @@
 //!   replica with a corrupt log                     leader of the promised ballot
 //!   Pull (ballot, last intact position) ──►
 //!                                       ◄──        Accept, or a snapshot if the entries are compacted
-//!   appends without acknowledging, and retries
+//!   appends without acknowledging, and requests more
 //! ```
 //! The repair ends when the log has its former length, or a higher ballot is accepted.
 //!

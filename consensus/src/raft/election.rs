@@ -203,7 +203,7 @@ impl Raft {
             || has_bug!(self.cfg, CommitSizeElects) && self.config().is_read_quorum(granted)
     }
 
-    /// Whether so many voters have rejected that the others cannot form an election quorum.
+    /// Whether so many voters have rejected the campaign that the others cannot form an election quorum.
     fn lost(&self) -> bool {
         !self.config().is_election_quorum(|node| self.votes.get(&node) != Some(&false))
     }

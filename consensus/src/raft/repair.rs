@@ -4,7 +4,7 @@
 //!   replica with a corrupt log                     its leader
 //!   SuffixRequest (last intact position, boot) ──►
 //!                                          ◄──     Suffix, or a snapshot if the entries are compacted
-//!   appends without acknowledging, and retries
+//!   appends without acknowledging, and requests more
 //! ```
 //! The repair ends when the log has its former length, or all the leader's entries. The replica then acknowledges,
 //! votes and campaigns again. Appends are ignored during the repair. Heartbeats are answered, because the reply only

@@ -133,7 +133,8 @@ impl Zab {
         self.is_elected() || self.now < self.failover.no_vote_for_until(node, &self.cfg)
     }
 
-    /// Whether this replica may campaign: it has an intact history and state, and votes in a possibly active configuration.
+    /// Whether this replica may campaign: it has an intact history and state, and votes in a possibly active
+    /// configuration.
     pub(super) fn may_lead(&self) -> bool {
         let voter = self.possible_configs().any(|(_, config)| config.is_voter(self.cfg.node));
         let is_intact = !self.amnesia && self.repair.is_none() && !self.apply.has_lost_state();

@@ -55,8 +55,8 @@ mod tests {
         EpochRange { epoch: Epoch(epoch), first: Index(first), last: Index(last) }
     }
 
-    /// A survivor of three: promised epoch 6, took the history of 4; entries 1 to 9, known committed up to 6, a change of
-    /// the configuration at 8.
+    /// A survivor of three: promised epoch 6, adopted the history of 4; entries 1 to 9, known committed up to 6, a
+    /// change of the configuration at 8.
     fn survivor() -> Recovered {
         let configs = vec![
             (Index(0), Configuration::of([1, 2, 3].map(NodeId))),

@@ -13,7 +13,7 @@
 //! | `NewLeader` | log | l.2.1 | follows the DIFF on the same channel |
 //! | `AckLeader` | log | f.2.1 | |
 //! | `UpToDate` | log | l.2.2, COMMIT-LD | carries the newest commit (Z7) |
-//! | `Propose`, `Ack`, `Commit` | log | l.3.1, f.3.2, l.3.2 | many transactions immediately; `Ack` and `Commit` are cumulative |
+//! | `Propose`, `Ack`, `Commit` | log | l.3.1, f.3.2, l.3.2 | many transactions per message; `Ack` and `Commit` are cumulative |
 //! | `Inform` | log | ZooKeeper | a committed transaction for an observer |
 //! | `Ping`, `Pong` | heartbeat | section 5 | carry a round, for reads and leases |
 //! | `Sync`, `SyncReply` | heartbeat | ZooKeeper's sync | |

@@ -9,8 +9,8 @@ use triune_transport::{LinkSession, Nanos, NodeId};
 
 use crate::pump::Pump;
 
-/// Messages to the follower take one round each, and the leader writes and compacts in every round. If `reconnects`, its
-/// link to the follower lasts for less time than a snapshot takes.
+/// Messages to the follower take one round each, and the leader writes and compacts in every round. If `reconnects`,
+/// its link to the follower lasts for less time than a snapshot takes.
 fn one_snapshot_is_enough<S: Subject>(reconnects: bool) {
     let mut pump = Pump::<S>::with(3, |cfg| {
         (cfg.keep_entries, cfg.chunk_bytes_max, cfg.append_bytes_max, cfg.inflight_msgs_max) = (8, 1, 1, 2);

@@ -1,5 +1,5 @@
-//! Quiescence of idle groups (`raft/quiescence.rs`, `heartbeat.rs`): one claim per test, in virtual time, three replicas
-//! wired by a loop.
+//! Quiescence of idle groups (`raft/quiescence.rs`, `heartbeat.rs`): one claim per test, in virtual time, three
+//! replicas wired by a loop.
 #![cfg(all(feature = "raft", feature = "check"))]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, missing_docs, reason = "tests")]
 

@@ -123,8 +123,8 @@ const CHANGED: [&str; 4] = ["elections won", "commits", "changes completed", "cr
 /// Starting with a leader: a number of these changes, and one crash. The leader changes when it removes itself, or by
 /// election timeouts. A link carries one message, once.
 ///
-/// Exhausted: any two changes where anybody may be removed; any three of add, promote and remove of one voter, the leader
-/// or another. Not within minutes: one with a timeout, which the simulator searches at random.
+/// Exhausted: any two changes where any member may be removed; any three of add, promote and remove of one voter, the
+/// leader or another. Not within minutes: one with a timeout, which the simulator searches at random.
 fn membership(changes: u8, elections: u8, removed: impl IntoIterator<Item = u64>) -> Scope {
     membership_of(3, changes, elections, removed)
 }

@@ -1,4 +1,5 @@
-//! One member of a search: a production replica behind its production gate, and a disk with a written and a durable part.
+//! One member of a search: a production replica behind its production gate, and a disk with a written and a durable
+//! part.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;

@@ -60,8 +60,8 @@ pub trait ScriptFormat: Subject {
     fn describe_promises(view: &View<Self::Detail>) -> String;
 }
 
-/// Runs every script of `testdata/{directory}` and compares. `TRIUNE_REWRITE=1` writes what happens now into the files; a
-/// change there is a change of the protocol and needs a reason.
+/// Runs every script of `testdata/{directory}` and compares. `TRIUNE_REWRITE=1` writes what happens now into the files;
+/// a change there is a change of the protocol and needs a reason.
 pub fn check<S: ScriptFormat>(directory: &str) {
     let directory = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("testdata").join(directory);
     let files = std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path());

@@ -49,7 +49,7 @@ pub enum FaultClass {
     /// Slow syncs.
     SlowDisk,
     /// One disk that hangs, or is very slow, for a while.
-    SickDisk,
+    DegradedDisk,
     /// Bits flipped on the platter.
     BitFlip,
     /// Writes that land elsewhere.
@@ -85,7 +85,7 @@ impl FaultClass {
         Self::FlappingLinks,
         Self::Pause,
         Self::SlowDisk,
-        Self::SickDisk,
+        Self::DegradedDisk,
         Self::BitFlip,
         Self::Misdirected,
         Self::SyncError,
@@ -371,7 +371,7 @@ impl Chaos {
     /// Builds a fault of `class`, and schedules its end for `ends_at` if it has one.
     fn make(&mut self, class: FaultClass, node: NodeId, now: Nanos, ends_at: Nanos) -> Option<Fault> {
         // Degradation takes time to detect, so it lasts longer than the other faults.
-        let sick_until = now.after(Nanos(3 * ends_at.since(now).0).min(Nanos::from_secs(5)));
+        let degraded_until = now.after(Nanos(3 * ends_at.since(now).0).min(Nanos::from_secs(5)));
         let (fault, undo) = match class {
             FaultClass::Loss | FaultClass::Duplication | FaultClass::Reordering | FaultClass::SlowDisk => return None,
             FaultClass::Partition => {
@@ -383,11 +383,11 @@ impl Chaos {
             }
             FaultClass::LossyLinks => {
                 let loss = Ppm(self.rng.range(20_000, 300_000) as u32);
-                (Fault::LoseFrames { node, loss, until: sick_until }, None)
+                (Fault::LoseFrames { node, loss, until: degraded_until }, None)
             }
             FaultClass::FlappingLinks => {
                 let mut at = now;
-                while at < sick_until {
+                while at < degraded_until {
                     at = at.after(self.rng.exponential(Nanos::from_millis(300)));
                     self.events.push(at, Scheduled::Fault(Fault::Heal));
                     at = at.after(self.rng.exponential(Nanos::from_millis(300)));
@@ -396,10 +396,10 @@ impl Chaos {
                 self.events.push(at.after(Nanos::from_millis(10)), Scheduled::Fault(Fault::Heal));
                 (Fault::Partition(Topology::Isolate(node)), None)
             }
-            FaultClass::SickDisk => {
+            FaultClass::DegradedDisk => {
                 let slow = self.rng.span(Nanos::from_millis(100), Nanos::from_secs(1));
                 let delay = if self.rng.coin() { Nanos::MAX } else { slow };
-                (Fault::DelayDisk { node, delay, until: sick_until }, None)
+                (Fault::DelayDisk { node, delay, until: degraded_until }, None)
             }
             FaultClass::Kill => (Fault::Kill(node), Some(Fault::Start(node))),
             FaultClass::PowerLoss => (Fault::PowerLoss(node), Some(Fault::Start(node))),

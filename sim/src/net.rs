@@ -217,7 +217,7 @@ struct Link {
     /// When each channel has transmitted its backlog, if the bandwidth is limited.
     busy_until: BTreeMap<Channel, Nanos>,
     /// Frames in flight per channel.
-    under_way: [u32; Channel::ALL.len()],
+    in_flight_frames: [u32; Channel::ALL.len()],
     /// Whether a `Reconnect` is in the event queue.
     reconnecting: bool,
 }
@@ -242,7 +242,7 @@ impl Link {
             signal_at: Nanos::ZERO,
             last_at: [Nanos::ZERO; Channel::ALL.len()],
             busy_until: BTreeMap::new(),
-            under_way: [0; Channel::ALL.len()],
+            in_flight_frames: [0; Channel::ALL.len()],
             reconnecting: false,
         }
     }
@@ -251,8 +251,8 @@ impl Link {
         self.last_at.get_mut(channel as usize).expect("one slot for each channel")
     }
 
-    fn under_way(&mut self, channel: Channel) -> &mut u32 {
-        self.under_way.get_mut(channel as usize).expect("one slot for each channel")
+    fn in_flight_frames(&mut self, channel: Channel) -> &mut u32 {
+        self.in_flight_frames.get_mut(channel as usize).expect("one slot for each channel")
     }
 }
 
@@ -478,7 +478,7 @@ impl Net {
             }
             LinkState::Up => {}
         }
-        if *link.under_way(channel) >= queue_frames_max {
+        if *link.in_flight_frames(channel) >= queue_frames_max {
             return Err(Rejected::Full(frame));
         }
         if lost {
@@ -490,7 +490,7 @@ impl Net {
         // A frame overtakes neither its session's `Up` nor an earlier frame of its channel.
         let at = arrives.max(link.signal_at).max(*link.last_at(channel));
         *link.last_at(channel) = at;
-        *link.under_way(channel) += 1;
+        *link.in_flight_frames(channel) += 1;
         out.push(Delivery { at, from, to, carried: Carried::Frame(channel, LinkSession(link.session), frame) });
         Ok(())
     }
@@ -506,7 +506,7 @@ impl Net {
     ) -> Result<(), Rejected<F>> {
         let key = LinkKey { from, to, lane: channel.lane() };
         let Some(link) = self.links.get_mut(&key) else { return Err(Rejected::Unknown(frame)) };
-        if *link.under_way(channel) >= self.config.queue_frames_max {
+        if *link.in_flight_frames(channel) >= self.config.queue_frames_max {
             return Err(Rejected::Full(frame));
         }
 
@@ -530,7 +530,7 @@ impl Net {
             } else {
                 *link.last_at(channel) = at;
             }
-            *link.under_way(channel) += 1;
+            *link.in_flight_frames(channel) += 1;
             out.push(Delivery { at, from, to, carried: Carried::Frame(channel, ONLY_SESSION, frame.clone()) });
         }
         Ok(())
@@ -594,8 +594,8 @@ impl Net {
         let sessions = self.config.sessions;
         let blocked = self.blocked.contains(&(key.from, key.to));
         let link = self.links.get_mut(&key)?;
-        let under_way = link.under_way(channel);
-        *under_way = under_way.saturating_sub(1);
+        let in_flight_frames = link.in_flight_frames(channel);
+        *in_flight_frames = in_flight_frames.saturating_sub(1);
         // With sessions, a block has already raised `ended`. Without them, the block is checked here.
         let valid = if sessions { link.open == Some(session.0) && session.0 > link.ended } else { !blocked };
         if !alive || !valid {

@@ -40,7 +40,7 @@ impl<'a> DirectFile<'a> {
     /// Reads `len` bytes at `offset`, or fewer at the end of the file.
     pub(crate) fn read(&self, offset: u64, len: usize) -> io::Result<Bytes> {
         let skipped = (offset % BLOCK_BYTES as u64) as usize;
-        let mut buffer = with_aligned_room((skipped + len).next_multiple_of(BLOCK_BYTES));
+        let mut buffer = with_aligned_capacity((skipped + len).next_multiple_of(BLOCK_BYTES));
         // The buffer begins with padding that aligns the rest. `skipped` bytes of the first block follow, and then
         // those that were requested.
         let padding = buffer.len();
@@ -60,7 +60,7 @@ impl<'a> DirectFile<'a> {
     /// Writes `parts` contiguously at `offset`.
     pub(crate) fn write(&self, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         let mut left: usize = parts.iter().map(|part| part.len()).sum();
-        let mut buffer = with_aligned_room(left.min(WRITE_BYTES_MAX));
+        let mut buffer = with_aligned_capacity(left.min(WRITE_BYTES_MAX));
         let padding = buffer.len();
         let mut source = Gather { current: &[], rest: parts };
         while left > 0 {
@@ -148,7 +148,7 @@ impl Gather<'_> {
 ///
 /// The capacity is not zeroed, which would take almost as long as verifying what is read into it. Allocators shrink a
 /// large buffer in place. If one moves it, the transfer fails with `InvalidInput` and goes through the page cache.
-fn with_aligned_room(len: usize) -> Vec<u8> {
+fn with_aligned_capacity(len: usize) -> Vec<u8> {
     let mut buffer = Vec::<u8>::with_capacity(len + BLOCK_BYTES);
     let padding = buffer.as_ptr().addr().wrapping_neg() % BLOCK_BYTES;
     buffer.resize(padding, 0);
@@ -174,7 +174,7 @@ mod tests {
     #[test]
     fn the_room_for_a_transfer_is_whole_blocks() {
         for len in [64 << 10, 516 << 10, WRITE_BYTES_MAX] {
-            let mut buffer = with_aligned_room(len);
+            let mut buffer = with_aligned_capacity(len);
             let room = buffer.spare_capacity_mut();
             assert_eq!((room.as_ptr().addr() % BLOCK_BYTES, room.len()), (0, len));
         }

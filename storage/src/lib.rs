@@ -99,7 +99,8 @@ pub use state_file::{ChunkSummary, Finish, KeptChunks, PlainFile, Staged, StateF
 pub use store::{Direction, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 pub use store_mem::MemStore;
 pub use wal::{
-    Appended, Hole, OpenError, ReadError, Recovered, RecoveredStream, Verdicts, Wal, WalConfig, WalError, WalReader,
+    Appended, Hole, OpenError, ReadError, Recovered, RecoveredStream, RecoveryStats, Wal, WalConfig, WalError,
+    WalReader,
 };
 
 /// Support for simulators, fuzzers and tests: the disk model under [`MemDisk`], an in-memory bucket, and log

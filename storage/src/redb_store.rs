@@ -435,7 +435,7 @@ mod tests {
     }
 
     #[test]
-    fn a_store_whose_making_was_cut_off_is_made_at_the_next_start() {
+    fn an_interrupted_creation_is_redone_at_the_next_start() {
         for fate in [Fate::Lost, Fate::Kept, Fate::Torn] {
             for stop in 0..60 {
                 let disk = MemDisk::new();

@@ -94,10 +94,10 @@ impl Stream {
     }
 }
 
-type Picture = BTreeMap<StreamId, Stream>;
+type LogState = BTreeMap<StreamId, Stream>;
 
-fn after(picture: &Picture, batches: &[StreamBatch]) -> Picture {
-    let mut next = picture.clone();
+fn after(legal_state: &LogState, batches: &[StreamBatch]) -> LogState {
+    let mut next = legal_state.clone();
     for stream in next.values_mut() {
         stream.said = stream.released;
     }
@@ -107,12 +107,12 @@ fn after(picture: &Picture, batches: &[StreamBatch]) -> Picture {
     next
 }
 
-/// Whether the log holds exactly `picture`; a base may be newer, if a checkpoint recorded it, up to what `now`
+/// Whether the log holds exactly `legal_state`; a base may be newer, if a checkpoint recorded it, up to what `now`
 /// released.
-fn holds(picture: &Picture, now: &Picture, wal: &Wal, found: &Recovered) -> bool {
-    let same_streams = found.streams.keys().eq(picture.keys());
+fn holds(legal_state: &LogState, now: &LogState, wal: &Wal, found: &Recovered) -> bool {
+    let same_streams = found.streams.keys().eq(legal_state.keys());
     same_streams
-        && picture.iter().all(|(id, s)| {
+        && legal_state.iter().all(|(id, s)| {
             let r = &found.streams[id];
             let newest = now.get(id).map_or(s.released, |n| n.released.max(s.released));
             let base_is_known = r.base == s.said
@@ -136,8 +136,8 @@ struct Bench {
     seed: u64,
     disk: SimDisk,
     wal: Option<Wal>,
-    pictures: Vec<Picture>,
-    now: Picture,
+    legal_states: Vec<LogState>,
+    now: LogState,
     pins: Vec<(Pin, Location, Bytes)>,
 }
 
@@ -157,7 +157,7 @@ impl Bench {
     fn new(seed: u64) -> Self {
         let disk = blank(seed);
         let (wal, _) = open_for(seed, &disk).unwrap();
-        Self { seed, disk, wal: Some(wal), pictures: vec![Picture::new()], now: Picture::new(), pins: Vec::new() }
+        Self { seed, disk, wal: Some(wal), legal_states: vec![LogState::new()], now: LogState::new(), pins: Vec::new() }
     }
 
     fn wal(&mut self) -> &mut Wal {
@@ -169,14 +169,14 @@ impl Bench {
         let done = if reserved { self.wal().append_reserved(batches) } else { self.wal().append(batches) };
         match done {
             Ok(_) => {
-                self.pictures.push(next.clone());
+                self.legal_states.push(next.clone());
                 self.now = next;
                 Ok(())
             }
             // It may be on disk in part or whole.
             Err(error) => {
                 if error != WalError::NoSpace {
-                    self.pictures.push(next);
+                    self.legal_states.push(next);
                 }
                 Err(error)
             }
@@ -185,7 +185,7 @@ impl Bench {
 
     fn sync(&mut self) -> Result<(), WalError> {
         self.wal().sync()?;
-        self.pictures = vec![self.now.clone()];
+        self.legal_states = vec![self.now.clone()];
         Ok(())
     }
 
@@ -215,21 +215,21 @@ impl Bench {
             }
         };
         assert!(!found.is_faulty(), "seed {}: nothing was corrupt: {found:#?}", self.seed);
-        assert_eq!(found.verdicts.batches_faulty, 0, "seed {}", self.seed);
-        let picture = self.pictures.iter().rposition(|p| holds(p, &self.now, &wal, &found));
-        let Some(picture) = picture else {
-            panic!("seed {}: {:#?}\nis none of {:#?}", self.seed, found.streams, self.pictures)
+        assert_eq!(found.stats.batches_faulty, 0, "seed {}", self.seed);
+        let legal_state = self.legal_states.iter().rposition(|p| holds(p, &self.now, &wal, &found));
+        let Some(legal_state) = legal_state else {
+            panic!("seed {}: {:#?}\nis none of {:#?}", self.seed, found.streams, self.legal_states)
         };
-        let mut now = self.pictures[picture].clone();
+        let mut now = self.legal_states[legal_state].clone();
         for (id, s) in &mut now {
             let base = found.streams[id].base;
             (s.said, s.released) = (base, base);
             s.entries = s.entries.split_off(&base.index.next().0);
         }
-        (self.wal, self.pictures, self.now) = (Some(wal), vec![now.clone()], now);
+        (self.wal, self.legal_states, self.now) = (Some(wal), vec![now.clone()], now);
     }
 
-    fn batch(&mut self, rng: &mut Rng, pending: &Picture) -> StreamBatch {
+    fn batch(&mut self, rng: &mut Rng, pending: &LogState) -> StreamBatch {
         let stream = rng.below(4) as u32;
         let s = pending.get(&StreamId(stream)).cloned().unwrap_or_default();
         let seq = s.seq.0 + 1;

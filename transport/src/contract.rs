@@ -26,8 +26,8 @@ use crate::{Channel, Event, Lane, LinkSession, NodeId, SendError, Transport};
 mod network;
 
 pub use self::network::{
-    Host, Hosts, a_link_needs_the_same_cluster_and_the_expected_node, a_peer_is_linked_from_set_peer_until_remove_peer,
-    a_sink_without_room_gets_every_frame_after_resume, an_address_can_be_bound_again_after_shutdown,
+    Host, Hosts, a_full_sink_gets_every_frame_after_resume, a_link_needs_the_same_cluster_and_the_expected_node,
+    a_peer_is_linked_from_set_peer_until_remove_peer, an_address_can_be_bound_again_after_shutdown,
     an_exchange_needs_only_an_address, an_exchange_without_a_reply_fails,
 };
 

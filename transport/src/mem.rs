@@ -56,7 +56,7 @@ pub struct MemNetwork {
 /// One member's endpoint in a [`MemNetwork`]. Dropping it closes its links, like [`Transport::shutdown`].
 pub struct MemTransport {
     hub: Arc<Hub>,
-    end: Arc<End>,
+    end: Arc<Endpoint>,
     frame_bytes_max: usize,
     exchanges: tokio::sync::Mutex<mpsc::Receiver<Exchange>>,
 }
@@ -121,7 +121,7 @@ impl MemNetwork {
         }
 
         let (requests, exchanges) = mpsc::channel(EXCHANGES_MAX);
-        let end = Arc::new(End {
+        let end = Arc::new(Endpoint {
             id,
             addr,
             cluster: AtomicU64::new(cluster.0),
@@ -334,7 +334,7 @@ struct Hub {
 #[derive(Default)]
 struct Table {
     /// All endpoints by id. `None` for one that has left.
-    ends: BTreeMap<NodeId, Option<Arc<End>>>,
+    ends: BTreeMap<NodeId, Option<Arc<Endpoint>>>,
     /// Where each endpoint receives exchanges. Removing the entry ends its `recv_exchange`.
     requests: BTreeMap<NodeId, mpsc::Sender<Exchange>>,
     /// By (from, to): the address at which `from` expects `to`.
@@ -343,7 +343,7 @@ struct Table {
     cut: BTreeSet<(NodeId, NodeId)>,
 }
 
-struct End {
+struct Endpoint {
     id: NodeId,
     addr: String,
     /// Read and written under the table's lock.
@@ -419,11 +419,11 @@ impl Table {
         self.ends.keys().copied().collect()
     }
 
-    fn end(&self, id: NodeId) -> Option<&Arc<End>> {
+    fn end(&self, id: NodeId) -> Option<&Arc<Endpoint>> {
         self.ends.get(&id)?.as_ref()
     }
 
-    fn at(&self, addr: &str) -> Option<&Arc<End>> {
+    fn at(&self, addr: &str) -> Option<&Arc<Endpoint>> {
         self.ends.values().flatten().find(|end| end.addr == addr)
     }
 
@@ -434,7 +434,7 @@ impl Table {
     }
 
     /// The endpoint of `to`, or the reason why `from` cannot open a link to it.
-    fn linkable(&self, from: NodeId, to: NodeId) -> Result<&End, &'static str> {
+    fn linkable(&self, from: NodeId, to: NodeId) -> Result<&Endpoint, &'static str> {
         let reached = self.routes.get(&(from, to)).and_then(|addr| self.at(addr));
         let (Some(sender), Some(receiver)) = (self.end(from), reached) else {
             return Err(UNREACHABLE);
@@ -458,7 +458,7 @@ impl Table {
     }
 }
 
-impl End {
+impl Endpoint {
     fn inbox(&self) -> MutexGuard<'_, Inbox> {
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
     }

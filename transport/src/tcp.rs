@@ -57,7 +57,7 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{Instrument as _, warn};
 
 use self::carrier::{Carrier, Direct, Pipe};
-use self::inbound::{Claims, SilentConnections, accept_all};
+use self::inbound::{Registrations, SilentConnections, accept_all};
 use self::inbox::Inbox;
 use self::outbound::{LaneControl, LaneTask, Peer, Stop, limit_unsent_bytes, set_tcp_timeouts};
 use self::queue::LaneQueue;
@@ -142,7 +142,7 @@ struct Shared {
     closing: AtomicBool,
     peers: RwLock<BTreeMap<NodeId, Arc<Peer>>>,
     /// The open inbound sessions.
-    claims: Claims,
+    registrations: Registrations,
     /// The inbound connections that have not sent a hello yet.
     silent: SilentConnections,
     /// The number of the last inbound session.
@@ -151,7 +151,7 @@ struct Shared {
     /// Where events go: the application's sink, or else `inbox`.
     sink: Arc<dyn EventSink>,
     /// Wakes the readers whose events the sink has rejected.
-    room: Arc<Notify>,
+    has_capacity: Arc<Notify>,
     stats: Counters,
 }
 
@@ -175,8 +175,8 @@ impl TcpTransport {
         let listener = TcpListener::bind(addr).await.map_err(failed)?;
         let bound = listener.local_addr().map_err(failed)?;
 
-        let room = Arc::new(Notify::new());
-        let inbox = Arc::new(Inbox::new(config.inbox_events_max, config.inbox_bytes_max, Arc::clone(&room)));
+        let has_capacity = Arc::new(Notify::new());
+        let inbox = Arc::new(Inbox::new(config.inbox_events_max, config.inbox_bytes_max, Arc::clone(&has_capacity)));
         let sink = config.sink.clone().unwrap_or_else(|| Arc::clone(&inbox) as Arc<dyn EventSink>);
         let (exchange_sender, exchanges) = mpsc::channel(config.exchanges_max);
         let (stop_inbound, stopped) = watch::channel(false);
@@ -186,12 +186,12 @@ impl TcpTransport {
             cluster: AtomicU64::new(config.cluster.0),
             closing: AtomicBool::new(false),
             peers: RwLock::default(),
-            claims: Claims::default(),
+            registrations: Registrations::default(),
             silent: SilentConnections::default(),
             sessions: AtomicU64::new(0),
             inbox,
             sink,
-            room,
+            has_capacity,
             stats: Counters::default(),
             config,
         });
@@ -255,7 +255,7 @@ impl TcpTransport {
     /// Returns the peer's hello from its open inbound link, or else its last reply to our hello.
     pub fn peer_hello(&self, peer: NodeId) -> Option<Hello> {
         let answered = || self.shared.peer(peer)?.last_hello.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        self.shared.claims.hello(peer).or_else(answered)
+        self.shared.registrations.hello(peer).or_else(answered)
     }
 
     fn tasks(&self) -> MutexGuard<'_, Vec<JoinHandle<()>>> {
@@ -380,7 +380,7 @@ impl Transport for TcpTransport {
     }
 
     fn inbound_peers(&self) -> Vec<(NodeId, String)> {
-        self.shared.claims.addresses()
+        self.shared.registrations.addresses()
     }
 
     fn is_connected(&self, peer: NodeId) -> bool {
@@ -388,7 +388,7 @@ impl Transport for TcpTransport {
     }
 
     fn resume(&self) {
-        self.shared.room.notify_waiters();
+        self.shared.has_capacity.notify_waiters();
     }
 
     async fn exchange(&self, addr: &str, request: Bytes, within: Duration) -> Result<Bytes, ExchangeError> {
@@ -406,7 +406,7 @@ impl Transport for TcpTransport {
         let hello = Hello { payload: Bytes::new(), ..self.shared.hello(peer.peer) };
         let mut stream = self.shared.connect(&peer.addr, within).await?;
         let began = Instant::now();
-        let answer = timeout_at(began + within, dial::introduce(&mut stream, &hello, hello::Open::Exchange)).await;
+        let answer = timeout_at(began + within, dial::handshake(&mut stream, &hello, hello::Open::Exchange)).await;
         answer.unwrap_or(Err(DialError::Timeout))?;
         Ok(began.elapsed())
     }

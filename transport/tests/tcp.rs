@@ -43,11 +43,11 @@ async fn raw_link(to: &TcpTransport, id: NodeId) -> TcpStream {
     let mut stream = TcpStream::connect(to.local_addr()).await.unwrap();
     let hello = Hello { node: id, expect: LOCAL, ..Hello::default() };
     stream.write_all(&hello.encode(HelloKind::Open(Open::Link(Lane::Main)))).await.unwrap();
-    assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Accepted);
+    assert_eq!(raw_reply(&mut stream).await.unwrap().0, HelloKind::Accepted);
     stream
 }
 
-async fn raw_answer(stream: &mut TcpStream) -> Result<(HelloKind, Hello), HelloError> {
+async fn raw_reply(stream: &mut TcpStream) -> Result<(HelloKind, Hello), HelloError> {
     let mut head = [0; HELLO_HEADER_BYTES];
     stream.read_exact(&mut head).await.unwrap();
     let header = HelloHeader::decode(&head)?;
@@ -126,7 +126,7 @@ async fn garbage_closes_its_own_connection_and_no_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handshake_that_dawdles_is_closed_after_ten_seconds() {
+async fn a_slow_handshake_is_closed_after_ten_seconds() {
     let end = bind(LOCAL, |_| {}).await;
     let mut slow = TcpStream::connect(end.local_addr()).await.unwrap();
     let begun = Instant::now();
@@ -194,24 +194,24 @@ async fn another_disk_at_the_address_is_rejected_by_name() {
     let mut stream = TcpStream::connect(copy.local_addr()).await.unwrap();
     let hello = Hello { node: LOCAL, ..Hello::default() };
     stream.write_all(&hello.encode(HelloKind::Open(Open::Link(Lane::Main)))).await.unwrap();
-    assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Rejected(Rejection::SameNode));
+    assert_eq!(raw_reply(&mut stream).await.unwrap().0, HelloKind::Rejected(Rejection::SameNode));
 }
 
 #[tokio::test]
-async fn another_version_is_told_so() {
+async fn another_version_is_rejected() {
     let end = bind(LOCAL, |_| {}).await;
     let mut hello = Hello { node: PEER, ..Hello::default() }.encode(HelloKind::Open(Open::Link(Lane::Main)));
     // The low byte of the version.
     hello[8] += 1;
     let mut stream = TcpStream::connect(end.local_addr()).await.unwrap();
     stream.write_all(&hello).await.unwrap();
-    assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Rejected(Rejection::BadVersion));
+    assert_eq!(raw_reply(&mut stream).await.unwrap().0, HelloKind::Rejected(Rejection::BadVersion));
     closed(&mut stream).await;
     assert_eq!(faults(&end, "bad_version"), 1);
 }
 
 #[tokio::test]
-async fn a_link_waits_for_formation_when_a_cluster_is_required() {
+async fn a_link_waits_for_bootstrap_when_a_cluster_is_required() {
     let end = bind(LOCAL, |c| (c.cluster, c.require_cluster) = (ClusterId(7), true)).await;
     let blank = bind(PEER, |_| {}).await;
     blank.set_peer(LOCAL, addr(&end));
@@ -240,7 +240,7 @@ async fn a_taken_port_is_named() {
 }
 
 #[tokio::test]
-async fn one_question_gets_one_answer_from_an_address() {
+async fn an_exchange_returns_one_reply() {
     let end = bind(LOCAL, |c| c.cluster = ClusterId(7)).await;
     let at = addr(&end);
     let ask = |cluster| Hello { cluster: ClusterId(cluster), payload: Bytes::from_static(b"who?"), ..Hello::default() };
@@ -268,7 +268,7 @@ async fn one_question_gets_one_answer_from_an_address() {
 }
 
 #[tokio::test]
-async fn who_answers_an_exchange_with_noise_is_no_peer() {
+async fn an_exchange_fails_on_a_garbage_reply() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap().to_string();
     let hello = Hello::default();
@@ -281,7 +281,7 @@ async fn who_answers_an_exchange_with_noise_is_no_peer() {
 }
 
 #[tokio::test]
-async fn one_connection_too_many_is_closed_at_once() {
+async fn a_connection_beyond_the_limit_is_closed_immediately() {
     let end = bind(LOCAL, |c| c.inbound_max = 1).await;
     let first = raw_link(&end, PEER).await;
     let mut second = TcpStream::connect(end.local_addr()).await.unwrap();
@@ -326,7 +326,7 @@ async fn lose_link(peer_addr: String) -> TcpTransport {
 }
 
 #[tokio::test]
-async fn a_lost_link_and_a_rejected_connection_hint_at_a_crash() {
+async fn a_lost_link_and_a_refused_connection_hint_at_a_crash() {
     // Bound, so that no other test gets the port, but not listening.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
     socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
@@ -388,11 +388,11 @@ async fn a_peer_that_restarts_is_found_again() {
 }
 
 #[tokio::test]
-async fn a_peer_that_takes_no_bytes_is_dialled_anew() {
+async fn a_peer_that_stops_reading_is_redialled() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let accept = async || {
         let (mut stream, _) = listener.accept().await.unwrap();
-        assert_eq!(raw_answer(&mut stream).await.unwrap().0, HelloKind::Open(Open::Link(Lane::Main)));
+        assert_eq!(raw_reply(&mut stream).await.unwrap().0, HelloKind::Open(Open::Link(Lane::Main)));
         let hello = Hello { node: LOCAL, ..Hello::default() };
         stream.write_all(&hello.encode(HelloKind::Accepted)).await.unwrap();
         stream
@@ -444,7 +444,7 @@ impl EventSink for Small {
 }
 
 #[tokio::test]
-async fn a_sink_without_room_is_asked_again_after_resume_and_misses_nothing() {
+async fn a_full_sink_is_retried_after_resume_and_misses_nothing() {
     const FRAMES: u64 = 5_000;
     let sink = Arc::new(Small::default());
     let end = bind(LOCAL, |c| c.sink = Some(Arc::clone(&sink) as Arc<dyn EventSink>)).await;

@@ -133,10 +133,10 @@ impl Deadlines {
 
     /// The deadlines of each kind that [`Self::resolve`] puts into `span`.
     pub(crate) fn ranges(&self, span: Range<u64>) -> [Range<u64>; 2] {
-        let of_day = |time| ABSOLUTE | self.wall_time_ms(time);
+        let absolute = |time| ABSOLUTE | self.wall_time_ms(time);
         // `resolve` turns every time of day before the start of the clock into 0, so a span from 0 includes them all.
-        let first_of_day = if span.start == 0 { ABSOLUTE } else { of_day(span.start) };
-        [span.start..span.end.min(ABSOLUTE), first_of_day..of_day(span.end)]
+        let first_absolute = if span.start == 0 { ABSOLUTE } else { absolute(span.start) };
+        [span.start..span.end.min(ABSOLUTE), first_absolute..absolute(span.end)]
     }
 
     /// Returns the deadline that passes first, of either kind.

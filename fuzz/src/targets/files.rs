@@ -39,7 +39,7 @@ pub(super) fn wal(input: &[u8]) -> bool {
     disk.set_capacity(Some(disk.used() + (16 << 10)));
     Cap::BUFFERED.check(input.len(), || {
         let Ok((wal, recovered)) = Wal::open(disk, WAL_DIR, wal_config()) else { return false };
-        let mut intact = !recovered.is_faulty() && recovered.verdicts.entries_ok > 0;
+        let mut intact = !recovered.is_faulty() && recovered.stats.entries_ok > 0;
         for (&id, stream) in &recovered.streams {
             for run in &stream.runs {
                 intact &= wal.reader().read(id, run.first..=run.last, input.len()).is_ok();

@@ -394,9 +394,9 @@ pub(super) fn open(
     let stream = found.streams.get(&StreamId(FIRST_GROUP.0)).unwrap_or(&blank);
     let streams = found.streams.iter().filter(|(id, _)| id.0 != FIRST_GROUP.0);
     let streams = streams.map(|(id, stream)| (GroupId(id.0), Recovered::from_log(stream))).collect();
-    let verdicts = found.verdicts;
-    let entries = verdicts.entries_faulty;
-    let batches = verdicts.batches_faulty;
+    let stats = found.stats;
+    let entries = stats.entries_faulty;
+    let batches = stats.batches_faulty;
     // The log may have lost a vote or a promise, so this disk must not vote again. Lost entries alone can be repaired.
     if found.is_doubtful() {
         return Err(End::Corrupt(format!(
@@ -406,7 +406,7 @@ pub(super) fn open(
     if found.is_faulty() {
         tracing::warn!(entries, batches, "the log is damaged; fetching the missing entries from the leader");
     }
-    tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = verdicts.batches_torn, "log opened");
+    tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = stats.batches_torn, "log opened");
 
     if is_restored {
         let finished =

@@ -71,7 +71,7 @@ impl Defragmenter {
         // that they have freed so far make room for the rest.
         if rows.is_merge_paused() && !self.has_resumed_merges {
             self.has_resumed_merges = true;
-            match Defragmentation::make_room(store, &**disk) {
+            match Defragmentation::ensure_space(store, &**disk) {
                 Ok(()) => rows.request_full_merge(),
                 Err(error) => self.fail(&describe(&error)),
             }

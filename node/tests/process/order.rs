@@ -41,11 +41,11 @@ impl Violation {
         use order::Violation as Judged;
         let through = match violation {
             Judged::Lost { op, .. }
-            | Judged::BeyondTheEnd { op, .. }
+            | Judged::UnknownRevision { op, .. }
             | Judged::WrongEffect { op, .. }
             | Judged::ClaimedTwice { op, .. }
-            | Judged::WrongAnswer { op, .. }
-            | Judged::AgainstTime { op, .. } => format!(" (through member {})", asked(op.number)),
+            | Judged::WrongResponse { op, .. }
+            | Judged::RealTimeOrder { op, .. } => format!(" (through member {})", asked(op.number)),
             _ => String::new(),
         };
         let text = format!("{violation}{through}");

@@ -35,7 +35,7 @@ pub struct Operation<O, R> {
 pub enum Malformed {
     /// A response precedes its call.
     #[error("client {client}: returned at {ret:?}, before its call at {call:?}")]
-    AnsweredBeforeCall { client: u64, call: Nanos, ret: Nanos },
+    ReturnedBeforeCall { client: u64, call: Nanos, ret: Nanos },
     /// A client made a call before its previous one returned.
     #[error("client {client}: calls at {call:?} while its last call is open until {open_until:?}")]
     Overlap {
@@ -61,7 +61,7 @@ pub fn validate<O, R>(history: &[Operation<O, R>]) -> Result<(), Malformed> {
         }
         if let Some((ret, _)) = &operation.ret {
             if *ret < call {
-                return Err(Malformed::AnsweredBeforeCall { client, call, ret: *ret });
+                return Err(Malformed::ReturnedBeforeCall { client, call, ret: *ret });
             }
             open.insert(client, *ret);
         }
@@ -80,7 +80,7 @@ mod tests {
     #[test]
     fn a_malformed_history_is_reported() {
         assert_eq!(validate(&[op(1, 5, Some(9)), op(1, 0, Some(5)), op(2, 3, None), op(2, 4, Some(5))]), Ok(()));
-        assert!(matches!(validate(&[op(1, 5, Some(4))]), Err(Malformed::AnsweredBeforeCall { client: 1, .. })));
+        assert!(matches!(validate(&[op(1, 5, Some(4))]), Err(Malformed::ReturnedBeforeCall { client: 1, .. })));
         assert!(matches!(validate(&[op(1, 0, Some(9)), op(1, 8, None)]), Err(Malformed::Overlap { client: 1, .. })));
     }
 }

@@ -86,7 +86,7 @@ pub enum Violation {
     },
     /// A response names a revision that does not exist.
     #[error("{op} returned at revision {revision}, the order ends at {last}")]
-    BeyondTheEnd {
+    UnknownRevision {
         op: Described,
         /// The revision in the response.
         revision: i64,
@@ -108,7 +108,7 @@ pub enum Violation {
     ClaimedTwice { op: Described, other: Described, revision: i64 },
     /// A response differs from the model at its revision.
     #[error("{op} returned {found} at revision {revision}, but the model expects {expected}")]
-    WrongAnswer {
+    WrongResponse {
         op: Described,
         /// The revision of the response.
         revision: i64,
@@ -117,7 +117,7 @@ pub enum Violation {
     },
     /// The revisions contradict real-time order.
     #[error("{op} returned at revision {revision}, though revision {seen} had been seen before it was called")]
-    AgainstTime {
+    RealTimeOrder {
         op: Described,
         revision: i64,
         /// The revision of an earlier response.
@@ -166,7 +166,7 @@ pub fn check(
     let is_revoke = |number: &usize| matches!(history.get(*number).map(|o| &o.op), Some(Op::LeaseRevoke(_)));
     let (revokes, others): (Vec<_>, Vec<_>) = (0..history.len()).partition(is_revoke);
     for number in others.iter().chain(&revokes) {
-        check.check_answer(*number)?;
+        check.check_response(*number)?;
     }
     check.check_real_time()?;
     check.check_causes(revisions, may_end)?;
@@ -238,12 +238,12 @@ impl Check<'_> {
     }
 
     /// Rules 2 and 3: compares the response of operation `number`, if it has one, with the model.
-    fn check_answer(&mut self, number: usize) -> Result<(), Violation> {
+    fn check_response(&mut self, number: usize) -> Result<(), Violation> {
         let Some(Operation { op, ret: Some((_, reply)), .. }) = self.history.get(number) else { return Ok(()) };
         let revision = reply.revision;
         if revision > self.timeline.last() {
             let last = self.timeline.last();
-            return Err(Violation::BeyondTheEnd { op: self.describe(number), revision, last });
+            return Err(Violation::UnknownRevision { op: self.describe(number), revision, last });
         }
 
         // An effective write is evaluated on the previous revision. Anything else is a read at its own.
@@ -265,7 +265,7 @@ impl Check<'_> {
         }
         let expected = format!("{:?}", read.results);
         let found = format!("{:?}", reply.results);
-        Err(Violation::WrongAnswer { op: self.describe(number), revision, expected, found })
+        Err(Violation::WrongResponse { op: self.describe(number), revision, expected, found })
     }
 
     /// Assigns `revision` to operation `number`, whose effect in the model is `written`.
@@ -296,7 +296,7 @@ impl Check<'_> {
             let writes = self.claimed.get(&revision) == Some(&number);
             let is_too_old = revision < seen || (writes && revision == seen);
             if is_too_old && !op.is_serializable() {
-                return Err(Violation::AgainstTime { op: self.describe(number), revision, seen });
+                return Err(Violation::RealTimeOrder { op: self.describe(number), revision, seen });
             }
         }
         Ok(())

@@ -13,7 +13,7 @@
 //!    indistinguishable ([`Hindsight::op`]) only the one called first is tried.
 //! 5. *Dominance*: a failed state is not retried with more of the unknown operations used up.
 //!
-//! The search is bounded; a search that reaches its bound returns [`Verdict::CutShort`], which is not a pass.
+//! The search is bounded; a search that reaches its bound returns [`Verdict::Inconclusive`], which is not a pass.
 //!
 //! Source: Wing and Gong, "Testing and verifying concurrent objects" (1993); Lowe, "Testing for linearizability" (2017);
 //! Horn and Kroening, "Faster linearizability checking via P-compositionality" (2015); Athalye's Porcupine.
@@ -104,7 +104,7 @@ pub enum Verdict<M: Model> {
     /// No valid order exists.
     Violation(Box<Counterexample<M>>),
     /// The bound was reached first. Not a pass.
-    CutShort { states: usize },
+    Inconclusive { states: usize },
 }
 
 impl<M: Model> Verdict<M> {
@@ -172,7 +172,7 @@ pub fn check_by_key<M: Model, K: Ord>(
         report.ops += operations.len();
         let verdict = check_refs(model, &operations, limits);
         match &verdict {
-            Verdict::Linearizable { states } | Verdict::CutShort { states } => report.states += states,
+            Verdict::Linearizable { states } | Verdict::Inconclusive { states } => report.states += states,
             Verdict::Violation(_) => {}
         }
         if !verdict.is_linearizable() {
@@ -203,7 +203,7 @@ fn check_refs<M: Model>(model: &M, history: &[&Operation<M::Op, M::Ret>], limits
     let mut search = Search::new(model, history, None);
     match search.run(limits) {
         Outcome::Found => Verdict::Linearizable { states: search.states },
-        Outcome::CutShort => Verdict::CutShort { states: search.states },
+        Outcome::Inconclusive => Verdict::Inconclusive { states: search.states },
         Outcome::Exhausted => {
             drop(search);
             Verdict::Violation(Box::new(shortest(model, history, limits)))
@@ -227,7 +227,7 @@ fn shortest<M: Model>(model: &M, history: &[&Operation<M::Op, M::Ret>], limits: 
 enum Outcome {
     Found,
     Exhausted,
-    CutShort,
+    Inconclusive,
 }
 
 /// A completed operation or one of unknown outcome, prepared for the search.
@@ -347,7 +347,7 @@ impl<'a, M: Model> Search<'a, M> {
     fn run(&mut self, limits: Limits) -> Outcome {
         let state = self.model.init();
         self.absorb(&state);
-        self.note_depth(&state);
+        self.record_depth(&state);
         let candidates = self.candidates(&state);
         let mut frames = vec![Frame { state, candidates, tried: 0, trail: self.trail.len() }];
         while self.answered_left > 0 {
@@ -366,10 +366,10 @@ impl<'a, M: Model> Search<'a, M> {
             self.take(chosen);
             self.absorb(&state);
             if self.states >= limits.states_max {
-                return Outcome::CutShort;
+                return Outcome::Inconclusive;
             }
             if self.visit(&state) {
-                self.note_depth(&state);
+                self.record_depth(&state);
                 let candidates = self.candidates(&state);
                 frames.push(Frame { state, candidates, tried: 0, trail: self.trail.len() });
             }
@@ -505,7 +505,7 @@ impl<'a, M: Model> Search<'a, M> {
     }
 
     /// Remembers the current order if it explains more responses than any before.
-    fn note_depth(&mut self, state: &M::State) {
+    fn record_depth(&mut self, state: &M::State) {
         let answered = self.trail.iter().filter(|i| self.item(**i).ret.is_some()).count();
         if answered > self.deepest.answered {
             self.deepest = Deepest { answered, trail: self.trail.clone(), state: state.clone() };
@@ -582,7 +582,7 @@ impl<M: Model> fmt::Display for Verdict<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Linearizable { states } => write!(f, "linearizable ({states} states)"),
-            Self::CutShort { states } => write!(f, "inconclusive: search limit reached after {states} states"),
+            Self::Inconclusive { states } => write!(f, "inconclusive: search limit reached after {states} states"),
             Self::Violation(example) => write!(f, "NOT linearizable\n{example}"),
         }
     }

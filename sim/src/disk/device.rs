@@ -129,7 +129,7 @@ impl Device {
             0 => self.crash_keeping(&mut |_| false),
             1 => self.crash_keeping(&mut |_| true),
             2 => {
-                let kept = rng.range(0, self.image.pending_pieces() as u64);
+                let kept = rng.range(0, self.image.pending_units() as u64);
                 self.crash_keeping(&mut |piece| (piece as u64) < kept)
             }
             _ => {

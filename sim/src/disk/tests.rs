@@ -79,7 +79,7 @@ fn a_later_unsynced_write_can_survive_without_an_earlier_one() {
     let file = durable(&disk, "log", &[0; 1024]);
     file.write_at(0, &[1; 512]).unwrap();
     file.write_at(512, &[2; 512]).unwrap();
-    assert_eq!(disk.snapshot().pending_pieces(), 2);
+    assert_eq!(disk.snapshot().pending_units(), 2);
     disk.crash_keeping(&mut |n| n == 1);
     assert_eq!(content(&disk, "log").unwrap(), [[0; 512], [2; 512]].concat());
 }
@@ -111,7 +111,7 @@ fn a_synced_rename_brings_the_creation_along() {
     create(&disk, "a/x", b"1").sync().unwrap();
     disk.rename("a/x", "a/b/y").unwrap();
     disk.sync_dir("a/b").unwrap();
-    assert_eq!(disk.snapshot().pending_pieces(), 0);
+    assert_eq!(disk.snapshot().pending_units(), 0);
     disk.crash_keeping(&mut |_| false);
     assert_eq!(disk.snapshot().durable_lengths(), [("a/b/y".to_owned(), 1)]);
 }

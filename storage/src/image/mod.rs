@@ -125,9 +125,9 @@ impl Default for DiskImage {
 // Power loss and corruption.
 impl DiskImage {
     /// The number of unsynced units: sectors, changes of length, and changes of names.
-    pub fn pending_pieces(&self) -> usize {
+    pub fn pending_units(&self) -> usize {
         let changes = self.files.values().flat_map(|file| &file.pending);
-        changes.map(FileChange::pieces).sum::<usize>() + self.pending_names.len()
+        changes.map(FileChange::units).sum::<usize>() + self.pending_names.len()
     }
 
     /// Cuts the power. `fate` is called once for each unsynced unit: file by file in write order, and then the names.
@@ -508,7 +508,7 @@ impl FileChange {
         }
     }
 
-    fn pieces(&self) -> usize {
+    fn units(&self) -> usize {
         match self {
             Self::Write { offset, bytes } => sectors(*offset, bytes).count(),
             Self::SetLen(_) | Self::Grow(_) => 1,

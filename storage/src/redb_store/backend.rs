@@ -158,17 +158,17 @@ mod tests {
     use crate::{Disk as _, FileDisk, OpenMode};
 
     /// Rejects reservations beyond this many bytes.
-    struct Room(u64);
+    struct SpaceLimit(u64);
 
-    impl Guard for Room {
+    impl Guard for SpaceLimit {
         fn allocate(&self, file: &dyn DiskFile, len: u64) -> Result<(), DiskError> {
             if len > self.0 { Err(DiskError::NoSpace { path: "state".to_owned() }) } else { file.allocate(len) }
         }
     }
 
-    fn with_room(dir: &TestDir, bytes: u64) -> Backend {
+    fn with_space_limit(dir: &TestDir, bytes: u64) -> Backend {
         let file = FileDisk::open(dir.path()).unwrap().open("state", OpenMode::Create).unwrap();
-        let guarded: Arc<dyn DiskFile> = Arc::new(GuardedFile { file, guard: Room(bytes) });
+        let guarded: Arc<dyn DiskFile> = Arc::new(GuardedFile { file, guard: SpaceLimit(bytes) });
         Backend::sparse(&guarded)
     }
 
@@ -242,7 +242,7 @@ mod tests {
     #[test]
     fn only_a_margin_beyond_the_written_part_takes_space() {
         let dir = TestDir::new("backend");
-        let backend = with_room(&dir, u64::MAX);
+        let backend = with_space_limit(&dir, u64::MAX);
         backend.set_len(256 << 20).unwrap();
         assert_eq!((backend.len().unwrap(), taken_mib(&dir)), (256 << 20, 16));
         backend.write(20 << 20, b"page").unwrap();
@@ -252,7 +252,7 @@ mod tests {
     #[test]
     fn a_rejected_reservation_at_the_far_end_does_not_stop_those_at_the_front() {
         let dir = TestDir::new("backend");
-        let backend = with_room(&dir, 40 << 20);
+        let backend = with_space_limit(&dir, 40 << 20);
         backend.set_len(256 << 20).unwrap();
         backend.write(255 << 20, b"page").unwrap();
         backend.write(20 << 20, b"page").unwrap();
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn a_large_file_grows_without_room_for_a_whole_margin() {
         let dir = TestDir::new("backend");
-        let backend = with_room(&dir, 20 << 20);
+        let backend = with_space_limit(&dir, 20 << 20);
         backend.set_len(16 << 20).unwrap();
         backend.set_len(32 << 20).unwrap();
         assert_eq!((backend.len().unwrap(), taken_mib(&dir)), (32 << 20, 17));

@@ -38,13 +38,13 @@ use crate::{Disk, DiskError, DiskFile, OpenMode, StoreBatch, StoreError, StoreVi
 pub struct Defragmentation {
     store: Arc<RedbStore>,
     disk: Arc<dyn Disk>,
-    aim: Aim,
+    purpose: Purpose,
     phase: Phase,
     slice_bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Aim {
+enum Purpose {
     Shrink,
     Rewrite,
 }
@@ -55,8 +55,8 @@ impl Defragmentation {
     /// # Errors
     /// When the store is already being defragmented, and as [`Defragmentation::step`].
     pub fn begin(store: Arc<RedbStore>, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
-        Self::make_room(&store, &*disk)?;
-        Self::with_aim(store, disk, Aim::Shrink)
+        Self::ensure_space(&store, &*disk)?;
+        Self::with_purpose(store, disk, Purpose::Shrink)
     }
 
     /// Shrinks the file of `store` in place if `disk` has no space to begin a copy. Reads wait meanwhile.
@@ -65,7 +65,7 @@ impl Defragmentation {
     ///
     /// # Errors
     /// If the disk fails, or the store is poisoned.
-    pub fn make_room(store: &RedbStore, disk: &dyn Disk) -> Result<(), StoreError> {
+    pub fn ensure_space(store: &RedbStore, disk: &dyn Disk) -> Result<(), StoreError> {
         if disk.space()?.is_some_and(|space| space.free < START_BYTES) {
             store.compact_in_place()?;
         }
@@ -77,24 +77,24 @@ impl Defragmentation {
     /// # Errors
     /// As [`Defragmentation::begin`].
     pub fn rewrite(store: Arc<RedbStore>, disk: Arc<dyn Disk>) -> Result<Self, StoreError> {
-        Self::with_aim(store, disk, Aim::Rewrite)
+        Self::with_purpose(store, disk, Purpose::Rewrite)
     }
 
-    fn with_aim(store: Arc<RedbStore>, disk: Arc<dyn Disk>, aim: Aim) -> Result<Self, StoreError> {
+    fn with_purpose(store: Arc<RedbStore>, disk: Arc<dyn Disk>, purpose: Purpose) -> Result<Self, StoreError> {
         match &mut *store.lock_journal() {
             Some(_) => return Err(StoreError::Engine("a defragmentation is already running".to_owned())),
             journal => *journal = Some(Journal::default()),
         }
 
         // From here on, an error drops `this`, which removes the copy and ends the journal.
-        let mut this = Self { store, disk, aim, phase: Phase::Ended, slice_bytes: SLICE_BYTES };
-        if aim == Aim::Shrink {
+        let mut this = Self { store, disk, purpose, phase: Phase::Ended, slice_bytes: SLICE_BYTES };
+        if purpose == Purpose::Shrink {
             this.disk.release_spare()?;
         }
         let file = this.disk.open(&copy_path(&this.store.path), OpenMode::Create)?;
         file.set_len(0)?;
         let guarded = this.with_space_reserve(&file);
-        let backend = if aim == Aim::Shrink { Backend::dense(guarded) } else { Backend::sparse(&guarded) };
+        let backend = if purpose == Purpose::Shrink { Backend::dense(guarded) } else { Backend::sparse(&guarded) };
         let database = open_engine(backend, &RedbConfig { cache_bytes: COPY_CACHE_BYTES }, Verify::No)?;
         this.phase = Phase::Copying(Target { file, database, cursor: None });
         Ok(this)
@@ -146,12 +146,12 @@ impl Defragmentation {
 
     /// Replaces the store's file with the complete copy. The caller holds the journal's lock.
     fn switch(&self, Target { file, mut database, .. }: Target) -> Result<Phase, StoreError> {
-        if self.aim == Aim::Shrink {
+        if self.purpose == Purpose::Shrink {
             database.compact().map_err(engine_error)?;
         }
         database.close().map_err(engine_error)?;
         let old = self.store.engine();
-        if self.aim == Aim::Shrink {
+        if self.purpose == Purpose::Shrink {
             // redb doubles a file that has no free page. Without spare pages the next commit would undo much of the gain.
             let used = file.len()?;
             let bytes = used + (used / 8).next_multiple_of(SPARE_UNIT_BYTES);
@@ -187,7 +187,7 @@ impl Drop for Defragmentation {
             tracing::warn!(%error, "cannot remove an unfinished copy of the store; the next start removes it");
         }
         // A rewrite has not released the spare, and another store on this disk may need it for a shrink.
-        if self.aim == Aim::Shrink {
+        if self.purpose == Purpose::Shrink {
             self.disk.reserve_spare();
         }
         *self.store.lock_journal() = None;

@@ -279,7 +279,7 @@ impl CommitFrame {
 
 /// Where a byte string is stored in its segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Piece {
+pub(super) struct Extent {
     pub(super) offset: u32,
     pub(super) len: u32,
     pub(super) crc: u32,
@@ -294,7 +294,7 @@ pub(super) struct WriteRecord {
     pub(super) truncate_from: Option<Index>,
     pub(super) first: Index,
     pub(super) entries: u32,
-    pub(super) state: Option<Piece>,
+    pub(super) state: Option<Extent>,
     pub(super) count: u32,
 }
 
@@ -322,7 +322,7 @@ pub(super) struct TableRecord {
     pub(super) count: u32,
     pub(super) doubt: bool,
     pub(super) state_faulty: bool,
-    pub(super) state: Option<Piece>,
+    pub(super) state: Option<Extent>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -349,20 +349,20 @@ impl<'a> EntryRecord<'a> {
     }
 
     /// The location and checksum of the head, and then of each section.
-    pub(super) fn pieces(&self) -> impl Iterator<Item = Piece> + use<'a> {
+    pub(super) fn extents(&self) -> impl Iterator<Item = Extent> + use<'a> {
         let head = (self.head_len, self.head_crc);
         let sections = self.sections.chunks_exact(8).filter_map(|s| Some((u32_at(s, 0)?, u32_at(s, 4)?)));
         // The extents are contiguous, so each offset follows from the lengths before it.
         std::iter::once(head).chain(sections).scan(self.data, |offset, (len, crc)| {
-            let piece = Piece { offset: *offset, len, crc };
+            let extent = Extent { offset: *offset, len, crc };
             *offset = offset.saturating_add(len);
-            Some(piece)
+            Some(extent)
         })
     }
 
     /// Head and sections together, in bytes.
     pub(super) fn payload_len(&self) -> u64 {
-        self.pieces().map(|p| u64::from(p.len)).sum()
+        self.extents().map(|p| u64::from(p.len)).sum()
     }
 }
 
@@ -399,7 +399,7 @@ impl WriteRecord {
             truncate_from: if flags & 2 == 0 { None } else { Some(Index(u64_at(b, 48)?)) },
             first: Index(counter_at(b, 56)?),
             entries: u32_at(b, 64)?,
-            state: if flags & 4 == 0 { None } else { Some(piece_at(b, 72)?) },
+            state: if flags & 4 == 0 { None } else { Some(extent_at(b, 72)?) },
             count: u32_at(b, 84)?,
         })
     }
@@ -434,7 +434,7 @@ impl TableRecord {
             count: u32_at(b, 64)?,
             doubt: flags & 1 != 0,
             state_faulty: flags & 2 != 0,
-            state: if flags & 4 == 0 { None } else { Some(piece_at(b, 72)?) },
+            state: if flags & 4 == 0 { None } else { Some(extent_at(b, 72)?) },
         })
     }
 }
@@ -460,7 +460,7 @@ impl RecordWriter<'_> {
                 | u32::from(write.truncate_from.is_some()) << 1
                 | u32::from(write.state.is_some()) << 2,
         );
-        self.piece(write.state);
+        self.extent(write.state);
         self.u32(write.count);
         self.end(start, WRITE_RECORD);
     }
@@ -496,7 +496,7 @@ impl RecordWriter<'_> {
         self.position(table.last);
         self.u32(table.count);
         self.u32(u32::from(table.doubt) | u32::from(table.state_faulty) << 1 | u32::from(table.state.is_some()) << 2);
-        self.piece(table.state);
+        self.extent(table.state);
         self.u32(0);
         self.end(start, TABLE_RECORD);
     }
@@ -532,11 +532,11 @@ impl RecordWriter<'_> {
         bytes.len() as u32
     }
 
-    fn piece(&mut self, piece: Option<Piece>) {
-        let piece = piece.unwrap_or(Piece { offset: 0, len: 0, crc: 0 });
-        self.u32(piece.offset);
-        self.u32(piece.len);
-        self.u32(piece.crc);
+    fn extent(&mut self, extent: Option<Extent>) {
+        let extent = extent.unwrap_or(Extent { offset: 0, len: 0, crc: 0 });
+        self.u32(extent.offset);
+        self.u32(extent.len);
+        self.u32(extent.crc);
     }
 
     fn position(&mut self, p: Position) {
@@ -587,6 +587,6 @@ fn position_at(b: &[u8], at: usize) -> Option<Position> {
     Some(Position::new(u64_at(b, at)?, counter_at(b, at + 8)?))
 }
 
-fn piece_at(b: &[u8], at: usize) -> Option<Piece> {
-    Some(Piece { offset: u32_at(b, at)?, len: u32_at(b, at + 4)?, crc: u32_at(b, at + 8)? })
+fn extent_at(b: &[u8], at: usize) -> Option<Extent> {
+    Some(Extent { offset: u32_at(b, at)?, len: u32_at(b, at + 4)?, crc: u32_at(b, at + 8)? })
 }

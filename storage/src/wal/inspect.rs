@@ -58,8 +58,8 @@ impl WalReader {
             Section::Head => 0,
             Section::Payload(n) => usize::from(n) + 1,
         };
-        let Some(piece) = entry.pieces().nth(nth) else { return Ok(None) };
-        Ok(Some(Location { segment: segment.seq, offset: piece.offset.into(), len: piece.len, crc: piece.crc }))
+        let Some(extent) = entry.extents().nth(nth) else { return Ok(None) };
+        Ok(Some(Location { segment: segment.seq, offset: extent.offset.into(), len: extent.len, crc: extent.crc }))
     }
 
     /// Keeps the segments of `range` readable until the pin is dropped.

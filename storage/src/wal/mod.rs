@@ -51,8 +51,8 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use bytes::Bytes;
 
 use self::format::{
-    BATCH_HEADER, BatchHeader, COMMIT, CommitFrame, DATA_START, FLAG_CHECKPOINT, FLAG_CLEAN, FLAG_DOUBT, FLAG_OPEN,
-    Piece, RecordWriter, Salt, SegmentHeader, TableRecord, WriteRecord,
+    BATCH_HEADER, BatchHeader, COMMIT, CommitFrame, DATA_START, Extent, FLAG_CHECKPOINT, FLAG_CLEAN, FLAG_DOUBT,
+    FLAG_OPEN, RecordWriter, Salt, SegmentHeader, TableRecord, WriteRecord,
 };
 use self::index::{LogIndex, Segment, Slot, StreamLog};
 #[cfg(feature = "testing")]
@@ -62,7 +62,7 @@ use self::pool::{Pool, Reserve};
 pub use self::reader::WalReader;
 use self::recovery::Replay;
 pub use self::types::{
-    Appended, Hole, OpenError, ReadError, Recovered, RecoveredStream, Verdicts, WalConfig, WalError,
+    Appended, Hole, OpenError, ReadError, Recovered, RecoveredStream, RecoveryStats, WalConfig, WalError,
 };
 use self::watermark::Watermark;
 use crate::{Disk, DiskError, Epoch, Index, IoSeq, Position, StreamBatch, StreamId};
@@ -500,7 +500,7 @@ impl Wal {
     /// that free space.
     fn require_reserve(&mut self) -> Result<(), WalError> {
         match self.pool.fill_reserve() {
-            Ok(()) if self.pool.lacks_reserve() => Err(WalError::NoSpace),
+            Ok(()) if self.pool.is_reserve_missing() => Err(WalError::NoSpace),
             Ok(()) => Ok(()),
             Err(error) => Err(poison(&mut self.poisoned, error)),
         }
@@ -604,12 +604,12 @@ impl Wal {
         let crc = segment.salt.crc(&buf);
 
         // Small parts of the payload are copied into the buffer. Large ones are written without copying.
-        let mut large_pieces: Vec<(usize, &[u8])> = Vec::new();
-        for piece in self.payload(content) {
-            if piece.len() < COPY_BYTES_MAX {
-                buf.extend_from_slice(piece);
+        let mut large_parts: Vec<(usize, &[u8])> = Vec::new();
+        for extent in self.payload(content) {
+            if extent.len() < COPY_BYTES_MAX {
+                buf.extend_from_slice(extent);
             } else {
-                large_pieces.push((buf.len(), piece));
+                large_parts.push((buf.len(), extent));
             }
         }
         let padding = sizes.total() - sizes.payload - sizes.directory - (BATCH_HEADER + COMMIT) as u64;
@@ -618,8 +618,8 @@ impl Wal {
             .encode(segment.salt, &mut buf);
 
         // A checkpoint goes to the next segment, which `pages` does not write yet.
-        let written = write_parts(segment, position, pages.as_mut().filter(|_| !content.tables), &buf, &large_pieces);
-        drop(large_pieces);
+        let written = write_parts(segment, position, pages.as_mut().filter(|_| !content.tables), &buf, &large_parts);
+        drop(large_parts);
         self.pages = pages;
         self.buf = buf;
         self.slots = slots;
@@ -652,14 +652,14 @@ impl Wal {
             let index = self.shared.read();
             for (stream, tail) in &self.tails {
                 let last = index.streams.get(stream).map_or(tail.base, StreamLog::last);
-                let state = tail.state.as_ref().map(|state| piece(state, data));
-                data += state.map_or(0, |piece| piece.len);
+                let state = tail.state.as_ref().map(|state| extent(state, data));
+                data += state.map_or(0, |extent| extent.len);
                 records.table(*stream, &tail.record(last, state));
             }
         }
         for batch in content.batches {
             let payload: usize = batch.entries.iter().map(crate::Entry::payload_bytes).sum();
-            let state = batch.state.as_ref().map(|state| piece(state, data + payload as u32));
+            let state = batch.state.as_ref().map(|state| extent(state, data + payload as u32));
             let count = self.tails.get(&batch.stream).map_or(0, |tail| tail.count);
             // `tails` is updated only after the write, so it lacks the stream's earlier writes in this batch.
             let earlier = content.batches.iter().take_while(|b| !std::ptr::eq(*b, batch));
@@ -682,7 +682,7 @@ impl Wal {
                 slots.push(Slot { segment: segment.seq as u32, record, data, len, sections });
                 data += len;
             }
-            data += state.map_or(0, |piece| piece.len);
+            data += state.map_or(0, |extent| extent.len);
         }
     }
 
@@ -691,8 +691,8 @@ impl Wal {
         let tables = self.tails.values().filter(move |_| content.tables).filter_map(|tail| tail.state.as_deref());
         let batches = content.batches.iter().flat_map(|batch| {
             let entries = batch.entries.iter();
-            let pieces = entries.flat_map(|e| std::iter::once(&*e.head).chain(e.sections.iter().map(|s| &**s)));
-            pieces.chain(batch.state.as_deref())
+            let extents = entries.flat_map(|e| std::iter::once(&*e.head).chain(e.sections.iter().map(|s| &**s)));
+            extents.chain(batch.state.as_deref())
         });
         tables.chain(batches)
     }
@@ -812,12 +812,12 @@ impl Wal {
             let kept = index.segments.split_off(&self.first_segment);
             std::mem::replace(&mut index.segments, kept)
         };
-        self.pool.give_back(freed.into_values()).map_err(|error| poison(&mut self.poisoned, error))
+        self.pool.recycle_freed(freed.into_values()).map_err(|error| poison(&mut self.poisoned, error))
     }
 }
 
 impl StreamTail {
-    fn record(&self, last: Position, state: Option<Piece>) -> TableRecord {
+    fn record(&self, last: Position, state: Option<Extent>) -> TableRecord {
         TableRecord {
             seq: self.seq,
             epoch: self.epoch,
@@ -861,28 +861,28 @@ fn poison_unless_full(poisoned: &mut bool, error: DiskError) -> WalError {
 }
 
 /// Describes `bytes`, which will be stored at `offset` of the segment.
-fn piece(bytes: &Bytes, offset: u32) -> Piece {
-    Piece { offset, len: bytes.len() as u32, crc: crc32c::crc32c(bytes) }
+fn extent(bytes: &Bytes, offset: u32) -> Extent {
+    Extent { offset, len: bytes.len() as u32, crc: crc32c::crc32c(bytes) }
 }
 
-/// Writes `buf` in one call, with each of `large_pieces` inserted at its offset in `buf`.
+/// Writes `buf` in one call, with each of `large_parts` inserted at its offset in `buf`.
 fn write_parts(
     segment: &Segment,
     position: u64,
     pages: Option<&mut PageWriter>,
     buf: &[u8],
-    large_pieces: &[(usize, &[u8])],
+    large_parts: &[(usize, &[u8])],
 ) -> Result<(), DiskError> {
     debug_assert!(pages.as_ref().is_none_or(|pages| pages.position() == position));
-    if large_pieces.is_empty() {
+    if large_parts.is_empty() {
         return match pages {
             Some(pages) => pages.append(&[buf]),
             None => segment.file.write_at(position, buf),
         };
     }
-    let mut parts: Vec<&[u8]> = Vec::with_capacity(2 * large_pieces.len() + 1);
+    let mut parts: Vec<&[u8]> = Vec::with_capacity(2 * large_parts.len() + 1);
     let mut from = 0;
-    for (at, bytes) in large_pieces {
+    for (at, bytes) in large_parts {
         if from < *at {
             parts.push(buf.get(from..*at).unwrap_or_default());
         }

@@ -1,6 +1,6 @@
 //! The writer's unused segment files: spares for reuse, and one reserve for a full disk.
 //!
-//! The log's writer calls `take` when it begins a segment, and `give_back` with the segments that it has freed: those
+//! The log's writer calls `take` when it begins a segment, and `recycle_freed` with the segments that it has freed: those
 //! whose entries are no longer needed. The reserve is used only on a full disk, for the writes that free space.
 //!
 //! ```text
@@ -134,7 +134,7 @@ impl Pool {
 
     /// Creates the reserve if it is enabled, missing, and fits.
     pub(super) fn fill_reserve(&mut self) -> Result<(), DiskError> {
-        if !self.lacks_reserve() {
+        if !self.is_reserve_missing() {
             return Ok(());
         }
         let path = format!("{}/{RESERVE}", self.dir);
@@ -169,12 +169,12 @@ impl Pool {
     }
 
     /// Whether the reserve is enabled but missing, because it is in use or has never fitted.
-    pub(super) fn lacks_reserve(&self) -> bool {
+    pub(super) fn is_reserve_missing(&self) -> bool {
         self.wants_reserve && !self.has_reserve
     }
 
     /// Recycles freed segments once no reader holds them.
-    pub(super) fn give_back(&mut self, freed: impl Iterator<Item = Arc<Segment>>) -> Result<(), DiskError> {
+    pub(super) fn recycle_freed(&mut self, freed: impl Iterator<Item = Arc<Segment>>) -> Result<(), DiskError> {
         self.still_read.extend(freed);
         let mut i = 0;
         while let Some(segment) = self.still_read.get(i) {
@@ -192,7 +192,7 @@ impl Pool {
     /// Turns a freed segment into the reserve or a spare, or removes it.
     fn recycle(&mut self, segment: &Segment) -> Result<(), DiskError> {
         let is_reusable = segment.size == self.segment_bytes;
-        if is_reusable && self.lacks_reserve() {
+        if is_reusable && self.is_reserve_missing() {
             self.disk.rename(&segment.path, &format!("{}/{RESERVE}", self.dir))?;
             self.has_reserve = true;
         } else if is_reusable && segment.seq > self.reuse_above && self.spares.len() < self.spares_max {

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::Shared;
-use super::format::{Body, EntryRecord, Piece, Record, entry_record_len};
+use super::format::{Body, EntryRecord, Extent, Record, entry_record_len};
 use super::index::{LogIndex, Segment, Slot, StreamLog};
 use super::types::ReadError;
 use crate::{Entry, Index, Position, StreamId};
@@ -191,16 +191,16 @@ fn decode(
     stream: StreamId,
     index: Index,
 ) -> Result<Entry, ReadError> {
-    let take = |piece: Piece| {
-        let start = (piece.offset.checked_sub(payload_at)?) as usize;
-        let end = start.checked_add(piece.len as usize)?;
+    let take = |extent: Extent| {
+        let start = (extent.offset.checked_sub(payload_at)?) as usize;
+        let end = start.checked_add(extent.len as usize)?;
         let bytes = payload.get(start..end)?;
-        (crc32c::crc32c(bytes) == piece.crc).then(|| payload.slice(start..end))
+        (crc32c::crc32c(bytes) == extent.crc).then(|| payload.slice(start..end))
     };
     let faulty = ReadError::Faulty { stream, index };
-    let mut pieces = record.pieces();
-    let head = pieces.next().and_then(take).ok_or(faulty.clone())?;
-    let sections = pieces.map(take).collect::<Option<Vec<Bytes>>>().ok_or(faulty)?;
+    let mut extents = record.extents();
+    let head = extents.next().and_then(take).ok_or(faulty.clone())?;
+    let sections = extents.map(take).collect::<Option<Vec<Bytes>>>().ok_or(faulty)?;
     Ok(Entry { position: Position { epoch: record.epoch, index }, kind: record.kind, head, sections })
 }
 

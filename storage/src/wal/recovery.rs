@@ -27,11 +27,11 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::format::{
-    BATCH_HEADER, BLOCK, BatchHeader, Body, COMMIT, CommitFrame, DATA_START, EntryRecord, FLAG_CHECKPOINT, FLAG_CLEAN,
-    FLAG_DOUBT, NewerVersion, Piece, Record, Salt, SegmentHeader, TableRecord, VERSION, WriteRecord, segment_salt,
+    BATCH_HEADER, BLOCK, BatchHeader, Body, COMMIT, CommitFrame, DATA_START, EntryRecord, Extent, FLAG_CHECKPOINT,
+    FLAG_CLEAN, FLAG_DOUBT, NewerVersion, Record, Salt, SegmentHeader, TableRecord, VERSION, WriteRecord, segment_salt,
 };
 use super::index::{Segment, Slot, StreamLog};
-use super::types::{OpenError, Recovered, RecoveredStream, Verdicts};
+use super::types::{OpenError, Recovered, RecoveredStream, RecoveryStats};
 use crate::{Disk, DiskFile, Epoch, Index, IoSeq, OpenMode, StreamId};
 
 /// The state of the scan. At its end, everything that `Wal::open` needs to continue writing.
@@ -55,7 +55,7 @@ pub(super) struct Replay {
     clean: bool,
     /// The highest watermark so far. Batches above it may not be durable yet.
     watermark: u64,
-    verdicts: Verdicts,
+    stats: RecoveryStats,
     /// The number of faulty batches in each segment.
     faulty_in: BTreeMap<u64, u64>,
     /// The write whose entries are being read: its stream, and the last index that its record announces.
@@ -273,7 +273,7 @@ impl Replay {
 
     /// Applies the intact batch at offset `at`, whose commit checksum is `crc`.
     fn accept(&mut self, segment: &Segment, bytes: &[u8], at: usize, header: &BatchHeader, crc: u32) {
-        self.verdicts.batches_ok += 1;
+        self.stats.batches_ok += 1;
         self.adopt_header(header);
         self.chain = Some(crc);
         let directory = at + BATCH_HEADER..at + BATCH_HEADER + header.directory as usize;
@@ -301,7 +301,7 @@ impl Replay {
         let candidates = self.candidates(bytes, at, segment.salt);
         let proof = candidates.iter().map(|c| c.watermark).max().unwrap_or(0).max(proven);
         if proof <= last_intact {
-            self.verdicts.batches_torn += candidates.len() as u64;
+            self.stats.batches_torn += candidates.len() as u64;
             return None;
         }
 
@@ -451,17 +451,16 @@ impl Replay {
 
     /// Builds the report for the application.
     pub(super) fn recovered(&self) -> Recovered {
-        let mut verdicts = self.verdicts;
-        verdicts.batches_faulty =
-            self.faulty_in.range(self.first_segment..).fold(0, |sum, (_, n)| n.saturating_add(sum));
+        let mut stats = self.stats;
+        stats.batches_faulty = self.faulty_in.range(self.first_segment..).fold(0, |sum, (_, n)| n.saturating_add(sum));
         let streams: BTreeMap<StreamId, RecoveredStream> =
             self.streams.iter().map(|(id, stream)| (*id, stream.recovered())).collect();
         for stream in self.streams.values() {
-            verdicts.entries_faulty = verdicts.entries_faulty.saturating_add(stream.log.hole_count());
-            verdicts.entries_ok += stream.log.intact_count() as u64;
+            stats.entries_faulty = stats.entries_faulty.saturating_add(stream.log.hole_count());
+            stats.entries_ok += stream.log.intact_count() as u64;
         }
-        let clean = self.clean && verdicts.batches_faulty == 0;
-        Recovered { streams, doubt: self.doubt, verdicts, clean, boot: self.boot + 1 }
+        let clean = self.clean && stats.batches_faulty == 0;
+        Recovered { streams, doubt: self.doubt, stats, clean, boot: self.boot + 1 }
     }
 }
 
@@ -498,8 +497,8 @@ impl StreamReplay {
         if write.reset.is_some() {
             self.doubt = None;
         }
-        if let Some(piece) = write.state {
-            self.take_state(Some(piece), bytes);
+        if let Some(extent) = write.state {
+            self.take_state(Some(extent), bytes);
         }
         self.seq = write.seq;
         self.epoch = write.epoch;
@@ -514,7 +513,7 @@ impl StreamReplay {
         self.log.truncate_from(entry.index);
         self.log.push_holes(entry.index.prev());
         // The record is intact but its payload is corrupt, so the entry becomes a hole.
-        if !entry.pieces().all(|piece| piece_bytes(bytes, &piece).is_some()) {
+        if !entry.extents().all(|extent| extent_bytes(bytes, &extent).is_some()) {
             self.log.push_holes(entry.index);
             return;
         }
@@ -551,11 +550,11 @@ impl StreamReplay {
         self.count = table.count;
     }
 
-    /// Replaces the hard state with the one at `piece`, or marks it as faulty if that is corrupt.
-    fn take_state(&mut self, piece: Option<Piece>, bytes: &[u8]) {
-        let intact = piece.and_then(|piece| piece_bytes(bytes, &piece));
+    /// Replaces the hard state with the one at `extent`, or marks it as faulty if that is corrupt.
+    fn take_state(&mut self, extent: Option<Extent>, bytes: &[u8]) {
+        let intact = extent.and_then(|extent| extent_bytes(bytes, &extent));
         self.state = intact.map(Bytes::copy_from_slice);
-        self.state_faulty = piece.is_some() && self.state.is_none();
+        self.state_faulty = extent.is_some() && self.state.is_none();
     }
 
     /// Whether a lost write may still matter. It no longer does once all entries that it could affect are released.
@@ -610,9 +609,9 @@ fn verify(bytes: &[u8], at: usize, header: &BatchHeader, salt: Salt) -> Option<u
     while record_at < directory_end {
         let record = Record::decode(bytes.get(record_at..directory_end)?, salt)?;
         let intact = match record.body {
-            Body::Entry(entry) => entry.pieces().all(|piece| piece_bytes(bytes, &piece).is_some()),
-            Body::Write(WriteRecord { state: Some(piece), .. })
-            | Body::Table(TableRecord { state: Some(piece), .. }) => piece_bytes(bytes, &piece).is_some(),
+            Body::Entry(entry) => entry.extents().all(|extent| extent_bytes(bytes, &extent).is_some()),
+            Body::Write(WriteRecord { state: Some(extent), .. })
+            | Body::Table(TableRecord { state: Some(extent), .. }) => extent_bytes(bytes, &extent).is_some(),
             _ => true,
         };
         if !intact {
@@ -623,11 +622,11 @@ fn verify(bytes: &[u8], at: usize, header: &BatchHeader, salt: Salt) -> Option<u
     Some(crc)
 }
 
-/// The bytes of `piece`, if they match their checksum.
-fn piece_bytes<'b>(bytes: &'b [u8], piece: &Piece) -> Option<&'b [u8]> {
-    let start = piece.offset as usize;
-    let found = bytes.get(start..start.checked_add(piece.len as usize)?)?;
-    (crc32c::crc32c(found) == piece.crc).then_some(found)
+/// The bytes of `extent`, if they match their checksum.
+fn extent_bytes<'b>(bytes: &'b [u8], extent: &Extent) -> Option<&'b [u8]> {
+    let start = extent.offset as usize;
+    let found = bytes.get(start..start.checked_add(extent.len as usize)?)?;
+    (crc32c::crc32c(found) == extent.crc).then_some(found)
 }
 
 /// Reads a segment's file, up to `size` bytes.

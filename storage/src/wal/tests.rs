@@ -67,7 +67,7 @@ struct Bench {
     disk: MemDisk,
     wal: Wal,
     /// After the last sync, then after each append since.
-    pictures: Vec<Model>,
+    legal_states: Vec<Model>,
     now: Model,
     seq: u64,
 }
@@ -94,7 +94,7 @@ impl Bench {
     fn new() -> Self {
         let disk = MemDisk::new();
         let (wal, _) = open(&disk).unwrap();
-        Self { disk, wal, pictures: vec![Model::new()], now: Model::new(), seq: 0 }
+        Self { disk, wal, legal_states: vec![Model::new()], now: Model::new(), seq: 0 }
     }
 
     fn append(&mut self, batches: &[StreamBatch]) -> Result<(), WalError> {
@@ -103,7 +103,7 @@ impl Bench {
             apply_to(&mut next, batch);
         }
         // A failed append may still be on disk in part or whole.
-        self.pictures.push(next.clone());
+        self.legal_states.push(next.clone());
         self.wal.append(batches)?;
         self.now = next;
         Ok(())
@@ -111,7 +111,7 @@ impl Bench {
 
     fn sync(&mut self) -> Result<(), WalError> {
         self.wal.sync()?;
-        self.pictures = vec![self.now.clone()];
+        self.legal_states = vec![self.now.clone()];
         Ok(())
     }
 
@@ -152,15 +152,19 @@ impl Bench {
         let (wal, recovered) = open(&disk).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         assert!(!recovered.is_faulty(), "seed {seed}: power loss was reported as corruption: {recovered:?}");
         let bases = &self.now;
-        let found = self.pictures.iter().position(|m| matches(m, bases, &wal, &recovered));
+        let found = self.legal_states.iter().position(|m| matches(m, bases, &wal, &recovered));
         let Some(found) = found else {
-            panic!("seed {seed}: {recovered:#?}\nis none of {} legal states: {:#?}", self.pictures.len(), self.pictures)
+            panic!(
+                "seed {seed}: {recovered:#?}\nis none of {} legal states: {:#?}",
+                self.legal_states.len(),
+                self.legal_states
+            )
         };
-        let mut now = self.pictures[found].clone();
+        let mut now = self.legal_states[found].clone();
         for (id, s) in &mut now {
             s.released = recovered.streams[id].base.index;
         }
-        Self { disk, wal, pictures: vec![now.clone()], now, seq: self.seq }
+        Self { disk, wal, legal_states: vec![now.clone()], now, seq: self.seq }
     }
 
     fn check_reads(&self) {
@@ -307,12 +311,12 @@ type Fates = Box<dyn FnMut(u64) -> Fate>;
 
 /// The fates tried at crash point `n`, which has this many units: whole ones, random mixes, and three for each of some
 /// sets of units. Later writes repeat a sector, so a set is one sector of every page, or else a single unit.
-fn fates(n: u64, pieces: u64) -> impl Iterator<Item = Fates> {
+fn fates(n: u64, units: u64) -> impl Iterator<Item = Fates> {
     let whole = [Fate::Lost, Fate::Kept, Fate::Torn].into_iter().map(|f| Box::new(move |_| f) as Fates);
     let sectors = (0..PAGE_SECTORS).flat_map(|k| fates_of_set(move |i| i % PAGE_SECTORS == k));
     // The last unit is a name, if any is unsynced.
     let mut rng = Rng(n);
-    let sample = (0..pieces.min(6)).map(move |_| rng.below(pieces)).chain(pieces.checked_sub(1));
+    let sample = (0..units.min(6)).map(move |_| rng.below(units)).chain(units.checked_sub(1));
     let single = sample.flat_map(|k| fates_of_set(move |i| i == k));
     let mixed = (0..16).map(move |s| {
         let mut rng = Rng(n * 1000 + s);
@@ -327,13 +331,13 @@ fn fates_of_set(contains: impl Fn(u64) -> bool + Copy + 'static) -> [Fates; 3] {
         .map(|(inside, outside)| Box::new(move |i| if contains(i) { inside } else { outside }) as Fates)
 }
 
-fn unsynced_pieces(disk: &MemDisk) -> u64 {
-    let mut pieces = 0;
+fn unsynced_units(disk: &MemDisk) -> u64 {
+    let mut units = 0;
     _ = disk.power_loss(&mut |_| {
-        pieces += 1;
+        units += 1;
         Fate::Kept
     });
-    pieces
+    units
 }
 
 /// A fixed script over rolls, truncations, resets and releases; ends early when the disk fails.
@@ -361,7 +365,7 @@ fn every_crash_point_of_a_script_recovers_a_legal_state() {
             stopped.disk.cut_power_after(stop);
             let done = script(&mut stopped, seed, 45);
             assert!(done.is_err() || stop == ops, "the power is gone at {stop} of {ops}");
-            for mut fate in fates(stop, unsynced_pieces(&stopped.disk)) {
+            for mut fate in fates(stop, unsynced_units(&stopped.disk)) {
                 let mut bench = stopped.crash(stop, &mut *fate);
                 // Keep writing over the torn tail, then crash again.
                 let mut rng = Rng(stop);
@@ -389,14 +393,14 @@ fn power_lost_while_opening_loses_nothing() {
                 let batch = bench.batch(&mut rng);
                 bench.append(&[batch]).unwrap();
             }
-            let Bench { disk, now, pictures, seq, .. } = bench;
+            let Bench { disk, now, legal_states, seq, .. } = bench;
             let disk = disk.power_loss(&mut |_| rng.fate());
             // What was reported here must be there after the next crash too, if the opening succeeded.
             disk.cut_power_after(stop);
             let first = open(&disk);
             let again = disk.power_loss(&mut |_| rng.fate());
             let (wal, recovered) = open(&again).unwrap();
-            assert!(pictures.iter().any(|m| matches(m, &now, &wal, &recovered)), "seed {seed} stop {stop}");
+            assert!(legal_states.iter().any(|m| matches(m, &now, &wal, &recovered)), "seed {seed} stop {stop}");
             if let Ok((_, told)) = first {
                 assert_eq!(told.streams, recovered.streams, "seed {seed} stop {stop} seq {seq}");
             }
@@ -489,7 +493,7 @@ fn a_flipped_byte_below_a_watermark_is_faulty_never_torn_or_silent() {
         let reader = wal.reader();
         for (id, s) in &model {
             let Some(r) = recovered.streams.get(id) else {
-                assert!(recovered.verdicts.batches_faulty > 0 && recovered.is_faulty(), "byte {offset}");
+                assert!(recovered.stats.batches_faulty > 0 && recovered.is_faulty(), "byte {offset}");
                 continue;
             };
             assert!(r.last.index.0 == s.last() || r.doubt, "byte {offset}: {r:?}");
@@ -503,7 +507,7 @@ fn a_flipped_byte_below_a_watermark_is_faulty_never_torn_or_silent() {
                 }
             }
         }
-        assert_eq!(recovered.verdicts.batches_torn, 0, "byte {offset}");
+        assert_eq!(recovered.stats.batches_torn, 0, "byte {offset}");
         if recovered.streams.values().any(|r| !r.holes.is_empty()) {
             holes += 1;
         } else if recovered.is_faulty() {
@@ -571,7 +575,7 @@ fn a_flip_in_the_last_batch_is_guessed_torn_as_the_policy_says() {
     assert!(last.is_some());
     let (_, recovered) = open(&disk).unwrap();
     assert!(!recovered.is_faulty());
-    assert_eq!(recovered.verdicts.batches_torn, 1);
+    assert_eq!(recovered.stats.batches_torn, 1);
 }
 
 /// The disk after a crash of the process that wrote `count` entries. Twenty fill two segments.
@@ -833,7 +837,7 @@ fn garbage_in_place_of_a_segment_is_faulty_not_fatal() {
         file.write_at(from, &garbage).unwrap();
         file.set_len(8192).unwrap();
         let (mut wal, recovered) = open(&disk).unwrap();
-        assert!(recovered.is_faulty() || recovered.verdicts.batches_torn <= 1, "seed {seed}: {recovered:?}");
+        assert!(recovered.is_faulty() || recovered.stats.batches_torn <= 1, "seed {seed}: {recovered:?}");
         let last = recovered.streams.get(&StreamId(1)).map_or(0, |r| r.last.index.0);
         fill(&mut wal, 1, last + 1, 3, 50).unwrap_or_else(|e| panic!("seed {seed}: {e}"));
         drop(wal);

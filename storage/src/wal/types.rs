@@ -38,7 +38,7 @@ pub struct Recovered {
     /// A corrupt batch may have held the only writes of a stream that is not listed here.
     pub doubt: bool,
     /// Counts of intact, torn and faulty batches and entries.
-    pub verdicts: Verdicts,
+    pub stats: RecoveryStats,
     /// Whether the log was closed cleanly ([`Wal::close`](crate::Wal::close)).
     pub clean: bool,
     /// The number of this opening, from 1.
@@ -104,7 +104,7 @@ pub struct Hole {
 
 /// Counts of intact, torn and faulty batches and entries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Verdicts {
+pub struct RecoveryStats {
     /// Intact batches.
     pub batches_ok: u64,
     /// Invalid batches that no watermark proves durable. They count as never acknowledged, and are truncated.

@@ -44,7 +44,7 @@ macro_rules! network_contract {
             a_link_needs_the_same_cluster_and_the_expected_node
             an_exchange_needs_only_an_address
             an_exchange_without_a_reply_fails
-            a_sink_without_room_gets_every_frame_after_resume
+            a_full_sink_gets_every_frame_after_resume
             an_address_can_be_bound_again_after_shutdown
         }
     };
@@ -52,8 +52,8 @@ macro_rules! network_contract {
 
 /// [`Transport::peers`], [`Transport::inbound_peers`] and [`Transport::round_trip`] follow the link.
 pub async fn a_peer_is_linked_from_set_peer_until_remove_peer<H: Hosts>(hosts: &mut H) {
-    let a = End::bind(hosts.host(), 1, CLUSTER).await;
-    let b = End::bind(hosts.host(), 2, CLUSTER).await;
+    let a = Endpoint::bind(hosts.host(), 1, CLUSTER).await;
+    let b = Endpoint::bind(hosts.host(), 2, CLUSTER).await;
     assert_eq!(a.send(&b, 0), Err(SendError::Unknown(numbered(0, 8))));
     a.transport.set_peer(a.id(), &a.addr);
     a.link(hosts, &b).await;
@@ -77,8 +77,8 @@ pub async fn a_peer_is_linked_from_set_peer_until_remove_peer<H: Hosts>(hosts: &
 
 /// The link comes up once [`Transport::set_cluster`] has given both ends the same cluster.
 pub async fn a_link_needs_the_same_cluster_and_the_expected_node<H: Hosts>(hosts: &mut H) {
-    let a = End::bind(hosts.host(), 1, ClusterId(0)).await;
-    let b = End::bind(hosts.host(), 2, ClusterId(0)).await;
+    let a = Endpoint::bind(hosts.host(), 1, ClusterId(0)).await;
+    let b = Endpoint::bind(hosts.host(), 2, ClusterId(0)).await;
     let is_rejected =
         |peer| a.transport.peers().iter().any(|status| status.peer == peer && status.last_error.is_some());
     for (ours, theirs) in [(0, 0), (7, 0), (7, 8)] {
@@ -98,8 +98,8 @@ pub async fn a_link_needs_the_same_cluster_and_the_expected_node<H: Hosts>(hosts
 
 /// The two ends do not know each other, and are in different clusters.
 pub async fn an_exchange_needs_only_an_address<H: Hosts>(hosts: &mut H) {
-    let a = End::bind(hosts.host(), 1, CLUSTER).await;
-    let b = End::bind(hosts.host(), 2, ClusterId(8)).await;
+    let a = Endpoint::bind(hosts.host(), 1, CLUSTER).await;
+    let b = Endpoint::bind(hosts.host(), 2, ClusterId(8)).await;
     for bytes in [0, 1, EXCHANGE_BYTES_MAX] {
         let request = Bytes::from(vec![7; bytes]);
         let reply = alongside(a.transport.exchange(&b.addr, request.clone(), LONG), b.echo()).await;
@@ -109,8 +109,8 @@ pub async fn an_exchange_needs_only_an_address<H: Hosts>(hosts: &mut H) {
 
 /// The request is too large, dropped, never answered, or sent to an unused address.
 pub async fn an_exchange_without_a_reply_fails<H: Hosts>(hosts: &mut H) {
-    let a = End::bind(hosts.host(), 1, CLUSTER).await;
-    let b = End::bind(hosts.host(), 2, CLUSTER).await;
+    let a = Endpoint::bind(hosts.host(), 1, CLUSTER).await;
+    let b = Endpoint::bind(hosts.host(), 2, CLUSTER).await;
     let ask = |bytes, within| a.transport.exchange(&b.addr, vec![0; bytes].into(), within);
     assert!(matches!(ask(EXCHANGE_BYTES_MAX + 1, LONG).await, Err(ExchangeError::Failed(_))));
     let dropped = alongside(ask(1, LONG), async { drop(b.transport.recv_exchange().await) }).await;
@@ -123,10 +123,10 @@ pub async fn an_exchange_without_a_reply_fails<H: Hosts>(hosts: &mut H) {
 }
 
 /// Frames wait in the transport while the sink rejects them.
-pub async fn a_sink_without_room_gets_every_frame_after_resume<H: Hosts>(hosts: &mut H) {
+pub async fn a_full_sink_gets_every_frame_after_resume<H: Hosts>(hosts: &mut H) {
     const FRAMES: u64 = 100;
-    let a = End::bind(hosts.host(), 1, CLUSTER).await;
-    let b = End::bind(hosts.host(), 2, CLUSTER).await;
+    let a = Endpoint::bind(hosts.host(), 1, CLUSTER).await;
+    let b = Endpoint::bind(hosts.host(), 2, CLUSTER).await;
     a.link(hosts, &b).await;
     b.sink.is_full.store(true, Ordering::SeqCst);
     (0..FRAMES).for_each(|n| assert_eq!(a.send(&b, n), Ok(())));
@@ -139,25 +139,25 @@ pub async fn a_sink_without_room_gets_every_frame_after_resume<H: Hosts>(hosts: 
 /// Peers find the restarted member without a further call.
 pub async fn an_address_can_be_bound_again_after_shutdown<H: Hosts>(hosts: &mut H) {
     let host = hosts.host();
-    let a = End::bind(hosts.host(), 1, CLUSTER).await;
-    let b = End::bind(host.clone(), 2, CLUSTER).await;
+    let a = Endpoint::bind(hosts.host(), 1, CLUSTER).await;
+    let b = Endpoint::bind(host.clone(), 2, CLUSTER).await;
     assert!(host.network.bind(binding(3, CLUSTER, &host.addr, Arc::default())).await.is_err(), "the address is in use");
     a.link(hosts, &b).await;
     b.transport.shutdown(0).await;
     until(hosts, "the link is down", || !a.transport.is_connected(b.id())).await;
-    let again = End::bind(host, 2, CLUSTER).await;
+    let again = Endpoint::bind(host, 2, CLUSTER).await;
     drop(b);
     until(hosts, "the link is up again", || a.send(&again, 0).is_ok()).await;
     until(hosts, "the frame arrives", || again.sink.frames(a.id()) == 1).await;
 }
 
-struct End {
+struct Endpoint {
     addr: String,
     transport: Arc<dyn Transport>,
     sink: Arc<Sink>,
 }
 
-impl End {
+impl Endpoint {
     async fn bind(Host { addr, network }: Host, id: u64, cluster: ClusterId) -> Self {
         let sink = Arc::new(Sink::default());
         match network.bind(binding(id, cluster, &addr, Arc::clone(&sink))).await {

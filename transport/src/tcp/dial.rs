@@ -119,7 +119,7 @@ pub(super) async fn exchange_over(
     if !hello.fits() {
         return Err(DialError::TooLarge);
     }
-    let talk = async { introduce(&mut connecting.await?, hello, Open::Exchange).await };
+    let talk = async { handshake(&mut connecting.await?, hello, Open::Exchange).await };
     timeout(within, talk).await.unwrap_or(Err(DialError::Timeout))
 }
 
@@ -147,7 +147,7 @@ pub(super) async fn connect(
 }
 
 /// Sends the hello, then reads and checks the reply. The caller sets the timeout.
-pub(super) async fn introduce(stream: &mut Box<dyn Pipe>, hello: &Hello, open: Open) -> Result<Hello, DialError> {
+pub(super) async fn handshake(stream: &mut Box<dyn Pipe>, hello: &Hello, open: Open) -> Result<Hello, DialError> {
     stream.write_all(&hello.encode(HelloKind::Open(open))).await.map_err(DialError::Lost)?;
     stream.flush().await.map_err(DialError::Lost)?;
     let (hello_kind, theirs) = read_hello(stream).await.map_err(DialError::Lost)??;
@@ -183,7 +183,7 @@ where
 }
 
 /// Encodes an acceptor's reply with this payload.
-pub(super) fn answer(mut ours: Hello, hello_kind: HelloKind, payload: Bytes) -> Vec<u8> {
+pub(super) fn encode_reply(mut ours: Hello, hello_kind: HelloKind, payload: Bytes) -> Vec<u8> {
     ours.payload = payload;
     ours.encode(hello_kind)
 }

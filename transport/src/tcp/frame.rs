@@ -298,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_earlier_frame_earns_room_for_a_whole_large_one() {
+    fn only_an_earlier_large_frame_allows_preallocation() {
         let fragments = fragments(Channel::Log, &vec![7; 1 << 20]);
         let mut decoder = FrameDecoder::new(Lane::Main, 1 << 20);
         for capacity in [FRAGMENT_BYTES, 1 << 20] {

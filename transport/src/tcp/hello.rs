@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn who_may_talk_to_whom() {
+    fn the_acceptor_checks_cluster_and_node_ids() {
         let check =
             |change: fn(&mut Hello), open: Open, cluster: u64, require: bool, expected: Result<(), Rejection>| {
                 let mut theirs = sample();

@@ -28,7 +28,7 @@ use tracing::{Instrument as _, debug, info, warn};
 
 use super::Shared;
 use super::carrier::{Pipe, PipeHandler};
-use super::dial::{answer, exchange_over, read_hello};
+use super::dial::{encode_reply, exchange_over, read_hello};
 use super::frame::{FrameDecoder, FrameError};
 use super::hello::{Hello, HelloError, HelloKind, Open, Rejection};
 use super::outbound::set_tcp_timeouts;
@@ -43,16 +43,16 @@ struct Connection {
     /// The connection's key in [`SilentConnections`].
     number: u64,
     /// The connection's permit, which moves here from [`SilentConnections`] at the first hello.
-    place: OnceLock<OwnedSemaphorePermit>,
+    permit: OnceLock<OwnedSemaphorePermit>,
     exchanges: mpsc::Sender<Exchange>,
 }
 
 /// The newest inbound connection of each peer and lane.
 #[derive(Default)]
-pub(super) struct Claims(Mutex<BTreeMap<(NodeId, Lane), Claim>>);
+pub(super) struct Registrations(Mutex<BTreeMap<(NodeId, Lane), Registration>>);
 
 /// Registers a connection as the session of its peer and lane.
-struct Claim {
+struct Registration {
     /// Distinguishes this registration from earlier and later ones of the same peer and lane.
     token: u64,
     /// Locked while a session of this peer and lane is open. A newer connection waits for it, so its `Up` follows the
@@ -69,7 +69,7 @@ pub(super) struct SilentConnections(Mutex<BTreeMap<u64, Waiting>>);
 
 struct Waiting {
     /// One of the `inbound_max` permits. It passes to whichever connection removes this entry.
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
     /// Dropped to close the connection.
     _evict: oneshot::Sender<()>,
 }
@@ -89,7 +89,7 @@ pub(super) async fn accept_all(
     exchanges: mpsc::Sender<Exchange>,
     mut stop: watch::Receiver<bool>,
 ) {
-    let places = Arc::new(Semaphore::new(shared.config.inbound_max));
+    let permits = Arc::new(Semaphore::new(shared.config.inbound_max));
     let mut number = 0;
     let mut connections = JoinSet::new();
     loop {
@@ -98,20 +98,20 @@ pub(super) async fn accept_all(
             Some(_) = connections.join_next(), if !connections.is_empty() => {}
             accepted = listener.accept() => match accepted {
                 Ok((socket, from)) => {
-                    let free = Arc::clone(&places).try_acquire_owned().ok();
-                    let Some(place) = free.or_else(|| shared.silent.evict_oldest()) else {
+                    let free = Arc::clone(&permits).try_acquire_owned().ok();
+                    let Some(permit) = free.or_else(|| shared.silent.evict_oldest()) else {
                         shared.stats.inbound_faults.add("too_many_connections");
                         warn!(%from, limit = shared.config.inbound_max, "connection rejected: too many connections");
                         continue;
                     };
                     number += 1;
-                    let evicted = shared.silent.enter(number, place);
+                    let evicted = shared.silent.enter(number, permit);
                     let connection = Connection {
                         admitted: watch::Sender::new(0),
                         shared: Arc::clone(&shared),
                         from,
                         number,
-                        place: OnceLock::new(),
+                        permit: OnceLock::new(),
                         exchanges: exchanges.clone(),
                     };
                     let span = tracing::debug_span!("peer_connection", %from);
@@ -145,7 +145,7 @@ impl Connection {
             () = self.wait_until_idle(evicted) => {}
             served = serving => match served {
                 Ok(()) => {}
-                Err(error) if self.place.get().is_none() => self.handshake_failed(&error),
+                Err(error) if self.permit.get().is_none() => self.handshake_failed(&error),
                 // Each link on it has reported its own end.
                 Err(error) => debug!(%error, "connection lost"),
             },
@@ -160,7 +160,7 @@ impl Connection {
         // Only after a hello does it have its permit.
         let waited = timeout(self.handshake_timeout(), evicted).await;
         match waited {
-            _ if self.place.get().is_some() => self.wait_until_unused().await,
+            _ if self.permit.get().is_some() => self.wait_until_unused().await,
             Ok(_) => self.evicted(),
             Err(_) => self.timed_out(),
         }
@@ -181,11 +181,11 @@ impl Connection {
     }
 
     /// Protects the connection from eviction. Returns false if it was evicted just as its hello arrived.
-    fn take_place(&self) -> bool {
-        if let Some(place) = self.shared.silent.leave(self.number) {
-            self.place.get_or_init(|| place);
+    fn take_permit(&self) -> bool {
+        if let Some(permit) = self.shared.silent.leave(self.number) {
+            self.permit.get_or_init(|| permit);
         }
-        self.place.get().is_some()
+        self.permit.get().is_some()
     }
 
     fn handshake_timeout(&self) -> Duration {
@@ -229,7 +229,7 @@ impl PipeHandler for Connection {
                 send_hello(&self.shared, &mut pipe, rejected, Bytes::new(), self.handshake_timeout()).await;
             }
             Err(error) => self.fault("handshake_garbage", error),
-            Ok((HelloKind::Open(open), hello)) if self.take_place() => admit(self, pipe, open, hello).await,
+            Ok((HelloKind::Open(open), hello)) if self.take_permit() => admit(self, pipe, open, hello).await,
             Ok((HelloKind::Open(_), _)) => self.evicted(),
             Ok(_) => self.fault("handshake_garbage", "received a handshake reply instead of a request"),
         }
@@ -296,7 +296,7 @@ async fn serve_link(
     let name = hello.name.clone();
     send_hello(shared, &mut stream, HelloKind::Accepted, shared.config.hello_payload.clone(), within).await;
 
-    let (token, session_mutex, mut replaced) = shared.claims.claim(peer, lane, hello);
+    let (token, session_mutex, mut replaced) = shared.registrations.register(peer, lane, hello);
     // Wait for the previous session to end. Stop waiting if a still newer connection replaces this one meanwhile.
     let session_lock = tokio::select! {
         session_lock = session_mutex.lock_owned() => session_lock,
@@ -327,7 +327,7 @@ async fn serve_link(
         }
     }
     drop(session_lock);
-    shared.claims.release(peer, lane, token);
+    shared.registrations.release(peer, lane, token);
 }
 
 /// Dials a peer whose link has ended, once, and delivers a hint if no process responds there.
@@ -397,12 +397,12 @@ async fn read_until_end(
 async fn deliver(shared: &Shared, events: &mut Vec<Event>) {
     loop {
         // Register before the offer, so that a wake-up between the rejection and the await is not lost.
-        let room = shared.room.notified();
+        let has_capacity = shared.has_capacity.notified();
         if shared.sink.deliver(events) {
             return;
         }
         shared.stats.inbox_stalls.add(1);
-        room.await;
+        has_capacity.await;
     }
 }
 
@@ -415,7 +415,7 @@ async fn send_hello(
     within: Duration,
 ) {
     // A reply expects no particular node, which is node id 0.
-    let wire = answer(shared.hello(NodeId(0)), hello_kind, payload);
+    let wire = encode_reply(shared.hello(NodeId(0)), hello_kind, payload);
     let sending = async {
         stream.write_all(&wire).await?;
         stream.flush().await
@@ -427,20 +427,20 @@ async fn send_hello(
 
 impl SilentConnections {
     /// Registers a new connection with its permit. The receiver resolves when it is evicted. Numbers only increase.
-    fn enter(&self, number: u64, place: OwnedSemaphorePermit) -> oneshot::Receiver<()> {
+    fn enter(&self, number: u64, permit: OwnedSemaphorePermit) -> oneshot::Receiver<()> {
         let (evict, evicted) = oneshot::channel();
-        self.lock().insert(number, Waiting { place, _evict: evict });
+        self.lock().insert(number, Waiting { permit, _evict: evict });
         evicted
     }
 
     /// Removes a connection and returns its permit. `None` if it was evicted or has left before.
     fn leave(&self, number: u64) -> Option<OwnedSemaphorePermit> {
-        self.lock().remove(&number).map(|waiting| waiting.place)
+        self.lock().remove(&number).map(|waiting| waiting.permit)
     }
 
     /// Closes the connection that has been silent longest, and returns its permit.
     fn evict_oldest(&self) -> Option<OwnedSemaphorePermit> {
-        self.lock().pop_first().map(|(_, waiting)| waiting.place)
+        self.lock().pop_first().map(|(_, waiting)| waiting.permit)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Waiting>> {
@@ -448,45 +448,47 @@ impl SilentConnections {
     }
 }
 
-impl Claims {
+impl Registrations {
     /// Registers a link as the newest of its (peer, lane), and closes the one before it. Returns the token for
     /// `release`, the lock that the session must hold, and a receiver that resolves when a newer link replaces this
     /// one.
-    fn claim(
+    fn register(
         &self,
         peer: NodeId,
         lane: Lane,
         hello: Hello,
     ) -> (u64, Arc<tokio::sync::Mutex<()>>, oneshot::Receiver<()>) {
-        let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let older = claims.remove(&(peer, lane));
+        let mut registrations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let older = registrations.remove(&(peer, lane));
         let (token, session_mutex) =
             older.map_or_else(Default::default, |older| (older.token + 1, older.session_mutex));
         let (replace, replaced) = oneshot::channel();
-        claims
-            .insert((peer, lane), Claim { token, session_mutex: Arc::clone(&session_mutex), _replace: replace, hello });
+        registrations.insert(
+            (peer, lane),
+            Registration { token, session_mutex: Arc::clone(&session_mutex), _replace: replace, hello },
+        );
         (token, session_mutex, replaced)
     }
 
     /// Removes a registration, unless a newer one has replaced it.
     fn release(&self, peer: NodeId, lane: Lane, token: u64) {
-        let mut claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if claims.get(&(peer, lane)).is_some_and(|claim| claim.token == token) {
-            claims.remove(&(peer, lane));
+        let mut registrations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if registrations.get(&(peer, lane)).is_some_and(|registration| registration.token == token) {
+            registrations.remove(&(peer, lane));
         }
     }
 
     /// The hello with which the peer opened its main lane to this member.
     pub(super) fn hello(&self, peer: NodeId) -> Option<Hello> {
-        let claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        claims.get(&(peer, Lane::Main)).map(|claim| claim.hello.clone())
+        let registrations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        registrations.get(&(peer, Lane::Main)).map(|registration| registration.hello.clone())
     }
 
     /// The address in the hello of each open main lane.
     pub(super) fn addresses(&self) -> Vec<(NodeId, String)> {
-        let claims = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let main_lanes = claims.iter().filter(|((_, lane), _)| *lane == Lane::Main);
-        main_lanes.map(|((peer, _), claim)| (*peer, claim.hello.peer_addr.clone())).collect()
+        let registrations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let main_lanes = registrations.iter().filter(|((_, lane), _)| *lane == Lane::Main);
+        main_lanes.map(|((peer, _), registration)| (*peer, registration.hello.peer_addr.clone())).collect()
     }
 }
 

@@ -16,7 +16,7 @@ pub(super) struct Inbox {
     state: Mutex<State>,
     readable: Notify,
     /// Notifies the readers when there is capacity again.
-    room: Arc<Notify>,
+    has_capacity: Arc<Notify>,
     events_max: usize,
     bytes_max: usize,
 }
@@ -31,8 +31,8 @@ struct State {
 }
 
 impl Inbox {
-    pub(super) fn new(events_max: usize, bytes_max: usize, room: Arc<Notify>) -> Self {
-        Self { state: Mutex::default(), readable: Notify::new(), room, events_max, bytes_max }
+    pub(super) fn new(events_max: usize, bytes_max: usize, has_capacity: Arc<Notify>) -> Self {
+        Self { state: Mutex::default(), readable: Notify::new(), has_capacity, events_max, bytes_max }
     }
 
     /// Moves up to `max` events to `events`, and waits for the first. Cancel safe, because it awaits only before it
@@ -51,7 +51,7 @@ impl Inbox {
     pub(super) fn close(&self) {
         self.state().closed = true;
         self.readable.notify_waiters();
-        self.room.notify_waiters();
+        self.has_capacity.notify_waiters();
     }
 
     /// Moves up to `max` events to `into`, and returns their number. `None` if the caller must wait.
@@ -75,7 +75,7 @@ impl Inbox {
         let more = !state.events.is_empty();
         drop(state);
         if wake {
-            self.room.notify_waiters();
+            self.has_capacity.notify_waiters();
         }
         if more {
             // Another caller of `recv` may be waiting for what this one left.

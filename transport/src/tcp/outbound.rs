@@ -25,7 +25,7 @@ use tracing::{debug, info, warn};
 
 use super::Shared;
 use super::carrier::Pipe;
-use super::dial::{DialError, introduce};
+use super::dial::{DialError, handshake};
 use super::frame::{FRAME_HEADER_BYTES, Fragment};
 use super::hello::{Hello, Open};
 use super::queue::{LaneQueue, Phase};
@@ -290,7 +290,7 @@ async fn dial(shared: &Shared, peer: NodeId, lane: Lane, addr: &str) -> Result<(
     let mut stream = shared.connect(addr, Duration::from_millis(shared.config.connect_ms)).await?;
     let hello = shared.hello(peer);
     let within = Duration::from_millis(shared.config.handshake_ms);
-    let theirs = timeout(within, introduce(&mut stream, &hello, Open::Link(lane))).await;
+    let theirs = timeout(within, handshake(&mut stream, &hello, Open::Link(lane))).await;
     let theirs = theirs.unwrap_or(Err(DialError::Timeout))?;
     Ok((stream, theirs))
 }
@@ -366,7 +366,7 @@ async fn write(socket: &SharedSocket, batch: &mut Batch, stall: Duration) -> Res
 /// The slices of a vectored write. Headers and small payloads are copied together, and large payloads are shared.
 #[derive(Default)]
 struct Batch {
-    pieces: VecDeque<Bytes>,
+    chunks: VecDeque<Bytes>,
     /// Reused once the chunks split off it are written.
     copied: BytesMut,
 }
@@ -374,9 +374,9 @@ struct Batch {
 impl Batch {
     /// Fills the empty batch with the `rest` of a partly written frame, then with fragments.
     fn load(&mut self, rest: Option<Bytes>, fragments: &mut Vec<Fragment>) {
-        debug_assert!(self.pieces.is_empty());
+        debug_assert!(self.chunks.is_empty());
         if let Some(rest) = rest.filter(|rest| !rest.is_empty()) {
-            self.pieces.push_back(rest);
+            self.chunks.push_back(rest);
         }
 
         let copy =
@@ -392,44 +392,44 @@ impl Batch {
                 // Two large payloads can be adjacent, with nothing copied between them. An empty chunk is left out,
                 // because a write of 0 bytes counts as a broken connection.
                 if !self.copied.is_empty() {
-                    self.pieces.push_back(self.copied.split().freeze());
+                    self.chunks.push_back(self.copied.split().freeze());
                 }
-                self.pieces.push_back(slice);
+                self.chunks.push_back(slice);
             });
         }
 
         if !self.copied.is_empty() {
-            self.pieces.push_back(self.copied.split().freeze());
+            self.chunks.push_back(self.copied.split().freeze());
         }
     }
 }
 
 impl Buf for Batch {
     fn remaining(&self) -> usize {
-        self.pieces.iter().map(Bytes::len).sum()
+        self.chunks.iter().map(Bytes::len).sum()
     }
 
     fn chunk(&self) -> &[u8] {
-        self.pieces.front().map_or(&[], |piece| piece)
+        self.chunks.front().map_or(&[], |chunk| chunk)
     }
 
     fn chunks_vectored<'a>(&'a self, slices: &mut [IoSlice<'a>]) -> usize {
         let mut filled = 0;
-        for (slice, piece) in slices.iter_mut().zip(&self.pieces) {
-            *slice = IoSlice::new(piece);
+        for (slice, chunk) in slices.iter_mut().zip(&self.chunks) {
+            *slice = IoSlice::new(chunk);
             filled += 1;
         }
         filled
     }
 
     fn advance(&mut self, mut count: usize) {
-        while let Some(piece) = self.pieces.front_mut() {
-            if count < piece.len() {
-                piece.advance(count);
+        while let Some(chunk) = self.chunks.front_mut() {
+            if count < chunk.len() {
+                chunk.advance(count);
                 return;
             }
-            count -= piece.len();
-            self.pieces.pop_front();
+            count -= chunk.len();
+            self.chunks.pop_front();
         }
         assert!(count == 0, "advanced past the end of a batch");
     }
@@ -462,7 +462,7 @@ mod tests {
         let mut frame = FrameParts::new("head, tail".into(), vec![(5, large.clone()), (5, large.clone())]);
         let (whole, mut batch) = (frame.clone().into_bytes(), Batch::default());
         batch.load(None, &mut vec![Fragment::take(Channel::Log, &mut frame)]);
-        assert!(batch.pieces.iter().map(|piece| piece.as_ptr() == large.as_ptr()).eq([false, true, true, false]));
+        assert!(batch.chunks.iter().map(|chunk| chunk.as_ptr() == large.as_ptr()).eq([false, true, true, false]));
         assert!(batch.copy_to_bytes(batch.remaining()) == [&encode_header(Channel::Log, &whole)[..], &whole].concat());
     }
 

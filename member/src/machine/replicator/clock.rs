@@ -12,7 +12,7 @@
 //!
 //! 1. Log time never goes back. A member adopts any later one that it sees, so a delayed report does no harm.
 //! 2. Only the second way to start derives log time from the time of day. That is how downtime counts.
-//! 3. The time of day moves only as far as a majority agrees: see `DayRange`.
+//! 3. The time of day moves only as far as a majority agrees: see `WallRange`.
 //!
 //! A read-only member shows one fixed time instead. Its clocks still run underneath, for the reports.
 //!
@@ -52,7 +52,7 @@ struct Origins {
 /// The times of day that a majority supports, as origins. A majority of the voters is at or after `earliest`, and a
 /// majority at or before `latest`. If all of three or five have reported, both are the median. If two of three disagree,
 /// the range reaches from one to the other.
-struct DayRange {
+struct WallRange {
     earliest: i64,
     latest: i64,
 }
@@ -125,7 +125,7 @@ impl Clocks {
         }
 
         let own = self.own_wall();
-        let range = self.day_range();
+        let range = self.wall_range();
         let Some(origins) = &mut self.running else { return };
         origins.log = origins.log.max(origin(self.stamp_ms, now) - ROUNDING_MS);
         let Some(range) = range else { return };
@@ -139,7 +139,7 @@ impl Clocks {
     /// Starts after the whole cluster was down. The time of day is the only witness of how long that took.
     fn start(&self, now: Nanos) -> Option<Origins> {
         let end = self.log_end?;
-        let range = self.day_range()?;
+        let range = self.wall_range()?;
         // If the voters disagree, take the earliest clock: it is better that keys expire late than early. But ignore a
         // clock that is behind the log's last time of day, because it must be wrong.
         let logged = origin(end.wall_time_ms(), now);
@@ -151,12 +151,12 @@ impl Clocks {
     }
 
     /// Returns `None` until a majority of the voters has reported.
-    fn day_range(&self) -> Option<DayRange> {
+    fn wall_range(&self) -> Option<WallRange> {
         let mut votes: Vec<_> = self.votes().collect();
         votes.sort_unstable();
         // A majority remains if this many votes are left out at either end. With too few votes, both lookups fail.
         let minority = self.voters.len() / 2;
-        Some(DayRange { latest: *votes.get(minority)?, earliest: *votes.iter().nth_back(minority)? })
+        Some(WallRange { latest: *votes.get(minority)?, earliest: *votes.iter().nth_back(minority)? })
     }
 
     /// The origins of the system clocks of the voters that have reported.
@@ -175,7 +175,7 @@ impl Origins {
     }
 }
 
-impl DayRange {
+impl WallRange {
     /// Moves `day` into the range. The own clock is preferred if it is close, because no network delays its readings.
     fn choose(&self, day: i64, own: i64) -> i64 {
         let day = day.clamp(self.earliest, self.latest);

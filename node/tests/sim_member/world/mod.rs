@@ -150,7 +150,7 @@ const FAULTS: [FaultClass; 17] = [
     FaultClass::PowerLossOfAll,
     FaultClass::Pause,
     FaultClass::SlowDisk,
-    FaultClass::SickDisk,
+    FaultClass::DegradedDisk,
     FaultClass::LossyLinks,
     FaultClass::FlappingLinks,
     FaultClass::SyncError,

@@ -265,15 +265,15 @@ fn every_history_of_a_correct_store_passes() {
 fn every_seeded_bug_is_named() {
     let name = |violation: &Violation| format!("{violation:?}").split([' ', '{', '(']).next().unwrap().to_owned();
     for (bug, allowed) in [
-        (Bug::LostWrite, ["Lost", "WrongEffect", "WrongAnswer", "ClaimedTwice"]),
-        (Bug::StaleRead, ["WrongAnswer"; 4]),
-        (Bug::DoubleApply, ["NoCause", "WrongEffect", "WrongAnswer", "ClaimedTwice"]),
-        (Bug::TornTxn, ["WrongEffect", "WrongAnswer", "NoCause", "NoCause"]),
-        (Bug::SkewedCompare, ["WrongEffect", "WrongAnswer", "NoCause", "ClaimedTwice"]),
+        (Bug::LostWrite, ["Lost", "WrongEffect", "WrongResponse", "ClaimedTwice"]),
+        (Bug::StaleRead, ["WrongResponse"; 4]),
+        (Bug::DoubleApply, ["NoCause", "WrongEffect", "WrongResponse", "ClaimedTwice"]),
+        (Bug::TornTxn, ["WrongEffect", "WrongResponse", "NoCause", "NoCause"]),
+        (Bug::SkewedCompare, ["WrongEffect", "WrongResponse", "NoCause", "ClaimedTwice"]),
         (Bug::MembersDiffer, ["MembersDiffer"; 4]),
         (Bug::Invented, ["NoCause"; 4]),
-        (Bug::LeaseKeepsAKey, ["WrongEffect", "WrongAnswer", "NoCause", "NoCause"]),
-        (Bug::LateRevision, ["Lost", "WrongEffect", "ClaimedTwice", "AgainstTime"]),
+        (Bug::LeaseKeepsAKey, ["WrongEffect", "WrongResponse", "NoCause", "NoCause"]),
+        (Bug::LateRevision, ["Lost", "WrongEffect", "ClaimedTwice", "RealTimeOrder"]),
     ] {
         let (mut fired, mut caught) = (0, 0);
         for seed in 0..60 {
@@ -312,7 +312,7 @@ fn revisions_follow_real_time() {
     let apart = [put(1, 0, Some((4, 3)), "x"), put(2, 5, Some((8, 2)), "y")];
     assert!(matches!(
         check(&apart, &order(&["y", "x"]), |_| true),
-        Err(Violation::AgainstTime { revision: 2, seen: 3, .. })
+        Err(Violation::RealTimeOrder { revision: 2, seen: 3, .. })
     ));
 }
 
@@ -380,7 +380,7 @@ fn previous_pairs_in_a_response_must_have_existed() {
     let before = Kv { key: "a".into(), value: "x".into(), create_revision: 2, mod_revision: 2, version: 1, lease: 0 };
     assert_eq!(with(Some(before.clone())).unwrap().writes, 2);
     for wrong in [None, Some(Kv { version: 2, ..before })] {
-        assert!(matches!(with(wrong), Err(Violation::WrongAnswer { revision: 3, .. })));
+        assert!(matches!(with(wrong), Err(Violation::WrongResponse { revision: 3, .. })));
     }
 }
 

@@ -169,7 +169,7 @@ fn every_seeded_bug_is_caught() {
                         caught += 1;
                         assert!(!example.stuck.is_empty(), "{example}");
                     }
-                    Verdict::CutShort { .. } => cut += 1,
+                    Verdict::Inconclusive { .. } => cut += 1,
                 }
             }
             println!("{bug:?} revisions={revisions}: caught {caught}, cut short {cut} of 40");
@@ -274,7 +274,7 @@ fn a_search_that_reaches_its_bound_says_so() {
     history.extend((0..40).map(|n| unknown(40 + n, 0, Op::Cas { expect: Expect::Value(n), value: 777 })));
     history.push(op(99, 10, 11, Op::Get, got(1_000)));
     let verdict = check(&Register::new(), &history, Limits { states_max: 1_000 }).unwrap();
-    assert!(matches!(verdict, Verdict::CutShort { states: 1_000 }), "{verdict}");
+    assert!(matches!(verdict, Verdict::Inconclusive { states: 1_000 }), "{verdict}");
 }
 
 #[test]

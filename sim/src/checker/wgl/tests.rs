@@ -10,13 +10,13 @@ use crate::checker::register::{Expect, Register, RegisterOp, RegisterRet, Seen};
 struct Cell;
 
 #[derive(Clone, PartialEq, Debug)]
-enum Ask {
+enum CellOp {
     Put(u64),
     Get,
 }
 
 impl Model for Cell {
-    type Op = Ask;
+    type Op = CellOp;
     /// The value read, or `None` for a put.
     type Ret = Option<u64>;
     type State = u64;
@@ -25,16 +25,16 @@ impl Model for Cell {
         0
     }
 
-    fn step(&self, state: &u64, op: &Ask, ret: Option<&Option<u64>>) -> Option<u64> {
+    fn step(&self, state: &u64, op: &CellOp, ret: Option<&Option<u64>>) -> Option<u64> {
         match (op, ret) {
-            (Ask::Put(value), _) => Some(*value),
-            (Ask::Get, Some(Some(read))) => (read == state).then_some(*state),
-            (Ask::Get, _) => None,
+            (CellOp::Put(value), _) => Some(*value),
+            (CellOp::Get, Some(Some(read))) => (read == state).then_some(*state),
+            (CellOp::Get, _) => None,
         }
     }
 
-    fn observes(&self, op: &Ask, _: &Option<u64>) -> bool {
-        *op == Ask::Get
+    fn observes(&self, op: &CellOp, _: &Option<u64>) -> bool {
+        *op == CellOp::Get
     }
 }
 
@@ -62,7 +62,7 @@ fn compare<M: Model>(model: &M, histories: impl Iterator<Item = History<M>>) -> 
         let agree = match found {
             Verdict::Linearizable { .. } => there_is,
             Verdict::Violation(_) => !there_is,
-            Verdict::CutShort { .. } => false,
+            Verdict::Inconclusive { .. } => false,
         };
         assert!(agree, "seed {seed}: there is an order: {there_is}, but {found}\n{history:#?}");
         if there_is { good += 1 } else { bad += 1 }
@@ -87,14 +87,14 @@ fn cell_history(seed: u64) -> History<Cell> {
     let mut rng = Rng::new(seed);
     let (mut state, mut history) = (0, Vec::new());
     for (_, call, returned, client) in times(&mut rng, 6) {
-        let op = if rng.coin() { Ask::Put(rng.below(3)) } else { Ask::Get };
+        let op = if rng.coin() { CellOp::Put(rng.below(3)) } else { CellOp::Get };
         let lost = rng.below(6) == 0;
         let ret = match op {
-            Ask::Put(value) => {
+            CellOp::Put(value) => {
                 state = if lost && rng.coin() { state } else { value };
                 None
             }
-            Ask::Get => Some(if rng.below(8) == 0 { rng.below(3) } else { state }),
+            CellOp::Get => Some(if rng.below(8) == 0 { rng.below(3) } else { state }),
         };
         history.push(Operation { client, call: Nanos(call), op, ret: (!lost).then_some((Nanos(returned), ret)) });
     }
@@ -157,11 +157,11 @@ fn the_search_finds_what_trying_every_order_finds() {
 fn a_write_that_changes_nothing_here_may_be_what_undoes_another_there() {
     let op = |client, (call, ret), op, read| Operation { client, call: Nanos(call), op, ret: Some((Nanos(ret), read)) };
     let history = vec![
-        op(1, (0, 1), Ask::Put(1), None),
+        op(1, (0, 1), CellOp::Put(1), None),
         // Applied immediately, the second of these would change nothing; it must come after the first.
-        op(1, (2, 9), Ask::Put(2), None),
-        op(2, (2, 9), Ask::Put(1), None),
-        op(1, (10, 11), Ask::Get, Some(1)),
+        op(1, (2, 9), CellOp::Put(2), None),
+        op(2, (2, 9), CellOp::Put(1), None),
+        op(1, (10, 11), CellOp::Get, Some(1)),
     ];
     assert!(check(&Cell, &history, Limits::default()).unwrap().is_linearizable());
 }

@@ -30,7 +30,7 @@ fn main() -> Result<(), Infallible> {
         .time_to_live(Duration::from_secs(60))
         .build();
 
-    // Many threads miss at once, and one of them asks the database.
+    // Many threads miss immediately, and one of them asks the database.
     thread::scope(|scope| {
         for _ in 0..32 {
             scope.spawn(|| pages.get_or_load(&7, || database.render(7)));
@@ -38,7 +38,7 @@ fn main() -> Result<(), Infallible> {
     });
     println!("32 readers, {} query", database.queries.load(Ordering::SeqCst));
 
-    // The price changes during a load. The outdated page is not stored.
+    // The price changes during a load. The stale page is not stored.
     if let Lookup::Miss(fill) = pages.lookup(&8) {
         let outdated = database.render(8)?;
         database.price.store(120, Ordering::SeqCst);

@@ -2,7 +2,7 @@
 //!
 //! **For a server, start at `service`** (feature `server`). The README starts a cluster.
 //!
-//! **For a cache in your own program, start at [`local`].** With `default-features = false` the crate builds no Lua.
+//! **For a cache in your own application, start at [`local`].** With `default-features = false` the crate builds no Lua.
 //!
 //! ```
 //! let squares = triune_cache::local::Cache::new(10_000);
@@ -12,12 +12,24 @@
 //!
 //! The pure state machines below the server are in `testing` (feature `testing`), for tests, fuzzers and simulators.
 //!
+//! # Concepts
+//!
+//! Hash slots are assigned to groups, and each database has a [`Class`]. The durable class is replicated through the
+//! group's log. The memory class exists only on the group's leader, its **owner**, which serves it under a lease. The
+//! owner also runs scripts and relays pub/sub messages.
+//!
+//! A connection stays on the member that accepted it. That member sends a [`Batch`] of commands either to the log, or as
+//! a **job** to the owner, over a reliable, ordered **link**. An error reply means that a command did not run. If the
+//! outcome of a write is unknown (in doubt), the connection is closed instead.
+//!
+//! The server is a pure state machine. Its shell, `service` or the simulator, does the I/O.
+//!
 //! # Reading order
 //!
-//! Each folder uses only those above it, and its `mod.rs` lists what it holds. From `messages/` on, they need the
+//! Each directory uses only those above it, and its `mod.rs` lists what it holds. From `messages/` on, they need the
 //! feature `replicated`.
 //!
-//! | folder | contents |
+//! | directory | contents |
 //! |---|---|
 //! | `model/` | Redis in memory: `Parser`, [`Command`], `Keyspace`, values, RDB, and the [`local`] cache |
 //! | `store/` | the durable class: a keyspace that is driven by a log, and its transactions |
@@ -41,20 +53,21 @@
 //! - `OBJECT ENCODING` names the encoding that Redis 7.0 would choose for the current contents. `OBJECT FREQ` is at most
 //!   3, and `OBJECT IDLETIME` can be 8 seconds too low.
 //! - `WATCH` on a missing key also fails if another key in the same one of 4096 buckets is deleted.
-//! - `SETRANGE`, `SETBIT` and `APPEND` answer OOM if the string alone would exceed both `maxmemory` and 1 MiB.
+//! - `SETRANGE`, `SETBIT` and `APPEND` fail with OOM if the string alone would exceed both `maxmemory` and 1 MiB.
 //! - The result of `SORT` is at most 512 MiB.
 //! - In a durable database a string grows in place up to 64 MiB. Once a `MULTI` is 128 MiB above `maxmemory`, its further
-//!   commands that add data answer OOM.
+//!   commands that add data fail with OOM.
 //! - `MOVE`, `COPY` and `SWAPDB` do not cross from one [`Class`] to the other.
 //! - `PFCOUNT` never caches its result in the value. `BITFIELD` saturates -2⁶³ to the minimum, not to the maximum.
 //! - An unsorted geo search has another order, and `STOREDIST` may differ in the last digits.
 //! - Trimming a stream with `~` may keep a different number of entries. Unless it stops at its `LIMIT`, those beyond the
 //!   threshold are fewer than `stream-node-max-entries`, and total less than 4 KiB.
-//! - The names of groups and consumers have at most 1,024 bytes. A change of a group also fails a `WATCH` on its stream.
-//! - A set has no order unless it is a small one of integers. A hash keeps its order when its fields get deadlines.
+//! - The names of consumer groups and consumers are at most 1,024 bytes. A change to a group also fails a
+//!   `WATCH` on its stream.
+//! - A set has no order unless it is a small one of integers. A hash keeps its order when its fields get TTLs.
 //! - A field that has expired counts as missing in `HSET` and `HDEL`, as in Valkey.
-//! - `LSET` refuses every index that is out of range.
-//! - A condition such as `IFEQ` always needs the right to read the key.
+//! - `LSET` rejects every index that is out of range.
+//! - A condition such as `IFEQ` always needs the permission to read the key.
 //! - `DUMP` does not compress, so its payloads differ from Redis', although each accepts the other's.
 
 #![forbid(unsafe_code)]

@@ -83,7 +83,7 @@ pub fn estimate(keyspace: &Keyspace, call: Call<'_>) -> u64 {
     crate::store::durable::cost_of(keyspace, call, crate::Batch::REVISION).total()
 }
 
-/// The user table as the server sees it, and the changes that it asks for.
+/// The user table as the server sees it, and the changes that it requests.
 pub mod acl {
     pub use crate::model::acl::{Password, PasswordChange, RuleSource, Secret, Subject, Subjects, Update, User, Users};
 }

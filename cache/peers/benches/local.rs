@@ -119,7 +119,7 @@ fn print_hit_ratios() {
     }
 }
 
-/// Each case has room for 10 % of the keys. An iteration is one operation on each thread.
+/// Each case has space for 10 % of the keys. An iteration is one operation on each thread.
 fn measure<P: Peer>(criterion: &mut Criterion, trace: &[u64]) {
     type Operation<P> = fn(&P, u64);
     let cases: [(&str, Operation<P>); 4] = [

@@ -46,7 +46,7 @@ triune_member::settings! {
 pub enum MemoryLimit {
     /// 0 means no limit.
     Bytes(u64),
-    /// From 1 to 100, of the member's budget for memory.
+    /// From 1 to 100 percent of the member's memory budget.
     Percent(u8),
 }
 
@@ -95,7 +95,7 @@ fn memory_limit(text: &str) -> Parsed<MemoryLimit> {
     match (text.strip_suffix('%').map(str::parse), size(text)) {
         (Some(Ok(percent @ 1..=100)), _) => Ok(MemoryLimit::Percent(percent)),
         (_, Ok(bytes)) => Ok(MemoryLimit::Bytes(bytes)),
-        _ => Err("a size such as 512MiB or 2GiB, or a share of memory from 1% to 100%"),
+        _ => Err("a size such as 512MiB or 2GiB, or a percentage from 1% to 100%"),
     }
 }
 

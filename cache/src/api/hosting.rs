@@ -1,9 +1,6 @@
 //! Translates between a [`Server`](crate::api::server::Server) and the member that it runs on: the member's outputs become
 //! the server's inputs, and the server's durable requests become calls to the member.
 //!
-//! The server speaks Redis' protocol and holds the unreplicated databases. The *member* runs the replicated logs, one
-//! for each *group*. A *durable request* is a read or a write of the databases that those logs replicate.
-//!
 //! It has no thread and no clock, so the service and the simulator share it.
 
 use std::ops::ControlFlow::{self, Break, Continue};
@@ -28,10 +25,10 @@ pub const SERVICE: ServiceId = ServiceId { number: 0x100, channel: Channel::Serv
 pub(crate) const STANDALONE_ADDRESS: u32 = 2;
 pub(crate) const CLUSTER_ADDRESS: u32 = 3;
 
-/// Returns what the server must learn of a member's output, and the output itself if others need it too.
+/// Returns the server's input for a member's output, and the output itself if others need it too.
 ///
-/// [`Output::Lease`] is no input. The caller must put it into the server's clock at once, because a revocation cannot
-/// wait in a queue.
+/// [`Output::Lease`] is not an input. The caller must put it into the server's clock immediately, because a revocation
+/// cannot wait in a queue.
 pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
     match output {
         Output::HandOver { group, epoch, candidates } => (Some(Input::HandOver(group, epoch, candidates)), None),
@@ -46,7 +43,7 @@ pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
     }
 }
 
-/// Returns what the member must be told for [`Effect::Prepared`](crate::api::server::Effect::Prepared).
+/// Returns the member's input for [`Effect::Prepared`](crate::api::server::Effect::Prepared).
 pub fn prepared(id: TxnId, txn: Txn) -> Request {
     Request::Store {
         group: id.group(),
@@ -59,7 +56,7 @@ pub fn durable_policy(group: GroupId, policy: Policy) -> Request {
     Request::Store { group, input: stores::Input::new::<CacheStore>(cache::Input::Policy(policy)) }
 }
 
-/// A request of the durable class on its way through the member.
+/// A durable request in flight.
 #[derive(Debug)]
 pub struct DurableCall {
     group: GroupId,
@@ -91,21 +88,21 @@ impl DurableCall {
             }
             DurableRequest::Versions(db, keys) => Call::read::<CacheStore>(Query::Versions { db, keys }),
             DurableRequest::Step(step) => Call::write(Op::Step(step)),
-            // Any linearizable read waits until this member has caught up. The content of the answer is not used.
+            // Any linearizable read waits until this member has caught up. The content of the response is not used.
             DurableRequest::CatchUp => Call::read::<CacheStore>(Query::Ownership),
             DurableRequest::Stats => Call::read_local::<CacheStore>(Query::Stats),
         };
         (Self { group, writes, may_use_log }, call.in_group(group))
     }
 
-    /// Takes the result of the last call. Returns the request's result, or another call to make.
+    /// Handles the result of the last call. Returns the request's result, or another call to make.
     ///
     /// # Panics
-    /// If `result` answers another call.
+    /// If `result` belongs to a different call.
     pub fn answered(&self, result: Result<Reply, RequestError>) -> ControlFlow<DurableResult, Call> {
         Break(match result.map(Reply::answer) {
             // `NeedsLog` is a read that the replica cannot answer without a log entry. A `TryRead` then gets no
-            // replies, and any other read is sent again as a write.
+            // replies, and any other read is resent as a write.
             Ok(Some(CacheReply::NeedsLog(_))) if !self.may_use_log => DurableResult::Replies(crate::Replies::default()),
             Ok(Some(CacheReply::NeedsLog(batch))) => {
                 return Continue(Call::write(Op::Batch(batch)).in_group(self.group));

@@ -1,8 +1,5 @@
 //! The Redis server that clients talk to. It passes their commands to the memory class or the durable class.
 //!
-//! Databases of the *durable class* are replicated through the log. Those of the *memory class* exist only in the
-//! memory of a leader.
-//!
 //! | path | contents |
 //! |---|---|
 //! | `clients/` | connections, the server's own commands, publish and subscribe |

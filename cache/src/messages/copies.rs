@@ -1,16 +1,17 @@
-//! The messages that keep copies of values up to date: near copies at members, and the caches of tracking clients.
+//! The messages that keep copies of values up to date: near-cache entries at members, and the caches of tracking
+//! clients.
 //!
-//! The *owner* is the leader that holds a key in memory. A *near copy* is the reply to a frequent read, which the owner
-//! lends to another member for a short time. The member asks with a `NearCopyRequest`, and the owner sends a `Recall`
-//! before the key changes. The owner also sends `Changes` to the members that have clients with `CLIENT TRACKING`. The
-//! protocols are in `api/clients/near.rs` and `api/clients/tracking/`.
+//! The owner is the leader that holds a key in memory. A near-cache entry is the reply to a frequent read, which the
+//! owner lends to another member for a short time. The member asks with a `NearCopyRequest`, and the owner sends a
+//! `Recall` before the key changes. The owner also sends `Changes` to the members that have clients with
+//! `CLIENT TRACKING`. The protocols are in `api/clients/near.rs` and `api/clients/tracking/`.
 
 use bytes::Bytes;
 use prost::Message;
 
 use crate::{Batch, Command};
 
-/// A member's request for a near copy. The owner fills in the copy and sends it back.
+/// A member's request for a near-cache entry. The owner fills in the copy and sends it back.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct NearCopyRequest {
     /// The read whose reply is wanted: one command.
@@ -29,12 +30,12 @@ pub(crate) struct NearCopyRequest {
     pub(crate) life_ns: u64,
 }
 
-/// The owner's request to drop all near copies of a key. The member drops them and sends the same message back.
+/// The owner's request to drop all near-cache entries of a key. The member drops them and sends the same message back.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Recall {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    /// When the copies would expire. It tells a late answer from the answer to a later recall of the same key.
+    /// When the copies would expire. It tells a late answer from the response to a later recall of the same key.
     #[prost(uint64, tag = "2")]
     pub(crate) until_ns: u64,
 }

@@ -1,9 +1,9 @@
-//! What a [`Server`](crate::api::server::Server) and its embedder tell each other, apart from
+//! What a [`Server`](crate::api::server::Server) and its shell tell each other, apart from
 //! [`Input`](crate::api::server::Input) and [`Effect`](crate::api::server::Effect) themselves.
 //!
-//! The server is a state machine without I/O, and the *embedder* is the program that runs it on sockets. A *group* is
-//! one replicated log. Databases of the *durable class* go through that log. Those of the *memory class* exist only at
-//! the group's leader, their *owner*, which serves them while it has a lease.
+//! The server is a state machine without I/O, and the shell is the program that runs it on sockets. A group is one
+//! replicated log. Databases of the durable class go through that log. Those of the memory class exist only at the
+//! group's leader, their owner, which serves them while it has a lease.
 
 use std::sync::Arc;
 
@@ -31,7 +31,7 @@ pub struct Reading {
     pub now: Nanos,
     /// The clock of key expiry, in milliseconds. All members share it, and it never steps.
     pub unix_ms: u64,
-    /// The time of day minus `unix_ms`.
+    /// The wall-clock time minus `unix_ms`.
     pub wall_offset_ms: i64,
     /// This member's lease in each group. `None` if it does not lead or has given up its lease, or if the group is
     /// asleep.
@@ -39,7 +39,7 @@ pub struct Reading {
 }
 
 impl Reading {
-    /// The time of day, in milliseconds since 1970.
+    /// The wall-clock time, in Unix milliseconds.
     pub(crate) const fn wall_time_ms(&self) -> u64 {
         self.unix_ms.saturating_add_signed(self.wall_offset_ms)
     }
@@ -93,8 +93,8 @@ pub struct Client {
     /// The name in a verified client certificate. It counts as a login while
     /// [`Users::login_required`](crate::model::acl::Users::login_required) is set.
     pub user: Option<String>,
-    /// Takes the place of `user` if the embedder has verified a token. Such a login has no end, so the connection must
-    /// be short.
+    /// Takes the place of `user` if the shell has verified a token. Such a login has no end, so the connection must be
+    /// short.
     pub subject: Option<Arc<Subject>>,
     /// The client's `host:port`.
     pub remote: String,
@@ -115,8 +115,7 @@ pub struct Member {
     pub standalone_addr: Option<(String, u16)>,
 }
 
-/// What a member that is stopping still waits for. In a *handover* it copies its memory-class values to the next
-/// leader.
+/// What a member that is stopping still waits for. In a handover it copies its memory-class values to the next leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Departure {
     /// No handover is in progress.
@@ -135,8 +134,8 @@ pub enum DurableRequest {
     Write(Batch),
     /// Run the batch as a linearizable read.
     Read(Batch),
-    /// Like `Read`, but if the read turns out to need a log entry, the answer may have no replies. Reads that several
-    /// connections share use this, and each is then sent again alone.
+    /// Like `Read`, but if the read turns out to need a log entry, the response may have no replies. Reads that several
+    /// connections share use this, and each is then resent alone.
     TryRead(Batch),
     /// Borrow the keyspace of this member's replica, which must lead, for scripts that have failed this often before.
     /// The loan ends with the `Write` of their commit, with `ReleaseLoan`, or with the next `AcquireLoan`.
@@ -152,11 +151,11 @@ pub enum DurableRequest {
     },
     /// Read the versions of these keys of one database, linearizably.
     Versions(u8, Vec<Bytes>),
-    /// Read this member's figures.
+    /// Read this member's stats.
     Stats,
     /// Log one step of a slot move, or of the start of a new owner.
     Step(Step),
-    /// Wait until this member has applied all that is committed, then answer with [`StepResult::Done`].
+    /// Wait until this member has applied all that is committed, then respond with [`StepResult::Done`].
     CatchUp,
 }
 
@@ -188,7 +187,7 @@ pub enum DurableResult {
 
 /// Commands that must take effect together, in other stores, in both classes or in several groups.
 ///
-/// The answer is [`DurableResult::Replies`] with one reply for each command, or with
+/// The response is [`DurableResult::Replies`] with one reply for each command, or with
 /// [`End::WatchFailed`](crate::End::WatchFailed) if a watch or a guard has failed.
 #[derive(Debug)]
 pub struct CommitRequest {
@@ -233,10 +232,10 @@ pub enum UserResult {
         subject: Arc<Subject>,
         /// How long the token holds from now.
         lifetime: Nanos,
-        /// How long subscriptions go on after that.
+        /// How long subscriptions continue after that.
         grace: Nanos,
     },
-    /// The password is a token that was refused for this reason.
+    /// The password is a token that was rejected for this reason.
     TokenRejected(String),
     /// Answers `Update` and `Delete` with the number of users.
     Changed(usize),
@@ -253,17 +252,17 @@ pub enum UserResult {
 /// What to do with a connection after its output has been taken.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flow {
-    /// Write the output and go on reading.
+    /// Write the output and continue reading.
     Open,
-    /// Commands wait for room in the output. Call [`Server::receive`](crate::api::server::Server::receive), even without new
-    /// bytes.
+    /// Commands wait for space in the output. Call [`Server::receive`](crate::api::server::Server::receive), even
+    /// without new bytes.
     Resume,
     /// Write the output, but read nothing until the next [`Effect::Wake`](crate::api::server::Effect::Wake): enough commands
     /// are waiting.
     Pause,
     /// Write the output, then close.
     Finish,
-    /// Close at once.
+    /// Close immediately.
     Abort,
 }
 
@@ -279,15 +278,15 @@ pub struct Counters {
     pub command_micros: u64,
     /// Bytes that clients have sent.
     pub input_bytes: u64,
-    /// Bytes for clients that the embedder has taken.
+    /// Bytes for clients that the shell has taken.
     pub output_bytes: u64,
     /// Batches sent to an owner on another member.
     pub forwarded: u64,
-    /// Reads answered from a near copy: a reply that the owner has lent to this member for a short time.
+    /// Reads answered from a near-cache entry: a reply that the owner has lent to this member for a short time.
     pub near_hits: u64,
     /// Messages for tracking clients.
     pub invalidations: u64,
-    /// Commands refused because no owner served in time.
+    /// Commands rejected because no owner served in time.
     pub unavailable: u64,
     /// Connections closed because the outcome of a command was unknown.
     pub unknown_outcomes: u64,

@@ -1,8 +1,8 @@
 //! The types that the parts of a [`Server`](crate::api::server::Server) share. They have no state and make no decisions.
 //!
-//! `settings`, `embedder` and `source` have the types that the *embedder* sees, the program that runs the server. The
-//! others travel between members, over a *link*: the ordered stream from a member to the *owner*, the leader that holds
-//! a group's unreplicated values. A *job* is a batch of one connection's commands for an owner.
+//! `settings`, `embedder` and `source` have the types that the shell sees, the program that runs the server. The others
+//! travel between members, over a link: the ordered stream from a member to the owner, the leader that holds a group's
+//! unreplicated values. A job is a batch of one connection's commands for an owner.
 
 mod copies;
 mod embedder;

@@ -1,12 +1,12 @@
-//! The messages about Lua scripts between the member that has the client and the *owner*, which runs the scripts. The
+//! The messages about Lua scripts between the member that has the client and the owner, which runs the scripts. The
 //! owner is the leader of the group that has the keys.
 //!
-//! The client's member sends a *job*, a batch of one connection's commands, with a `Context`. The owner runs the
-//! waiting jobs together on another thread, as one *round*. Each job's reply carries a `Report`. A `ScriptNotice` goes
-//! to all members, outside any job.
+//! The client's member sends a job, a batch of one connection's commands, with a `Context`. The owner runs the waiting
+//! jobs together on another thread, as one round. Each job's reply carries a `Report`. A `ScriptNotice` goes to all
+//! members, outside any job.
 //!
-//! A job is *durable* if its writes go through the log. The same log entry stores a *receipt*, a hidden key with the
-//! job's reply. A job that is sent again after an election finds its receipt, and does not run twice.
+//! A job is durable if its writes go through the log. The same log entry stores a receipt, a hidden key with the job's
+//! reply. A job that is resent after an election finds its receipt, and does not run twice.
 
 use bytes::Bytes;
 use prost::Message;
@@ -41,13 +41,13 @@ pub(crate) struct Context {
     /// least this number shows that the job has committed.
     #[prost(uint64, tag = "6")]
     pub(crate) serial: u64,
-    /// The time of the first attempt in ms since 1970, if an earlier attempt may have committed or may still do so. The
-    /// owner then stores a receipt even if the job writes nothing, which stops that attempt. If the time is so old that
-    /// a receipt may have expired, the owner answers that the outcome is unknown.
+    /// The time of the first attempt in Unix milliseconds, if an earlier attempt may have committed or may still do so.
+    /// The owner then stores a receipt even if the job writes nothing, which stops that attempt. If the time is so old
+    /// that a receipt may have expired, the owner answers that the outcome is unknown.
     #[prost(uint64, optional, tag = "7")]
     pub(crate) in_doubt_since_ms: Option<u64>,
     /// The index in the batch of a command that was killed or exceeded a limit. When the job runs again, that command
-    /// gets `rejection` instead of running. A `MULTI` is refused as a whole.
+    /// gets `rejection` instead of running. A `MULTI` is rejected as a whole.
     #[prost(uint64, optional, tag = "8")]
     pub(crate) rejected: Option<u64>,
     /// The error text for the command at `rejected`.
@@ -63,7 +63,7 @@ pub(crate) struct Context {
     /// `FUNCTION LOAD` is durable even in a database that is kept only in memory.
     #[prost(bool, tag = "13")]
     pub(crate) is_durable: bool,
-    /// Whether the job must have a round of its own. The owner sets this when the log refuses a round of several jobs,
+    /// Whether the job must have a round of its own. The owner sets this when the log rejects a round of several jobs,
     /// as on a full disk. Alone, a job that only reads or deletes can still succeed.
     #[prost(bool, tag = "12")]
     pub(crate) runs_alone: bool,

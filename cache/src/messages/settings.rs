@@ -1,7 +1,7 @@
 //! The settings of a [`Server`](crate::api::server::Server), and the limits that follow from them.
 //!
-//! Each database has a *class*. Durable ones are replicated through the log. Memory ones exist only at the *owner*, the
-//! leader of their group. The *embedder*, the program that runs the server, fills in `Settings` at the start, and
+//! Each database has a class. Durable ones are replicated through the log. Memory ones exist only at the owner, the
+//! leader of their group. The shell, the program that runs the server, fills in `Settings` at the start, and
 //! `CONFIG SET` changes some of them later.
 
 use std::collections::BTreeMap;
@@ -39,8 +39,8 @@ pub struct Settings {
     pub tuning: Tuning,
     /// Measures the process for `INFO`.
     pub process_usage: Option<fn() -> ProcessUsage>,
-    /// How long a member may answer reads from a *near copy*, a reply that the owner has lent to it. A new owner waits
-    /// this long before it serves. 0 turns near copies off. Must be equal on all members.
+    /// How long a member may answer reads from a near-cache entry, a reply that the owner has lent to it. A new owner
+    /// waits this long before it serves. 0 turns near-cache entries off. Must be equal on all members.
     pub copy_life: Nanos,
     /// How far the rate of a member's clock may be off, in parts per million.
     pub drift_ppm: u32,
@@ -54,7 +54,7 @@ pub struct Settings {
     pub request_limit: RequestLimit,
     /// After a script has run this long, other commands get `BUSY`. 0 means never.
     pub busy_reply_threshold_ms: u64,
-    /// Reported as `maxclients`. The embedder enforces it.
+    /// Reported as `maxclients`. The shell enforces it.
     pub connections_max: usize,
     /// Reported by `INFO`.
     pub process_id: u32,
@@ -77,8 +77,8 @@ pub struct Capacities {
     pub script_bytes: usize,
     /// The keys that tracking clients have read. Some are invalidated early. Default 256 MiB.
     pub tracking_bytes: usize,
-    /// The live fill tokens of one group, each the right to store a value after a miss. At the limit, a miss gets no
-    /// token. Default 16 MiB.
+    /// The live fill tokens of one group, each the permission to store a value after a miss. At the limit, a miss gets
+    /// no token. Default 16 MiB.
     pub fill_bytes: usize,
 }
 

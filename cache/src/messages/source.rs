@@ -1,9 +1,9 @@
 //! The types of read-through, in which the cache shows the values of another store.
 //!
-//! That store is the *source*. It is replicated and has revisions, like etcd. A *bound* key is a cache key that
-//! `--cache-bind` maps to a key of the source. The *owner*, the leader that holds the cache key in memory, loads it at
+//! That store is the source. It is replicated and has revisions, like etcd. A bound key is a cache key that
+//! `--cache-bind` maps to a key of the source. The owner, the leader that holds the cache key in memory, loads it at
 //! the first miss. A write to the source is acknowledged only when no owner shows the old value any more. That includes
-//! *near copies*, the replies that an owner has lent to other members.
+//! near-cache entries, the replies that an owner has lent to other members.
 //!
 //! ```text
 //! miss ─ waits ─ Effect::Load ─▶ a linearizable read ─ Loaded ─▶ the value is stored, and the command runs
@@ -11,8 +11,8 @@
 //!     └ the writer's member: Input::Sync ─▶ every owner ─ Synced ─▶ Effect::Synced ─▶ the put is acknowledged
 //! ```
 //! 1. An owner drops a key because its own member has applied the change. A writer that crashes leaves nothing behind.
-//! 2. An owner confirms a revision like a read: under its lease, after near copies are recalled. Any later owner starts
-//!    without loaded keys, so a confirmation stays true.
+//! 2. An owner confirms a revision like a read: under its lease, after near-cache entries are recalled. Any later owner
+//!    starts without loaded keys, so a confirmation stays true.
 //!
 //! The writer's side is in `router/`. The owner's side is `owner/read_through.rs`.
 

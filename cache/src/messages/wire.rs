@@ -1,10 +1,10 @@
 //! The messages between the member that has a client's connection and the owner of a group's memory class.
 //!
-//! A *group* is one replicated log. Its *memory class* is the databases that are not replicated. The group's leader
-//! holds them, and is called their *owner*. A member sends it a *job*, a batch of one connection's commands, and gets a
-//! `Reply`. The number of a job at its member is its *call*.
+//! A group is one replicated log. Its memory class is the databases that are not replicated. The group's leader holds
+//! them, and is called their owner. A member sends it a job, a batch of one connection's commands, and gets a `Reply`.
+//! The number of a job at its member is its call.
 //!
-//! The messages are protobuf on a *link*, the ordered stream between a member and an owner. They are plain values when
+//! The messages are protobuf on a link, the ordered stream between a member and an owner. They are plain values when
 //! both ends are on the same member. `ChunkMessage` and `ChunkAck` bypass the links, and copy values to another owner.
 
 use std::ops::ControlFlow;
@@ -42,16 +42,16 @@ pub(crate) enum ToOwner {
     Interest(Interest),
     #[prost(message, tag = "20")]
     Assignment(Assignment),
-    /// Asks for a near copy: the reply to a frequent read, which the member may reuse for a short time.
+    /// Requests a near-cache entry: the reply to a frequent read, which the member may reuse for a short time.
     #[prost(message, tag = "30")]
     Borrow(NearCopyRequest),
-    /// Confirms that the near copies of a recalled key are dropped.
+    /// Confirms that the near-cache entries of a recalled key are dropped.
     #[prost(message, tag = "31")]
     Returned(Recall),
     /// Starts or stops [`ToClients::Changes`], which a member needs while it has clients with `CLIENT TRACKING`.
     #[prost(bool, tag = "32")]
     Follow(bool),
-    /// Asks for [`ToClients::Synced`] of this revision of the *source*, the store that the cache reads through to.
+    /// Requests [`ToClients::Synced`] of this revision of the source, the store that the cache reads through to.
     #[prost(uint64, tag = "33")]
     Sync(u64),
     #[prost(message, tag = "34")]
@@ -112,7 +112,7 @@ pub(crate) struct Job {
     pub(crate) layout_version: u64,
 }
 
-/// What a [`Job`] asks for.
+/// What a [`Job`] requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 pub(crate) enum Action {
     /// Run commands that change nothing.
@@ -121,11 +121,11 @@ pub(crate) enum Action {
     Write = 1,
     /// Return the current versions of the batch's watches.
     Versions = 2,
-    /// Return the figures for `INFO`.
+    /// Return the stats for `INFO`.
     Usage = 3,
     /// Only reply. A link keeps its order, so the reply confirms that all earlier messages have arrived.
     Barrier = 4,
-    /// Pass the command on to all other members as a [`ClientListQuery`], and join their answers.
+    /// Pass the command on to all other members as a [`ClientListQuery`], and join their responses.
     ClientList = 5,
 }
 
@@ -200,7 +200,7 @@ pub(crate) enum Status {
 /// The value that `CONFIG SET` has given to a parameter.
 #[derive(Clone, PartialEq, PartialOrd, Message)]
 pub(crate) struct Assignment {
-    /// The higher version wins. It is milliseconds since 1970, or more if the previous version was not lower.
+    /// The higher version wins. It is Unix milliseconds, or more if the previous version was not lower.
     #[prost(uint64, tag = "1")]
     pub(crate) version: u64,
     #[prost(string, tag = "2")]
@@ -237,7 +237,7 @@ pub(crate) struct ChunkMessage {
 pub(crate) struct ChunkAck {
     #[prost(fixed64, tag = "1")]
     pub(crate) stream: u64,
-    /// The number of the chunk to send now. `None` refuses the stream.
+    /// The number of the chunk to send now. `None` rejects the stream.
     #[prost(uint64, optional, tag = "2")]
     pub(crate) next: Option<u64>,
 }
@@ -286,7 +286,7 @@ impl ToClients {
 }
 
 impl Usage {
-    /// Adds the figures of another group.
+    /// Adds the stats of another group.
     pub(crate) fn plus(mut self, other: Self) -> Self {
         self.used_bytes += other.used_bytes;
         self.hits += other.hits;

@@ -1,6 +1,6 @@
 //! Turns what a source sends to its replicas into commands that a client may send to Triune.
 //!
-//! The *source* is the Redis or Valkey that a live import follows. It sends effects: a script becomes its writes, and
+//! The source is the Redis or Valkey that a live import follows. It sends effects: a script becomes its writes, and
 //! `SPOP` becomes `SREM`. Most can be passed on as they are. This file maps database numbers, shifts deadlines far
 //! ahead so that no key expires during the import (`expiry_pause.rs`), and removes the options that only a replica
 //! accepts.
@@ -40,7 +40,7 @@ impl Translator {
     /// Translates one record of an RDB file.
     pub(super) fn record(&mut self, record: Record, sink: &mut dyn Sink) -> Result<(), Error> {
         match record {
-            // Triune refuses a library that it has already, and so it is reported as skipped.
+            // Triune rejects a library that it has already, and so it is reported as skipped.
             Record::Functions(code) if self.databases.existing == Existing::Reject => {
                 sink.send(0, first_line(&code), &[b"FUNCTION", b"LOAD", &code])
             }
@@ -52,8 +52,8 @@ impl Translator {
         }
     }
 
-    /// Translates one command of the source. `now_ms` is the time of day. Only Redis 6 and earlier send times that are
-    /// relative to it.
+    /// Translates one command of the source. `now_ms` is the wall-clock time. Only Redis 6 and earlier send times that
+    /// are relative to it.
     pub(super) fn command(&mut self, args: &[&[u8]], now_ms: i64, sink: &mut dyn Sink) -> Result<(), Error> {
         let Some((name, rest)) = args.split_first() else { return Ok(()) };
         let name = name.to_ascii_lowercase();
@@ -200,8 +200,8 @@ fn function(action: &[u8], args: &[&[u8]], sink: &mut dyn Sink) -> Result<(), Er
     }
 }
 
-/// Removes the options of `XADD` and `XTRIM` that have done their work at the source. Returns false for a duplicate that
-/// Redis 8.8 has refused and yet sends on, which is the only entry without an ID.
+/// Removes the options of `XADD` and `XTRIM` that have done their work at the source. Returns false for a duplicate
+/// that Redis 8.8 has rejected and yet sends on, which is the only entry without an ID.
 fn clean_stream_options(words: &mut Words) -> bool {
     let mut at = 2;
     while let Some(option) = words.get(at) {

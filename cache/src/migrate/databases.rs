@@ -1,8 +1,8 @@
 //! Decides which of Triune's databases gets the keys of each database of the Redis or Valkey that is imported, the
-//! *source*.
+//! source.
 //!
-//! A destination is *opened* when it is first used. That is when the import refuses it, empties it or merges into it,
-//! if it already has keys.
+//! A destination is opened when it is first used. That is when the import rejects it, empties it or merges into it, if
+//! it already has keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ pub(super) struct Databases {
     /// The destination of each database of the source. If it is empty, each database keeps its number.
     pub(super) chosen: BTreeMap<u64, u8>,
     pub(super) existing: Existing,
-    /// Which of Triune's databases are *durable*, that is replicated, and which are only in one member's memory.
+    /// Which of Triune's databases are durable, that is replicated, and which are only in one member's memory.
     pub(super) classes: Classes,
     /// Triune's databases that had keys at the start.
     pub(super) occupied: BTreeSet<u8>,

@@ -1,6 +1,6 @@
 //! Keeps imported keys from expiring while the import follows its source, and lets them expire again.
 //!
-//! The *source* is the Redis or Valkey that a live import replicates from. The import calls `release` when it ends.
+//! The source is the Redis or Valkey that a live import replicates from. The import calls `release` when it ends.
 //!
 //! The source's commands arrive late, so a key must not expire here before they have. The pause therefore adds
 //! [`SHIFT_MS`] to every deadline, and [`ExpiryPause::release`] takes that off. A deadline counts as shifted if it lies
@@ -60,7 +60,7 @@ impl ExpiryPause {
         let shift = if self.is_on { SHIFT_MS / unit_ms } else { 0 };
         // A deadline between the years 2508 and 3047 would look shifted, so it is rounded up.
         let time = if time < shift { time.max(0) + shift } else { time.max(2 * shift) };
-        // `SET` refuses 0, and for `RESTORE` it means no deadline.
+        // `SET` rejects 0, and for `RESTORE` it means no deadline.
         time.max(1).to_string().into_bytes()
     }
 }
@@ -109,7 +109,7 @@ fn true_deadline(reply: &Reply) -> Option<Vec<u8>> {
     (SHIFT_MS..2 * SHIFT_MS).contains(at).then(|| (at - SHIFT_MS).to_string().into_bytes())
 }
 
-/// Sends all commands at once. The second word of each is its key.
+/// Sends all commands immediately. The second word of each is its key.
 fn call_all<'a>(triune: &mut Connection, requests: impl Iterator<Item = Vec<&'a [u8]>>) -> Result<Vec<Reply>, Error> {
     let mut batch = Vec::new();
     let mut keys = Vec::new();

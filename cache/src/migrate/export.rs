@@ -35,7 +35,7 @@ pub fn export(
 
     for database in 0..DATABASES {
         triune.select(database)?;
-        // `SCAN` may repeat a key, and Redis refuses a file that does.
+        // `SCAN` may repeat a key, and Redis rejects a file that does.
         let mut seen = HashSet::new();
         triune.scan(&[], |triune, mut page| {
             if seen.is_empty() && !page.is_empty() {

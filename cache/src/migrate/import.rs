@@ -1,8 +1,8 @@
 //! Runs an import: loads the keys, follows the source, and switches over.
 //!
-//! The *source* is the Redis or Valkey that the keys come from. A [`Run`] passes its records and commands through a
-//! [`Translator`] to the [`Pipeline`]. While it follows, an [`ExpiryPause`] keeps the keys from expiring, and
-//! *switching over* ends that pause.
+//! The source is the Redis or Valkey that the keys come from. A [`Run`] passes its records and commands through a
+//! [`Translator`] to the [`Pipeline`]. While it follows, an [`ExpiryPause`] keeps the keys from expiring, and switching
+//! over ends that pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, Seek, SeekFrom};
@@ -80,7 +80,7 @@ pub fn verify(file: impl BufRead) -> Result<(), Error> {
 }
 
 impl Import {
-    /// Loads an RDB file. It reads the file twice, so that a damaged file or a wrong database changes nothing.
+    /// Loads an RDB file. It reads the file twice, so that a corrupt file or a wrong database changes nothing.
     ///
     /// # Errors
     /// After [`Error::Connection`] and [`Error::Rejected`], Triune may have some of the keys.

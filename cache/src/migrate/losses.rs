@@ -1,6 +1,6 @@
 //! Keeps track of the keys that Triune does not have as the source has them.
 //!
-//! The *source* is the Redis or Valkey that is imported. A key is *lost* if Triune refuses a command on it. The loss
+//! The source is the Redis or Valkey that is imported. A key is lost if Triune rejects a command on it. The loss
 //! spreads with the source's later commands: after `RENAME`, `LMOVE` or `ZUNIONSTORE` of a lost key, the destination is
 //! wrong too, although Triune may report no error. A key stays lost whatever the source does with it later.
 //!
@@ -22,7 +22,7 @@ pub(super) struct Losses(BTreeMap<u8, BTreeMap<Vec<u8>, Loss>>);
 /// What becomes of a lost key.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Loss {
-    /// It stays as it is, without the change that was refused.
+    /// It stays as it is, without the change that was rejected.
     Change,
     /// It lacks an element that is too large to be stored. It is removed at the end, so that it cannot pass for whole.
     Key,
@@ -138,7 +138,7 @@ pub(super) fn number_at(args: &[&[u8]], at: usize) -> Option<u8> {
     parse_int(args.get(at)?)?.try_into().ok()
 }
 
-/// Whether the reply refuses a request that is too large for the log, or a string that would grow too long.
+/// Whether the reply rejects a request that is too large for the log, or a string that would grow too long.
 fn is_about_size(reply: &str) -> bool {
     [RequestLimit::EXCEEDED, "LIMIT string exceeds", "ERR string exceeds"].iter().any(|text| reply.starts_with(text))
 }

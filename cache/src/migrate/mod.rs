@@ -83,7 +83,7 @@ pub enum Event<'a> {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The RDB file is damaged, cut or too new.
+    /// The RDB file is corrupt, cut or too new.
     #[error(transparent)]
     File(#[from] FileError),
     /// The export cannot write its file.

@@ -1,10 +1,10 @@
 //! Sends commands to Triune in batches. One batch is encoded while Triune runs the one before.
 //!
-//! A *lane* is a connection that stays in one database, because each `SELECT` would end a log entry. The lanes run at
-//! the same time. The keys of a snapshot are spread over several lanes of their database, by slot. The later commands
-//! of the source all take the first.
+//! A lane is a connection that stays in one database, because each `SELECT` would end a log entry. The lanes run at the
+//! same time. The keys of a snapshot are spread over several lanes of their database, by slot. The later commands of
+//! the source all take the first.
 //!
-//! The *source* is the Redis or Valkey that is imported. To *settle* is to send all batches and wait for all replies.
+//! The source is the Redis or Valkey that is imported. To settle is to send all batches and wait for all replies.
 //!
 //! 1. Commands that have a database in common run in the source's order. `MOVE` and `COPY` can use two, so lanes wait
 //!    for each other around them. In a snapshot, only the commands of one key stay in order.
@@ -118,7 +118,7 @@ impl<'a> Pipeline<'a> {
     /// Returns a lane, which it opens if necessary.
     fn lane(&mut self, id: LaneId, on_wait: &mut OnWait<'_>) -> Result<&mut Lane, Error> {
         if self.lanes.get(&id).is_none_or(Lane::is_stale) {
-            // A snapshot that goes on to its next database must not leave batches unsent in the lanes of the last.
+            // A snapshot that continues to its next database must not leave batches unsent in the lanes of the last.
             self.settle(on_wait)?;
             self.lanes.insert(id, Lane::open(self.triune, id.database)?);
         }
@@ -210,7 +210,7 @@ fn await_reply(
     }
 }
 
-/// Whether the import can go on after this error. Others, such as `OOM`, `MISCONF` and `CROSSSLOT`, would hit more
+/// Whether the import can continue after this error. Others, such as `OOM`, `MISCONF` and `CROSSSLOT`, would hit more
 /// keys.
 fn concerns_one_key(reply: &str) -> bool {
     ["ERR ", "LIMIT ", "UNSUPPORTED ", "REJECTED ", "WRONGTYPE ", "NOGROUP ", "BUSYGROUP "]

@@ -1,10 +1,10 @@
 //! A replica's side of Redis' replication protocol: the handshake, the snapshot, the commands and their acknowledgement.
 //!
-//! After `PSYNC`, the source sends an RDB file and then every write as a command, on a connection called the *link*. An
-//! *offset* counts the bytes of those commands. After a broken link, the source continues from an offset if its backlog
+//! After `PSYNC`, the source sends an RDB file and then every write as a command, on a connection called the link. An
+//! offset counts the bytes of those commands. After a broken link, the source continues from an offset if its backlog
 //! still has it.
 //!
-//! The *source* is the Redis or Valkey that is imported. `import.rs` calls `start` and `snapshot`, then `receive` and
+//! The source is the Redis or Valkey that is imported. `import.rs` calls `start` and `snapshot`, then `receive` and
 //! `heartbeat` in a loop, and `resume` after a broken link.
 
 use std::io::{self, BufRead, Read as _};
@@ -36,7 +36,7 @@ pub(super) struct Replica<'a> {
 }
 
 impl<'a> Replica<'a> {
-    /// Asks for a snapshot, and waits until the source has begun one.
+    /// Requests a snapshot, and waits until the source has begun one.
     pub(super) fn start(source: &'a Server, stop: &AtomicBool) -> Result<Self, Error> {
         let mut control = Connection::open(source)?;
         // A missing right should show now, not after the snapshot.
@@ -95,7 +95,7 @@ impl<'a> Replica<'a> {
     }
 
     /// Waits briefly for commands, and passes on those that are complete. The inner error means that the link has
-    /// broken, and the outer one that the import cannot go on. `apply` gets the replica for its [`Self::heartbeat`].
+    /// broken, and the outer one that the import cannot continue. `apply` gets the replica for its [`Self::heartbeat`].
     pub(super) fn receive(
         &mut self,
         mut apply: impl FnMut(&mut Self, &[&[u8]]) -> Result<(), Error>,
@@ -169,11 +169,12 @@ impl<'a> Replica<'a> {
     }
 }
 
-/// Returns the link and the answer to `PSYNC`.
+/// Returns the link and the response to `PSYNC`.
 fn handshake(source: &Server, id: &str, offset: &str, stop: &AtomicBool) -> Result<(Connection, String), Error> {
     let mut link = Connection::open(source)?;
     link.call(&[b"REPLCONF", b"capa", b"eof", b"capa", b"psync2"])?;
-    // Without a version, Valkey chooses an old format and hangs up at the first field with a deadline. Redis answers with an error.
+    // Without a version, Valkey chooses an old format and disconnects at the first field with a deadline. Redis
+    // responds with an error.
     link.try_call(&[b"REPLCONF", b"version", b"9.1.0"])?;
     link.send(&[b"PSYNC", id.as_bytes(), offset.as_bytes()])?;
     let answer = next_line(&mut link, stop)?;

@@ -1,6 +1,6 @@
 //! Splits a command with many elements into several short ones that have the same effect.
 //!
-//! A durable database refuses a very large command, and a long one holds up the cluster's log. The parts are not atomic.
+//! A durable database rejects a very large command, and a long one delays the cluster's log. The parts are not atomic.
 //! That does no harm, because no client uses the databases before the import ends.
 
 use super::{Error, Sink};
@@ -92,7 +92,7 @@ impl<'a> Layout<'a> {
     }
 }
 
-/// The number of elements in the next part. A large element is alone in its part, so that it is refused only if it is
+/// The number of elements in the next part. A large element is alone in its part, so that it is rejected only if it is
 /// too large by itself, and takes no other element with it.
 fn count_that_fits(elements: &[&[u8]], width: usize) -> usize {
     let mut bytes = 0;

@@ -1,10 +1,10 @@
 //! Turns a stored value into the commands that create it: one `RESTORE` if it is small, and otherwise many parts.
 //!
-//! One large command would delay the cluster's log, or be refused for its size. So a large collection is decoded here,
+//! One large command would delay the cluster's log, or be rejected for its size. So a large collection is decoded here,
 //! and sent as many `RPUSH`, `SADD`, `ZADD`, `HSET` or `XADD`.
 //!
-//! `commands.rs` calls it for each key of an RDB file and for each `RESTORE`. Every deadline passes through the *expiry
-//! pause*, which moves it far ahead during a live import, so that no key expires before the import ends.
+//! `commands.rs` calls it for each key of an RDB file and for each `RESTORE`. Every deadline passes through the expiry
+//! pause, which moves it far ahead during a live import, so that no key expires before the import ends.
 
 use std::collections::BTreeSet;
 use std::hash::{BuildHasher as _, RandomState};
@@ -20,7 +20,7 @@ use crate::model::value::{Collection as _, Element as _, Hash, Header, Stream, V
 
 pub(super) struct Values {
     pub(super) expiry_pause: ExpiryPause,
-    /// An empty keyspace without a time of day, which the decoder needs for the deadlines of fields.
+    /// An empty keyspace without a wall-clock time, which the decoder needs for the deadlines of fields.
     clocks: Keyspace,
     hasher: Hasher,
 }
@@ -37,7 +37,7 @@ impl Values {
         Self { expiry_pause, clocks: Keyspace::new(0), hasher: Hasher(RandomState::new().hash_one(0)) }
     }
 
-    /// Sends a value in place of any that the key has. `deadline_ms` is a time of day.
+    /// Sends a value in place of any that the key has. `deadline_ms` is a wall-clock time.
     pub(super) fn send(
         &mut self,
         mut to: Destination<'_>,

@@ -1,6 +1,6 @@
 //! Which cache keys show keys of another store, called the source.
 //!
-//! The setting `cache.bind` maps a prefix of cache keys to a prefix of the source's keys. A miss of such a *bound* key
+//! The setting `cache.bind` maps a prefix of cache keys to a prefix of the source's keys. A miss of such a bound key
 //! reads through to the source, and clients cannot write it in the cache.
 
 use std::str::FromStr;

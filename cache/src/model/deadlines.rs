@@ -1,11 +1,11 @@
 //! The keys that expire, in the order of their deadlines. The keyspace and the local cache share it.
 //!
-//! A deadline is the last millisecond in which its key exists. The index holds hashes, so it copies no key. A *table*
-//! is the hash table of one database, and is named by its number.
+//! A deadline is the last millisecond in which its key exists. The index holds hashes, so it copies no key. A table is
+//! the hash table of one database, and is named by its number.
 //!
-//! `now_ms` measures elapsed time, and so do most deadlines. One that a client gave as a time of day has the bit
-//! [`ABSOLUTE`], and moves against the others when the time of day is stepped. These are the two *kinds* of deadline.
-//! The index sorts all of the first kind before all of the second, so most queries look at two ranges.
+//! `now_ms` measures elapsed time, and so do most deadlines. One that a client gave as a wall-clock time has the bit
+//! [`ABSOLUTE`], and moves against the others when the wall-clock time is stepped. These are the two kinds of deadline.
+//! The index sorts all of the first kind before all of the second, so most queries examine two ranges.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -17,20 +17,20 @@ pub(crate) trait Expiring: Item {
     fn deadline(&self) -> Option<u64>;
 }
 
-/// Marks a deadline in milliseconds since 1970. The other bits hold any time that Redis accepts.
+/// Marks a deadline in Unix milliseconds. The other bits hold any time that Redis accepts.
 pub(crate) const ABSOLUTE: u64 = 1 << 63;
 
 /// A deadline, the number of a table, and the hash of a key in that table.
 pub(crate) type IndexEntry = (u64, u8, u32);
 
-/// An index for each table, so that a table can be emptied at once.
+/// An index for each table, so that a table can be emptied immediately.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     tables: Vec<Index>,
-    /// The earliest deadline of each kind, with its table and its hash. Every command asks for them.
+    /// The earliest deadline of each kind, with its table and its hash. Every command requests them.
     first_relative: Option<IndexEntry>,
     first_absolute: Option<IndexEntry>,
-    /// The time of day minus `now_ms`. While it is `None`, the two are one clock and no deadline is marked.
+    /// The wall-clock time minus `now_ms`. While it is `None`, the two are one clock and no deadline is marked.
     pub(crate) wall_offset_ms: Option<i64>,
 }
 
@@ -65,7 +65,7 @@ impl Deadlines {
         }
     }
 
-    /// Forgets the keys of a table.
+    /// Drops the keys of a table.
     pub(crate) fn take_table(&mut self, table: u8) -> Index {
         self.replace_table(table, Index::new())
     }
@@ -83,10 +83,10 @@ impl Deadlines {
         resolve(deadline, self.wall_offset_ms)
     }
 
-    /// Converts a deadline, or `now_ms`, to the time of day.
+    /// Converts a deadline, or `now_ms`, to the wall-clock time.
     pub(crate) fn wall_time_ms(&self, time: u64) -> u64 {
         let convert = || time.saturating_add_signed(self.wall_offset_ms.unwrap_or(0)).min(!ABSOLUTE);
-        // A deadline with the bit `ABSOLUTE` is a time of day already.
+        // A deadline with the bit `ABSOLUTE` is a wall-clock time already.
         time.checked_sub(ABSOLUTE).unwrap_or_else(convert)
     }
 
@@ -134,7 +134,8 @@ impl Deadlines {
     /// The deadlines of each kind that [`Self::resolve`] puts into `span`.
     pub(crate) fn ranges(&self, span: Range<u64>) -> [Range<u64>; 2] {
         let absolute = |time| ABSOLUTE | self.wall_time_ms(time);
-        // `resolve` turns every time of day before the start of the clock into 0, so a span from 0 includes them all.
+        // `resolve` turns every wall-clock time before the start of the clock into 0, so a span from 0 includes them
+        // all.
         let first_absolute = if span.start == 0 { ABSOLUTE } else { absolute(span.start) };
         [span.start..span.end.min(ABSOLUTE), first_absolute..absolute(span.end)]
     }
@@ -165,7 +166,7 @@ pub(crate) fn resolve(deadline: u64, wall_offset_ms: Option<i64>) -> u64 {
     }
 }
 
-/// Finds the item that an entry of the index stands for.
+/// Finds the item that an entry of the index represents.
 pub(crate) fn find<T: Expiring>(tables: &[Table<T>], (deadline, table, hash): IndexEntry) -> (u8, Place) {
     let place =
         tables.get(usize::from(table)).and_then(|items| items.find(hash, |item| item.deadline() == Some(deadline)));

@@ -1,5 +1,5 @@
 //! The cache's two errors: [`Error`] is a reply to a client, with Redis' text where it has one, and [`FormatError`]
-//! means that saved state is damaged.
+//! means that saved state is corrupt.
 
 use std::borrow::Cow;
 
@@ -28,7 +28,7 @@ impl Error {
     pub(crate) const OVERFLOW: Self = Self::new("ERR increment or decrement would overflow");
     pub(crate) const OUT_OF_RANGE: Self = Self::new("ERR value is out of range");
     pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
-    /// A *group* is one replicated log, with a part of the hash slots. A command runs in only one.
+    /// A group is one replicated log, with a part of the hash slots. A command runs in only one.
     pub(crate) const OTHER_GROUP: Self =
         Self::new("CROSSSLOT The command can reach keys in the slots of another group");
     /// The key only shows a key of the key-value store, so a write to the cache would make the two differ.
@@ -40,7 +40,7 @@ impl Error {
         Self(Cow::Borrowed(text.as_bytes()))
     }
 
-    /// Builds a text from pieces, such as a message around a client's argument.
+    /// Builds a text from chunks, such as a message around a client's argument.
     pub(crate) fn join(parts: &[&[u8]]) -> Self {
         Self(Cow::Owned(parts.concat()))
     }
@@ -77,7 +77,7 @@ impl FormatError {
     pub(crate) const FRAGMENT: Self = Self("fragment");
 }
 
-/// Makes a client's argument fit for an error message.
+/// Creates a client's argument fit for an error message.
 pub(crate) fn printable(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg.get(..128).unwrap_or(arg)).replace(['\r', '\n'], " ")
 }

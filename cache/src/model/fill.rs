@@ -1,4 +1,4 @@
-//! Fill tokens: the right to store a value after a miss ("leases" in *Scaling Memcache at Facebook*, §3.2.1).
+//! Fill tokens: the permission to store a value after a miss ("leases" in Scaling Memcache at Facebook, §3.2.1).
 //!
 //! ```text
 //! miss ─ lease ─▶ token ─┬─ redeem ─────────────▶ the caller stores its value
@@ -69,7 +69,7 @@ impl Fills {
         self.by_key.is_empty()
     }
 
-    /// Asks for a token that lives for `lease_ms`.
+    /// Requests a token that lives for `lease_ms`.
     pub(crate) fn acquire(&mut self, key: &[u8], now_ms: u64, lease_ms: u64) -> FillLease {
         if let Some(&(until_ms, _)) = self.by_key.get(key).filter(|(until_ms, _)| now_ms < *until_ms) {
             return FillLease::Taken { until_ms };

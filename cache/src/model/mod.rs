@@ -1,7 +1,7 @@
 //! Redis in memory: values, the keyspace, the commands, and the formats that they read and write.
 //!
 //! Nothing here knows about logs, members or connections. The caller passes in a command and the time, and gets the
-//! reply as bytes. All other folders build on this one.
+//! reply as bytes. All other directories build on this one.
 //!
 //! | path | contents |
 //! |---|---|

@@ -1,7 +1,7 @@
-//! Looks ahead in a pipeline, so that the processor waits for the memory of many keys at once.
+//! Looks ahead in a pipeline, so that the processor waits for the memory of many keys immediately.
 //!
-//! In a large keyspace a lookup misses the processor's caches twice, in the hash table and at the string. One after
-//! the other, those misses take more time than all the rest of a `GET`.
+//! In a large keyspace a lookup misses the processor's caches twice, in the hash table and at the string. Sequentially,
+//! those misses take more time than all the rest of a `GET`.
 //!
 //! The caller passes the input that it has not run yet, and calls again once it has run the commands that were covered.
 

@@ -7,9 +7,9 @@
 //!      evicted, hash kept as a ghost ── set again ─┘
 //! ```
 //!
-//! The items live in the caller's hash tables. A queue holds a *ticket* for each: the index of its table, its hash, and
-//! a *tag* that the item stores too. Deleting an item leaves its ticket behind, because finding it would take long. A
-//! ticket is therefore *valid* only while an item with its hash carries its tag.
+//! The items live in the caller's hash tables. A queue holds a ticket for each: the index of its table, its hash, and a
+//! tag that the item stores too. Deleting an item leaves its ticket behind, because finding it would take long. A
+//! ticket is therefore valid only while an item with its hash carries its tag.
 
 use std::collections::VecDeque;
 
@@ -22,7 +22,7 @@ pub(crate) trait Weighted: Item {
     fn usage_mut(&mut self) -> &mut Usage;
 }
 
-/// An item's recent uses and the tag of its ticket. The default stands for an item that is in no queue.
+/// An item's recent uses and the tag of its ticket. The default represents an item that is in no queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage(u16);
 
@@ -181,7 +181,7 @@ impl Usage {
         }
     }
 
-    /// Forgets one use.
+    /// Drops one use.
     pub(crate) fn age(&mut self) {
         self.0 -= self.hits().min(1);
     }

@@ -6,9 +6,9 @@
 //! range of hashes       [a·bc·] [·de·f] [g··hi·j··k·]      segments (ordered linear probing: Amble and Knuth, 1974)
 //! ```
 //!
-//! A *segment* is an array of slots for one range of hashes. An item's *home* is the slot at which the search for its
-//! hash begins, and homes ascend with the hashes. The *directory* finds the segment of a hash by the top bits of
-//! `skew`, a function that keeps the order of hashes but makes the ranges unequal (see 4).
+//! A segment is an array of slots for one range of hashes. An item's home is the slot at which the search for its hash
+//! begins, and homes ascend with the hashes. The directory finds the segment of a hash by the top bits of `skew`, a
+//! function that keeps the order of hashes but makes the ranges unequal (see 4).
 //!
 //! 1. Items are sorted by hash, then by name. The order does not depend on the table's history, so replicas agree on
 //!    it, and a `SCAN` cursor is simply a hash: no item is missed or repeated, however the table grows or shrinks.
@@ -272,7 +272,8 @@ impl<T> IndexMut<Place> for Table<T> {
 impl<T: Item> Segment<T> {
     fn build(span: Span, len: usize, sorted: impl Iterator<Item = T>) -> Self {
         let (homes, capacity) = if len > UNSPREAD_MAX {
-            // The last items can lie beyond the homes. Without room for them, the slots would move to a larger allocation.
+            // The last items can lie beyond the homes. Without space for them, the slots would move to a larger
+            // allocation.
             let overflow = 4 + len / 48;
             let capacity = fill_allocation::<Option<T>>(len * 100 / BUILT_LOAD_PERCENT_MAX + overflow);
             (capacity - overflow, capacity)

@@ -1,7 +1,7 @@
 //! Blocked commands such as `BLPOP`, in the order of their arrival and by deadline.
 //!
 //! A leader keeps one [`Waiters`] for the databases that only it holds, and each member keeps one for its clients of
-//! the replicated databases. A waiter stands in one [`WaitQueue`] for each of its keys. When a key becomes *ready*,
+//! the replicated databases. A waiter stands in one [`WaitQueue`] for each of its keys. When a key becomes ready,
 //! because it has got elements, the caller tries the first waiters of each queue at that key.
 
 use std::collections::{BTreeMap, BTreeSet};

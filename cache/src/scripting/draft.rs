@@ -1,14 +1,15 @@
 //! Runs the commands of Lua scripts on a lent keyspace, and collects the log entry that repeats their writes.
 //!
-//! That entry is the scripts' *commit*. It has the write commands that have changed something, and a [`ReadSet`]
-//! with the time, the seed and the version of each key that was used. A [`Draft`] is a commit that is still growing.
+//! That entry is the scripts' commit. It has the write commands that have changed something, and a [`ReadSet`] with the
+//! time, the seed and the version of each key that was used. A [`Draft`] is a commit that is still growing.
 //!
 //! 1. A write gets the seed that it will have on a replica, so it makes the same random choices there.
 //! 2. A key's version is noted before the first command on it, so it is the replica's and not the speculation's.
 //! 3. Only writes count towards the size limit. If the names of the keys would make the entry large, the commit depends
 //!    on the digest of the whole keyspace instead.
-//! 4. A script is not refused for its reads, its removals or the number of its writes. A library's script often handles a
-//!    whole backlog, so every retry would fail too. The other writes of its `MULTI` have the usual limit on work.
+//! 4. A script is not rejected for its reads, its removals or the number of its writes. A library's script often
+//!    handles a whole backlog, so every retry would fail too. The other writes of its `MULTI` have the usual limit on
+//!    work.
 //! 5. All stores wait while the commit is applied. So there is a limit on the work that its size does not bound, such as
 //!    that of `SORT … STORE`, or the search of `LREM`, in a loop.
 
@@ -75,7 +76,7 @@ struct Request {
     value_work: u64,
 }
 
-/// Why a [`Draft`] cannot go on. It must be dropped.
+/// Why a [`Draft`] cannot continue. It must be dropped.
 #[derive(Debug)]
 pub enum Interruption {
     /// The replica has taken its keyspace back, or must stay able to do so quickly. Borrow it again, and start over.
@@ -163,7 +164,7 @@ impl Draft {
             flags: Some(self.flags),
             multi: true,
             watches: self.watches,
-            // The memory limit was checked in the speculation. A replica that checked it again could refuse half of a
+            // The memory limit was checked in the speculation. A replica that checked it again could reject half of a
             // script.
             bytes_max: 0,
             revision: Batch::REVISION,
@@ -310,7 +311,7 @@ impl Draft {
         self.check_size().map_err(Interruption::Rejected)
     }
 
-    /// Fails if the draft must stay short, and has no room for a command with this cost.
+    /// Fails if the draft must stay short, and has no space for a command with this cost.
     const fn check_short(&self, cost: u64) -> Result<(), Interruption> {
         let is_long = self.work.saturating_add(cost) > SHORT_WORK_MAX;
         if self.is_short && is_long { Err(Interruption::Recalled) } else { Ok(()) }

@@ -1,7 +1,7 @@
 //! `FUNCTION`. The catalog is one hidden durable key in group 0, and changes as if a script had written it.
 //!
-//! The *catalog* has all function libraries. A *durable* key is replicated through the log. The commands run in a
-//! *round*, a set of script batches that the group's leader runs together on another thread.
+//! The catalog has all function libraries. A durable key is replicated through the log. The commands run in a round, a
+//! set of script batches that the group's leader runs together on another thread.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Scripts and functions in the server.
 //!
-//! The *owner* is a group's leader. It holds the databases of the *memory class*, which are not replicated. Those of
-//! the *durable class* go through the log. A *job* is a batch of one connection's commands.
+//! The owner is a group's leader. It holds the databases of the memory class, which are not replicated. Those of the
+//! durable class go through the log. A job is a batch of one connection's commands.
 //!
 //! ```text
 //! API  ─ job ─▶ owner ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ owner ─▶ replies
@@ -10,12 +10,12 @@
 //! ```
 //!
 //! A batch with a script goes to the owner in both classes. Lua cannot pause, so the owner passes the waiting batches
-//! to another thread as one *round*, and stays free to answer `BUSY` and `SCRIPT KILL`.
+//! to another thread as one round, and stays free to answer `BUSY` and `SCRIPT KILL`.
 //!
 //! 1. An owner has one round at a time, and starts a durable one only after the last has committed or failed.
 //! 2. A durable round changes nothing and reveals nothing until its commit. If that fails, the round runs again.
-//! 3. The commit stores a *receipt* with the reply of each job that has written. A job that is sent again after a
-//!    change of owner finds it. The receipt is one of the keys that the round has read, so only one attempt can commit.
+//! 3. The commit stores a receipt with the reply of each job that has written. A job that is resent after a change of
+//!    owner finds it. The receipt is one of the keys that the round has read, so only one attempt can commit.
 //! 4. No script runs in a member's turn, or delays entries without a part for the cache.
 //! 5. A durable round costs what its commands touch. Other writes wait for it, and follow its commit in the log.
 //!
@@ -55,7 +55,7 @@ use crate::messages::{Clock, DurableRequest, DurableResult, Mode, ScriptNotice};
 use crate::model::families::args::keyword;
 use crate::model::hash::Rng;
 
-/// What a [`Round`] needs from the embedder. The methods block until they have the result.
+/// What a [`Round`] needs from the shell. The methods block until they have the result.
 pub trait ScriptHost: Clock {
     /// Carries out a request as for [`Effect::Durable`](crate::api::server::Effect::Durable).
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult;

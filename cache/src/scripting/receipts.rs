@@ -1,9 +1,8 @@
 //! Stores the receipts of durable jobs, and bounds their memory.
 //!
-//! A *durable job* is a batch of one connection's scripts whose writes go through the log. Its *receipt* is a hidden
-//! key, one for each connection, that commits with those writes and holds the job's number and reply. If the job is
-//! sent again after a change of the *owner*, the leader that runs it, the new owner returns that reply and runs
-//! nothing.
+//! A durable job is a batch of one connection's scripts whose writes go through the log. Its receipt is a hidden key,
+//! one for each connection, that commits with those writes and holds the job's number and reply. If the job is resent
+//! after a change of the owner, the leader that runs it, the new owner returns that reply and runs nothing.
 //!
 //! A receipt counts towards `maxmemory` on every replica, and outlives its connection. It cannot be left out, but it
 //! can leave out the reply. The client's connection is then closed if the owner changes before the reply has arrived.
@@ -63,7 +62,7 @@ impl Receipts {
         let decode = |encoded: &[u8]| {
             Some(Receipt { reply: Reply::decode(encoded).ok()?, bytes: encoded.len() as u64 + OVERHEAD_BYTES })
         };
-        // A job that was sent again can be in the same round as its first copy.
+        // A job that was resent can be in the same round as its first copy.
         match self.encoded.get(&context.receipt_key) {
             Some(encoded) => Ok(decode(encoded)),
             None => draft.read_string(RECEIPTS_DB, &context.receipt_key, |encoded| decode(encoded?)),
@@ -84,7 +83,7 @@ impl Receipts {
         self.fits(draft, 0, bytes_max) || self.total_bytes(draft) < replies_bytes_max(bytes_max) + RESERVE_BYTES
     }
 
-    /// Returns the reply if a receipt has room for it, and otherwise one that says that the result is unknown.
+    /// Returns the reply if a receipt has space for it, and otherwise one that says that the result is unknown.
     pub(super) fn reply_to_keep(&self, draft: &Draft, reply: &Reply, bytes_max: u64) -> Reply {
         let bytes = reply.encoded_len() as u64;
         let has_room = bytes <= REPLY_BYTES_MAX

@@ -1,7 +1,7 @@
 //! What the commands of a job's scripts contribute to `INFO`, `MONITOR` and `ACL LOG` at the client's member.
 //!
-//! A *job* is a batch of one connection's commands. Its scripts run at the group's leader, but the statistics are kept
-//! at the member that has the connection. So a `Reporter` records each command that a script calls, and the `Report`
+//! A job is a batch of one connection's commands. Its scripts run at the group's leader, but the statistics are kept at
+//! the member that has the connection. So a `Reporter` records each command that a script calls, and the `Report`
 //! travels back with the job's reply.
 
 use triune_transport::Nanos;
@@ -17,7 +17,7 @@ pub(super) struct Reporter {
 }
 
 impl Reporter {
-    /// Counts one call of the command `name`. `time` is `None` if the command was refused.
+    /// Counts one call of the command `name`. `time` is `None` if the command was rejected.
     pub(super) fn count(&mut self, name: &'static str, reply: &[u8], time: Option<Nanos>) {
         let code =
             reply.strip_prefix(b"-").and_then(|text| text.split(u8::is_ascii_whitespace).next()).unwrap_or_default();
@@ -37,7 +37,8 @@ impl Reporter {
         }
     }
 
-    /// Notes whether the script's reply is the error of its last failed command. That error must be counted only once.
+    /// Records whether the script's reply is the error of its last failed command. That error must be counted only
+    /// once.
     pub(super) fn end_script(&mut self, reply: &[u8]) {
         let returned = self.last_error.take().filter(|(error, _)| reply.starts_with(error));
         if let Some(tally) = returned.and_then(|(_, at)| self.report.tallies.get_mut(at)) {

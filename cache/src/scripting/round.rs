@@ -1,9 +1,9 @@
-//! Runs the jobs of a round one after the other, away from the server's thread.
+//! Runs the jobs of a round sequentially, away from the server's thread.
 //!
-//! A *job* is a batch of one connection's commands with scripts. The *owner*, the group's leader, gathers the waiting
-//! jobs into a *round*. In databases that are kept only in memory, the round borrows the owner's keyspace. In *durable*
-//! ones it runs speculatively on the replica's keyspace, and the owner logs its writes afterwards. A *receipt* among
-//! those writes holds a job's reply, so that a job that is sent again does not run twice.
+//! A job is a batch of one connection's commands with scripts. The owner, the group's leader, gathers the waiting jobs
+//! into a round. In databases that are kept only in memory, the round borrows the owner's keyspace. In durable ones it
+//! runs speculatively on the replica's keyspace, and the owner logs its writes afterwards. A receipt among those writes
+//! holds a job's reply, so that a job that is resent does not run twice.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -211,7 +211,7 @@ impl Engine {
         self.run_batch(session, context)
     }
 
-    /// Returns false if the client's member should be asked for scripts that an earlier owner knew.
+    /// Returns false if the client's member should be requested scripts that an earlier owner knew.
     fn has_sources(&mut self, batch: &Batch, context: &Context) -> bool {
         for source in &context.sources {
             let _answered_as_unknown = self.runtime.add_script(source);
@@ -349,7 +349,7 @@ fn split_keys<T>(count: i64, operands: &[T]) -> Result<(&[T], &[T])> {
     operands.split_at_checked(count).ok_or(Error::new("ERR Number of keys can't be greater than number of args"))
 }
 
-/// The conflicts and recalls in a row after which a job is refused.
+/// The conflicts and recalls in a row after which a job is rejected.
 pub(crate) const FAILURES_MAX: u32 = 10;
 /// After this time a round starts no further command, so that others get their turn.
 const ROUND_TIME: Nanos = Nanos::from_millis(10);

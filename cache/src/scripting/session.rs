@@ -1,8 +1,8 @@
 //! Checks and runs the commands of one job: those that its scripts call, and those beside them in a `MULTI`.
 //!
-//! A *job* is a batch of one connection's commands with scripts. A *round* runs several jobs on a thread of its own.
-//! Its `Store` is either the leader's unreplicated keyspace, or a loan of the *durable* keys, whose writes go through
-//! the log afterwards.
+//! A job is a batch of one connection's commands with scripts. A round runs several jobs on a thread of its own. Its
+//! `Store` is either the leader's unreplicated keyspace, or a loan of the durable keys, whose writes go through the log
+//! afterwards.
 
 use std::sync::Arc;
 
@@ -39,7 +39,7 @@ pub(super) struct Session<'a> {
     pub(super) job: usize,
     pub(super) position: usize,
     pub(super) db: u8,
-    /// False if there is no room for the job's receipt.
+    /// False if there is no space for the job's receipt.
     pub(super) may_write: bool,
     mode: Mode,
     rules: Option<Rules>,
@@ -61,7 +61,7 @@ pub(super) struct Session<'a> {
 #[derive(Default)]
 struct Script {
     is_read_only: bool,
-    /// As in Redis, a script that has begun to write may go on.
+    /// As in Redis, a script that has begun to write may continue.
     is_out_of_memory: bool,
     has_written: bool,
     stays_in_slot: bool,
@@ -131,7 +131,7 @@ impl<'a> Session<'a> {
             || self.host.read().now >= self.ends_at
     }
 
-    /// See [`Keyspace::make_room`]. As in Redis, there is never room if the request alone exceeds the limit.
+    /// See [`Keyspace::make_room`]. As in Redis, there is never space if the request alone exceeds the limit.
     pub(super) fn make_room(&mut self) -> bool {
         if (1..self.batch.commands.len() as u64).contains(&self.bytes_max()) {
             return false;
@@ -148,7 +148,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Without `flags` a script is not refused as a whole, and may use keys of several slots.
+    /// Without `flags` a script is not rejected as a whole, and may use keys of several slots.
     pub(super) fn begin_script(&mut self, flags: Option<ScriptFlags>, is_read_only: bool, keys: &[&[u8]]) -> Result {
         let has = |flag| flags.is_some_and(|flags| flags.contains(flag));
         let (is_cluster, declares_writes) =
@@ -171,7 +171,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Runs a command whose rights have been checked.
+    /// Runs a command whose permissions have been checked.
     pub(super) fn execute(&mut self, command: &'static Command, args: &[&[u8]], out: &mut Writer<'_>) {
         let call = Call { command, args, db: self.db, now_ms: self.now_ms, in_multi: true };
         match (command.name, args) {
@@ -213,7 +213,7 @@ impl<'a> Session<'a> {
                 self.db = db;
                 out.ok();
             }
-            // Redis never refuses this, so a script that ignores the error would go on in the wrong database.
+            // Redis never rejects this, so a script that ignores the error would continue in the wrong database.
             Ok(_) => {
                 self.control.fail(BOTH_CLASSES);
                 out.error(BOTH_CLASSES);

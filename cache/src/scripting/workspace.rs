@@ -1,8 +1,8 @@
 //! A round's access to durable keys: it borrows the keyspace of this member's replica, and prepares the commit.
 //!
-//! *Durable* keys are replicated through the log. A *round* is a set of script batches that the group's leader runs
-//! together. Its commands run in a [`Draft`], which undoes them at the end and leaves the *commit*: one log entry with
-//! their writes. A round may need several *attempts*, each with a loan of its own.
+//! Durable keys are replicated through the log. A round is a set of script batches that the group's leader runs
+//! together. Its commands run in a [`Draft`], which undoes them at the end and leaves the commit: one log entry with
+//! their writes. A round may need several attempts, each with a loan of its own.
 
 use triune_transport::GroupId;
 
@@ -17,7 +17,7 @@ use crate::{Batch, Call, Classes, Command, DATABASES, Error, Loan, Protocol, SLO
 #[derive(Debug)]
 pub(crate) struct Workspace {
     group: GroupId,
-    /// The owner's slots, or `None` for all. While slots move, the replica may have others, and refuses the commit.
+    /// The owner's slots, or `None` for all. While slots move, the replica may have others, and rejects the commit.
     slots: Option<SlotSet>,
     slots_digest: u64,
     pub(super) classes: Classes,

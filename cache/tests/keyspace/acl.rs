@@ -38,7 +38,7 @@ fn random_rules_allow_the_same_commands_as_in_redis() {
                 let words = grammar.draw(rule);
                 // A malformed command has no definite keys. In Redis, `%R~*` does not match the empty key.
                 let is_valid = rule == "other" || !Client::new(1).call(&words).starts_with(b"-ERR");
-                // Here a test of the stored value always needs the right to read.
+                // Here a test of the stored value always needs the permission to read.
                 let tests_value = words.iter().any(|word| word.to_lowercase().starts_with("if"));
                 if is_valid && !tests_value && !words.contains(&String::new()) {
                     compare("ACL DRYRUN u", words);

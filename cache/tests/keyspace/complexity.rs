@@ -1,7 +1,7 @@
 //! Every data command costs what it touches: its work grows with the data no faster than `complexity.txt` allows.
 //!
-//! Each row of that table runs on a small and on a large database, and two counts are compared. The *estimate* decides
-//! whether a command is refused or leaves the member's thread. The *allocated bytes* stand for the real work. They show
+//! Each row of that table runs on a small and on a large database, and two counts are compared. The estimate decides
+//! whether a command is rejected or leaves the member's thread. The allocated bytes represent the real work. They show
 //! every copy, reply and changed row, but not a search that only compares. Nothing is timed.
 //!
 //! The table runs once for a client and once for a script. A script's command also pays for the loan of the keyspace, for
@@ -122,7 +122,7 @@ impl Row {
 
     /// Compares the work on two databases, of which the second has `factor` times as many elements.
     fn violations(&self, small: Work, large: Work, factor: u64) -> Vec<&'static str> {
-        // Twice the factor leaves room for a logarithm, and for buffers that grow by doubling.
+        // Twice the factor leaves space for a logarithm, and for buffers that grow by doubling.
         let exceeds = |count: fn(Work) -> u64, factor: u64| count(large) > 2 * factor * count(small) + SLACK;
         let estimate_exceeds = |factor| exceeds(|work| work.estimate, factor);
         let work_exceeds = |factor| exceeds(|work| work.allocated_bytes, factor);

@@ -44,7 +44,7 @@ fn the_command_table_equals_that_of_redis() {
     let differs = |name: &str| {
         matches!(name, "client|setinfo" | "role" | "delifeq" | "wait" | "waitaof" | "lastsave")
             || name == "client|no-work-limit"
-            // Redis refuses them when its memory is full.
+            // Redis rejects them when its memory is full.
             || matches!(name, "subscribe" | "psubscribe" | "ssubscribe")
             || name.starts_with("fill.")
             || name.starts_with("sentinel")

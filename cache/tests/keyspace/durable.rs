@@ -218,7 +218,7 @@ fn the_payload_of_a_stream_has_wall_times() {
     let start = reply.iter().position(|byte| *byte == b'\n').unwrap() + 1;
     let payload = &reply[start..reply.len() - 2];
 
-    // It is restored when the time of day is 400 ms later.
+    // It is restored when the wall-clock time is 400 ms later.
     replica.state.set_wall_offset(STAMP.now_ms, 50_400);
     let words: [&[u8]; 4] = [b"RESTORE", b"copy", b"0", payload];
     replica.state.apply(&Batch { commands: request(&words).into(), ..batch("") }, STAMP, ReplyPolicy::Discard);

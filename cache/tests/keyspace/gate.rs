@@ -1,4 +1,4 @@
-//! The leader's store while it lends its keyspace: what waits, for how long, and in which order it goes on.
+//! The leader's store while it lends its keyspace: what waits, for how long, and in which order it continues.
 
 use std::sync::Arc;
 

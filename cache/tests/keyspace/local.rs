@@ -17,7 +17,7 @@ use triune_sim::Rng;
 
 use crate::seeds;
 
-/// An unbounded cache. The real one may lack a value only if it has evicted or refused some.
+/// An unbounded cache. The real one may lack a value only if it has evicted or rejected some.
 #[derive(Default)]
 struct Model {
     /// The value and the last millisecond of its life.

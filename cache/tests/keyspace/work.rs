@@ -1,4 +1,4 @@
-//! The durable class takes little time for any entry: it refuses long writes, and leaves deletions and reads for later.
+//! The durable class takes little time for any entry: it rejects long writes, and leaves deletions and reads for later.
 
 use triune_cache::testing::{BatchExecution, BatchOutcome, DeadRows, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Budget, End, Policy, Replies, Watch};
@@ -10,7 +10,7 @@ use crate::readable;
 const WORK_MAX: u64 = 10_000_000;
 const REJECTED: &str = "--cache-work-max";
 
-/// Runs `command` with `count` repetitions of `part`, in which `#` stands for a number.
+/// Runs `command` with `count` repetitions of `part`, in which `#` represents a number.
 pub(crate) fn fill(replica: &mut Replica, command: &str, part: &str, count: usize) {
     for first in (0..count).step_by(500) {
         let parts: String = (first..count.min(first + 500)).map(|n| part.replace('#', &n.to_string())).collect();
@@ -243,7 +243,7 @@ fn trimming_most_of_a_stream_keeps_its_groups() {
     let commands = format!("{entries} XGROUP CREATE x g 0; XREADGROUP GROUP g c COUNT 2 STREAMS x >");
     replica.run(&format!("{commands}; XTRIM x MAXLEN 3"));
     old.run(&commands);
-    // Small steps remove the entries one by one.
+    // Small steps remove the entries individually.
     (0..6).rev().for_each(|step| drop(old.run(&format!("XTRIM x MAXLEN {}", 500 * step + 3))));
     replica.restart();
     let read = batch("XINFO STREAM x FULL; MEMORY USAGE x");

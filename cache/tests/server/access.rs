@@ -1,4 +1,4 @@
-//! Logins and rights. The test plays the user table, in which every password is `pw`.
+//! Logins and permissions. The test plays the user table, in which every password is `pw`.
 
 use std::sync::Arc;
 
@@ -255,7 +255,7 @@ fn a_stored_rule_from_a_later_version_is_kept_and_changes_no_decision() {
     assert_eq!(rules.to_string(), text);
 }
 
-/// Gives every subject all rights.
+/// Gives every subject all permissions.
 #[derive(Debug)]
 struct AnySubject;
 

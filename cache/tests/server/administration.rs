@@ -262,7 +262,7 @@ fn client_kill_counts_the_clients_of_a_member_that_has_long_been_idle() {
     let (admin, _idle) = (cluster.connect(0), cluster.connect(1));
     cluster.advance(20_000);
     cluster.send(admin, "CLIENT KILL TYPE normal");
-    // The owner's tick comes before the answer.
+    // The owner's tick comes before the response.
     cluster.now = cluster.nodes[0].server.next_deadline();
     cluster.wake_if_due(0);
     cluster.expect(admin, ":1");

@@ -1,7 +1,8 @@
-//! Seeded runs of near copies, fill tokens, read-through and tracking, with crashes, pauses, partitions, leadership
-//! transfers, expiry, eviction, flushes and unreliable frames. `docs/internals/guarantees.md` defines the invariants.
+//! Seeded runs of near-cache entries, fill tokens, read-through and tracking, with crashes, pauses, partitions,
+//! leadership transfers, expiry, eviction, flushes and unreliable frames. `docs/internals/guarantees.md` defines the
+//! invariants.
 //!
-//! Values are rising numbers. A key's *floor* is the highest one that was acknowledged, and no later read may be lower.
+//! Values are rising numbers. A key's floor is the highest one that was acknowledged, and no later read may be lower.
 //! Unlike in `seeds.rs`, a step is much shorter than a copy's life. `SEED` is the first seed, and `SEEDS` their number.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -74,7 +75,7 @@ struct World {
     last_value: u64,
     aborted: BTreeSet<u64>,
     source: Source,
-    /// Changes with every term and flush, which end all fill tokens. `u64::MAX` while a flush may be on its way.
+    /// Changes with every term and flush, which end all fill tokens. `u64::MAX` while a flush may be in flight.
     era: u64,
     /// The era of each token of [`HERD`], and when it was requested and received.
     tokens: Vec<(u64, Nanos, Nanos)>,
@@ -185,7 +186,7 @@ impl World {
             4 => self.restart(member),
             _ => {}
         }
-        // A transfer ends the lease at once, although copies are still alive.
+        // A transfer ends the lease immediately, although copies are still alive.
         if let Some(leader) = self.leader.take_if(|_| self.rng.coin()) {
             self.cluster.nodes[leader].clock.lease.set(None);
             self.heartbeat_at = Nanos::ZERO;

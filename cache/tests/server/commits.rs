@@ -1,4 +1,4 @@
-//! Transactions that go to the embedder. The test plays it.
+//! Transactions that go to the shell. The test plays it.
 
 use bytes::Bytes;
 use triune_cache::testing::server::{CommitRequest, DurableResult, Effect, Input, Settings};
@@ -263,7 +263,7 @@ fn txn_exec_needs_the_permissions_to_each_command_and_key() {
     }
     cluster.check(reader, "TXN.EXEC 2 GET a", "*1 $-1");
 
-    // Rights that are lost while the commit is on its way do not turn its reply into an error.
+    // Permissions that are lost while the commit is in flight do not turn its reply into an error.
     cluster.send(conn, "TXN.EXEC 2 KV.GET k");
     let Some((_, Effect::Commit(call, request))) = cluster.effects.pop() else { panic!("no commit") };
     assert_eq!(request.by.as_ref().unwrap().name, "a");

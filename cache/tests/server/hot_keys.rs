@@ -41,7 +41,7 @@ impl World {
         self.cluster.output(conn)
     }
 
-    /// Blocks clients one after the other.
+    /// Blocks clients sequentially.
     fn block<const N: usize>(&mut self, member: usize, command: &str) -> [Conn; N] {
         [(); N].map(|()| {
             let conn = self.send(member, command);
@@ -139,14 +139,14 @@ fn the_pushes_of_many_clients_and_their_pops_share_an_entry() {
 
 #[test]
 fn a_push_at_another_member_wakes_as_many_waiters_as_it_has_elements() {
-    // A follower shares no entry, but has all its attempts in flight at once.
+    // A follower shares no entry, but has all its attempts in flight immediately.
     for (member, entries) in [(0, 1), (2, 3)] {
         let mut world = World::new();
         let waiters = world.block(member, "BLPOP q 0");
         world.send(1, "RPUSH q a b c");
         world.serve_next();
         assert_eq!(world.cluster.effects.len() as u64, entries);
-        // While a follower's pops are applied one by one, the elements that remain may wake further waiters.
+        // While a follower's pops are applied individually, the elements that remain may wake further waiters.
         assert!(world.settle() < 2 * entries);
         assert_eq!(world.outputs(waiters), ["*2 $1 q $1 a", "*2 $1 q $1 b", "*2 $1 q $1 c", "", ""]);
     }

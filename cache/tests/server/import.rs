@@ -310,7 +310,7 @@ fn encode(commands: &str) -> Vec<u8> {
     bytes
 }
 
-/// Repeats `part`, in which `#` stands for a number.
+/// Repeats `part`, in which `#` represents a number.
 fn numbered(part: &str, count: usize) -> String {
     (0..count).map(|n| part.replace('#', &n.to_string())).collect()
 }

@@ -245,7 +245,7 @@ impl World {
         }
     }
 
-    /// A client that hangs up at once leaves its request in the link.
+    /// A client that disconnects immediately leaves its request in the link.
     fn write(&mut self) {
         let conn = self.cluster.connect(self.rng.index(3).unwrap());
         let (key, value) = (self.rng.below(150).to_string(), &self.block[self.rng.below(MIB) as usize..]);

@@ -1,4 +1,4 @@
-//! Near copies: when they answer, and what a write waits for.
+//! Near-cache entries: when they answer, and what a write waits for.
 
 use triune_cache::testing::server::{Effect, Input, Settings};
 use triune_cache::txn::TxnId;

@@ -4,7 +4,7 @@
 //!
 //! 1. A read never returns less than was acknowledged, or committed by a transaction, before the read began.
 //! 2. Such a value is missing only if the term has changed.
-//! 3. A refused write is never read, and no command runs twice at one owner.
+//! 3. A rejected write is never read, and no command runs twice at one owner.
 //! 4. Once the faults end, every client is served again.
 //!
 //! `SEED` is the first seed, and `SEEDS` their number.

@@ -1,15 +1,13 @@
-//! Who a connection acts as, and whether it may run a command.
+//! Authentication and authorization of connections.
 //!
-//! `dispatch` calls `authorize` before each attempt at a command. A command may then run at the *owner*, the leader
-//! that holds its unreplicated keys, or through the log. A handler that has to wait returns `Stop::Wait`, and runs
-//! again from the start when its result has arrived.
+//! `dispatch` calls `authorize` before each attempt at a command.
 //!
-//! 1. Rights are checked at the member that has the connection, before anything else looks at a command. The owner
-//!    and the log trust that member.
+//! 1. Permissions are checked first, on the member that holds the connection. The owner and the log trust that member.
 //! 2. A waiting or blocked command is checked again before each attempt, unless a part of it has run.
 //! 3. A connection keeps a copy of its user, and looks the user up again only when the user table changes.
-//! 4. After the client's token has expired, its login ends [at the next pause](Expiry::is_due). A command that has begun
-//!    is answered. The connection stays open, unless it still gets messages after the grace time.
+//! 4. After the client's token has expired, its login ends [at the next pause](Expiry::is_due). A command that has
+//!    started still gets its reply. The connection stays open, unless it still receives messages after the grace
+//!    period.
 
 use std::mem;
 use std::sync::Arc;
@@ -38,8 +36,8 @@ impl Connection {
         self.login.as_ref().is_some_and(|login| !login.has_expired)
     }
 
-    /// Ends a login whose token has ended, unless the current command has begun before (invariant 4). `pause` is
-    /// how long the connection has been without a command.
+    /// Expires a login whose token has expired, unless the current command started earlier (invariant 4). `pause` is
+    /// how long the connection has been idle.
     #[inline]
     pub(super) fn notice_expiry(&mut self, now: Nanos, pause: Nanos) {
         if let Some(login) = &mut self.login
@@ -50,17 +48,17 @@ impl Connection {
         }
     }
 
-    /// Whether the client's token and the grace time after it have passed.
+    /// Whether the client's token and the grace period after it have passed.
     fn is_past_grace(&self, now: Nanos) -> bool {
         self.login.as_ref().and_then(|login| login.expiry).is_some_and(|expiry| now >= expiry.grace_ends_at)
     }
 
-    /// The user, if the client has shown a password or a certificate.
+    /// The user, if the client authenticated with a password or a certificate.
     pub(super) fn proven_user(&self) -> Option<Arc<User>> {
         self.login.as_ref().filter(|login| login.proven).map(|login| Arc::clone(&login.user))
     }
 
-    /// Whether the user has the rights to all of the connection's subscriptions.
+    /// Whether the user has permission for all of the connection's subscriptions.
     pub(super) fn may_keep_subscriptions(&self) -> bool {
         let Self { login: Some(login), subscriptions, .. } = self else { return self.subscriptions.is_empty() };
         if login.unrestricted {
@@ -88,7 +86,7 @@ impl Clients {
             conn.pending.denied = Some(AccessDenied::Unauthenticated);
             return Err("NOAUTH Authentication required.".into());
         };
-        // A subscriber cannot log in again in RESP2, and its health checks must work during the grace time.
+        // A subscriber cannot log in again in RESP2, and its health checks must work during the grace period.
         if login.has_expired && (command.name != "ping" || conn.subscriptions.is_empty()) {
             conn.pending.denied = Some(AccessDenied::Unauthenticated);
             return Err("NOAUTH Authentication required: the token has expired.".into());
@@ -123,7 +121,7 @@ impl Clients {
                 UserResult::Token { subject, lifetime, grace } => {
                     let ends_at = self.router.time.now.after(lifetime);
                     let expiry = Expiry { ends_at, grace_ends_at: ends_at.after(grace) };
-                    // The subject may have lost its rights while the token was checked.
+                    // The subject may have lost its permissions while the token was checked.
                     let Some(login) = Login::of_subject(&self.users, &subject, Some(expiry)) else {
                         return Err(self.reject_token(conn, "the token's subject has no role, or is disabled"));
                     };
@@ -148,14 +146,14 @@ impl Clients {
     }
 
     fn reject_token(&mut self, conn: &mut Connection, reason: &str) -> Stop {
-        // The name beside a token means nothing, and a client may have put the token there too.
+        // The user name is ignored with a token, and the client may have put the token there too.
         self.log_failed_login(conn, b"(token)");
         format!("WRONGPASS {reason}").into()
     }
 
     fn set_login(&mut self, conn: &mut Connection, login: Login) {
         conn.login = Some(login);
-        // The right to ask for this belonged to the previous user.
+        // The permission for this option belonged to the previous user.
         conn.no_work_limit = false;
         // Otherwise a subscriber could escape the removal of its user by changing to another one.
         if !conn.may_keep_subscriptions() {
@@ -190,7 +188,7 @@ impl Clients {
         });
     }
 
-    /// Takes a new user table, and checks the login of every connection against it.
+    /// Installs a new user table and revalidates the login of every connection.
     pub(crate) fn set_users(&mut self, users: Users) {
         self.users = users.with_default();
         self.router.awaits_users = self.users.is_outdated;
@@ -200,8 +198,8 @@ impl Clients {
         self.retry_unsent_calls();
     }
 
-    /// Closes the connections that do not log in, which could otherwise occupy all places, and those that get messages
-    /// after the grace time of their token. Also applies `timeout`.
+    /// Closes connections that never authenticate, which could otherwise exhaust the connection limit, and those that
+    /// receive messages after their token's grace period. Also enforces `timeout`.
     pub(crate) fn close_unused(&mut self) {
         if self.router.time.now < self.next_sweep {
             return;
@@ -255,7 +253,7 @@ impl Clients {
         self.acl_log.add(violation, client, self.router.time.now, self.router.settings.tuning.acl_log_entries_max);
     }
 
-    /// Applies a new user table to a connection: renews its login, and ends what it may no longer do.
+    /// Applies a new user table to a connection: renews its login, and cancels what it may no longer do.
     fn renew_login(&mut self, conn: &mut Connection) {
         // When authentication is turned on, an anonymous client stays connected and can log in.
         let before = conn.login.take().filter(|login| login.proven || !self.users.login_required);
@@ -278,8 +276,8 @@ impl Clients {
         if !is_blocked || conn.may_run_first_command() {
             return;
         }
-        // The client is blocked in a command that it may no longer run. This causes another attempt, which is refused.
-        // An attempt in flight may still pop an element, which must not be lost, so it is allowed to end first.
+        // The client is blocked in a command that it may no longer run. This causes another attempt, which is denied.
+        // An attempt in flight may still pop an element, which must not be lost, so it is allowed to complete first.
         match conn.progress {
             Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
             Progress::AwaitsElement(_) => self.retry_call(conn),
@@ -296,9 +294,9 @@ pub(super) fn asks_users(command: &Command, args: &[&[u8]]) -> bool {
     }
 }
 
-/// Whether the command has to wait while the table [is outdated](Users::is_outdated), as after a start. Data commands
-/// are not listed, because they wait anyway. A command that the old table would refuse waits too, because clients do
-/// not retry after a refusal.
+/// Whether the command has to wait while the table [is stale](Users::is_outdated), as after a start. Data commands are
+/// not listed, because they wait anyway. A command that the old table would deny waits too, because clients do not
+/// retry after a denial.
 pub(super) fn needs_current_users(conn: &Connection, command: &Command, args: &[&[u8]]) -> bool {
     command.flags.contains(Flags::ADMIN)
         || matches!(command.group(), "cluster" | "pubsub")
@@ -306,5 +304,5 @@ pub(super) fn needs_current_users(conn: &Connection, command: &Command, args: &[
         || !command.flags.contains(Flags::NO_AUTH) && !conn.may_run(command, args)
 }
 
-/// How long a connection may stay without a login.
+/// How long a connection may stay unauthenticated.
 const LOGIN_WAIT: Nanos = Nanos::from_secs(30);

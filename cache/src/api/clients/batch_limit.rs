@@ -1,16 +1,16 @@
 //! How much of one connection's input goes into one batch.
 //!
 //! A connection has one batch in flight, which keeps its commands in order whatever happens to that batch. A second one
-//! could not know how far the first has come: a batch may end early, or be turned away by a locked key. So a long
-//! pipeline of the durable class saves its round trips by the size of its batches.
+//! could not know the progress of the first, which may end early or be rejected because of a locked key. So a long
+//! pipeline of the durable class saves round trips by using large batches.
 //!
-//! The commands behind an early end are sent again, and logged again. The limit therefore falls to what the last batch
-//! has achieved, and doubles with each complete one. That keeps the waste in proportion to the work.
+//! The commands after an early end are resent and logged again. The limit therefore falls to what the last batch
+//! completed, and doubles after each complete batch. That keeps the waste proportional to the work.
 
 use super::group_commit::BATCH_BYTES_MAX;
 use crate::store::durable::SHORT_PIPELINE_COMMANDS;
 
-/// The most commands in a batch. The most bytes follow from that.
+/// The maximum number of commands in a batch. The byte limit is derived from it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BatchLimit(usize);
 
@@ -19,7 +19,7 @@ impl BatchLimit {
     pub(super) const SHORT: Self = Self(SHORT_PIPELINE_COMMANDS);
     /// The highest limit, with which a connection starts.
     pub(super) const LONG: Self = Self(8_192);
-    /// The most bytes of commands under any limit. A larger command travels alone.
+    /// The maximum bytes of commands under any limit. A larger command is sent alone.
     pub(super) const BYTES_MAX: usize = 1 << 20;
 
     pub(super) fn bytes(self) -> usize {

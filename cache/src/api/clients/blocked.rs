@@ -1,8 +1,8 @@
-//! Commands that block on durable keys, such as `BRPOP`: when they sleep, and what wakes them.
+//! Commands that block on durable keys, such as `BRPOP`: how they block and are woken.
 //!
-//! The log never blocks. An *attempt* is one run of a blocking command. If it finds nothing, the command *sleeps* at
-//! its client's member, as a *waiter* in the queue of each of its keys. To *signal* a waiter is to make it try again. A
-//! woken command is dispatched like a new one, so its rights, its slot and a pause are checked again.
+//! The log never blocks. If an attempt at a blocking command finds nothing, the command sleeps on its client's member,
+//! in the wait queue of each of its keys. A signal makes it retry. It is then dispatched like a new command, so
+//! permissions, its slot and `CLIENT PAUSE` are checked again.
 //!
 //! ```text
 //!             ┌─────────── signalled ───────────┐
@@ -10,17 +10,19 @@
 //! arrives ─▶ attempt ─┬─ finds nothing ─▶ sleeps┴─ times out ─▶ leaves
 //!                     └─ is answered ─────────────────────────▶ leaves
 //! ```
-//! Waiters are signalled oldest first, and as many at once as there are elements. At the leader their attempts share
-//! one log entry (`group_commit`). There are three occasions:
+//! Waiters are signalled oldest first, and as many at a time as there are elements. At the leader their attempts share
+//! one log entry (`group_commit`). There are three triggers:
 //!
-//! - A client of the leader sends a push. The waiters become its *riders*: their attempts follow the push in its own
-//!   entry. This is a guess, because the push may fail. A rider that finds nothing sleeps again and keeps its place.
-//! - This member has applied an entry that has made a key *ready*. The replica reports how many elements are left.
+//! - A client of the leader sends a push. The waiters piggyback on it: their attempts follow the push in the same
+//!   entry. This is speculative, because the push may fail. A waiter that finds nothing sleeps again and keeps its
+//!   position.
+//! - This member has applied an entry that has made a key ready. The replica reports how many elements are left.
 //! - A waiter leaves and may not have used its signal. It passes the signal on.
 //!
 //! 1. While a waiter sleeps although its key has an element, another waiter of that queue is signalled or makes an
 //!    attempt, or the key is about to be reported as ready.
-//! 2. An attempt in flight may pop an element. So a timeout, `CLIENT UNBLOCK` and a lost right wait for its result.
+//! 2. An attempt in flight may pop an element. So a timeout, `CLIENT UNBLOCK` and a revoked permission wait for its
+//!    result.
 
 use std::collections::BTreeMap;
 
@@ -41,7 +43,7 @@ impl Clients {
             for queue in self.durable_waiters.queues_at(&(db, key)) {
                 // The length of a stream does not say how many entries are new to its readers.
                 let count = if matches!(queue.1, Rivals::Pops(_)) { elements } else { 1 };
-                // A waiter that is checking can only try again after its attempt, so those behind it would come first.
+                // A waiter that is checking can only retry after its attempt, so those behind it would come first.
                 let checking = self.front_of(&queue).take(count).position(Connection::is_checking);
                 let count = checking.map_or(count, |position| position + 1);
                 self.signal(self.front_of(&queue).take(count).map(|conn| conn.id).collect());
@@ -77,12 +79,12 @@ impl Clients {
         riders
     }
 
-    /// Makes these blocked commands try again.
+    /// Makes these blocked commands retry.
     pub(super) fn signal(&mut self, waiters: Vec<ConnectionId>) {
         for id in waiters {
             self.with_connection(id, |clients, conn| {
                 // An attempt in flight may precede the push in the log, and find nothing. The signal makes
-                // `await_element` try again at once instead of sleeping.
+                // `await_element` retry immediately instead of sleeping.
                 conn.pending.signal();
                 if conn.sleeps() {
                     clients.retry_call(conn);
@@ -91,7 +93,7 @@ impl Clients {
         }
     }
 
-    /// Lets a command sleep whose attempt has found nothing, unless it was signalled meanwhile.
+    /// Puts a command to sleep after its attempt found nothing, unless it was signalled meanwhile.
     pub(super) fn await_element(&mut self, conn: &mut Connection, timeout_ms: u64) {
         let blocking = conn.pending.blocking.get_or_insert_default();
         blocking.has_blocked = true;
@@ -105,7 +107,7 @@ impl Clients {
         self.router.needs_flush = true;
     }
 
-    /// Takes a command that has ended out of its queues, and signals the next waiters if invariant 1 needs that.
+    /// Removes a finished command from its queues, and signals the next waiters if invariant 1 needs that.
     pub(super) fn remove_durable_waiter(&mut self, id: ConnectionId, blocking: &Blocking) {
         for queue in self.durable_waiters.remove(id) {
             // An answered pop without a signal has nothing to pass on. Either it was never signalled, or it was woken,
@@ -115,8 +117,9 @@ impl Clients {
             }
             let mut next = Vec::from_iter(self.front_of(&queue).find(|conn| !conn.pending.is_signalled()));
 
-            // Nobody knows how many stream entries remain for a group. Where attempts share a log entry, a consumer
-            // that was served wakes two sleeping ones, so each log entry can serve twice as many as the one before.
+            // The number of stream entries left for a consumer group is unknown. Where attempts share a log entry, a
+            // consumer that was served wakes two sleeping ones, so each log entry can serve twice as many as the one
+            // before.
             let ((_, key), rivals) = &queue;
             let is_served_consumer = matches!(rivals, Rivals::Group(_)) && blocking.is_answered;
             if is_served_consumer && self.shares_writes(self.router.group_of(key)) {
@@ -142,7 +145,7 @@ impl Clients {
         }
     }
 
-    /// Whether a blocked pop for one of the command's keys is on its way through the log.
+    /// Whether a blocked pop for one of the command's keys is in flight in the log.
     ///
     /// In Redis, a blocked pop is served before the next command. A read must then go through the log to stay behind
     /// it.
@@ -198,5 +201,5 @@ fn pushes_of(batch: &Batch) -> BTreeMap<(Key, &'static str), usize> {
     pushes
 }
 
-/// How many waiters of a queue one event looks at. The others move up as these leave.
+/// How many waiters of a queue one event examines. The others move up as these leave.
 const FRONT_MAX: usize = 128;

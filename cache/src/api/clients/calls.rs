@@ -1,9 +1,7 @@
 //! Commands that have to wait: for the owner, for the log, or for a leader to exist.
 //!
-//! The *owner* is a group's leader. It holds the unreplicated databases, the *memory class*, and gets batches of
-//! commands as *jobs* over a *link*. Commands of the *durable class* go to the group's log. A *call* is one numbered
-//! wait of a connection. A write is *in doubt* if it may have run but has no reply. A command is *overdue* once it has
-//! waited too long, and *optional* if it can answer without the result, like `INFO`.
+//! A call is one numbered wait of a connection. A command that has waited too long is overdue, and is rejected. An
+//! optional command, like `INFO`, replies without the result instead.
 //!
 //! A command stays in the connection's input until it has its reply. Its handler starts a call and returns
 //! [`Stop::Wait`]. When the call ends, the command is dispatched again and finds the result in [`PendingCommand`]. A
@@ -114,12 +112,12 @@ impl Clients {
     /// Whether the writes of different connections to this group may share a log entry.
     ///
     /// Only a leader shares writes. A follower may have to resend an entry after an election, and does not if one of
-    /// its clients has hung up. The other clients would lose their writes (invariant 3 of `group_commit`).
+    /// its clients has disconnected. The other clients would lose their writes (invariant 3 of `group_commit`).
     pub(super) fn shares_writes(&self, group: GroupId) -> bool {
         self.router.by_group[group].leader == Some(self.router.settings.node)
     }
 
-    /// Asks one group after the other, and returns all replies. A command can do so once for each class.
+    /// Queries the groups sequentially and returns all replies. A command can do so once for each class.
     ///
     /// After each wait the handler runs again from the start, and finds the earlier replies in [`PendingCommand`].
     pub(super) fn ask_each(
@@ -138,8 +136,8 @@ impl Clients {
         Ok(replies)
     }
 
-    /// Like [`Self::reach_owners`], but an owner that cannot be reached is no error: this member sends its whole state
-    /// when it next connects to one.
+    /// Like [`Self::reach_owners`], but an owner that cannot be reached is not an error: this member sends its whole
+    /// state when it next connects to one.
     pub(super) fn await_owners(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         match self.reach_owners(conn) {
             Err(Stop::Wait) => Err(Stop::Wait),
@@ -160,11 +158,11 @@ impl Clients {
         self.router.reachable_leader(group).is_some() && !self.router.awaits_first_owner()
     }
 
-    /// Makes the command wait until a leader is reachable, and refuses it once it is overdue.
+    /// Makes the command wait until a leader is reachable, and rejects it once it is overdue.
     pub(super) fn require_leader(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         let has_leader = self.has_leader(conn.pending.group);
-        // A group turns a command away if its slot has moved or its key is locked. It would do so again, until this
-        // member learns of a change of slots or of a released lock. Each of those raises `routing_updates`.
+        // A group rejects a command if its slot has moved or its key is locked. A retry is futile until this member
+        // learns of a slot change or a released lock. Each of those increments `routing_updates`.
         let reachable = has_leader && conn.pending.turned_away_at != Some(self.router.routing_updates);
 
         let gives_up = conn.pending.overdue || (conn.pending.optional && !reachable);
@@ -172,7 +170,7 @@ impl Clients {
             if !conn.pending.optional {
                 self.counters.unavailable += 1;
             }
-            // Unless slots move, only a locked key makes a group turn a command away.
+            // Unless slots move, only a locked key makes a group reject a command.
             if has_leader && conn.pending.turned_away_at.is_some() && self.router.layout.moving.is_none() {
                 return Err(KEY_LOCKED.into());
             }
@@ -185,7 +183,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Makes a large batch wait while the link to the owner is behind.
+    /// Delays a large batch while the link to the owner is backlogged.
     pub(super) fn require_room_in_link(&mut self, conn: &mut Connection, batch: &Batch) -> Result<(), Stop> {
         if batch.commands.len() > BATCH_BYTES_MAX && self.router.is_uplink_full(conn.pending.group) {
             self.start_call(conn, Progress::AwaitsLink);
@@ -194,7 +192,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Starts a call and returns its number. `state` makes the connection's new state from that number.
+    /// Starts a call and returns its number. `state` builds the connection's new state from that number.
     pub(super) fn start_call(&mut self, conn: &mut Connection, state: impl FnOnce(u64) -> Progress) -> u64 {
         assert!(conn.progress.is_ready(), "a connection has at most one call");
         let call = self.router.next_number();
@@ -206,7 +204,7 @@ impl Clients {
         call
     }
 
-    /// Takes the reply to the connection's call. A pipeline's replies go straight to the output. Any other reply is
+    /// Handles the reply to the connection's call. A pipeline's replies go straight to the output. Any other reply is
     /// kept for the handler, which runs again.
     pub(super) fn complete_call(&mut self, conn: &mut Connection, reply: Reply) {
         match reply.status() {
@@ -249,7 +247,8 @@ impl Clients {
 
     /// Ends the call without a result, and dispatches the command again.
     pub(super) fn retry_call(&mut self, conn: &mut Connection) {
-        // A client that has hung up may repeat the command elsewhere. A wait for the link is normal service, though.
+        // A client that has disconnected may retry the command elsewhere. A wait for the link is normal backpressure,
+        // though.
         if conn.input_ended && !matches!(conn.progress, Progress::AwaitsLink(_)) {
             return self.close(conn, Flow::Finish);
         }
@@ -266,7 +265,7 @@ impl Clients {
         self.runnable.push_back(conn.id);
     }
 
-    /// Retries the commands that wait for a leader or for room in the link to it.
+    /// Retries the commands that wait for a leader or for space in the link to it.
     pub(crate) fn retry_unsent_calls(&mut self) {
         self.for_each_call(|clients, conn| {
             if conn.progress.waits_to_send() {
@@ -275,13 +274,13 @@ impl Clients {
         });
     }
 
-    /// Retries the jobs at the group's owner, which will not answer any more.
+    /// Retries the jobs at the group's owner, which will never respond.
     pub(crate) fn retry_jobs(&mut self, group: GroupId) {
         self.for_each_call(|clients, conn| {
             if let Progress::AtOwner(sent) = conn.progress
                 && conn.pending.group == group
             {
-                // The write may have run, so it can no longer be refused. The next owner knows whether it has.
+                // The write may have run, so it can no longer be rejected. The next owner knows whether it has.
                 if sent.writes {
                     conn.pending.in_doubt = true;
                     conn.pending.overdue = false;
@@ -302,7 +301,7 @@ impl Clients {
         self.on_publication_gap();
     }
 
-    /// Forgets the connection's call, and returns the state that the connection was in.
+    /// Clears the connection's call, and returns the state that the connection was in.
     pub(super) fn end_call(&mut self, conn: &mut Connection) -> Progress {
         if let Some(call) = conn.progress.call() {
             self.calls.remove(&call);
@@ -310,7 +309,7 @@ impl Clients {
         mem::take(&mut conn.progress)
     }
 
-    /// Ends the connection's call, and tells its receiver that nobody waits for it.
+    /// Cancels the connection's call and notifies its receiver.
     pub(super) fn abandon_call(&mut self, conn: &mut Connection) {
         match self.end_call(conn) {
             Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
@@ -322,7 +321,7 @@ impl Clients {
         }
     }
 
-    /// Forgets the progress of a command that has its reply.
+    /// Clears the progress of a command that has its reply.
     pub(super) fn finish_command(&mut self, conn: &mut Connection) {
         if conn.tracker.is_some() {
             self.tracking.end_command(conn);
@@ -346,8 +345,8 @@ impl Clients {
         self.close(conn, Flow::Finish);
     }
 
-    /// Handles a client that has closed its side. One that hangs up after waiting has given up and may repeat its
-    /// command elsewhere. One that hangs up right after sending, like `nc`, still expects its commands to run.
+    /// Handles a half-close. A client that closes after waiting has timed out and may retry its command elsewhere. One
+    /// that closes right after sending, like `nc`, still expects its commands to run.
     pub(crate) fn on_end_of_input(&mut self, id: ConnectionId) {
         self.with_connection(id, |clients, conn| {
             conn.input_ended = true;
@@ -360,8 +359,8 @@ impl Clients {
         });
     }
 
-    /// Ends a wait that has lasted too long: with an error if the command has not run, and else by closing the
-    /// connection. It is called at every tick.
+    /// Times out a wait: with an error if the command has not run, and otherwise by closing the connection. Called on
+    /// every tick.
     pub(super) fn check_deadline(&mut self, conn: &mut Connection) {
         let PendingCommand { waiting_since: Some(since), in_doubt, optional, .. } = conn.pending else { return };
         // One tick is added, because the next check would be too late.
@@ -385,12 +384,12 @@ impl Clients {
                 return self.close_in_doubt(conn);
             }
             Progress::AtOwner(sent) if must_unblock || (overdue && !in_doubt && !conn.pending.is_blocking()) => {
-                // Only the owner knows whether the job has run. If it has not, the answer is `NotRun`.
+                // Only the owner knows whether the job has run. If it has not, the response is `NotRun`.
                 if !conn.pending.overdue {
                     conn.pending.overdue = true;
                     self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call));
                 }
-                // A read has no effect, so it can be refused without the answer of a silent owner.
+                // A read has no effect, so it can be rejected without waiting for an unresponsive owner.
                 !sent.writes && silence >= SUSPECT_AFTER
             }
             Progress::InLog(sent) if must_unblock && sent.writes => return self.close_in_doubt(conn),
@@ -437,22 +436,22 @@ impl Clients {
         let SentPipeline { mut sizes, slow_commands, splices } = pipeline;
         let limit = conn.batch_limit;
         conn.batch_limit = limit.after(sizes.len(), reply.ends.len());
-        // A long batch may be refused for its size, where the member has room for a short one. That is tried next.
+        // A long batch may be rejected for its size, where the member has space for a short one. That is tried next.
         if reply.status() == Status::Rejected && limit != BatchLimit::SHORT && reply.bytes != LOADING {
             let is_long = sizes.iter().sum::<usize>() > BatchLimit::SHORT.bytes();
             if is_long && sizes.len() > 1 {
                 return;
             }
         }
-        // A full disk refuses the whole entry, although its reads and deletions would succeed. So the first command is
+        // A full disk rejects the whole entry, although its reads and deletions would succeed. So the first command is
         // dispatched again, in a batch of its own.
         if reply.status() == Status::Rejected && reply.bytes.starts_with(b"MISCONF") && sizes.len() > 1 {
             conn.pending.travels_alone = true;
             return;
         }
 
-        // `on_end_of_input` treats a client that hangs up after a silence as one that has given up. The server may have
-        // paused reading during this call, so the silence counts from now.
+        // `on_end_of_input` treats a client that disconnects after a silence as one that has timed out. The server may
+        // have paused reading during this call, so the silence counts from now.
         conn.active_at = self.router.time.now;
         let start = conn.output.len();
         let earlier_output_bytes = conn.output_bytes();
@@ -479,14 +478,15 @@ impl Clients {
     }
 }
 
-/// Returns the reply, or its error if it is a refusal.
+/// Returns the reply, or its error if it is a rejection.
 pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
     if reply.status() == Status::Rejected { Err(Stop::from(&reply.bytes)) } else { Ok(reply.clone()) }
 }
 
 /// How long a command may wait for a leader. Some libraries report a timeout but keep the connection open, and their
 /// command must not run after that: valkey-glide after 250 ms, redis-rs after 500 ms, and Redisson, which gives no
-/// name, after 3 s. Redisson still gets [`SCRIPT_WAIT`], because it cannot be told from the job queues that need it.
+/// name, after 3 s. Redisson still gets [`SCRIPT_WAIT`], because it cannot be distinguished from the job queues that
+/// need it.
 fn wait_limit(conn: &Connection) -> Nanos {
     let is_durable_script = conn.pending.script.as_ref().is_some_and(|script| script.class == Class::Durable);
     match conn.library.as_str() {
@@ -498,12 +498,12 @@ fn wait_limit(conn: &Connection) -> Nanos {
     }
 }
 
-/// The wait of a client whose library gives up early.
+/// The timeout for clients whose library has a short timeout of its own.
 const IMPATIENT_WAIT: Nanos = Nanos::from_millis(200);
-/// The wait of a durable script that has found its leader. It may be behind a long script, which runs for up to 5 s
+/// The timeout for a durable script that has found its leader. It may be behind a long script, which runs for up to 5 s
 /// before others get `BUSY`, and whose commit then takes about as long.
 const SCRIPT_WAIT: Nanos = Nanos::from_secs(10);
-/// The wait for a result that the command can do without.
+/// The timeout for an optional result.
 const OPTIONAL_WAIT: Nanos = Nanos::from_secs(1);
 /// How long a write that may have run waits for a new owner before its connection is closed.
 const DOUBT_WAIT: Nanos = Nanos::from_secs(10);

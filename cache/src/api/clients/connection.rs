@@ -1,9 +1,7 @@
 //! The state of one client connection: its buffers, its current command, and what the client has set.
 //!
-//! `dispatch` reads the input, and `progress` describes the state of the command that has no reply yet. Where a command
-//! runs depends on the *class* of its database. The durable class goes through the log. The memory class exists only at
-//! the leader, its *owner*, which other members reach over a *link*. The *embedder* is the program that moves the bytes
-//! between these buffers and the socket.
+//! `dispatch` reads the input, and `progress` describes the state of the command that has no reply yet. The shell moves
+//! the bytes between these buffers and the socket.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -37,7 +35,7 @@ pub(crate) struct Connection {
 
     /// The unprocessed input. It starts at the first command that has no reply yet.
     pub(super) input: BytesMut,
-    /// The size of the allocation, which `BytesMut` does not tell once it has advanced.
+    /// The size of the allocation, which `BytesMut` does not expose once it has advanced.
     pub(super) input_capacity: usize,
     /// Whether the client has closed its side.
     pub(super) input_ended: bool,
@@ -50,7 +48,7 @@ pub(crate) struct Connection {
     pub(super) output: Vec<u8>,
     /// The large strings that `output` leaves out. They count as its memory, because they can outlive their keys.
     pub(super) splices: Splices,
-    /// The size of the buffer that the embedder is writing.
+    /// The size of the buffer that the shell is writing.
     pub(super) unsent_bytes: usize,
     /// This connection's part of [`MemoryUsage::clients`](crate::api::server::MemoryUsage::clients).
     pub(super) counted_bytes: u64,
@@ -173,7 +171,7 @@ impl Connection {
     }
 
     /// Whether reading should pause. This slows a bulk load down to the speed of the owner, the link or the log. A
-    /// client that is blocked or waits for a leader is still read, because its hang-up must be noticed.
+    /// client that is blocked or waits for a leader is still read, because its disconnect must be noticed.
     pub(super) fn has_enough_input(&self) -> bool {
         const READ_AHEAD_BYTES: usize = 1 << 20;
         match self.progress {
@@ -252,7 +250,7 @@ impl Connection {
         }
     }
 
-    /// Makes a batch of `commands` with this connection's database and options.
+    /// Creates a batch of `commands` with this connection's database and options.
     pub(super) fn batch(&self, commands: Vec<u8>) -> Batch {
         let resp3 = self.protocol == Protocol::Resp3;
         Batch {
@@ -262,8 +260,8 @@ impl Connection {
             revision: Batch::REVISION,
             no_touch: self.no_touch,
             tracker: self.tracker,
-            // The receiver turns a batch away if it was routed by outdated classes. `None` skips that check once a part
-            // of the command has run: the second part has no keys, and cannot be routed again.
+            // The receiver rejects a batch if it was routed by stale classes. `None` skips that check once a part of
+            // the command has run: the second part has no keys, and cannot be routed again.
             memory_databases: self.classes.to_field().filter(|_| !self.pending.has_run()),
             ..Batch::default()
         }

@@ -1,10 +1,5 @@
 //! Reads a connection's commands in order and decides where each one runs.
 //!
-//! A *group* is one replicated log with a share of the slots. Databases of the *durable class* go through that log.
-//! Those of the *memory class* exist only at the group's leader, their *owner*, which may answer only while it has a
-//! lease. A batch for an owner is a *job*. A handler that has to wait returns `Stop::Wait`, and the same command is
-//! dispatched again later.
-//!
 //! Consecutive commands with the same destination are handled together, in one of two ways:
 //!
 //! - **In place**, if this member owns their keys in the memory class. They run straight from the input buffer into the
@@ -44,11 +39,11 @@ impl Clients {
         // The parsed arguments borrow the input, while the handlers need the whole connection.
         let mut input = mem::take(&mut conn.input);
         let mut parser = mem::take(&mut conn.parser);
-        // A command that has waited too long for a leader is refused. The commands behind it in the input have waited
-        // as long, so they are refused too instead of each waiting again.
+        // A command that has waited too long for a leader is rejected. The commands behind it in the input have waited
+        // as long, so they are rejected too instead of each waiting again.
         let overdue = conn.pending.overdue && !conn.pending.optional;
         while !input.is_empty() && conn.flow == Flow::Open && conn.progress.is_ready() {
-            // A full output stops only new commands. One that has already waited goes on: it may be withholding the
+            // A full output stops only new commands. One that has already waited continues: it may be withholding the
             // output, as `SUBSCRIBE` does, and the output would then never drain.
             if conn.output_bytes() >= OUTPUT_PAUSE_BYTES && conn.pending.started_at.is_none() {
                 conn.flow = Flow::Resume;
@@ -81,7 +76,8 @@ impl Clients {
         conn.parser = parser;
         conn.trim_input();
 
-        // A client that has hung up still gets a reply that is on its way. It does not wait for a leader or an element.
+        // A client that has disconnected still gets a reply that is in flight. It does not wait for a leader or an
+        // element.
         let awaits_reply =
             !matches!(conn.progress, Progress::Ready | Progress::AwaitsLeader(_)) && !conn.pending.is_blocking();
         if conn.input_ended && conn.flow == Flow::Open && !awaits_reply {
@@ -100,7 +96,7 @@ impl Clients {
             return false;
         }
 
-        // During a busy script a `SELECT` is refused, and the next command would run in the wrong database.
+        // While a script is busy, a `SELECT` is rejected, and the next command would run in the wrong database.
         let is_restricted = self.pause.is_some() || self.knows_busy_script();
         let has_special_mode = conn.multi.is_some()
             || conn.reply_mode != ReplyMode::On
@@ -125,7 +121,7 @@ impl Clients {
         let began_at = self.router.time.now;
         let mut chosen = None;
         let mut prefetched = 0;
-        // A *quick* command is a short string command. It is only counted, not timed by itself. With 0, none is quick.
+        // A quick (short string) command is only counted, not timed individually. 0 disables that.
         let quick_bytes_max = if self.records_each_command() { 0 } else { QUICK_BYTES_MAX };
         while let Some(rest @ [_, ..]) = input.get(consumed..)
             && conn.output_bytes() < OUTPUT_PAUSE_BYTES
@@ -136,11 +132,11 @@ impl Clients {
             && *chosen.get_or_insert(group) == group
             && let Some(owner) = &mut self.router.by_group[group].owner
         {
-            // In a pipeline, ask the processor to load the keys of the next commands while this one runs.
+            // In a pipeline, prefetch the keys of the next commands while this one runs.
             if consumed >= prefetched && request.consumed < rest.len() {
                 prefetched = consumed + owner.values().map_or(0, |values| values.prefetch_requests(conn.db, rest));
             }
-            // Quick commands share one reading of the clock. Their time must be settled before a slow one begins.
+            // Quick commands share one reading of the clock. Their time must be accounted for before a slow one begins.
             let is_quick = command.is_quick() && request.consumed <= quick_bytes_max;
             let start = conn.output.len();
             if !is_quick && self.activity.statistics.has_untimed() {
@@ -175,7 +171,7 @@ impl Clients {
         if self.router.by_group[group].owner.as_ref().is_some_and(|owner| owner.serves(&self.router.time)) {
             return consumed;
         }
-        // The lease ended while the commands ran, so their replies must not leave yet. The replies go to the owner,
+        // The lease expired while the commands ran, so their replies must not be sent yet. The replies go to the owner,
         // like those of a job, and the connection waits as for a pipeline. The commands stay in the input, in case the
         // term ends first.
         *parser = Parser::default();
@@ -225,8 +221,8 @@ impl Clients {
         // The wait of a blocking command does not count as its duration.
         let now = self.router.time.now;
         let began = if conn.pending.is_blocking() { now } else { conn.pending.started_at.unwrap_or(now) };
-        // Only a command that may be slow needs another reading of the clock. A quick one ends here if it was answered
-        // from a near copy, a reply that the owner has lent to this member.
+        // Only a command that may be slow needs another reading of the clock. A quick one ends here if it was served
+        // from the near cache.
         if matches!(conn.pending.stage, Stage::Admitted(command) if !command.is_quick()) {
             self.router.time = clock.read();
         }
@@ -237,7 +233,7 @@ impl Clients {
         request.consumed
     }
 
-    /// Runs one command, or sends it on its way. The command is the first `size` bytes of `input`.
+    /// Runs one command, or forwards it. The command is the first `size` bytes of `input`.
     fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: &[u8], size: usize) -> Result<(), Stop> {
         conn.pending.group = FIRST;
         let command = match self.admit(conn, args) {
@@ -279,7 +275,7 @@ impl Clients {
             result => self.scripting_group(command).unwrap_or(result?),
         };
         conn.pending.group = group;
-        // A frequent read may be answered from a near copy, a reply that the owner has lent to this member.
+        // A hot read may be served from the near cache.
         if class == Class::Memory && self.copies.read(&mut self.router, conn, command, args) {
             self.counters.near_hits += 1;
             return Ok(());
@@ -288,7 +284,7 @@ impl Clients {
         self.send_pipeline(conn, class, PipelineHead { command, args, own_input }, later_input)
     }
 
-    /// Sends the command to its owner or its log, together with the following ones that can go the same way.
+    /// Sends the command to its owner or its log, together with the following ones that have the same destination.
     fn send_pipeline(
         &mut self,
         conn: &mut Connection,
@@ -352,7 +348,7 @@ impl Clients {
     pub(super) fn may_extend_pipeline(&self, conn: &Connection, group: GroupId) -> bool {
         // On the cluster port, each command for another member's slots may need a `MOVED` of its own.
         let needs_no_redirect = conn.client.mode == Mode::Standalone || self.router.by_group[group].owner.is_some();
-        // `CLIENT REPLY` drops replies one by one.
+        // `CLIENT REPLY` drops replies individually.
         let wants_all_replies = conn.reply_mode == ReplyMode::On;
         !conn.pending.travels_alone && wants_all_replies && needs_no_redirect
     }
@@ -362,9 +358,9 @@ impl Clients {
     pub(super) fn may_share(&self, conn: &Connection, pipeline: &Pipeline, writes: bool) -> bool {
         // A long read would delay the others.
         let needs_own_request = pipeline.needs_own_request || conn.pending.travels_alone;
-        // A command that blocks ends its batch, and only a log entry has sections that go on after it.
+        // A command that blocks ends its batch, and only a log entry has sections that continue after it.
         let may_end_read = !writes && conn.pending.is_blocking();
-        // In a log entry, replies of unknown size could use up the room for the replies of the others.
+        // In a log entry, replies of unknown size could use up the space for the replies of the others.
         let may_crowd_out_replies = writes && pipeline.reads_fields;
         // A batch names one tracker, as the author of all its changes.
         let is_tracked = conn.tracker.is_some();
@@ -379,7 +375,8 @@ impl Clients {
             || is_forwarded_write)
     }
 
-    /// Resolves the command and makes the checks whose failure also fails an open `MULTI`: arity, rights and context.
+    /// Resolves the command and makes the checks whose failure also fails an open `MULTI`: arity, permissions and
+    /// context.
     fn admit(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<&'static Command, Stop> {
         if matches!(args, [name, _, ..] if name.eq_ignore_ascii_case(b"exec")) {
             return Err(conn.abort_multi("wrong number of arguments for 'exec' command"));
@@ -396,7 +393,7 @@ impl Clients {
         Ok(command)
     }
 
-    /// Checks the user's rights to the command, and that the state of the connection and the server allows it.
+    /// Checks the user's permissions for the command, and that the state of the connection and the server allows it.
     pub(super) fn require_allowed(
         &mut self,
         conn: &mut Connection,
@@ -424,7 +421,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Answers `MOVED` if another member serves the slot. Without a leader, the command first waits for one.
+    /// Replies with `MOVED` if another member serves the slot. Without a leader, the command first waits for one.
     pub(super) fn redirect(&mut self, conn: &mut Connection, slot: Option<u16>, writes: bool) -> Result<(), Stop> {
         let Some(slot) = slot.filter(|_| !conn.pending.has_run()) else { return Ok(()) };
         conn.pending.group = self.router.layout.map.group_of(slot);
@@ -465,8 +462,8 @@ pub(super) struct Pipeline {
     pub(super) flags: u32,
     /// The number of commands that have an effect.
     pub(super) writes: usize,
-    /// Whether a command reads fields of a hash, and so has a reply of unknown size.
-    /// [`GroupCommit::admits_beside_writes`] decides.
+    /// Whether a command reads hash fields, and so has a reply of unknown size. See
+    /// [`GroupCommit::admits_beside_writes`].
     reads_fields: bool,
     /// Whether a command may be a long read, which must not delay other connections. [`GroupCommit::admits`] decides.
     needs_own_request: bool,
@@ -556,5 +553,5 @@ fn lap(time: &mut Reading, clock: &dyn Clock) -> Nanos {
 
 /// A string command with a longer request or reply is timed by itself.
 const QUICK_BYTES_MAX: usize = 16 << 10;
-/// A guess that spares a new output buffer most of its growth.
+/// An estimate that avoids most reallocations of a new output buffer.
 const OUTPUT_BYTES_PER_INPUT_BYTE: usize = 2;

@@ -1,8 +1,7 @@
 //! The client's side of the durable class: requests to the log, and their results.
 //!
-//! The *durable class* is the databases that are replicated through the log. The others, the *memory class*, exist only
-//! at the leader, their *owner*. Handlers call `ask` for both. The server calls `on_durable_result` with each result. A
-//! command that has to wait for an element continues in `blocked`.
+//! Handlers call `ask` for both classes. The server calls `on_durable_result` with each result. A command that has to
+//! wait for an element continues in `blocked`.
 
 use std::mem;
 
@@ -95,8 +94,8 @@ impl Clients {
         self.tracking.on_durable_changes(keys);
     }
 
-    /// Tells trackers and blocked commands that a snapshot may have changed any durable key. The entries that it replaces
-    /// may have had messages and keyspace notifications.
+    /// Notifies trackers and blocked commands that a snapshot may have changed any durable key. The entries that it
+    /// replaces may have had messages and keyspace notifications.
     pub(crate) fn on_durable_installed(&mut self) {
         self.on_publication_gap();
         self.tracking.on_changes(Changes { all: true, ..Changes::default() });

@@ -1,9 +1,7 @@
-//! Joins the durable requests of different connections into one, because most of a request's cost is fixed.
+//! Group commit: merges the durable requests of different connections, because most of a request's cost is fixed.
 //!
-//! A *durable* request goes to a group's replicated log, as one entry or one linearizable read. A *part* is one
-//! connection's pipeline, transactions, blocking command or `WATCH`, and its *call* is the number under which the
-//! connection waits. `calls` adds parts with `push`, the server calls `send_due` before it takes its effects, and
-//! `split` divides the result.
+//! A merged request is one log entry or one linearizable read. `calls` adds each connection's [`Part`] with `push`, the
+//! server calls `send_due` before it drains its effects, and `split` divides the result.
 //!
 //! ```text
 //! part ─▶ pending batch ── nothing is in flight, it is full, or it has lingered ─▶ one request
@@ -11,13 +9,13 @@
 //! one request ─┬─▶ replies, split by sections or by the parts' counts
 //!              └─▶ a part without a reply is sent again alone
 //! ```
-//! This is group commit. A single client never waits, and many clients wait while the request before theirs is synced.
+//! A single client never waits, and many clients wait while the request before theirs is synced.
 //!
-//! 1. No command can tell that it is shared. Either the parts are pipelines that differ only in their commands, or each
-//!    is a [`Section`] of a log entry, with its own settings and its own result.
+//! 1. Sharing is invisible to commands. Either the parts are pipelines that differ only in their commands, or each is a
+//!    [`Section`] of a log entry, with its own settings and its own result.
 //! 2. Whatever stops a shared request may be one part's fault. Each other part then gets the result of its own request.
-//! 3. Only a leader shares writes. After an election a member sends its unanswered entries again, but not one whose
-//!    client has hung up. The other clients of a shared entry would lose their writes with it. At a follower, that
+//! 3. Only a leader shares writes. After an election a member resends its unacknowledged entries, but not one whose
+//!    client has disconnected. The other clients of a shared entry would lose their writes with it. At a follower, that
 //!    could follow from the crash of another member, the leader.
 
 use std::collections::BTreeMap;
@@ -41,7 +39,7 @@ pub(super) struct GroupCommit {
     sent: BTreeMap<u64, PendingBatch>,
 }
 
-/// What one connection asks for.
+/// One connection's pipeline, transactions, blocking command or `WATCH`.
 #[derive(Debug)]
 pub(super) struct Part {
     pub(super) call: u64,
@@ -50,7 +48,7 @@ pub(super) struct Part {
     pub(super) flags: Option<u32>,
     /// The connection's settings and watches. For `WATCH`, the watches are the keys whose versions it wants.
     pub(super) section: Section,
-    /// Takes the place of `section` if the commands are divided already, as those of pipelined transactions are.
+    /// Replaces `section` if the commands are divided already, as those of pipelined transactions are.
     pub(super) sections: Vec<Section>,
     /// The number of replies to a pipeline, or of versions. It is 0 for a transaction, whose section has its replies.
     pub(super) count: usize,
@@ -88,14 +86,14 @@ struct PendingBatch {
 }
 
 impl GroupCommit {
-    /// Whether a command may share a request. A read that may be long would delay the others. A long write delays
-    /// everybody anyway.
+    /// Whether a command may share a request. A read that may be long would delay the others. A long write delays all
+    /// clients anyway.
     pub(super) fn admits(command: &Command) -> bool {
         command.is_write() || command.is_quick() || command.flags.contains(Flags::FAST)
     }
 
     /// Whether a command may share a log entry. No estimate knows the size of the replies of `HGET` and `HMGET`, so
-    /// they could use up the room for the others' replies.
+    /// they could use up the space for the others' replies.
     pub(super) fn admits_beside_writes(command: &Command) -> bool {
         !matches!(command.name, "hget" | "hmget")
     }
@@ -156,7 +154,7 @@ impl GroupCommit {
         self.sent.contains_key(&request)
     }
 
-    /// Forgets a call, unless it is on its way together with others.
+    /// Cancels a call, unless it is in flight together with others.
     pub(super) fn cancel(&mut self, call: u64) {
         self.sent.remove(&call);
         self.waiting.retain_mut(|pending| {
@@ -165,7 +163,7 @@ impl GroupCommit {
         });
     }
 
-    /// Divides the result of a request among its calls. A call that gets no result from it is sent again alone, if its
+    /// Divides the result of a request among its calls. A call that gets no result from it is resent alone, if its
     /// connection still `is_waiting`.
     pub(super) fn split(
         &mut self,
@@ -200,8 +198,8 @@ impl GroupCommit {
                 DurableResult::Versions(versions) => {
                     versions.get(first..first + part.count).map(|own| DurableResult::Versions(own.to_vec()))
                 }
-                // `LOADING` means that no leader was found in time, which is true for all parts. Any other refusal may
-                // be one part's fault, so each is sent again alone.
+                // `LOADING` means that no leader was found in time, which is true for all parts. Any other rejection
+                // may be one part's fault, so each is resent alone.
                 DurableResult::Rejected(error) => (*error == LOADING).then(|| DurableResult::Rejected(error.clone())),
                 _ => Some(DurableResult::Unknown),
             };
@@ -234,7 +232,7 @@ impl Part {
         Self { call, commands, flags, section: Section::take_from(batch), sections, count, may_block: false }
     }
 
-    /// Makes a part that asks for the versions of these keys.
+    /// Creates a part that reads the versions of these keys.
     pub(super) fn of_keys(call: u64, db: u8, keys: Vec<Bytes>) -> Self {
         let count = keys.len();
         let watches = keys.into_iter().map(|key| Watch { db: db.into(), key, version: 0 }).collect();
@@ -273,7 +271,7 @@ impl Kind {
         let request = match (self.access, parts) {
             (Access::Write, _) => DurableRequest::Write(self.join(parts)),
             (Access::Read, [_]) => DurableRequest::Read(self.join(parts)),
-            // If a shared read turns out to need a log entry, it gets no replies, and each part is sent again alone.
+            // If a shared read turns out to need a log entry, it gets no replies, and each part is resent alone.
             (Access::Read, _) => DurableRequest::TryRead(self.join(parts)),
             (Access::Versions, _) => {
                 let db = parts.first().map_or(0, |first| first.section.db as u8);
@@ -284,7 +282,7 @@ impl Kind {
         Effect::Durable(number, self.group, request)
     }
 
-    /// Makes one batch of the parts.
+    /// Merges the parts into one batch.
     fn join(&self, parts: &[Part]) -> Batch {
         let commands = match parts {
             [part] => part.commands.clone(),
@@ -328,7 +326,7 @@ pub(super) fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Re
     Some(Replies { bytes, splices, ends: own.iter().map(|end| end - start).collect(), ..Replies::default() })
 }
 
-/// The most bytes of commands in a shared request, or in a job for an owner. A larger command travels alone.
+/// The maximum bytes of commands in a shared request, or in a job for an owner. A larger command is sent alone.
 pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The longest wait for the request ahead. It matters if a commit takes longer, as between distant members.
 const LINGER: Nanos = Nanos::from_millis(2);

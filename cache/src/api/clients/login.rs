@@ -1,4 +1,4 @@
-//! The user that a connection acts as, with the answers that every command needs computed once. `access` uses it.
+//! A connection's authenticated user, with the checks that every command needs precomputed.
 
 use std::sync::Arc;
 
@@ -8,22 +8,22 @@ use crate::messages::Client;
 use crate::model::acl::{DEFAULT_USER, Denial, PackedRules, Subject, User, Users};
 use crate::{Command, Flags};
 
-/// A user as one connection has it.
+/// A connection's copy of its user.
 #[derive(Clone, Debug)]
 pub(crate) struct Login {
     pub(super) user: Arc<User>,
-    /// Whether the client has shown a password or a certificate.
+    /// Whether the client authenticated with a password or a certificate.
     pub(super) proven: bool,
     /// Whether all commands are allowed without a check, except those that manage users.
     pub(super) unrestricted: bool,
     may_manage_users: bool,
     /// Set if the client has logged in with a token.
     pub(super) expiry: Option<Expiry>,
-    /// Whether the login has ended with its token. It is not set while a command waits.
+    /// Whether the login has expired with its token. It is not set while a command waits.
     pub(super) has_expired: bool,
 }
 
-/// The end of a login with a token.
+/// The expiry of a token login.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Expiry {
     /// From then on, the login ends at the next pause.
@@ -35,8 +35,9 @@ pub(super) struct Expiry {
 impl Expiry {
     /// Whether the login ends before the next command, which follows a `pause` of the connection.
     ///
-    /// A client that gets `NOAUTH` inside a pipeline repeats all of it, but the protocol does not mark a pipeline's end.
-    /// So the required pause starts long and shrinks, and even a busy connection ends at one of its longest pauses.
+    /// A client that gets `NOAUTH` inside a pipeline retries all of it, but the protocol does not mark a pipeline's
+    /// end. So the required pause starts long and shrinks, and even a busy connection ends at one of its longest
+    /// pauses.
     pub(super) fn is_due(self, now: Nanos, pause: Nanos) -> bool {
         if now < self.ends_at {
             return false;
@@ -47,14 +48,14 @@ impl Expiry {
 }
 
 impl Login {
-    /// The login of a client that has shown its credentials.
+    /// The login of an authenticated client.
     pub(super) fn new(users: &Users, user: &Arc<User>) -> Self {
         let unrestricted = user.is_root || user.rules.get().allows_everything();
         let may_manage_users = user.is_root || !users.login_required;
         Self { user: Arc::clone(user), proven: true, unrestricted, may_manage_users, expiry: None, has_expired: false }
     }
 
-    /// The login of a token's subject, or `None` if that has no rights.
+    /// The login of a token's subject, or `None` if that has no permissions.
     pub(super) fn of_subject(users: &Users, subject: &Arc<Subject>, expiry: Option<Expiry>) -> Option<Self> {
         Some(Self { expiry, ..Self::new(users, &users.of_subject(subject)?) })
     }

@@ -1,7 +1,7 @@
 //! Keeps the values of the memory class and all buffers within `maxmemory`.
 //!
-//! The *memory class* is the databases that exist only at a group's leader. The buffers are those of connections and of
-//! *links*, the streams between members. The server calls `limit_memory` after each piece of work.
+//! The buffers are those of connections and of links between members. The server calls `limit_memory` after each unit
+//! of work.
 //!
 //! ```text
 //! 0                                      3/4        15/16     maxmemory
@@ -12,7 +12,7 @@
 //!
 //! 1. A buffer never makes a write fail. If nothing can be evicted, connections are closed instead.
 //! 2. The connection with the largest buffers is closed first. An idle one has none.
-//! 3. What waits in a link belongs to no connection, so large jobs and replies wait until the link has room.
+//! 3. Data queued in a link belongs to no connection, so large jobs and replies wait until the link has space.
 
 use bytes::BytesMut;
 
@@ -32,8 +32,8 @@ impl Clients {
         MemoryUsage { values, clients: self.client_bytes, links: self.router.link_bytes }
     }
 
-    /// Enforces `maxmemory`, and returns whether it was exceeded. Call it after everything that can take memory, while
-    /// no connection is borrowed.
+    /// Enforces `maxmemory`, and returns whether it was exceeded. Call it after everything that can allocate, while no
+    /// connection is borrowed.
     #[inline]
     pub(crate) fn limit_memory(&mut self) -> bool {
         let is_exceeded =
@@ -44,7 +44,7 @@ impl Clients {
         is_exceeded
     }
 
-    /// Whether the connections can take `bytes` more, without an eviction and without one of them being closed.
+    /// Whether the connections can allocate `bytes` more, without an eviction and without one of them being closed.
     pub(super) fn has_room_for(&self, bytes: u64) -> bool {
         self.router.settings.maxmemory == 0 || self.client_bytes + bytes <= self.room_for_clients(Policy::NO_EVICTION)
     }
@@ -115,7 +115,7 @@ impl Connection {
         input + copy + output + queued + watches + self.subscriptions.bytes
     }
 
-    /// Gives back the part of the input buffer that the commands have left.
+    /// Frees the consumed part of the input buffer.
     pub(super) fn trim_input(&mut self) {
         if self.input.is_empty() {
             self.input = BytesMut::new();
@@ -127,7 +127,7 @@ impl Connection {
         }
     }
 
-    /// Frees everything. The embedder drops its own buffer when it sees [`Flow::Abort`].
+    /// Frees everything. The shell drops its own buffer when it sees [`Flow::Abort`].
     fn release(&mut self) {
         self.input.clear();
         self.trim_input();

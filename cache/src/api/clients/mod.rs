@@ -1,8 +1,4 @@
-//! The Redis protocol: one member's connections, and the commands on their way through it.
-//!
-//! Databases of the *durable class* are replicated through a log. Those of the *memory class* exist only at the log's
-//! leader. A *group* is one log with a share of the slots. A *link* is the reliable stream to another member that
-//! leads. The *embedder* is the program that runs this server on sockets, and has the other stores.
+//! The Redis protocol: one member's connections, and their commands in flight.
 //!
 //! ```text
 //!                    ┌─ connection and server commands: answered here (`commands/`)
@@ -12,10 +8,10 @@
 //!                    └─ other stores, both classes, or several groups ── Effect::Commit ─▶ the embedder
 //! ```
 //!
-//! A connection's state stays at the member that accepted it. The *owner*, the leader that has a group's values of the
-//! memory class, sees only self-contained *jobs*. So a change of owner loses nothing but the values.
+//! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs. So a change of
+//! owner loses nothing but the values.
 //!
-//! A command that cannot be answered at once makes a *call* to an owner, the log or the user table, and waits for it.
+//! A command that cannot complete immediately makes a call to an owner, the log or the user table, and waits for it.
 //! `Server` drives [`Clients`]. Read `progress`, `dispatch` and `calls` first.
 
 mod access;
@@ -66,7 +62,7 @@ use crate::model::waiters::Waiters;
 /// All connections of one member.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    /// The way to the owners. It is a field here, so that a command reaches a local owner with a plain call.
+    /// Routes jobs to the owners. It is a field here, so that a command reaches a local owner with a plain call.
     pub(crate) router: Router,
     pub(crate) counters: Counters,
     pub(crate) rejected_connections: u64,
@@ -91,17 +87,17 @@ pub(crate) struct Clients {
     ended_owners: BTreeMap<GroupId, u64>,
     /// Whether the invalidations of all groups reached this member at the last check.
     had_contact: bool,
-    /// The last check without tracking clients. Until then an owner may have been silent because nobody probed it.
+    /// The last check without tracking clients. Until then an owner may have been silent because it was not probed.
     untracked_at: Nanos,
     /// The last owner's address, for `+switch-master`.
     announced_master: Option<String>,
-    /// Near copies: replies to frequent reads, which the owners have lent to this member.
+    /// The near cache: replies to hot reads, leased from the owners.
     copies: Copies,
     tracking: Tracking,
     scripts: KnownScripts,
 
     users: Users,
-    /// When to look for connections without a login.
+    /// When to check for unauthenticated connections.
     next_sweep: Nanos,
     acl_log: AclLog,
     /// The values of `CONFIG SET`.
@@ -179,12 +175,12 @@ impl Clients {
         });
     }
 
-    /// Moves the connection's output into `buffer` if that is empty, and returns what the embedder must do next.
+    /// Moves the connection's output into `buffer` if that is empty, and returns what the shell must do next.
     pub(crate) fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>, splices: &mut Splices) -> Flow {
         let Some(Some(conn)) = self.connections.get_mut(&id) else { return Flow::Abort };
         let open = if conn.has_enough_input() { Flow::Pause } else { Flow::Open };
-        // Either the embedder is still writing the last buffer, or a reply such as that of `SUBSCRIBE` must wait for
-        // the owners. An aborted connection waits for neither.
+        // Either the shell is still writing the last buffer, or a reply such as that of `SUBSCRIBE` must wait for the
+        // owners. An aborted connection waits for neither.
         let must_keep_output = !buffer.is_empty() || conn.pending.withholds_output;
         if conn.flow != Flow::Abort && must_keep_output {
             return open;
@@ -228,7 +224,7 @@ impl Clients {
         has_work
     }
 
-    /// Takes a message from the group's owner, whether that is local or not.
+    /// Handles a message from the group's owner, whether that is local or not.
     pub(crate) fn on_message(&mut self, group: GroupId, message: ToClients) {
         if let ToClients::Reply(reply) = &message {
             // A reply can show that slots have left the group before this member's replica does.
@@ -271,7 +267,7 @@ impl Clients {
         self.assignments.configure_store(&mut self.router, group);
     }
 
-    /// Tells a new owner, or one behind a new link, what this member's clients need from it.
+    /// Registers this member's subscriptions and trackers with a new owner, or over a new link.
     pub(crate) fn register_with_owner(&mut self, group: GroupId) {
         self.register_subscriptions(group);
         self.register_trackers(group);
@@ -292,7 +288,7 @@ impl Clients {
         self.group_commit.send_due(&mut self.router);
     }
 
-    /// Ends the waits whose time has passed.
+    /// Times out expired waits.
     pub(crate) fn wake(&mut self) {
         self.send_shared();
         self.expire_durable_waiters();
@@ -302,7 +298,7 @@ impl Clients {
         self.scripts.expire_notices(self.router.time.now);
     }
 
-    /// Does the periodic work: expiry of near copies and trackers, figures, and the time limits of calls.
+    /// Does the periodic work: expiry of near-cache entries and trackers, stats, and the time limits of calls.
     pub(crate) fn tick(&mut self) {
         self.copies.tick(self.router.time.now);
         self.stats.sample(self.router.time.now, self.counters.commands, self.memory_usage().total());
@@ -312,8 +308,9 @@ impl Clients {
         self.for_each_call(Self::check_deadline);
     }
 
-    /// Ends subscriptions and client-side caches while this member does not follow a group. [`Self::check_deadline`]
-    /// ends the blocking commands. The caches also end after a short silence of an owner.
+    /// Closes subscriptions and invalidates client-side caches while this member does not follow a group.
+    /// [`Self::check_deadline`] cancels the blocking commands. The caches are also invalidated if an owner is briefly
+    /// unresponsive.
     pub(crate) fn check_following(&mut self) {
         let is_following = self.router.groups().all(|group| self.router.is_following(group));
         let now = self.router.time.now;
@@ -356,7 +353,7 @@ impl Clients {
                 calls.insert(call, *id);
             }
             if let Progress::AwaitsElement(_) = conn.progress {
-                assert!(self.durable_waiters.contains(*id), "{id:?} waits for an element, but is in no line");
+                assert!(self.durable_waiters.contains(*id), "{id:?} waits for an element, but is in no queue");
                 assert!(!conn.pending.is_signalled(), "{id:?} sleeps although it was signalled");
             }
             let Subscriptions { channels, patterns, shard_channels, .. } = &conn.subscriptions;
@@ -375,7 +372,7 @@ impl Clients {
         for id in self.durable_waiters.all() {
             assert!(
                 connection(id).is_some_and(|conn| conn.pending.is_blocking()),
-                "{id:?} blocks a line that it has left"
+                "{id:?} blocks a queue that it has left"
             );
         }
         self.tracking.check_invariants(|id| connection(id)?.tracker);
@@ -416,7 +413,7 @@ const ANONYMOUS_BYTES_MAX: usize = 192 << 10;
 
 /// A subscriber with more unsent output is disconnected. This is Redis' default hard limit.
 const SUBSCRIBER_BYTES_MAX: usize = 32 << 20;
-/// The silence of an owner after which clients drop their caches.
+/// How long an owner may be unresponsive before clients drop their caches.
 const TRACKING_SILENCE_MAX: Nanos = Nanos::from_secs(3);
 /// What Sentinel clients call the master's name.
 const SENTINEL_SERVICE: &str = "triune";

@@ -1,21 +1,20 @@
-//! Near copies: a member answers frequent reads of a memory-class key without asking its owner.
+//! The near cache: a member serves hot reads of a memory-class key without contacting its owner.
 //!
-//! The *memory class* is the databases that exist only at a group's leader, their *owner*. This file is the borrower's
-//! side. `dispatch` calls `Copies::read` before it sends a read to the owner.
+//! This file is the caching member's side. `dispatch` calls `Copies::read` before it sends a read to the owner.
 //!
 //! ```text
 //! member ── hot read ── Borrow ─┐     ┌─▶ answers reads ──────┬─ drops the copy ─┐
 //!                               ▼  NearCopy                Recall             Returned
 //! owner  ───────────────────────┴─────┴──── a write arrives ──┴──── it waits ────┴─▶ the write runs
 //! ```
-//! A copy is the reply to one request. It is a lease in the sense of Gray and Cheriton (1989), so short that nobody
-//! needs to detect a failure: if a member does not answer a recall, the owner waits until the copy has expired.
+//! An entry is the reply to one request. It is a lease in the sense of Gray and Cheriton (1989), short enough to need
+//! no failure detector: if a member does not acknowledge a recall, the owner waits for the entry to expire.
 //!
-//! 1. The borrower counts a copy's life from before it asked, and the owner from after it was asked. A copy therefore
-//!    ends at the borrower first. It also ends before its key expires.
-//! 2. While a changed key may still have a copy, the owner sends no reply and runs no command. Most writes avoid this
+//! 1. The member measures an entry's TTL from before it sent the request, and the owner from after it received it. An
+//!    entry therefore expires on the member first. It also expires before its key does.
+//! 2. While a changed key may still be cached, the owner sends no reply and runs no command. Most writes avoid this
 //!    pause, because they name their keys and wait for the recall beforehand. Evictions, flushes and scripts do not.
-//! 3. An owner lends only under its lease, and the next owner waits for one copy's life before it serves.
+//! 3. An owner grants entries only under its own lease, and the next owner waits one TTL before it serves.
 
 use std::collections::BTreeMap;
 
@@ -28,11 +27,10 @@ use crate::messages::{NearCopyRequest, REQUEST_BYTES_MAX, ToOwner, lendable_key}
 use crate::model::hash::Hasher;
 use crate::{Batch, Command, Protocol, encode_request};
 
-/// The near copies that this member has borrowed.
 #[derive(Debug, Default)]
 pub(crate) struct Copies {
     by_key: BTreeMap<Vec<u8>, Vec<NearCopy>>,
-    /// The size of all copies. Recalled and replaced ones count until the next tick.
+    /// The size of all entries. Recalled and replaced ones count until the next tick.
     bytes: usize,
     /// Finds frequent requests. Each falls into a bucket by its hash. A bucket has the hash of its most frequent
     /// request in this tick, and by how many reads that one is ahead of the others.
@@ -51,7 +49,7 @@ struct NearCopy {
 }
 
 impl Copies {
-    /// Answers a memory-class command from a copy, if there is one. Borrows a copy if the request is frequent.
+    /// Serves a memory-class command from the near cache if possible. Requests an entry if the read is hot.
     pub(super) fn read(
         &mut self,
         router: &mut Router,
@@ -61,8 +59,8 @@ impl Copies {
     ) -> bool {
         let group = conn.pending.group;
         let now = router.time.now;
-        // Only a remote owner is worth a copy. A tracking client has its own copy, and the owner must see its read.
-        // Lending counts as a use of the key, which `CLIENT NO-TOUCH` forbids.
+        // Caching pays only with a remote owner. A tracking client has its own cache, and the owner must see its read.
+        // Granting an entry counts as an access to the key, which `CLIENT NO-TOUCH` forbids.
         let is_useful = router.by_group[group].uplink.is_some() && conn.tracker.is_none() && !conn.no_touch;
         if !is_useful || router.settings.copy_life == Nanos::ZERO {
             return false;
@@ -83,7 +81,7 @@ impl Copies {
 
         if needs_copy && self.becomes_hot(Hasher(router.settings.seed)) {
             let read = conn.batch(self.request.clone());
-            // One renewal is enough, however many reads arrive before its answer.
+            // One renewal is enough, however many reads arrive before its response.
             for copy in self.by_key.get_mut(key).into_iter().flatten() {
                 if copy.read == read {
                     copy.renew_at = Nanos::MAX;
@@ -99,14 +97,14 @@ impl Copies {
         is_answered
     }
 
-    /// Keeps the copy that the owner has sent, if there is room.
+    /// Stores the entry that the owner sent, if it fits.
     pub(super) fn insert(&mut self, request: NearCopyRequest, drift_ppm: u32) {
         let NearCopyRequest { mut read, asked_at_ns, key, reply, life_ns } = request;
         if self.bytes >= COPIES_BYTES_MAX {
             return;
         }
-        // The copy must end here before it ends at the owner. This clock may be slow while the owner's is fast, so the
-        // life is shortened by twice the drift.
+        // The entry must expire here before it does at the owner. This clock may be slow while the owner's is fast, so
+        // the TTL is shortened by twice the drift.
         let life_ns = life_ns / 1_000_000 * 1_000_000_u64.saturating_sub(2 * u64::from(drift_ppm));
         let renew_at = Nanos(asked_at_ns.saturating_add(life_ns / 2));
         let until = Nanos(asked_at_ns.saturating_add(life_ns));
@@ -149,7 +147,7 @@ impl Copies {
     }
 }
 
-/// What a copy costs in addition to its reply: the key and the request.
+/// What an entry costs in addition to its reply: the key and the request.
 const COPY_BYTES: usize = 2 * REQUEST_BYTES_MAX;
 const COPIES_BYTES_MAX: usize = 16 << 20;
 const COPIES_PER_KEY_MAX: usize = 32;

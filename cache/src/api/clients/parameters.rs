@@ -8,13 +8,13 @@ use crate::messages::{Mode, Settings};
 use crate::model::resp::BULK_BYTES_MAX;
 use crate::{Class, DATABASES, EventClasses, parse_int};
 
-/// A parameter: its names, separated by spaces, and the way to its value.
+/// A parameter: its names, separated by spaces, and its accessors.
 pub(super) struct Parameter(&'static str, Access);
 
 enum Access {
     /// `CONFIG SET` can change it. The functions read and write the value.
     Mutable(fn(&Settings) -> String, fn(&mut Settings, &str) -> Result<(), String>),
-    /// Stands for one of two other parameters, by the class of the selected database.
+    /// An alias of one of two other parameters, by the class of the selected database.
     ByClass { memory: &'static Parameter, durable: &'static Parameter },
     /// The value can only be read.
     Fixed(fn(&Settings, &Connection) -> String),

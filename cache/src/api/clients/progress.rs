@@ -1,10 +1,6 @@
 //! The state of a connection's first unanswered command: what it waits for, and what it keeps between attempts.
 //!
-//! A *group* is one replicated log with a share of the slots. A command of the durable *class* waits for that log. One
-//! of the memory class waits for the *owner*, the leader that holds the unreplicated keys, and reaches it over a
-//! *link*. The *embedder* is the program that runs this server, and commits across stores.
-//!
-//! A handler that has to wait starts a *call* and returns [`Stop::Wait`]. `calls` has the transitions.
+//! A handler that has to wait starts a call and returns [`Stop::Wait`]. `calls` has the transitions.
 //!
 //! ```text
 //!           ┌─ a handler starts a call ─▶ any other state ─┐
@@ -28,11 +24,11 @@ pub(crate) enum Progress {
     Ready,
     /// A reachable leader, or an update about slots. Nothing has been sent.
     AwaitsLeader(u64),
-    /// Room in the link to the owner. Nothing has been sent, but the wait is part of normal service.
+    /// Capacity in the link to the owner. Nothing has been sent, but the wait is normal backpressure.
     AwaitsLink(u64),
     /// The reply of the group's owner.
     AtOwner(Sent),
-    /// A group's log, or the embedder for a commit across stores.
+    /// A group's log, or the application for a commit across stores.
     InLog(Sent),
     /// An element at a durable key.
     AwaitsElement(u64),
@@ -42,7 +38,7 @@ pub(crate) enum Progress {
     Paused(u64),
 }
 
-/// A request that the owner or the log has.
+/// A request in flight to the owner or the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Sent {
     pub(super) call: u64,
@@ -59,8 +55,8 @@ pub(crate) struct PendingCommand {
     pub(super) group: GroupId,
     /// The value of `Router::routing_updates` when the last call began. It counts changes of slots and released locks.
     pub(super) routed_at: u64,
-    /// The value of `routed_at` for a call that the group has turned away, because a slot has moved or a key is locked.
-    /// The command waits until the router's count differs from it.
+    /// The value of `routed_at` for a call that the group rejected, because a slot has moved or a key is locked. The
+    /// command waits until the router's count differs from it.
     pub(super) turned_away_at: Option<u64>,
     pub(super) gathered: GatheredReplies,
     /// When the first call began.
@@ -69,9 +65,10 @@ pub(crate) struct PendingCommand {
     pub(super) stages: Stages,
     /// Like `started_at`, but restarted when a blocked command loses its owner.
     pub(super) waiting_since: Option<Nanos>,
-    /// Whether the command has waited for too long, so that its next attempt is refused.
+    /// Whether the command has waited for too long, so that its next attempt is rejected.
     pub(super) overdue: bool,
-    /// Whether this write, or a part of it, may have run. It can then not be refused, because an error means no effect.
+    /// Whether this write, or a part of it, may have run. It can then not be rejected, because an error means no
+    /// effect.
     pub(super) in_doubt: bool,
     /// Set if the command waits when it finds nothing.
     pub(super) blocking: Option<Blocking>,
@@ -86,7 +83,7 @@ pub(crate) struct PendingCommand {
     pub(super) travels_alone: bool,
     /// Whether the next request to the log may be joined with those of other connections.
     pub(super) may_share: bool,
-    /// Whether the reply is written, but must not leave until the owners have confirmed the command's messages. For
+    /// Whether the reply is written, but must not be sent until the owners have confirmed the command's messages. For
     /// example, `SUBSCRIBE` is confirmed to the client only when they know the subscription.
     pub(super) withholds_output: bool,
     /// Published messages that follow the reply, because the command may have caused them.
@@ -157,7 +154,8 @@ pub(crate) struct Blocking {
     pub(super) has_blocked: bool,
     /// The request that the command has chosen for its later attempts, or empty.
     pub(super) rewritten: Vec<u8>,
-    /// Whether something has changed since the last attempt began. If that finds nothing, the next one follows at once.
+    /// Whether something has changed since the last attempt began. If that finds nothing, the next one follows
+    /// immediately.
     pub(super) signalled: bool,
     /// Whether it is awake only because an older waiter has left without a reply. Its attempt will probably find nothing.
     pub(super) is_checking: bool,
@@ -176,7 +174,7 @@ pub(crate) enum AccessDenied {
     Unauthorized,
 }
 
-/// How far a command has come at its client's member.
+/// A command's progress on its client's member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) enum Stage {
     /// The command is not checked yet. An error now counts as a rejection.
@@ -193,10 +191,10 @@ pub(crate) enum Stage {
 pub(crate) struct Attempts {
     pub(super) class: Class,
     pub(super) group: GroupId,
-    /// The number of the first call, which names the command in all attempts.
+    /// The number of the first call, which identifies the command in all attempts.
     pub(super) serial: u64,
     pub(super) began_ms: u64,
-    /// Whether the owner has asked for the sources of the scripts.
+    /// Whether the owner has requested the sources of the scripts.
     pub(super) sends_sources: bool,
     /// Whether an owner has reported one of the scripts as busy.
     pub(super) was_busy: bool,
@@ -256,7 +254,7 @@ impl UnknownWrites {
         self.commands = self.commands.max(commands);
     }
 
-    /// Forgets the calls once all their commands have been answered.
+    /// Drops the calls once all their commands have been answered.
     pub(super) fn on_command_finished(&mut self) {
         self.commands = self.commands.saturating_sub(1);
         if self.commands == 0 {
@@ -266,7 +264,7 @@ impl UnknownWrites {
 }
 
 impl PendingCommand {
-    /// Whether the command, or a part of it, has taken effect and can no longer be refused.
+    /// Whether the command, or a part of it, has taken effect and can no longer be rejected.
     pub(super) fn has_run(&self) -> bool {
         !self.gathered.replies.is_empty() || matches!(self.kind, CommandKind::Users(_)) || self.withholds_output
     }
@@ -321,8 +319,8 @@ impl PendingCommand {
             .map(|(.., reply)| reply)
     }
 
-    /// Restarts the time limits after `CLIENT PAUSE`. Only the timeout of a blocking command goes on during a pause, so
-    /// such a command keeps its `started_at`.
+    /// Restarts the time limits after `CLIENT PAUSE`. Only the timeout of a blocking command continues during a pause,
+    /// so such a command keeps its `started_at`.
     pub(super) fn forget_wait(&mut self) {
         if !self.is_blocking() {
             self.started_at = None;

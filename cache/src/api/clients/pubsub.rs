@@ -1,12 +1,13 @@
 //! The `SUBSCRIBE` family and the delivery of messages to this member's connections.
 //!
-//! Every published message passes through an *owner*, the leader of one of the replicated groups. A member *registers*
-//! its number of subscribers for each channel and pattern with all owners, which send it the matching messages.
+//! Every published message passes through an owner. A member registers its subscriber count for each channel and
+//! pattern with all owners, which send it the matching messages.
 //!
 //! A confirmation is withheld until each owner knows the subscription. A message published on any member after the
 //! confirmation therefore reaches the subscriber.
 //!
-//! As in Redis, an open connection means that no message was missed. Wherever one may be, the connection is closed.
+//! As in Redis, an open connection means that no message was missed. Whenever one may have been, the connection is
+//! closed.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -35,7 +36,7 @@ impl Clients {
         kind: Kind,
         names: &[&[u8]],
     ) -> Result<(), Stop> {
-        // The handler runs again after each owner's answer, and must not confirm twice. `reach_owners` sets
+        // The handler runs again after each owner's response, and must not confirm twice. `reach_owners` sets
         // `withholds_output`, so the flag is false only in the first run.
         if !conn.pending.withholds_output {
             let mut names: Vec<_> = names.iter().map(|name| Bytes::copy_from_slice(name)).collect();
@@ -56,7 +57,7 @@ impl Clients {
                 confirm(conn, command, kind, Some(&name));
             }
         }
-        // Inside a transaction no handler waits.
+        // Handlers cannot wait inside a transaction.
         if conn.multi.is_some() {
             return Ok(());
         }
@@ -79,7 +80,7 @@ impl Clients {
         }
     }
 
-    /// Tells a new owner about all subscriptions on this member.
+    /// Registers all of this member's subscriptions with a new owner.
     pub(super) fn register_subscriptions(&mut self, group: GroupId) {
         for topic in self.subscribers.keys().cloned().collect::<Vec<_>>() {
             self.register(group, topic);
@@ -98,8 +99,7 @@ impl Clients {
         }
     }
 
-    /// Writes a message that answers no request. One message can go to all connections, so each copy is checked against
-    /// the memory limit.
+    /// Writes a push message. One message can go to all connections, so each copy is checked against the memory limit.
     pub(super) fn push_to(&mut self, id: ConnectionId, write: impl FnOnce(&mut Connection)) {
         self.with_connection(id, |clients, conn| {
             if !conn.is_open() {
@@ -117,8 +117,8 @@ impl Clients {
         self.limit_memory();
     }
 
-    /// Publishes keyspace events of the replicated databases. Every member applies the log, so each tells only its own
-    /// subscribers.
+    /// Publishes keyspace events of the replicated databases. Every member applies the log, so each notifies only its
+    /// own subscribers.
     pub(super) fn on_durable_notifications(&mut self, notifications: Vec<keyspace::Notification>) {
         if self.subscribers.is_empty() {
             return;
@@ -128,7 +128,7 @@ impl Clients {
         }
     }
 
-    /// Tells this member's subscribers of `+switch-master` about a new owner.
+    /// Notifies this member's `+switch-master` subscribers of a new owner.
     pub(super) fn announce_master(&mut self) {
         // During an election `sentinel_master` names this member, which is no switch to announce.
         if self.router.reachable_leader(FIRST).is_none() {
@@ -205,7 +205,7 @@ impl Clients {
         }
     }
 
-    /// Tells the group's owner how many of this member's connections subscribe to `topic`.
+    /// Reports to the group's owner how many of this member's connections subscribe to `topic`.
     fn register(&mut self, group: GroupId, topic: Topic) {
         let count = self.subscribers.get(&topic).map_or(0, |ids| ids.len() as u32);
         self.router.send_to_owner(group, ToOwner::Interest(Interest { kind: topic.0.into(), name: topic.1, count }));

@@ -1,8 +1,6 @@
 //! Where a command runs: at this member, or in which class and group.
 //!
-//! Each database has a *class*. The durable class goes through a replicated log. The memory class exists only at the
-//! log's leader, its *owner*. A *group* is one log with a share of the slots, and `FIRST` is group 0. `dispatch` and
-//! `EXEC` call `Route::of` for the class, and then `locate` or `group_of_keys` for the group.
+//! `dispatch` and `EXEC` call `Route::of` for the class, and then `locate` or `group_of_keys` for the group.
 
 use triune_transport::GroupId;
 
@@ -28,7 +26,7 @@ impl Route {
         let class = conn.classes.of(db);
         let mode = conn.client.mode;
         match command.name {
-            // The cluster port shows only one database, so it must not delete keys of the other class.
+            // The cluster port exposes only one database, so it must not delete keys of the other class.
             "flushall"
                 if mode == Mode::Standalone && conn.classes.has(Class::Memory) && conn.classes.has(Class::Durable) =>
             {
@@ -81,7 +79,7 @@ pub(super) fn slot_of(command: &Command, args: &[&[u8]]) -> Result<Option<u16>, 
     common(command.keys(args).map(slot))
 }
 
-/// Fails if the command reaches a second database, which the cluster port does not show.
+/// Fails if the command reaches a second database, which the cluster port does not expose.
 pub(super) fn require_one_database(command: &Command, args: &[&[u8]]) -> Result<(), &'static str> {
     match (command.name, args) {
         ("move", _) => Err("ERR MOVE is not allowed in cluster mode"),

@@ -1,13 +1,12 @@
-//! The part of scripts at the client's member: it sends them to the owner as jobs, and repeats a job until its outcome
-//! is known. The owner runs them, in both classes.
+//! The client side of scripting: sends scripts to the owner as jobs, and retries a job until its outcome is known. The
+//! owner runs the scripts of both classes.
 //!
-//! The *owner* is the leader of the group that has the keys, and a *job* is a batch of one connection's commands. In
-//! the memory *class*, scripts change the owner's unreplicated keys. In the durable class their writes are logged,
-//! together with a *receipt* that holds the reply. A job is *in doubt* if an attempt may have committed. The next
-//! attempt then finds the receipt, and does not run twice.
+//! In the memory class, scripts change the owner's unreplicated keys. In the durable class their writes are logged,
+//! together with a receipt that holds the reply. A retry of a job that has committed finds the receipt, and does not
+//! run twice.
 //!
-//! A member remembers the Lua source code that passes through it, and gives it to an owner that lacks it. Clients such
-//! as ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
+//! A member caches the Lua source code that passes through it, and sends it to an owner that is missing it. Clients
+//! such as ioredis assume that a script exists for as long as their connection, whatever happens to the owner.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow::Continue;
@@ -36,19 +35,19 @@ use crate::{Batch, Class, Command, Flags, Parser, encode_request};
 #[derive(Debug, Default)]
 pub(crate) struct KnownScripts {
     pub(super) sources: Sources,
-    /// The groups with a busy script, each with its error and the time of the last notice.
+    /// The groups with a busy script, each with its error and the time of the last notification.
     busy: BTreeMap<GroupId, (String, Nanos)>,
 }
 
 impl Clients {
-    /// Answers a command that a script has called, and that is not about keys.
+    /// Runs a non-data command that a script called.
     pub(crate) fn answer(&mut self, ServerCommand { group, mode, protocol, args }: ServerCommand) -> Vec<u8> {
         let args: Vec<_> = args.iter().map(Vec::as_slice).collect();
         let command = Command::resolve(&args).expect("the round has resolved it");
         let mut conn =
             Connection::new(ConnectionId(0), Client { mode, ..Client::default() }, None, 0, self.router.time.now);
-        // The command runs on a temporary connection. Its `multi` is set, because inside a transaction no handler
-        // waits.
+        // The command runs on a temporary connection. Its `multi` is set, because Handlers cannot wait inside a
+        // transaction.
         conn.adopt_classes(self.router.layout.classes());
         conn.protocol = protocol;
         conn.multi = Some(Multi::default());
@@ -71,7 +70,7 @@ impl Clients {
             // The receipt of an earlier attempt does not move with its slots, so the new group cannot tell whether it
             // ran.
             let has_lost_receipt = is_in_doubt && (script.group, script.class) != (group, class);
-            // A script that was reported as busy is not sent again, because it would block the next owner too.
+            // A script that was reported as busy is not resent, because it would block the next owner too.
             if script.was_busy || has_lost_receipt {
                 self.close_in_doubt(conn);
                 return Err(Stop::Wait);
@@ -158,7 +157,7 @@ impl Clients {
         if requests.is_empty() {
             return None;
         }
-        // The owner cannot ask for a source that it lacks, so they all go along.
+        // The owner cannot request a missing source here, so all are included.
         let batch = Batch { commands: requests.into(), ..Batch::default() };
         let mut named = BTreeMap::new();
         self.scripts.exchange_sources(&batch, self.router.settings.capacities.script_bytes, |sha, source| {
@@ -176,7 +175,7 @@ impl Clients {
         let commands = conn.pending.pipeline_len();
         let Some(attempts) = &mut conn.pending.script else { return false };
         // A receipt has the replies of the earlier attempt. This attempt can have fewer commands, as when the user has
-        // lost a right meanwhile. The surplus commands have then run, and cannot be answered.
+        // lost a permission meanwhile. The surplus commands have then run, and cannot be answered.
         let is_too_long = commands > 0 && reply.ends.len() > commands;
         // An error would tell the client that nothing has run.
         let is_rejected_too_late = is_in_doubt && reply.status() == Status::Rejected;
@@ -184,7 +183,7 @@ impl Clients {
             Status::NeedsSources => attempts.sends_sources = true,
             Status::Paused => attempts.may_write = true,
             Status::InDoubt => {
-                // The script has come to its commit, so it is not endless, and may be sent again for its receipt.
+                // The script has reached its commit, so it is not endless, and may be resent for its receipt.
                 attempts.was_busy = false;
                 conn.pending.in_doubt = true;
                 conn.pending.overdue = false;
@@ -229,7 +228,7 @@ impl Clients {
         }
     }
 
-    /// Takes an owner's notice of a busy script, or of a change of the known scripts.
+    /// Handles an owner's notification of a busy script, or of a change to the script cache.
     pub(super) fn on_script_notice(&mut self, group: GroupId, notice: ScriptNotice) {
         self.scripts.busy.remove(&group);
         if let Some(error) = notice.busy {
@@ -279,13 +278,13 @@ impl Clients {
 }
 
 impl KnownScripts {
-    /// Forgets busy scripts that have not been reported for a while. An owner repeats its notice at every tick, so an
-    /// old one comes from an owner that is gone.
+    /// Drops busy scripts that have not been reported for a while. An owner repeats its notification at every tick, so
+    /// an old one comes from an owner that is gone.
     pub(super) fn expire_notices(&mut self, now: Nanos) {
         self.busy.retain(|_, (_, heard_at)| now.since(*heard_at) < SUSPECT_AFTER);
     }
 
-    /// Remembers the sources in the batch, and passes those that it names by SHA-1 to `on_named`.
+    /// Caches the sources in the batch, and passes those that it names by SHA-1 to `on_named`.
     fn exchange_sources(&mut self, batch: &Batch, bytes_max: usize, mut on_named: impl FnMut(String, Bytes)) {
         for_each_command::<()>(batch, |command, args| {
             if let ("eval" | "eval_ro", [_, source, ..]) = (command.name, args)

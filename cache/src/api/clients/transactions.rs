@@ -1,9 +1,9 @@
 //! Sends the pipelined transactions of one connection in one log entry or one read.
 //!
 //! `commands/multi.rs` runs one transaction at a time, and waits for the log at each `EXEC`. If the input has a whole
-//! transaction and more behind it, `MULTI` comes here first. Each *unit*, a transaction or a single command between
-//! two, becomes a [`Section`] of one batch. The replies to `MULTI` and to the queued commands are written afterwards.
-//! Units that only read need no log entry, and run as one transaction instead, unless that would be a long read.
+//! transaction and more behind it, `MULTI` comes here first. Each unit, a transaction or a single command between two,
+//! becomes a [`Section`] of one batch. The replies to `MULTI` and to the queued commands are written afterwards. Units
+//! that only read need no log entry, and run as one transaction instead, unless that would be a long read.
 //!
 //! ```text
 //! input     │ MULTI  INCR a  INCR b  EXEC    │ GET a │ MULTI  DEL a  EXEC │ MULTI  PUBLISH …
@@ -14,7 +14,7 @@
 //!    key at which a command is blocked, because that command must be served before the next unit.
 //! 2. A unit stays in the input until it has its result. One without a result has not run, and neither has a later one.
 //! 3. No error is reported here for a unit that has not run. After an error for its `MULTI`, its commands would run
-//!    outside a transaction. The first unit takes the usual way instead, and gets its own result there.
+//!    outside a transaction. The first unit takes the regular path instead, and gets its own result there.
 
 use std::mem;
 
@@ -49,7 +49,7 @@ struct UnitReader<'a> {
 
 impl Clients {
     /// Sends the transaction at the start of `input` together with the units behind it, and returns [`Stop::Wait`].
-    /// Returns `Ok` if the transaction must take the usual way.
+    /// Returns `Ok` if the transaction must take the regular path.
     pub(super) fn send_transactions(&mut self, conn: &mut Connection, input: &[u8]) -> Result<(), Stop> {
         if !self.may_join_transactions(conn) || !has_more_than_a_transaction(input) {
             return Ok(());
@@ -94,7 +94,7 @@ impl Clients {
         let sent = if writes {
             self.ask(conn, Class::Durable, Batch { sections, ..batch }, writes)
         } else {
-            // A long read gets no replies. Together, the units could exceed a limit that each of them keeps.
+            // A long read gets no replies. Together, the units could exceed a limit that each of them respects.
             self.ask_log(conn, DurableRequest::TryRead(Batch { multi: true, ..batch }))
         };
         assert!(matches!(sent, Err(Stop::Wait)), "a command with a leader is refused only when it is overdue");
@@ -107,7 +107,7 @@ impl Clients {
             DurableResult::Replies(replies) if replies.sections.is_empty() => split_read(&replies, units),
             DurableResult::Replies(replies) => replies.sections,
             DurableResult::Rejected(error) => {
-                // No leader was found in time, so the commands in the input are refused without another wait.
+                // No leader was found in time, so the commands in the input are rejected without another wait.
                 conn.pending.overdue = error == LOADING;
                 Vec::new()
             }
@@ -138,7 +138,7 @@ impl Clients {
         self.finish_command(conn);
     }
 
-    /// Whether nothing can refuse, delay or change a command of this connection that [`UnitReader`] accepts.
+    /// Whether nothing can reject, delay or change a command of this connection that [`UnitReader`] accepts.
     fn may_join_transactions(&self, conn: &Connection) -> bool {
         let is_restricted = self.pause.is_some() || self.knows_busy_script() || self.users.is_outdated;
         let has_special_mode = conn.multi.is_some()
@@ -246,7 +246,7 @@ fn has_more_than_a_transaction(mut input: &[u8]) -> bool {
         input = input.split_at(args.consumed).1;
         match args.first() {
             Some(name) if name.eq_ignore_ascii_case(b"exec") => return !input.is_empty(),
-            // Otherwise each of many discarded transactions would look through all the later ones.
+            // Otherwise each of many discarded transactions would scan all the later ones.
             Some(name) if name.eq_ignore_ascii_case(b"discard") || name.eq_ignore_ascii_case(b"reset") => break,
             _ => {}
         }

@@ -1,8 +1,4 @@
-//! The events that a [`Server`](crate::api::server::Server) takes from its embedder, the program that runs it on sockets
-//! and connects it to a member.
-//!
-//! A *group* is one replicated log. *Durable* keys go through it. *Memory-class* keys exist only at the group's leader,
-//! their *owner*. The embedder passes each input to `Server::step`.
+//! The inputs of a [`Server`](crate::api::server::Server). The shell passes each to `Server::step`.
 
 use bytes::Bytes;
 use triune_member::Stages;
@@ -30,11 +26,11 @@ pub enum Input {
     /// its order with `Begin` and `Conclude`.
     Ownership(GroupId, Box<Ownership>),
     /// The leadership of this term is about to be transferred. Copy the values to one of these members, preferably the
-    /// first, and answer with [`Effect::HandedOver`](crate::api::server::Effect::HandedOver) unless the term ends.
+    /// first, and respond with [`Effect::HandedOver`](crate::api::server::Effect::HandedOver) unless the term ends.
     HandOver(GroupId, u64, Vec<NodeId>),
-    /// This member shuts down, so it accepts no further handover.
+    /// This member is shutting down, so it accepts no further handover.
     Stopping,
-    /// This member begins or ceases to be near its memory budget. Its memory-class values do not grow meanwhile.
+    /// Memory pressure on this member started or ended. Its memory-class values do not grow meanwhile.
     ShortOfMemory(bool),
     /// The complete member list has changed.
     Members(Vec<Member>),
@@ -42,10 +38,11 @@ pub enum Input {
     Frame(NodeId, Bytes),
     /// The connection from this member broke. The hint is optional, but it is faster than a timeout.
     PeerDown(NodeId),
-    /// Lock the transaction's memory-class keys, run its scripts, and answer with
+    /// Lock the transaction's memory-class keys, run its scripts, and respond with
     /// [`Effect::Prepared`](crate::api::server::Effect::Prepared).
     Prepare(TxnId, Txn),
-    /// The member has taken the [`Effect::Prepared`](crate::api::server::Effect::Prepared) of a transaction with scripts.
+    /// The member has accepted the [`Effect::Prepared`](crate::api::server::Effect::Prepared) of a transaction with
+    /// scripts.
     Proposed(TxnId),
     /// This member has applied a transaction that publishes these messages.
     Published(Vec<Publication>),
@@ -57,9 +54,9 @@ pub enum Input {
     /// The result of the [`Effect::Durable`](crate::api::server::Effect::Durable) or
     /// [`Effect::Commit`](crate::api::server::Effect::Commit) with this number.
     Durable(u64, DurableResult),
-    /// Like `Durable`, from an embedder that has measured the stages of the request.
+    /// Like `Durable`, from a shell that has measured the stages of the request.
     TimedDurable(u64, DurableResult, Stages),
-    /// Blocked commands may continue at these durable keys. `None` stands for too many to list.
+    /// Blocked commands may continue at these durable keys. `None` means too many to list.
     DurableReady(Option<Vec<ReadyKey>>),
     /// A transaction has released durable keys in this group, for which requests may wait.
     DurableReleased(GroupId),
@@ -67,7 +64,7 @@ pub enum Input {
     DurableInstalled,
     /// This member has applied changes of durable keys. They should precede the result of the request that made them.
     DurableChanges(ChangedKeys),
-    /// A change or a value of the *source*, the store that the keys of `--cache-bind` read through to.
+    /// A change or a value of the source, the store that the keys of `--cache-bind` read through to.
     Source(SourceEvent),
     /// A write to the source waits for an [`Effect::Synced`](crate::api::server::Effect::Synced) of this revision or a later
     /// one.

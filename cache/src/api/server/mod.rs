@@ -6,17 +6,17 @@
 //!         └─ Transfers ──┘
 //! ```
 //!
-//! | object | folder | state |
+//! | object | directory | state |
 //! |---|---|---|
 //! | `Clients` | `api/clients/` | connections, logins, subscriptions, and the commands that wait |
 //! | `Router` | `leader/router/` | leaders, slots and links |
 //! | `Owner` | `leader/owner/` | one group's values, key locks and rounds of scripts, for one term |
 //! | `Transfers` | `leader/transfer/` | values on their way from one owner to another |
 //!
-//! A *group* is one replicated log. Databases of the *durable class* go through it. Those of the *memory class* exist
-//! only at the group's leader, their *owner*. Other members send the owner *jobs*, which are batches of commands, over
-//! a *link*. A *round* is a set of Lua scripts that an owner runs on another thread. The *embedder* is the program that
-//! runs the server on sockets, and carries out its effects.
+//! A group is one replicated log. Databases of the durable class go through it. Those of the memory class exist only at
+//! the group's leader, their owner. Other members send the owner jobs, which are batches of commands, over a link. A
+//! round is a set of Lua scripts that an owner runs on another thread. The shell is the program that runs the server on
+//! sockets, and carries out its effects.
 //!
 //! Calls follow the lines from left to right, never back. [`Server`] passes each event to the object that it concerns,
 //! and carries the owners' messages back to the clients.
@@ -45,7 +45,7 @@ use crate::{EventClasses, Splices, Stats};
 
 /// All Redis connections of one member and, while the member leads, the values of the memory class.
 ///
-/// The embedder passes on bytes with [`receive`](Self::receive) and [`take_output`](Self::take_output), and all other
+/// The shell passes on bytes with [`receive`](Self::receive) and [`take_output`](Self::take_output), and all other
 /// events with [`step`](Self::step). Whenever [`has_effects`](Self::has_effects) is true, it calls
 /// [`take_effects`](Self::take_effects) and reads [`next_deadline`](Self::next_deadline) again.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ impl Server {
         self.clients.take_output(id, buffer, splices)
     }
 
-    /// Reports that the embedder has written and freed the buffer from [`take_output`](Self::take_output).
+    /// Reports that the shell has written and freed the buffer from [`take_output`](Self::take_output).
     pub fn output_sent(&mut self, id: ConnectionId) {
         self.clients.output_sent(id);
     }
@@ -223,12 +223,12 @@ impl Server {
         self.clients.callers_of(call)
     }
 
-    /// Answers a command for [`ScriptHost::ask`]. The round has checked the user's rights.
+    /// Answers a command for [`ScriptHost::ask`]. The round has checked the user's permissions.
     pub fn answer(&mut self, command: ServerCommand) -> Vec<u8> {
         self.clients.answer(command)
     }
 
-    /// Whether a client needs [`Input::DurableChanges`]. While this is false, the embedder may drop them.
+    /// Whether a client needs [`Input::DurableChanges`]. While this is false, the shell may drop them.
     pub fn wants_durable_changes(&self) -> bool {
         self.clients.has_trackers() || self.clients.router.settings.keyspace_events != EventClasses::default()
     }
@@ -243,12 +243,12 @@ impl Server {
         self.clients.router.settings.durable_policy
     }
 
-    /// Returns the figures of the memory class in the groups that this member leads, if any.
+    /// Returns the stats of the memory class in the groups that this member leads, if any.
     pub fn stats(&self) -> Option<Stats> {
         self.clients.router.owners().map(Owner::stats).reduce(Stats::plus)
     }
 
-    /// Returns the current figures.
+    /// Returns the current stats.
     #[inline]
     pub fn memory_usage(&self) -> MemoryUsage {
         self.clients.memory_usage()
@@ -262,14 +262,14 @@ impl Server {
     /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
     ///
     /// Defragmentation depends on memory addresses, which are not deterministic, so it changes no other state. The
-    /// embedder calls it between steps. [`step`](Self::step) does a slice only between two rounds of scripts, when the
-    /// embedder has no chance to.
+    /// shell calls it between steps. [`step`](Self::step) does a slice only between two rounds of scripts, when the
+    /// shell has no chance to.
     pub(crate) fn defragment(&mut self) -> bool {
         self.clients.router.defragment()
     }
 
-    /// Starts no further scripts, and kills those that are slow and have not written. Returns whether
-    /// [`Self::save`] would find all values. If not, go on with the events and call it again.
+    /// Starts no further scripts, and kills those that are slow and have not written. Returns whether [`Self::save`]
+    /// would find all values. If not, continue with the events and call it again.
     pub fn prepare_save(&mut self) -> bool {
         self.clients.router.for_each_owner(Owner::end_scripts);
         !self.clients.router.owners().any(Owner::has_lent_values)
@@ -380,7 +380,7 @@ impl Server {
         self.clients.has_login(id)
     }
 
-    /// Takes the number of clients that the embedder has turned away since the start, for `INFO`.
+    /// Takes the number of clients that the shell has rejected since the start, for `INFO`.
     pub(crate) fn set_rejected_connections(&mut self, total: u64) {
         self.clients.rejected_connections = total;
     }

@@ -1,12 +1,12 @@
 //! The part of [`Server`] that follows each group's leader and slots, and passes frames and results to the object that
 //! waits for them.
 //!
-//! A *group* is one replicated log. Its *owner* is its leader, which holds the group's unreplicated values, and runs
-//! *jobs*, the batches of commands from all members. A *layout* is a version of the map from slots to groups.
-//! `Server::handle` calls this file for each event.
+//! A group is one replicated log. Its owner is its leader, which holds the group's unreplicated values, and runs jobs,
+//! the batches of commands from all members. A layout is a version of the map from slots to groups. `Server::handle`
+//! calls this file for each event.
 //!
-//! In each term, this member either is the group's owner or has an *uplink* to the owner. An owner has a *downlink* to
-//! each other member. A new term ends the owner and all links of the old one.
+//! In each term, this member either is the group's owner or has an uplink to the owner. An owner has a downlink to each
+//! other member. A new term ends the owner and all links of the old one.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -83,14 +83,13 @@ impl Server {
         self.clients.retry_unsent_calls();
         if has_new_layout {
             self.clients.router.share_memory();
-            // A blocked command must follow its slot to the new group. `None` makes all blocked durable commands try
-            // again.
+            // A blocked command must follow its slot to the new group. `None` makes all blocked durable commands retry.
             self.clients.on_durable_ready(None);
         }
     }
 
-    /// Retries the durable requests that a transaction's lock has turned away. They wait for `routing_updates` to
-    /// change, like those that have met a moving slot. The owner retries its scripts.
+    /// Retries the durable requests that a transaction's lock has rejected. They wait for `routing_updates` to change,
+    /// like those that have met a moving slot. The owner retries its scripts.
     pub(super) fn on_released(&mut self, group: GroupId) {
         self.clients.router.routing_updates += 1;
         self.clients.router.with_owner(group, Owner::wake);
@@ -160,8 +159,8 @@ impl Server {
         }
     }
 
-    /// Gives a finished *round*, a set of scripts that ran on another thread, back to its owner. Sends the round's
-    /// writes to the log if they are durable.
+    /// Gives a finished round, a set of scripts that ran on another thread, back to its owner. Sends the round's writes
+    /// to the log if they are durable.
     pub(super) fn on_round(&mut self, round: Round) {
         let router = &mut self.clients.router;
         let group = round.group;
@@ -262,7 +261,7 @@ impl Server {
         else {
             return;
         };
-        // The owner still has its values, so the term goes on with a new link.
+        // The owner still has its values, so the term continues with a new link.
         if frame.closed {
             debug!(
                 node = router.settings.node.0,

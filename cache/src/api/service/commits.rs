@@ -1,7 +1,7 @@
 //! Hands a transaction across stores or groups to the program that has those stores.
 //!
-//! A *group* is one replicated log, and the other stores are the key-value store and the queue. The cache cannot depend
-//! on them, so the program supplies a `Commits`. The event loop runs `call` for each such transaction. A *guard* is a
+//! A group is one replicated log, and the other stores are the key-value store and the queue. The cache cannot depend
+//! on them, so the program supplies a `Commits`. The event loop runs `call` for each such transaction. A guard is a
 //! command that states a condition for the whole transaction.
 
 use std::fmt;
@@ -23,7 +23,7 @@ pub trait Commits: fmt::Debug + Send + Sync {
     /// failed, and that nothing has changed.
     ///
     /// # Cancel safety
-    /// The future is dropped if the client hangs up. The transaction must still take effect whole or not at all.
+    /// The future is dropped if the client disconnects. The transaction must still take effect whole or not at all.
     async fn exec(&self, exec: Exec) -> Result<Option<Vec<Bytes>>, ExecError>;
 }
 
@@ -58,7 +58,7 @@ pub enum ExecError {
     Unknown,
 }
 
-/// Carries out [`Effect::Commit`](crate::api::server::Effect::Commit), or refuses it if the program has no [`Commits`].
+/// Carries out [`Effect::Commit`](crate::api::server::Effect::Commit), or rejects it if the program has no [`Commits`].
 pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitRequest) -> DurableResult {
     let Some(commits) = commits else { return DurableResult::Rejected(ONLY_CACHE.into()) };
     let CommitRequest { by, resp3, watches, tracker, commands, scripts } = request;

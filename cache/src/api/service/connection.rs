@@ -1,10 +1,10 @@
 //! Moves bytes between one client's stream and the server. The stream need not be TCP.
 //!
 //! A task reads once and then yields before it writes. No client can monopolize the thread, and as in Redis, all ready
-//! clients are read before any is answered. Reading goes on while a command waits, so that a hang-up is noticed.
+//! clients are read before any is answered. Reading continues while a command waits, so that a disconnect is noticed.
 //!
-//! The event loop spawns `serve` for each client, on the one thread that has the server. A *stall* is a second or more
-//! in which that thread did not run, as in a paused process. A client's *presence* tells whether it has hung up,
+//! The event loop spawns `serve` for each client, on the one thread that has the server. A stall is a second or more in
+//! which that thread did not run, as in a paused process. A client's presence tells whether it has disconnected,
 //! without reading its input.
 
 use std::cell::{Cell, RefCell, RefMut};
@@ -36,7 +36,7 @@ pub(super) struct Redis {
     pub(super) has_effects: Notify,
     clock: Arc<Shared>,
     users: RefCell<UserFeed>,
-    /// The task of each connection, and the means to ask whether its client has hung up.
+    /// The task of each connection, and the means to ask whether its client has disconnected.
     wakers: RefCell<HashMap<ConnectionId, (Waker, DisconnectSignal)>>,
     /// When the thread last ran. The server's tick wakes it several times a second.
     ran_at: Cell<Option<Nanos>>,
@@ -82,8 +82,8 @@ impl Redis {
         )
     }
 
-    /// Drops the clients that hung up while the thread did not run, and with them their commands. Returns whether a
-    /// stall has just ended: a hang-up behind unread input, or in the listener's queue, shows only a moment later.
+    /// Drops the clients that disconnected while the thread did not run, and with them their commands. Returns whether
+    /// a stall has just ended: a disconnect behind unread input, or in the listener's queue, shows only a moment later.
     ///
     /// A command that is followed by the end of the input normally runs, as `nc` expects. But after a stall it is more
     /// likely from a client that has timed out, and has since written newer values through another member, if there is
@@ -189,7 +189,7 @@ struct Connection<'a, S> {
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     /// Writes what there is and reads at most once. Ready when the connection has ended.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The client has hung up during a stall, so its unread commands must not run.
+        // The client has disconnected during a stall, so its unread commands must not run.
         if self.redis.notice_stall() && DisconnectSignal::current().has_hung_up() {
             return Poll::Ready(Ok(()));
         }
@@ -207,8 +207,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         }
 
         let has_read = !self.input_ended && flow != Flow::Pause && self.poll_read(cx)?.is_ready();
-        // At its limit, the listener may close a connection without a login to make room for a new one. Once the client
-        // has sent something and has a login, `log_in` exempts its connection from that.
+        // At its limit, the listener may close a connection without a login to make space for a new one. Once the
+        // client has sent something and has a login, `log_in` exempts its connection from that.
         if !self.place.has_logged_in() && self.input_began && self.redis.server.borrow().has_login(self.id) {
             self.place.log_in();
         }
@@ -284,7 +284,7 @@ impl<S> Drop for Connection<'_, S> {
 const READ_BYTES: usize = 64 << 10;
 /// A pause of the thread that counts as a stall: the shortest default election timeout. Few clients give up sooner.
 const STALL_MIN: Nanos = Nanos::from_secs(1);
-/// How long after a stall each connection is checked for a hang-up before it is served.
+/// How long after a stall each connection is checked for a disconnect before it is served.
 const BACKLOG_TIME: Nanos = Nanos::from_millis(500);
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
 //! Carries out [`Effect::Durable`](crate::api::server::Effect::Durable): sends a request of the durable class to the member.
 //!
-//! The *durable class* is the databases that are replicated through the log. The *member* runs that log, and the
+//! The durable class is the databases that are replicated through the log. The member runs that log, and the
 //! `MemberClient` is the way to call it. The event loop and the threads of scripts use this file.
 
 use std::ops::ControlFlow::{Break, Continue};

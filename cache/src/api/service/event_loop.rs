@@ -3,8 +3,9 @@
 //! Each turn waits for something to happen, handles all messages that have arrived, and then takes the effects. An
 //! effect that has to wait becomes a task, whose result is a later input. The connections have tasks of their own.
 //!
-//! The server is a state machine without I/O. The *member* runs the replicated logs on other threads, and the `MemberClient`
-//! is the way to call it. A *call* is a numbered request of the server, whose result comes back under the same number.
+//! The server is a state machine without I/O. The member runs the replicated logs on other threads, and the
+//! `MemberClient` is the way to call it. A call is a numbered request of the server, whose result comes back under the
+//! same number.
 
 use std::collections::HashMap;
 use std::io;
@@ -128,7 +129,7 @@ impl EventLoop {
                 }
             }
 
-            // If the process was paused, the clients that hung up meanwhile are dropped before anything else runs.
+            // If the process was paused, the clients that disconnected meanwhile are dropped before anything else runs.
             self.redis.notice_stall();
             for message in messages.drain(..) {
                 if self.handle(message).is_break() {
@@ -171,7 +172,7 @@ impl EventLoop {
         }
     }
 
-    /// Handles a message from another thread. Breaks if the service must end at once.
+    /// Handles a message from another thread. Breaks if the service must end immediately.
     fn handle(&mut self, message: Message) -> ControlFlow<()> {
         match message {
             Message::Input(input) => self.step(input),
@@ -226,7 +227,8 @@ impl EventLoop {
                 }
             }
             Effect::Durable(call, group, request) => {
-                // `disconnect_signal_of` lets the member see whether the client has hung up. It then stops repeating the write.
+                // `disconnect_signal_of` lets the member see whether the client has disconnected. It then stops
+                // repeating the write.
                 let result = durable::call(Arc::clone(&self.member_client), group, request);
                 let result = self.redis.disconnect_signal_of(call).scope(result);
                 let task = self.tasks.spawn_local(async move { Ok(Some(recording::timed(call, pin!(result)).await)) });

@@ -1,10 +1,10 @@
 //! How other threads reach the Redis service. Only the asynchronous methods wait for the service's thread.
 //!
-//! One thread runs the Redis server. The *member*, which runs the replicated logs, reports to it through `Observer`,
-//! and the peer transport through `Service`. Both become messages in one queue. Only the leases bypass it.
+//! One thread runs the Redis server. The member, which runs the replicated logs, reports to it through `Observer`, and
+//! the peer transport through `Service`. Both become messages in one queue. Only the leases bypass it.
 //!
-//! The *memory class* is the databases that are not replicated. A group's leader holds them as their *owner*, and may
-//! serve them only while it has a *lease*, the guarantee that no later leader exists.
+//! The memory class is the databases that are not replicated. A group's leader holds them as their owner, and may serve
+//! them only while it has a lease, the guarantee that no later leader exists.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -92,7 +92,7 @@ pub(crate) struct ServiceStats {
     pub(crate) counters: Counters,
     pub(crate) clients: usize,
     pub(crate) used: Capacities,
-    /// The figures of the memory class. `None` unless this member is an owner.
+    /// The stats of the memory class. `None` unless this member is an owner.
     pub(crate) memory: Option<Stats>,
 }
 
@@ -166,7 +166,7 @@ impl CacheService {
         self.send(Message::Listen(port));
     }
 
-    /// Opens a connection without a socket. It is served like one on the plain port, with the rights of `client`'s
+    /// Opens a connection without a socket. It is served like one on the plain port, with the permissions of `client`'s
     /// user. It is meant for inspection, so its reads neither count as hits nor delay evictions.
     pub fn connect(&self, client: Client) -> DuplexStream {
         let (near, far) = duplex(16 << 10);
@@ -188,7 +188,7 @@ impl CacheService {
         (durable.hits + hits, durable.misses + misses)
     }
 
-    /// Returns the last figures.
+    /// Returns the last stats.
     pub(crate) fn stats(&self) -> ServiceStats {
         self.shared.stats.lock().clone()
     }

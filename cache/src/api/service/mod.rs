@@ -5,9 +5,9 @@
 //!                                                └─▶ MemberClient (durable class, transactions), peer transport
 //! ```
 //!
-//! Databases of the *durable class* go through the member's replicated log. Those of the *memory class* exist only at
-//! the leader, their *owner*. At the owner, a memory-class command involves no other thread. The thread runs even if
-//! the Redis ports are closed, because any member can become the owner.
+//! Databases of the durable class go through the member's replicated log. Those of the memory class exist only at the
+//! leader, their owner. At the owner, a memory-class command involves no other thread. The thread runs even if the
+//! Redis ports are closed, because any member can become the owner.
 //!
 //! At its start a program calls `add_store` and then `listen`, or `serve` for both.
 
@@ -71,7 +71,7 @@ pub async fn serve(
 
 /// The store behind the keys that are read through. It reports its changes to [`CacheService::source_event`].
 pub trait Source: fmt::Debug + Send + Sync {
-    /// Reads a key. `None` means that the read has failed, and the owner tries again at once.
+    /// Reads a key. `None` means that the read has failed, and the owner retries immediately.
     fn load(&self, member_client: Arc<MemberClient>, load: &Load) -> BoxFuture<'static, Option<SourceValue>>;
 }
 

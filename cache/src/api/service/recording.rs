@@ -25,7 +25,7 @@ impl CommandSink for Recorder {
     }
 
     fn sampled(&mut self, db: u8, key: &[u8], commands: u64) {
-        // The replies of a batch are not measured one by one.
+        // The replies of a batch are not measured individually.
         self.count_use(&Subject::Key(Some(db), Name::new(key)), Load { requests: commands, bytes: 0 });
     }
 }

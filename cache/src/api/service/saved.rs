@@ -1,11 +1,11 @@
 //! The file in which a member keeps the memory class if it stops and no other member takes it.
 //!
-//! The *memory class* is the databases that are not replicated, so only the leader has them. The event loop calls
+//! The memory class is the databases that are not replicated, so only the leader has them. The event loop calls
 //! `try_save` at a shutdown, and `load` before the member starts. A running script borrows its group's values, so
 //! saving waits for it.
 //!
 //! Each record follows its length and its CRC-32C. The server ignores a group whose records are incomplete, and values
-//! that are outdated because another member has led since. So a failure here only empties the cache.
+//! that are stale because another member has led since. So a failure here only empties the cache.
 
 use std::time::Duration;
 

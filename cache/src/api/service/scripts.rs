@@ -1,8 +1,8 @@
 //! Connects a round of scripts, which has a thread of its own, to the service and the member.
 //!
-//! A *round* is a set of Lua scripts that a leader runs together. The event loop gives each round a `Host`. Through it
-//! the scripts borrow the replicated keys from the member, and pass on commands such as `INFO`, which
-//! only the server's thread can answer.
+//! A round is a set of Lua scripts that a leader runs together. The event loop gives each round a `Host`. Through it
+//! the scripts borrow the replicated keys from the member, and pass on commands such as `INFO`, which only the server's
+//! thread can answer.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::durable;
 use super::handle::Shared;
 use crate::api::server::{Clock, DurableRequest, DurableResult, Reading, ScriptHost, ServerCommand};
 
-/// A command with the place for its answer. A round has at most one.
+/// A command with the place for its response. A round has at most one.
 pub(super) type Asked = (ServerCommand, oneshot::Sender<Vec<u8>>);
 
 /// What a round needs from outside its thread. Its calls block that thread, and end when the service does.

@@ -1,8 +1,8 @@
 //! Connects `AUTH` and `ACL` to the user table of all ports.
 //!
 //! The table is replicated, and shared with the other stores. The service polls `UserFeed` before it uses the server,
-//! and runs `call` for each login and each change. A user's *revision* changes with every update. Its *generation*
-//! changes only when its earlier logins become invalid.
+//! and runs `call` for each login and each change. A user's revision changes with every update. Its generation changes
+//! only when its earlier logins become invalid.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -118,7 +118,7 @@ async fn delete_users(logins: &Logins, by: &Principal, names: Vec<String>) -> Re
     if logins.accounts().is_enabled() && names.iter().any(|name| name == ROOT) {
         return Err(AuthError::InvalidChange.into());
     }
-    // The client's own user goes last, because it needs its rights for the others.
+    // The client's own user goes last, because it needs its permissions for the others.
     let (own, others): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| by.name == *name);
     let mut count = 0;
     for name in others.into_iter().chain(own.into_iter().take(1)) {

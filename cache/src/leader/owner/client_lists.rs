@@ -1,8 +1,8 @@
-//! Passes `CLIENT LIST` and `CLIENT KILL` on to the other members, and joins their answers.
+//! Passes `CLIENT LIST` and `CLIENT KILL` on to the other members, and joins their responses.
 //!
-//! Members have connections only to each group's leader, its *owner*, and not to each other. So the client's member
-//! sends the command to the owner of group 0. That asks all other members, and replies when all have answered or the
-//! wait has ended. It needs no lease for this, because the reply shows no key.
+//! Members have connections only to each group's leader, its owner, and not to each other. So the client's member sends
+//! the command to the owner of group 0. That asks all other members, and replies when all have answered or the wait has
+//! ended. It needs no lease for this, because the reply shows no key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,7 +12,7 @@ use triune_transport::{Nanos, NodeId};
 use super::{Caller, Owner};
 use crate::messages::{ClientListAnswer, ClientListQuery, Reply, ToClients};
 
-/// The queries that wait for the answers of members.
+/// The queries that wait for the responses of members.
 #[derive(Debug, Default)]
 pub(super) struct ClientListQueries {
     /// The members whose link is open.

@@ -1,9 +1,9 @@
-//! Keeps the copies of an owner's values up to date. The *owner* is the leader that holds a group's unreplicated keys.
+//! Keeps the copies of an owner's values up to date. The owner is the leader that holds a group's unreplicated keys.
 //!
-//! A *near copy* is the reply to a frequent read, which the owner lends to another member for a short time. Before a
-//! write, the owner *recalls* the copies of its keys, and the write waits until they are dropped or have expired. After
-//! a write, the owner sends the names of the changed keys to the *tracking members*, those that have clients with
-//! `CLIENT TRACKING`. A *tracker* identifies one such client.
+//! A near-cache entry is the reply to a frequent read, which the owner lends to another member for a short time. Before
+//! a write, the owner recalls the copies of its keys, and the write waits until they are dropped or have expired. After
+//! a write, the owner sends the names of the changed keys to the tracking members, those that have clients with
+//! `CLIENT TRACKING`. A tracker identifies one such client.
 //!
 //! `Owner::run` calls this file around each command. `api/clients/near.rs` and `api/clients/tracking/` describe the
 //! members' side.
@@ -24,12 +24,13 @@ use crate::messages::{
 use crate::store::txn::Txn;
 use crate::{Batch, Call, Class, Command, Protocol, Writer, parse_int};
 
-/// The owner's state for near copies and for tracking clients.
+/// The owner's state for near-cache entries and for tracking clients.
 #[derive(Debug, Default)]
 pub(super) struct Coherence {
     pub(super) directory: Directory,
     copy_life: Nanos,
-    /// Requests for near copies. They are served after the queue, so that a write that waited for a recall goes first.
+    /// Requests for near-cache entries. They are served after the queue, so that a write that waited for a recall goes
+    /// first.
     pub(super) borrows: Vec<(NodeId, NearCopyRequest)>,
     /// The members that have tracking clients.
     pub(super) tracking_members: BTreeSet<NodeId>,
@@ -56,8 +57,8 @@ impl Coherence {
         !self.changes.is_empty()
     }
 
-    /// Sends the changes to the tracking members. Call it only while the owner serves, and so has no stale near copy. A
-    /// client that reads a key after its invalidation could otherwise get the old value from such a copy.
+    /// Sends the changes to the tracking members. Call it only while the owner serves, and so has no stale near-cache
+    /// entry. A client that reads a key after its invalidation could otherwise get the old value from such a copy.
     pub(super) fn send_changes(&mut self, outbox: &mut Vec<(NodeId, ToClients)>) {
         for changes in self.changes.drain(..) {
             outbox.extend(self.tracking_members.iter().map(|node| (*node, ToClients::Changes(changes.clone()))));
@@ -89,8 +90,8 @@ impl Owner {
         self.update_reporting();
     }
 
-    /// Serves the commands that wait for a *fill token*, another client's right to store a value after a miss. A token
-    /// can end without a command, as when it expires. If the owner does not serve now, the next tick tries again.
+    /// Serves the commands that wait for a fill token, another client's right to store a value after a miss. A token
+    /// can end without a command, as when it expires. If the owner does not serve now, the next tick retries.
     pub(super) fn serve_fill_waiters(&mut self, time: &Reading) {
         self.drain_changes(None);
         if self.serves(time) {
@@ -154,7 +155,7 @@ impl Owner {
 
     /// Recalls the copies of a transaction's keys, and returns whether it has to wait for that. Another member can
     /// apply the transaction to the other stores before this owner changes its keys. A client there could then see the
-    /// new row, and afterwards the old value in a near copy.
+    /// new row, and afterwards the old value in a near-cache entry.
     pub(super) fn txn_awaits_recall(&mut self, time: &Reading, txn: &Txn) -> bool {
         self.drain_changes(None);
         let directory = &mut self.coherence.directory;
@@ -170,8 +171,8 @@ impl Owner {
         self.retry_deferred();
     }
 
-    /// Answers the requests for near copies. One that cannot be served now is dropped: the member asks again if the key
-    /// stays hot.
+    /// Answers the requests for near-cache entries. One that cannot be served now is dropped: the member asks again if
+    /// the key stays hot.
     pub(super) fn serve_borrows(&mut self, time: &Reading) {
         self.keyspace.set_wall_offset(time.unix_ms, time.wall_offset_ms);
         for (node, request) in mem::take(&mut self.coherence.borrows) {
@@ -191,7 +192,7 @@ impl Owner {
         self.update_reporting();
     }
 
-    /// Runs the read and sends its reply as a near copy, unless the key is locked, expired or too large.
+    /// Runs the read and sends its reply as a near-cache entry, unless the key is locked, expired or too large.
     fn lend(&mut self, time: &Reading, node: NodeId, call: Call<'_>, request: &NearCopyRequest) {
         let Some(key) = lendable_key(call.command, call.args) else { return };
         if self.must_defer(call.command, call.args) {

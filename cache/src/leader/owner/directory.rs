@@ -1,10 +1,10 @@
-//! The owner's record of the members that may have a near copy of a key. It ignores the database number, so a change of
-//! a key also recalls the keys of that name in other databases.
+//! The owner's record of the members that may have a near-cache entry of a key. It ignores the database number, so a
+//! change of a key also recalls the keys of that name in other databases.
 //!
-//! The *owner* is the leader that holds the key in memory. A *near copy* is the reply to a frequent read, which another
-//! member may reuse for a short time. A key is *lent* until its copies expire. A *recall* asks the members to drop them
-//! earlier. If a key changes while it is lent, the owner stops serving until the copies are gone. `coherence.rs` calls
-//! this file, and `api/clients/near.rs` describes the protocol.
+//! The owner is the leader that holds the key in memory. A near-cache entry is the reply to a frequent read, which
+//! another member may reuse for a short time. A key is lent until its copies expire. A recall asks the members to drop
+//! them earlier. If a key changes while it is lent, the owner stops serving until the copies are gone. `coherence.rs`
+//! calls this file, and `api/clients/near.rs` describes the protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,7 +84,7 @@ impl Directory {
         }
     }
 
-    /// Records that `node` has dropped its copies of a key. An answer to an earlier recall is ignored.
+    /// Records that `node` has dropped its copies of a key. A response to an earlier recall is ignored.
     pub(super) fn on_returned(&mut self, node: NodeId, Recall { key, until_ns }: Recall) {
         let Some((holders, _)) = self.lent.get_mut(&key).filter(|(_, until)| until.0 == until_ns) else { return };
         holders.remove(&node);

@@ -1,6 +1,6 @@
 //! The owner's side of publish and subscribe: which member has how many subscribers for what.
 //!
-//! The *owner* is a group's leader. Members report each change of their counts to it. Every message passes through the
+//! The owner is a group's leader. Members report each change of their counts to it. Every message passes through the
 //! owner, so all subscribers see the same order and `PUBLISH` can count them.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,9 +1,9 @@
 //! What must be true of an [`Owner`] between two steps of the server. Tests and the simulator check it.
 //!
-//! The owner is the leader that holds a group's unreplicated values for one term. A *job* is a batch of one
-//! connection's commands. A *round* of scripts borrows the whole keyspace, and `scripts.lent` is set meanwhile.
+//! The owner is the leader that holds a group's unreplicated values for one term. A job is a batch of one connection's
+//! commands. A round of scripts borrows the whole keyspace, and `scripts.lent` is set meanwhile.
 //!
-//! `blocked` has the jobs that wait for an element, like `BLPOP`, and `waiters` has their *lines*, one for each key.
+//! `blocked` has the jobs that wait for an element, like `BLPOP`, and `waiters` has their lines, one for each key.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,8 @@
 //! The owner's part in the memory limit: it evicts for buffers, and produces replies no faster than they leave.
 //!
-//! The *owner* is the leader that holds a group's unreplicated values. Those share `maxmemory` with the buffers of
-//! connections and of *links*, the streams to other members. The router calls this file with the owner's share of the
-//! limit, and with the backlog of each link. While a member's backlog is full, the owner defers its *jobs*, the batches
+//! The owner is the leader that holds a group's unreplicated values. Those share `maxmemory` with the buffers of
+//! connections and of links, the streams to other members. The router calls this file with the owner's share of the
+//! limit, and with the backlog of each link. While a member's backlog is full, the owner defers its jobs, the batches
 //! of commands from its clients.
 
 use std::collections::BTreeMap;
@@ -39,7 +39,7 @@ impl Owner {
         self.reply_bytes_max = reply_bytes_max(settings);
     }
 
-    /// The figures of the keyspace. While scripts have borrowed it, they are those from before the loan.
+    /// The stats of the keyspace. While scripts have borrowed it, they are those from before the loan.
     pub(crate) fn stats(&self) -> Stats {
         self.scripts.lent.as_ref().map_or_else(|| self.keyspace.stats(), |lent| lent.stats)
     }
@@ -75,7 +75,7 @@ impl Owner {
         }
     }
 
-    /// Records the bytes that wait in the link to `node`. Its jobs run again once the link has room.
+    /// Records the bytes that wait in the link to `node`. Its jobs run again once the link has space.
     pub(crate) fn set_backlog(&mut self, node: NodeId, bytes: usize) {
         let was_full = self.backlogs.is_full(node);
         self.backlogs.0.insert(node, bytes);

@@ -1,7 +1,7 @@
 //! The owner of one group's part of the memory class. It exists on the leader for one term.
 //!
-//! A *group* is one replicated log with a share of the hash slots. The *memory class* is the databases that bypass the
-//! log, so the owner has the only copy of their values.
+//! A group is one replicated log with a share of the hash slots. The memory class is the databases that bypass the log,
+//! so the owner has the only copy of their values.
 //!
 //! ```text
 //! job ─▶ queue ── lease, no key lock ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
@@ -9,24 +9,24 @@
 //!       deferred                       blocked
 //! ```
 //!
-//! A *job* is a batch of commands from one connection, on any member. It is *deferred* if it cannot run yet, and
-//! *blocked* if it has run and waits for an element, like `BLPOP`. The *lease* is the guarantee that no later leader
-//! exists. The server calls [`Owner::run`] after every event.
+//! A job is a batch of commands from one connection, on any member. It is deferred if it cannot run yet, and blocked if
+//! it has run and waits for an element, like `BLPOP`. The lease is the guarantee that no later leader exists. The
+//! server calls [`Owner::run`] after every event.
 //!
-//! Three other things can hold up a job. A *transaction* across stores or groups locks its keys here while its entry
-//! goes through the log. A *round* of Lua scripts borrows the keyspace, and `scripts.lent` is set meanwhile. A *near
-//! copy* is a reply that another member may reuse, and must be recalled before its key changes. An owner is *frozen*
-//! once it has stopped serving, so that its successor can get the last values.
+//! Three other things can delay a job. A transaction across stores or groups locks its keys here while its entry goes
+//! through the log. A round of Lua scripts borrows the keyspace, and `scripts.lent` is set meanwhile. A near-cache
+//! entry is a reply that another member may reuse, and must be recalled before its key changes. An owner is frozen once
+//! it has stopped serving, so that its successor can get the last values.
 //!
-//! Jobs from another member arrive over its *link*, a reliable stream. In the code, `epoch` is the term. After each
-//! change, `drain_changes` passes the changed keys on to near copies and to clients with `CLIENT TRACKING`. Its
+//! Jobs from another member arrive over its link, a reliable stream. In the code, `epoch` is the term. After each
+//! change, `drain_changes` passes the changed keys on to near-cache entries and to clients with `CLIENT TRACKING`. Its
 //! argument identifies the writer if that is such a client, and is `None` otherwise.
 //!
 //! 1. A command runs only under the lease, after the leader has applied all entries of earlier terms.
 //! 2. Its reply leaves only if the lease is still valid afterwards. Leases do not overlap, so no later owner can have
 //!    acknowledged a newer value.
 //! 3. No command reads or writes a key that a transaction has locked.
-//! 4. Transactions lock in order of arrival, all keys at once, so they cannot deadlock.
+//! 4. Transactions lock in order of arrival, all keys immediately, so they cannot deadlock.
 
 mod client_lists;
 mod coherence;
@@ -93,7 +93,7 @@ pub(crate) struct Owner {
     has_standing_lease: bool,
     /// The last time that there was a lease, even an expired one.
     had_lease_at: Nanos,
-    /// Whether expired keys are left over from the last slice of deletions, so that the next one is due at once.
+    /// Whether expired keys are left over from the last slice of deletions, so that the next one is due immediately.
     expiry_due: bool,
 
     /// The tasks to try next, each with the time of its arrival.
@@ -214,8 +214,9 @@ impl Owner {
         self.outbox
     }
 
-    /// Whether commands may run and replies may leave. A near copy that may be stale stops the owner like a missing
-    /// lease. Without a memory database it shows no such key, and so need not wait for an earlier owner's copies.
+    /// Whether commands may run and replies may leave. A near-cache entry that may be stale stops the owner like a
+    /// missing lease. Without a memory database it shows no such key, and so need not wait for an earlier owner's
+    /// copies.
     pub(crate) fn serves(&self, time: &Reading) -> bool {
         self.transfer.stage == Stage::Serving && self.may_reply(time)
     }
@@ -371,7 +372,7 @@ impl Owner {
     }
 
     pub(crate) fn next_deadline(&self) -> Nanos {
-        // `Nanos::ZERO` means at once, and `Nanos::MAX` never.
+        // `Nanos::ZERO` means immediately, and `Nanos::MAX` never.
         if (self.expiry_due || self.keyspace.has_unfreed()) && self.scripts.lent.is_none() {
             Nanos::ZERO
         } else {
@@ -428,7 +429,7 @@ impl Owner {
     ///
     /// After a crash, the next election waits for the lease. So an owner without memory databases asks only for a brief
     /// one, while `PUBLISH`, scripts or tracking clients use it. Memory databases get a longer one, which a short stall
-    /// of the followers does not interrupt. Group 0 never sleeps, so it asks for that without waiting for a use.
+    /// of the followers does not interrupt. Group 0 never sleeps, so it requests that without waiting for a use.
     fn request_lease(&mut self, effects: &mut Vec<Effect>) {
         // A starting owner does not know the classes of the databases yet.
         if self.transfer.stage == Stage::Starting {
@@ -476,7 +477,7 @@ impl Owner {
     fn start_txn(&mut self, time: &Reading, id: TxnId, mut txn: Txn, effects: &mut Vec<Effect>) -> Option<Txn> {
         if !txn.may_wait() && self.must_queue(&txn) {
             // This transaction may not wait for others, and would have to. It is passed on without an evaluation
-            // (`memory: None`), so the log refuses it, and its coordinator tries again.
+            // (`memory: None`), so the log rejects it, and its coordinator retries.
             effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }));
             return None;
         }
@@ -485,7 +486,7 @@ impl Owner {
             return Some(txn);
         }
         if !txn.keys(Class::Memory).all(|(_, key)| self.keyspace.serves_key(key)) {
-            // A key's slot is in another group. The transaction is passed on without an evaluation, so the log refuses
+            // A key's slot is in another group. The transaction is passed on without an evaluation, so the log rejects
             // it, even if the slot arrives here meanwhile.
             effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }));
             return None;
@@ -688,7 +689,7 @@ impl Owner {
             && let Some((arrived, job)) = self.blocked.get(&caller).cloned()
         {
             // A blocked read, such as `XREAD`, leaves the element in place, so one element can cause any number of
-            // replies. They must wait for room in the link.
+            // replies. They must wait for space in the link.
             let must_wait = job.action() == Action::Read && self.backlogs.is_full(caller.0);
             let attempt = if must_wait { Attempt::Deferred } else { self.run_batch(time, &job.batch) };
             match attempt {
@@ -718,7 +719,7 @@ impl Owner {
         !self.deferred.is_empty() || self.transfer.stage == Stage::Frozen
     }
 
-    /// Asks for a new term if work waits for a lease that this leader has given up.
+    /// Requests a new term if work waits for a lease that this leader has given up.
     fn resign_if_stuck(&mut self, time: &Reading, effects: &mut Vec<Effect>) {
         let is_stuck = self.begun && self.needs_lease() && !self.keeps_lease(time);
         if is_stuck && time.now.since(self.had_lease_at) >= RESIGN_WAIT {
@@ -762,6 +763,6 @@ fn database(index: i64) -> u8 {
 const REGISTRATION_WAIT: Nanos = Nanos::from_millis(250);
 /// After a command has waited for key locks this long, new transactions wait behind it.
 const STARVATION_WAIT: Nanos = Nanos::from_millis(10);
-/// How long a leader without a lease waits before it asks for a new term. It gives up the lease for a leadership
+/// How long a leader without a lease waits before it requests a new term. It gives up the lease for a leadership
 /// transfer, and a transfer that has not ended the term by then has probably failed.
 const RESIGN_WAIT: Nanos = Nanos::from_millis(2500);

@@ -1,9 +1,9 @@
-//! The owner's side of read-through. The *owner* is the leader that holds a group's unreplicated keys. A *bound* key is
-//! a cache key that shows a key of another store, the *source*.
+//! The owner's side of read-through. The owner is the leader that holds a group's unreplicated keys. A bound key is a
+//! cache key that shows a key of another store, the source.
 //!
 //! A read of a bound key that is not loaded waits, and all such reads share one `Effect::Load`. When this member
-//! applies a change of the source, the owner drops the key. The writer's member asks for a *sync* of that revision,
-//! which the owner confirms once it has seen the revision. `messages/source.rs` has the protocol.
+//! applies a change of the source, the owner drops the key. The writer's member requests a sync of that revision, which
+//! the owner confirms once it has seen the revision. `messages/source.rs` has the protocol.
 //!
 //! `Owner::run` calls `run_read_through`, and the server passes each event of the source to `on_source`. While Lua
 //! scripts have taken the keyspace to their thread, loads go into a stand-in. `note_bound_key` records those keys, so
@@ -60,15 +60,15 @@ impl ReadThrough {
 }
 
 impl Owner {
-    /// Starts to load the key if that is necessary and there is room. Returns whether a read of it has to wait. Without
-    /// room it does not wait: it runs, and fails with `OOM`.
+    /// Starts to load the key if that is necessary and there is space. Returns whether a read of it has to wait.
+    /// Without space it does not wait: it runs, and fails with `OOM`.
     pub(super) fn awaits_load(&mut self, db: u8, key: &[u8]) -> bool {
         if !self.keyspace.needs_load(db, key) {
             return false;
         }
         let has_room = self.keyspace.make_room();
         self.drain_changes(None);
-        // At the limit the read waits without a load. It is tried again when one of the other loads ends.
+        // At the limit the read waits without a load. It is retried when one of the other loads ends.
         if has_room && self.read_through.loads.len() < LOADS_MAX {
             self.read_through.start_load(Some(Bytes::copy_from_slice(key)));
         }
@@ -104,7 +104,7 @@ impl Owner {
                     *race = Race::Reset;
                 }
                 // This recalls the replies lent to other members, and invalidates the caches of tracking clients. The
-                // first `None` stands for all keys, and the second says that no client made the change.
+                // first `None` represents all keys, and the second says that no client made the change.
                 self.coherence.on_change(None, None);
             }
             SourceEvent::Loaded(load, result) if load.owner == (self.group, self.epoch) => {
@@ -170,5 +170,5 @@ impl Owner {
     }
 }
 
-/// The most loads in progress. Their values can exceed `maxmemory`.
+/// The maximum number of loads in progress. Their values can exceed `maxmemory`.
 const LOADS_MAX: usize = 64;

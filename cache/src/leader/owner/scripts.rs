@@ -1,9 +1,9 @@
 //! The owner's side of scripts: it gathers jobs into rounds, watches the running one, and commits durable ones.
 //!
-//! The *owner* is a group's leader. A *job* is a batch of one connection's commands, and a *round* is the jobs with
-//! scripts that run together on another thread. Databases of the *memory class* exist only at the owner. In those of
-//! the *durable class*, a round runs speculatively on the replica's keyspace, and its writes are then logged. The
-//! commit has a *conflict* if a key that the round has read has changed meanwhile, which the leader normally prevents.
+//! The owner is a group's leader. A job is a batch of one connection's commands, and a round is the jobs with scripts
+//! that run together on another thread. Databases of the memory class exist only at the owner. In those of the durable
+//! class, a round runs speculatively on the replica's keyspace, and its writes are then logged. The commit has a
+//! conflict if a key that the round has read has changed meanwhile, which the leader normally prevents.
 //!
 //! The owner calls `gather` and `begin_round`. The server calls `watch_round` at each wake-up, `end_round` when the
 //! thread returns the round, and `end_commit` with the result from the log.
@@ -73,7 +73,7 @@ struct Watched {
     callers: Vec<Caller>,
     /// Set if further jobs may join the round: the way to it, and the tracker that they must have.
     open_to: Option<(Latecomers, Option<u64>)>,
-    /// A round keeps the slots that the group had when it began. It would refuse the keys of those that came later.
+    /// A round keeps the slots that the group had when it began. It would reject the keys of those that came later.
     has_old_slots: bool,
     began: Nanos,
     next_notice: Nanos,
@@ -153,7 +153,7 @@ impl Scripts {
         job.context.is_some() && (self.running.is_some() || class_of(job) == Class::Durable)
     }
 
-    /// Records that a read-through key has changed while a round has the keyspace. `None` stands for all such keys.
+    /// Records that a read-through key has changed while a round has the keyspace. `None` represents all such keys.
     pub(super) fn note_bound_key(&mut self, key: Option<&Bytes>) {
         let Some(lent) = &mut self.lent else { return };
         match (&mut lent.bound_keys, key) {
@@ -348,7 +348,7 @@ impl Owner {
         self.retry_deferred();
         match result {
             DurableResult::Replies(replies) if replies.end == End::Complete => self.finish_tasks(tasks),
-            // One job's locked key must not hold up the others.
+            // One job's locked key must not delay the others.
             DurableResult::Replies(replies) if replies.end == End::TurnedAway && tasks.len() > 1 => {
                 self.retry_alone(tasks)
             }
@@ -504,8 +504,8 @@ impl Owner {
         self.queue.make_contiguous().sort_by_key(|(arrived, _)| *arrived);
     }
 
-    /// Handles a round that was refused as a whole. That may be one job's fault, as when it adds data while the disk is
-    /// full. Only the lack of a leader is true for all.
+    /// Handles a round that was rejected as a whole. That may be one job's fault, as when it adds data while the disk
+    /// is full. Only the lack of a leader is true for all.
     fn reject_round(&mut self, tasks: Vec<Task>, error: &Reply) {
         if tasks.len() == 1 || error.bytes == LOADING {
             self.fail_tasks(tasks, error);
@@ -525,7 +525,7 @@ impl Owner {
         self.finish_tasks(tasks);
     }
 
-    /// Refuses the first job of a round that has failed too often. The others go back to the queue.
+    /// Rejects the first job of a round that has failed too often. The others go back to the queue.
     fn give_up_first(&mut self, mut tasks: Vec<Task>) {
         self.scripts.conflicts = 0;
         let mut others = tasks.split_off(1);
@@ -534,8 +534,8 @@ impl Owner {
         self.finish_tasks(others);
     }
 
-    /// Defers jobs that cannot run at present, as when their slots are moving. They are tried again at the next tick at
-    /// the latest.
+    /// Defers jobs that cannot run at present, as when their slots are moving. They are retried at the next tick at the
+    /// latest.
     fn defer_tasks(&mut self, tasks: Vec<Task>) {
         let wanted = tasks.into_iter().filter(|task| task.job.call != 0);
         self.deferred.extend(wanted.map(|task| (task.arrived, super::Task::Job(task.node, task.job))));

@@ -1,7 +1,7 @@
 //! The owner's side of a transaction across stores or groups: its memory-class keys are locked from before its log
 //! entry until after its outcome.
 //!
-//! The *memory class* is the databases that are not replicated, and the *owner* is the leader that holds them. Only the
+//! The memory class is the databases that are not replicated, and the owner is the leader that holds them. Only the
 //! owner can evaluate a compare on such a key, so it does that first, and the result travels in the log entry.
 //!
 //! `prepare` queues it, `Owner::start_txn` locks and evaluates it, and `conclude` commits and unlocks. If it has

@@ -1,13 +1,13 @@
 //! How values reach an owner and leave it. `leader/transfer/` decides when.
 //!
-//! An *owner* is a group's leader in one term, and has the only copy of the group's unreplicated values. They change
-//! their owner in two ways: all of them with the leadership, or those of some slots in a *move* to another group.
+//! An owner is a group's leader in one term, and has the only copy of the group's unreplicated values. They change
+//! their owner in two ways: all of them with the leadership, or those of some slots in a move to another group.
 //!
 //! With the leadership, the old owner calls `freeze` and `retain_values`, and the new one `inherit`. In a move, both
-//! groups adopt each new *layout*, the slot map together with the phase of the move. The target calls `import` in
-//! the phase `Importing`, and the source stops serving the slots at `Released`. A *stray* is a key of a slot that this
-//! group no longer has, and a *sweep* deletes some strays. A *job* is a batch of one connection's commands, and a
-//! *call* is its number.
+//! groups adopt each new layout, the slot map together with the phase of the move. The target calls `import` in the
+//! phase `Importing`, and the source stops serving the slots at `Released`. A stray is a key of a slot that this group
+//! no longer has, and a sweep deletes some strays. A job is a batch of one connection's commands, and a call is its
+//! number.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +75,7 @@ pub(crate) enum Stage {
 }
 
 /// Calls whose effects are among the values, but whose replies may be lost. Running one again would repeat its effect.
-/// Each has the time until which it is remembered, in ms since 1970.
+/// Each has the time until which it is remembered, in Unix milliseconds.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Unanswered(BTreeMap<Caller, u64>);
 
@@ -124,7 +124,7 @@ impl Owner {
             self.keyspace.set_slots(slots);
         } else {
             // The group gains slots whose values this owner has not received. Any keys that it still has in them may be
-            // outdated, so they are deleted first.
+            // stale, so they are deleted first.
             while self.keyspace.needs_sweep() {
                 self.keyspace.sweep();
             }
@@ -138,8 +138,8 @@ impl Owner {
                 version = layout.version,
                 "the cache owner stops serving slots, because its group has released them"
             );
-            // Other members may have near copies, which are cached replies, of the lost keys. This recalls them. The
-            // owner does not serve until they are gone, and so does not send the last chunk either.
+            // Other members may have near-cache entries, which are cached replies, of the lost keys. This recalls them.
+            // The owner does not serve until they are gone, and so does not send the last chunk either.
             self.keyspace.invalidate_all();
             self.drain_changes(None);
             self.release_waiters();
@@ -195,7 +195,7 @@ impl Owner {
     pub(crate) fn retain_values(&mut self) -> Option<RetainedValues> {
         let owner_number = self.transfer.owner_number.filter(|_| self.transfer.stage != Stage::Starting)?;
         let mut keyspace = std::mem::replace(self.values()?, Keyspace::new(0));
-        // The transactions that have locked these keys may still commit, so the values may become outdated.
+        // The transactions that have locked these keys may still commit, so the values may become stale.
         for key in self.key_locks.keys() {
             keyspace.remove_everywhere(key);
         }
@@ -214,7 +214,7 @@ impl Owner {
         self.values()?;
         let TransferState { layout, has_received, stage, .. } = &mut self.transfer;
         // A lock on a key that is not served here belongs to a transaction that was evaluated before the slot left.
-        // That transaction must fail before the slot returns, because its evaluation is outdated.
+        // That transaction must fail before the slot returns, because its evaluation is stale.
         let has_old_lock = self.key_locks.keys().any(|key| !self.keyspace.serves_key(key));
         // The sender may be ahead of this owner, in its layout or because this owner is still starting.
         if !layout.is_at(move_number, Phase::Importing) || *stage != Stage::Serving || has_old_lock {
@@ -249,7 +249,7 @@ impl Owner {
         if self.transfer.owes_values || self.keyspace.slots().includes(&slots) { slots } else { SlotSet::default() }
     }
 
-    /// Notes as possibly lost the replies that wait here for a check of the lease, and those in `sent`, which their
+    /// Records as possibly lost the replies that wait here for a check of the lease, and those in `sent`, which their
     /// members have not acknowledged.
     pub(crate) fn note_unanswered(&mut self, time: &Reading, sent: impl Iterator<Item = Caller>) {
         let waiting = self.unconfirmed.iter().filter_map(|(node, message)| match message {
@@ -275,7 +275,7 @@ impl Owner {
         Some(Attempt::Done(Reply { layout_version: layout.version, ..Reply::with_status(status) }))
     }
 
-    /// Deletes and frees a limited number of expired keys and strays. It also ends the expired *fill tokens*, each of
+    /// Deletes and frees a limited number of expired keys and strays. It also ends the expired fill tokens, each of
     /// which is one client's right to store a value after a miss.
     pub(super) fn remove_outdated(&mut self, time: &Reading) {
         self.keyspace.set_wall_offset(time.unix_ms, time.wall_offset_ms);

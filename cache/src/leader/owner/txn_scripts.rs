@@ -1,6 +1,6 @@
 //! Runs the scripts of a transaction across stores or groups, before the leader proposes it.
 //!
-//! The transaction's durable steps become the only job of a *round*, which runs on another thread speculatively on the
+//! The transaction's durable steps become the only job of a round, which runs on another thread speculatively on the
 //! replica's keyspace (`scripting/`). Unlike other rounds, it has no log entry of its own and no receipt: its outcome
 //! goes into the transaction (`store/txn/scripts.rs`), which the log applies at most once.
 //!
@@ -38,7 +38,7 @@ pub(super) struct Stopwatch {
 impl Stopwatch {
     /// Counts the time since the last call if a script is running, and stops one that is over the limit.
     pub(super) fn enforce_limit(&mut self, now: Nanos, control: &Control) {
-        // The owner looks at least once a tick. A longer gap is a pause of the process, for which a SQL source must not
+        // The owner examines least once a tick. A longer gap is a pause of the process, for which a SQL source must not
         // reject a transaction.
         let elapsed = now.since(self.read_at).min(TICK);
         self.read_at = now;
@@ -52,7 +52,7 @@ impl Stopwatch {
 }
 
 impl Owner {
-    /// Makes a transaction with scripts the next round. Returns it if it has to be deferred.
+    /// Creates a transaction with scripts the next round. Returns it if it has to be deferred.
     pub(super) fn start_txn_scripts(
         &mut self,
         time: &Reading,
@@ -60,7 +60,7 @@ impl Owner {
         txn: Txn,
         effects: &mut Vec<Effect>,
     ) -> Option<Txn> {
-        // The handover to a successor waits for this transaction's key locks. The log's refusal releases them.
+        // The handover to a successor waits for this transaction's key locks. The log's rejection releases them.
         if self.transfer.stage == Stage::Frozen && txn.uses(Class::Memory) {
             effects.push(Effect::Prepared(id, txn));
             return None;
@@ -72,7 +72,7 @@ impl Owner {
         }
         let serves_all = txn.keys(Class::Durable).all(|(_, key)| self.keyspace.serves_key(key));
         let Some(scripts) = txn.scripts.as_deref().filter(|_| serves_all) else {
-            // A key's slot is in another group, and a script would fail for that. Without an outcome, the log refuses
+            // A key's slot is in another group, and a script would fail for that. Without an outcome, the log rejects
             // the transaction, and its coordinator looks for the slot again.
             effects.push(Effect::Prepared(id, txn));
             return None;
@@ -106,7 +106,7 @@ impl Owner {
         let (Some(DurableRequest::Write(writes)), Some(Task { reply: Some(reply), publications, .. })) =
             (workspace.commit, tasks.pop())
         else {
-            // The round could not get the keyspace, or not keep it. The log refuses the transaction for the moment.
+            // The round could not get the keyspace, or not keep it. The log rejects the transaction for the moment.
             return Effect::Prepared(id, *txn);
         };
         let replies = match reply.status() {
@@ -118,7 +118,7 @@ impl Owner {
         Effect::Prepared(id, txn.with_outcome(SpeculativeResult { writes, replies, publications }))
     }
 
-    /// Notes that the store has a transaction with scripts back, so that the next durable round may begin.
+    /// Records that the store has a transaction with scripts back, so that the next durable round may begin.
     pub(crate) fn on_proposed(&mut self, id: TxnId) {
         if matches!(self.scripts.txn, Some(ScriptedTxn::Returned(returned)) if returned == id) {
             self.scripts.txn = None;
@@ -127,6 +127,6 @@ impl Owner {
     }
 }
 
-/// The coordinator must get the refusal before it gives up on an attempt, or it would repeat an endless script.
+/// The coordinator must get the rejection before it gives up on an attempt, or it would repeat an endless script.
 const TIME_MAX: Nanos = Nanos::from_secs(1);
 const TOO_SLOW: Error = Error::new("LIMIT the scripts of a transaction across stores or groups may run for 1 s");

@@ -1,16 +1,16 @@
 //! A reliable, ordered stream of messages over frames that may be lost, repeated or reordered (go-back-N).
 //!
-//! A *link* connects a member to an *owner*, the leader that holds a group's unreplicated values. It carries *jobs*,
-//! which are batches of commands, in one direction, and replies and publications in the other. The router calls `send`
-//! and `next_frame` to write, `receive` for each frame, and `tick` every 100 ms.
+//! A link connects a member to an owner, the leader that holds a group's unreplicated values. It carries jobs, which
+//! are batches of commands, in one direction, and replies and publications in the other. The router calls `send` and
+//! `next_frame` to write, `receive` for each frame, and `tick` every 100 ms.
 //!
 //! The peer transport drops frames when a connection breaks or a queue is full. The owner may survive that, so a member
 //! cannot just send a job again: `INCR` would count twice.
 //!
 //! 1. Each message is delivered at most once and in order.
 //! 2. At most [`WINDOW_BYTES`] are in flight, so a large value cannot crowd out the consensus protocol.
-//! 3. Bytes are sent again only when the receiver reports a gap. A late acknowledgement may just mean a busy network,
-//!    so it causes an empty frame, which reveals a gap at the end of the stream.
+//! 3. Bytes are resent only when the receiver reports a gap. A late acknowledgement may just mean a busy network, so it
+//!    causes an empty frame, which reveals a gap at the end of the stream.
 
 use std::collections::VecDeque;
 
@@ -20,7 +20,7 @@ use triune_transport::{GroupId, Nanos};
 
 use crate::messages::{ChunkAck, ChunkMessage, ChunkProbe, Envelope, Status, ToClients};
 
-/// What the servers of two members send each other: a piece of a link's stream, or a message of a transfer.
+/// What the servers of two members send each other: a chunk of a link's stream, or a message of a transfer.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Frame {
     /// The term of the owner.
@@ -37,7 +37,7 @@ pub(crate) struct Frame {
     received: u64,
     #[prost(bytes = "bytes", tag = "5")]
     bytes: Bytes,
-    /// Asks for a frame in return.
+    /// Requests a frame in return.
     #[prost(bool, tag = "6")]
     probe: bool,
     /// The owner has closed this link.
@@ -74,7 +74,7 @@ impl Frame {
         Self { chunk_probe: Some(probe), ..Self::default() }.encode_to_vec().into()
     }
 
-    /// The answer to this frame if its link is closed.
+    /// The response to this frame if its link is closed.
     pub(crate) fn rejection(&self) -> Self {
         Self { group: self.group, epoch: self.epoch, link: self.link, closed: true, ..Self::default() }
     }
@@ -115,7 +115,7 @@ pub(crate) struct Link {
     gap_in_pass: Option<u64>,
     /// Whether to send a frame even without bytes, as an acknowledgement.
     owes_frame: bool,
-    /// Whether the next frame asks for one in return.
+    /// Whether the next frame requests one in return.
     probe: bool,
 }
 
@@ -208,7 +208,7 @@ impl Link {
         self.incoming.extend_from_slice(fresh);
         self.received += fresh.len() as u64;
 
-        // An acknowledgement normally travels with the next message or tick. It gets a frame at once after a probe,
+        // An acknowledgement normally travels with the next message or tick. It gets a frame immediately after a probe,
         // after a gap or a repetition, and when much is unacknowledged.
         let has_dropped_bytes = fresh.len() < frame.bytes.len();
         let has_much_unreported = self.received - self.reported >= FRAME_BYTES_MAX as u64;

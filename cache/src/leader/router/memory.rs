@@ -1,8 +1,8 @@
 //! Divides `maxmemory` among the groups by their share of the slots, and measures the memory of the links.
 //!
-//! A *group* is one replicated log. Every member stores its *durable class*, so that limit is divided among all groups.
-//! Only the group's leader, the *owner*, stores its unreplicated values, so that limit is divided among the groups that
-//! this member leads. A *link* is the buffered stream between a member and an owner.
+//! A group is one replicated log. Every member stores its durable class, so that limit is divided among all groups.
+//! Only the group's leader, the owner, stores its unreplicated values, so that limit is divided among the groups that
+//! this member leads. A link is the buffered stream between a member and an owner.
 
 use triune_transport::GroupId;
 
@@ -16,7 +16,7 @@ impl Router {
         for group in self.groups() {
             let incoming = self.layout.moving.filter(|span| span.group() == group);
             self.by_group[group].weight = match incoming {
-                // The target of a move needs room for the slots before it has them.
+                // The target of a move needs space for the slots before it has them.
                 Some(span) => self.layout.map.with(span).weight(group),
                 None => self.layout.map.weight(group),
             };
@@ -54,7 +54,7 @@ impl Router {
         false
     }
 
-    /// Evicts values to make room for connections and links. Returns false if the policy leaves too little to evict.
+    /// Evicts values to make space for connections and links. Returns false if the policy leaves too little to evict.
     /// `maxmemory` must not be 0.
     pub(crate) fn evict_for_buffers(&mut self, client_bytes: u64) -> bool {
         let limit = self.settings.maxmemory;

@@ -1,8 +1,8 @@
 //! The way from this member to each group's owner, and from its own owners to the other members.
 //!
-//! A *group* is one replicated log with a share of the hash slots. Its *owner* is its leader, which holds the group's
-//! unreplicated values for one term. A *link* is a reliable stream of messages between a member and an owner. A
-//! *layout* is a version of the map from slots to groups, with the phase of the slot move that is in progress.
+//! A group is one replicated log with a share of the hash slots. Its owner is its leader, which holds the group's
+//! unreplicated values for one term. A link is a reliable stream of messages between a member and an owner. A layout is
+//! a version of the map from slots to groups, with the phase of the slot move that is in progress.
 //!
 //! ```text
 //! Clients ─▶ Router ─┬─ Owner          this member leads the group: a direct call
@@ -10,9 +10,9 @@
 //! ```
 //!
 //! The router knows no client connection. It also has what all parts of a server need while they handle an event: the
-//! settings, the time, and the *effects*, which are the requests for I/O in the order in which they were made.
+//! settings, the time, and the effects, which are the requests for I/O in the order in which they were made.
 //!
-//! The cache can show keys of another store by read-through. A write to that store waits for a *sync*: every owner
+//! The cache can show keys of another store by read-through. A write to that store waits for a sync: every owner
 //! confirms that it has dropped the values from before the write's revision.
 //!
 //! 1. A group has a local owner or a link to a remote one, never both.
@@ -51,20 +51,20 @@ pub(crate) struct Router {
     pub(crate) sequence: u64,
 
     pub(crate) members: Vec<Member>,
-    /// Whether the user table may be outdated. No leader counts as reachable then, so commands wait instead of being
-    /// refused.
+    /// Whether the user table may be stale. No leader counts as reachable then, so commands wait instead of being
+    /// rejected.
     pub(crate) awaits_users: bool,
     pub(crate) by_group: PerGroup<GroupState>,
-    /// The newest layout of slots in any group's log on this member. A group refuses keys that it does not have.
+    /// The newest layout of slots in any group's log on this member. A group rejects keys that it does not have.
     pub(crate) layout: Layout,
     /// A count that rises whenever this member learns something about slots, or a transaction releases durable keys. A
-    /// command that a group has turned away waits until it changes.
+    /// command that a group has rejected waits until it changes.
     pub(crate) routing_updates: u64,
     /// The bytes in the buffers of all links, for [`MemoryUsage::links`](crate::api::server::MemoryUsage::links).
     pub(crate) link_bytes: u64,
     /// Whether this member is near its memory budget.
     pub(crate) is_short_of_memory: bool,
-    /// The highest revision for which a writer at this member has asked for a sync.
+    /// The highest revision for which a writer at this member has requested a sync.
     sync_revision: u64,
 }
 
@@ -129,7 +129,7 @@ impl Router {
         self.sequence
     }
 
-    /// Makes a request that no connection waits for, and returns its number.
+    /// Creates a request that no connection waits for, and returns its number.
     pub(crate) fn request(&mut self, group: GroupId, request: DurableRequest) -> u64 {
         let call = self.next_number();
         self.effects.push(Effect::Durable(call, group, request));
@@ -164,7 +164,7 @@ impl Router {
     }
 
     /// Takes the layout `version` from an owner's reply. If it shows that the owner's group has released the moving
-    /// slots, commands go to the target at once. They need not wait until this member has applied the release too.
+    /// slots, commands go to the target immediately. They need not wait until this member has applied the release too.
     pub(crate) fn infer_release(&mut self, version: u64) {
         // In the phase `Importing` the keys are being copied to the target. The next version is always the release.
         if version == self.layout.version + 1 && self.layout.phase() == Phase::Importing {

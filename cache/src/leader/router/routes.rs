@@ -1,8 +1,8 @@
 //! Sends messages to owners and members, and watches the links that carry them.
 //!
-//! An *owner* is a group's leader, which holds the group's unreplicated values. Members send it *jobs*, which are
-//! batches of commands, over reliable streams called links. An *uplink* leads from this member to an owner elsewhere,
-//! and a *downlink* from an owner here to another member.
+//! An owner is a group's leader, which holds the group's unreplicated values. Members send it jobs, which are batches
+//! of commands, over reliable streams called links. An uplink leads from this member to an owner elsewhere, and a
+//! downlink from an owner here to another member.
 //!
 //! Sending only fills a link's buffer. The server calls `flush_links` when it takes its effects, and `tick_links` every
 //! 100 ms.
@@ -18,7 +18,7 @@ use crate::messages::{CLOSE_AFTER, Envelope, LINK_BYTES_MAX, SUSPECT_AFTER, ToCl
 
 impl Router {
     /// The group's leader, or `None` if a command should wait at this member. A command that was never sent can be
-    /// refused safely, while one that was sent to an unreachable leader has an unknown outcome.
+    /// rejected safely, while one that was sent to an unreachable leader has an unknown outcome.
     pub(crate) fn reachable_leader(&self, group: GroupId) -> Option<NodeId> {
         let GroupState { leader, uplink, .. } = &self.by_group[group];
         let is_connected = uplink.as_ref().is_none_or(|uplink| uplink.connected);

@@ -1,16 +1,17 @@
 //! Copies an owner's values to the member that is about to get the leadership.
 //!
-//! An *owner* is a group's leader, and has the only copy of the group's unreplicated values. It copies them in chunks
-//! while it goes on serving. When the copy has caught up, the owner *freezes*: it stops serving. The last chunk follows
+//! An owner is a group's leader, and has the only copy of the group's unreplicated values. It copies them in chunks
+//! while it continues serving. When the copy has caught up, the owner freezes: it stops serving. The last chunk follows
 //! once no transaction has keys locked. `Transfers::advance` takes these steps after each event.
 //!
 //! ```text
 //! Input::HandOver ─ copy, while serving ─ freeze ─ keys unlocked ─ the rest ─ ack ─ drain ─ Effect::HandedOver
 //! ```
-//! To *drain* is to wait until the members have the owner's last publications and replies, so that their clients stay connected.
+//! To drain is to wait until the members have the owner's last publications and replies, so that their clients stay
+//! connected.
 //!
-//! The successor keeps the values, as *retained* values, until it leads. A frozen owner never serves again: if the
-//! transfer of the leadership fails, it asks for another.
+//! The successor keeps the values, as retained values, until it leads. A frozen owner never serves again: if the
+//! transfer of the leadership fails, it requests another.
 
 use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -60,7 +61,7 @@ impl Transfers {
             |group| matches!(self.successions[group].handed_over, Some(HandoverEnd { has_successor: false, .. }));
         // After a handover, the successor must commit one log entry before it serves, and may need this member's vote
         // for that. So this member stays until the successor has begun. It finds that out from its own retained values:
-        // it offers them to the successor, which refuses them once it has begun, and they are then dropped.
+        // it offers them to the successor, which rejects them once it has begun, and they are then dropped.
         let is_needed = |group| match self.successions[group].handed_over {
             Some(HandoverEnd { at, has_successor: true }) if router.time.now.since(at) < STALL_TIMEOUT => {
                 has_owner(group) || self.successions[group].retained.is_some()
@@ -88,7 +89,8 @@ impl Transfers {
         }
     }
 
-    /// Starts to copy the values of term `epoch`. Without an owner in that term there are none, and it is done at once.
+    /// Starts to copy the values of term `epoch`. Without an owner in that term there are none, and it is done
+    /// immediately.
     pub(crate) fn begin_handover(&mut self, router: &mut Router, group: GroupId, epoch: u64, candidates: Vec<NodeId>) {
         if router.by_group.has(group) && router.by_group[group].epoch == epoch && router.by_group[group].owner.is_some()
         {
@@ -167,7 +169,7 @@ impl Transfers {
             && (transfer.has_received
                 || succession.imported_at.is_some_and(|at| router.time.now.since(at) < STALL_TIMEOUT));
         let is_releasing = self.mover.as_ref().is_some_and(|mover| mover.is_releasing(group, &router.layout));
-        // A new owner may still get the values of the previous one. `retry_at` is set if the log has refused a step of
+        // A new owner may still get the values of the previous one. `retry_at` is set if the log has rejected a step of
         // its start, and the handover does not wait for that.
         let is_starting = succession.start.as_ref().is_some_and(|start| start.retry_at.is_none());
         waited < TIMEOUT && (is_importing || is_releasing || is_starting || transfer.owes_values)
@@ -201,7 +203,7 @@ impl Transfers {
         // `Some` allows the last chunk, and has the calls whose replies may be lost. A transaction that has locked keys
         // may still change them, so the last chunk waits for it.
         let ending = (is_frozen && !owner.has_key_locks()).then(|| owner.transfer.unanswered.clone());
-        // Running scripts have borrowed the values. The copy goes on when they end.
+        // Running scripts have borrowed the values. The copy continues when they end.
         let Some(values) = owner.values() else {
             return if self.is_stopping && owner.has_busy_script() { Copying::BusyScript } else { Copying::GoesOn };
         };

@@ -1,14 +1,14 @@
-//! Copies unreplicated values from one owner to another. A *group* is one replicated log with a share of the hash
-//! slots. Its *owner* is the object on its leader that holds the group's unreplicated values for one term. A member has
-//! one owner for each group that it leads.
+//! Copies unreplicated values from one owner to another. A group is one replicated log with a share of the hash slots.
+//! Its owner is the object on its leader that holds the group's unreplicated values for one term. A member has one
+//! owner for each group that it leads.
 //!
-//! Values change their owner in two ways. In a *move* (`mover`), some slots pass to another group. The operator sets
-//! the *goal*, the wanted map of slots, in the log of group 0. A move towards it has five phases, and each is logged as
-//! a *layout*: a version of the slot map with the slots that are moving.
+//! Values change their owner in two ways. In a move (`mover`), some slots pass to another group. The operator sets the
+//! goal, the wanted map of slots, in the log of group 0. A move towards it has five phases, and each is logged as a
+//! layout: a version of the slot map with the slots that are moving.
 //!
-//! In a *succession*, all values pass to the group's next leader. Before a planned transfer of the leadership, the
-//! owner copies them to its successor (`handover`). A member whose term has ended *retains* them, and *offers* them to
-//! the next leader (`retained`). Both ways send chunks of keys, and each chunk is answered by a `ChunkAck` (`stream`).
+//! In a succession, all values pass to the group's next leader. Before a planned transfer of the leadership, the owner
+//! copies them to its successor (`handover`). A member whose term has ended retains them, and offers them to the next
+//! leader (`retained`). Both ways send chunks of keys, and each chunk is answered by a `ChunkAck` (`stream`).
 //!
 //! The server calls `Transfers::advance` after each event. All work is derived from the current state, so a lost
 //! message or a crash needs no path of its own.
@@ -36,14 +36,14 @@ pub(crate) struct Transfers {
     /// How often an owner on this member has begun without the previous owner's values. It is reported as
     /// [`Counters::memory_losses`](crate::api::server::Counters::memory_losses).
     pub(crate) memory_losses: u64,
-    /// Whether this member is shutting down. It then refuses handovers from others, and its own do not wait for a busy
+    /// Whether this member is shutting down. It then rejects handovers from others, and its own do not wait for a busy
     /// script.
     is_stopping: bool,
     /// The layout that begins the next move. `None` if the slots match the goal, or a move is in progress.
     plan: Option<Layout>,
     /// Set while an owner on this member drives a move.
     mover: Option<Mover>,
-    /// The answer to a chunk for this member itself. It waits for the next wake-up, so that clients get their turn.
+    /// The response to a chunk for this member itself. It waits for the next wake-up, so that clients get their turn.
     local_ack: Option<ChunkAck>,
     /// A chunk of moving slots that the owner could not take yet, with its sender.
     postponed: Option<(Address, ChunkMessage)>,
@@ -89,9 +89,9 @@ impl Transfers {
     }
 
     pub(crate) fn next_deadline(&self) -> Nanos {
-        // A move pauses between its chunks to leave time for clients, and needs a wake-up to go on.
+        // A move pauses between its chunks to leave time for clients, and needs a wake-up to continue.
         let pause_ends = self.mover.as_ref().and_then(|mover| mover.paused_until);
-        // `Nanos::ZERO` means at once, and `Nanos::MAX` never.
+        // `Nanos::ZERO` means immediately, and `Nanos::MAX` never.
         if self.local_ack.is_some() { Nanos::ZERO } else { pause_ends.unwrap_or(Nanos::MAX) }
     }
 
@@ -141,7 +141,7 @@ impl Transfers {
     /// Takes the result of a request that a transfer has made: a step of a move or of an owner's start, or a
     /// successor's read to catch up. Each part ignores a `call` that is not its own.
     pub(crate) fn on_result(&mut self, router: &mut Router, call: u64, result: DurableResult) {
-        // Any other result is an error or an unknown outcome. Both count as a refusal, because a step is safe to
+        // Any other result is an error or an unknown outcome. Both count as a rejection, because a step is safe to
         // repeat.
         let result = if let DurableResult::Step(result) = result { result } else { StepResult::Rejected };
         for group in router.groups() {

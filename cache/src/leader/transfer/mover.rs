@@ -1,10 +1,10 @@
-//! Takes the steps of a *move*, in which slots pass from one group, the *source*, to another, the *target*.
+//! Takes the steps of a move, in which slots pass from one group, the source, to another, the target.
 //!
-//! A *group* is one replicated log. Keys of the *durable class* are copied from log to log. Keys of the *memory class*
-//! exist only at the group's leader, its *owner*, and go directly to the target's owner. Both copies run in chunks
-//! while the source still serves, and send *the rest*, the keys that changed meanwhile, after it has stopped. A *sweep*
-//! then deletes the source's durable keys. `Transfers::advance` calls this file after each event. A *handover*, which
-//! copies all values to the group's next leader, can run at the same time.
+//! A group is one replicated log. Keys of the durable class are copied from log to log. Keys of the memory class exist
+//! only at the group's leader, its owner, and go directly to the target's owner. Both copies run in chunks while the
+//! source still serves, and send the rest, the keys that changed meanwhile, after it has stopped. A sweep then deletes
+//! the source's durable keys. `Transfers::advance` calls this file after each event. A handover, which copies all
+//! values to the group's next leader, can run at the same time.
 //!
 //! The owner of group 0 plans the move, and the owner of the source does the rest. Each step is a new [`Layout`] in a
 //! log, whose phase goes from `Planned` over `Importing`, `Released` and `Acquired` back to `Settled`.
@@ -169,7 +169,7 @@ impl Transfers {
             && mover.resume_at <= router.time.now
             && mover.written_version <= router.layout.version;
         if is_due && let Some(NextStep { group, step, pending }) = self.next_step(router, &mut mover) {
-            // Chunks of the durable class are too many to report one by one.
+            // Chunks of the durable class are too many to report individually.
             if !matches!(pending, PendingStep::Copy) {
                 let phase = router.layout.phase();
                 let reason = pending.reason(phase);
@@ -234,7 +234,7 @@ impl Transfers {
         let is_copied = |sender: &Sender| sender.message.chunk.has_caught_up && !sender.has_stalled(router.time.now);
         match layout.phase() {
             // The source's owner is about to hand over. Slots that it has released must arrive first, so the handover
-            // waits and the move goes on. In any other phase, the move waits for the next owner.
+            // waits and the move continues. In any other phase, the move waits for the next owner.
             _ if is_leaving && layout.phase() != Phase::Released => None,
             Phase::Settled => self.plan.clone().map(advance),
             Phase::Acquired if !mover.is_swept => {

@@ -1,9 +1,9 @@
 //! The values of an owner whose term has ended or is about to, and how the next owner inherits them.
 //!
-//! An *owner* is a group's leader in one term. It has the only copy of the *memory class*, the databases that bypass
-//! the log. A member *retains* these values after its own term, after a *handover* from a leader that is about to step
-//! down, or from the file of its last shutdown. It *offers* them by streaming them to a later leader.
-//! `Transfers::advance` calls `advance_start` for a new owner, and `advance_offer` for a member with retained values.
+//! An owner is a group's leader in one term. It has the only copy of the memory class, the databases that bypass the
+//! log. A member retains these values after its own term, after a handover from a leader that is about to step down, or
+//! from the file of its last shutdown. It offers them by streaming them to a later leader. `Transfers::advance` calls
+//! `advance_start` for a new owner, and `advance_offer` for a member with retained values.
 //!
 //! ```text
 //! end of a term ─┐            ┌─ this member is the next owner: it inherits
@@ -12,8 +12,8 @@
 //! ```
 //! 1. Every owner logs a registration before it serves, and the log numbers the registrations.
 //! 2. An owner inherits only from the last owner that has served, so the values are the newest. That is the owner just
-//!    before it, unless the values themselves list the terms of all owners in between as *unserved*. Only the member
-//!    that led a term lists it, because only it knows that it has not served.
+//!    before it, unless the values themselves list the terms of all owners in between as unserved. Only the member that
+//!    led a term lists it, because only it knows that it has not served.
 //! 3. Classes change between the registration and the first command, when the owner knows which memory databases are empty.
 
 use bytes::Bytes;
@@ -50,8 +50,8 @@ pub(super) struct Start {
     call: Option<u64>,
     /// Set if that step has failed.
     pub(super) retry_at: Option<Nanos>,
-    /// The members that may have retained values. Each begins its offer before the first frame of its *link*, the
-    /// stream that carries its commands to the owner.
+    /// The members that may have retained values. Each begins its offer before the first frame of its link, the stream
+    /// that carries its commands to the owner.
     awaited: Vec<NodeId>,
     /// Until when the owner waits for an offer to begin.
     offer_by: Nanos,
@@ -64,7 +64,7 @@ pub(super) struct Start {
 enum Task {
     /// Wait for the values of the previous owner.
     Inherit,
-    /// Change the classes of empty databases, if the settings ask for that. No further offer is accepted.
+    /// Change the classes of empty databases, if the settings request that. No further offer is accepted.
     Reclassify,
     /// Begin to serve.
     Serve,
@@ -231,7 +231,7 @@ impl Transfers {
         }
     }
 
-    /// The change of classes that the settings ask for, if one is possible now. Only empty databases can change: the
+    /// The change of classes that the settings request, if one is possible now. Only empty databases can change: the
     /// log checks the durable ones, and this checks the others.
     fn wanted_change(&self, router: &Router, group: GroupId, owner_number: u64) -> Option<Reclassify> {
         let Succession { start, retained, .. } = &self.successions[group];
@@ -327,8 +327,8 @@ impl Transfers {
             return None;
         }
 
-        // A member that is short of memory has no room for another member's values. A few are still taken, so that an
-        // empty cache does not hold up a transfer of the leadership.
+        // A member that is short of memory has no space for another member's values. A few are still taken, so that an
+        // empty cache does not delay a transfer of the leadership.
         let mut arrived = arrival.iter().flat_map(|arrival| &arrival.retained);
         if router.is_short_of_memory
             && !is_new
@@ -370,7 +370,7 @@ impl Transfers {
             && *catch_up_call == Some(call)
         {
             *catch_up_call = None;
-            // This is the delayed ack for chunk 0. It asks for chunk 1, or refuses the stream with `None`.
+            // This is the delayed ack for chunk 0. It requests chunk 1, or rejects the stream with `None`.
             self.send_ack(router, from, stream, (*result == StepResult::Done).then_some(1));
         }
     }
@@ -448,7 +448,7 @@ fn report_kept_classes(router: &mut Router, group: GroupId) {
     }
 }
 
-/// A member that is short of memory refuses a handover or an offer once more than this has arrived.
+/// A member that is short of memory rejects a handover or an offer once more than this has arrived.
 const SHORTAGE_ARRIVAL_BYTES_MAX: u64 = 1 << 20;
 /// How long a new owner waits for an offer, and for its end. Clients wait meanwhile.
 const WARM_WAITS: [Nanos; 2] = [Nanos::from_millis(100), Nanos::from_secs(1)];

@@ -1,10 +1,10 @@
 //! Carries a stream of memory-class keys to another member, one chunk at a time.
 //!
-//! The *memory class* is the databases that exist only at a group's leader, their *owner*. Its keys are streamed when
-//! slots move to another group, and when the leadership changes. The user of a `Sender` calls `fill` and `transmit`
-//! after each event. The receiver's `on_chunk` answers with a `ChunkAck`, which names the chunk to send next.
+//! The memory class is the databases that exist only at a group's leader, their owner. Its keys are streamed when slots
+//! move to another group, and when the leadership changes. The user of a `Sender` calls `fill` and `transmit` after
+//! each event. The receiver's `on_chunk` responds with a `ChunkAck`, which names the chunk to send next.
 //!
-//! Chunks bypass the *links*, the ordered streams that carry commands, so that commands do not queue behind them. A
+//! Chunks bypass the links, the ordered streams that carry commands, so that commands do not queue behind them. A
 //! stream is addressed to one term of one group.
 
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -32,7 +32,7 @@ pub(super) struct Sender {
     /// The newest chunk.
     pub(super) message: ChunkMessage,
     pub(super) state: State,
-    /// When the chunk was last sent. `None` if it is due at once.
+    /// When the chunk was last sent. `None` if it is due immediately.
     sent_at: Option<Nanos>,
     /// When the next probe is due, unless the ack arrives.
     probe_at: Nanos,
@@ -48,7 +48,7 @@ pub(super) enum State {
     Confirmed,
     /// The last chunk has its ack.
     Complete,
-    /// The receiver has refused the stream or is down, or the keyspace has ended the export.
+    /// The receiver has rejected the stream or is down, or the keyspace has ended the export.
     Failed,
 }
 
@@ -91,7 +91,7 @@ impl Sender {
         self.heard_at = now;
         match ack.next {
             None => self.fail(),
-            // The receiver is still deleting its old keys of these slots, and asks for the first chunk again.
+            // The receiver is still deleting its old keys of these slots, and requests the first chunk again.
             Some(0) if chunk.number == 0 => self.sent_at = None,
             Some(next) if next > chunk.number => {
                 self.state = if chunk.is_last { State::Complete } else { State::Confirmed }
@@ -173,7 +173,7 @@ impl Transfers {
         });
     }
 
-    /// Takes a chunk from `from`, and answers with an ack. Without an ack, the chunk comes again.
+    /// Takes a chunk from `from`, and responds with an ack. Without an ack, the chunk comes again.
     pub(crate) fn on_chunk(&mut self, router: &mut Router, group: GroupId, from: NodeId, message: &ChunkMessage) {
         let result = match message.move_number {
             Some(move_number) => {
@@ -183,7 +183,7 @@ impl Transfers {
             None => self.import_retained(router, group, from, message),
         };
         let next = match result {
-            // The owner cannot take the chunk yet. It is tried again after each event, which is sooner than a resend.
+            // The owner cannot take the chunk yet. It is retried after each event, which is sooner than a resend.
             None if message.move_number.is_some() => {
                 self.postponed =
                     Some((Address { node: from, group, epoch: router.by_group[group].epoch }, message.clone()));

@@ -1,7 +1,7 @@
 //! Redis' access control lists: which commands a user may run, on which keys and channels.
 //!
-//! A user's [`Rules`] are a list of *selectors*. A command is allowed if one selector allows its name, all its keys and
-//! all its channels. This module neither stores users nor hashes passwords. The *embedder*, which is the program that
+//! A user's [`Rules`] are a list of selectors. A command is allowed if one selector allows its name, all its keys and
+//! all its channels. This module neither stores users nor hashes passwords. The application, which is the program that
 //! runs the cache, does both.
 //!
 //! ```
@@ -39,13 +39,13 @@ pub struct Users {
     pub subjects: Option<Arc<dyn Subjects>>,
 }
 
-/// The part of the user table that gives rights to *subjects*, the clients that have logged in with a token.
+/// The part of the user table that gives permissions to subjects, the clients that have logged in with a token.
 pub trait Subjects: fmt::Debug + Send + Sync {
-    /// Returns the subject as a user, or `None` if it has no rights in this table.
+    /// Returns the subject as a user, or `None` if it has no permissions in this table.
     fn user(&self, subject: &Arc<Subject>) -> Option<User>;
 }
 
-/// What a verified token says about its owner. Only the embedder interprets it.
+/// What a verified token says about its owner. Only the application interprets it.
 #[derive(Debug)]
 pub struct Subject {
     /// The user's name, which need not be in the table.
@@ -77,7 +77,7 @@ pub struct User {
     pub subject: Option<Arc<Subject>>,
 }
 
-/// A rule was rejected. The texts are those of Redis where it has the same error. Correct the rule and try again.
+/// A rule was rejected. The texts are those of Redis where it has the same error. Correct the rule and retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the variants")]

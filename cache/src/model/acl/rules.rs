@@ -1,7 +1,7 @@
 //! All selectors of one user, and the text in which they are stored.
 //!
-//! A *selector* is a set of commands with patterns for keys and channels. A request is allowed if one selector allows
-//! all of it. `ACL SETUSER` defines the user's own selectors, and the [`Grant`]s of its roles form one more.
+//! A selector is a set of commands with patterns for keys and channels. A request is allowed if one selector allows all
+//! of it. `ACL SETUSER` defines the user's own selectors, and the [`Grant`]s of its roles form one more.
 
 use std::fmt;
 use std::str::FromStr;
@@ -45,7 +45,7 @@ pub struct Grant<'a> {
 
 /// [`Rules`] with their grants, on the way to the member that runs a script. The default allows nothing.
 ///
-/// The right to run scripts is left out, because a script cannot start another.
+/// The permission to run scripts is left out, because a script cannot start another.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct PackedRules {
     #[prost(string, tag = "1")]

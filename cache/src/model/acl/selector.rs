@@ -1,4 +1,4 @@
-//! A *selector*: one set of commands with its key and channel patterns, such as `~cache:* &news +@read`.
+//! A selector: one set of commands with its key and channel patterns, such as `~cache:* &news +@read`.
 //!
 //! Command rules are kept as they were given, and the last one that matches decides. A stored `+@read` therefore also
 //! covers the commands of later versions.
@@ -20,7 +20,7 @@ pub(crate) struct Selector {
     pub(super) channels: Patterns,
 }
 
-/// Why a command is refused, in the order of the checks. A number counts the keys or channels that were allowed.
+/// Why a command is rejected, in the order of the checks. A number counts the keys or channels that were allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Denial<'a> {
     Command,
@@ -39,7 +39,7 @@ enum Commands {
     /// As in `+select|0`.
     WithArgument(&'static str, String),
     /// Every command that reveals and changes only the keys, channels and clients that it names. No rule can name this
-    /// set. It is for *roles*, which Triune shares between its stores, and which grant patterns but name no commands.
+    /// set. It is for roles, which Triune shares between its stores, and which grant patterns but name no commands.
     Confined,
     /// The commands that run or load a script. Like `Confined`, this set is for roles.
     Scripts,
@@ -47,7 +47,7 @@ enum Commands {
     Unknown(String),
 }
 
-/// The glob patterns for keys or for channels, each with the rights that it gives.
+/// The glob patterns for keys or for channels, each with the permissions that it gives.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Patterns {
     /// Whether everything may be read and written. The list is empty then.
@@ -79,7 +79,7 @@ impl Selector {
         Ok(selector)
     }
 
-    /// Creates the selector for the rights that a user's roles grant on keys and channels. It has no patterns yet.
+    /// Creates the selector for the permissions that a user's roles grant on keys and channels. It has no patterns yet.
     pub(super) fn for_roles() -> Self {
         Self { commands: vec![(true, Commands::Confined)], ..Self::default() }
     }
@@ -265,9 +265,9 @@ impl Patterns {
             .chain(self.all.then_some((&b"*"[..], Permissions::RW)))
     }
 
-    /// Whether a pattern `matches` and gives the rights. As in Redis, one pattern must give all that are needed.
+    /// Whether a pattern `matches` and gives the permissions. As in Redis, one pattern must give all that are needed.
     fn allow(&self, needed: Permissions, matches: impl Fn(&[u8]) -> bool) -> bool {
-        // The union adds nothing exactly if the pattern has all the needed rights.
+        // The union adds nothing exactly if the pattern has all the needed permissions.
         let mut sufficient = self.list.iter().filter(|(_, permissions)| permissions.union(needed) == *permissions);
         self.all || sufficient.any(|(pattern, _)| pattern == b"*" || matches(pattern))
     }
@@ -302,7 +302,7 @@ fn is_confined(command: &Command) -> bool {
 
 /// Whether the command runs a script or a function, or prepares `EVALSHA`. Each command of a script is checked.
 ///
-/// Changing a function is not included: its code would run with the rights of whichever user calls it.
+/// Changing a function is not included: its code would run with the permissions of whichever user calls it.
 fn runs_script(command: &Command) -> bool {
     command.is_scripting() && (command.has_keys() || matches!(command.name, "script|load" | "script|exists"))
 }

@@ -1,9 +1,9 @@
 //! Turns the arguments of `ACL SETUSER` into a change of the user table. It applies all of them or none.
 //!
-//! The server parses an [`Update`] against the user as it knows it, and the embedder logs it. Passwords leave here
-//! unhashed, because only the embedder has salts and hashes.
+//! The server parses an [`Update`] against the user as it knows it, and the application logs it. Passwords leave here
+//! unhashed, because only the application has salts and hashes.
 //!
-//! The *embedder* is the program that runs the cache and keeps the replicated user table.
+//! The application is the program that runs the cache and keeps the replicated user table.
 
 use std::fmt;
 
@@ -19,7 +19,7 @@ pub struct Update {
     pub revision: u64,
     /// Redis' `on`.
     pub enabled: bool,
-    /// The user's new rules. The embedder stores their text.
+    /// The user's new rules. The application stores their text.
     pub rules: Rules,
     /// The changes to the passwords, to be applied in order.
     pub passwords: Vec<PasswordChange>,
@@ -142,7 +142,7 @@ impl fmt::Debug for Password {
 fn join_selectors(mut modifiers: &[&[u8]]) -> Result<Vec<Vec<u8>>, String> {
     let mut joined = Vec::new();
     while let [first, ..] = modifiers {
-        // A modifier without `(` ends at once, at position 0.
+        // A modifier without `(` ends immediately, at position 0.
         let Some(last) = modifiers.iter().position(|last| !first.starts_with(b"(") || last.ends_with(b")")) else {
             let first = String::from_utf8_lossy(first);
             return Err(format!("ERR Unmatched parenthesis in acl selector starting at '{first}'."));

@@ -1,11 +1,11 @@
 //! Runs one data command on a keyspace.
 //!
 //! Every data command, from a client, a script or the log, passes [`Keyspace::execute`]. It makes the checks that all
-//! commands share, and then calls the handler from the command table. It refuses new data above the memory limit, and
-//! keys of another *group*: each group is one replicated log, and its keyspace serves a part of the hash slots.
+//! commands share, and then calls the handler from the command table. It rejects new data above the memory limit, and
+//! keys of another group: each group is one replicated log, and its keyspace serves a part of the hash slots.
 //!
-//! A *bound* key shows a key of the key-value store, by the setting `cache.bind`. Clients must write it there. Before a
-//! command reads one, the caller *loads* it: it fetches the value into this keyspace.
+//! A bound key shows a key of the key-value store, by the setting `cache.bind`. Clients must write it there. Before a
+//! command reads one, the caller loads it: it fetches the value into this keyspace.
 
 use super::slot_stats::parse_slot;
 use super::{Command, Flags};
@@ -25,8 +25,8 @@ pub struct Call<'a> {
     pub args: &'a [&'a [u8]],
     /// The selected database.
     pub db: u8,
-    /// Milliseconds on a clock that never steps. The offset of [`Keyspace::set_wall_offset`] turns it into the time of
-    /// day.
+    /// Milliseconds on a clock that never steps. The offset of [`Keyspace::set_wall_offset`] turns it into the
+    /// wall-clock time.
     pub now_ms: u64,
     /// Whether the command is inside a transaction. It then never blocks, and the caller has called
     /// [`Keyspace::make_room`] beforehand.
@@ -89,7 +89,7 @@ impl Keyspace {
 
     /// Whether the command has come to the right group.
     ///
-    /// `digest` is a hash of the slots that the sender expects here, and 0 stands for all slots. A command such as
+    /// `digest` is a hash of the slots that the sender expects here, and 0 represents all slots. A command such as
     /// `DBSIZE` goes to every group. Each must have the expected slots, or keys would be missed or counted twice.
     #[inline]
     pub(crate) fn serves_command(&self, command: &Command, args: &[&[u8]], digest: u64) -> bool {
@@ -129,7 +129,7 @@ impl Keyspace {
             || (self.in_script && command.name == "swapdb")
     }
 
-    /// Refuses a command that would write a bound key, or read one that is not loaded.
+    /// Rejects a command that would write a bound key, or read one that is not loaded.
     #[inline]
     pub(crate) fn check_bound_keys(&self, call: &Call<'_>) -> Result<(), Error> {
         if self.bindings().is_empty() { Ok(()) } else { self.check_each_bound_key(call.db, call.command, call.args) }

@@ -1,7 +1,7 @@
 //! The properties of a command, as `COMMAND INFO` reports them.
 //!
 //! The command table gives each command a set. The server uses some of them, such as `WRITE` and `DENYOOM`, to route
-//! and refuse commands. Others only repeat what Redis reports.
+//! and reject commands. Others only repeat what Redis reports.
 
 /// A set of properties of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,7 +12,7 @@ impl Flags {
     pub(crate) const WRITE: Self = Self(1 << 0);
     /// The command reads data and changes none.
     pub(crate) const READONLY: Self = Self(1 << 1);
-    /// The command may add data, so it is refused above `maxmemory`.
+    /// The command may add data, so it is rejected above `maxmemory`.
     pub(crate) const DENYOOM: Self = Self(1 << 2);
     /// The command is meant for operators.
     pub const ADMIN: Self = Self(1 << 3);
@@ -36,7 +36,7 @@ impl Flags {
     pub(crate) const NO_AUTH: Self = Self(1 << 12);
     /// The command takes keys, but also runs without any.
     pub(crate) const NO_MANDATORY_KEYS: Self = Self(1 << 13);
-    /// The command is refused inside `MULTI`.
+    /// The command is rejected inside `MULTI`.
     pub(crate) const NO_MULTI: Self = Self(1 << 15);
     /// The positions of its keys depend on its arguments.
     pub const MOVABLEKEYS: Self = Self(1 << 16);

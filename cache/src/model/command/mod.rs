@@ -4,7 +4,7 @@
 //! server answers itself. [`Command::resolve`] finds the row of a request. Routing, access control and `COMMAND` all
 //! read it from there.
 //!
-//! The *embedder* is the program that runs the cache together with the other stores, such as the `triune` binary.
+//! The application is the program that runs the cache together with the other stores, such as the `triune` binary.
 
 mod category;
 mod data;
@@ -38,7 +38,7 @@ pub struct Command {
     pub name: &'static str,
     /// The number of arguments including the name. -n means at least n.
     pub arity: i32,
-    /// Decides where the command runs and when it is refused.
+    /// Decides where the command runs and when it is rejected.
     pub flags: Flags,
     /// The rows of the subcommands, if any. The first argument selects one.
     pub subcommands: &'static [Self],
@@ -65,7 +65,7 @@ enum Group {
     Stream,
     PubSub,
     Transactions,
-    /// Commands of the other stores, which the embedder runs.
+    /// Commands of the other stores, which the application runs.
     Stores,
     Scripting,
     Connection,
@@ -213,7 +213,7 @@ impl Command {
         self.group == Group::Scripting && self.has_keys()
     }
 
-    /// Whether the command belongs to another store, so that only the embedder can run it.
+    /// Whether the command belongs to another store, so that only the application can run it.
     pub(crate) fn is_foreign(&self) -> bool {
         self.group == Group::Stores
     }

@@ -28,8 +28,8 @@ impl Permissions {
 }
 
 impl Command {
-    /// Iterates over the keys of a request, each with the rights that it needs. For some commands those depend on the
-    /// options.
+    /// Iterates over the keys of a request, each with the permissions that it needs. For some commands those depend on
+    /// the options.
     pub(crate) fn keys_with_permissions<'a>(&self, args: &[&'a [u8]]) -> impl Iterator<Item = (&'a [u8], Permissions)> {
         let has_option = |from, name: &[u8]| args.iter().skip(from).any(|arg| arg.eq_ignore_ascii_case(name));
         let permissions = match self.name {
@@ -41,7 +41,7 @@ impl Command {
             "bitfield" if !has_option(2, b"set") && !has_option(2, b"incrby") => &[Permissions::R],
             _ => self.permissions,
         };
-        // The last of the rights covers all further keys.
+        // The last of the permissions covers all further keys.
         self.keys(args).zip(permissions.iter().chain(permissions.last().into_iter().cycle()).copied())
     }
 

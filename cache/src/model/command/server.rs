@@ -1,9 +1,9 @@
 //! The commands that concern a connection, the server or another store: name, arity, flags and keys.
 //!
 //! A row reads `name arity [FLAGS] keys`, and may name a table of subcommands. The arity counts the name, and a
-//! negative one is a minimum. These rows have no function, because `api/clients/` or the embedder runs them.
+//! negative one is a minimum. These rows have no function, because `api/clients/` or the application runs them.
 //!
-//! The *embedder* is the program that runs the cache together with the other stores.
+//! The application is the program that runs the cache together with the other stores.
 
 use super::keys::{ALL, FIRST, Keys, NONE};
 use super::{Command, Flags, Group, commands};
@@ -40,11 +40,11 @@ pub(super) static COMMANDS: &[&[Command]] = &[
         "discard" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
         "watch" -2 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY; ANY] ALL;
         "unwatch" 1 [NOSCRIPT LOADING STALE FAST ALLOW_BUSY] NONE;
-        // Like `EXEC`, it neither reads nor writes by itself. The commands in its arguments are checked one by one.
+        // Like `EXEC`, it neither reads nor writes by itself. The commands in its arguments are checked individually.
         "txn.exec" -3 [NOSCRIPT LOADING STALE SKIP_SLOWLOG NO_MULTI] NONE;
     },
     // These commands reach the key-value store and the queue. Their arguments are not keys of the cache, so they have
-    // no hash slot, and those stores check the rights to them.
+    // no hash slot, and those stores check the permissions to them.
     commands! { Stores:
         "kv.get" -2 [READONLY NOSCRIPT] NONE;
         "kv.put" -3 [WRITE NOSCRIPT] NONE;

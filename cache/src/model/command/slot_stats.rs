@@ -1,6 +1,6 @@
 //! `CLUSTER SLOT-STATS`. Its only metric is `key-count`, as in Redis by default.
 //!
-//! A *group* is one replicated log, with a part of the hash slots. Each group counts the keys of its own slots with
+//! A group is one replicated log, with a part of the hash slots. Each group counts the keys of its own slots with
 //! [`Keyspace::slot_stats`]. The client's member joins the counts and orders them with the same [`SlotQuery`].
 
 use std::cmp::Reverse;

@@ -12,7 +12,7 @@ use crate::model::resp::{BULK_BYTES_MAX, Writer};
 use crate::model::table::{Item, Table};
 use crate::model::value::{Element, Elements, Side, Variant};
 
-/// Refuses a request with many repeated keys. A short command that names one large collection many times would
+/// Rejects a request with many repeated keys. A short command that names one large collection many times would
 /// otherwise run for hours.
 pub(super) fn limit_repeats<T: Ord>(keys: &[T]) -> Result<&[T]> {
     const REPEATS_MAX: usize = 16;
@@ -145,7 +145,7 @@ pub(super) fn scan<T: Variant>(cx: &mut Context, args: Args, reply: impl FnOnce(
 
 /// The arguments of `SRANDMEMBER`, `HRANDFIELD` and `ZRANDMEMBER` after the key.
 pub(super) struct Draw {
-    /// How many elements to draw. A negative count allows repetitions, and `None` asks for one without an array.
+    /// How many elements to draw. A negative count allows repetitions, and `None` requests one without an array.
     count: Option<i64>,
     with_values: bool,
 }
@@ -173,7 +173,7 @@ impl Draw {
         if self.count.is_some() { out.array(0) } else { out.null() }
     }
 
-    /// Draws the items. `all` supplies the order if the whole collection is asked for.
+    /// Draws the items. `all` supplies the order if the whole collection is requested.
     pub(super) fn pick<'t, E: Element<'t>>(
         &self,
         elements: Elements<'t, E>,

@@ -3,7 +3,7 @@
 //! A payload comes from a client and may be compressed, so its size says little about the work. `RESTORE` therefore
 //! decodes within what is left of the limit on work, and pays afterwards.
 //!
-//! The *limit on work* bounds how long one write may hold up the replicated log.
+//! The limit on work bounds how long one write may delay the replicated log.
 
 use super::args::{exactly, int, leading};
 use super::{Args, Context};

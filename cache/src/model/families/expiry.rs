@@ -1,7 +1,7 @@
 //! Commands that set, read and remove a key's deadline.
 //!
 //! A deadline is the last millisecond in which a key exists. One that is given from now follows elapsed time, and one
-//! that is given since 1970 follows the time of day. The keyspace converts between these two clocks.
+//! that is given since 1970 follows the wall-clock time. The keyspace converts between these two clocks.
 
 use super::args::{exactly, int, keyword, leading};
 use super::{Args, Context};
@@ -18,7 +18,7 @@ pub(crate) enum TimeUnit {
 }
 
 impl TimeUnit {
-    /// The unit that an option such as `EX` stands for.
+    /// The unit that an option such as `EX` represents.
     pub(super) fn of_option(option: &[u8]) -> Option<Self> {
         match option {
             b"ex" => Some(Self::Seconds),

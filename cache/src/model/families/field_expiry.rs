@@ -3,8 +3,8 @@
 //! Each command parses its arguments into the names and one [`Change`], and applies that to every field. A deadline
 //! that has passed already deletes the field.
 //!
-//! A deadline is stored either in elapsed time or as a time of day, as the client gave it. `resolve` converts both to
-//! elapsed time, so that they can be compared. A replicated write has a limit on its *work*, because it holds up the
+//! A deadline is stored either in elapsed time or as a wall-clock time, as the client gave it. `resolve` converts both
+//! to elapsed time, so that they can be compared. A replicated write has a limit on its work, because it delays the
 //! log. `cx.db.spend` fails beyond that limit.
 
 use std::collections::BTreeSet;

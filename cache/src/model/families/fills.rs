@@ -1,8 +1,8 @@
 //! `FILL.GET`, `FILL.SET` and `FILL.CANCEL`: cache-aside without stale values or herds. Redis has no such commands.
 //!
-//! A miss gets a *fill token*, which is the right to load the value and store it. Other readers wait meanwhile, so one
-//! load serves them all. Any write to the key ends the token, so a value that was loaded before that write is refused.
-//! `model/fill.rs` keeps the tokens.
+//! A miss gets a fill token, which is the permission to load the value and store it. Other readers wait meanwhile, so
+//! one load serves them all. Any write to the key ends the token, so a value that was loaded before that write is
+//! rejected. `model/fill.rs` keeps the tokens.
 
 use super::args::{exactly, int_within, leading};
 use super::expiry::TimeUnit;
@@ -31,7 +31,7 @@ pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
         }),
         // Another client has the token. A timeout of 0 would wait without a limit, so `wait-ms` 0 does not block.
         FillLease::Taken { .. } => cx.block_or((wait_ms > 0).then_some(wait_ms), Writer::null_array),
-        // There is no room for another token.
+        // There is no space for another token.
         FillLease::Full => cx.reply(Writer::null_array),
     }
 }
@@ -70,7 +70,7 @@ fn redeem(cx: &mut Context, key: &[u8], token: &[u8]) -> Result<bool> {
     Ok(was_live)
 }
 
-/// Refuses a durable database, because tokens are not replicated.
+/// Rejects a durable database, because tokens are not replicated.
 fn require_memory_class(cx: &Context) -> Result {
     match cx.db.class() {
         Class::Memory => Ok(()),

@@ -1,6 +1,6 @@
 //! HyperLogLog (Flajolet et al., 2007): counts distinct elements in 12 KiB, with a standard error of 0.81 %.
 //!
-//! An element's hash selects one of the *registers*, and the position of its next set bit is its *rank*. Each register
+//! An element's hash selects one of the registers, and the position of its next set bit is its rank. Each register
 //! keeps the highest rank that it has seen, and the count is estimated from those.
 //!
 //! A counter is a string in Redis' format, so `GET` and `SET` move it between the two servers:

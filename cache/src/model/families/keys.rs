@@ -1,15 +1,15 @@
 //! Commands on keys of any type, and on whole databases.
 //!
 //! Each function gets the arguments after the command's name. A database is either replicated or only in one member's
-//! memory, which is its *class*. The classes are separate keyspaces, so a command that names a second database must
-//! stay within one.
+//! memory, which is its class. The classes are separate keyspaces, so a command that names a second database must stay
+//! within one.
 //!
-//! A *bound* key shows a key of the key-value store (`cache.bind`), and clients may only read or delete it. Before a
-//! function here runs, `command/execute.rs` refuses a write that names a key which is bound in the selected database.
+//! A bound key shows a key of the key-value store (`cache.bind`), and clients may only read or delete it. Before a
+//! function here runs, `command/execute.rs` rejects a write that names a key which is bound in the selected database.
 //! That covers `RENAME`. Only `MOVE` and `COPY` can write to another database, so they call `check_unbound` for it.
 //!
 //! The table also holds keys that have expired, and keys of other replicated logs while slots move. A command that
-//! lists keys must hide both with `is_listed`. `entry` looks a key up and counts a hit or miss, and a *use*, which
+//! lists keys must hide both with `is_listed`. `entry` looks a key up and counts a hit or miss, and a use, which
 //! protects the key from eviction. `peek` counts nothing.
 
 use super::args::{exactly, int_within, keyword, leading};

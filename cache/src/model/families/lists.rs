@@ -19,9 +19,9 @@ struct Search<'a> {
     side: Side,
     /// The first match that counts, from 1.
     rank: usize,
-    /// The most matches to take. `None` takes one, and `LPOS` then replies without an array.
+    /// The maximum number of matches to take. `None` takes one, and `LPOS` then replies without an array.
     count: Option<usize>,
-    /// The most elements to compare.
+    /// The maximum number of elements to compare.
     limit: usize,
 }
 
@@ -256,7 +256,7 @@ struct Move<'a> {
 /// Moves one element between two lists, or blocks if there is a timeout and the source is empty.
 fn transfer(cx: &mut Context, Move { source, from, destination, to }: Move<'_>, timeout: Args) -> Result {
     let timeout_ms = timeout.first().copied().map(timeout_ms).transpose()?;
-    // With `awaited`, a command that has already blocked goes on waiting if the source now has another type.
+    // With `awaited`, a command that has already blocked continues waiting if the source now has another type.
     let element = cx.db.awaited::<List>(source)?.and_then(|list| list.range(from.outermost(1, list.len())).next());
     let Some(element) = element.map(<[u8]>::to_vec) else { return cx.block_or(timeout_ms, Writer::null) };
     cx.db.report_as(('l', if to == Side::Left { "lpush" } else { "rpush" }));

@@ -7,11 +7,11 @@
 //! 2. Arguments and types are checked in Redis' order, because the first error is the reply.
 //! 3. A write depends only on the keyspace and the [`Context`]: the durable class runs it on every replica.
 //!
-//! The *durable class* is the databases that are replicated through the log.
+//! The durable class is the databases that are replicated through the log.
 //!
-//! A durable write has a limit on its *work*, because it holds up the log. The work is estimated before the command
-//! runs. A function calls `cx.db.spend` for what the estimate cannot foresee, and does so before it changes anything.
-//! Where the work depends on options or on the elements, the family has a function that counts them for the estimate.
+//! A durable write has a limit on its work, because it delays the log. The work is estimated before the command runs. A
+//! function calls `cx.db.spend` for what the estimate cannot foresee, and does so before it changes anything. Where the
+//! work depends on options or on the elements, the family has a function that counts them for the estimate.
 //!
 //! `notify` sends a keyspace notification, and `report_as` chooses the one that the next change sends. Both take Redis'
 //! letter for the kind of event, and the event's name.

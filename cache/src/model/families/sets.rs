@@ -143,7 +143,7 @@ pub(crate) fn sintercard(cx: &mut Context, args: Args) -> Result {
     Ok(())
 }
 
-/// Looks up the sets at these keys. `None` stands for a missing key.
+/// Looks up the sets at these keys. `None` represents a missing key.
 fn inputs<'a>(db: &'a mut View, keys: Args) -> Result<Vec<Option<&'a Set>>> {
     db.entries(common::limit_repeats(keys)?).into_iter().map(|entry| entry.map(Entry::downcast).transpose()).collect()
 }

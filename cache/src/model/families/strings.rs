@@ -3,8 +3,8 @@
 //! [`SetOptions`] has the options of `SET`: a condition on the key's existence or value, and an [`Expiry`].
 //! Transactions across stores use it too, to work out a `SET` without running it.
 //!
-//! A *durable* database is replicated through the log, and a *memory* database is not. A durable write has a limit on
-//! its *work*, because it holds up the log. `cx.db.spend` fails beyond that limit.
+//! A durable database is replicated through the log, and a memory database is not. A durable write has a limit on its
+//! work, because it delays the log. `cx.db.spend` fails beyond that limit.
 
 use super::args::{Options, absolute, exactly, index_range, int, keyword, leading, pairs};
 use super::common::write_bounded;

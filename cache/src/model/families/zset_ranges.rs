@@ -1,11 +1,10 @@
 //! Sorted-set commands on a range. Every kind of range is first converted to ranks.
 //!
-//! A *rank* is a member's position in ascending order, from 0. A range by score or by name lies between two [`Cut`]s,
-//! and each cut becomes the number of members before it. `REV` and `LIMIT` then only choose a part of that range of
-//! ranks.
+//! A rank is a member's position in ascending order, from 0. A range by score or by name lies between two [`Cut`]s, and
+//! each cut becomes the number of members before it. `REV` and `LIMIT` then only choose a part of that range of ranks.
 //!
-//! A replicated write has a limit on its *work*, because it holds up the log. The estimate of that work calls
-//! `selected` before the command runs.
+//! A replicated write has a limit on its work, because it delays the log. The estimate of that work calls `selected`
+//! before the command runs.
 
 use std::ops::Range;
 
@@ -42,7 +41,7 @@ enum Cut<'a> {
 struct Query<'a> {
     key: &'a [u8],
     bounds: Bounds<'a>,
-    /// The end from which the reply counts. `Right` stands for `REV`.
+    /// The end from which the reply counts. `Right` represents `REV`.
     side: Side,
     offset: usize,
     count: usize,

@@ -4,11 +4,11 @@
 //! write, so no command has to know about any of these.
 //!
 //! A missing key has no entry to carry its version. So keys are hashed into [`BUCKETS`] buckets, and each bucket has a
-//! *tombstone*: the highest version that was removed from it. `WATCH` thereby notices a key that came and went.
+//! tombstone: the highest version that was removed from it. `WATCH` thereby notices a key that came and went.
 //!
-//! The *durable class* is the replicated databases. Its keys are saved as *rows*, and its *journal* lists the rows to
-//! write. The *memory class* has neither. A *fill token* is a client's right to store a value after a miss. A *bound*
-//! key shows a key of the key-value store, and is *loaded* while it has that key's current value.
+//! The durable class is the replicated databases. Its keys are saved as rows, and its journal lists the rows to write.
+//! The memory class has neither. A fill token is a client's right to store a value after a miss. A bound key shows a
+//! key of the key-value store, and is loaded while it has that key's current value.
 
 use super::PerDatabase;
 use super::changes::ChangedKeys;
@@ -61,7 +61,7 @@ pub(super) struct Accounting {
     pub(super) journal: Option<Journal>,
     /// Deleted durable values, whose memory and rows are freed later.
     pub(super) garbage: Garbage,
-    /// Deleted values of the memory class. `None` in a keyspace that frees them at once.
+    /// Deleted values of the memory class. `None` in a keyspace that frees them immediately.
     pub(super) lazy_free: Option<LazyFree>,
     /// The version at which each database was last emptied. Loading ignores a saved key whose version is not higher.
     pub(super) cleared_at: PerDatabase<u64>,
@@ -75,7 +75,7 @@ pub(super) struct Accounting {
     pub(super) undo: Option<Undo>,
 }
 
-/// What the accounting has recorded about an entry. The default stands for a missing entry.
+/// What the accounting has recorded about an entry. The default represents a missing entry.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Footprint {
     bytes: u64,
@@ -115,8 +115,8 @@ impl Accounting {
         }
     }
 
-    /// Notes that a key loses its value. Clients that wait in a consumer group of that stream must learn that the group
-    /// is gone.
+    /// Records that a key loses its value. Clients that wait in a consumer group of that stream must learn that the
+    /// group is gone.
     pub(super) fn vacated(&mut self, db: u8, entry: &Entry) {
         if self.journal.is_some() {
             self.garbage.add_fragments(db, entry);

@@ -1,6 +1,6 @@
 //! The names of changed keys, for the other members and the tracking clients that have copies.
 //!
-//! The keyspace adds a name at each write, and its caller takes the list after a command or a log entry. A *tracker*
+//! The keyspace adds a name at each write, and its caller takes the list after a command or a log entry. A tracker
 //! identifies a client with `CLIENT TRACKING` on, which may not want to hear of its own writes.
 
 use bytes::Bytes;

@@ -3,8 +3,8 @@
 //! An allocator keeps blocks of one size on a page. When the size of the values changes, a few survivors pin each old
 //! page, and the process grows to several times `maxmemory`. Nothing here depends on a particular allocator.
 //!
-//! A *block* is the allocation of one string, and a *hole* is a freed block that no string of a similar size has taken.
-//! A *region* is an aligned 4 MiB of addresses. To *evacuate* one is to copy its strings elsewhere. The server calls
+//! A block is the allocation of one string, and a hole is a freed block that no string of a similar size has taken. A
+//! region is an aligned 4 MiB of addresses. To evacuate one is to copy its strings elsewhere. The server calls
 //! `defragment` again and again, and each call does a slice of the work.
 //!
 //! ```text
@@ -50,7 +50,7 @@ struct Region {
 }
 
 impl Holes {
-    /// Follows every change of a block's length. 0 stands for no block.
+    /// Follows every change of a block's length. 0 represents no block.
     #[inline]
     pub(super) fn update(&mut self, before: usize, after: usize) {
         if before == after {
@@ -88,7 +88,7 @@ impl Keyspace {
         continues
     }
 
-    /// Lists the next slice of keys by region. Returns true, because the pass goes on.
+    /// Lists the next slice of keys by region. Returns true, because the pass continues.
     fn scan_regions(&self, pass: &mut Pass) -> bool {
         let (entries, next) = self.databases[pass.db].scan(pass.hash, SCAN_SLICE_KEYS);
         for entry in entries {
@@ -105,12 +105,12 @@ impl Keyspace {
     }
 
     /// Moves a slice of strings out of sparse regions, and returns false when no region is left. It goes from high
-    /// addresses to low ones, where allocators look for room first.
+    /// addresses to low ones, where allocators look for space first.
     fn evacuate(&mut self, pass: &mut Pass) -> bool {
         let mut work = 0;
         while work < EVACUATION_SLICE_BYTES {
             let Some((db, hash)) = pass.current.1.keys.pop() else {
-                // The region is done. Free its blocks, and go on to the next region that is less than 7/8 full.
+                // The region is done. Free its blocks, and continue to the next region that is less than 7/8 full.
                 pass.plugs = Vec::new();
                 let is_sparse = |(_, region): &(usize, Region)| region.bytes < REGION_BYTES / 8 * 7;
                 let next = std::iter::from_fn(|| pass.regions.pop_last()).find(is_sparse);

@@ -1,10 +1,10 @@
 //! A key with its value: 32 bytes in the table, and for a short string one allocation.
 //!
-//! A short string with a short key is *packed*: key, value and deadline share one block of bytes. Everything else is
-//! *boxed*, which for a small collection with a short key makes two allocations: the box and the elements.
-//! Only the keyspace changes an entry, because it must count the memory and index the deadline.
+//! A short string with a short key is packed: key, value and deadline share one block of bytes. Everything else is
+//! boxed, which for a small collection with a short key makes two allocations: the box and the elements. Only the
+//! keyspace changes an entry, because it must count the memory and index the deadline.
 //!
-//! In replicated databases, keys are also saved to disk as *rows*: one for the key, and one for each element.
+//! In replicated databases, keys are also saved to disk as rows: one for the key, and one for each element.
 
 use std::mem;
 use std::sync::Arc;
@@ -79,7 +79,7 @@ impl Entry {
         self.marks.version()
     }
 
-    /// The last millisecond in which the key exists. It is either elapsed time or a time of day, so pass it through
+    /// The last millisecond in which the key exists. It is either elapsed time or a wall-clock time, so pass it through
     /// `Keyspace::resolve` before comparing it.
     pub(crate) fn deadline(&self) -> Option<u64> {
         match &self.body {
@@ -89,7 +89,7 @@ impl Entry {
         }
     }
 
-    /// For a hash, the earliest deadline of a field in elapsed time, and the earliest that is a time of day. Other
+    /// For a hash, the earliest deadline of a field in elapsed time, and the earliest that is a wall-clock time. Other
     /// types have none.
     #[inline]
     pub(crate) fn field_deadlines(&self) -> [Option<u64>; 2] {

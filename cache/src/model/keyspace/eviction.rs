@@ -1,6 +1,6 @@
 //! Maps Redis' eviction policies onto S3-FIFO.
 //!
-//! This is the eviction of the *memory class*, the databases that are not replicated. Every key that the [`Policy`] may
+//! This is the eviction of the memory class, the databases that are not replicated. Every key that the [`Policy`] may
 //! evict is in the queues of [`S3Fifo`], which picks the victim. `volatile-ttl` uses the index of deadlines instead. In
 //! replicated databases the leader samples keys and logs its choice (`victims.rs`).
 

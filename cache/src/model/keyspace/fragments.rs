@@ -1,12 +1,12 @@
 //! The rows of a long string, so that a small change to it writes little.
 //!
-//! A *row* is a key and a value in the member's state file. The row of a long string's key has only its length, version
-//! and deadline. The bytes are in further rows, its *fragments*:
+//! A row is a key and a value in the member's state file. The row of a long string's key has only its length, version
+//! and deadline. The bytes are in further rows, its fragments:
 //!
 //! | the string | fragments | a flush writes |
 //! |---|---|---|
 //! | as it was stored | one | nothing of it if only the deadline has changed |
-//! | once it has been changed in place, as by `SETBIT` or `APPEND` | many small ones: it is *split* | those that have changed |
+//! | once it has been changed in place, as by `SETBIT` or `APPEND` | many small ones: it is split | those that have changed |
 //!
 //! 1. A fragment's row is live if its key has a long string with that many fragments. Any other is dead: loading skips
 //!    it, and the garbage lists it for deletion.

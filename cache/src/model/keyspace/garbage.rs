@@ -1,10 +1,10 @@
 //! Deleted values and databases of the durable class, whose memory and rows are freed later.
 //!
-//! The *durable class* is the replicated databases. They are saved as *rows*: one for each key, each element of a
-//! collection, and each *fragment* of a long string. The store runs `Garbage::free` on another thread, and then deletes
-//! a slice of the rows in each *flush*, its periodic write to disk.
+//! The durable class is the replicated databases. They are saved as rows: one for each key, each element of a
+//! collection, and each fragment of a long string. The store runs `Garbage::free` on another thread, and then deletes a
+//! slice of the rows in each flush, its periodic write to disk.
 //!
-//! A deletion only makes rows *dead*, which takes constant time:
+//! A deletion only makes rows dead, which takes constant time:
 //!
 //! 1. An element's row is dead if no key has its collection's id. An id is never used again.
 //! 2. A key's row is dead if its version is not above the one at which its database was last emptied.
@@ -64,7 +64,7 @@ impl Garbage {
             list(&mut rows, id, Some(&value));
         }
         for (db, table, _) in databases {
-            // Growing would hold the list twice, and a member that is short of memory has no room for that.
+            // Growing would hold the list twice, and a member that is short of memory has no space for that.
             rows.reserve(table.len());
             for entry in table.into_items() {
                 rows.push(key_row(db, entry.name()));
@@ -95,7 +95,7 @@ impl Garbage {
         self.rows.push(key.to_vec());
     }
 
-    /// Whether the garbage can be freed at once, without holding up the member's loop.
+    /// Whether the garbage can be freed immediately, without holding up the member's loop.
     pub(super) fn is_small(&self) -> bool {
         self.bytes <= SMALL_BYTES
     }

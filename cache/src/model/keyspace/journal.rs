@@ -1,8 +1,9 @@
 //! Collects what has changed in a durable keyspace since its rows were last taken, and keeps its digest.
 //!
 //! A row is encoded when it changes, while its entry is in the processor's cache. Taking the rows then does not pause
-//! the clients. A key that changes again overwrites its row. There are two exceptions, which are encoded when they are taken:
-//! long strings, and everything after [`BYTES_MAX`]. Of a long string, only the changed *fragments* are (`fragments.rs`).
+//! the clients. A key that changes again overwrites its row. There are two exceptions, which are encoded when they are
+//! taken: long strings, and everything after [`BYTES_MAX`]. Of a long string, only the changed fragments are
+//! (`fragments.rs`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::hash::{self, BuildHasherDefault};
@@ -121,7 +122,7 @@ impl Journal {
         black_box(rows.into_iter().fold(0, |sum, row| sum ^ ends(row)));
     }
 
-    /// Notes that a key has got a new value, in addition to [`Self::key_changed`].
+    /// Records that a key has got a new value, in addition to [`Self::key_changed`].
     #[inline]
     pub(super) fn value_stored(&mut self, db: u8, entry: &Entry) {
         if long_len(entry) > 0 {
@@ -245,7 +246,7 @@ pub(super) fn split_element_row(row: &[u8]) -> Option<(u64, &[u8])> {
     row.get(1..)?.split_first_chunk().map(|(id, name)| (u64::from_be_bytes(*id), name))
 }
 
-/// The most keys that are prefetched at once.
+/// The maximum number of keys that are prefetched immediately.
 pub(super) const PREFETCH_KEYS: usize = 16;
 const BYTES_MAX: usize = 48 << 20;
 const ARENA_BYTES_MAX: usize = 64 << 10;

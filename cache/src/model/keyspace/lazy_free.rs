@@ -1,7 +1,8 @@
 //! Frees the deleted values and databases of the memory class in slices, between commands.
 //!
-//! The *memory class* is the databases that are not replicated. One thread serves all its clients, and freeing millions
-//! of elements at once would stop them for seconds. The durable class has rows to delete too, and uses `garbage.rs`.
+//! The memory class is the databases that are not replicated. One thread serves all its clients, and freeing millions
+//! of elements immediately would stop them for seconds. The durable class has rows to delete too, and uses
+//! `garbage.rs`.
 
 use std::fmt;
 
@@ -60,7 +61,7 @@ impl Keyspace {
     }
 }
 
-/// A collection up to this length is freed at once.
+/// A collection up to this length is freed immediately.
 pub(super) const EAGER_LEN_MAX: usize = 256;
 /// About a millisecond of work. That is more than clients can store between two slices.
 const SLICE_STEPS: usize = 16_384;

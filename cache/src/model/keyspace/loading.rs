@@ -1,13 +1,13 @@
 //! Values that come from elsewhere: fill tokens, and bound keys that read through to a source.
 //!
-//! A *fill token* is a client's right to store a value after a miss, and any write ends it. A *bound* key shows a key
-//! of another store, the *source*. Both exist only in databases that are not replicated. The leader that holds those,
-//! their *owner*, calls this file to load and drop such keys.
+//! A fill token is a client's right to store a value after a miss, and any write ends it. A bound key shows a key of
+//! another store, the source. Both exist only in databases that are not replicated. The leader that holds those, their
+//! owner, calls this file to load and drop such keys.
 //!
 //! 1. Every write to a key passes `Accounting::written`, even one that finds the key missing and changes nothing.
-//! 2. A bound key is *loaded* from the time that it gets the source's value, or the source's "missing", until it
-//!    changes here or there. Commands read only loaded keys, so a value that came another way, by `SWAPDB` or with a
-//!    hash slot that has moved here, is never shown.
+//! 2. A bound key is loaded from the time that it gets the source's value, or the source's "missing", until it changes
+//!    here or there. Commands read only loaded keys, so a value that came another way, by `SWAPDB` or with a hash slot
+//!    that has moved here, is never shown.
 
 use std::collections::BTreeSet;
 
@@ -72,7 +72,7 @@ impl Keyspace {
 
     /// Gives a bound key the source's value. `None` records that the source does not have the key.
     pub(crate) fn load(&mut self, key: Bytes, value: Option<&[u8]>, now_ms: u64) {
-        // Make room by dropping the names that follow `key`, and then those from the start. That is as good as a
+        // Make space by dropping the names that follow `key`, and then those from the start. That is as good as a
         // random choice.
         while self.accounting.loading.loaded_bytes >= LOADED_BYTES_MAX {
             let loaded = &self.accounting.loading.loaded;

@@ -4,8 +4,8 @@
 //! word:  last use, low 13 bits │ has a deadline, 1 bit │ version, 50 bits
 //! high:  last use, high part, from 1 to 254; 255 if the key has not been used on this member
 //! ```
-//! The last use counts in *ticks* of [`TICK_MS`] and wraps around. It serves `OBJECT IDLETIME`, and is local to a
-//! member: it is neither saved nor sent, and no write depends on it.
+//! The last use counts in ticks of [`TICK_MS`] and wraps around. It serves `OBJECT IDLETIME`, and is local to a member:
+//! it is neither saved nor sent, and no write depends on it.
 
 use std::num::NonZeroU8;
 

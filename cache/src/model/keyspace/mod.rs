@@ -1,12 +1,12 @@
 //! The databases of one class, with expiry, eviction and versions. Commands reach them through a [`View`].
 //!
-//! An [`Entry`] is a key with its value, and each database is one [`Table`] of entries. Each database has a *class*.
-//! The *durable* class is replicated through the log, and each replica has a [`Keyspace`] for it. The *memory* class is
-//! not replicated, and only the leader, its *owner*, has one for that. A durable keyspace has a *journal*, which
-//! records the *rows* to save: the form of keys and elements on disk.
+//! An [`Entry`] is a key with its value, and each database is one [`Table`] of entries. Each database has a class. The
+//! durable class is replicated through the log, and each replica has a [`Keyspace`] for it. The memory class is not
+//! replicated, and only the leader, its owner, has one for that. A durable keyspace has a journal, which records the
+//! rows to save: the form of keys and elements on disk.
 //!
-//! A keyspace serves the hash slots of one *group*, which is one replicated log. While slots move it also holds
-//! *strays*, the keys of slots that it does not serve. The other files of this folder add methods for one subject each.
+//! A keyspace serves the hash slots of one group, which is one replicated log. While slots move it also holds strays,
+//! the keys of slots that it does not serve. The other files of this directory add methods for one subject each.
 //!
 //! 1. Every change to an entry is reported to the [`Accounting`].
 //! 2. No collection is empty.
@@ -118,8 +118,8 @@ pub struct Keyspace {
     floor_bytes: u64,
     /// `maxmemory`, or 0 for no limit.
     bytes_max: u64,
-    /// The most work that a durable write may take, in the unit of [`Budget`](crate::Budget). *Work* is an estimate of
-    /// the time for which a command holds up the log.
+    /// The maximum number of work that a durable write may take, in the unit of [`Budget`](crate::Budget). Work is an
+    /// estimate of the time for which a command delays the log.
     pub(crate) work_max: u64,
     /// What is left for work that no estimate can foresee, such as the lookups of `SORT`. Commands take from it with
     /// [`View::spend`]. `u64::MAX` means no limit.
@@ -133,7 +133,7 @@ pub struct Keyspace {
     pub(crate) hidden_deadline: Cell<Option<u64>>,
 }
 
-/// Figures for `INFO`.
+/// Stats for `INFO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "server", derive(serde::Serialize))]
 pub struct Stats {
@@ -145,7 +145,7 @@ pub struct Stats {
     pub misses: u64,
     /// Keys removed after their deadline.
     pub expired: u64,
-    /// Keys removed to make room.
+    /// Keys removed to make space.
     pub evicted: u64,
     /// Indexed by database number.
     pub databases: [DatabaseStats; DATABASES as usize],
@@ -188,7 +188,7 @@ struct PerDatabase<T>([T; TABLES as usize]);
 type Databases = PerDatabase<Table<Entry>>;
 
 impl Keyspace {
-    /// How many keys are prefetched at once: about as many reads as a core can have in flight.
+    /// How many keys are prefetched immediately: about as many reads as a core can have in flight.
     pub(crate) const PREFETCH_KEYS: usize = journal::PREFETCH_KEYS;
 
     /// Creates an empty keyspace without a limit. Clients must not be able to guess `seed`.
@@ -297,7 +297,7 @@ impl Keyspace {
         self.accounting.field_deadlines.next_expiry().is_some_and(|due_ms| due_ms <= now_ms)
     }
 
-    /// Finds the hash value that an entry of the index of field deadlines stands for. Removes up to `fields_max` of its
+    /// Finds the hash value that an entry of the index of field deadlines represents. Removes up to `fields_max` of its
     /// fields whose deadlines are in `ranges`, and returns their number.
     fn expire_fields_at(
         &mut self,
@@ -316,7 +316,7 @@ impl Keyspace {
     }
 
     /// Removes the key if it has expired, and otherwise some of its fields that have. A transaction calls it for the
-    /// keys that it locks, so that they cannot reappear before the commit if the time of day is set back.
+    /// keys that it locks, so that they cannot reappear before the commit if the wall-clock time is set back.
     pub(crate) fn expire_key(&mut self, db: u8, key: &[u8], now_ms: u64) {
         if let Ok(place) = self.databases[db].search(self.hasher.short(key), key)
             && self.is_expired(&self.databases[db][place], now_ms)
@@ -350,7 +350,7 @@ impl Keyspace {
     pub fn version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
         let hash = self.hasher.short(key);
         // The lowest bit says whether the key exists. A missing key has no entry for a version. So keys are hashed into
-        // buckets, and it gets its bucket's *tombstone*: the highest version that was removed from there.
+        // buckets, and it gets its bucket's tombstone: the highest version that was removed from there.
         let tombstone = self.accounting.tombstone(accounting::bucket(db, hash));
         match self.databases[db].lookup(hash, key) {
             Some(entry) if !self.is_expired(entry, now_ms) => entry.version() << 1 | 1,
@@ -557,7 +557,8 @@ impl Keyspace {
         Some(ChangedKeys { by, ..mem::take(changes) })
     }
 
-    /// Reports that any key may have changed, and ends all fill tokens, the rights from `FILL.GET` to store a value.
+    /// Reports that any key may have changed, and ends all fill tokens, the permissions from `FILL.GET` to store a
+    /// value.
     pub(crate) fn invalidate_all(&mut self) {
         if let Some(changes) = &mut self.accounting.changes {
             *changes = ChangedKeys::everything();
@@ -671,7 +672,7 @@ impl Keyspace {
 }
 
 impl Stats {
-    /// Adds the figures of another group.
+    /// Adds the stats of another group.
     pub(crate) fn plus(mut self, other: Self) -> Self {
         self.used_bytes += other.used_bytes;
         self.hits += other.hits;
@@ -712,7 +713,8 @@ const CEILING_STEP_PART: u64 = 128;
 const FLOOR_PART: u64 = 8;
 /// What a shortage leaves an evicting keyspace whose limit is small, or that has none.
 const FLOOR_BYTES_MIN: u64 = 1 << 20;
-/// The most keys that one call evicts: a few milliseconds of work.
+/// The maximum number of keys that one call evicts: a few milliseconds of work.
 const EVICTIONS_MAX: usize = 16_384;
-/// The most expired fields that [`Keyspace::expire_key`] removes. Any further ones stay hidden until `expire` runs.
+/// The maximum number of expired fields that [`Keyspace::expire_key`] removes. Any further ones stay hidden until
+/// `expire` runs.
 const EXPIRED_FIELDS_PER_KEY_MAX: usize = 1024;

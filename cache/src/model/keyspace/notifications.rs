@@ -1,5 +1,5 @@
-//! Collects Redis' keyspace notifications. They never influence what a command does. The server
-//! takes them with `take_notifications` and publishes them. A *class* here is a letter of `notify-keyspace-events`.
+//! Collects Redis' keyspace notifications. They never influence what a command does. The server takes them with
+//! `take_notifications` and publishes them. A class here is a letter of `notify-keyspace-events`.
 //!
 //! A [`View`](super::View) reports each change of a value as the running command's event. A command with several
 //! events names them itself.
@@ -130,7 +130,7 @@ impl fmt::Display for EventClasses {
 
 /// The letters of the classes, by bit number.
 const LETTERS: &str = "g$lshzxetdnKEm";
-/// What `A` stands for.
+/// What `A` represents.
 const ALL: &str = "g$lshzxetd";
 /// The limit on the notifications of one command, script or log entry. Further ones are dropped.
 const BYTES_MAX: usize = 8 << 20;

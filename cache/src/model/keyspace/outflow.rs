@@ -1,6 +1,6 @@
 //! The keys that a copy to another keyspace still has to send.
 //!
-//! When hash slots move or a leader hands over, the keys travel as a *stream* of numbered chunks while commands go on.
+//! When hash slots move or a leader hands over, the keys travel as a stream of numbered chunks while commands continue.
 //!
 //! The first pass scans the tables, and each further pass sends the keys that changed during the one before.
 //! `transfer.rs` runs the passes, and the keyspace reports every write to [`Outflow::key_changed`]. Of a
@@ -38,7 +38,7 @@ pub(super) struct Outflow {
     pub(super) changed: BTreeSet<(u8, Vec<u8>)>,
     /// The stream fails if `changed` grows beyond this.
     pub(super) changed_max: usize,
-    /// The keys that travel in pieces, from their first piece on. A key that is removed from here is sent again whole.
+    /// The keys that travel in chunks, from their first chunk on. A key that is removed from here is resent whole.
     pub(super) large: PerDatabase<BTreeMap<Vec<u8>, LargeKey>>,
     /// Encoded keys that did not fit into the last chunk.
     pub(super) unsent: Bytes,
@@ -78,7 +78,7 @@ impl Outflow {
         }
     }
 
-    /// Notes that these bytes of a string are about to be overwritten or added.
+    /// Records that these bytes of a string are about to be overwritten or added.
     #[cold]
     pub(super) fn bytes_changed(&mut self, db: u8, entry: &Entry, Range { start, end }: Range<usize>) {
         // A write beyond the end fills the gap with zeros.
@@ -88,7 +88,7 @@ impl Outflow {
         }
     }
 
-    /// Notes that the pieces sent of this key are of no use any more.
+    /// Records that the chunks sent of this key are of no use any more.
     #[cold]
     pub(super) fn value_replaced(&mut self, db: u8, entry: &Entry) {
         self.large[db].remove(entry.name());

@@ -1,6 +1,6 @@
 //! A key's [`Record`]: the form in which its entry is saved in a row, or sent to another keyspace.
 //!
-//! A *row* is a key and a value in the member's state file. The elements of a collection have rows of their own, under
+//! A row is a key and a value in the member's state file. The elements of a collection have rows of their own, under
 //! its `id`. So have the bytes of a long string (`fragments.rs`), but a record that is sent has the whole string.
 
 use prost::Message;

@@ -1,18 +1,18 @@
 //! The rows of a durable keyspace: how they are taken after changes, and loaded after a restart.
 //!
-//! A *durable* keyspace is a replica of the replicated databases, and a *row* is a key and a value in the member's
-//! state file. The keyspace's *journal* notes what has changed. At each *flush* to disk, the store calls `take_rows`. A
-//! *tombstone* is the highest version among the removed keys with similar hashes, which `WATCH` uses for a missing key.
+//! A durable keyspace is a replica of the replicated databases, and a row is a key and a value in the member's state
+//! file. The keyspace's journal notes what has changed. At each flush to disk, the store calls `take_rows`. A tombstone
+//! is the highest version among the removed keys with similar hashes, which `WATCH` uses for a missing key.
 //!
-//! A *digest* is a hash over the effects of all commands so far. It shows when two replicas have diverged.
+//! A digest is a hash over the effects of all commands so far. It shows when two replicas have diverged.
 //!
 //! There are five kinds of rows. Their keys sort in this order: one [`Header`], a tombstone for each bucket of removed
-//! keys, a [`Record`] for each key, a row for each element of a collection, and the *fragments* of long strings. An
-//! element's row names its collection by an *id*, which is never used again.
-//! `docs/internals/formats-cache.md` describes the bytes.
+//! keys, a [`Record`] for each key, a row for each element of a collection, and the fragments of long strings. An
+//! element's row names its collection by an id, which is never used again. `docs/internals/formats-cache.md` describes
+//! the bytes.
 //!
-//! Deleting a large value or emptying a database leaves its rows on disk for a while. Such rows are *dead*. Loading
-//! skips them, and the *garbage* lists them for deletion by later flushes.
+//! Deleting a large value or emptying a database leaves its rows on disk for a while. Such rows are dead. Loading skips
+//! them, and the garbage lists them for deletion by later flushes.
 //!
 //! `TABLES` counts the clients' databases and two hidden ones. Each is one hash table.
 
@@ -63,14 +63,14 @@ struct Header {
 }
 
 /// The sizes and settings of a keyspace. A long read runs on another thread, in a temporary keyspace that is loaded
-/// from only the rows that it needs. With these figures, that keyspace answers as the whole one would.
+/// from only the rows that it needs. With these stats, that keyspace answers as the whole one would.
 #[derive(Clone, Debug)]
 pub(crate) struct Totals {
     database_bytes: PerDatabase<u64>,
     volatile: PerDatabase<u64>,
-    /// The limit on a write's *work*, an estimate of the time for which it holds up the log.
+    /// The limit on a write's work, an estimate of the time for which it delays the log.
     work_max: u64,
-    /// The time of day minus the log's clock.
+    /// The wall-clock time minus the log's clock.
     wall_offset_ms: Option<i64>,
 }
 
@@ -90,7 +90,7 @@ impl Keyspace {
     pub(crate) fn with_journal(seed: u64, digest: u64) -> Self {
         let mut keyspace = Self::new(seed);
         keyspace.accounting.journal = Some(Journal::new(digest, 0));
-        // Collects the *ready* keys, at which a blocked command may continue, and the keyspace notifications.
+        // Collects the ready keys, at which a blocked command may continue, and the keyspace notifications.
         keyspace.track_ready(true);
         keyspace.report_events(super::EventClasses::DURABLE);
         keyspace
@@ -193,7 +193,7 @@ impl Keyspace {
         Totals { database_bytes, volatile, work_max: self.work_max, wall_offset_ms: self.wall_offset_ms() }
     }
 
-    /// Makes a partly loaded keyspace report the sizes of the whole one. No write may follow.
+    /// Creates a partly loaded keyspace report the sizes of the whole one. No write may follow.
     pub(crate) fn adopt_totals(&mut self, totals: &Totals) {
         self.accounting.database_bytes = totals.database_bytes.clone();
         self.accounting.bytes = totals.database_bytes.0.iter().sum();

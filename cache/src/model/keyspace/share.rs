@@ -1,10 +1,10 @@
-//! The hash slots that a keyspace serves: its *share*.
+//! The hash slots that a keyspace serves: its share.
 //!
-//! Each *group*, one replicated log, has a part of the slots. In a *move*, their keys travel to another group as a
-//! *stream* of chunks. The receiver then calls `acquire`, and the sender calls `sweep` until its copies are gone.
+//! Each group, one replicated log, has a part of the slots. In a move, their keys travel to another group as a stream
+//! of chunks. The receiver then calls `acquire`, and the sender calls `sweep` until its copies are gone.
 //!
 //! Keys are not indexed by slot, which would cost memory for every key. During a move, the tables therefore also hold
-//! *strays*: keys that have arrived early or have not been deleted yet. No command sees or changes a stray.
+//! strays: keys that have arrived early or have not been deleted yet. No command sees or changes a stray.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ use crate::model::table::Item;
 
 #[derive(Debug, Default)]
 pub(crate) struct Share {
-    /// The slots that are served. `None` stands for all.
+    /// The slots that are served. `None` represents all.
     pub(crate) slots: Option<SlotSet>,
     /// Where the sweep for strays continues. `Some(0)` means that any key may be a stray, and `None` that none is.
     pub(crate) strays_from: Option<Position>,
@@ -33,9 +33,9 @@ pub(crate) struct Intake {
     pub(crate) stream: u64,
     /// The number of the last chunk.
     pub(crate) number: u64,
-    /// The bytes of chunks that end in the middle of a key or a piece. They are decoded when the rest has arrived.
+    /// The bytes of chunks that end in the middle of a key or a chunk. They are decoded when the rest has arrived.
     pub(crate) parts: Vec<Bytes>,
-    /// The arriving keys that were evicted, and whose further pieces are dropped. The durable class evicts none.
+    /// The arriving keys that were evicted, and whose further chunks are dropped. The durable class evicts none.
     pub(super) evicted: BTreeSet<(u8, Vec<u8>)>,
 }
 

@@ -1,7 +1,7 @@
 //! Speculative execution: commands run on a durable keyspace, and all that they have done is then undone.
 //!
-//! The *durable* databases change only through the log. A script must still see its own writes before they are logged,
-//! so it runs speculatively on the leader's replica. `undo.rs` restores the keys. This file sets aside everything else
+//! The durable databases change only through the log. A script must still see its own writes before they are logged, so
+//! it runs speculatively on the leader's replica. `undo.rs` restores the keys. This file sets aside everything else
 //! that a command would change, or would report its changes to.
 //!
 //! 1. A command has the same reply, and the same effect on keys and values, as in a log entry.

@@ -1,7 +1,7 @@
-//! The two clocks of a keyspace. `now_ms` measures elapsed time. The time of day differs from it by an offset.
+//! The two clocks of a keyspace. `now_ms` measures elapsed time. The wall-clock time differs from it by an offset.
 //!
 //! A deadline from `EXPIRE` is on the first clock, so a step of the system's clock does not move it. One from
-//! `EXPIREAT` is a time of day, and has the bit [`ABSOLUTE`] set. [`Keyspace::resolve`] brings both onto the first
+//! `EXPIREAT` is a wall-clock time, and has the bit [`ABSOLUTE`] set. [`Keyspace::resolve`] brings both onto the first
 //! clock. Until an offset is set, the two clocks are the same.
 
 use std::ops::Range;
@@ -11,7 +11,7 @@ use crate::model::deadlines::{ABSOLUTE, find};
 use crate::model::value::Hash;
 
 impl Keyspace {
-    /// Sets the time of day minus `now_ms`. If it goes back, the keys that would return are removed first.
+    /// Sets the wall-clock time minus `now_ms`. If it goes back, the keys that would return are removed first.
     #[inline]
     pub fn set_wall_offset(&mut self, now_ms: u64, offset_ms: i64) {
         if self.accounting.deadlines.wall_offset_ms != Some(offset_ms) {
@@ -19,8 +19,8 @@ impl Keyspace {
         }
     }
 
-    /// Applies a new offset. `before` and `after` are the present time of day, as a deadline, by the old and the new
-    /// one.
+    /// Applies a new offset. `before` and `after` are the present wall-clock time, as a deadline, by the old and the
+    /// new one.
     #[cold]
     fn step_wall_clock(&mut self, now_ms: u64, offset_ms: i64) {
         let before = ABSOLUTE | self.wall_time_ms(now_ms);
@@ -32,14 +32,14 @@ impl Keyspace {
             return;
         }
 
-        // The time of day has gone back. Whatever had expired by the old one must not become visible again.
-        // The braces end the borrow of the index before the body changes it.
+        // The wall-clock time has gone back. Whatever had expired by the old one must not become visible again. The
+        // braces end the borrow of the index before the body changes it.
         while let Some(expired) = { self.accounting.deadlines.within(after..before).next() } {
             let (db, place) = find(&self.databases.0, expired);
             self.discard_expired(db, place);
         }
         // The index has only the earliest deadline of each hash, which may lie before `after`. So this range begins at
-        // the first time of day.
+        // the first wall-clock time.
         while let Some(expired) = { self.accounting.field_deadlines.within(ABSOLUTE..before).next() } {
             self.expire_fields_at(expired, Some(ABSOLUTE..before), usize::MAX);
         }
@@ -49,12 +49,12 @@ impl Keyspace {
         self.accounting.deadlines.wall_offset_ms
     }
 
-    /// Converts a deadline, or `now_ms`, to milliseconds since 1970.
+    /// Converts a deadline, or `now_ms`, to Unix milliseconds.
     pub(crate) fn wall_time_ms(&self, time: u64) -> u64 {
         self.accounting.deadlines.wall_time_ms(time)
     }
 
-    /// Returns the deadline for a time of day, which must be below 2^63.
+    /// Returns the deadline for a wall-clock time, which must be below 2^63.
     pub(crate) const fn absolute(&self, wall_time_ms: u64) -> u64 {
         if self.wall_offset_ms().is_some() { wall_time_ms | ABSOLUTE } else { wall_time_ms }
     }

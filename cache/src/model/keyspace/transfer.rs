@@ -1,15 +1,15 @@
-//! Copies keys to another keyspace while commands go on.
+//! Copies keys to another keyspace while commands continue.
 //!
-//! This happens when hash slots move to another *group* (one replicated log), and when a leader hands its unreplicated
-//! keys to the next. A *stray* is a key in a slot that its keyspace does not serve. A *row* is the encoded form of one
+//! This happens when hash slots move to another group (one replicated log), and when a leader hands its unreplicated
+//! keys to the next. A stray is a key in a slot that its keyspace does not serve. A row is the encoded form of one
 //! element of a collection.
 //!
 //! The first pass scans the tables. Each further pass sends the keys that changed during the one before. When little is
-//! left, the caller stops the commands and asks for the rest. This is the pre-copy of Clark et al., "Live Migration of
+//! left, the caller stops the commands and requests the rest. This is the pre-copy of Clark et al., "Live Migration of
 //! Virtual Machines" (2005). A key travels with its deadline: all groups and members share one clock. A large key
-//! travels in *pieces*, and after those only its changed rows do (`pieces.rs`).
+//! travels in chunks, and after those only its changed rows do (`pieces.rs`).
 //!
-//! The keys travel as a *stream* of numbered [`Chunk`]s. The sender calls [`Keyspace::begin_export`] and then
+//! The keys travel as a stream of numbered [`Chunk`]s. The sender calls [`Keyspace::begin_export`] and then
 //! [`Keyspace::export`], and keeps its state in an [`Outflow`]. The receiver calls [`Keyspace::import`].
 
 use std::mem;
@@ -29,7 +29,7 @@ use crate::model::partition::{Chunk, SlotSet, StepResult};
 use crate::model::table::Item;
 use crate::model::value::{Field, Row, Value};
 
-/// One key in a stream, or one piece of it. A stream is a sequence of these, each with its length.
+/// One key in a stream, or one chunk of it. A stream is a sequence of these, each with its length.
 #[derive(Clone, PartialEq, Message)]
 struct Transferred {
     #[prost(uint32, tag = "1")]
@@ -45,7 +45,7 @@ struct Transferred {
     /// Whether this changes the key instead of replacing it. The rows are then in any order.
     #[prost(bool, tag = "5")]
     is_piece: bool,
-    /// In a piece, the names of the rows to remove.
+    /// In a chunk, the names of the rows to remove.
     #[prost(bytes = "vec", repeated, tag = "6")]
     removed: Vec<Vec<u8>>,
 }
@@ -61,7 +61,7 @@ pub(crate) struct ExportPlan {
 /// Whether commands still use the keys that are being exported.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExportPhase {
-    /// The keys can still change, and are then sent again.
+    /// The keys can still change, and are then resent.
     Live,
     /// No command uses the keys any more, so the stream can end.
     Final,
@@ -170,7 +170,7 @@ impl Keyspace {
         plan
     }
 
-    /// Stores the keys of the next chunk. A repeated chunk changes nothing, and one after a gap is refused.
+    /// Stores the keys of the next chunk. A repeated chunk changes nothing, and one after a gap is rejected.
     ///
     /// Chunk 0 opens a stream. An earlier attempt may have left strays, which could since have been deleted at the
     /// source. So each chunk 0 deletes some, and gets `Again` until none is left.
@@ -180,7 +180,8 @@ impl Keyspace {
             Some(intake) if chunk.number - 1 == intake.number => {
                 intake.number = chunk.number;
                 intake.parts.push(chunk.bytes.clone());
-                // A partial chunk ends in the middle of a key or a piece, so nothing is decoded until the rest has arrived.
+                // A partial chunk ends in the middle of a key or a chunk, so nothing is decoded until the rest has
+                // arrived.
                 let complete = if chunk.is_partial { Vec::new() } else { mem::take(&mut intake.parts).concat() };
                 if self.unpack(&complete).is_err() {
                     self.share.intake = None;
@@ -224,7 +225,7 @@ impl Keyspace {
         }
     }
 
-    /// Queues the last piece of each large key that has a deadline, and the removal of its expired fields.
+    /// Queues the last chunk of each large key that has a deadline, and the removal of its expired fields.
     fn end_large_keys(&self, outflow: &mut Outflow, now_ms: u64) {
         for db in 0..DATABASES {
             for (key, large) in &mut outflow.large[db] {
@@ -243,7 +244,7 @@ impl Keyspace {
         }
     }
 
-    /// Encodes a key that has left the queue, or its next piece. It is queued again if more pieces follow.
+    /// Encodes a key that has left the queue, or its next chunk. It is queued again if more chunks follow.
     fn pack_next(&self, outflow: &mut Outflow, db: u8, key: Vec<u8>, now_ms: u64, out: &mut Vec<u8>) {
         let mut put = |transferred: Transferred| transferred.encode_length_delimited(out).expect("the buffer grows");
         let begun = outflow.large[db].remove(&key);
@@ -325,7 +326,7 @@ impl Keyspace {
                 Some(record) => record,
                 None => {
                     self.remove_stored(db, &key);
-                    // A large key begins with its deletion, so its pieces count again.
+                    // A large key begins with its deletion, so its chunks count again.
                     if let Some(intake) = &mut self.share.intake {
                         intake.evicted.remove(&(db, key));
                     }

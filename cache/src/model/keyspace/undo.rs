@@ -5,7 +5,7 @@
 //!
 //! | change | what the log keeps |
 //! |---|---|
-//! | elements of a collection | their *rows*, the saved form, as they were before |
+//! | elements of a collection | their rows, the saved form, as they were before |
 //! | a part of a long string | the bytes that were there |
 //! | a key is deleted or overwritten | the entry itself, which is moved and not copied |
 //! | a key is renamed | its old name |
@@ -64,7 +64,7 @@ pub(super) struct Before {
 #[derive(Debug)]
 pub(super) enum Content {
     Unchanged,
-    /// In the order of the changes. A row without a value stands for an element that did not exist.
+    /// In the order of the changes. A row without a value represents an element that did not exist.
     Rows(Vec<Row>),
     /// The bytes from `offset` on, in a string that had the length `len`.
     Bytes {
@@ -102,13 +102,13 @@ impl Undo {
         self.push(Step::Removed(db, entry));
     }
 
-    /// Notes that an entry has left its table, and will be inserted under another name.
+    /// Records that an entry has left its table, and will be inserted under another name.
     pub(super) fn renaming(&mut self, db: u8, entry: &Entry) {
         self.is_renaming = true;
         self.push(Step::Renamed(Name::of(db, entry), entry.marks, entry.usage));
     }
 
-    /// Notes a change to a collection. `rows` are the changed rows as they were before.
+    /// Records a change to a collection. `rows` are the changed rows as they were before.
     pub(super) fn edited(&mut self, db: u8, entry: &Entry, before: Before, rows: Vec<Row>) {
         let row_bytes = |row: &Row| size_of::<Row>() + row.name.len() + row.value.as_ref().map_or(0, Vec::len);
         self.bytes += rows.iter().map(row_bytes).sum::<usize>() as u64 + entry.bytes().saturating_sub(before.bytes);

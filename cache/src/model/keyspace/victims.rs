@@ -1,12 +1,12 @@
 //! Eviction in the durable class: the leader picks keys, and every replica deletes those that the log names.
 //!
-//! The *durable class* is the replicated databases. The leader calls `pick_victims` when memory is full, and each
-//! replica calls `evict` when it applies the entry. A sample is the keys in a range of hashes. The *hand* is where the
-//! next range begins. It goes round like that of a clock, so every key has its *turn* in a sample.
+//! The durable class is the replicated databases. The leader calls `pick_victims` when memory is full, and each replica
+//! calls `evict` when it applies the entry. A sample is the keys in a range of hashes. The hand is where the next range
+//! begins. It goes round like that of a clock, so every key has its turn in a sample.
 //!
 //! Only one replica sees a read, so replicas that evicted on their own would choose different keys. The leader takes a
 //! sample, as Redis does. It picks the keys with the fewest recent uses, and among those the ones written longest ago.
-//! It skips *strays*: keys in hash slots that another replicated log serves.
+//! It skips strays: keys in hash slots that another replicated log serves.
 
 use super::eviction::Victims;
 use super::{Entry, Keyspace, Watch};

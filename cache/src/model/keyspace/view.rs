@@ -3,12 +3,12 @@
 //! A command gets a [`View`] in its context. The view hides expired keys, counts hits and uses, sends keyspace
 //! notifications, and reports every write to the [`Accounting`]. A command therefore only reads and edits values.
 //!
-//! A *stray* is a key in a slot that this group does not serve (`share.rs`). An [`Event`] is a keyspace notification,
-//! as the letter of its class and its name.
+//! A stray is a key in a slot that this group does not serve (`share.rs`). An [`Event`] is a keyspace notification, as
+//! the letter of its class and its name.
 //!
-//! A *group* is one replicated log, with a part of the hash slots. *Durable* databases are replicated, and their
-//! *journal* records the rows to save. A *bound* key shows a key of the key-value store, and is *loaded* once it has
-//! that value. A *fill token* is a client's right to store a value after a miss.
+//! A group is one replicated log, with a part of the hash slots. Durable databases are replicated, and their journal
+//! records the rows to save. A bound key shows a key of the key-value store, and is loaded once it has that value. A
+//! fill token is a client's right to store a value after a miss.
 
 use std::mem;
 
@@ -101,7 +101,7 @@ impl View<'_> {
 
     /// Charges `work` to the command, and fails if that exceeds its limit. Call it before changing anything.
     ///
-    /// A durable command holds up the log, so its *work* is limited, and is estimated beforehand from the sizes of its
+    /// A durable command delays the log, so its work is limited, and is estimated beforehand from the sizes of its
     /// keys. This method is for what that estimate cannot foresee, such as the lookups of `SORT`.
     pub(crate) fn spend(&self, work: u64) -> Result {
         let left = self.spare_work().checked_sub(work);
@@ -221,7 +221,7 @@ impl View<'_> {
         place
     }
 
-    /// Looks up several keys at once. The first pass counts the uses, and the second only borrows.
+    /// Looks up several keys immediately. The first pass counts the uses, and the second only borrows.
     pub(crate) fn entries(&mut self, keys: &[&[u8]]) -> Vec<Option<&Entry>> {
         for key in keys {
             self.entry(key);
@@ -237,7 +237,7 @@ impl View<'_> {
         self.entry(key).map(Entry::downcast).transpose()
     }
 
-    /// Like [`Self::get`], but a command that has blocked goes on waiting if the value has another type.
+    /// Like [`Self::get`], but a command that has blocked continues waiting if the value has another type.
     pub(crate) fn awaited<T: Variant>(&mut self, key: &[u8]) -> Result<Option<&T>> {
         if self.has_blocked() { Ok(self.get(key).unwrap_or(None)) } else { self.get(key) }
     }
@@ -296,7 +296,7 @@ impl View<'_> {
         }
     }
 
-    /// Gives access to the conversions between elapsed time and the time of day.
+    /// Gives access to the conversions between elapsed time and the wall-clock time.
     pub(crate) fn clocks(&self) -> &Keyspace {
         self.keyspace
     }
@@ -497,7 +497,7 @@ impl View<'_> {
     /// Exchanges the keys with those of another database. O(keys) in both.
     pub(crate) fn swap_with(&mut self, other: u8) {
         let this = self.number;
-        // A speculation has no strays to leave in place: its caller refuses `SWAPDB` unless the group has all slots.
+        // A speculation has no strays to leave in place: its caller rejects `SWAPDB` unless the group has all slots.
         if self.keyspace.is_speculating() {
             return self.keyspace.swap_speculatively(this, other);
         }
@@ -594,13 +594,13 @@ impl View<'_> {
         self.peek(key).filter(|_| !self.keyspace.needs_load(self.number, key))
     }
 
-    /// Refuses a bound key, which clients must write in the key-value store. `Keyspace::execute` checks this only for
+    /// Rejects a bound key, which clients must write in the key-value store. `Keyspace::execute` checks this only for
     /// the selected database, so a command that writes to another one must call it.
     pub(crate) fn check_unbound(&self, db: u8, key: &[u8]) -> Result {
         if self.keyspace.bindings().binds(db, key) { Err(Error::BOUND_KEY) } else { Ok(()) }
     }
 
-    /// Asks for the key's fill token, which ends by itself after `lease_ms`.
+    /// Requests the key's fill token, which ends by itself after `lease_ms`.
     pub(crate) fn acquire_fill(&mut self, key: &[u8], lease_ms: u64) -> FillLease {
         self.keyspace.accounting.loading.fills.acquire(&fill_key(self.number, key), self.now_ms, lease_ms)
     }

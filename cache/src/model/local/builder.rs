@@ -1,6 +1,6 @@
 //! The options of a local cache.
 //!
-//! A [`Builder`] collects them, and divides the weight limit among the *stripes*: the parts of the cache that each have
+//! A [`Builder`] collects them, and divides the weight limit among the stripes: the parts of the cache that each have
 //! their own lock. The [`Options`] stay with the cache.
 
 use std::fmt;

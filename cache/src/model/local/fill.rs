@@ -3,7 +3,7 @@
 //! A [`Fill`] wraps the token. Storing through it succeeds only if the key has not been written since the miss, and
 //! dropping it lets the next caller load.
 //!
-//! A *fill token* is the right to load a key and store its value. It ends by itself after its *lease*. A *stripe* is a
+//! A fill token is the permission to load a key and store its value. It ends by itself after its lease. A stripe is a
 //! part of the cache with its own lock, and keeps the tokens of its keys.
 
 use std::borrow::Borrow;
@@ -29,7 +29,7 @@ pub enum Lookup<'a, K, V, S = RandomState> {
     Loading(Duration),
 }
 
-/// The right to store the value of a missing key. If it is dropped unused, the next caller gets that right.
+/// The permission to store the value of a missing key. If it is dropped unused, the next caller gets that right.
 #[must_use]
 pub struct Fill<'a, K, V, S = RandomState> {
     key: K,
@@ -76,7 +76,7 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
 
     /// Like [`Self::get_or_load`], for any async runtime. `load` is polled only if this caller has to load.
     ///
-    /// A waiting task has no timer. If a load hangs, the task goes on at the first miss in its stripe after the
+    /// A waiting task has no timer. If a load hangs, the task continues at the first miss in its stripe after the
     /// [lease](super::Builder::fill_lease). Give `load` a timeout.
     ///
     /// # Errors
@@ -104,7 +104,7 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
         }
     }
 
-    /// Returns the value, or the right to load it. It never waits for a load.
+    /// Returns the value, or the permission to load it. It never waits for a load.
     ///
     /// ```
     /// use triune_cache::local::{Cache, Lookup};

@@ -61,7 +61,7 @@ pub use self::fill::{Fill, Lookup};
 use self::stripe::{Slot, Stripe};
 use crate::model::hash::Rng;
 
-/// A bounded map that many threads can use at once. See the [module](self) for an example.
+/// A bounded map that many threads can use immediately. See the [module](self) for an example.
 pub struct Cache<K, V, S = RandomState> {
     stripes: Box<[Padded<Stripe<K, V>>]>,
     hasher: S,
@@ -82,7 +82,7 @@ pub struct Stats {
     pub misses: u64,
     /// Entries removed after their time to live.
     pub expired: u64,
-    /// Entries removed to make room.
+    /// Entries removed to make space.
     pub evicted: u64,
 }
 
@@ -150,7 +150,7 @@ impl<K: Hash + Eq, V, S: BuildHasher> Cache<K, V, S> {
         }
     }
 
-    /// Adds up the figures of all stripes.
+    /// Adds up the stats of all stripes.
     pub fn stats(&self) -> Stats {
         let mut sum = Stats::default();
         for stripe in &self.stripes {

@@ -1,11 +1,11 @@
-//! A *stripe*: one part of a local cache, without its lock. It joins the server's table, S3-FIFO, deadlines and fill
+//! A stripe: one part of a local cache, without its lock. It joins the server's table, S3-FIFO, deadlines and fill
 //! tokens.
 //!
 //! Fill tokens and waiters go by the 64-bit hash of a key. If two keys collide, a caller waits or loads once more than
 //! it had to, but never gets another key's value. The clock is read only if a deadline needs it.
 //!
-//! A *fill token* is the right to load a missing key and store its value. Other callers wait until it ends: when it is
-//! *redeemed* by its holder, *revoked* by a write of the key, or too old. `Cache` locks a stripe, calls one method, and
+//! A fill token is the permission to load a missing key and store its value. Other callers wait until it ends: when it
+//! is redeemed by its holder, revoked by a write of the key, or too old. `Cache` locks a stripe, calls one method, and
 //! then wakes the callers in `ready`.
 
 use std::borrow::Borrow;
@@ -38,7 +38,7 @@ pub(super) struct Stripe<K, V> {
 pub(super) struct Slot<K, V> {
     key: K,
     value: V,
-    /// The last millisecond in which the entry exists. `u64::MAX` stands for none.
+    /// The last millisecond in which the entry exists. `u64::MAX` represents none.
     deadline: u64,
     hash: u32,
     weight: NonZeroU32,
@@ -144,7 +144,7 @@ impl<K, V> Stripe<K, V> {
         }
     }
 
-    /// Asks for the key's fill token. If another caller has it, `waker` becomes ready when it ends.
+    /// Requests the key's fill token. If another caller has it, `waker` becomes ready when it ends.
     pub(super) fn acquire(&mut self, hash: u64, now_ms: u64, lease_ms: u64, waker: Option<&Waker>) -> FillLease {
         self.expire_fills(now_ms);
         let lease = self.fills.acquire(&hash.to_le_bytes(), now_ms, lease_ms);

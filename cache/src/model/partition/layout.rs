@@ -1,8 +1,7 @@
 //! The slot map together with the move in progress and the classes of the databases.
 //!
-//! A *group* is one replicated log, and a *move* gives some hash slots of a *source* group to a *target* group. The
-//! *class* of a database says whether its keys are replicated, or only in the memory of the group's leader, their
-//! *owner*.
+//! A group is one replicated log, and a move gives some hash slots of a source group to a target group. The class of a
+//! database says whether its keys are replicated, or only in the memory of the group's leader, their owner.
 //!
 //! A move passes through the five [`Phase`]s, and each phase is a [`Layout`] in the log of one group: `Planned` and
 //! `Settled` in group 0, `Importing` and `Acquired` in the target, and `Released` in the source. The version counts

@@ -1,7 +1,7 @@
 //! Maps and sets of slots. Both are sorted lists of ranges.
 //!
-//! A *group* is one replicated log. A [`SlotMap`] says which group has each of the 16,384 hash slots. Members route
-//! keys by it, and it is part of every group's replicated state. A [`SlotSet`] is one group's part.
+//! A group is one replicated log. A [`SlotMap`] says which group has each of the 16,384 hash slots. Members route keys
+//! by it, and it is part of every group's replicated state. A [`SlotSet`] is one group's part.
 
 use std::ops::RangeInclusive;
 
@@ -99,7 +99,7 @@ impl SlotMap {
         let mut room: Vec<_> = (0..groups).map(|group| (u32::from(SLOTS) + group) / groups).collect();
         let mut spans = Vec::new();
         let mut rest = self.spans().to_vec();
-        // Gives a group as many slots from the start of a span as it has room for.
+        // Gives a group as many slots from the start of a span as it has space for.
         let mut give = |from: &mut Span, group: u32| {
             let Some(room) = room.get_mut(group as usize) else { return };
             let count = (from.last + 1 - from.first).min(*room);
@@ -109,7 +109,7 @@ impl SlotMap {
                 *room -= count;
             }
         };
-        // First every group keeps what it can. Then the rest goes to the groups that still have room.
+        // First every group keeps what it can. Then the rest goes to the groups that still have space.
         for span in &mut rest {
             give(span, span.group);
         }
@@ -218,7 +218,7 @@ impl SlotSet {
     }
 }
 
-/// Added to a group's number of slots, so that a group with a single busy slot has room for it.
+/// Added to a group's number of slots, so that a group with a single busy slot has space for it.
 const BASE_WEIGHT: u64 = 1024;
 const EVERYTHING: Span = Span { first: 0, last: SLOTS as u32 - 1, group: 0 };
 

@@ -1,14 +1,14 @@
 //! Which group holds which slots, and the logged steps that move them.
 //!
-//! A *group* is one replicated log. Group 0 also records the cluster's plans. *Durable* keys are those that the log
+//! A group is one replicated log. Group 0 also records the cluster's plans. Durable keys are those that the log
 //! replicates.
 //!
-//! Every key belongs to one of 16,384 hash slots, and a [`SlotMap`] assigns each slot to a group. Operators set a
-//! *goal*, and the cluster approaches it by moving one [`Span`] at a time from a *source* group to a *target* group.
+//! Every key belongs to one of 16,384 hash slots, and a [`SlotMap`] assigns each slot to a group. Operators set a goal,
+//! and the cluster approaches it by moving one [`Span`] at a time from a source group to a target group.
 //!
 //! A move is a sequence of [`Layout`]s. Each is written to the log of one group, after the one before it has committed.
-//! The keys are copied while the source still serves them, and *the rest* is those that changed meanwhile. In the
-//! *sweep*, the source deletes its copies.
+//! The keys are copied while the source still serves them, and the rest is those that changed meanwhile. In the sweep,
+//! the source deletes its copies.
 //!
 //! ```text
 //! group 0   Planned                                                        ┌─▶ Settled

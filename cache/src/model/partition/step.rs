@@ -1,11 +1,11 @@
 //! The log entries that concern slots and owners.
 //!
-//! A *group* is one replicated log, with a part of the hash slots. Its leader is the *owner* of the *memory class*, the
-//! databases that are not replicated. The *goal* is the slot map that the operator wants, and a *layout* is the current
-//! map with a version and the move in progress.
+//! A group is one replicated log, with a part of the hash slots. Its leader is the owner of the memory class, the
+//! databases that are not replicated. The goal is the slot map that the operator wants, and a layout is the current map
+//! with a version and the move in progress.
 //!
 //! The servers propose the steps (`leader/transfer/`), and every replica of the group applies them
-//! (`store/durable/steps.rs`). A move copies its keys as a *stream* of [`Chunk`]s. Any step may be repeated.
+//! (`store/durable/steps.rs`). A move copies its keys as a stream of [`Chunk`]s. Any step may be repeated.
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
@@ -35,7 +35,7 @@ pub enum Step {
     /// Deletes some keys of slots that the group has released in the move with this number.
     #[prost(uint64, tag = "6")]
     Sweep(u64),
-    /// Announces an owner of the memory class, before it serves. The log gives each owner the next *owner number*.
+    /// Announces an owner of the memory class, before it serves. The log gives each owner the next owner number.
     #[prost(message, tag = "7")]
     RegisterOwner(OwnerRegistration),
     /// In group 0, before an owner serves: changes the class of databases that have no keys.
@@ -49,7 +49,7 @@ pub struct Export {
     /// The random number that identifies the stream.
     #[prost(fixed64, tag = "1")]
     pub(crate) stream: u64,
-    /// The slots to copy, in the step that begins the stream. `None` asks for the next chunk.
+    /// The slots to copy, in the step that begins the stream. `None` requests the next chunk.
     #[prost(message, optional, tag = "2")]
     pub(crate) slots: Option<Span>,
     /// The move that the stream belongs to.
@@ -60,13 +60,13 @@ pub struct Export {
 /// The argument of [`Step::Import`].
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Import {
-    /// The move that the chunk belongs to. A chunk of any other is refused.
+    /// The move that the chunk belongs to. A chunk of any other is rejected.
     #[prost(uint64, tag = "1")]
     pub(crate) move_number: u64,
     #[prost(message, required, tag = "2")]
     pub(crate) chunk: Chunk,
     /// Whether the source has stopped serving the slots. Clients then wait for the move to end, so the storage quota
-    /// must not refuse the chunk.
+    /// must not reject the chunk.
     #[prost(bool, tag = "3")]
     pub is_urgent: bool,
 }
@@ -97,7 +97,7 @@ pub struct Reclassify {
     pub(crate) memory_databases: Option<u32>,
 }
 
-/// A piece of a stream of keys.
+/// A chunk of a stream of keys.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Chunk {
     /// A random number for each attempt.

@@ -67,7 +67,7 @@ pub struct FileError {
     pub offset: u64,
     /// The key whose value was being read.
     pub key: Option<Vec<u8>>,
-    /// Has the kind `InvalidData` or `UnexpectedEof` if the file is damaged or of an unknown version.
+    /// Has the kind `InvalidData` or `UnexpectedEof` if the file is corrupt or of an unknown version.
     pub cause: io::Error,
 }
 
@@ -357,7 +357,7 @@ impl<R: BufRead> FileReader<R> {
 }
 
 impl Payload {
-    /// Wraps the argument of a `RESTORE`. It does not look at the checksum, which Redis leaves 0 when it moves a slot.
+    /// Wraps the argument of a `RESTORE`. It does not examine the checksum, which Redis leaves 0 when it moves a slot.
     pub(crate) fn of_dump(dump: &[u8]) -> Result<Self, Foreign> {
         let Some(([tag, body @ ..], [low, high, ..])) = dump.split_last_chunk::<10>() else {
             return Err("the payload is too short".into());
@@ -380,8 +380,8 @@ impl Payload {
         matches!(self.body.first(), Some(&(VALKEY_EXPIRING_HASH | EXPIRING_HASH | EXPIRING_HASH_LISTPACK)))
     }
 
-    /// Decodes the value, or returns `None` if it is malformed. `clocks` must have no time of day, so that deadlines
-    /// stay as they are stored.
+    /// Decodes the value, or returns `None` if it is malformed. `clocks` must have no wall-clock time, so that
+    /// deadlines stay as they are stored.
     pub(crate) fn decode(&self, clocks: &Keyspace, hasher: Hasher) -> Option<Value> {
         // A value can be far larger than its payload, because the entries of a stream can share long field names. Allow
         // 256 times the size, but above 1 GiB only 4 times.

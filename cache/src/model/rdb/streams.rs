@@ -1,7 +1,7 @@
 //! A stream in a payload: its nodes, its header, and its groups.
 //!
-//! Redis stores the entries in *nodes*. The blocks here have another layout, so the encoder forms nodes and the
-//! decoder takes them apart.
+//! Redis stores the entries in nodes. The blocks here have another layout, so the encoder forms nodes and the decoder
+//! takes them apart.
 //!
 //! ```text
 //! node:  first ID, then a listpack: live entries, deleted entries, n, n shared field names, 0, entry ...

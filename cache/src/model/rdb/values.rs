@@ -23,7 +23,7 @@ pub(crate) struct Limits {
 /// The keyspace that a value is decoded for.
 #[derive(Clone, Copy)]
 pub(crate) struct Target<'a> {
-    /// Converts a time of day in the payload to a deadline.
+    /// Converts a wall-clock time in the payload to a deadline.
     pub(crate) clocks: &'a Keyspace,
     pub(crate) hasher: Hasher,
     pub(crate) limits: Limits,
@@ -71,7 +71,7 @@ impl Encoder {
         }
     }
 
-    /// Writes a hash with deadlines. Each is 1 more than its distance from the earliest, and 0 stands for none.
+    /// Writes a hash with deadlines. Each is 1 more than its distance from the earliest, and 0 represents none.
     fn expiring_hash(&mut self, hash: &Hash, clocks: &Keyspace) {
         let base_ms = hash.first_deadlines().into_iter().flatten().map(|at| clocks.wall_time_ms(at)).min().unwrap_or(0);
         self.has_field_deadlines = true;

@@ -1,10 +1,10 @@
 //! A hash: fields with values. A small one lists its fields in the order of insertion, as in Redis.
 //!
-//! A field may have a deadline. One below `ABSOLUTE` is in elapsed time, and any other stands for a time of day. The
-//! hash knows no time: the keyspace hides and removes the fields that have expired. Only the large form has an index of
-//! deadlines, so a hash is packed only while no field has one.
+//! A field may have a deadline. One below `ABSOLUTE` is in elapsed time, and any other represents a wall-clock time.
+//! The hash knows no time: the keyspace hides and removes the fields that have expired. Only the large form has an
+//! index of deadlines, so a hash is packed only while no field has one.
 //!
-//! Each field has a *sequence number*, which gives the order of insertion. A field is saved as one *row* on disk.
+//! Each field has a sequence number, which gives the order of insertion. A field is saved as one row on disk.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -83,7 +83,7 @@ impl Hash {
 
     /// Restores the [counter](Self::sequence). That does not change [`Collection::bytes`].
     pub(crate) fn set_sequence(&mut self, sequence: u64) {
-        // The number may come from a damaged row.
+        // The number may come from a corrupt row.
         let sequence = sequence % HAS_DEADLINE;
         match &mut self.0 {
             Form::Packed(packed) => packed.set_counter(sequence),
@@ -91,7 +91,7 @@ impl Hash {
         }
     }
 
-    /// The earliest deadline in elapsed time, and the earliest that is a time of day.
+    /// The earliest deadline in elapsed time, and the earliest that is a wall-clock time.
     pub(crate) fn first_deadlines(&self) -> [Option<u64>; 2] {
         [0..ABSOLUTE, ABSOLUTE..u64::MAX].map(|range| self.expiring(range).next().and_then(Field::deadline))
     }

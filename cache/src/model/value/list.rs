@@ -1,6 +1,6 @@
 //! A list. Each element has a label, and labels ascend with gaps.
 //!
-//! Each element is saved as one *row* on disk. Rows are named by label, not by index, so an insert or removal in the
+//! Each element is saved as one row on disk. Rows are named by label, not by index, so an insert or removal in the
 //! middle leaves the other rows alone.
 
 use std::ops::Range;
@@ -113,7 +113,7 @@ impl Edit<'_, List> {
         let mut following = self.elements.slice(index..self.len());
         let mut moved = 0;
         let step = loop {
-            // No label follows the end of the list, so there is room for the usual gap.
+            // No label follows the end of the list, so there is space for the usual gap.
             let Some((Label(bound), _)) = following.next() else { break GAP };
             let step = (bound - before) / (moved as u64 + 2);
             if step > moved as u64 {
@@ -213,7 +213,7 @@ impl Collection for List {
 }
 
 const FIRST_LABEL: u64 = 1 << 63;
-/// The distance between the labels of pushed elements. It leaves room for 2⁵¹ pushes at either end: 70 years at a
+/// The distance between the labels of pushed elements. It leaves space for 2⁵¹ pushes at either end: 70 years at a
 /// million per second, if the list is never empty.
 const GAP: u64 = 1 << 12;
 /// The memory of an element besides its bytes: two bytes in its block, and its share of the tree.

@@ -12,7 +12,7 @@
 //! saved or sent. Its length counts towards the memory limit and enters the digest, so replicas must agree on the layout.
 //!
 //! 1. The elements are in the order of [`Element::precedes`], and their names differ.
-//! 2. The allocation has no spare room.
+//! 2. The allocation has no spare space.
 
 #![expect(clippy::indexing_slicing, reason = "only this file writes a block, so its lengths are right")]
 
@@ -198,7 +198,7 @@ impl<'a> Reader<'a> {
 
 impl Writer {
     fn header(len: usize, counter: u64) -> Self {
-        // This is room for a short element too.
+        // This is space for a short element too.
         let mut writer = Self(Vec::with_capacity(64));
         if counter == 0 {
             writer.0.push(len as u8);

@@ -1,7 +1,7 @@
 //! A sorted set: members in the order of their scores, and then of their names.
 //!
-//! A *rank* is a member's position in that order, from 0. A packed set is stored in that order. A large one has a table
-//! from member to score, and a ranking. Every member is in both, and they share its name. A member is saved as a *row*
+//! A rank is a member's position in that order, from 0. A packed set is stored in that order. A large one has a table
+//! from member to score, and a ranking. Every member is in both, and they share its name. A member is saved as a row
 //! with its name and its score.
 
 use std::ops::Range;
@@ -260,7 +260,7 @@ impl<'a> Element<'a> for Scored<'a> {
             writer.number(natural + 1);
         } else {
             writer.number(0);
-            // The low bytes of a score such as -1 or 2.5 are 0. As high bytes, they take no room.
+            // The low bytes of a score such as -1 or 2.5 are 0. As high bytes, they take no space.
             writer.number(self.score.to_bits().swap_bytes());
         }
     }

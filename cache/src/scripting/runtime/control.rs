@@ -56,7 +56,7 @@ impl Control {
         true
     }
 
-    /// Notes the end of the script, and returns why it was stopped, if it was.
+    /// Records the end of the script, and returns why it was stopped, if it was.
     pub(crate) fn end(&self) -> Option<Error> {
         let mut running = self.running();
         self.stopped.store(false, Relaxed);
@@ -78,7 +78,8 @@ impl Control {
     }
 
     /// Ends the running script with an error that it cannot catch, even if it has written. It is for a command such as
-    /// `SELECT`, which never fails in Redis, so that a script would ignore the error and go on in the wrong database.
+    /// `SELECT`, which never fails in Redis, so that a script would ignore the error and continue in the wrong
+    /// database.
     pub(crate) fn fail(&self, text: &'static str) {
         if let Some(script) = self.running().as_mut().filter(|script| script.stop.is_none()) {
             script.stop = Some(Error::new(text));

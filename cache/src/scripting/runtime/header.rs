@@ -6,7 +6,7 @@
 use crate::model::error::{Error, Result};
 use crate::model::resp::inline;
 
-/// What a script declares about itself. Bit n stands for the n-th of [`NAMES`], also in the stored catalog.
+/// What a script declares about itself. Bit n represents the n-th of [`NAMES`], also in the stored catalog.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ScriptFlags(pub(crate) u32);
 

@@ -1,6 +1,6 @@
 //! Compiles and runs Lua scripts and functions. Their commands go to a [`Host`], which `scripting/` provides.
 //!
-//! A *script* comes with `EVAL` and is known by the SHA-1 of its source. A *function* belongs to a *library*, which
+//! A script comes with `EVAL` and is known by the SHA-1 of its source. A function belongs to a library, which
 //! `FUNCTION LOAD` stores in the [`Catalog`]. `lua/` has the interpreter.
 
 pub(crate) mod catalog;
@@ -71,7 +71,7 @@ impl Runtime {
         Ok(sha)
     }
 
-    /// Makes a known script ready for [`Self::call`]. Returns its flags if it has a shebang line.
+    /// Creates a known script ready for [`Self::call`]. Returns its flags if it has a shebang line.
     pub(crate) fn find_script(&mut self, sha: &str) -> Result<Option<ScriptFlags>> {
         let source = self.sources.get(sha).ok_or(NO_SCRIPT)?;
         self.compile(sha, &source)?;

@@ -37,7 +37,7 @@ impl Sources {
         Some(source.clone())
     }
 
-    /// Adds a script, and returns the hashes of those that had to make room.
+    /// Adds a script, and returns the hashes of those that had to make space.
     pub(crate) fn insert(&mut self, sha: &str, source: &[u8], bytes_max: usize) -> Vec<String> {
         let mut evicted = Vec::new();
         if self.get(sha).is_some() {

@@ -3,8 +3,8 @@
 //! A [`Batch`] is the body of a log entry or of a read, and [`Replies`] is its result. The memory class uses the same
 //! two types on the way to an owner. The field numbers are part of the log's format.
 //!
-//! The *durable class* is the databases that are replicated through the log. The others form the *memory class*, whose
-//! values only one member holds, the *owner*. A *group* is one log, with a part of the hash slots.
+//! The durable class is the databases that are replicated through the log. The others form the memory class, whose
+//! values only one member holds, the owner. A group is one log, with a part of the hash slots.
 
 use bytes::Bytes;
 
@@ -44,7 +44,7 @@ pub struct Batch {
     /// commands sets it, so that the replicas parse them only to run them. `None` makes them look for themselves.
     #[prost(uint32, optional, tag = "8")]
     pub flags: Option<u32>,
-    /// The unit in which `~` trims a stream. 0 stands for Redis' default of 100 entries.
+    /// The unit in which `~` trims a stream. 0 represents Redis' default of 100 entries.
     #[prost(uint32, tag = "20")]
     pub stream_node_entries: u32,
     /// Whether the command has waited before. A value of another type at its key is then no error.
@@ -53,13 +53,13 @@ pub struct Batch {
     /// Whether the client has `CLIENT NO-TOUCH` on. This changes nothing that is replicated.
     #[prost(bool, tag = "22")]
     pub no_touch: bool,
-    /// Whether the client has `CLIENT NO-WORK-LIMIT` on. No command of a pipeline is then refused for its work.
+    /// Whether the client has `CLIENT NO-WORK-LIMIT` on. No command of a pipeline is then rejected for its work.
     #[prost(bool, tag = "29")]
     pub no_work_limit: bool,
     /// Whether the sender accepts [`Replies::splices`]. Only a read that skips the log makes any.
     #[prost(bool, tag = "31")]
     pub accepts_splices: bool,
-    /// Whether the leader has held the batch for so long that its client may have given up. It is then turned away.
+    /// Whether the leader has held the batch for so long that its client may have given up. It is then rejected.
     #[prost(bool, tag = "32")]
     pub is_stale: bool,
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
@@ -68,7 +68,7 @@ pub struct Batch {
     /// Set if scripts have made the batch.
     #[prost(message, optional, boxed, tag = "40")]
     pub read_set: Option<Box<ReadSet>>,
-    /// For commands on all keys: a hash of the slots that the sender expects this group to have. 0 stands for all
+    /// For commands on all keys: a hash of the slots that the sender expects this group to have. 0 represents all
     /// slots.
     #[prost(fixed64, tag = "15")]
     pub slots_digest: u64,
@@ -91,7 +91,7 @@ impl Batch {
         self.commands.len() + self.watches.iter().map(|watch| watch.key.len()).sum::<usize>()
     }
 
-    /// The database that a number in this batch stands for. Only scripts can reach the two hidden databases, which have
+    /// The database that a number in this batch represents. Only scripts can reach the two hidden databases, which have
     /// the functions and the outcome of each connection's last script.
     pub(crate) fn database(&self, number: i64) -> Option<u8> {
         let db = u8::try_from(number).ok();
@@ -142,7 +142,7 @@ impl Batch {
     }
 }
 
-/// The most bytes of RESP in a command, in a `MULTI`, or in the write commands that a script calls.
+/// The maximum bytes of RESP in a command, in a `MULTI`, or in the write commands that a script calls.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RequestLimit(pub usize);
 
@@ -195,7 +195,7 @@ pub struct ReadSet {
     /// The memory limit that the scripts have observed, or 0 for none. It tells the leader when to evict.
     #[prost(uint64, tag = "20")]
     pub bytes_max: u64,
-    /// The time of day that the scripts see, minus [`Self::now_ms`]. A commit needs the same at the replica.
+    /// The wall-clock time that the scripts see, minus [`Self::now_ms`]. A commit needs the same at the replica.
     #[prost(sint64, tag = "15")]
     pub wall_offset_ms: i64,
 }

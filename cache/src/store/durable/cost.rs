@@ -1,20 +1,20 @@
 //! Estimates how long work on a keyspace will take, before it starts.
 //!
-//! Replicas apply commands one after the other, so a long one holds up the log. `execution.rs` asks for an estimate
-//! before each command, to pause, to move it to another thread, or to refuse it above the limit `cache.work_max`. A
-//! *row* is the saved form of a key or an element, and a *flush* writes the changed rows to disk. The first change in
-//! place *splits* a long string into many small rows (`model/keyspace/fragments.rs`).
+//! Replicas apply commands sequentially, so a long one delays the log. `execution.rs` requests an estimate before each
+//! command, to pause, to move it to another thread, or to reject it above the limit `cache.work_max`. A row is the
+//! saved form of a key or an element, and a flush writes the changed rows to disk. The first change in place splits a
+//! long string into many small rows (`model/keyspace/fragments.rs`).
 //!
-//! The unit is about one nanosecond of an optimized build. An estimate decides whether a write is refused and where a
+//! The unit is about one nanosecond of an optimized build. An estimate decides whether a write is rejected and where a
 //! pipeline ends, so it is part of the log's format: it reads only replicated state, and a change needs a new
 //! [`Batch::REVISION`](super::Batch::REVISION). If in doubt, it is too high.
 //!
-//! An [`Estimate`] looks at one command and the [`Size`]s of its keys, and multiplies the elements that it will touch
+//! An [`Estimate`] examines one command and the [`Size`]s of its keys, and multiplies the elements that it will touch
 //! by one of the constants at the end of this file. In a transaction the earlier commands have not run yet, so a
 //! [`Forecast`] bounds what they will have added. Argument 0 is the command's name, and 1 is usually its key.
 //!
 //! An estimate grows with the size of a key only if the command's work does. Otherwise a short read of a large key
-//! would load all of it from disk, and a short write would be refused. So for a command that stops at a match, the
+//! would load all of it from disk, and a short write would be rejected. So for a command that stops at a match, the
 //! estimate tries the search on up to [`COUNTED_MAX`] elements. It never visits more elements than it then charges for.
 //! `tests/keyspace/complexity.txt` has the growth that each command is allowed.
 
@@ -40,7 +40,7 @@ pub(crate) struct Cost {
     pub(crate) work: u64,
     /// The part of `work` that depends on stored values, so that the size of the request does not bound it.
     pub(crate) value_work: u64,
-    /// The part that removes data. It is never refused, and a client cannot repeat it without adding the data again.
+    /// The part that removes data. It is never rejected, and a client cannot repeat it without adding the data again.
     pub(crate) removal: u64,
 }
 
@@ -91,7 +91,7 @@ struct Operand<'a> {
     size: Size,
     /// Set if the stored value will still be there, apart from some elements.
     value: Option<&'a Value>,
-    /// The most elements that earlier commands add. `None` if the key will be exactly as it is now.
+    /// The maximum number of elements that earlier commands add. `None` if the key will be exactly as it is now.
     added: Option<u64>,
 }
 
@@ -226,7 +226,7 @@ impl<'a> Estimate<'a> {
             "cluster|slot-stats" => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
             // During a move of slots the database also has keys of other groups, which these commands must skip.
             "dbsize" | "randomkey" if self.keyspace.share.strays_from.is_some() => self.own_keys().cost(ELEMENT),
-            // `RANDOMKEY` skips expired keys one by one.
+            // `RANDOMKEY` skips expired keys individually.
             "randomkey" => match self.keyspace.expired(self.call.now_ms).take(COUNTED_MAX).count() {
                 COUNTED_MAX => self.own_keys().cost(ELEMENT).max(COUNTED_MAX as u64 * LOOKUP),
                 expired => expired as u64 * LOOKUP,
@@ -285,7 +285,7 @@ impl<'a> Estimate<'a> {
             "xread" => self.read_from_streams().fold(Size::default(), Size::add).cost(ELEMENT),
             "xreadgroup" => self.read_from_streams().fold(Size::default(), Size::add).cost(RANKED_ROW),
             "xclaim" | "xautoclaim" => self.all_touched(RANKED_ROW),
-            // The other commands on strings fail at once on a collection.
+            // The other commands on strings fail immediately on a collection.
             _ if command.group() == "string" || command.group() == "bitmap" || command.name == "dump" => {
                 let is_read = |operand: &Operand| operand.size.len == 0 || command.name == "dump";
                 self.operands().filter(is_read).map(|operand| operand.size.cost(ELEMENT) / 2).sum()
@@ -295,7 +295,7 @@ impl<'a> Estimate<'a> {
         }
     }
 
-    /// Estimates what the command removes. Elements are removed one by one. Whole values and large databases are left
+    /// Estimates what the command removes. Elements are removed individually. Whole values and large databases are left
     /// to the background.
     fn removal(&self) -> u64 {
         let Call { command, db, .. } = self.call;
@@ -305,7 +305,7 @@ impl<'a> Estimate<'a> {
             "flushdb" => flush(db),
             "flushall" => (0..DATABASES).map(flush).sum(),
             // `RESTORE` checks the limit on work itself while it decodes. Counting its payload here, where nothing is
-            // refused, only moves a large one to another thread.
+            // rejected, only moves a large one to another thread.
             "restore" => self.expanded_payload().bytes,
             "xadd" => self.all_touched(ROW),
             "del" | "unlink" | "getdel" | "delex" | "delifeq" => 0,
@@ -398,7 +398,7 @@ impl<'a> Estimate<'a> {
     fn bytes_in_range(&self, at: usize) -> u64 {
         let args = self.call.args;
         let Size { len, bytes } = self.first().size;
-        // The command fails at once on a collection.
+        // The command fails immediately on a collection.
         let bytes = if len == 0 { bytes } else { 0 };
         let last = if args.len() > at + 1 { self.number(at + 1) } else { -1 };
         let per_byte = if args.get(at + 2).is_some_and(|unit| unit.eq_ignore_ascii_case(b"bit")) { 8 } else { 1 };

@@ -1,9 +1,9 @@
 //! Runs the commands of a batch, and pauses between two of them if the budget is used up.
 //!
-//! A *batch* is the Redis commands of one log entry or one read: a `MULTI`, a pipeline, or the *commit* of Lua scripts,
-//! which has the writes that they made speculatively. Work is estimated in `cost.rs`, and has two bounds. The
-//! *budget* is local, and says how much fits into one *turn* of the member's loop. The *limit on work* is replicated,
-//! and says how long one entry may hold up the log.
+//! A batch is the Redis commands of one log entry or one read: a `MULTI`, a pipeline, or the commit of Lua scripts,
+//! which has the writes that they made speculatively. Work is estimated in `cost.rs`, and has two bounds. The budget is
+//! local, and says how much fits into one turn of the member's loop. The limit on work is replicated, and says how long
+//! one entry may delay the log.
 //!
 //! [`Durable`](super::Durable) calls [`BatchExecution::begin`] once, and then [`BatchExecution::proceed`] until it
 //! returns true. Where a run pauses depends on the caller. What it does to the keyspace does not.
@@ -12,15 +12,15 @@
 //!
 //! A batch that writes is subject to the limit on work, in the same way on every replica:
 //!
-//! - A transaction is estimated as a whole, and refused before it changes anything.
+//! - A transaction is estimated as a whole, and rejected before it changes anything.
 //! - A pipeline ends once it has used a small part of the limit, and the client's member sends the rest again. A longer
-//!   command is therefore alone in its entry. It is refused if it is above the limit, unless it only removes or reads,
+//!   command is therefore alone in its entry. It is rejected if it is above the limit, unless it only removes or reads,
 //!   or its client is exempt.
-//! - The *sections* of a batch, one for each connection, share the part of one pipeline: see `sections.rs`.
+//! - The sections of a batch, one for each connection, share the part of one pipeline: see `sections.rs`.
 //! - The commit of scripts was checked in their speculation: see `scripting/draft.rs`.
 //!
-//! The part of a batch that scripts have added is its `read_set`. A *long read* is a batch that only reads, and
-//! takes too long for a turn.
+//! The part of a batch that scripts have added is its `read_set`. A long read is a batch that only reads, and takes too
+//! long for a turn.
 
 use std::mem;
 
@@ -120,7 +120,7 @@ enum Kind {
     Unlimited,
     /// A read that is too long for the member's turn. It does not run here.
     LongRead,
-    /// A part of a transaction across stores, which can no longer be refused. It is `Limited` once it has begun,
+    /// A part of a transaction across stores, which can no longer be rejected. It is `Limited` once it has begun,
     /// unless it has the writes of scripts.
     Checked,
 }
@@ -263,7 +263,7 @@ impl BatchExecution {
         self.sections = Some(sections);
     }
 
-    /// Keeps the result of the current section, and goes on to the next.
+    /// Keeps the result of the current section, and continues to the next.
     fn end_section(&mut self, keyspace: &Keyspace, mut sections: Box<Sections>) {
         let replies = mem::take(&mut self.replies);
         let has_ended_early = replies.end == End::Complete && !self.batch.commands.is_empty();
@@ -480,7 +480,7 @@ impl BatchExecution {
 
         let command = match command {
             // An estimate takes elements to be of average size, but these commands can return the largest again and
-            // again. Their replies use up the spare work, and after that they are refused.
+            // again. Their replies use up the spare work, and after that they are rejected.
             Ok(command) if for_writes == 0 && returns_and_keeps(command) => Err(Error::TOO_MUCH_WORK),
             command => command,
         };
@@ -605,7 +605,7 @@ const PIPELINE_PARTS: u64 = 16;
 const PIPELINE_REPLY_BYTES: usize = 1 << 20;
 /// A pipeline of reads ends once it has returned this much, unless it is short.
 const READ_REPLY_BYTES: usize = 4 << 20;
-/// The most commands in a short pipeline.
+/// The maximum number of commands in a short pipeline.
 pub(crate) const SHORT_PIPELINE_COMMANDS: usize = 128;
 /// How far a transaction may exceed the memory limit. Without a bound, a short entry could exhaust the memory of every
 /// member, and again at each restart.

@@ -1,7 +1,7 @@
 //! Lends a replica's keyspace to the thread that runs Lua scripts.
 //!
 //! Scripts run speculatively: on the keyspace itself, with an undo log. Their write commands are then logged as a
-//! *commit* (`scripting/draft.rs`), which every replica applies, including this one.
+//! commit (`scripting/draft.rs`), which every replica applies, including this one.
 //!
 //! ```text
 //! replica ─ lend ─▶ speculating ─ end_speculation ─▶ undone ─ reclaim ─▶ replica
@@ -24,7 +24,7 @@ use std::{fmt, mem};
 use super::{Batch, Durable, LockedKeys};
 use crate::model::keyspace::{Keyspace, Speculation, Stats};
 
-/// The right to run commands on a replica's keyspace, until the replica takes it back. Clones are the same loan.
+/// The permission to run commands on a replica's keyspace, until the replica takes it back. Clones are the same loan.
 #[derive(Clone)]
 pub struct Loan(Arc<Shared>);
 
@@ -35,7 +35,7 @@ struct Shared {
     /// The digest of the keyspace, which has none during the speculation.
     digest: u64,
     locked_keys: LockedKeys,
-    /// Set before the replica asks for the lock. A borrower that runs one command after the other would otherwise win
+    /// Set before the replica requests the lock. A borrower that runs one command after the other would otherwise win
     /// the lock again and again.
     is_recalled: AtomicBool,
     /// `None` once the replica has the keyspace again.
@@ -48,7 +48,7 @@ struct Slot {
     speculation: Option<Speculation>,
 }
 
-/// What a replica keeps while its keyspace is lent: the loan, and the figures that it must still be able to report.
+/// What a replica keeps while its keyspace is lent: the loan, and the stats that it must still be able to report.
 #[derive(Debug)]
 pub(super) struct Lent {
     pub(super) loan: Loan,

@@ -1,7 +1,7 @@
 //! The durable class: a keyspace as a replicated state machine.
 //!
-//! The *durable class* is the Redis databases whose writes go through the log. A *batch* is the Redis commands of one
-//! entry or one read, and a `Budget` is the estimated work that may be done before the caller pauses.
+//! The durable class is the Redis databases whose writes go through the log. A batch is the Redis commands of one entry
+//! or one read, and a `Budget` is the estimated work that may be done before the caller pauses.
 //!
 //! The log holds commands, not their effects. Effects would need a leader that runs commands ahead of the log and
 //! undoes its work after a lost election. Commands need none: any member proposes them, the log's sessions make them
@@ -12,13 +12,13 @@
 //! 3. Only the log expires keys. A read that would be the first to see a key as expired goes through the log. Otherwise
 //!    a member with a slower clock could show the key again.
 //! 4. What a write command does is part of the log format. A change needs a new [`Batch::REVISION`].
-//! 5. An entry takes little time. A write whose estimate (`cost.rs`) is above the limit is refused, a deletion leaves
+//! 5. An entry takes little time. A write whose estimate (`cost.rs`) is above the limit is rejected, a deletion leaves
 //!    its work to the background (`keyspace/garbage.rs`), and a long read runs on the saved rows (`excerpt.rs`).
 //!
 //! Scripts cannot keep these rules, so only the commands that they call are logged: see `loan.rs` and
 //! `scripting/draft.rs`.
 //!
-//! [`Durable`] is one replica. `engine/` feeds it the entries of a member's log, and saves the *rows* that it hands out:
+//! [`Durable`] is one replica. `engine/` feeds it the entries of a member's log, and saves the rows that it hands out:
 //! pairs of a key and a value from which a [`Loader`] rebuilds it after a restart.
 
 mod batch;
@@ -76,7 +76,7 @@ pub struct Durable {
 /// What the leader adds to a log entry.
 #[derive(Clone, Copy, Debug)]
 pub struct Stamp {
-    /// Milliseconds on a clock that never steps. It differs from the time of day by the offset of
+    /// Milliseconds on a clock that never steps. It differs from the wall-clock time by the offset of
     /// [`Durable::set_wall_offset`], and must not decrease from one entry to the next.
     pub now_ms: u64,
     /// A random number. The first entry's number also seeds the hash function.
@@ -179,12 +179,12 @@ impl Durable {
         self.advance(stamp).expire(now_ms, keys_max);
     }
 
-    /// Sets the time of day minus the stamps, from the entry with the time `now_ms` on. The offset is not in the rows,
-    /// so call it after loading too.
+    /// Sets the wall-clock time minus the stamps, from the entry with the time `now_ms` on. The offset is not in the
+    /// rows, so call it after loading too.
     pub fn set_wall_offset(&mut self, now_ms: u64, offset_ms: i64) {
         self.reclaim();
-        // The time of day goes back. Move the log's clock up to this entry, so that the keys that have expired by now
-        // stay expired for a reader whose clock is behind.
+        // The wall-clock time goes back. Move the log's clock up to this entry, so that the keys that have expired by
+        // now stay expired for a reader whose clock is behind.
         if self.clock_ms.is_some() && self.keyspace.wall_offset_ms().is_some_and(|before| offset_ms < before) {
             self.advance(Stamp { now_ms, seed: 0 });
         }
@@ -248,12 +248,12 @@ impl Durable {
         self.keyspace.take_dead_rows(rows)
     }
 
-    /// Gives access to versions and figures. The keyspace is empty while it is [lent](Self::lend).
+    /// Gives access to versions and stats. The keyspace is empty while it is [lent](Self::lend).
     pub fn keyspace(&self) -> &Keyspace {
         &self.keyspace
     }
 
-    /// Returns the keyspace's figures, even while it is lent.
+    /// Returns the keyspace's stats, even while it is lent.
     pub fn stats(&self) -> Stats {
         self.lent.as_ref().map_or_else(|| self.keyspace.stats(), |lent| lent.stats)
     }
@@ -396,7 +396,7 @@ impl Batch {
         command.flags.0 & (Flags::WRITE.0 | Flags::DENYOOM.0)
     }
 
-    /// Whether one of the commands has these flags. O(commands), unless [`Self::flags`] has the answer.
+    /// Whether one of the commands has these flags. O(commands), unless [`Self::flags`] has the response.
     pub(crate) fn has(&self, flags: Flags) -> bool {
         match (self.flags, flags) {
             (Some(stated), Flags::WRITE | Flags::DENYOOM) => Flags(stated).contains(flags),
@@ -404,7 +404,7 @@ impl Batch {
         }
     }
 
-    /// Whether a full disk is a reason to refuse the batch. *Receipts*, which record the outcome of each connection's
+    /// Whether a full disk is a reason to reject the batch. Receipts, which record the outcome of each connection's
     /// last script, are bounded and do not count. O(commands), unless [`Self::flags`] is set.
     pub fn adds_data(&self) -> bool {
         if self.read_set.is_none() || self.flags.is_some() {
@@ -479,6 +479,6 @@ impl Batch {
     }
 }
 
-/// The most expired keys that a batch removes before it runs. Under steady writes, expiry then needs no log entries of
-/// its own.
+/// The maximum number of expired keys that a batch removes before it runs. Under steady writes, expiry then needs no
+/// log entries of its own.
 const EXPIRED_PER_BATCH: usize = 32;

@@ -17,7 +17,7 @@ use crate::model::classes::TABLES;
 use crate::model::keyspace::{Entry, Keyspace, Watch};
 
 impl ReadSet {
-    /// A commit is refused this long after [`Self::now_ms`].
+    /// A commit is rejected this long after [`Self::now_ms`].
     pub(crate) const AGE_MS_MAX: u64 = 60_000;
 
     /// Whether everything that the scripts have read is still valid. Takes the log's time before and after this
@@ -33,7 +33,7 @@ impl ReadSet {
                 && !keyspace.stored(database(read.db), &read.key).is_some_and(is_disputed)
         };
         let is_too_old = after_ms.saturating_sub(self.now_ms) >= Self::AGE_MS_MAX;
-        // The time of day has been set meanwhile, so a command such as `EXPIREAT` could have another effect.
+        // The wall-clock time has been set meanwhile, so a command such as `EXPIREAT` could have another effect.
         let has_other_wall_offset = self.wall_offset_ms != keyspace.wall_offset_ms().unwrap_or(0);
         if is_too_old || has_other_wall_offset {
             return false;

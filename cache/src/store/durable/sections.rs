@@ -1,17 +1,17 @@
 //! Lets one log entry carry the transactions, blocking commands and pipelines of several connections.
 //!
-//! A *batch* is the Redis commands of one entry. Without sections it has one database and one protocol, and a failed
-//! `WATCH` or a command that blocks ends all of it. With sections, each of them runs like a batch of its own, one after
-//! the other, and has its own result. `execution.rs` runs them.
+//! A batch is the Redis commands of one entry. Without sections it has one database and one protocol, and a failed
+//! `WATCH` or a command that blocks ends all of it. With sections, each of them runs like a batch of its own,
+//! sequentially, and has its own result. `execution.rs` runs them.
 //!
 //! ```text
 //! commands  │ LPUSH q x │ BRPOP q 0   │ INCR a  INCR b │ SET c 1     │
 //! sections  │ db 0      │ has blocked │ MULTI, watches │ db 1, RESP3 │
 //! results   │ :1        │ q, x        │ WatchFailed    │ +OK         │
 //! ```
-//! 1. Slots and locked keys are checked for the whole entry. If it is turned away, no section has a result.
+//! 1. Slots and locked keys are checked for the whole entry. If it is rejected, no section has a result.
 //! 2. All sections together get the part of the limit on work that one pipeline gets. The entry ends before the first
-//!    transaction or other command that does not fit. No section is therefore refused for its work, or is a long read.
+//!    transaction or other command that does not fit. No section is therefore rejected for its work, or is a long read.
 //! 3. A section without a result has not run. Neither has any section after it.
 
 use std::{mem, vec};

@@ -1,15 +1,15 @@
 //! Applies the logged [`Step`]s that move slots, number the owners and change the classes.
 //!
-//! A *group* is one replicated log, with a part of the hash slots. The *class* of a database says whether its keys are
-//! replicated, or only in the memory of the group's leader, their *owner*. A *layout* is a slot map with a version, and
-//! the *goal* is the map that the operator wants.
+//! A group is one replicated log, with a part of the hash slots. The class of a database says whether its keys are
+//! replicated, or only in the memory of the group's leader, their owner. A layout is a slot map with a version, and the
+//! goal is the map that the operator wants.
 //!
-//! In a move, the source group exports its keys as a *stream* of chunks, and the target imports them. The source then
-//! releases the slots, the last chunk lets the target acquire them, and the source *sweeps*: it deletes its copies.
+//! In a move, the source group exports its keys as a stream of chunks, and the target imports them. The source then
+//! releases the slots, the last chunk lets the target acquire them, and the source sweeps: it deletes its copies.
 //! [`partition`](crate::partition) has the phases.
 //!
 //! The state of the steps is saved in two kinds of rows: one [`State`], and one row for each part of a large element
-//! that is being imported. *Strays* are keys in slots that the group does not serve: they have arrived early, or are not
+//! that is being imported. Strays are keys in slots that the group does not serve: they have arrived early, or are not
 //! deleted yet.
 //!
 //! The keyspace has the progress of a move in its `share`: the position of the sweep, and the `intake`, which is the
@@ -154,7 +154,7 @@ impl Durable {
         }
     }
 
-    /// Changes the class of empty databases, if nothing has changed since the owner asked for that.
+    /// Changes the class of empty databases, if nothing has changed since the owner requested that.
     ///
     /// The version rises even if no class changes, so that a late copy of the step has no effect.
     fn reclassify(&mut self, change: &Reclassify) {

@@ -1,14 +1,14 @@
 //! Work that runs beside the log: long reads, and freeing what was deleted.
 //!
-//! A *long read* would hold up the member's loop if it ran there. *Garbage* is deleted values that still take memory. A
-//! *job* is work on another thread, and *rows* are the saved form of the keys.
+//! A long read would delay the member's loop if it ran there. Garbage is deleted values that still take memory. A job
+//! is work on another thread, and rows are the saved form of the keys.
 //!
 //! ```text
 //! long read ─▶ waiting ─ take_rows ─▶ covered ─ the rows are durable ─▶ job on a view of them ─▶ answer
 //! deletion ──▶ garbage ─ job ─▶ dead rows ─ a slice in each flush ─▶ gone
 //! ```
-//! A long read runs on another thread, on the saved rows. It must see all entries up to its own, so it waits for the next
-//! *flush*, in which the member writes the changed rows to disk. *Dead rows* belong to deleted values: loading ignores
+//! A long read runs on another thread, on the saved rows. It must see all entries up to its own, so it waits for the
+//! next flush, in which the member writes the changed rows to disk. Dead rows belong to deleted values: loading ignores
 //! them, so deleting them can take many flushes. `CacheStore` calls this file from the hooks of the same names.
 
 use std::collections::BTreeSet;
@@ -96,7 +96,7 @@ impl Background {
         }
     }
 
-    /// Starts the reads that have waited for this flush, or refuses them if it has failed.
+    /// Starts the reads that have waited for this flush, or rejects them if it has failed.
     pub(super) fn rows_done(&mut self, cx: &mut Context<CacheStore>, outcome: FlushOutcome) {
         self.is_deleting &= outcome == FlushOutcome::DiskFull;
         if let Some((checkpoint, reads)) = self.covered.take() {
@@ -129,7 +129,7 @@ impl Background {
         self.waiting.len().min(READS_MAX - self.running)
     }
 
-    /// Asks for another flush if work waits for one. It is urgent only for reads.
+    /// Requests another flush if work waits for one. It is urgent only for reads.
     fn request_flush(&self, cx: &mut Context<CacheStore>) {
         if self.startable() > 0 {
             cx.request_flush(FlushPriority::Urgent);
@@ -139,6 +139,6 @@ impl Background {
     }
 }
 
-/// The most long reads that run at once. Each takes a thread and a copy of its keys. With only one, a very long read
-/// would stop all others.
+/// The maximum number of long reads that run immediately. Each takes a thread and a copy of its keys. With only one, a
+/// very long read would stop all others.
 const READS_MAX: usize = 4;

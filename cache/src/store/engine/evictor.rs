@@ -3,7 +3,7 @@
 //! Replicas never evict by themselves, because they would choose different keys. The leader picks the keys and proposes
 //! an [`Op::Evict`], one at a time, while its replica is above the limit or has another policy than this member's.
 //!
-//! *Durable* keys are those of the replicated databases. `leader.rs` calls `tick`, and the store passes every applied
+//! Durable keys are those of the replicated databases. `leader.rs` calls `tick`, and the store passes every applied
 //! operation to `applied`.
 
 use triune_transport::Nanos;
@@ -20,8 +20,8 @@ pub(super) struct Evictor {
     pub(super) bytes_max: u64,
     /// Set while a proposal is in flight, or after one that found no key. No other is made before this time.
     pub(super) retry_at: Option<Nanos>,
-    /// Whether the last proposal neither named a key nor changed the policy. Repeating it at once would only fill the
-    /// log.
+    /// Whether the last proposal neither named a key nor changed the policy. Repeating it immediately would only fill
+    /// the log.
     is_fruitless: bool,
 }
 
@@ -31,7 +31,7 @@ impl Evictor {
     }
 
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
-        // `Nanos::ZERO` means at once.
+        // `Nanos::ZERO` means immediately.
         durable.needs_eviction(self.policy, self.bytes_max).then(|| self.retry_at.unwrap_or(Nanos::ZERO))
     }
 

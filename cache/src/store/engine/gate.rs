@@ -1,6 +1,6 @@
 //! Decides when the leader lends its keyspace to Lua scripts, and keeps other entries out of their way.
 //!
-//! Scripts run on a *loan* of the replica's keyspace (`durable/loan.rs`), and their *commit* is the log entry with their
+//! Scripts run on a loan of the replica's keyspace (`durable/loan.rs`), and their commit is the log entry with their
 //! writes. Every operation of the cache passes the gate as the last step before it is proposed.
 //!
 //! ```text
@@ -8,12 +8,13 @@
 //!  ▲                       │                                          │
 //!  └───────────────────────┴─ the time is up, or there is no commit ──┘
 //! ```
-//! Unless the gate is open, operations are *held*. They follow the commit in the log, so they cannot make it fail.
+//! Unless the gate is open, operations are held. They follow the commit in the log, so they cannot make it fail.
 //!
 //! 1. The gate affects only the progress of writes: each commit checks what its scripts have read.
-//! 2. A held operation, or a read, waits for a first attempt only for the loan's *patience*. Then the store *recalls* the
-//!    loan, and the scripts start again. A long undo runs on another thread first. A later attempt keeps its loan for as
-//!    long as it runs, so other clients cannot starve it. Its patience only bounds the wait for a commit that is lost.
+//! 2. A held operation, or a read, waits for a first attempt only for the loan's patience. Then the store recalls the
+//!    loan, and the scripts start again. A long undo runs on another thread first. A later attempt keeps its loan for
+//!    as long as it runs, so other clients cannot starve it. Its patience only bounds the wait for a commit that is
+//!    lost.
 //! 3. A loan stays until somebody needs the keyspace. Expiry and eviction wait for it.
 //! 4. Scripts that have only read need no entry: see [`Gate::vouches_for`].
 
@@ -85,26 +86,26 @@ impl Gate {
         }
     }
 
-    /// Notes that somebody waits for the loan to end, which starts its patience.
+    /// Records that somebody waits for the loan to end, which starts its patience.
     pub(super) fn note_waiter(&mut self, now: Nanos) {
         if let State::Lent { idle_timeout, ends_at, .. } = &mut self.state {
             *ends_at = now.after(*idle_timeout).min(*ends_at);
         }
     }
 
-    /// Notes the command that the store begins to apply.
+    /// Records the command that the store begins to apply.
     pub(super) fn applying(&mut self, command: CommandId) {
         if !self.in_flight.contains(&command) {
             self.bypassed();
         }
     }
 
-    /// Notes a change of the state that this leader has not proposed.
+    /// Records a change of the state that this leader has not proposed.
     pub(super) const fn bypassed(&mut self) {
         self.last_bypassed_loan = self.last_loan;
     }
 
-    /// Forgets a command that has been applied or dropped.
+    /// Drops a command that has been applied or dropped.
     pub(super) fn concluded(&mut self, command: CommandId) {
         if !self.in_flight.remove(&command) {
             self.held.retain(|held| held.command != command);
@@ -146,7 +147,7 @@ impl CacheStore {
         None
     }
 
-    /// Takes a request for a loan. The answer follows from [`Self::lend_if_drained`], or is a refusal.
+    /// Takes a request for a loan. The response follows from [`Self::lend_if_drained`], or is a rejection.
     pub(super) fn ask_for_loan(&mut self, cx: &mut Context<Self>, ticket: Ticket, failures: u32) -> Option<CacheReply> {
         if matches!(self.gate.state, State::Unused) {
             return Some(CacheReply::LoanUnavailable);
@@ -207,7 +208,7 @@ impl CacheStore {
         Job::Undo(loan).offload(cx);
     }
 
-    /// Takes the keyspace back or refuses the loan, and proposes what was held.
+    /// Takes the keyspace back or rejects the loan, and proposes what was held.
     fn open_gate(&mut self, cx: &mut Context<Self>) {
         if let State::Draining { ticket, .. } = mem::replace(&mut self.gate.state, State::Open) {
             cx.answer(ticket, Ok(CacheReply::LoanUnavailable));

@@ -1,14 +1,14 @@
 //! Keeps long operations out of the member's turn.
 //!
-//! A *turn* is one run of the member's loop, and has a *budget* of estimated work. `CacheStore` turns each log entry
-//! into `Work` and calls `advance`. What no budget covers becomes a *job* on another thread. *Rows* are the saved form
-//! of the keys, and a *flush* writes the changed ones to disk.
+//! A turn is one run of the member's loop, and has a budget of estimated work. `CacheStore` turns each log entry into
+//! `Work` and calls `advance`. What no budget covers becomes a job on another thread. Rows are the saved form of the
+//! keys, and a flush writes the changed ones to disk.
 //!
 //! ```text
 //! execute ─ over this turn's budget ─▶ paused ─ over a whole budget ─▶ offload ─ other thread ─▶ Input::Finished
 //! ```
 //! A Redis command cannot stop halfway, so the keyspace moves into the job and comes back with the result. The entry is
-//! paused meanwhile: no store is read or changed, but heartbeats and votes go on. The replicated limit on work keeps
+//! paused meanwhile: no store is read or changed, but heartbeats and votes continue. The replicated limit on work keeps
 //! that short, except for scripts. The jobs of `background.rs` pause nothing.
 
 use triune_member::store::{Context, Ticket};
@@ -105,7 +105,7 @@ impl Job {
 
 /// Does as much of the work as the budget covers. If that is all of it, takes the work and returns its result.
 pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &mut Budget) -> Option<Applied> {
-    // Batches and transactions run here, in pieces. The others cannot pause, so they pay first and run below.
+    // Batches and transactions run here, in chunks. The others cannot pause, so they pay first and run below.
     let is_covered = match work.as_mut()? {
         Work::Batch(execution) => durable.resume(execution, budget),
         Work::Txn(commit) => durable.resume_commit(commit, budget),

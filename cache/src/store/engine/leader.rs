@@ -1,13 +1,13 @@
 //! What only the leader does for the cache: it expires and evicts durable keys, and prepares operations for the log.
 //!
-//! *Durable* keys are replicated through the log. The values of *memory-class* keys exist only in the leader's Redis
-//! *service*, the thread with the client connections, which is called their *owner*.
+//! Durable keys are replicated through the log. The values of memory-class keys exist only in the leader's Redis
+//! service, the thread with the client connections, which is called their owner.
 //!
 //! The member calls `prepare` before it proposes an operation, and `conclude` once that is applied or dropped. This is
-//! not the prepare of two-phase commit, which is called a *vote* here.
+//! not the prepare of two-phase commit, which is called a vote here.
 //!
 //! An operation may first wait for keys that a vote has locked (`lock_queue.rs`). A transaction with memory-class keys
-//! or scripts then visits the service. Last, every operation waits at the *gate* while Lua scripts have the keyspace
+//! or scripts then visits the service. Last, every operation waits at the gate while Lua scripts have the keyspace
 //! (`gate.rs`).
 //!
 //! ```text
@@ -174,7 +174,7 @@ impl CacheStore {
     /// and `None` if it waits at the gate or for the service.
     fn evaluate(&mut self, cx: &mut Context<Self>, command: CommandId, op: Op) -> Option<Op> {
         let op = match op {
-            // The entry states the class of each database, so that replicas can refuse it if one has changed since.
+            // The entry states the class of each database, so that replicas can reject it if one has changed since.
             Op::Txn(txn) => Op::Txn(txn.with_classes(self.durable.classes().unwrap_or(self.first_classes))),
             op => op,
         };

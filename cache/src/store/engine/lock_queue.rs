@@ -1,17 +1,17 @@
 //! Lets transactions and batches wait at the leader for locked keys, oldest first, so that the log does not fill with
-//! refusals. `leader.rs` passes each of them through the queue before it is proposed.
+//! rejections. `leader.rs` passes each of them through the queue before it is proposed.
 //!
-//! A *batch* is a list of Redis commands. A transaction with keys in several groups locks them with a *prepare* entry,
-//! and releases them with its commit or abort. Any other entry that needs a locked key is refused.
+//! A batch is a list of Redis commands. A transaction with keys in several groups locks them with a prepare entry, and
+//! releases them with its commit or abort. Any other entry that needs a locked key is rejected.
 //!
 //! The queue affects only progress. Every entry checks the locks again, and an operation that has waited for long is
-//! logged as it is. Its sender then decides whether to go on.
+//! logged as it is. Its sender then decides whether to continue.
 //!
 //! A command on all keys, or the move of a slot, needs a moment without locks, which a busy group might never have.
-//! When one has to wait, the queue *closes*: no further transaction is prepared until that moment has come.
+//! When one has to wait, the queue closes: no further transaction is prepared until that moment has come.
 //!
-//! A prepare *may wait* unless its coordinator prepares several groups at once, where waiting could deadlock. One that
-//! may not wait ignores locked keys here and is refused by the log, but a closed queue delays it too.
+//! A prepare may wait unless its coordinator prepares several groups immediately, where waiting could deadlock. One
+//! that may not wait ignores locked keys here and is rejected by the log, but a closed queue delays it too.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem;
@@ -29,7 +29,7 @@ pub(super) struct LockQueue {
     /// Oldest first. The member limits how many operations a leader may hold back.
     waiting: VecDeque<Waiter>,
     /// The keys of the prepares that have left the queue and are not applied yet. They count as locked already, because
-    /// a later entry for them would only be refused.
+    /// a later entry for them would only be rejected.
     claims: BTreeMap<Bytes, CommandId>,
     /// Set while the queue is closed.
     opens_at: Option<Nanos>,
@@ -80,8 +80,8 @@ impl LockQueue {
         self.opens_at = Some(now.after(CLOSED_MAX));
     }
 
-    /// Notes that a transaction has released its keys. If it was the last, a closed queue opens soon, but only after
-    /// the refused operation has had time for its retry.
+    /// Records that a transaction has released its keys. If it was the last, a closed queue opens soon, but only after
+    /// the rejected operation has had time for its retry.
     pub(super) fn released(&mut self, now: Nanos, locked: &LockedKeys) {
         self.freed_at = Some(now);
         if locked.is_empty() {
@@ -89,7 +89,7 @@ impl LockQueue {
         }
     }
 
-    /// Forgets a command that has been applied or dropped, together with its claims.
+    /// Drops a command that has been applied or dropped, together with its claims.
     pub(super) fn concluded(&mut self, now: Nanos, command: CommandId) {
         self.waiting.retain(|waiter| waiter.command != command);
         let claims_before = self.claims.len();
@@ -110,8 +110,8 @@ impl LockQueue {
             Op::Txn(txn) if txn.prepare.is_some_and(|prepare| prepare.waits) => {
                 self.claims.extend(txn.key_names().map(|key| (key.clone(), command)));
             }
-            // The queue was closed for a batch on all keys, and one passes now. Open it at once, or a loop of `SCAN`s
-            // would keep it closed.
+            // The queue was closed for a batch on all keys, and one passes now. Open it immediately, or a loop of
+            // `SCAN`s would keep it closed.
             Op::Batch(batch) if self.opens_at.is_some() && batch.reaches_any_key() => {
                 self.opens_at = None;
                 self.freed_at = Some(now);
@@ -126,7 +126,7 @@ impl LockQueue {
         match op {
             Op::Txn(txn) if txn.prepare.is_some() && self.opens_at.is_some_and(|at| now < at) => true,
             Op::Txn(txn) => self.has_taken_keys(locked) && txn.may_wait() && txn.key_names().any(|key| is_taken(key)),
-            // A batch waits here too. If it were logged and refused instead, the next prepare from this queue would
+            // A batch waits here too. If it were logged and rejected instead, the next prepare from this queue would
             // always lock the keys before its retry arrives.
             Op::Batch(batch) => self.has_taken_keys(locked) && (batch.reaches_any_key() || batch.names_key(is_taken)),
             _ => false,
@@ -143,7 +143,7 @@ const WAIT_MAX: Nanos = Nanos::from_millis(500);
 /// How long the queue stays closed at most. The locks of a dead coordinator last longer, and the other transactions
 /// should not wait for them.
 const CLOSED_MAX: Nanos = Nanos::from_millis(200);
-/// The time for a member that was turned away to learn of the last release and to try again.
+/// The time for a member that was rejected to learn of the last release and to retry.
 const RETRY_TIME: Nanos = Nanos::from_millis(20);
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
-//! A read that would hold up the member's loop. It runs on another thread, on a view of the state file.
+//! A read that would delay the member's loop. It runs on another thread, on a view of the state file.
 //!
-//! The read is logged first. `background.rs` starts it once the state file has the *rows*, the saved form of the keys,
-//! up to that entry. A `Checkpoint` has the rest of the replica's state at that moment, and runs the commands.
+//! The read is logged first. `background.rs` starts it once the state file has the rows, the saved form of the keys, up
+//! to that entry. A `Checkpoint` has the rest of the replica's state at that moment, and runs the commands.
 
 use std::ops::Bound::{Excluded, Included};
 use std::ops::Range;

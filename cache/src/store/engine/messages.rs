@@ -3,9 +3,9 @@
 //! Reads are [`Query`]s, and writes are in `op.rs`. [`Input`] and [`Event`] travel between the store and the Redis
 //! service of the same member.
 //!
-//! The store has the *durable* databases, which are replicated through the log of a *group*. The *service* is the
-//! thread with the client connections. At the group's leader it is also the *owner* of the other databases, the *memory
-//! class*, which are not replicated.
+//! The store has the durable databases, which are replicated through the log of a group. The service is the thread with
+//! the client connections. At the group's leader it is also the owner of the other databases, the memory class, which
+//! are not replicated.
 
 use bytes::Bytes;
 use triune_txn::global::Vote;
@@ -20,11 +20,11 @@ use crate::{Batch, Budget, ChangedKeys, Classes, Loan, Policy, Publication, Read
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants explain their fields")]
 pub enum Query {
-    /// Runs commands that do not write. `now_ms` is the caller's clock in ms since 1970.
+    /// Runs commands that do not write. `now_ms` is the caller's clock in Unix milliseconds.
     Batch { batch: Batch, now_ms: u64 },
     /// Returns the version of each key, for `WATCH`.
     Versions { db: u8, keys: Vec<Bytes> },
-    /// Returns this replica's figures.
+    /// Returns this replica's stats.
     Stats,
     /// Returns what the group's log says about slots.
     Ownership,
@@ -41,7 +41,7 @@ pub enum Query {
 /// A change of the leader's [`Loan`] of its keyspace to scripts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoanControl {
-    /// Asks for a loan. Other writes are held back until it ends.
+    /// Requests a loan. Other writes are held back until it ends.
     Acquire {
         /// The number of earlier attempts of the same scripts.
         failures: u32,
@@ -97,7 +97,7 @@ pub enum Input {
 /// A message to this member's Redis service.
 #[derive(Debug)]
 pub enum Event {
-    /// Blocked commands may continue at these durable keys. `None` stands for all keys.
+    /// Blocked commands may continue at these durable keys. `None` represents all keys.
     Ready(Option<Vec<ReadyKey>>),
     /// Tracking clients must drop these durable keys.
     Changed(ChangedKeys),
@@ -108,7 +108,7 @@ pub enum Event {
     /// This member leads this term and has applied all entries of earlier terms.
     Begin(u64),
     /// Lock the transaction's memory-class keys, and evaluate its compares and steps on them. Run its scripts. The
-    /// leader proposes the transaction after the answer.
+    /// leader proposes the transaction after the response.
     Prepare(TxnId, Txn),
     /// Follows [`Input::Prepared`] for a transaction with scripts. No later loan of the keyspace can overtake it.
     Proposed(TxnId),
@@ -116,7 +116,7 @@ pub enum Event {
     Published(Vec<Publication>),
     /// Precedes `Begin` of this term. Lock the memory-class keys of a transaction that has voted earlier.
     RestoreLocks(u64, TxnId, Txn),
-    /// A transaction has released its keys. Repeat the requests that were refused because of a locked key.
+    /// A transaction has released its keys. Repeat the requests that were rejected because of a locked key.
     Released,
     /// Unlock the memory-class keys. If the transaction was executed, the flag says whether its compares held, and so
     /// which branch to write. `None` means that nothing is written.

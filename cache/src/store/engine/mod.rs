@@ -1,22 +1,22 @@
 //! [`CacheStore`]: the durable class as a store of `triune-member`. There is one for each replica of a group.
 //!
-//! A *group* is one replicated log, with a part of the hash slots. The *durable class* is the Redis databases whose
-//! writes go through that log. The other databases form the *memory class*. Their values exist only at the group's
-//! leader, called their *owner*, in its Redis *service*: the thread that has the client connections.
+//! A group is one replicated log, with a part of the hash slots. The durable class is the Redis databases whose writes
+//! go through that log. The other databases form the memory class. Their values exist only at the group's leader,
+//! called their owner, in its Redis service: the thread that has the client connections.
 //!
 //! The member calls the store with the entries of the log ([`Op`]) and with reads ([`Query`]). The store passes them to
 //! a [`Durable`], which has the rules, and tells this member's service what has changed ([`Event`]). An entry passes
-//! `compares_hold`, `check` and `execute`, and then `resume` while it is paused. From time to time the member
-//! *flushes*: it takes the changed *rows*, the saved form of the state, and writes them to disk. Values of the memory
-//! class are in neither rows nor digests.
+//! `compares_hold`, `check` and `execute`, and then `resume` while it is paused. From time to time the member flushes:
+//! it takes the changed rows, the saved form of the state, and writes them to disk. Values of the memory class are in
+//! neither rows nor digests.
 //!
-//! A *turn* is one run of the member over its waiting inputs, and gives the store a [`Budget`] of work. An entry that
-//! needs more pauses, and continues in the next turn or as a *job* on another thread. A *long read* needs more than a
-//! whole budget. It is logged, and then runs as a job on the rows of the next flush.
+//! A turn is one run of the member over its waiting inputs, and gives the store a [`Budget`] of work. An entry that
+//! needs more pauses, and continues in the next turn or as a job on another thread. A long read needs more than a whole
+//! budget. It is logged, and then runs as a job on the rows of the next flush.
 //!
 //! A transaction with keys in several groups uses two-phase commit. From this group's vote until the outcome it is
-//! *prepared*, and its keys are locked. A request that meets such a lock ends with `End::TurnedAway`, like one for a
-//! slot of another group, and the service repeats it after `Event::Released`.
+//! prepared, and its keys are locked. A request that meets such a lock ends with `End::TurnedAway`, like one for a slot
+//! of another group, and the service repeats it after `Event::Released`.
 //!
 //! `preparations` and `Input::Prepared` mean something else. Before the leader proposes a transaction, it has the
 //! service lock and evaluate the memory-class keys, and run the scripts.
@@ -93,9 +93,9 @@ pub struct CacheStore {
     lock_queue: LockQueue,
     /// Whether a request at this member has met a locked key since the last release.
     has_turned_away: bool,
-    /// Set while a commit runs whose results the coordinator will ask for later.
+    /// Set while a commit runs whose results the coordinator will request later.
     keeps_results: Option<Uncollected>,
-    /// In group 0: the newest *layout*, a slot map with a version, in this member's other replicas.
+    /// In group 0: the newest layout, a slot map with a version, in this member's other replicas.
     other_layout: Layout,
     /// The slots and owners as this member's service last heard them.
     announced: Ownership,
@@ -230,11 +230,11 @@ impl Engine for CacheStore {
     }
 
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
-        // The memory class needs this query, and does not depend on the damaged data.
+        // The memory class needs this query, and does not depend on the corrupt data.
         if corrupt && *query != Query::Ownership { Err(RequestError::Corrupt) } else { Ok(()) }
     }
 
-    /// The Redis API checks rights itself. Only a transaction across stores names its user.
+    /// The Redis API checks permissions itself. Only a transaction across stores names its user.
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
         txn.denied_key(rules_of(account))
@@ -277,7 +277,7 @@ impl Engine for CacheStore {
             Op::Txn(txn) => txn.tracker,
             _ => None,
         };
-        // Some operations, such as `FLUSHDB`, run only while no key is locked, so this one will be turned away. Under
+        // Some operations, such as `FLUSHDB`, run only while no key is locked, so this one will be rejected. Under
         // steady load its retry would meet new locks. Closing the queue makes the leader hold back further votes for a
         // short time, so that the locks drain.
         if !self.durable.locked_keys().is_empty() && self.needs_all_released(&op) {
@@ -294,7 +294,7 @@ impl Engine for CacheStore {
                 return Ok(self.advance(cx));
             }
             Op::Batch(batch) => {
-                // Its sender may retry at once, and must not wait for the release of a lock.
+                // Its sender may retry immediately, and must not wait for the release of a lock.
                 if batch.is_stale && origin.ticket.is_some() {
                     self.has_turned_away = true;
                     self.wake_turned_away(cx);
@@ -314,7 +314,7 @@ impl Engine for CacheStore {
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<CacheReply> {
         self.budget = self.turn_budget;
         let step = self.advance(cx);
-        // Even a whole budget does not cover the next piece of work, so it goes to another thread with the keyspace.
+        // Even a whole budget does not cover the next chunk of work, so it goes to another thread with the keyspace.
         if let Some(work) = self.work.take() {
             let durable = mem::take(&mut self.durable);
             let rows = mem::take(&mut self.rows);
@@ -411,7 +411,7 @@ impl Engine for CacheStore {
     }
 
     fn next_turn(&self) -> Option<Nanos> {
-        // `Nanos::ZERO` means at once.
+        // `Nanos::ZERO` means immediately.
         (!self.reads.is_empty() && !self.durable.is_lent() || self.can_lend()).then_some(Nanos::ZERO)
     }
 
@@ -419,7 +419,7 @@ impl Engine for CacheStore {
         batch.ops.extend(mem::take(&mut self.rows).ops);
         job::take_rows(&mut self.durable, batch);
         self.prepared.take_rows(batch);
-        // The keyspace is still lent if it had no new rows. This work then asks for another flush.
+        // The keyspace is still lent if it had no new rows. This work then requests another flush.
         if !self.durable.is_lent() {
             self.background.take_rows(&self.durable, batch);
         }
@@ -520,7 +520,7 @@ impl CacheStore {
         answer.map_or(Step::Reading, Step::Done)
     }
 
-    /// Returns the answer to a batch, or `None` for a long read, which is answered later.
+    /// Returns the response to a batch, or `None` for a long read, which is answered later.
     fn finish_batch(&mut self, cx: &mut Context<Self>, execution: BatchExecution) -> Option<CacheReply> {
         self.note_work(cx.now, execution.work());
         match execution.finish() {
@@ -589,7 +589,7 @@ impl CacheStore {
         }))
     }
 
-    /// Whether the batch confirms the reads of scripts, and needs no look at their keys.
+    /// Whether the batch confirms the reads of scripts, and needs no examine their keys.
     fn is_vouched_for(&self, batch: &Batch) -> bool {
         batch.commands.is_empty()
             && batch.read_set.as_ref().is_some_and(|read_set| self.gate.vouches_for(read_set.loan))
@@ -615,7 +615,7 @@ impl CacheStore {
     }
 }
 
-/// Returns the refusal that the caller of a transaction gets for this error.
+/// Returns the rejection that the caller of a transaction gets for this error.
 pub fn rejection(error: TxnError) -> RequestError {
     match error {
         TxnError::OutOfMemory => RequestError::Exhausted(error.to_string().into()),

@@ -3,8 +3,8 @@
 //! The member stores each as a number, a protobuf field and perhaps one section of raw bytes.
 //! `docs/internals/formats-cache.md` lists them.
 //!
-//! The log replicates the *durable* databases. The values of the others, the *memory class*, exist only at the leader,
-//! their *owner*. Lua scripts run there too, and their *commit* is a batch with their writes.
+//! The log replicates the durable databases. The values of the others, the memory class, exist only at the leader,
+//! their owner. Lua scripts run there too, and their commit is a batch with their writes.
 
 use std::ops::RangeInclusive;
 
@@ -120,7 +120,7 @@ impl Operation for Op {
         Some(if matches!(self, Self::Txn(_)) { TRANSACTION_BYTES_MAX } else { WRITE_BYTES_MAX })
     }
 
-    /// Says what a full disk does to the operation: `Growing` ones are refused, and `Essential` ones pass every alarm.
+    /// Says what a full disk does to the operation: `Growing` ones are rejected, and `Essential` ones pass every alarm.
     fn weight(&self) -> Weight {
         match self {
             Self::Batch(batch) if batch.adds_data() => Weight::Growing,
@@ -128,7 +128,7 @@ impl Operation for Op {
             // An import is urgent once the old group has released the slots. Nobody serves them until it is complete.
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
             // An owner needs these steps before it serves. The memory class takes no disk space, so an alarm such as a
-            // full disk must not refuse them.
+            // full disk must not reject them.
             Self::Step(Step::RegisterOwner(_) | Step::Reclassify(_)) => Weight::Essential,
             // The vote has promised the commit, and the keys stay locked until it is applied.
             Self::Finish(_) => Weight::Essential,

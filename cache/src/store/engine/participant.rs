@@ -1,12 +1,12 @@
 //! This store's part in a transaction across stores, and how it is divided among the groups.
 //!
-//! A *group* is one replicated log, with a part of the hash slots. The *coordinator* is the member that the client
-//! called. A transaction has a success and a failure *branch*, each a list of *steps*, and its compares select one.
+//! A group is one replicated log, with a part of the hash slots. The coordinator is the member that the client called.
+//! A transaction has a success and a failure branch, each a list of steps, and its compares select one.
 //!
 //! The coordinator in `triune_txn::global` calls this file. It reads the slot map, has the transaction split into one
-//! *share* for each group that has a key of it, prepares and commits the shares, and has their results merged. A step
-//! can split into several *pieces*, such as an `MGET` into one for each key. A step that cannot, such as a `RENAME`,
-//! runs on copies of its keys: see [`Optimistic`].
+//! share for each group that has a key of it, prepares and commits the shares, and has their results merged. A step can
+//! split into several chunks, such as an `MGET` into one for each key. A step that cannot, such as a `RENAME`, runs on
+//! copies of its keys: see [`Optimistic`].
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -54,14 +54,14 @@ struct BySlot;
 struct SlotShares {
     shares: BTreeMap<GroupId, Txn>,
     optimistic: Optimistic,
-    /// Each step of the whole transaction, with the groups that run its pieces. There are none if it runs on copies.
+    /// Each step of the whole transaction, with the groups that run its chunks. There are none if it runs on copies.
     success: Vec<(Step, Vec<GroupId>)>,
     failure: Vec<(Step, Vec<GroupId>)>,
 }
 
 impl Splitter for BySlot {
     fn locate(&self) -> Call {
-        // An outdated map does no harm: a group refuses keys that it does not have, and the coordinator tries again.
+        // A stale map does no harm: a group rejects keys that it does not have, and the coordinator retries.
         Call::read_local::<CacheStore>(Query::Slots)
     }
 
@@ -117,7 +117,7 @@ impl SlotShares {
         Ok(all)
     }
 
-    /// Adds the pieces of a branch's steps to the shares. Returns each step with the groups of its pieces.
+    /// Adds the chunks of a branch's steps to the shares. Returns each step with the groups of its chunks.
     fn distribute(
         &mut self,
         branch: Branch,
@@ -130,7 +130,7 @@ impl SlotShares {
         if blank.scripts.is_some() && pieces.iter().any(Vec::is_empty) {
             return Err(TxnError::ScriptAcrossGroups);
         }
-        // A step without pieces could not be split. It runs on copies, and so do the steps that share a key with it.
+        // A step without chunks could not be split. It runs on copies, and so do the steps that share a key with it.
         let spanning = pieces.iter().enumerate().filter(|(_, pieces)| pieces.is_empty()).map(|(at, _)| at);
         let on_copies = self.optimistic.take(branch == Branch::Success, &steps, spanning.collect())?;
 
@@ -156,7 +156,7 @@ impl Shares for SlotShares {
     }
 
     fn reads(&self) -> Vec<Call> {
-        // The copies may be outdated, because each group checks their versions when it votes.
+        // The copies may be stale, because each group checks their versions when it votes.
         let read =
             |(group, keys): (_, &[_])| Call::read_local::<CacheStore>(Query::Copies(keys.to_vec())).in_group(group);
         self.optimistic.wanted().map(read).collect()
@@ -191,7 +191,7 @@ impl Shares for SlotShares {
         let mut from_copies = self.optimistic.results(branch == Branch::Success).iter();
         let steps = if branch == Branch::Success { &self.success } else { &self.failure };
 
-        // Each group's results are in the order in which its pieces were added.
+        // Each group's results are in the order in which its chunks were added.
         let mut merged = Vec::new();
         for (step, groups) in steps {
             if groups.is_empty() {

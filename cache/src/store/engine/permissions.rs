@@ -1,16 +1,16 @@
-//! A user's rights in the cache, as Redis' ACL rules.
+//! A user's permissions in the cache, as Redis' ACL rules.
 //!
-//! The member's user table gives a user rights in two ways: the text of `ACL SETUSER`, and roles with permissions on
-//! names. This file joins both into one [`Rules`], which the member keeps with the account.
+//! The member's user table gives a user permissions in two ways: the text of `ACL SETUSER`, and roles with permissions
+//! on names. This file joins both into one [`Rules`], which the member keeps with the account.
 
 use triune_member::users::{Access, Account, Names, Resource};
 
 use crate::model::acl::{Grant, RuleSource, Rules};
 
-/// Returns the user's rights in the cache on every port: its own ACL rules and the patterns of its roles.
+/// Returns the user's permissions in the cache on every port: its own ACL rules and the patterns of its roles.
 pub fn rules_of(account: &Account) -> &Rules {
     account.derived(|account| {
-        // Only damaged text fails to parse. It allows nothing.
+        // Only corrupt text fails to parse. It allows nothing.
         let mut rules: Rules = account.user.rules.parse().unwrap_or_default();
         // Roles name keys in the namespace `cache`, and Pub/Sub channels in the namespace `channel`.
         for (namespace, channels) in [("cache", false), ("channel", true)] {

@@ -9,10 +9,10 @@
 //! 2. The transactions are replicated, with the leader's results for memory-class keys. So any later leader can finish
 //!    them.
 //!
-//! The *coordinator* is the member that the client called. *Recovery* finishes a transaction whose coordinator is late.
+//! The coordinator is the member that the client called. Recovery finishes a transaction whose coordinator is late.
 //!
-//! The transaction has a success and a failure *branch*, and its commit selects one. *Memory-class* keys are not
-//! replicated: only the leader has their values. A *row* is a key and a value in the member's state file.
+//! The transaction has a success and a failure branch, and its commit selects one. Memory-class keys are not
+//! replicated: only the leader has their values. A row is a key and a value in the member's state file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -33,7 +33,7 @@ use crate::store::txn::{Prepare, StepResult, Txn};
 #[derive(Debug, Default)]
 pub(super) struct PreparedLocks {
     by_id: BTreeMap<u64, Prepared>,
-    /// The number of votes so far. Each vote gets the next number as its *serial*.
+    /// The number of votes so far. Each vote gets the next number as its serial.
     last_serial: u64,
     /// The encoded size of `by_id`.
     bytes: usize,
@@ -100,10 +100,10 @@ impl PreparedLocks {
         report.votes += self.last_serial;
     }
 
-    /// Refuses a prepare for the reasons that do not depend on its keys.
+    /// Rejects a prepare for the reasons that do not depend on its keys.
     pub(super) fn check(&self, Prepare { id, deadline_ms, .. }: Prepare, now_ms: u64) -> Result<(), RequestError> {
         // After its deadline the transaction would only block the keys until recovery finds it. A deadline too far
-        // ahead is refused too, so that no lock lasts long.
+        // ahead is rejected too, so that no lock lasts long.
         let is_timely = deadline_ms.checked_sub(now_ms).is_some_and(|ms| ms <= global::Prepare::LOCK_MS_MAX);
         if !is_timely || self.by_id.contains_key(&id) {
             Err(RetryReason::Late.into())
@@ -124,7 +124,7 @@ impl PreparedLocks {
         if is_own {
             self.own.insert(id);
         }
-        // Forget results that no coordinator will ask for any more.
+        // Forget results that no coordinator will request any more.
         self.uncollected.retain(|_, (voted_at_ms, _)| now_ms.saturating_sub(*voted_at_ms) < UNCOLLECTED_MS_MAX);
         self.last_serial
     }
@@ -139,7 +139,7 @@ impl PreparedLocks {
         Some((prepared, self.own.remove(&id)))
     }
 
-    /// Keeps results for their coordinator. If there is no room they are dropped, and the coordinator reports that it
+    /// Keeps results for their coordinator. If there is no space they are dropped, and the coordinator reports that it
     /// does not know the outcome.
     pub(super) fn keep_results(&mut self, Uncollected { id, voted_at_ms }: Uncollected, results: &[StepResult]) {
         let size = |results: &[StepResult]| results.iter().map(|result| 128 + result.encoded_len()).sum::<usize>();

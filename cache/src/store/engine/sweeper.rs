@@ -37,7 +37,7 @@ impl Sweeper {
             (false, 0) => PAUSE_WITH_BACKLOG,
             (false, _) => PAUSE,
         };
-        // `Nanos::ZERO` means at once. Before the first entry of a term, the local time of the deadline is unknown.
+        // `Nanos::ZERO` means immediately. Before the first entry of a term, the local time of the deadline is unknown.
         let wait = Nanos::from_millis(wait_ms.min(WAIT_MS_MAX));
         let expires_at = self.applied_at.map_or(Nanos::ZERO, |at| at.after(wait));
         let pause_ends_at = self.proposed_at.map_or(Nanos::ZERO, |at| at.after(pause));

@@ -1,15 +1,15 @@
 //! The store as a participant of two-phase commit: it applies prepares, commits and aborts.
 //!
-//! A transaction has compares, which select its success or its failure *branch*. A prepare locks the transaction's keys
-//! (`prepared.rs`) and returns a vote. The vote says whether this group's compares hold, and *vetoes* each branch that
+//! A transaction has compares, which select its success or its failure branch. A prepare locks the transaction's keys
+//! (`prepared.rs`) and returns a vote. The vote says whether this group's compares hold, and vetoes each branch that
 //! could not run here. After that the group must be able to commit any branch that it has not vetoed.
 //!
 //! `CacheStore` calls `check_txn` and `vote` for a prepare, and `finish_prepared` for a commit or an abort. Those come
-//! from the *coordinator*, the member that the client called. If it is late, the group's leader looks up the outcome
-//! and logs it, which is called *recovery*.
+//! from the coordinator, the member that the client called. If it is late, the group's leader looks up the outcome and
+//! logs it, which is called recovery.
 //!
-//! The *service* is this member's thread with the Redis connections. At the leader it is the *owner* of the keys that
-//! are not replicated, and has its own locks on them.
+//! The service is this member's thread with the Redis connections. At the leader it is the owner of the keys that are
+//! not replicated, and has its own locks on them.
 
 use triune_member::api::RequestError;
 use triune_member::store::{Context, Origin, Step};
@@ -41,7 +41,7 @@ impl Voter for CacheStore {
 }
 
 impl CacheStore {
-    /// Refuses a transaction before any store has changed. A prepare is refused only for reasons that a retry can
+    /// Rejects a transaction before any store has changed. A prepare is rejected only for reasons that a retry can
     /// remove. Its other errors become vetoes.
     pub(super) fn check_txn(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), RequestError> {
         let keys = self.durable.locked_keys();
@@ -117,7 +117,7 @@ impl CacheStore {
         self.advance(cx)
     }
 
-    /// Whether locks will refuse the operation, and its retries might never find a gap between them. The caller then
+    /// Whether locks will reject the operation, and its retries might never find a gap between them. The caller then
     /// holds back further prepares for a short time.
     pub(super) fn needs_all_released(&self, op: &Op) -> bool {
         match op {
@@ -130,7 +130,7 @@ impl CacheStore {
         }
     }
 
-    /// Tells the service to repeat the requests that locked keys have turned away. Without any, it is left alone.
+    /// Tells the service to repeat the requests that locked keys have rejected. Without any, it is left alone.
     pub(super) fn wake_turned_away(&mut self, cx: &mut Context<Self>) {
         if std::mem::take(&mut self.has_turned_away) {
             cx.emit(Event::Released);

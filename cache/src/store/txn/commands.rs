@@ -1,8 +1,8 @@
 //! Steps that are Redis commands: their keys, where they may run, and how they are divided among groups.
 //!
-//! A *step* is one action in a branch of a transaction: a plain read, write or deletion of one key, or a Redis command.
-//! A *group* is one replicated log, with a part of the hash slots. *Durable* databases are replicated through it, and
-//! *memory* databases exist only at its leader.
+//! A step is one action in a branch of a transaction: a plain read, write or deletion of one key, or a Redis command. A
+//! group is one replicated log, with a part of the hash slots. Durable databases are replicated through it, and memory
+//! databases exist only at its leader.
 //!
 //! The coordinator of a transaction, which is the member that the client called, uses [`Step::split`] and
 //! [`Step::merge`]. A replica turns the durable steps of a branch into a [`Batch`] of commands, and reads their results
@@ -26,8 +26,8 @@ use crate::store::durable::Batch;
 impl Step {
     /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block, and an error is only its reply.
     ///
-    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`.
-    /// Beside a durable command, a [read](Self::get) of a durable key that is not a string is no error, and has no value.
+    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`. Beside
+    /// a durable command, a [read](Self::get) of a durable key that is not a string is not an error, and has no value.
     ///
     /// # Errors
     /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.
@@ -75,7 +75,7 @@ impl Step {
         self.args.is_empty().then_some(&self.key).into_iter().chain(named)
     }
 
-    /// Returns the steps that stand for this one, each with the group that must run it. See also [`Self::merge`].
+    /// Returns the steps that represent this one, each with the group that must run it. See also [`Self::merge`].
     ///
     /// `DEL`, `UNLINK`, `EXISTS`, `TOUCH`, `MGET` and `MSET` become one step for each key if they need several groups.
     /// For any other command that does, the list is empty. It must run on copies of its keys.
@@ -137,7 +137,7 @@ impl Step {
             return 1;
         }
         encode_request(&[if self.reads { b"get" } else { b"exists" }, &self.key], out);
-        // `SET` would refuse 0, and a deadline that overflows.
+        // `SET` would reject 0, and a deadline that overflows.
         let ttl_ms = self.ttl_ms.map(|ttl_ms| ttl_ms.clamp(1, 1 << 62).to_string());
         match (&self.value, ttl_ms) {
             _ if !self.writes => return 1,
@@ -211,7 +211,7 @@ impl Command {
 }
 
 impl Txn {
-    /// Refuses the commands that cannot run whatever the keys hold. It checks both branches, so that the result of the
+    /// Rejects the commands that cannot run whatever the keys hold. It checks both branches, so that the result of the
     /// compares does not hide such a mistake.
     pub(super) fn check_commands(&self, has_all_slots: bool) -> Result<(), TxnError> {
         let without_speculation = if self.scripts.is_some() { &[][..] } else { &self.success };

@@ -1,13 +1,13 @@
 //! What every replica does with a transaction: it compares, checks the branch, and runs it.
 //!
-//! The compares select the success or the failure *branch*, a list of *steps*. The store calls `compares_hold`, `check`
-//! and then `resume_commit`. A replica runs only the steps on *durable* databases. The others, the *memory class*,
-//! exist only at the leader, which has put their results into the entry.
+//! The compares select the success or the failure branch, a list of steps. The store calls `compares_hold`, `check` and
+//! then `resume_commit`. A replica runs only the steps on durable databases. The others, the memory class, exist only
+//! at the leader, which has put their results into the entry.
 //!
-//! A *writeback* has the values from commands with keys in several groups, which the client's member has run on copies.
+//! A writeback has the values from commands with keys in several groups, which the client's member has run on copies.
 //! If a branch has scripts, the leader has run its durable steps, and a replica repeats only their writes.
 //!
-//! All refusals come from [`Durable::check`], before any store has changed. A [`Commit`] cannot fail.
+//! All rejections come from [`Durable::check`], before any store has changed. A [`Commit`] cannot fail.
 
 use bytes::Bytes;
 
@@ -206,7 +206,7 @@ impl Durable {
         }
         let part = Part { txn, class: Class::Durable, now_ms: stamp.now_ms };
         if *replies_wanted {
-            // `check` has applied the memory limit, and the branch can no longer be refused.
+            // `check` has applied the memory limit, and the branch can no longer be rejected.
             *results =
                 part.preview(self.keyspace(), *succeeded, Memory::Available).expect("the branch was checked").results;
         }

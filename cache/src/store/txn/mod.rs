@@ -1,8 +1,8 @@
 //! The cache's part of a transaction over several stores.
 //!
-//! A transaction has compares, which select its success or its failure *branch*, a list of *steps*. Each Redis database
-//! has a *class*. *Durable* databases are replicated through the log of a *group*, which has a part of the hash slots.
-//! The values of the *memory class* exist only at that group's leader, their *owner*.
+//! A transaction has compares, which select its success or its failure branch, a list of steps. Each Redis database has
+//! a class. Durable databases are replicated through the log of a group, which has a part of the hash slots. The values
+//! of the memory class exist only at that group's leader, their owner.
 //!
 //! Every member evaluates durable keys when it applies the entry. For the memory class, the leader evaluates both
 //! branches beforehand and logs the results:
@@ -38,12 +38,12 @@ use crate::model::command::Flags;
 use crate::model::error::Error;
 use crate::model::keyspace::{Entry, Keyspace};
 
-/// Identifies a transaction. The embedder never reuses one.
+/// Identifies a transaction. The shell never reuses one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TxnId(pub u64);
 
 impl TxnId {
-    /// Makes an id from the number that a group has given its transaction. `number` must be below 2^48.
+    /// Creates an id from the number that a group has given its transaction. `number` must be below 2^48.
     pub const fn new(group: GroupId, number: u64) -> Self {
         Self((group.0 as u64) << 48 | number)
     }
@@ -107,7 +107,7 @@ pub struct Prepare {
     /// The last log time at which the transaction can be decided.
     #[prost(uint64, tag = "2")]
     pub deadline_ms: u64,
-    /// Whether the prepare may wait for locked keys. If several groups prepare at once, that could deadlock.
+    /// Whether the prepare may wait for locked keys. If several groups prepare immediately, that could deadlock.
     #[prost(bool, tag = "3")]
     pub waits: bool,
 }
@@ -189,7 +189,7 @@ pub struct StepResult {
     /// Whether the key had a value of any type.
     #[prost(bool, tag = "1")]
     pub existed: bool,
-    /// Set if the key existed and the step asked for its value.
+    /// Set if the key existed and the step requested its value.
     #[prost(bytes = "bytes", optional, tag = "2")]
     pub value: Option<Bytes>,
     /// The RESP reply to a [command](Step::command), which may be an error. Empty for other steps.
@@ -317,7 +317,7 @@ impl Txn {
     }
 
     /// Returns the first key for which the rules forbid a watch, a command, or the `GET`, `SET` or `DEL` that a compare
-    /// or another step stands for. For a forbidden command without keys, it returns the command's name.
+    /// or another step represents. For a forbidden command without keys, it returns the command's name.
     pub fn denied_key(&self, rules: &Rules) -> Option<&Bytes> {
         let compared = self.compares.iter().map(|compare| &compare.key).find(|key| !rules.allows(&[b"get", key]));
         let on_copies = self.writeback.iter().flat_map(|writeback| &writeback.steps);
@@ -331,7 +331,7 @@ impl Txn {
         self.all_keys().map(|(_, key)| key)
     }
 
-    /// Whether the transaction may wait for the locks of another. A prepare that runs in several groups at once may
+    /// Whether the transaction may wait for the locks of another. A prepare that runs in several groups immediately may
     /// not, because that could deadlock.
     pub(crate) fn may_wait(&self) -> bool {
         self.prepare.is_none_or(|prepare| prepare.waits)
@@ -350,7 +350,7 @@ impl Txn {
         self.scripts.is_none() && self.all_steps().chain(on_copies).all(Step::only_reads)
     }
 
-    /// The memory-class keys that `WATCH` and `GET` look at. Those that are bound to the key-value store (`cache.bind`)
+    /// The memory-class keys that `WATCH` and `GET` examine. Those that are bound to the key-value store (`cache.bind`)
     /// must be loaded from it first.
     pub(crate) fn keys_to_load(&self) -> impl Iterator<Item = (u8, &Bytes)> {
         let reads = self.all_steps().filter(|step| step.request().is_some_and(|(command, _)| !command.is_write()));
@@ -455,7 +455,7 @@ impl Step {
         Self { db: db.into(), key, writes: true, ..Self::default() }
     }
 
-    /// Makes a write return the string that it replaces.
+    /// Creates a write return the string that it replaces.
     #[must_use]
     pub fn with_previous(self, wanted: bool) -> Self {
         Self { reads: self.reads || wanted, ..self }

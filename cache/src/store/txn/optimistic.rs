@@ -1,8 +1,8 @@
 //! Runs the commands of a transaction whose own keys lie in several groups, such as a `RENAME` or a `SUNIONSTORE`.
 //!
-//! A *group* is one replicated log, with a part of the hash slots. The *coordinator* is the member that the client
-//! called. It sends each group its *share* of the transaction, and calls this file from `engine/participant.rs`. Both
-//! *branches*, success and failure, run on the copies, because the compares select one only later.
+//! A group is one replicated log, with a part of the hash slots. The coordinator is the member that the client called.
+//! It sends each group its share of the transaction, and calls this file from `engine/participant.rs`. Both branches,
+//! success and failure, run on the copies, because the compares select one only later.
 //!
 //! No group can run such a command, so the coordinator runs it on copies of the keys, and the groups store the values
 //! that result. This is optimistic concurrency control (Kung and Robinson, 1981). The commit protocol does not change:
@@ -60,7 +60,7 @@ pub struct Writeback {
     /// The keys that the steps can use, each with the version of its copy, or 0 if it was missing.
     #[prost(message, repeated, tag = "1")]
     pub(super) reads: Vec<Watch>,
-    /// The steps that have run on the copies. The user needs the rights for these, not for the writes. Every group
+    /// The steps that have run on the copies. The user needs the permissions for these, not for the writes. Every group
     /// checks them before it locks a key.
     #[prost(message, repeated, tag = "2")]
     pub(super) steps: Vec<Step>,
@@ -81,11 +81,11 @@ pub(super) struct Writes {
     pub(super) packed: Bytes,
     #[prost(message, repeated, tag = "2")]
     notifications: Vec<LoggedNotification>,
-    /// Whether a full group refuses them. As in Redis, that depends on the commands.
+    /// Whether a full group rejects them. As in Redis, that depends on the commands.
     #[prost(bool, tag = "3")]
     pub(super) adds_data: bool,
-    /// Why the branch could not run. It is logged, because it counts only if the user has the rights and the compares
-    /// select this branch.
+    /// Why the branch could not run. It is logged, because it counts only if the user has the permissions and the
+    /// compares select this branch.
     #[prost(enumeration = "TxnError", optional, tag = "4")]
     error: Option<i32>,
 }
@@ -286,7 +286,7 @@ impl Optimistic {
 }
 
 impl Writeback {
-    /// Validates the copies, and then refuses a branch that could not run on them. `txn` is the share that has `self`.
+    /// Validates the copies, and then rejects a branch that could not run on them. `txn` is the share that has `self`.
     pub(super) fn check(&self, txn: &Txn, succeeded: bool, keyspace: &Keyspace, now_ms: u64) -> Result<(), TxnError> {
         let is_unchanged = |read: &Watch| {
             let db = txn.in_class(read.db, Class::Durable);
@@ -315,7 +315,7 @@ impl Writeback {
 impl Writes {
     /// Stores the new values. Blocked clients, watches and tracking notice them like any other write.
     pub(super) fn apply(&self, keyspace: &mut Keyspace) {
-        // Every replica would stop at the same malformed byte, and the vote allows no refusal.
+        // Every replica would stop at the same malformed byte, and the vote allows no rejection.
         let _ = keyspace.unpack(&self.packed);
         for LoggedNotification { class, name, db, key } in self.notifications.iter().cloned() {
             let event = (char::from_u32(class).unwrap_or_default(), name.into());

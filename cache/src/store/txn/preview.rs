@@ -1,8 +1,8 @@
 //! Works out what the steps of a transaction will return without changing a key, and later makes their changes.
 //!
-//! A transaction's compares select one of two *branches*. A *step* of a branch is either *plain* (a read, write or
-//! deletion of one key) or a Redis command. Each database has a *class*. *Durable* ones are replicated through the log.
-//! The values of the *memory* class exist only at the leader, their *owner*. A `Part` covers one class.
+//! A transaction's compares select one of two branches. A step of a branch is either plain (a read, write or deletion
+//! of one key) or a Redis command. Each database has a class. Durable ones are replicated through the log. The values
+//! of the memory class exist only at the leader, their owner. A `Part` covers one class.
 //!
 //! A transaction must know that a branch can run before any store changes. So [`Part::preview`] plays the steps on an
 //! [`Overlay`], and [`Part::write`] repeats only their writes on the keyspace.
@@ -34,7 +34,7 @@ pub(super) struct Part<'a> {
 struct Overlay<'a> {
     keyspace: &'a Keyspace,
     now_ms: u64,
-    /// The keys that earlier steps have written. `None` stands for a deletion.
+    /// The keys that earlier steps have written. `None` represents a deletion.
     written: BTreeMap<(u8, &'a [u8]), Option<Found<'a>>>,
     /// What the steps may still read.
     bytes_left: usize,
@@ -217,7 +217,7 @@ impl<'a> Overlay<'a> {
             return Some(Found { string: entry.string().ok(), deadline: entry.deadline() });
         };
         // An earlier `SET` with `EXAT` or `PXAT` may have given a deadline in the past, and later steps must then miss
-        // the key. Such a deadline is a time of day, so `resolve` converts it to the elapsed time of `now_ms`.
+        // the key. Such a deadline is a wall-clock time, so `resolve` converts it to the elapsed time of `now_ms`.
         written.filter(|found| found.deadline.is_none_or(|deadline| self.keyspace.resolve(deadline) >= self.now_ms))
     }
 

@@ -1,15 +1,15 @@
 //! Lua scripts among the steps of a transaction, and the messages that a transaction publishes.
 //!
-//! No replica runs Lua. So before the group's leader proposes such a transaction, it runs all its *durable* steps,
-//! those on replicated databases, speculatively: on its own keyspace, with an undo log (`durable/loan.rs`). The entry
-//! then has the [`ScriptOutcome`], and the replicas repeat its writes in place of these steps.
+//! No replica runs Lua. So before the group's leader proposes such a transaction, it runs all its durable steps, those
+//! on replicated databases, speculatively: on its own keyspace, with an undo log (`durable/loan.rs`). The entry then
+//! has the [`ScriptOutcome`], and the replicas repeat its writes in place of these steps.
 //!
 //! ```text
 //! leader:        Txn::speculative_batch ─ the scripts run ─ Txn::with_outcome ─▶ log
 //! every member:  compares ─ Durable::check_scripts ─ the logged writes ─ Txn::publications
 //! ```
-//! 1. The outcome is used only if every key that the speculation has used is unchanged. Otherwise the transaction is refused
-//!    in all stores, and its coordinator tries again.
+//! 1. The outcome is used only if every key that the speculation has used is unchanged. Otherwise the transaction is
+//!    rejected in all stores, and its coordinator retries.
 //! 2. Those keys count as the transaction's own, so a vote of two-phase commit locks them, declared or not.
 //! 3. The speculation takes the success branch, whatever the compares say. If they fail, its outcome is dropped.
 //!
@@ -109,8 +109,7 @@ impl Txn {
         self
     }
 
-    /// Makes every replica refuse the transaction, as one whose speculation has failed. Its coordinator then tries
-    /// again.
+    /// Makes every replica reject the transaction, as one whose speculation has failed. Its coordinator then retries.
     pub(crate) fn mark_stale(&mut self) {
         self.scripts = Some(Box::default());
     }
@@ -216,7 +215,7 @@ impl Durable {
     pub(super) fn check_scripts(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), TxnError> {
         let Some(scripts) = &txn.scripts else { return Ok(()) };
         let is_vote = txn.prepare.is_some();
-        // Either error makes the coordinator try again. After the first, its next vote may wait for locks.
+        // Either error makes the coordinator retry. After the first, its next vote may wait for locks.
         let missing = if is_vote { TxnError::NotEvaluated } else { TxnError::Stale };
         let ScriptOutcome { writes, failure, .. } = scripts.outcome.as_ref().ok_or(missing)?;
         // Only an outcome that was too large lacks the versions.

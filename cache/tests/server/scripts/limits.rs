@@ -65,7 +65,7 @@ fn above_maxmemory_the_number_of_receipts_is_limited() {
     let mut world = World::with_list(1 << 20);
     let known = world.connect(0, 9);
     assert_eq!(world.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
-    // This stands for the receipts of many connections.
+    // This represents the receipts of many connections.
     let read_set = Some(Box::new(ReadSet { now_ms: world.cluster.now.as_millis(), ..ReadSet::default() }));
     let commands = "SELECT 17\nSETRANGE others 18000000 x\n".into();
     let others = Batch { db: 8, commands, read_set, revision: Batch::REVISION, ..Batch::default() };

@@ -49,7 +49,7 @@ fn sizes_and_depths_are_limited() {
     for (script, error) in [
         ("assert(loadstring(string.dump(function() end)))", "binary chunks cannot be loaded"),
         ("assert(loadstring((' '):rep(1024):rep(4097)))", "larger than 4 MiB"),
-        // The parser would stop at the first piece.
+        // The parser would stop at the first chunk.
         ("local n = 0 load(function() n = n + 1 return n < 9 and ') ' or nil end) error('read ' .. n)", "read 9"),
         ("unpack({}, 2^24, 2^24)", "too many results to unpack"),
         ("table.insert({}, 2^24, 1)", "position out of bounds"),

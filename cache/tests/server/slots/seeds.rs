@@ -32,7 +32,7 @@ fn a_move_survives_a_crash_of_any_party_in_any_phase() {
     seeds().for_each(|seed| Run::new(seed).run(true));
 }
 
-/// A slot moves while the reply to `WATCH` is on its way, and both groups have the same version for the key.
+/// A slot moves while the reply to `WATCH` is in flight, and both groups have the same version for the key.
 #[test]
 fn watch_does_not_compare_the_versions_of_two_groups() {
     Run::new(15).run(false);

@@ -26,7 +26,7 @@ pub(super) struct World {
     pub(super) groups: [Group; 3],
     pub(super) isolated: Option<usize>,
     pub(super) is_lossy: bool,
-    /// No time passes and no round of scripts runs, while logs and frames go on.
+    /// No time passes and no round of scripts runs, while logs and frames continue.
     pub(super) is_frozen: bool,
     /// The last election that was not a planned transfer.
     pub(super) failed_over_at: Nanos,
@@ -36,7 +36,7 @@ pub(super) struct World {
     /// For members that start from now on.
     pub(super) settings: Settings,
     pub(super) warnings: Vec<String>,
-    /// What the owners have asked for. A leader gets its lease here without asking.
+    /// What the owners have requested. A leader gets its lease here without asking.
     pub(super) lease_requests: Vec<(GroupId, LeaseNeed)>,
     /// Each has been answered with the names of its commands.
     pub(super) commits: Vec<CommitRequest>,
@@ -368,7 +368,7 @@ impl World {
         self.announce(leader, group);
     }
 
-    /// Ends the leader's term and lease at once, and elects any member.
+    /// Ends the leader's term and lease immediately, and elects any member.
     pub(super) fn depose(&mut self, group: usize) {
         for member in &mut self.members {
             member.clock.0.leases[group] = None;

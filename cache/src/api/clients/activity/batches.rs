@@ -1,6 +1,6 @@
-//! Reports the commands of this member's clients to the embedder, for its record of the requests on all ports.
+//! Reports client commands to the request recorder that all ports share.
 //!
-//! A report for each command would slow a pipeline down. So the commands that are answered together share one
+//! A report for each command would slow a pipeline down. So the commands that complete together share one
 //! [`ServedBatch`], and only a random sample of the keys is reported. Most commands cost two additions here.
 
 use std::fmt;
@@ -12,20 +12,20 @@ use crate::Command;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::AccessDenied;
 
-/// Takes a server's reports about its commands. It runs between commands, so it must be quick.
+/// Receives a server's command reports. It runs between commands, so it must be fast.
 pub trait CommandSink: fmt::Debug + Send {
-    /// Takes the commands of one connection that have ended together.
+    /// Records the commands of one connection that completed together.
     fn served(&mut self, batch: &ServedBatch<'_>);
 
-    /// Takes the first key of a random command, which stands for this many commands.
+    /// Records the first key of a sampled command, which represents this many commands.
     fn sampled(&mut self, db: u8, key: &[u8], commands: u64);
 
-    /// Takes one command that belongs into an audit log, with a text that says what it changes. The command is also a
-    /// part of a batch for [`Self::served`].
+    /// Records a command for the audit log, with a description of what it changes. The command is also part of a batch
+    /// for [`Self::served`].
     fn changed(&mut self, command: &ServedBatch<'_>, kind: ChangeKind, target: &str);
 }
 
-/// Why a command belongs into an audit log.
+/// Why a command is audited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ChangeKind {
     /// It changes users, settings, functions or other clients.
@@ -62,14 +62,14 @@ pub enum KeyKind {
     Topic,
 }
 
-/// Commands of one connection that have ended together. It has no argument of theirs but one key.
+/// Commands of one connection that completed together. It contains none of their arguments except one key.
 #[derive(Clone, Copy, Debug)]
 pub struct ServedBatch<'a> {
-    /// The name of the slowest command, or of the first if they were not timed one by one.
+    /// The name of the slowest command, or of the first if they were not timed individually.
     pub command: &'static str,
-    /// The beginning of that command's first key. If it has none, as `EXEC`, that of another command.
+    /// A prefix of that command's first key, or of another command's if it has none, like `EXEC`.
     pub key: Option<(KeyKind, &'a [u8])>,
-    /// The user, if the client has shown a password or a certificate.
+    /// The user, if the client authenticated with a password or a certificate.
     pub user: Option<&'a str>,
     /// The client's `host:port`.
     pub remote: &'a str,
@@ -79,11 +79,11 @@ pub struct ServedBatch<'a> {
     pub count: u64,
     /// How many of them have an error as their reply.
     pub errors: u64,
-    /// Whether one of the errors is about a login or a right.
+    /// Whether any error is an authentication or permission error.
     pub is_denied: bool,
     /// False if the connection was closed while the commands waited.
     pub is_answered: bool,
-    /// Whether the command waits as long as its client wants, as `BLPOP` does.
+    /// Whether the command blocks, like `BLPOP`.
     pub is_blocking: bool,
     /// The size of the commands and their replies.
     pub bytes: u64,
@@ -91,7 +91,7 @@ pub struct ServedBatch<'a> {
     pub began_at: Nanos,
     /// The time from then until all had their replies.
     pub duration: Nanos,
-    /// The parts of that time. Commands that have waited for nothing have spent all of it applying.
+    /// The breakdown of that time. Commands that did not wait spent all of it applying.
     pub stages: Stages,
     /// The argument of a transaction's `TXN.TRACE`. It is not checked.
     pub traceparent: Option<&'a [u8]>,
@@ -103,14 +103,14 @@ pub(crate) struct Batches {
     sink: Option<Box<dyn CommandSink>>,
     count: u64,
     errors: u64,
-    /// The command that stands for the batch, and its duration.
+    /// The command that represents the batch, and its duration.
     slowest: (&'static str, Nanos),
     /// The kind of `key`, or `None` if no command had a key.
     key_kind: Option<KeyKind>,
     key: Vec<u8>,
     /// The commands to skip before the next sample.
     skip: u64,
-    /// The state of the generator of `skip`. A fixed step would meet the same command of a repeated pipeline.
+    /// The state of the generator of `skip`. A fixed step would always sample the same command of a repeated pipeline.
     random: u64,
 }
 
@@ -137,8 +137,8 @@ impl Batches {
         }
     }
 
-    /// Adds a command that has not passed its checks. Its arguments may be anything, so its key counts only if
-    /// the user's rights were all that it lacked.
+    /// Adds a command that failed its checks. Its arguments are unvalidated, so its key is recorded only if the failure
+    /// was a missing permission.
     pub(crate) fn add_rejected(&mut self, conn: &Connection, command: Option<&'static Command>, args: &[&[u8]]) {
         if let Some(command) = command
             && conn.pending.denied == Some(AccessDenied::Unauthorized)
@@ -150,7 +150,7 @@ impl Batches {
         self.add_error();
     }
 
-    /// Notes that the reply to the last command is an error.
+    /// Records that the reply to the last command is an error.
     pub(crate) fn add_error(&mut self) {
         self.errors += 1;
     }

@@ -1,5 +1,4 @@
-//! Finds the commands that belong into the embedder's audit log: those that administer the server, and those that empty
-//! a database.
+//! Selects the commands for the audit log: administrative commands, and those that flush a database.
 
 use super::batches::{Change, ChangeKind, ChangeOutcome};
 use crate::api::clients::Clients;
@@ -40,8 +39,8 @@ impl Clients {
         }
     }
 
-    /// Reports the changes that a closing connection has sent on their way. They may still take effect, and a client
-    /// must not avoid the audit log by hanging up.
+    /// Reports the in-flight changes of a closing connection. They may still take effect, and a client must not evade
+    /// the audit log by disconnecting.
     pub(crate) fn audit_unanswered(&mut self, conn: &Connection) {
         if conn.progress.is_ready() && conn.pending.started_at.is_none() {
             return;
@@ -60,7 +59,7 @@ impl Clients {
             report(command, &slices(args));
         }
 
-        // The first command of the input is always on its way, and further ones if they share its call.
+        // The first command of the input is always in flight, and further ones if they share its call.
         let sent_bytes = conn.pending.sent_input_bytes().max(1);
         let mut parser = Parser::default();
         let mut at = 0;
@@ -83,9 +82,9 @@ impl Clients {
     }
 }
 
-/// Returns the kind of a change, and what it changes. That has no password if the command has succeeded.
+/// Returns the kind of a change and its target. The target contains no password if the command succeeded.
 fn change_of(command: &Command, args: &[&[u8]], db: u8) -> Option<(ChangeKind, String)> {
-    // Ordinary commands leave here.
+    // Fast path for ordinary commands.
     if command.has_keys() {
         return None;
     }
@@ -115,7 +114,7 @@ fn change_of(command: &Command, args: &[&[u8]], db: u8) -> Option<(ChangeKind, S
 }
 
 /// Returns the targets of a change that has not succeeded. In `ACL SETUSER` and `CONFIG SET`, a part of an unquoted
-/// password can then stand anywhere after the first operand. Of the later ones, only the names of parameters are kept.
+/// password can then appear anywhere after the first operand. Of the later ones, only the names of parameters are kept.
 fn without_secrets(command: &Command, args: &[&[u8]], target: String) -> Vec<String> {
     let first = args.get(2).into_iter();
     match command.name {

@@ -15,7 +15,7 @@ pub(super) type Spikes = BTreeMap<&'static str, Series>;
 /// The spikes of one event.
 #[derive(Debug, Default)]
 pub(super) struct Series {
-    /// Seconds since 1970, and the longest duration in that second in ms. Oldest first.
+    /// Unix time in seconds, and the longest duration in that second in ms. Oldest first.
     samples: VecDeque<[u64; 2]>,
     ms_max: u64,
 }

@@ -1,11 +1,11 @@
-//! Records the commands of this member's clients: for `INFO`, `LATENCY`, `SLOWLOG`, `MONITOR` and the embedder.
+//! Records the commands of this member's clients: for `INFO`, `LATENCY`, `SLOWLOG`, `MONITOR` and the request recorder.
 //!
 //! A command is recorded once, when it has its reply. Its duration includes the time at another member or in the log.
 //! Blocking and paused commands do not count their wait.
 //!
-//! The hot path, which runs commands on this member's own unreplicated keys, reads no clock for this. It reads the
-//! clock before and after a run of commands anyway, to check its lease. Short string commands, called *quick*, are only
-//! counted, and then share the time between those two readings.
+//! The hot path, which runs commands on local memory-class keys, adds no clock reads. It reads the clock before and
+//! after each sequence of commands anyway, to check its lease. Quick commands (short string commands) are only counted,
+//! and share the time between those two readings.
 
 mod batches;
 mod changes;
@@ -72,13 +72,13 @@ impl Clients {
         self.activity.batches.end(conn, began_at, self.router.time.now, bytes);
     }
 
-    /// Whether even short string commands must be recorded one by one.
+    /// Whether even short string commands must be recorded individually.
     #[inline]
     pub(super) fn records_each_command(&self) -> bool {
         !self.activity.monitors.is_empty() || (0..QUICK_US).contains(&self.router.settings.tuning.slowlog_threshold_us)
     }
 
-    /// Counts a command. Unless it was refused, it also goes to the slow log, the latency monitor and `MONITOR`.
+    /// Counts a command. Unless it was rejected, it also goes to the slow log, the latency monitor and `MONITOR`.
     pub(crate) fn record(&mut self, conn: &Connection, answered: Answered<'_>) {
         let Answered { command, args, error, duration } = answered;
         self.activity.batches.add(conn.db, command, args, duration);
@@ -100,7 +100,7 @@ impl Clients {
     pub(super) fn record_reply(&mut self, conn: &Connection, args: &[&[u8]], start: usize, duration: Nanos) {
         match (conn.pending.stage, error_at(&conn.output, start)) {
             (Stage::Admitted(command), error) => {
-                // The commands in a `TXN.EXEC` are recorded one by one, which hides passwords and admin commands.
+                // The commands in a `TXN.EXEC` are recorded individually, which hides passwords and admin commands.
                 let args = if command.name == "txn.exec" { args.split_at(1).0 } else { args };
                 self.record(conn, Answered { command, args, error, duration });
             }
@@ -201,5 +201,5 @@ fn redacted<'a>(command: &Command, args: &'a [&'a [u8]]) -> impl Iterator<Item =
     args.iter().enumerate().map(move |(at, arg)| if at < shown { *arg } else { b"(redacted)" })
 }
 
-/// With a `slowlog-log-slower-than` below this, even quick commands are timed one by one.
+/// With a `slowlog-log-slower-than` below this, even quick commands are timed individually.
 const QUICK_US: i64 = 1000;

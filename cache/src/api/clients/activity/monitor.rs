@@ -38,7 +38,7 @@ impl Clients {
                     clients.counters.overflows += 1;
                     return clients.close(conn, Flow::Abort);
                 }
-                // The user may have lost the right since it ran `MONITOR`.
+                // The user may have lost the permission since it ran `MONITOR`.
                 if !Command::find(b"monitor").is_some_and(|monitor| conn.may_run(monitor, &[b"monitor"])) {
                     return clients.close(conn, Flow::Finish);
                 }
@@ -51,7 +51,7 @@ impl Clients {
     }
 }
 
-/// Appends an argument in quotes, with Redis' escapes. Stops early in a line that no monitor can take.
+/// Appends an argument in quotes, with Redis' escapes. Stops early if the line exceeds every monitor's buffer.
 fn quote(arg: &[u8], line: &mut Vec<u8>) {
     line.extend(b" \"");
     for byte in arg.iter().take(SUBSCRIBER_BYTES_MAX.saturating_sub(line.len())) {

@@ -54,7 +54,7 @@ impl Activity {
     ) {
         let tuning = &router.settings.tuning;
         let us = (duration.0 / 1000).cast_signed();
-        // The commands of a transaction are not timed one by one, so a slow `EXEC` stands for them.
+        // The commands of a transaction are not timed individually, so a slow `EXEC` represents them.
         let is_skipped = command.flags.contains(Flags::SKIP_SLOWLOG) && tuning.slowlog_threshold_us == 0;
         if !(0..=us).contains(&tuning.slowlog_threshold_us) || is_skipped {
             return;

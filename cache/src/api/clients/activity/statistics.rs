@@ -1,6 +1,6 @@
 //! Counts calls, durations and errors by command, for `INFO` and `LATENCY HISTOGRAM`.
 //!
-//! A command is *rejected* if it did not run, and has *failed* if it ran and answered with an error.
+//! As in Redis, a rejected call did not run, and a failed call ran and returned an error.
 //!
 //! Reading the clock for each short command would cost too much. So `count_untimed` only counts such calls, and
 //! `share_time` later divides the time of the whole run among them. A `Tally` sums up the calls that a script has made
@@ -16,7 +16,7 @@ use crate::messages::Tally;
 
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {
-    /// The figures of each command, sorted by the address of its row in the command table.
+    /// The stats of each command, sorted by the address of its row in the command table.
     rows: Vec<(&'static Command, Box<Row>)>,
     /// Calls whose duration is not known yet. Each command is listed once.
     untimed: Vec<(&'static Command, u64)>,
@@ -60,7 +60,7 @@ impl Statistics {
     /// Counts a call that has its reply. Returns false if the error means that the command did not run.
     pub(crate) fn count(&mut self, command: &'static Command, error: Option<&[u8]>, time: Nanos) -> bool {
         if let Some(error) = error {
-            // A script passes on the errors of its commands, so its `OOM` does not mean that it did not run.
+            // A script propagates the errors of its commands, so its `OOM` does not mean that it did not run.
             let is_from_script = command.is_scripting() && code(error) == "OOM";
             if REJECTIONS.contains(&code(error)) && !is_from_script {
                 self.reject(Some(command), error);
@@ -180,7 +180,7 @@ fn code(error: &[u8]) -> &str {
 
 /// The codes that mean that a command did not run.
 const REJECTIONS: [&str; 8] = ["OOM", "MISCONF", "LOADING", "CLUSTERDOWN", "TRYAGAIN", "BUSY", "MOVED", "CROSSSLOT"];
-/// The most error codes that are counted. A script can invent any number of them.
+/// The maximum number of error codes that are counted. A script can invent any number of them.
 const ERROR_CODES_MAX: usize = 128;
 
 #[cfg(test)]

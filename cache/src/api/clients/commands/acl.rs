@@ -1,7 +1,4 @@
 //! `ACL`. Users belong to the whole cluster, so a change goes through the replicated user table.
-//!
-//! `ask_users` sends the request and returns `Stop::Wait`. The handler then runs again from the start, and `ask_users`
-//! returns the result.
 
 use super::{SYNTAX, integer, text_field};
 use crate::api::clients::Clients;
@@ -91,7 +88,7 @@ fn dry_run(users: &Users, name: &[u8], args: &[&[u8]], out: &mut Writer<'_>) -> 
     let first = args.first().ok_or(SYNTAX)?;
     Command::lookup(args).or(Err(format!("ERR Command '{}' not found", printable(first))))?;
     let command = Command::resolve(args)?;
-    // The check assumes a client that has shown its password.
+    // The check assumes an authenticated client.
     let action: [&[u8]; 3] = match Login::new(users, user).check(command, args) {
         Ok(()) => {
             out.ok();
@@ -146,7 +143,7 @@ fn write_selector(selector: &Selector, out: &mut Writer<'_>) {
     text_field(out, "channels", &selector.describe_channels());
 }
 
-/// Stands where Redis shows the SHA-256 of a password.
+/// Shown in place of Redis' SHA-256 of a password.
 const HIDDEN_HASH: &str = "salted";
 const NO_FILE: &str =
     "ERR This Redis instance is not configured to use an ACL file. Every change of a user is replicated and saved.";

@@ -1,4 +1,4 @@
-//! `ACL LOG`: the latest refused commands and logins on this member.
+//! `ACL LOG`: the latest denied commands and logins on this member.
 
 use std::collections::VecDeque;
 
@@ -14,7 +14,7 @@ pub(crate) struct AclLog {
     entries: VecDeque<Entry>,
 }
 
-/// Equal refusals that follow each other closely share one entry.
+/// Identical denials in close succession share one entry.
 #[derive(Debug)]
 struct Entry {
     violation: Violation,
@@ -23,7 +23,7 @@ struct Entry {
     client: String,
 }
 
-/// What was refused, in the fields that `ACL LOG` shows.
+/// What was denied, in the fields that `ACL LOG` shows.
 #[derive(Debug, PartialEq)]
 pub(crate) struct Violation {
     pub(crate) reason: String,
@@ -56,7 +56,7 @@ impl AclLog {
         Ok(())
     }
 
-    /// Records a refusal. `client` is the connection's line in `CLIENT LIST`.
+    /// Records a denial. `client` is the connection's line in `CLIENT LIST`.
     pub(crate) fn add(&mut self, violation: Violation, client: String, now: Nanos, entries_max: usize) {
         let mut recent = self.entries.iter().take_while(|entry| now.since(entry.last_at) <= GROUP_WITHIN);
         let mut count = 1;

@@ -1,8 +1,7 @@
 //! `CLIENT`. On the standalone port, `LIST` and `KILL` cover all members. Everything else concerns this member.
 //!
-//! Members reach each other through the *owner*, the leader of group 0. It passes `LIST` or `KILL` on to the others,
-//! which run `answer_client_list`, and joins their lines. The handler returns `Stop::Wait` meanwhile, and runs again
-//! from the start when the reply has arrived.
+//! The leader of group 0 forwards `LIST` or `KILL` to the other members, which run `answer_client_list`, and
+//! concatenates their lines.
 
 use bytes::Bytes;
 use triune_transport::Nanos;
@@ -118,8 +117,8 @@ impl Clients {
         let is_here = |id: &u64| self.connections.contains_key(&ConnectionId(*id));
         let names_only_local_ids =
             filters.iter().any(|filter| matches!(filter, Filter::Ids(ids) if ids.iter().all(is_here)));
-        // The other members are asked first. The handler runs again when their answer arrives, and would otherwise kill
-        // the local connections in its first run and miss them in its count.
+        // The other members are asked first. The handler runs again when their response arrives, and would otherwise
+        // kill the local connections in its first run and miss them in its count.
         let elsewhere = if names_only_local_ids { Bytes::new() } else { self.ask_other_members(conn, name, operands)? };
         let selected = self.select_clients(Some(conn), &filters);
         if name == "list" {
@@ -141,15 +140,15 @@ impl Clients {
         Ok(())
     }
 
-    /// Returns the lines of the members that answer in time. An operator needs these commands most during an outage, so
-    /// they do not fail without an owner.
+    /// Returns the lines of the members that respond in time. An operator needs these commands most during an outage,
+    /// so they do not fail without an owner.
     fn ask_other_members(
         &mut self,
         conn: &mut Connection,
         subcommand: &str,
         operands: &[&[u8]],
     ) -> Result<Bytes, Stop> {
-        // A cluster client asks each node itself. Inside a transaction no handler waits.
+        // A cluster client asks each node itself. Handlers cannot wait inside a transaction.
         if conn.client.mode == Mode::Cluster || conn.multi.is_some() || self.router.members.len() < 2 {
             return Ok(Bytes::new());
         }

@@ -2,8 +2,7 @@
 //! others as replicas of the master of slot 0. There is no `ASK`: all keys of a slot change their owner at the same
 //! moment.
 //!
-//! Slots belong to *groups*, the replicated logs. A member *owns* the slots of the groups that it leads. A *span* is a
-//! range of slots in one group.
+//! A member owns the slots of the groups that it leads.
 
 use triune_transport::NodeId;
 

@@ -1,12 +1,9 @@
 //! Commands and transactions that the cache cannot commit alone, because they concern another store, both classes or
 //! several groups.
 //!
-//! A database's *class* is durable if it is replicated through a log, and memory if only the leader has it. A *group*
-//! is one log with a share of the slots. The *embedder* is the program that runs this server, and also has the
-//! key-value store and the queue. A command of those stores is called *foreign*.
-//!
-//! They leave as one [`Effect::Commit`], and return like a batch from the log. The embedder parses `KV.*`, `MQ.*`,
-//! `SOURCE.WAIT`, and `TXN.*` except `TXN.EXEC`. The cache knows only their rows in the command table.
+//! They are emitted as one [`Effect::Commit`], and complete like a batch from the log. The application parses the
+//! foreign commands: `KV.*`, `MQ.*`, `SOURCE.WAIT`, and `TXN.*` except `TXN.EXEC`. The cache knows only their rows in
+//! the command table.
 
 use bytes::Bytes;
 
@@ -57,7 +54,7 @@ impl Clients {
         conn.pending.group = FIRST;
         self.require_leader(conn)?;
 
-        // Client-side caching must know the keys that are read before the request leaves, or it could miss a change.
+        // Client-side caching must know the keys that are read before the request is sent, or it could miss a change.
         if conn.tracker.is_some() {
             for (db, args) in &commands {
                 let mut request = Vec::new();
@@ -103,7 +100,7 @@ pub(super) fn crosses_groups(map: &SlotMap, command: &Command, args: &[&[u8]]) -
     command.reaches_any_key(args) && map.sole_group() != Some(FIRST)
 }
 
-/// Returns why a command cannot be part of the commit. The log would refuse it too, but could not name it.
+/// Returns why a command cannot be part of the commit. The log would reject it too, but could not name it.
 pub(super) fn misfit(command: &Command, db: u8, classes: Classes) -> Option<String> {
     if command.is_foreign() {
         return None;

@@ -1,9 +1,8 @@
-//! `CONFIG`. A value that is set on one member spreads to all, and lasts as long as one of them runs.
+//! `CONFIG`. A value that is set on one member propagates to all, and lasts as long as one of them runs.
 //!
-//! An *assignment* is one value from `CONFIG SET`, with a version. Of two assignments to a parameter, the one with the
-//! higher version wins. A *link* connects each member to each group's leader, its *owner*. A member passes each
-//! assignment that is new to it on over all its links, and both ends of a new link send all that they have. Nothing
-//! here is replicated state: a command that goes through the log carries the settings that it depends on.
+//! Each assignment has a version, and the highest version of a parameter wins. A member gossips each new assignment
+//! over all its links, and both ends of a new link send all that they have. Nothing here is replicated state: a command
+//! that goes through the log carries the settings that it depends on.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +19,12 @@ use crate::leader::router::Router;
 use crate::messages::{Assignment, Settings, ToClients, ToOwner};
 use crate::model::error::{LOADING, printable};
 
-/// The values that `CONFIG SET` has given, by the parameter's first name.
+/// The values from `CONFIG SET`, by the parameter's canonical name.
 #[derive(Debug, Default)]
 pub(crate) struct Assignments(BTreeMap<&'static str, Assignment>);
 
 impl Assignments {
-    /// Applies an assignment and passes it on, unless this member has a newer one or the value is invalid.
+    /// Applies an assignment and propagates it, unless this member has a newer one or the value is invalid.
     pub(crate) fn adopt(&mut self, router: &mut Router, assignment: Assignment) {
         let Some(parameter) = Parameter::find(assignment.name.as_bytes()) else { return };
         // Assignments are ordered by version. The value breaks a tie, so that all members choose the same one.
@@ -91,7 +90,7 @@ impl Clients {
 
     /// `CONFIG SET`. Like a subscription, it is confirmed once the owners that can be reached know of it.
     fn config_set(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-        // The handler runs again after each owner's answer, and must not assign twice. `await_owners` sets
+        // The handler runs again after each owner's response, and must not assign twice. `await_owners` sets
         // `withholds_output`, so the flag is false only in the first run.
         if conn.multi.is_some() || !conn.pending.withholds_output {
             self.await_classes(conn, operands)?;
@@ -104,7 +103,7 @@ impl Clients {
                 });
             }
         }
-        // Inside a transaction no handler waits. `optional` makes the wait short, and its failure no error.
+        // Handlers cannot wait inside a transaction. `optional` makes the wait short, and its failure no error.
         if conn.multi.is_none() {
             conn.pending.optional = true;
             self.await_owners(conn)?;
@@ -113,14 +112,14 @@ impl Clients {
         Ok(())
     }
 
-    /// Holds a `CONFIG SET` that depends on the selected database's class, until this member knows the classes.
+    /// Delays a `CONFIG SET` that depends on the selected database's class, until this member knows the classes.
     /// Otherwise a policy that is meant for a memory database could evict durable keys.
     fn await_classes(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
         let mut parameters = operands.iter().step_by(2).filter_map(|name| Parameter::find(name));
         if !self.router.awaits_first_owner() || !parameters.any(Parameter::depends_on_class) {
             return Ok(());
         }
-        // Inside a transaction no handler waits.
+        // Handlers cannot wait inside a transaction.
         if conn.multi.is_some() { Err(LOADING.into()) } else { self.require_leader(conn) }
     }
 }
@@ -140,7 +139,7 @@ fn validate(
             |reason: &str| format!("ERR CONFIG SET failed (possibly related to argument '{shown}') - {reason}");
         let unknown = || format!("ERR Unknown option or number of arguments for CONFIG SET - '{shown}'");
         let parameter = Parameter::find(name).ok_or_else(unknown)?.resolve(conn);
-        // Setting a fixed parameter to the value that it has is no error.
+        // Setting a fixed parameter to the value that it has is not an error.
         if value != parameter.get(&candidate, conn) {
             parameter.set(&mut candidate, &value).map_err(|reason| failed(&reason))?;
         }

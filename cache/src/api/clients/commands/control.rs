@@ -1,7 +1,6 @@
 //! `CLIENT PAUSE`, `UNBLOCK` and `REPLY`: whether a client of this member waits, and whether it gets replies.
 //!
-//! A command that waits has a *call*, and `retry_call` ends the wait and dispatches the command again. A blocked
-//! command waits either here, or at the *owner*, the leader that holds its unreplicated key.
+//! A blocked command waits either on this member, or at the owner of its memory-class key.
 
 use triune_transport::Nanos;
 
@@ -12,7 +11,7 @@ use crate::api::clients::progress::{Blocking, Progress, Stop};
 use crate::messages::{ConnectionId, Reply, ToOwner};
 use crate::{Command, Protocol, parse_int};
 
-/// A `CLIENT PAUSE` in force.
+/// An active `CLIENT PAUSE`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pause {
     pub(crate) until: Nanos,
@@ -20,7 +19,7 @@ pub(crate) struct Pause {
 }
 
 impl Clients {
-    /// `CLIENT PAUSE`. A pause that is in force can only become longer and stricter.
+    /// `CLIENT PAUSE`. An active pause can only become longer and stricter.
     pub(super) fn pause_clients(&mut self, conn: &mut Connection, ms: &[u8], mode: &[u8]) -> Result<(), Stop> {
         let includes_reads = match keyword(mode).as_str() {
             mode @ ("all" | "write") => mode == "all",
@@ -63,8 +62,7 @@ impl Clients {
         Ok(())
     }
 
-    /// `CLIENT UNBLOCK`. The blocked command may still get an element that is on its way, because that must not be
-    /// lost.
+    /// `CLIENT UNBLOCK`. The blocked command may still get an element that is in flight, because that must not be lost.
     pub(super) fn unblock_client(&mut self, conn: &mut Connection, id: &[u8], reason: &[u8]) -> Result<(), Stop> {
         let fails = match keyword(reason).as_str() {
             reason @ ("error" | "timeout") => reason == "error",
@@ -108,7 +106,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Takes back the reply that begins at `start` if the client does not want it.
+    /// Discards the reply that begins at `start` if the client does not want it.
     pub(crate) fn obey_reply_mode(&mut self, start: usize) {
         self.reply_mode = match self.reply_mode {
             ReplyMode::On => return,

@@ -1,4 +1,4 @@
-//! `COMMAND DOCS`, from which `redis-cli` makes its hints.
+//! `COMMAND DOCS`, from which `redis-cli` builds its hints.
 //!
 //! `syntax.txt` has a line for each command with arguments: `TOKEN`, `name`, `@key`, `[optional]`, `<one | other>`, and
 //! `...` after what can be repeated.
@@ -92,7 +92,7 @@ fn parse_argument(text: &mut &'static str) -> Option<Argument> {
     Some(argument)
 }
 
-/// Makes one argument of several parts. A single part stands for itself.
+/// Combines several parts into one argument. A single part is returned unchanged.
 fn combine(kind: &'static str, parts: Vec<Argument>) -> Argument {
     match <[_; 1]>::try_from(parts) {
         Ok([only]) => only,

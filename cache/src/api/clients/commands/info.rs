@@ -1,8 +1,6 @@
-//! `INFO` and `MEMORY`. Figures about keys cover the cluster, and figures about clients cover this member.
+//! `INFO` and `MEMORY`. Stats about keys cover the cluster, and stats about clients cover this member.
 //!
-//! Keys are in two *classes*. The durable class is replicated, so this member reads its figures from its own replicas.
-//! The memory class exists only at each group's leader, its *owner*, which has to be asked. The handler returns
-//! `Stop::Wait` for each request, and runs again from the start when the answer has arrived.
+//! Durable-class stats come from this member's replicas. Memory-class stats are requested from each group's owner.
 
 use std::cell::LazyCell;
 use std::fmt::Display;
@@ -22,7 +20,7 @@ pub(crate) struct ServerStats {
     started: Nanos,
     /// The totals at the last `CONFIG RESETSTAT`. Metrics are never reset.
     reset_totals: [u64; 10],
-    /// The last known figures of the two classes.
+    /// The last known stats of the two classes.
     memory_usage: Usage,
     durable_usage: Usage,
     /// The highest `used_memory` at a tick or an `INFO`.
@@ -48,7 +46,7 @@ impl ServerStats {
         }
     }
 
-    /// The sum of a figure over both classes.
+    /// The sum of a counter over both classes.
     fn total(&self, stat: impl Fn(&Usage) -> u64) -> u64 {
         stat(&self.memory_usage).saturating_add(stat(&self.durable_usage))
     }
@@ -139,9 +137,9 @@ impl Clients {
         self.stats.total(|usage| usage.used_bytes) + self.client_bytes + self.router.link_bytes
     }
 
-    /// Asks the groups for their figures. Clients need `INFO` to connect, so the last known figures stay if that fails.
+    /// Requests the stats of all groups. Clients need `INFO` to connect, so the last known stats stay if that fails.
     fn refresh_usage(&mut self, conn: &mut Connection) -> Result<(), Stop> {
-        // Inside a transaction no handler waits.
+        // Handlers cannot wait inside a transaction.
         if conn.multi.is_some() {
             return Ok(());
         }

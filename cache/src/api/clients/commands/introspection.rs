@@ -94,8 +94,8 @@ fn describe(command: &Command, out: &mut Writer<'_>) {
     for flag in command.flags.names() {
         out.simple(flag);
     }
-    // The cluster client of redis-py refuses to send a command without a key. Any member can run `TXN.EXEC`, so its
-    // first count poses as one.
+    // The cluster client of redis-py does not send a command without a key. Any member can run `TXN.EXEC`, so its first
+    // count poses as one.
     let key_range = if command.name == "txn.exec" { (1, 1, 1) } else { command.key_range() };
     for position in <[i32; 3]>::from(key_range) {
         out.int(position.into());

@@ -1,8 +1,8 @@
-//! The commands that the member of the connection answers, one family in each file.
+//! The commands that run on the connection's member, one family per file.
 //!
 //! A handler is a method of [`Clients`], or a function of the part that it needs. It writes its reply to the
 //! connection, or returns a [`Stop`]. After [`Stop::Wait`] it runs again from the start, so what it does before a wait
-//! must be safe to repeat.
+//! must be idempotent.
 
 mod acl;
 mod acl_log;

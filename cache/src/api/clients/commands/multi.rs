@@ -1,17 +1,13 @@
 //! `MULTI`, `EXEC` and `WATCH`, and `TXN.EXEC`, which is a whole transaction in one command.
 //!
-//! Each database has a *class*. The durable class is replicated through a log. The memory class exists only at the
-//! log's leader, its *owner*. A *group* is one log with a share of the slots. The *embedder* is the program that runs
-//! this server. It can commit across classes, groups and its other stores.
-//!
 //! `exec` returns `Stop::Wait` for each request that it sends, and runs again from the start when the reply has
 //! arrived. `pending.has_run()` is true once a part has its reply. `unknown_writes` lists earlier attempts whose owner
-//! lost its term before it answered.
+//! lost its term before it responded.
 //!
 //! If the keys of a transaction belong to one class and group, its data commands run there as one batch. Otherwise, or
-//! if it has a command of another store, they go to the embedder: see `commit.rs`. What concerns the other class
-//! (`PUBLISH` beside durable keys, the other half of `FLUSHALL`) follows once they have succeeded. Connection commands
-//! run last, while the replies are put in order.
+//! if it has a command of another store, they go to the application: see `commit.rs`. What concerns the other class
+//! (`PUBLISH` together with durable keys, the other half of `FLUSHALL`) follows once they have succeeded. Connection
+//! commands run last, while the replies are put in order.
 //!
 //! Pipelined transactions on durable keys usually do not come here: see `transactions.rs`.
 
@@ -44,7 +40,7 @@ struct Plan {
     positions: Vec<Option<(Class, usize)>>,
     /// On the cluster port, the slots of all keys.
     slots: Vec<u16>,
-    /// The groups of all keys. An error stands for a command whose keys are in several.
+    /// The groups of all keys. An error represents a command whose keys are in several.
     groups: Vec<Result<GroupId, &'static str>>,
     /// Whether a command belongs to another store.
     has_foreign: bool,
@@ -112,7 +108,7 @@ impl Multi {
 }
 
 impl Clients {
-    /// `WATCH`: asks the group of each key for its version, and keeps the versions for `EXEC`.
+    /// `WATCH`: reads the version of each key from its group, and keeps the versions for `EXEC`.
     pub(super) fn watch(&mut self, conn: &mut Connection, keys: &[&[u8]]) -> Result<(), Stop> {
         if conn.multi.is_some() {
             return Err("ERR WATCH inside MULTI is not allowed".into());
@@ -124,7 +120,7 @@ impl Clients {
             keys_of.entry(self.router.group_of(key)).or_default().push(Bytes::copy_from_slice(key));
         }
 
-        // If slots move while a reply is on its way, the keys are divided and asked again.
+        // If slots move while a reply is in flight, the keys are regrouped and read again.
         conn.pending.gathered.generation = Some(self.router.layout.generation());
         let replies = self.ask_each(conn, class, keys_of.keys().copied(), |clients, conn| {
             let keys = keys_of.get(&conn.pending.group).cloned().unwrap_or_default();
@@ -203,7 +199,7 @@ impl Clients {
         if conn.client.mode == Mode::Cluster {
             require_one_database(command, args)?;
         }
-        // A transaction cannot be refused once a part of it has run.
+        // A transaction cannot be rejected once a part of it has run.
         if !conn.pending.has_run() {
             self.require_allowed(conn, command, args)?;
         }
@@ -211,7 +207,7 @@ impl Clients {
         Ok(())
     }
 
-    /// Checks the queued commands again if the rights have changed. As in Redis, the allowed ones still run.
+    /// Checks the queued commands again if the permissions have changed. As in Redis, the allowed ones still run.
     fn authorize_queued(&mut self, conn: &mut Connection) {
         let (Some(multi), Some(login)) = (&conn.multi, &conn.login) else { return };
         // The plan must stay the same once a part of it has run.
@@ -237,7 +233,7 @@ impl Clients {
     fn run_plan(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
         self.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
         let has_run = conn.pending.has_run();
-        // Once a part has run, the transaction keeps its way, even if a move of slots would now make another plan.
+        // Once a part has run, the transaction keeps its path, even if a move of slots would now produce another plan.
         let is_commit = if has_run { conn.pending.is_commit() } else { plan.needs_commit() };
         if is_commit {
             return self.run_commit(conn);
@@ -266,9 +262,9 @@ impl Clients {
         self.finish_multi(conn, plan, second)
     }
 
-    /// Sends the data commands, the scripts and the commands of other stores to the embedder.
+    /// Sends the data commands, the scripts and the commands of other stores to the application.
     fn run_commit(&mut self, conn: &mut Connection) -> Result<(), Stop> {
-        // A member that has just started does not know the classes yet, and would refuse commands by the wrong ones.
+        // A member that has just started does not know the classes yet, and would reject commands by the wrong ones.
         if self.router.awaits_first_owner() && !conn.pending.has_run() {
             conn.pending.group = FIRST;
             self.require_leader(conn).map_err(discarded)?;
@@ -278,7 +274,8 @@ impl Clients {
         let map = &self.router.layout.map;
         let (mut plan, commands) = Plan::for_commit(map, conn, multi);
         if !conn.pending.has_run() {
-            // An owner may have run the transaction as a batch before its slots moved. The embedder would run it again.
+            // An owner may have run the transaction as a batch before its slots moved. The application would run it
+            // again.
             if !conn.unknown_writes.calls.is_empty() {
                 self.close_in_doubt(conn);
                 return Ok(());
@@ -351,7 +348,7 @@ impl Clients {
             }
             self.record(conn, Answered { command, args, error: error_at(&conn.output, start), duration: Nanos::ZERO });
         }
-        // A `SUBSCRIBE` may have lost its right while the batch was in flight.
+        // A `SUBSCRIBE` may have lost its permission while the batch was in flight.
         if !conn.may_keep_subscriptions() {
             self.close(conn, Flow::Finish);
         }
@@ -383,7 +380,7 @@ impl Clients {
     }
 }
 
-/// Whether the command runs at once even while a transaction is open.
+/// Whether the command runs immediately even while a transaction is open.
 fn is_never_queued(command: &Command) -> bool {
     matches!(command.name, "exec" | "discard" | "multi" | "watch" | "quit" | "reset")
 }
@@ -451,7 +448,8 @@ impl Plan {
         plan
     }
 
-    /// Returns the commands for the embedder, each with its database. Its reply takes the place of the durable part's.
+    /// Returns the commands for the application, each with its database. Its reply takes the place of the durable
+    /// part's.
     fn for_commit(map: &SlotMap, conn: &Connection, multi: &Multi) -> (Self, Vec<(u8, Vec<Bytes>)>) {
         let mut plan = Self::empty(conn);
         let mut commands = Vec::new();
@@ -477,7 +475,7 @@ impl Plan {
         (plan, commands)
     }
 
-    /// Whether the transaction is too wide for one batch, and must go to the embedder.
+    /// Whether the transaction is too wide for one batch, and must go to the application.
     fn needs_commit(&self) -> bool {
         let spans_classes = self.memory.has_keys && self.durable.has_keys;
         self.has_foreign || spans_classes || self.group().is_err()

@@ -1,7 +1,7 @@
-//! `SENTINEL` and `ROLE`, as far as clients need them to find the owner.
+//! `SENTINEL` and `ROLE`, as far as clients need them to find the master.
 //!
-//! The *owner* is the leader of group 0. Every member is a sentinel for one service, whose master is the owner. Other
-//! members forward commands, so a client with an outdated answer is slower but still correct.
+//! Every member is a sentinel for one service, whose master is the leader of group 0. Other members forward commands,
+//! so a client with a stale address is slower but still correct.
 
 use triune_transport::NodeId;
 

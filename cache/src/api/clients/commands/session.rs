@@ -1,7 +1,7 @@
 //! `HELLO`, `AUTH`, `SELECT`, `PING` and the other commands that concern only the connection.
 //!
-//! `WAITAOF` depends on the selected database. A *durable* one is replicated through the log, and a *memory* one exists
-//! only at the leader. On the cluster port, the client's database 0 is `initial_db`.
+//! `WAITAOF` depends on the class of the selected database. On the cluster port, the client's database 0 is
+//! `initial_db`.
 
 use super::client::client_name;
 use super::{REDIS_VERSION, SYNTAX, integer, integer_field, keyword, text_field};

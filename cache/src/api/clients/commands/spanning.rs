@@ -1,12 +1,8 @@
 //! Commands on all keys of a database: `DBSIZE`, `KEYS`, `SCAN`, `RANDOMKEY`, `FLUSHDB`, `FLUSHALL` and
 //! `CLUSTER SLOT-STATS`.
 //!
-//! A *group* is one replicated log with a share of the slots. The *map* assigns slots to groups, and its *generation*
-//! counts its changes. A database's *class* says whether it is replicated (durable) or exists only at the leader
-//! (memory). A handler returns `Stop::Wait` for each group, and runs again from the start with the replies so far.
-//!
-//! They visit one group after the other. A group answers only if it has exactly the slots that this member expects, and
-//! the command starts again if the map changes. Each slot therefore counts once.
+//! They visit the groups sequentially. A group responds only if it has exactly the slots that this member expects, and
+//! the command restarts if the slot map changes. Each slot therefore counts once.
 
 use triune_transport::GroupId;
 
@@ -21,7 +17,7 @@ use crate::model::partition::GROUPS_MAX;
 use crate::{Batch, Class, Command, encode_request};
 
 impl Clients {
-    /// Runs a command in each group that the port shows, and joins the replies.
+    /// Runs a command in each group that the port exposes, and merges the replies.
     pub(crate) fn run_spanning(
         &mut self,
         conn: &mut Connection,
@@ -30,7 +26,7 @@ impl Clients {
     ) -> Result<(), Stop> {
         let groups = self.router.groups_shown(conn.client.mode);
         match command.name {
-            // Several groups cannot swap their databases at the same moment.
+            // Several groups cannot swap their databases atomically.
             "swapdb" => return Err(CROSS_SLOT.into()),
             "scan" => return self.scan_groups(conn, &groups, args),
             "cluster|slot-stats" => return self.slot_stats(conn, &groups, args),
@@ -58,7 +54,7 @@ impl Clients {
         Ok(())
     }
 
-    /// `FLUSHALL` in both classes. The durable class goes first, because only it can refuse.
+    /// `FLUSHALL` in both classes. The durable class goes first, because only it can fail.
     pub(crate) fn flush_all(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
         for class in [Class::Durable, Class::Memory] {
             self.ask_groups(conn, &self.router.layout.map.groups(), conn.any_database(class), args)?;

@@ -1,7 +1,6 @@
 //! `CLIENT TRACKING`, `CACHING`, `GETREDIR` and `TRACKINGINFO`.
 //!
-//! A *tracker* is the state of one client with tracking on. The *owners*, the leaders that hold the unreplicated keys,
-//! report changed keys to a member only while it has trackers.
+//! Owners report changed keys to a member only while it has tracking clients.
 
 use bytes::Bytes;
 
@@ -29,7 +28,7 @@ pub(super) struct Options {
 impl Clients {
     /// `CLIENT TRACKING`.
     pub(crate) fn set_tracking(&mut self, conn: &mut Connection, switch: &[u8], options: &[&[u8]]) -> Result<(), Stop> {
-        // The handler runs again after each owner's answer, and must not reply twice. `await_owners` sets
+        // The handler runs again after each owner's response, and must not reply twice. `await_owners` sets
         // `withholds_output`, so the flag is false only in the first run.
         if !conn.pending.withholds_output {
             let options = self.parse_tracking_options(options)?;

@@ -1,16 +1,15 @@
-//! Client-side caching: the member of a connection tells it when keys that it has read change.
+//! Client-side caching: a member notifies its connections when keys that they have read change.
 //!
 //! ```text
 //! each owner ── Changes, over the link ──┐
 //!                                        ├─▶ table, prefixes ─▶ tracker ─▶ the client, or its redirection
 //! this member's durable replicas ────────┘
 //! ```
-//! A *tracker* is the state of one client with `CLIENT TRACKING`. In broadcast mode it has prefixes instead of entries
-//! in the table.
+//! A [`Tracker`] is the state of one client with `CLIENT TRACKING`. In broadcast mode it has prefixes instead of
+//! entries in the table.
 //!
-//! A member that has trackers *follows* the names of all changed keys. It sees those of durable keys when it applies
-//! the log. Keys of the *memory class* exist only at each group's leader, the *owner*, which sends their names. Owners
-//! and the log know nothing about clients.
+//! A member with trackers subscribes to the names of all changed keys. It sees durable keys when it applies the log,
+//! and the owners send it the memory-class keys. Owners and the log know nothing about clients.
 //!
 //! 1. A key enters the table before its read is sent, so no later change is missed.
 //! 2. An invalidation that arrives during a read is delivered after the reply. Otherwise the client would drop
@@ -42,7 +41,7 @@ pub(crate) struct Tracking {
     prefixes: BTreeMap<Bytes, BTreeSet<TrackerId>>,
     /// Invalidations that are delivered at the end of the step, when no reply is half written.
     outbox: Vec<(TrackerId, Invalidation)>,
-    /// Whether the owners were last told to send their changes.
+    /// Whether this member is subscribed to the owners' changes.
     is_following: bool,
 }
 
@@ -230,8 +229,8 @@ impl Tracking {
         let Some((key, readers)) = self.table.remove(key) else { return };
         for id in readers {
             if self.ignores(id, by) {
-                // The client has `NOLOOP` and wrote the key itself, so it is not told. Its entry must stay: it may
-                // stand for a read that follows the write in the same batch.
+                // The client has `NOLOOP` and wrote the key itself, so it is not notified. Its entry must stay: it may
+                // represent a read that follows the write in the same batch.
                 self.table.insert(&key, id);
             } else {
                 self.send(id, Invalidation::Keys(vec![key.clone()]), by);
@@ -280,7 +279,7 @@ impl Clients {
         !self.tracking.is_empty()
     }
 
-    /// Asks a new owner, or one behind a new link, for its changes. Some may have been lost, so clients drop their
+    /// Subscribes to the changes of a new owner, or over a new link. Some may have been lost, so clients drop their
     /// caches.
     pub(super) fn register_trackers(&mut self, group: GroupId) {
         if self.tracking.is_following {
@@ -307,7 +306,7 @@ impl Clients {
         }
     }
 
-    /// Tells the owners whether this member needs their changes, if that has changed.
+    /// Subscribes to the owners' changes or unsubscribes, as needed.
     fn follow_changes(&mut self) {
         let is_needed = self.has_trackers();
         if self.tracking.is_following == is_needed {
@@ -350,7 +349,7 @@ fn may_read(command: &Command) -> bool {
     command.flags.contains(Flags::READONLY) || command.group() == "scripting"
 }
 
-/// Whether the user may learn the name of `key`. Unlike in Redis, a broadcast omits keys that the user has no right to.
+/// Whether the user may learn the name of `key`. Unlike in Redis, a broadcast omits keys that the user may not access.
 fn may_see(conn: &Connection, key: &[u8]) -> bool {
     conn.login.as_ref().is_some_and(|login| login.may_know_key(key))
 }

@@ -1,8 +1,7 @@
-//! Which trackers have read which keys. As in Redis, a name stands for that key in all databases, and the entries of a
-//! tracker that is gone stay until their keys change.
+//! The invalidation table: which trackers have read which keys. As in Redis, a name represents that key in all
+//! databases, and the entries of a tracker that is gone stay until their keys change.
 //!
-//! A *tracker* is one client with `CLIENT TRACKING`. A read inserts its keys, and a change removes a key with its
-//! readers.
+//! A read inserts its keys, and a change removes a key with its readers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +15,7 @@ pub(super) struct Table {
     /// The number of pairs of a key and a tracker.
     pub(super) items: usize,
     key_bytes: usize,
-    /// Eviction goes round the table and continues here.
+    /// Eviction cycles through the table and resumes here.
     cursor: Bytes,
 }
 

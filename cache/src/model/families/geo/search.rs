@@ -84,8 +84,8 @@ pub(crate) fn search(cx: &mut Context, args: Args, form: Form) -> Result {
     Ok(())
 }
 
-/// Counts the members that a request has to measure. A replicated command holds up the log, so its cost is estimated
-/// from this before it runs. Returns `None` unless the request is a valid search.
+/// Counts the members that a request has to measure. A replicated command delays the log, so its cost is estimated from
+/// this before it runs. Returns `None` unless the request is a valid search.
 pub(crate) fn candidates(command: CommandKind, request: Args, set: &SortedSet) -> Option<usize> {
     let query = Query::of_request(command, request, set)?.ok()?;
     let ranges = query.area?.ranks(query.centre?.0, set);
@@ -217,7 +217,7 @@ impl<'a> Query<'a> {
             Some(Match { name: member.name(), score: member.score, distance })
         });
         let mut matches: Vec<_> = matches.take(self.count.filter(|_| self.any).unwrap_or(usize::MAX)).collect();
-        // `COUNT` without `ANY` asks for the nearest members.
+        // `COUNT` without `ANY` requests the nearest members.
         if self.order.is_some() || (self.count.is_some() && !self.any) {
             let sign = if self.order == Some(Side::Right) { -1.0 } else { 1.0 };
             matches.sort_by(|a, b| (sign * a.distance).total_cmp(&(sign * b.distance)));

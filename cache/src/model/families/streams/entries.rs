@@ -4,8 +4,8 @@
 //! replicas, so [`Change::trim_count`] estimates where Redis' nodes would end. It may keep a different number of
 //! entries, but like Redis less than one node beyond the threshold.
 //!
-//! A replicated write has a limit on its *work*, because it holds up the log. The estimate of that work calls `trimmed`
-//! and `selected` before a command runs.
+//! A replicated write has a limit on its work, because it delays the log. The estimate of that work calls `trimmed` and
+//! `selected` before a command runs.
 
 use super::{id, range_end, range_start, write_entries, write_id};
 use crate::model::error::{Error, Result};
@@ -229,8 +229,8 @@ impl<'a> Change<'a> {
         if stream.entry_bytes(boundary..excess + 1) < NODE_BYTES { boundary } else { excess }
     }
 
-    /// The most entries to remove. As in Redis, only `~` has a limit. Its default is 100 nodes, and `LIMIT 0` means
-    /// none.
+    /// The maximum number of entries to remove. As in Redis, only `~` has a limit. Its default is 100 nodes, and
+    /// `LIMIT 0` means none.
     fn trim_limit(&self, node_entries: usize) -> usize {
         let limit = self.limit.unwrap_or(100 * node_entries);
         if self.approximate && limit > 0 { limit } else { usize::MAX }

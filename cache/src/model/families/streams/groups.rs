@@ -1,6 +1,6 @@
 //! `XGROUP`: creates, moves and removes the consumer groups of a stream, and their consumers.
 //!
-//! The first argument is the subcommand. A group's [`Cursor`] is the last ID that it has delivered, and `$` stands for
+//! The first argument is the subcommand. A group's [`Cursor`] is the last ID that it has delivered, and `$` represents
 //! the stream's last ID.
 
 use super::{bound, edit_group, group_of, id, subcommand_syntax};

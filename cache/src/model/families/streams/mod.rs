@@ -1,7 +1,7 @@
 //! Stream commands, and what they share: the syntax of IDs, and the replies for entries and missing groups.
 //!
-//! A stream is a list of entries with ascending IDs of the form `ms-sequence`. A *group* here is always a consumer
-//! group: it delivers each entry to one of its consumers, where the entry is *pending* until it is acknowledged.
+//! A stream is a list of entries with ascending IDs of the form `ms-sequence`. A group here is always a consumer group:
+//! it delivers each entry to one of its consumers, where the entry is pending until it is acknowledged.
 
 pub(crate) mod entries;
 pub(crate) mod groups;
@@ -16,9 +16,9 @@ use crate::model::keyspace::View;
 use crate::model::resp::Writer;
 use crate::model::value::{Edit, Group, Id, Stream};
 
-/// Returns an upper bound for the *rows* that a request reads or changes: entries, groups, consumers and deliveries.
-/// A replicated command holds up the log, so its cost is estimated from this before it runs. `XREAD` and
-/// `XREADGROUP` have [`read::Read::available`] instead.
+/// Returns an upper bound for the rows that a request reads or changes: entries, groups, consumers and deliveries. A
+/// replicated command delays the log, so its cost is estimated from this before it runs. `XREAD` and `XREADGROUP` have
+/// [`read::Read::available`] instead.
 ///
 /// `node_entries` is the unit in which `~` trims.
 pub(crate) fn touched(command: CommandKind, request: Args, stream: &Stream, node_entries: usize) -> usize {

@@ -1,6 +1,6 @@
 //! Commands on the entries that a group has delivered and that are not acknowledged yet.
 //!
-//! Such an entry is *pending* with one consumer. `XACK` ends that, `XPENDING` lists such entries, and `XCLAIM` and
+//! Such an entry is pending with one consumer. `XACK` ends that, `XPENDING` lists such entries, and `XCLAIM` and
 //! `XAUTOCLAIM` hand those that have been idle for long to another consumer.
 
 use std::sync::Arc;
@@ -33,7 +33,7 @@ struct Claim<'a> {
     dropped: Vec<Id>,
 }
 
-/// The deliveries that `XPENDING` asks for: `[IDLE ms] first last count [consumer]`.
+/// The deliveries that `XPENDING` requests: `[IDLE ms] first last count [consumer]`.
 struct Listing<'a> {
     idle_ms_min: i64,
     first: Id,
@@ -89,7 +89,7 @@ pub(crate) fn xclaim(cx: &mut Context, args: Args) -> Result {
             b"justid" => claim.only_ids = true,
             b"idle" if has_value => claim.at_ms = (claim.now_ms as i64).checked_sub(value("IDLE option")?),
             b"time" if has_value => {
-                // The client gives a time of day, but a stream stores elapsed time.
+                // The client gives a wall-clock time, but a stream stores elapsed time.
                 claim.at_ms = value("TIME option")?.checked_sub(cx.db.clocks().wall_offset_ms().unwrap_or(0))
             }
             b"retrycount" if has_value => claim.count = Some(value("RETRYCOUNT option")?).filter(|count| *count >= 0),
@@ -171,7 +171,7 @@ pub(crate) fn searched(request: Args, stream: &Stream, now_ms: u64) -> Option<us
 }
 
 impl<'a> Listing<'a> {
-    /// Returns `None` if there are no options, which asks for a summary.
+    /// Returns `None` if there are no options, which requests a summary.
     fn parse(options: Args<'a>) -> Result<Option<Self>> {
         let (idle_ms_min, options) = match options {
             [] => return Ok(None),

@@ -1,12 +1,12 @@
 //! `XREAD` and `XREADGROUP`. The first reads entries after an ID. The second delivers them to a consumer of a group,
-//! where they stay *pending* until they are acknowledged.
+//! where they stay pending until they are acknowledged.
 //!
 //! A read that blocks is run again when a stream changes. `$` must still mean the last ID at the first attempt. So in
 //! place of a reply, such a read writes the request to use from now on, with that ID for `$`. The same holds for `+`,
 //! the ID before the last entry.
 //!
-//! A replicated write has a limit on its *work*, because it holds up the log. `XREADGROUP` is such a write. The
-//! estimate of the work calls [`Read::available`] before the command runs.
+//! A replicated write has a limit on its work, because it delays the log. `XREADGROUP` is such a write. The estimate of
+//! the work calls [`Read::available`] before the command runs.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ pub(crate) struct Read<'a, 'b> {
     pub(crate) keys: &'b [&'a [u8]],
     pub(crate) group: Option<&'a [u8]>,
     pub(crate) timeout_ms: Option<u64>,
-    /// The most entries to read from each stream.
+    /// The maximum number of entries to read from each stream.
     pub(crate) count: Option<usize>,
     ids: &'b [&'a [u8]],
     consumer: &'a [u8],
@@ -53,7 +53,7 @@ pub(crate) fn xread(cx: &mut Context, args: Args) -> Result {
             cx.db.awaited::<Stream>(key)?.ok_or(KEY_GONE)?.groups().get(group).ok_or(GROUP_GONE)?;
         }
     }
-    // `limit_repeats` refuses a request that repeats keys many times, because each repeat reads the stream again.
+    // `limit_repeats` rejects a request that repeats keys many times, because each repeat reads the stream again.
     let starts =
         limit_repeats(read.keys)?.iter().zip(read.ids).map(|(key, id)| read.start(cx.db.awaited(key)?, key, id));
     let starts = starts.collect::<Result<Vec<_>>>()?;
@@ -177,7 +177,7 @@ impl<'a, 'b> Read<'a, 'b> {
         Some(stream.entries().range((Excluded(after), Unbounded)).take(count).map(|(id, _)| id).collect())
     }
 
-    /// Notes in the group that the consumer has received these entries.
+    /// Records in the group that the consumer has received these entries.
     fn record(&self, stream: &mut Edit<'_, Stream>, group: &[u8], start: Start, ids: &[Id], at_ms: u64) {
         let Some(mut cursor) = stream.groups().get(group).map(|group| group.cursor) else { return };
         let has_new_entries = start == Start::Undelivered && !ids.is_empty();

@@ -1,6 +1,6 @@
 //! Deletes single entries of a stream, with or without regard to the groups that still need them.
 //!
-//! A consumer group needs an entry that it has not delivered yet, or that is *pending*: delivered but not acknowledged.
+//! A consumer group needs an entry that it has not delivered yet, or that is pending: delivered but not acknowledged.
 //! `XDEL` ignores that, and the other two commands follow a [`Policy`].
 
 use super::{find_group, ids};
@@ -71,7 +71,7 @@ fn delete(cx: &mut Context, key: &[u8], group: Option<&[u8]>, options: Options) 
     if lookups > LOOKUPS_MAX {
         return Err(Error::new("LIMIT too many IDs for a stream with so many groups"));
     }
-    // A replicated write has a limit on its work, because it holds up the log. This fails beyond that limit.
+    // A replicated write has a limit on its work, because it delays the log. This fails beyond that limit.
     cx.db.spend(lookups * WORK_PER_LOOKUP)?;
 
     let mut deleted = Vec::new();

@@ -1,7 +1,7 @@
 //! `XINFO`: describes a stream, its consumer groups or their consumers, with Redis' fields in Redis' order.
 //!
 //! The first argument is the subcommand. A stream stores times as elapsed time, so `offset_ms` is added to report a
-//! time of day.
+//! wall-clock time.
 
 use super::entries::NODE_ENTRIES;
 use super::{group_of, subcommand_syntax, write_entries, write_entry, write_id};

@@ -1,13 +1,13 @@
-//! Copies a large key to another keyspace in pieces, so that each part of it travels once unless it changes.
+//! Copies a large key to another keyspace in chunks, so that each part of it travels once unless it changes.
 //!
-//! A *piece* is a few *rows*. A row is an element of a collection in its saved form, or a part of a string, named by its
+//! A chunk is a few rows. A row is an element of a collection in its saved form, or a part of a string, named by its
 //! offset. The sender first scans the key, page by page. From the first page on it collects the rows that change, and
-//! sends those afterwards. `transfer.rs` puts the pieces into chunks.
+//! sends those afterwards. `transfer.rs` puts the chunks into chunks.
 //!
 //! 1. Changes leave in the order of their names, so a row of a stream follows the rows that it refers to.
 //! 2. The receiver stores the key like any other, and creates it if necessary: a collection can be empty in between.
-//! 3. The key's deadline travels only with the last piece. Otherwise the key could expire there, have its deadline
-//!    extended here, and come back with a part of its rows. For the same reason, an evicted key takes no more pieces.
+//! 3. The key's deadline travels only with the last chunk. Otherwise the key could expire there, have its deadline
+//!    extended here, and come back with a part of its rows. For the same reason, an evicted key takes no more chunks.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -35,7 +35,7 @@ pub(super) struct LargeKey {
 
 impl LargeKey {
     pub(super) fn new(entry: &Entry) -> Self {
-        // Rows can weigh more than the elements, and the first pass should have room for the whole scan.
+        // Rows can weigh more than the elements, and the first pass should have space for the whole scan.
         let pass_bytes = 2 * entry.expanded_bytes();
         Self { scan_from: Some(Vec::new()), changed: BTreeMap::new(), changed_bytes: 0, pass_bytes, allowance_bytes: 0 }
     }
@@ -48,7 +48,7 @@ impl LargeKey {
         }
     }
 
-    /// Notes a change to these bytes of a string. Returns false if they are too many to list.
+    /// Records a change to these bytes of a string. Returns false if they are too many to list.
     pub(super) fn bytes_changed(&mut self, range: Range<usize>) -> bool {
         let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
         if blocks.len() > CHANGED_BLOCKS_MAX {
@@ -69,7 +69,7 @@ impl LargeKey {
         self.scan_from.is_none() && self.changed.is_empty()
     }
 
-    /// Whether the next piece belongs to the current pass.
+    /// Whether the next chunk belongs to the current pass.
     pub(super) const fn has_allowance(&self) -> bool {
         self.allowance_bytes > 0
     }
@@ -80,7 +80,7 @@ impl LargeKey {
         self.changed_bytes + blocks as u64 + if self.scan_from.is_some() { entry.expanded_bytes() } else { 0 }
     }
 
-    /// Takes the rows of the next piece.
+    /// Takes the rows of the next chunk.
     pub(super) fn take_piece(&mut self, entry: &Entry) -> Vec<Row> {
         if !self.has_allowance() {
             self.allowance_bytes = self.pass_bytes;
@@ -121,7 +121,7 @@ impl LargeKey {
 }
 
 impl Keyspace {
-    /// Adds a piece to its key. `record` has no value. If the piece is malformed, the key is deleted.
+    /// Adds a chunk to its key. `record` has no value. If the chunk is malformed, the key is deleted.
     pub(super) fn merge_piece(
         &mut self,
         db: u8,
@@ -162,7 +162,7 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Notes the eviction of a key whose further pieces may be on their way (invariant 3).
+    /// Records the eviction of a key whose further chunks may be in flight (invariant 3).
     pub(super) fn note_eviction(&mut self, db: u8, place: Place) {
         let entry = &self.databases[db][place];
         // A keyspace that serves all slots takes keys only before it serves, so any of them may be arriving.
@@ -202,11 +202,11 @@ fn weight(name_bytes: usize, value: Option<&[u8]>) -> u64 {
     (ROW_OVERHEAD + name_bytes + value.map_or(0, <[u8]>::len)) as u64
 }
 
-/// A key above this size travels in pieces of about this size. Encoding one takes less than a millisecond.
+/// A key above this size travels in chunks of about this size. Encoding one takes less than a millisecond.
 pub(super) const PIECE_BYTES: u64 = 96 << 10;
 /// The unit in which the changes of a string are sent. It is small, because a busy bitmap changes all over.
 const BLOCK_BYTES: usize = 256;
-/// The most blocks that one write lists: a few milliseconds of work.
+/// The maximum number of blocks that one write lists: a few milliseconds of work.
 const CHANGED_BLOCKS_MAX: usize = 1 << 15;
 const ROW_OVERHEAD: usize = 48;
 

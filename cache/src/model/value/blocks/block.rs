@@ -12,12 +12,12 @@
 //!        or  2 × upper half + 1, lower half
 //! ```
 //!
-//! Numbers are varints, and signed ones are zigzag encoded. The *size* counts the record's bytes before it, and is read
+//! Numbers are varints, and signed ones are zigzag encoded. The size counts the record's bytes before it, and is read
 //! backwards. The key before the first record is the origin. An empty block has no bytes.
 //!
-//! A block is *regular* if each record has two bytes besides its element. Each distance is then one step, so the payload and
-//! the last key follow from the number of records. A list of one block is like that, if its elements are short and it has
-//! only been pushed to at its right end.
+//! A block is regular if each record has two bytes besides its element. Each distance is then one step, so the payload
+//! and the last key follow from the number of records. A list of one block is like that, if its elements are short and
+//! it has only been pushed to at its right end.
 
 #![expect(clippy::indexing_slicing, reason = "only this file writes the bytes that it reads")]
 
@@ -284,5 +284,5 @@ pub(super) const ELEMENT_BYTES_MAX: usize = 1024;
 const REGULAR_OVERHEAD: usize = 2;
 /// Bounds the walk to a record.
 const LEN_MAX: usize = 64;
-/// Bounds what a change copies. It leaves room for the numbers of the last record within an allocation of 4 KiB.
+/// Bounds what a change copies. It leaves space for the numbers of the last record within an allocation of 4 KiB.
 const BYTES_MAX: usize = 4096 - 64;

@@ -1,7 +1,7 @@
 //! Byte strings in the order of their keys, kept in blocks: the elements of a list, or the entries of a stream.
 //!
-//! A few short elements are *packed*: they are one block, and need no other allocation. More are the leaves of a tree.
-//! The *rank* of an element is the number of those before it.
+//! A few short elements are packed: they are one block, and need no other allocation. More are the leaves of a tree.
+//! The rank of an element is the number of those before it.
 //!
 //! ```text
 //! packed:  [a b c]          tree:            branch

@@ -2,7 +2,7 @@
 //!
 //! Every pending ID is listed twice: in the group, and in the consumer that its delivery names.
 //!
-//! Each group, consumer and delivery is saved as one *row* on disk. So each method here also passes the changed row to
+//! Each group, consumer and delivery is saved as one row on disk. So each method here also passes the changed row to
 //! `changes`, and keeps the stream's `size`, the number and the bytes of these rows, up to date.
 
 use std::collections::BTreeMap;
@@ -108,7 +108,7 @@ impl Edit<'_, Stream> {
         Some(acknowledged)
     }
 
-    /// Makes an entry pending, in place of any earlier delivery of it.
+    /// Creates an entry pending, in place of any earlier delivery of it.
     ///
     /// Returns false, and does nothing, if the group or the consumer does not exist.
     pub(crate) fn deliver(&mut self, group: &[u8], id: Id, delivery: Delivery) -> bool {

@@ -1,7 +1,7 @@
 //! A stream: entries in the order of their IDs, and consumer groups.
 //!
-//! A stream is saved as *rows*: one for its header, and one for each entry, group, consumer and delivery. Each row
-//! counts as an element, so a stream without entries is not empty and, unlike other collections, still exists.
+//! A stream is saved as rows: one for its header, and one for each entry, group, consumer and delivery. Each row counts
+//! as an element, so a stream without entries is not empty and, unlike other collections, still exists.
 //!
 //! `group.rs` has the changes to consumer groups, and `rows.rs` the saved form. The counts that `XINFO` reports follow
 //! Redis' rules for when they are known.

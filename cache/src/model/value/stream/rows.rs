@@ -201,7 +201,7 @@ fn take_id(bytes: &mut &[u8]) -> Result<Id, FormatError> {
     take(bytes).map(u128::from_be_bytes).map(Id)
 }
 
-/// Takes a count. A negative one stands for `None`, which means unknown.
+/// Takes a count. A negative one represents `None`, which means unknown.
 fn take_count(bytes: &mut &[u8]) -> Result<Option<i64>, FormatError> {
     take(bytes).map(i64::from_be_bytes).map(|count| (count >= 0).then_some(count))
 }

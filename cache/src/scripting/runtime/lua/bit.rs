@@ -30,7 +30,7 @@ fn shift(args: &Args<'_>, apply: fn(u32, u32) -> u32) -> Result<MultiValue> {
     signed(apply(bits(args, 0)?, bits(args, 1)?))
 }
 
-/// `bit.tohex(value, digits)`. A negative number of digits asks for upper case.
+/// `bit.tohex(value, digits)`. A negative number of digits requests upper case.
 fn to_hex(args: Args<'_>) -> Result<MultiValue> {
     let value = bits(&args, 0)?;
     let digits = args.integer_or(1, 8)?;

@@ -1,6 +1,6 @@
 //! The library `cjson`: JSON as in Lua CJSON 2.1.0. Unlike in Redis, a setting ends with the script that made it.
 //!
-//! A table whose keys are all positive integers becomes an array, and any other an object. An array is *sparse* if its
+//! A table whose keys are all positive integers becomes an array, and any other an object. An array is sparse if its
 //! highest index is far above its number of elements. The texts of errors are those of CJSON, because scripts can see
 //! them.
 
@@ -365,7 +365,7 @@ impl Default for Settings {
     }
 }
 
-/// The letter after a backslash, and the byte that it stands for.
+/// The letter after a backslash, and the byte that it represents.
 const ESCAPES: [(u8, u8); 8] =
     [(b'"', b'"'), (b'\\', b'\\'), (b'/', b'/'), (b'b', 8), (b't', 9), (b'n', 10), (b'f', 12), (b'r', 13)];
 const POSITIVE: RangeInclusive<i32> = 1..=i32::MAX;

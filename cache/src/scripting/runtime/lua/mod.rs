@@ -10,9 +10,8 @@
 //! 4. The heap, the depth of every recursion and the size of every buffer are limited.
 //! 5. An interpreter is not used again after the hook has stopped a script, or one has run out of memory.
 //!
-//! The *hook* is a function that Lua calls every 1000 instructions, to check whether the script must stop. The *host*
-//! runs the script's Redis commands. A *proxy* is an empty table that shows another through its metatable, and refuses
-//! writes.
+//! The hook is a function that Lua calls every 1000 instructions, to check whether the script must stop. The host runs
+//! the script's Redis commands. A proxy is an empty table that shows another through its metatable, and rejects writes.
 
 mod args;
 mod bit;

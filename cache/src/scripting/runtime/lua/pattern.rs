@@ -3,8 +3,8 @@
 //! Lua's own matcher recurses without a limit and cannot be interrupted while it backtracks.
 //!
 //! [`Matcher`] follows the same algorithm, with a limit on its depth and a check for a stop every so many steps. A
-//! *class* is one item that matches a byte, such as `x`, `%d` or `[a-z]`. A function that returns `Option<usize>`
-//! returns where the match ends.
+//! class is one item that matches a byte, such as `x`, `%d` or `[a-z]`. A function that returns `Option<usize>` returns
+//! where the match ends.
 
 use std::ops::Range;
 
@@ -150,7 +150,7 @@ impl<'a> Matcher<'a> {
         end
     }
 
-    /// Matches the items of a pattern one after the other. It recurses only where it may have to backtrack.
+    /// Matches the items of a pattern sequentially. It recurses only where it may have to backtrack.
     fn items(&mut self, mut at: usize, mut pattern: &[u8]) -> Result<Option<usize>> {
         loop {
             let (len, rest) = match pattern {

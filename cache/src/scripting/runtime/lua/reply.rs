@@ -1,7 +1,7 @@
 //! Converts between RESP replies and Lua values, by the rules in "Data type conversion" of Redis' Lua API.
 //!
 //! [`read`] turns the reply to `redis.call` into a value, and [`write()`] turns a script's result into its reply. A
-//! RESP type that Lua lacks is a table with one field, its *tag*, such as `ok`, `err` or `map`.
+//! RESP type that Lua lacks is a table with one field, its tag, such as `ok`, `err` or `map`.
 
 use mlua::{Lua, Result, Table, Value};
 
@@ -68,7 +68,7 @@ fn split_strings(mut input: &[u8], count: i64) -> Option<(Vec<&[u8]>, &[u8])> {
     Some((strings, input))
 }
 
-/// Makes an array, and creates its strings in the order of their hashes.
+/// Creates an array, and creates its strings in the order of their hashes.
 ///
 /// Lua compares each new string with all that have the same hash, and the jobs of a queue often share a few dozen
 /// hashes. In this order, the compared strings stay in the processor's caches. For 50,000 jobs of Laravel, that is ten
@@ -113,14 +113,14 @@ pub(super) fn write(lua: &Lua, value: &Value, out: &mut Writer<'_>, depth: usize
     check_buffer(lua, out.buffer.len())
 }
 
-/// Makes a table with one field.
+/// Creates a table with one field.
 pub(super) fn tagged(lua: &Lua, tag: &str, value: Value) -> Result<Value> {
     let table = lua.create_table()?;
     table.raw_set(tag, value)?;
     Ok(Value::Table(table))
 }
 
-/// Writes a table that stands for an error, a status, a number or a text. Returns false for any other.
+/// Writes a table that represents an error, a status, a number or a text. Returns false for any other.
 fn write_tagged_scalar(table: &Table, out: &mut Writer<'_>) -> Result<bool> {
     let is_resp3 = out.protocol() == Protocol::Resp3;
     if let Value::String(text) = table.raw_get("err")? {

@@ -156,7 +156,7 @@ impl<'a> Format<'a> {
         }
     }
 
-    /// Decodes a field. A lower-case letter stands for a signed integer.
+    /// Decodes a field. A lower-case letter represents a signed integer.
     fn number(&self, letter: u8, bytes: &[u8]) -> f64 {
         let append = |bits: u64, byte: &u8| bits << 8 | u64::from(*byte);
         let bits = if self.is_big_endian { bytes.iter().fold(0, append) } else { bytes.iter().rfold(0, append) };

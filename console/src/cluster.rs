@@ -14,9 +14,9 @@ use triune_member::system::MemberRecord;
 
 use crate::archive::Archive;
 use crate::commits::{CommitCounts, sum_by_origin};
+use crate::fault_tolerance::{FaultTolerance, lost_zones};
 use crate::problems;
 use crate::report::{Event, LOG, Point, Problem, Report, Role};
-use crate::survival::{FaultTolerance, lost_zones};
 use crate::text::{count, size};
 
 /// The whole cluster, as one member has found it. Its JSON form is the answer to `GET /api/status`.

@@ -7,7 +7,7 @@ use triune_listener::requests::AuditKind;
 use triune_mq::AUDIT_TOPIC;
 use triune_mq::api::Inspector;
 
-use super::visit::{Failure, Page, PageRequest, text_field};
+use super::request::{Failure, Page, PageRequest, text_field};
 use crate::audit::{AuditEntry, AuditFilter};
 use crate::markup::Column::{Name, Text};
 use crate::markup::{Row, escaped_key, optional, table};

@@ -3,7 +3,7 @@
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
 
-use super::visit::{Failure, Page, PageRequest, link};
+use super::request::{Failure, Page, PageRequest, link};
 use crate::markup::Column::{Name, Number};
 use crate::markup::{escaped_key, optional, table};
 use crate::requests::{HotClient, HotName, Rate};

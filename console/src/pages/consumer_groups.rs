@@ -9,7 +9,7 @@ use maud::{Markup, Render as _, html};
 use triune_mq::consumer_group::{ConsumerGroupLag, PartitionLag, Roster, RosterEntry};
 
 use super::queue::{RecordsAt, consumer_group_link, inspector, records_url, topic_link, total_lag, truncation};
-use super::visit::{Failure, Page, PageRequest, ROWS_MAX, text_field};
+use super::request::{Failure, Page, PageRequest, ROWS_MAX, text_field};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, optional, stats, table};
 use crate::text::{count, preview};

@@ -4,7 +4,7 @@
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
 
-use super::visit::{Failure, Page, PageRequest};
+use super::request::{Failure, Page, PageRequest};
 use crate::groups::{Group, MemberLoad};
 use crate::markup::Column::{Name, Text};
 use crate::markup::{Row, table};

@@ -10,7 +10,7 @@ use triune_kv::store::{KvReply, KvStore, Query};
 use triune_member::api::{Call, RequestError};
 use triune_member::users::Permission;
 
-use super::visit::{Failure, Page, PageRequest, ROWS_MAX, link, text_field};
+use super::request::{Failure, Page, PageRequest, ROWS_MAX, link, text_field};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{self, Details, optional, table, value};

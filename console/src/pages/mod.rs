@@ -8,12 +8,12 @@ mod consumer_groups;
 mod groups;
 mod keys;
 mod queue;
+mod request;
 mod search;
 mod slow;
 mod sources;
 mod topic;
 mod topics;
-mod visit;
 
 use std::sync::Arc;
 
@@ -28,7 +28,7 @@ use triune_listener::login::Logins;
 use triune_mq::api::Inspector;
 use triune_txn::source::Sources;
 
-use self::visit::{Page, PageRequest};
+use self::request::{Page, PageRequest};
 use crate::blocking::blocking;
 use crate::overview::overview_html;
 use crate::requests::RequestPoll;

@@ -8,7 +8,7 @@ use triune_mq::api::{InspectError, Inspector};
 use triune_mq::consumer_group::{LagReport, PartitionLag};
 use triune_mq::{QueueError, Record};
 
-use super::visit::{Failure, PageRequest, link};
+use super::request::{Failure, PageRequest, link};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{Details, key, table, value};
 use crate::text::utc;

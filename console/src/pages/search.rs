@@ -10,7 +10,7 @@ use maud::{Markup, html};
 use triune_mq::api::{Cursor, Findings, Search};
 
 use super::queue::{inspector, records_table, topic_link};
-use super::visit::{Failure, Page, PageRequest, text_field};
+use super::request::{Failure, Page, PageRequest, text_field};
 use crate::blocking::blocking;
 use crate::markup::Details;
 use crate::text::{count, parse_utc, preview};

@@ -4,7 +4,7 @@ use axum::response::Response;
 use maud::{Markup, Render as _, html};
 
 use super::clients::{missing_members, subject};
-use super::visit::{Failure, Page, PageRequest, text_field};
+use super::request::{Failure, Page, PageRequest, text_field};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{Row, escaped_key, optional, table};
 use crate::requests::{SlowRequest, SlowRequests};

@@ -5,7 +5,7 @@ use axum::response::Response;
 use maud::{Markup, Render as _, html};
 use triune_txn::source::Report;
 
-use super::visit::{Failure, Page, PageRequest};
+use super::request::{Failure, Page, PageRequest};
 use crate::markup::Column::{Name, Number};
 use crate::markup::table;
 use crate::problems;

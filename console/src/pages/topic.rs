@@ -13,8 +13,8 @@ use triune_mq::consumer_group::LagReport;
 use triune_mq::{QueueError, Setting, TopicDescription};
 
 use super::queue::{RecordsAt, consumer_group_link, inspector, records_table, records_url, total_lag};
+use super::request::{Failure, Page, PageRequest, ROWS_MAX, link};
 use super::search;
-use super::visit::{Failure, Page, PageRequest, ROWS_MAX, link};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number};
 use crate::markup::{Details, key, optional, stats, table};

@@ -4,7 +4,7 @@ use axum::response::Response;
 use maud::{Markup, Render as _, html};
 
 use super::queue::{inspector, topic_link, truncation};
-use super::visit::{Failure, Page, PageRequest, text_field};
+use super::request::{Failure, Page, PageRequest, text_field};
 use crate::markup::Column::{Name, Number};
 use crate::markup::{optional, table};
 use crate::text::{count, decimal, size};

@@ -7,6 +7,7 @@
 //! `sections.rs`, and [`keys`] lists them all.
 
 mod archive;
+mod dev_certificates;
 mod error;
 pub(crate) mod keys;
 mod layers;
@@ -19,11 +20,11 @@ mod sections;
 mod sources;
 #[cfg(test)]
 mod tests;
-mod throwaway;
 pub(crate) mod variables;
 mod warnings;
 
 pub(crate) use archive::ArchiveUrl;
+pub(crate) use dev_certificates::DevCertificates;
 pub(crate) use error::ConfigError;
 pub(crate) use layers::Layers;
 pub(crate) use listener::{Api, Listener, Port, connectable, parse_bind};
@@ -34,5 +35,4 @@ pub(crate) use sections::{
     InitialMember, LogFormat, PeerTransport, log_level as parse_log_level, parse_members, parse_name,
 };
 pub(crate) use sources::{SourceHistory, SourceUrl, SourceUrls};
-pub(crate) use throwaway::DevCertificates;
 pub(crate) use warnings::memory_warnings;

@@ -14,6 +14,7 @@ use triune_member::limits::LimitValues;
 use triune_member::settings::{Invalid, Key, Parsed, Section, TextOf, duration, number, positive};
 
 use super::archive::{ArchiveSection, StandbySection};
+use super::dev_certificates::DevCertificates;
 use super::error::{ConfigError, InitialClusterProblem};
 use super::keys::{self, KEYS};
 use super::layers::Layers;
@@ -22,7 +23,6 @@ use super::memory;
 use super::origin::Origin;
 use super::sections::{Auth, InitialMember, Node, Oidc, Peer, Tls, advertised_host, host, memory_budget, parse_name};
 use super::sources::{self, SourceHistory, SourceUrls};
-use super::throwaway::DevCertificates;
 use crate::stores;
 
 /// All settings of one member. Most public fields are a section of the configuration file.

@@ -8,7 +8,7 @@ use tokio::io::{
 use triune_cache::encode_request;
 use triune_listener::{Client, Place, User};
 
-use crate::pages::visit::{Failure, PageRequest};
+use crate::pages::request::{Failure, PageRequest};
 use crate::text::preview;
 
 pub(super) struct Connection {

@@ -6,7 +6,7 @@ use super::connection::{Connection, Reply};
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{Details, key, stats, table, value};
-use crate::pages::visit::{Failure, PageRequest, ROWS_MAX};
+use crate::pages::request::{Failure, PageRequest, ROWS_MAX};
 use crate::text::{count, duration, preview, size};
 
 #[derive(Clone, Copy)]

@@ -6,7 +6,7 @@ use super::connection::{Connection, Reply};
 use super::key::{expiry, memory};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, table};
-use crate::pages::visit::{Failure, PageRequest, link};
+use crate::pages::request::{Failure, PageRequest, link};
 use crate::text::preview;
 
 pub(super) async fn show(visit: &PageRequest, cache: &mut Connection, database: u8) -> Result<Markup, Failure> {

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use triune_cache::DATABASES;
 
 use self::connection::Connection;
-use super::visit::{Failure, Page, PageRequest, link, text_field};
+use super::request::{Failure, Page, PageRequest, link, text_field};
 use crate::cluster::Cluster;
 use crate::markup::stats;
 use crate::text::{count, size};

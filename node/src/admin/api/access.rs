@@ -22,8 +22,8 @@ use triune_member::users::Principal;
 use triune_member::{MemberClient, Topology};
 
 use super::AdminApi;
+use super::audit_context::AuditContext;
 use super::error::ApiError;
-use super::notes::AuditContext;
 
 /// A client that may use the admin API. Its calls to the member carry its name.
 pub(super) struct Root {

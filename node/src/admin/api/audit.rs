@@ -15,8 +15,8 @@ use triune_member::clock::boot_time;
 
 use super::AdminApi;
 use super::access::Root;
+use super::audit_context::AuditContext;
 use super::error::{ApiError, ApiResult, Json};
-use super::notes::AuditContext;
 
 /// Returns the latest entries that match the query.
 pub(super) async fn list(root: Root, uri: Uri) -> ApiResult<AuditEntries> {

@@ -13,12 +13,12 @@
 
 mod access;
 mod audit;
+mod audit_context;
 mod cluster;
 mod error;
 mod groups;
 mod log;
 mod members;
-mod notes;
 mod requests;
 mod slots;
 mod sources;

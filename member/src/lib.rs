@@ -21,11 +21,11 @@
 //! It serves no clients: `triune-listener` has the ports, and each store's crate its protocol.
 
 pub mod api;
+mod bootstrap;
 pub mod calls;
 pub mod cut;
 mod error;
 pub mod format;
-mod formation;
 mod handle;
 pub mod host;
 mod ids;

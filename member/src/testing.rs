@@ -17,12 +17,12 @@ use triune_consensus::Configuration;
 use triune_storage::{Identity, OrderedStore, Table};
 use triune_transport::GroupId;
 
+use crate::bootstrap::{Formation, Members, Request, RequestFrame, Response, ResponseFrame, announcement};
 use crate::error::StateError;
 use crate::format::command::{Command, ControlOp, Envelope, Probe};
 pub use crate::format::shared::GroupRows;
 pub use crate::format::transfer::{Incoming, Outgoing, ReceiveError, Received, StorePair};
 use crate::format::{applied_state, restore};
-use crate::formation::{Formation, Members, Request, RequestFrame, Response, ResponseFrame, announcement};
 use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::machine::forward::{self, Forward, Rejection};

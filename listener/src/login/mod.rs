@@ -14,7 +14,7 @@
 //! 3. If authentication is required but still off, the ports see an enabled table without users.
 //! 4. A login with a token of an [`Issuer`] ends with that token. Each port asks [`has_expired`] when a request arrives.
 
-mod guests;
+mod anonymous;
 mod jwt;
 mod oidc;
 mod passwords;
@@ -41,7 +41,7 @@ use triune_transport::Nanos;
 
 use crate::limits;
 use crate::requests::{AuditKind, AuditLog, Caller, Name, Outcome, Record, Subject};
-pub use guests::Guest;
+pub use anonymous::Guest;
 pub use jwt::{JwtKey, JwtKeyError};
 pub use oidc::{Issuer, IssuerError, OidcSettings, has_expired, time_left};
 pub use passwords::{ITERATIONS, Mechanism, SALT_BYTES, Verifiers, random};
@@ -92,7 +92,7 @@ struct State {
     tokens: Tokens,
     issuer: Option<Arc<Issuer>>,
     throttle: Throttle,
-    guests: guests::Guests,
+    guests: anonymous::Guests,
     /// Limits the cores that clients can occupy without credentials.
     hashers: Arc<Semaphore>,
     /// When the last completed attempt to catch up began. The lock admits one attempt at a time.
@@ -113,7 +113,7 @@ impl State {
             tokens: Tokens::new(settings.token_ttl.as_millis() as u64, settings.jwt, tokens_max),
             issuer: settings.issuer.map(Arc::new),
             throttle: Throttle::default(),
-            guests: guests::Guests::default(),
+            guests: anonymous::Guests::default(),
             hashers: Arc::new(Semaphore::new(cores.div_ceil(4))),
             caught_up: Mutex::default(),
             failures: AtomicU64::new(0),

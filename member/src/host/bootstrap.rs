@@ -31,11 +31,11 @@ use super::data_dir;
 use super::end::End;
 use super::settings::Settings;
 use crate::api::RequestError;
-use crate::calls;
-use crate::formation::{
+use crate::bootstrap::{
     Announcement, Formation, Join, Members, NextAction, Replace, Request, RequestFrame, Response, ResponseFrame,
     announcement,
 };
+use crate::calls;
 use crate::handle::MemberClient;
 use crate::recovery::restore;
 use crate::system::MemberRecord;

@@ -29,15 +29,15 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::end::{End, state_failed};
 use super::settings::Settings;
+use crate::bootstrap::list_hash;
 use crate::error::{OlderFormat, StoresMismatch};
-use crate::formation::list_hash;
 use crate::ids::FIRST_GROUP;
 use crate::list::StoreList;
 use crate::random::random_id;
 use crate::recovery::restore;
 use crate::state_files::{OnLostState, StateFiles, read_state};
 use crate::system::MemberRecord;
-use crate::system::founding::Share;
+use crate::system::initial_placement::Share;
 use crate::version::ClusterVersion;
 
 /// What a formed member's directory holds.

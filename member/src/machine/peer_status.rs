@@ -67,7 +67,7 @@ pub(crate) struct HealthReport {
     pub(crate) delay_ns: u64,
     #[prost(enumeration = "Condition", tag = "5")]
     pub(crate) condition: i32,
-    /// The member whose links the sender finds unreliable. See `replicator/ouster.rs`.
+    /// The member whose links the sender finds unreliable. See `replicator/eviction.rs`.
     #[prost(fixed64, optional, tag = "6")]
     pub(crate) suspect_disk: Option<u64>,
     /// How often the receiver's link to the sender has ended.

@@ -38,7 +38,7 @@ use crate::placement::FIRST_DATA_GROUP;
 use crate::protocols::Protocols;
 use crate::random::random_id;
 use crate::state_files::{OnLostState, StateFiles, read_state};
-use crate::system::founding::set_parent;
+use crate::system::initial_placement::set_parent;
 use crate::system::op::ConfigContext;
 use crate::system::{MemberRecord, System};
 

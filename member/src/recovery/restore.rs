@@ -32,7 +32,7 @@ use crate::format::applied_state::applied_mark;
 use crate::format::restore;
 use crate::list::StoreList;
 use crate::state_files::StateFiles;
-use crate::system::founding::{self, RestoreScope, Share};
+use crate::system::initial_placement::{self, RestoreScope, Share};
 use crate::version::ClusterVersion;
 
 /// Why [`restore`] failed.
@@ -170,7 +170,7 @@ pub(crate) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity
         }
     }
 
-    let table = founding::place(&**files.get(FIRST_GROUP), &founders, groups)?;
+    let table = initial_placement::place(&**files.get(FIRST_GROUP), &founders, groups)?;
     for (group, row) in table.data_rows() {
         if row.names(NodeId(identity.disk)) {
             restore::attach(&**files.add(group)?, row.founding_configuration())?;

@@ -21,14 +21,14 @@ use triune_storage::{Disk, DiskError, OpenMode, StoreError, layout};
 use triune_transport::ClusterId;
 
 use super::restore::{self, STANDBY_FILE};
+use crate::bootstrap::list_hash;
 use crate::clock::wall_ms;
 use crate::error::{BoxError, StateError};
-use crate::formation::list_hash;
 use crate::list::StoreList;
 use crate::random::random_id;
 use crate::recovery::archive::{Archive, ArchiveError, Codec, CutKey, Manifest, Restorer, StandbyRecord, Timeline};
 use crate::state_files::StateFiles;
-use crate::system::founding::{RestoreScope, Share};
+use crate::system::initial_placement::{RestoreScope, Share};
 
 /// One member of a standby.
 pub struct Standby<'a> {

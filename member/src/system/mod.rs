@@ -8,7 +8,7 @@
 //! were added. The *chain* is a running hash in the group's digest. This store adds each result to it, so that members
 //! that disagree have different digests.
 
-pub mod founding;
+pub mod initial_placement;
 mod membership;
 pub mod op;
 mod placement;

@@ -11,7 +11,7 @@ use triune_member::recovery;
 use triune_member::recovery::archive::{
     Archive, ArchiveError, Catalog, Codec, Manifest, Progress, Restorer, Timeline, WallTime,
 };
-use triune_member::system::founding::RestoreScope;
+use triune_member::system::initial_placement::RestoreScope;
 use triune_transport::ClusterId;
 
 use super::restore::{self, Origin};

@@ -13,7 +13,7 @@ use triune_member::api::FIRST_GROUP;
 use triune_member::format::restore::{self, Rewind};
 use triune_member::host::{End, StateFiles};
 use triune_member::store::StateError;
-use triune_member::system::founding::{self, RestoreScope};
+use triune_member::system::initial_placement::{self, RestoreScope};
 use triune_member::{StoredState, recovery};
 use triune_mq::GLOBAL_GROUPS_MAX;
 use triune_storage::OrderedStore;
@@ -90,9 +90,9 @@ pub(crate) fn detach_all(files: &StateFiles, origin: &Origin, rewind: Rewind) ->
         detach(group, &**rows, rewind)?;
         if group == FIRST_GROUP {
             revision = kv_metadata(&*rows.view()?)?.revision;
-            founding::reserve(&**rows, origin.data_groups.iter().copied())?;
+            initial_placement::reserve(&**rows, origin.data_groups.iter().copied())?;
             if let Some(parent) = origin.cluster {
-                founding::set_parent(&**rows, parent)?;
+                initial_placement::set_parent(&**rows, parent)?;
             }
         }
     }

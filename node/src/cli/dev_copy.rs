@@ -10,7 +10,7 @@ use clap::Args;
 use triune_member::format::restore::Rewind;
 use triune_member::host::StateFiles;
 use triune_member::recovery::archive::WallTime;
-use triune_member::system::founding::RestoreScope;
+use triune_member::system::initial_placement::RestoreScope;
 
 use super::backup::input::Backup;
 use super::backup::location::Location;

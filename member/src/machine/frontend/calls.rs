@@ -12,7 +12,7 @@
 use triune_consensus::{AdminOp, Configuration, Index};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::lane::Lane;
+use super::pipeline::Lane;
 use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
 use super::{AdminWait, Frontend, FrontendConfig};

@@ -4,7 +4,7 @@
 //!         ┌─ refused: breaks a rule, an alarm is active, or too many calls wait            calls.rs
 //! call ───┼─ local read ─▶ state machine
 //!         ├─ linearizable read or question ─▶ read index or leader ─▶ state machine        reads.rs
-//!         └─ write ─▶ the group's leader ─▶ log ─▶ answered by the local apply             lane.rs
+//!         └─ write ─▶ the group's leader ─▶ log ─▶ answered by the local apply             pipeline.rs
 //! ```
 //! The *APIs* are the etcd, Redis and Kafka front ends. The member's other two machines are the replicator, which
 //! runs the consensus replicas, and the *state* machine, which applies entries. `Member` calls `step` for each message,
@@ -15,15 +15,15 @@
 //! the member table. A *data group* has replicas on only some members, and the others know of it by *gossip*, frames
 //! that its leader sends each second. A *question* is a request that only a group's leader can answer.
 //!
-//! The frontend also makes the member's own commands (`duties.rs`), changes group 0's configuration (`steps.rs`), plans the
+//! The frontend also makes the member's own commands (`housekeeping.rs`), changes group 0's configuration (`steps.rs`), plans the
 //! moves of groups (`placement/`), and decides when the member table is complete (`readiness.rs`).
 //!
 //! A leader is *established* once it has applied all that earlier leaders committed. A member is named by its *disk*
 //! ID.
 
 mod calls;
-mod duties;
-mod lane;
+mod housekeeping;
+mod pipeline;
 mod placement;
 mod readiness;
 mod reads;
@@ -51,8 +51,8 @@ use crate::store::LeaderRequest;
 use crate::system::Intent;
 use crate::system::op::{FormCluster, MemberUpdate};
 use crate::version::ClusterVersion;
-use duties::Duties;
-use lane::Lane;
+use housekeeping::Duties;
+use pipeline::Lane;
 use placement::GossipTable;
 use steps::Steps;
 use timing::{PEER_WAIT_MAX, TICK};

@@ -1,6 +1,6 @@
 //! Decides when the member table is complete enough for this member to take clients. `MemberClient::not_ready` asks.
 //!
-//! After each start, a member *announces* its addresses by writing them into the member table (`duties.rs`). Clients
+//! After each start, a member *announces* its addresses by writing them into the member table (`housekeeping.rs`). Clients
 //! learn the whole cluster from one member's table, so a member waits for three things:
 //!
 //! 1. the first member table;

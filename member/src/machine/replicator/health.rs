@@ -23,7 +23,7 @@
 //! 3. A member is given a leadership only if it is `Healthy` and has not just started, unless the leader must go.
 //! 4. A stalled member does not follow the log (`following.rs`), so that its clients go elsewhere.
 //! 5. Time in which a member makes no progress does not count against the leases of clients.
-//! 6. A member with bad links may be unable to hand over. So its peers judge its links too, for `ouster.rs`.
+//! 6. A member with bad links may be unable to hand over. So its peers judge its links too, for `eviction.rs`.
 //! 7. Load is not sickness. No wait for a commit is sampled, nor the time that one large entry takes to write or apply.
 //!    The leader does that work first, so its peers would seem faster. An entry counts again once it has taken several
 //!    times as long to apply as at a quorum.
@@ -36,8 +36,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use triune_consensus::{AdminOp, Index, Input};
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use super::eviction::Suspicion;
 use super::handover::UNTRACKED;
-use super::ouster::Suspicion;
 use super::peers::Peers;
 use super::{ReplicaSlot, Replicator};
 use crate::api::{Condition, Health, MemoryLevel, Output, ReplicaProgress};

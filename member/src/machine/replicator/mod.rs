@@ -17,7 +17,7 @@
 //! | `handover` | delays a change of leader until its data outside the log is copied |
 //! | `peers` | exchanges this member's status with its peers, and decides which members may lead |
 //! | `health` | finds a member that is much slower than its peers, and makes it hand over |
-//! | `ouster` | replaces a leader whose links are too bad for a handover |
+//! | `eviction` | replaces a leader whose links are too bad for a handover |
 //! | `followers` | tells the frontend which members answer group 0's leader, and which have caught up |
 //! | `following` | tells the stores and the ports when this member does not follow a log |
 //! | `clock`, `timekeeping` | the cluster's time |
@@ -27,11 +27,11 @@
 
 mod clock;
 mod cut;
+mod eviction;
 mod followers;
 mod following;
 mod handover;
 mod health;
-mod ouster;
 mod peers;
 mod placement;
 mod propose;
@@ -63,10 +63,10 @@ use crate::replica::Replica;
 use crate::rng::{Rng, mix};
 pub(super) use clock::Clocks;
 use cut::Cuts;
+use eviction::LastVote;
 use followers::Followers;
 use following::{FollowState, Following};
 use health::HealthMonitor;
-use ouster::LastVote;
 use peers::Peers;
 pub(super) use placement::Factory;
 use placement::{Aliases, Pacing, Reconciler};
@@ -150,7 +150,7 @@ struct ReplicaSlot {
     transfer_at: Nanos,
     /// When `health` may try again to hand the group over. `None` until its first attempt in this term.
     give_way_at: Option<Nanos>,
-    /// Keeps `ouster` from campaigning against a candidate that has just got the replica's vote.
+    /// Keeps `eviction` from campaigning against a candidate that has just got the replica's vote.
     last_vote: LastVote,
     /// The replica has started from an existing log, and has followed no leader since. If it leads, it has won an
     /// election. Any other may have been chosen by an operator.

@@ -2,7 +2,7 @@
 //!
 //! | part | used by |
 //! |---|---|
-//! | health | `health.rs` and `ouster.rs` |
+//! | health | `health.rs` and `eviction.rs` |
 //! | availability | `space.rs`, and every choice of a leader |
 //! | stand-ins | `space.rs` |
 //! | spare disk space | the planner |

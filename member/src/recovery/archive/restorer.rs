@@ -20,7 +20,7 @@ use super::parallel::in_order;
 use crate::error::StateError;
 use crate::list::StoreList;
 use crate::machine::Replay;
-use crate::system::founding::RestoreScope;
+use crate::system::initial_placement::RestoreScope;
 
 /// Opens the rows of a group, or creates blank ones.
 pub type OpenRows<'a> = dyn FnMut(GroupId) -> Result<Arc<dyn OrderedStore>, StateError> + 'a;

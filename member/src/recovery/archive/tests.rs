@@ -14,7 +14,7 @@ use super::*;
 use crate::cut::{Cut, CutPoint};
 use crate::list::StoreList;
 use crate::machine::Replay;
-use crate::system::founding::RestoreScope;
+use crate::system::initial_placement::RestoreScope;
 use crate::time::Time;
 
 const GROUP: GroupId = GroupId(0);

@@ -9,7 +9,7 @@ use anyhow::{Context as _, ensure};
 use clap::Subcommand;
 use triune_member::recovery;
 use triune_member::recovery::archive::{Archive, Catalog, Restorer, Span, Timeline, WallTime, check_base};
-use triune_member::system::founding::RestoreScope;
+use triune_member::system::initial_placement::RestoreScope;
 
 use super::output::print_line;
 use crate::backup::archive::Source;

@@ -8,7 +8,7 @@ use clap::Args;
 use triune_member::format::restore::Rewind;
 use triune_member::recovery::archive::WallTime;
 use triune_member::recovery::standby::Standby;
-use triune_member::system::founding::{RestoreScope, Share};
+use triune_member::system::initial_placement::{RestoreScope, Share};
 use triune_storage::FileDisk;
 use triune_storage::bucket::BucketUrl;
 

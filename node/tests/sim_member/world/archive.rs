@@ -18,7 +18,7 @@ use triune_member::recovery::archive::{
     Archive, ArchiveError, Catalog, Chain, ChainSettings, CutKey, EntriesObject, EntryRange, Manifest, Restorer,
     Upload, prune, put_base, put_entries, remaining,
 };
-use triune_member::system::founding::RestoreScope;
+use triune_member::system::initial_placement::RestoreScope;
 use triune_sim::Rng;
 use triune_storage::StreamBatch;
 use triune_storage::testing::MemObjects;

@@ -8,7 +8,7 @@
 use triune_consensus::Configuration;
 use triune_member::format::restore::{Rewind, detach};
 use triune_member::recovery::archive::{Archive, Manifest, Restorer};
-use triune_member::system::founding::{self, RestoreScope, Share};
+use triune_member::system::initial_placement::{self, RestoreScope, Share};
 use triune_member::testing::{attach, founding_configuration};
 use triune_sim::{FaultClass, Swarm};
 use triune_storage::OrderedStore as _;
@@ -150,8 +150,8 @@ fn found(files: &Files, cut: &Manifest, share: Share, founders: &[NodeId]) {
     for group in global {
         attach(&*files.store(group).0, Configuration::of(founders.iter().copied())).unwrap();
     }
-    founding::reserve(&*files.first, cut.data_groups()).unwrap();
-    let table = founding::place(&*files.first, founders, cut.global_groups()).unwrap();
+    initial_placement::reserve(&*files.first, cut.data_groups()).unwrap();
+    let table = initial_placement::place(&*files.first, founders, cut.global_groups()).unwrap();
     for (group, row) in table.data_rows().filter(|(group, _)| share.has(*group)) {
         attach(&*files.store(group).0, founding_configuration(row)).unwrap();
     }

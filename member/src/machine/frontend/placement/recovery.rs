@@ -9,7 +9,7 @@
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::super::lane::Lane;
+use super::super::pipeline::Lane;
 use super::Frontend;
 use crate::error::RequestError;
 use crate::placement::is_data_group;

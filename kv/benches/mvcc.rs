@@ -1,4 +1,4 @@
-//! The store's hot paths: put, range, transaction, watch fan-out, flush; and the memory a key costs, printed.
+//! The store's hot paths: put, range, transaction, watch fan-out, flush. It also prints the memory per key.
 #![allow(missing_docs, clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark: a panic is the report")]
 
 use std::hint::black_box;
@@ -131,7 +131,7 @@ fn watches(c: &mut Criterion) {
         for stream in &streams {
             hub.create(*stream, &world.store, &watch_request);
         }
-        // Watches elsewhere, which must not cost.
+        // Watches on other keys, which must not add cost.
         let elsewhere = hub.open_stream();
         for n in 0..10_000 {
             let range_end = Bytes::from(format!("other/{:08}", n + 1));
@@ -192,7 +192,7 @@ fn resident_bytes() -> u64 {
     statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * 4096
 }
 
-/// An ordered store that forgets everything: what is left in memory is the multi-version store's own.
+/// An ordered store that discards all writes, so that only the MVCC store's own memory is measured.
 #[derive(Debug)]
 struct Abyss(MemStore);
 

@@ -14,7 +14,7 @@ use triune_kv::member::transport::tcp::TcpNetwork;
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let peers = [("a", "127.0.0.1:7101"), ("b", "127.0.0.1:7102"), ("c", "127.0.0.1:7103")];
     let mut members = Vec::new();
-    // In production, each turn of this loop is a process on a machine of its own.
+    // In production, each iteration of this loop is a process on a separate machine.
     for ((name, peer_addr), port) in peers.into_iter().zip([2379, 2479, 2579]) {
         let mut host = Host::open(Settings::new(name, format!("kv-data/{name}"), &peers)).await?;
         let listeners = Listeners::new(&mut host, listener::Settings::default());

@@ -1,4 +1,4 @@
-//! The store on members that have no other.
+//! The key-value store as the only store of its members.
 
 #![cfg(feature = "server")]
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]

@@ -55,7 +55,7 @@ impl Variant {
     }
 }
 
-/// Every machine of `P` with this many participants, each at a node of its own.
+/// Every machine of `P` with this many participants, each on a separate node.
 fn sites<P: Protocol>(participants: u64) -> Vec<Address> {
     let nodes = |role| match role {
         Role::Coordinator => vec![COORDINATOR],
@@ -66,7 +66,7 @@ fn sites<P: Protocol>(participants: u64) -> Vec<Address> {
     P::ROLES.iter().flat_map(|role| nodes(*role).into_iter().map(|node| Address { node, role: *role })).collect()
 }
 
-/// Machines of a protocol wired by a loop: logs and resources that answer at once.
+/// A protocol's machines connected by a loop, with logs and resources that respond instantly.
 struct Loop<P: Protocol> {
     machines: BTreeMap<Address, P>,
     inputs: VecDeque<(Address, Input<P::Msg>)>,
@@ -164,7 +164,7 @@ where
     drivers
 }
 
-/// Commits `count` transactions with `clients` at once.
+/// Commits `count` transactions with `clients` concurrent clients.
 async fn commits(coordinator: &DriverHandle, participants: u64, clients: u64, count: u64) {
     let mut tasks = tokio::task::JoinSet::new();
     for client in 0..clients {

@@ -1,15 +1,15 @@
-//! A transfer between two stores, the same workload foreverybody in one run: two-phase commit (presumed abort) with
-//! fsync, links in memory and over TCP between processes, and two PostgreSQL servers with `PREPARE TRANSACTION`.
+//! Compares transfers between two stores under one workload: two-phase commit (presumed abort) with fsync, in memory
+//! and over TCP between processes, and two PostgreSQL servers with `PREPARE TRANSACTION`.
 //!
 //! ```text
 //! cargo bench -p triune-txn --features driver --bench load -- [--seconds 5] [--clients 1,16,64] [--rows mem,tcp] [--postgres P1,P2]
 //! ```
-//! Each client has an account of its own in both stores, so nobody waits for locks. An account moves by one in each
-//! store. For PostgreSQL (trusted TCP connections to database `postgres` as user `postgres`, table `account` made here)
-//! a client holds one connection to each server, sends both `PREPARE`s at once and then both `COMMIT PREPARED`s; it
-//! keeps no decision log, which spares that side one forced write.
+//! Each client has its own account in both stores, so there is no lock contention. An account moves by one in each
+//! store. For PostgreSQL (trusted TCP connections to database `postgres` as user `postgres`, table `account` created
+//! here) a client holds one connection to each server, sends both `PREPARE`s concurrently and then both
+//! `COMMIT PREPARED`s; it keeps no decision log, which spares that side one forced write.
 //!
-//! Before the rows it prints what the machine gives: `fdatasync` of a small write, and a message through a link.
+//! It first prints two baselines: the latency of an `fdatasync` after a small write, and that of one message.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "a bench")]
 
@@ -34,7 +34,7 @@ use triune_txn::two_phase::TwoPhase;
 
 const COORDINATOR: NodeId = NodeId(3);
 const NODES: [NodeId; 3] = [NodeId(1), NodeId(2), COORDINATOR];
-/// Orders of a child process: node, ports, directory.
+/// The environment variable with a child process's node, ports and directory.
 const ORDERS: &str = "TRIUNE_TXN_LOAD_SITE";
 
 struct Options {
@@ -67,7 +67,7 @@ fn main() {
     if let Ok(orders) = std::env::var(ORDERS) {
         return runtime.block_on(site(&orders));
     }
-    // `cargo test --benches` only asks whether it runs.
+    // `cargo test --benches` only checks whether it runs.
     if std::env::args().any(|word| word == "--test") {
         return;
     }
@@ -84,13 +84,18 @@ fn main() {
     let append = wal_commit(&dir.join("wal"));
     let (hop_mem, hop_tcp) = runtime.block_on(hops());
     let (two, append) = (two[0].max(two[1]), us(append));
-    println!("fdatasync p50 {:.0} µs, two at once {:.0} µs; one record into the log {append:.0} µs", us(sync), us(two));
+    println!(
+        "fdatasync p50 {:.0} µs, two concurrently {:.0} µs; one record into the log {append:.0} µs",
+        us(sync),
+        us(two)
+    );
     println!("message p50 {:.0} µs in memory, {:.0} µs over TCP", us(hop_mem), us(hop_tcp));
     println!("| what | clients | commits/s | p50 µs | p99 µs | syncs/commit (coordinator) | bound µs |");
     println!("|--|--|--|--|--|--|--|");
     for clients in options.clients.iter().copied() {
         let limit = Duration::from_secs(options.seconds);
-        // On the path two forced writes, the participants' at once and the coordinator's, and two messages.
+        // The critical path has two messages and two forced writes: the participants' (in parallel) and the
+        // coordinator's.
         let bound = |hop: Duration| us(two + sync + hop * 2);
         let has = |row: &str| options.rows.is_empty() || options.rows.iter().any(|one| one == row);
         if has("mem") {
@@ -305,7 +310,7 @@ fn report(what: &str, clients: u64, mut latencies: Vec<Duration>, took: Duration
     println!("| {what} | {clients} | {rate:.0} | {:.0} | {:.0} | {syncs} | {bound} |", at(50), at(99));
 }
 
-/// A connection that speaks PostgreSQL's simple query protocol, as far as this workload goes.
+/// A minimal client for PostgreSQL's simple query protocol.
 struct Postgres(TcpStream);
 
 impl Postgres {

@@ -1,5 +1,6 @@
-//! Moves money between two PostgreSQL servers, and kills the coordinator while both have prepared. Two-phase commit then
-//! keeps the accounts locked until the coordinator is back. Three-phase commit and Paxos Commit go on without it.
+//! Moves money between two PostgreSQL servers, and kills the coordinator while both have prepared. Two-phase commit
+//! then keeps the accounts locked until the coordinator is back. Three-phase commit and Paxos Commit continue without
+//! it.
 //!
 //! `cargo run -p triune-txn --features postgres,driver,examples --example bank -- two-phase|three-phase|paxos-commit URL URL`
 //!
@@ -27,7 +28,7 @@ where
 {
     let paxos =
         PaxosOptions { acceptors: [1, 2, 3].map(NodeId).into(), leaders: vec![NodeId(3)], ..Default::default() };
-    // The coordinator must die before it gives up on the votes.
+    // The coordinator must die before the votes time out.
     let machine = Config { paxos, vote_attempts: 1000, inquire: Nanos::from_secs(1), ..Config::new(NodeId(id)) };
     let roles = P::ROLES.iter().copied().filter(|role| bank.is_some() || *role != Role::Participant).collect();
     let config = DriverConfig { roles, ..DriverConfig::new(machine) };
@@ -61,7 +62,7 @@ async fn is_in_doubt(site: &DriverHandle) -> Done<bool> {
     Ok(participant.flat_map(|view| view.txns).any(|txn| txn.phase.is_in_doubt()))
 }
 
-/// Calls `say` with each line of the story.
+/// Calls `say` with each line of output.
 pub(crate) async fn run<P>(banks: [Connector; 2], mut say: impl FnMut(String)) -> Done<()>
 where
     P: Protocol<Msg: Send> + Send + 'static,
@@ -112,7 +113,7 @@ where
     (1..=3).for_each(|id| net.heal(NodeId(id), NodeId(COORDINATOR)));
     let coordinator = start::<P>(&net, COORDINATOR, &log, None).await?;
     let outcome = coordinator.commit(txn, transfer(50)).await?;
-    say(format!("it is back and is asked again: {outcome:?}; {}", balances().await?));
+    say(format!("retried after its restart: {outcome:?}; {}", balances().await?));
     Ok(())
 }
 

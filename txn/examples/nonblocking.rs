@@ -36,15 +36,15 @@ async fn die<P: Protocol<Msg: Send> + Send + 'static>(resources: u64) -> Done<()
     let work: Vec<_> = (1..=resources).map(|id| Branch { node: NodeId(id), body: body.clone() }).collect();
     let heard = coordinator.commit_within(Duration::from_millis(200), txn, work.clone()).await;
     let promised = || sites.iter().map(|(_, shop)| shop.prepared()).sum::<usize>();
-    println!("{}: the client hears {heard:?}; {} have promised; the coordinator dies", P::NAME, promised());
+    println!("{}: the client gets {heard:?}; {} have prepared; the coordinator dies", P::NAME, promised());
     coordinator.stop().await;
     while promised() > 0 {
         tokio::task::yield_now().await;
     }
-    println!("without it nobody is in doubt; the first shop has {:?}", sites[0].1.get(b"order/1")?);
+    println!("without it no participant is in doubt; the first shop has {:?}", sites[0].1.get(b"order/1")?);
     (1..=3).for_each(|id| net.heal(NodeId(id), NodeId(4)));
     let (coordinator, _) = start::<P>(&net, 4, &log).await?;
-    println!("asked again under the same id: {:?}", coordinator.commit(txn, work).await?);
+    println!("retried with the same id: {:?}", coordinator.commit(txn, work).await?);
     Ok(())
 }
 

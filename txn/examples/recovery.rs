@@ -41,12 +41,12 @@ async fn main() -> Done<()> {
         tokio::task::yield_now().await;
     }
     [1, 2].iter().for_each(|id| net.cut_one_way(NodeId(3), NodeId(*id)));
-    println!("the client hears {:?}; the coordinator dies", asked.await??);
+    println!("the client gets {:?}; the coordinator dies", asked.await??);
     coordinator.stop().await;
     println!("in doubt: {}", one.prepared() + two.prepared());
     [1, 2].iter().for_each(|id| net.heal(NodeId(3), NodeId(*id)));
     let coordinator = start(&net, dir, 3, &three).await?;
-    println!("asked again under the same id: {:?}", coordinator.commit(txn, work().into()).await?);
+    println!("retried with the same id: {:?}", coordinator.commit(txn, work().into()).await?);
     while one.prepared() + two.prepared() > 0 {
         tokio::task::yield_now().await;
     }

@@ -14,7 +14,7 @@ use triune_txn::{e3pc::E3pc, paxos_commit::PaxosCommit, three_phase::ThreePhase,
 
 type Done<T> = Result<T, Box<dyn Error>>;
 
-/// Starts node `id`, which plays every role of the protocol; a site runs until its handle is dropped.
+/// Starts node `id`, which hosts every role of the protocol; a site runs until its handle is dropped.
 async fn start<P: Protocol<Msg: Send> + Send + 'static>(
     net: &MemNetwork,
     id: u64,

@@ -1,4 +1,4 @@
-//! Frames, messages and records against arbitrary and nearly right bytes, under an allocation cap of 16 × the input.
+//! Frames, messages and records against arbitrary and nearly valid bytes, under an allocation cap of 16 × the input.
 //!
 //! The cap is measured, not trusted: this binary's allocator counts what the running thread holds.
 

@@ -25,7 +25,7 @@ use triune_txn::three_phase::ThreePhase;
 use triune_txn::two_phase::TwoPhase;
 
 const COORDINATOR: NodeId = NodeId(9);
-/// A participant that gives its resource up soon. Everywhere else a busy machine must not turn a yes into a no.
+/// A participant with a short resource timeout. The others have a long one, so that a slow machine causes no abort.
 const IMPATIENT: NodeId = NodeId(7);
 
 type Events = Arc<Mutex<Vec<Event>>>;
@@ -50,7 +50,7 @@ fn config(node: NodeId, role: Role, events: &Events) -> DriverConfig {
 struct Cluster {
     network: MemNetwork,
     events: Events,
-    /// How often a vote is asked for; see [`IMPATIENT`].
+    /// How often a vote is requested; see [`IMPATIENT`].
     vote_attempts: u32,
 }
 
@@ -59,7 +59,7 @@ impl Cluster {
         Self { network: MemNetwork::new(MemConfig::default()), events: Events::default(), vote_attempts: 10_000 }
     }
 
-    /// Silence soon counts as a no.
+    /// Uses a short vote timeout.
     fn hasty() -> Self {
         Self { vote_attempts: 10, ..Self::new() }
     }
@@ -80,7 +80,7 @@ impl Cluster {
         let mut config = DriverConfig { roles, ..config(node, Role::Participant, &self.events) };
         let mut machine = Config { vote_attempts: self.vote_attempts, ..(*config.machine).clone() };
         if P::NAME == ThreePhase::NAME {
-            // Its model: no timeout strikes the living.
+            // The protocol assumes that live sites never time out.
             machine.inquire = Nanos::from_secs(60);
         }
         config.machine = Arc::new(machine);
@@ -149,7 +149,7 @@ async fn money_moves_whole_or_not_at_all_and_many_transactions_share_a_sync() {
         });
     }
     let committed: i64 = tasks.join_all().await.into_iter().sum();
-    // 100 = 14 × 7 + 2: the fifteenth is refused.
+    // 100 = 14 × 7 + 2: the fifteenth is rejected.
     assert_eq!(committed, 8 * 14);
     let total =
         |bank: &KvStore, side: &str| (0..8).map(|n| bank.number(format!("{side}{n}").as_bytes()).unwrap()).sum();
@@ -161,7 +161,7 @@ async fn money_moves_whole_or_not_at_all_and_many_transactions_share_a_sync() {
     }
 }
 
-/// A participant on disk dies with outcomes its store has not flushed; the log carries them out again.
+/// A participant on disk dies with outcomes its store has not flushed; the log replays them.
 #[tokio::test]
 async fn a_participant_on_disk_comes_back_with_everything_it_promised() {
     let cluster = Cluster::new();
@@ -184,7 +184,7 @@ async fn a_participant_on_disk_comes_back_with_everything_it_promised() {
             while coordinator.commit(coordinator.begin(), branches.clone()).await.unwrap() == Outcome::Abort {
                 assert_eq!([&bank, &other].map(|store| store.number(b"n").unwrap()), [round * 20 + n; 2]);
             }
-            // Acknowledged to the client before it is carried out here, and there: wait for both.
+            // The client is acknowledged before the participants apply the commit, so wait for both.
             while bank.number(b"n").unwrap() != round * 20 + n + 1 || other.prepared() > 0 {
                 tokio::task::yield_now().await;
             }
@@ -277,7 +277,7 @@ async fn a_resource_that_errs_hangs_or_panics_aborts_its_own_transaction_and_no_
     let _impatient = cluster.start(IMPATIENT, MemLog::new(), Some(hangs.clone())).await;
     let impatient = |key| vec![Branch { node: IMPATIENT, body: Bytes::new() }, put(2, key)];
     let hanging = coordinator.commit(coordinator.begin(), impatient("c"));
-    // While one hangs, others go on.
+    // While one hangs, others continue.
     let other = coordinator.commit(coordinator.begin(), vec![put(2, "d")]);
     assert_eq!(tokio::join!(hanging, other), (Ok(Outcome::Abort), Ok(Outcome::Commit)));
     // A failed commit is retried until it succeeds.
@@ -357,7 +357,7 @@ async fn a_log_that_fails_ends_the_driver_and_the_same_id_has_one_outcome_after_
     assert_eq!(banks[0].get(b"k").unwrap(), None);
 }
 
-/// A log that may have no space; it notes how much it was offered at once.
+/// A log that can be full. It records the size of the batches that it is given.
 #[derive(Clone, Default)]
 struct Full {
     log: MemLog,
@@ -419,7 +419,7 @@ async fn fills_its_disk<P: Protocol<Msg: Send> + Send + 'static>() {
     disk.set_capacity(Some(3 * SEGMENT_BYTES));
     let mut config = config(NodeId(1), Role::Participant, &cluster.events);
     config.roles = vec![Role::Coordinator, Role::Participant];
-    // Patient: making room takes a moment.
+    // A long timeout, because freeing space takes time.
     let inquire = Nanos::from_secs(60);
     config.machine = Arc::new(Config { vote_attempts: cluster.vote_attempts, inquire, ..(*config.machine).clone() });
     let transport = Arc::new(cluster.network.join(NodeId(1)).unwrap());
@@ -428,7 +428,7 @@ async fn fills_its_disk<P: Protocol<Msg: Send> + Send + 'static>() {
     for n in 0..200 {
         let put = |value: Vec<u8>| KvWork::new().put(format!("k{n}"), value);
         let branches = || vec![work(1, put(vec![0; 4 << 10])), work(2, put(vec![0]))];
-        // In protocols that time out silent sites, making room may cause an abort.
+        // In protocols that time out silent sites, freeing space may cause an abort.
         while one.commit(one.begin(), branches()).await != Ok(Outcome::Commit) {}
     }
 }
@@ -572,14 +572,14 @@ async fn calls_that_hang_are_bounded_and_new_work_is_rejected_until_one_comes_ba
     for _ in 0..2 {
         assert_eq!(coordinator.commit(coordinator.begin(), work()).await, Ok(Outcome::Abort));
     }
-    // It would work again, but two calls have not come back.
+    // It would work again, but two calls have not returned.
     faulty.hangs.store(false, Ordering::SeqCst);
     assert_eq!(coordinator.commit(coordinator.begin(), work()).await, Ok(Outcome::Abort));
     faulty.release.notify_waiters();
     while faulty.aborted.load(Ordering::SeqCst) < 2 {
         tokio::task::yield_now().await;
     }
-    // Sooner or later it answers in time.
+    // Eventually it responds in time.
     while coordinator.commit(coordinator.begin(), work()).await != Ok(Outcome::Commit) {}
 }
 
@@ -627,7 +627,7 @@ async fn a_branch_the_resource_lost_counts_as_aborted_by_hand_and_one_it_cannot_
     assert_eq!(coordinator.forget(Role::Coordinator, txn).await, Ok(Ok(())));
 }
 
-/// An isolated participant's in-doubt branch is settled manually, survives a crash and is cleared.
+/// An isolated participant's in-doubt branch is resolved manually, survives a crash and is cleared.
 async fn settle_by_hand<P: Protocol<Msg: Send> + Send + 'static>() {
     let cluster = Cluster::hasty();
     let (bank, log) = (kv(), MemLog::new());

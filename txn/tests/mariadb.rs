@@ -200,7 +200,7 @@ async fn a_retry_repeats_only_what_is_missing_and_goes_first() {
     let page = read(&mut outbox).await;
     assert_eq!(page.more_until, Some(3));
     assert!(page.transactions.iter().all(|waiting| !ids.contains(&waiting.id)));
-    // A second refusal must not forget that INCR has run.
+    // A second rejection must not forget that INCR has run.
     let rejected = page.transactions.iter().map(|waiting| (waiting.id, "no right".to_owned())).collect();
     assert!(
         outbox.settle(&position(1), &position(2), &Settlement { rejected, ..Settlement::default() }).await.unwrap()

@@ -1,5 +1,5 @@
-//! The bug museum: each known bug is found by the seeded world, in every protocol that can have it, and the seed that
-//! finds it holds without the bug. `SEEDS` is the budget in seeds.
+//! Mutation tests: each injected bug is found by the seeded simulation, in every protocol that can have it, and the
+//! seed that finds it passes without the bug. `SEEDS` is the budget in seeds.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 
 mod world;
@@ -72,7 +72,7 @@ fn a_vote_sent_before_it_is_durable_is_found() {
     dies(Mutant::VoteBeforeDurable, &[PresumedAbort, ThreePhase, E3pc, PaxosCommit]);
 }
 
-/// A participant reports *aborted* to a peer, loses that refusal in a crash, and then votes yes.
+/// A participant reports *aborted* to a peer, loses that rejection in a crash, and then votes yes.
 #[test]
 fn a_rejection_sent_before_it_is_durable_is_found() {
     dies(Mutant::RejectionNotForced, &[Kind::PresumedAbort]);

@@ -26,7 +26,7 @@ use std::time::{Duration, Instant};
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Half the sites' resend interval.
 const TICK_MS: u64 = 25;
-/// How long a killed participant stays down at most: long enough for the others to give up on it.
+/// How long a killed participant stays down at most: long enough for the others to time out on it.
 const DOWN_TICKS: u64 = 60;
 /// Covers the lazy writes and the acknowledgements that follow an outcome.
 const CLEANUP_TICKS: u64 = 6;
@@ -101,7 +101,7 @@ impl Cluster {
             if process.stdout.read_line(&mut line).ok()? == 0 {
                 return None;
             }
-            // The test harness talks too.
+            // The test harness also writes to standard output.
             if let Some((_, answer)) = line.split_once(site::REPLY_PREFIX) {
                 return Some(answer.trim().to_owned());
             }
@@ -143,7 +143,7 @@ impl Cluster {
         self.settle();
     }
 
-    /// Returns the answers of the sites that are running.
+    /// Returns the responses of the sites that are running.
     fn ask_all(&mut self, question: &str) -> Vec<String> {
         self.nodes().filter_map(|node| self.ask(node, question)).collect()
     }
@@ -174,7 +174,7 @@ impl Cluster {
         }
     }
 
-    /// Advances the clocks of a settled cluster, and settles it again.
+    /// Advances the clocks of an idle cluster, and waits until it is idle again.
     fn tick(&mut self) {
         self.ask_all(&format!("advance {TICK_MS}"));
         self.settle();

@@ -1,4 +1,5 @@
-//! Every protocol in the seeded world: ten transactions at a time over overlapping resources, with all faults at once.
+//! Every protocol in the seeded simulation: ten transactions at a time over overlapping resources, with all faults
+//! enabled.
 //!
 //! `TRIUNE_SIM_KIND` names one protocol (`presumed-abort`, `e3pc`, …), `SEED` the first seed, or `fresh` for
 //! one drawn from the clock, `SEEDS` how many, `TRIUNE_SIM_STEPS` the steps of each; `TRIUNE_SIM_VERBOSE` adds
@@ -22,7 +23,7 @@ fn env(name: &str, default: u64) -> u64 {
     std::env::var(name).map_or(default, |text| text.parse().expect("a number"))
 }
 
-/// The first seed: as `SEED` says, or for `fresh` the microseconds since 1970, which no earlier run began at.
+/// The first seed: as `SEED` says, or for `fresh` the Unix time in microseconds, which no earlier run began at.
 fn first_seed() -> u64 {
     if std::env::var("SEED").is_ok_and(|text| text == "fresh") {
         return SystemTime::UNIX_EPOCH.elapsed().expect("a clock after 1970").as_micros() as u64;
@@ -30,7 +31,7 @@ fn first_seed() -> u64 {
     env("SEED", 1)
 }
 
-/// Runs the seeds of one kind, and wants to have seen everything that its world has.
+/// Runs the seeds of one kind, and requires them to cover all its expected events.
 fn keeps_every_promise(kind: Kind) {
     if std::env::var("TRIUNE_SIM_KIND").is_ok_and(|name| name != kind.name()) {
         return;
@@ -103,7 +104,7 @@ fn faster_paxos_commit_keeps_every_promise() {
     keeps_every_promise(Kind::FasterPaxosCommit);
 }
 
-/// A participant undoes what it never promised, loses that in a crash, and prepares it again.
+/// A participant rolls back a branch before it votes, loses that in a crash, and prepares it again.
 #[test]
 fn a_seed_that_failed_once_holds() {
     let result = run(1_797_640_115_918, &Plan::of(Kind::Heuristics, 3_000));

@@ -316,7 +316,7 @@ mod tests {
         let body = futures_util::stream::once(async move { read.send(()).map(|()| Bytes::new()) });
         let request = Request::post("/etcdserverpb.KV/Put").body(Body::new(axum::body::Body::from_stream(body)));
         router.call(request.unwrap()).await.unwrap();
-        was_read.try_recv().expect("a refused request is read to its end");
+        was_read.try_recv().expect("a rejected request is read to its end");
     }
 
     #[tokio::test]

@@ -398,7 +398,7 @@ impl Store {
     /// # Panics
     /// If `mark` does not belong to the outstanding batch.
     pub(crate) fn flush_rejected(&mut self, mark: FlushMark) {
-        assert_eq!(self.in_flight, Some(mark), "a batch is refused once, and only while it is in flight");
+        assert_eq!(self.in_flight, Some(mark), "a batch is rejected once, and only while it is in flight");
         self.in_flight = None;
         self.was_flush_rejected = true;
     }

@@ -89,7 +89,7 @@ pub enum SettleError {
     #[error("the transaction is not in doubt")]
     NotInDoubt,
     /// This role does not accept manual decisions. Resolve the transaction at the participants.
-    #[error("this role cannot settle transactions")]
+    #[error("this role cannot resolve transactions")]
     NotHere,
 }
 

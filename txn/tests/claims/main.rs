@@ -1,4 +1,4 @@
-//! Claims of the commit protocols, as hand-driven scenarios.
+//! Claims of the commit protocols, as scripted scenarios.
 //!
 //! The files share one binary, so that their common code is compiled and linked once.
 

@@ -1,5 +1,5 @@
-//! E3PC, claim by claim (Keidar, Dolev: Increasing the Resilience of Distributed and Replicated Database Systems, JCSS 57,
-//! 1998), with the machines moved by hand, and by seeds.
+//! E3PC, claim by claim (Keidar, Dolev: Increasing the Resilience of Distributed and Replicated Database Systems, JCSS
+//! 57, 1998), in scripted and randomized runs.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
@@ -21,7 +21,7 @@ fn world() -> World<E3pc> {
     world_of(3)
 }
 
-/// Until all have voted, and the votes are on the way.
+/// Until all have voted, and the votes are in flight.
 fn voted(world: &mut World<E3pc>) {
     world.commit(request(txn(1), 3));
     world.sync_all();
@@ -32,7 +32,7 @@ fn voted(world: &mut World<E3pc>) {
     }
 }
 
-/// Until the coordinator has moved to PC, and its `Move`s are on the way.
+/// Until the coordinator has moved to PC, and its `Move`s are in flight.
 fn moving(world: &mut World<E3pc>) {
     voted(world);
     (1..=3).for_each(|n| world.deliver(p(n), c()));
@@ -42,7 +42,7 @@ fn phase(world: &World<E3pc>, at: Address) -> Phase {
     world.machine(at).view().txn(txn(1)).unwrap().phase
 }
 
-/// Lets time pass at these sites, and everything between, until they all know.
+/// Fires timeouts and delivers messages at these sites until all of them know the outcome.
 fn left_alone(world: &mut World<E3pc>, sites: &[Address]) -> Option<Outcome> {
     for _ in 0..100 {
         world.run();
@@ -122,8 +122,8 @@ fn a_quorum_lost_and_formed_again_is_not_blocked() {
     world.crash(c());
     world.wire.clear();
     world.cut(&[node(1)], &[node(2), node(3), COORDINATOR]);
-    // The coordinator comes back; its own PC was not on disk. The other three elect it, and one of them moves to PA; then
-    // everything falls apart again.
+    // The coordinator comes back; its own PC was not on disk. The other three elect it, and one of them moves to PA;
+    // then the network is partitioned again.
     world.start(c());
     world.sync(c());
     for n in 2..=3 {
@@ -170,7 +170,7 @@ fn the_partition_that_breaks_3pc_only_delays() {
     assert_eq!(left_alone(&mut world, &[p(1), p(2), p(3)]), Some(Outcome::Commit));
 }
 
-/// Section 5.2: a site answers only the site it has elected last; an older coordinator finds no quorum.
+/// Section 5.2: a site responds only to the site it has elected last; an older coordinator finds no quorum.
 #[test]
 fn an_outdated_coordinator_cannot_move_sites() {
     let mut world = world();
@@ -232,7 +232,7 @@ fn nothing_is_sent_before_it_is_durable() {
     assert_eq!(world.take(|letter| matches!(letter.msg, Msg::Moved { .. })).len(), 1);
 }
 
-/// A site that is queried before it votes refuses permanently, and ignores late work.
+/// A site that is queried before it votes votes no permanently, and ignores late work.
 #[test]
 fn a_site_asked_before_its_promise_rejects() {
     let mut world = world();
@@ -313,7 +313,7 @@ fn rivals_agree_and_end() {
     }
 }
 
-/// Exactly once: the same id asked again has the same outcome and is not done again, before and after a crash.
+/// Exactly once: a retry returns the same outcome and is not executed again, before and after a crash.
 #[test]
 fn a_repeated_request_is_answered_and_not_done_again() {
     let mut world = world();
@@ -334,7 +334,7 @@ fn a_repeated_request_is_answered_and_not_done_again() {
     assert_eq!(world.replies[&txn(1)].iter().filter(|reply| **reply == Ok(Outcome::Abort)).count(), 0);
 }
 
-/// A branch that the resource holds by its own memory, and that was never promised, is undone, and not begun again.
+/// A branch that the resource lists as prepared, but that has no logged vote, is rolled back and never restarted.
 #[test]
 fn a_held_branch_without_a_vote_is_rejected() {
     let mut world = world();
@@ -365,7 +365,7 @@ fn redo_is_bounded_and_a_flush_makes_room() {
     (21..=30).for_each(|seq| world.commit(request(txn(seq), 3)));
     world.run();
     let aborted = (21..=30).filter(|seq| outcome(&world, *seq) == Ok(Outcome::Abort)).count();
-    assert!((1..10).contains(&aborted), "of ten at once there is room for some: {aborted} aborted");
+    assert!((1..10).contains(&aborted), "only some of ten concurrent transactions fit: {aborted} aborted");
     world.commit(request(txn(31), 3));
     world.run();
     assert_eq!(outcome(&world, 31), Ok(Outcome::Commit));
@@ -427,7 +427,7 @@ fn every_role_recovers_from_its_log() {
     }
 }
 
-/// A foreign, late or senseless message changes nothing.
+/// A foreign, late or invalid message changes nothing.
 #[test]
 fn senseless_messages_change_nothing() {
     let mut world = world();

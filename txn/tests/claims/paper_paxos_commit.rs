@@ -1,5 +1,5 @@
-//! Paxos Commit, claim by claim (Gray, Lamport: Consensus on Transaction Commit, ACM TODS 31(1), 2006), with the
-//! machines moved by hand, and by seeds.
+//! Paxos Commit, claim by claim (Gray, Lamport: Consensus on Transaction Commit, ACM TODS 31(1), 2006), in scripted and
+//! randomized runs.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
@@ -35,7 +35,7 @@ fn world() -> Paxos {
     world_of(3, 3, false)
 }
 
-/// Until all participants have promised, and their proposals are on the way to the acceptors.
+/// Until all participants have prepared, and their proposals are in flight to the acceptors.
 fn prepared(world: &mut Paxos) {
     world.commit(request(txn(1), 3));
     for n in 1..=3 {
@@ -73,7 +73,7 @@ fn cost_of_the_classic_protocol_is_as_counted() {
     }
 }
 
-/// Section 5, faster: N(2F+3) messages, and F+1 more so that the coordinator can tell the client.
+/// Section 5, faster: N(2F+3) messages, and F+1 more so that the coordinator can notify the client.
 #[test]
 fn cost_of_the_faster_protocol_is_as_counted() {
     for participants in 1..=5 {
@@ -194,7 +194,7 @@ fn a_leader_aborts_a_free_instance() {
     assert_eq!(world.outcome(p(3), txn(1)), Some(Outcome::Abort));
 }
 
-/// Section 4.1 (ballot 0 is over once a higher one is promised): a vote that comes after a promise counts for nothing.
+/// Section 4.1 (ballot 0 is over once a higher one is promised): a vote that comes after a promise is ignored.
 #[test]
 fn an_acceptor_that_promised_takes_no_vote_of_ballot_0() {
     let mut world = world();
@@ -250,7 +250,7 @@ fn a_second_leader_adopts_what_the_first_may_have_chosen() {
     assert_eq!(world.told(1, txn(1)), Some(Outcome::Abort));
 }
 
-/// Section 4.2: rivals only delay each other; left alone, one gets through.
+/// Section 4.2: rivals only delay each other; left alone, one succeeds.
 #[test]
 fn two_leaders_at_once_agree() {
     for seed in 0..50 {
@@ -312,7 +312,7 @@ fn faster_learns_from_the_coordinator_what_it_missed() {
     assert!((1..=3).all(|n| world.told(n, txn(1)) == Some(Outcome::Commit)));
 }
 
-/// Exactly once: the same id asked again has the same outcome and is not done again; with other work it is refused.
+/// Exactly once: a retry returns the same outcome and is not executed again. Different work under that id is rejected.
 #[test]
 fn a_repeated_request_is_answered_and_not_done_again() {
     let mut world = world();
@@ -329,7 +329,7 @@ fn a_repeated_request_is_answered_and_not_done_again() {
     assert!(replies[..replies.len() - 1].iter().all(|reply| *reply == Ok(Outcome::Commit)));
 }
 
-/// A coordinator that lost what it had begun finds the outcome with the acceptors, and the client gets it.
+/// A coordinator that lost its begin record recovers the outcome from the acceptors, and returns it to the client.
 #[test]
 fn a_coordinator_that_crashed_answers_the_repeated_request() {
     let mut world = world();
@@ -364,7 +364,7 @@ fn ids_lost_in_a_crash_are_closed_and_the_mark_passes_them() {
     late.into_iter().for_each(|letter| world.arrive(letter));
     world.run();
     assert!((1..=3).all(|n| world.told(n, txn(1)) == Some(Outcome::Abort)));
-    // A client that retries gets this answer, because all ids of earlier boots are resolved.
+    // A client that retries gets this response, because all ids of earlier boots are resolved.
     world.commit(request(txn(1), 3));
     assert_eq!(world.replies[&txn(1)], vec![Ok(Outcome::Abort)]);
 }
@@ -419,7 +419,7 @@ fn crashes_before_all_is_closed_leave_room_at_the_acceptors() {
     world.commit(request(next, 1));
     world.run();
     assert_eq!(world.replies.get(&next), Some(&vec![Ok(Outcome::Commit)]));
-    // The log says so too: the next boot asks about its predecessor's ids alone.
+    // The log says so too: the next boot resolves its predecessor's ids alone.
     world.crash(c());
     world.wire.clear();
     world.start(c());
@@ -428,7 +428,7 @@ fn crashes_before_all_is_closed_leave_room_at_the_acceptors() {
     assert!(asked.iter().all(|letter| matches!(&letter.msg, Msg::Resolve { txn, .. } if txn.incarnation == 7)));
 }
 
-/// A full leader evicts an idle run to serve a new request.
+/// A full leader evicts an idle resolution to serve a new request.
 #[test]
 fn a_leader_evicts_idle_runs() {
     let small = |at| {
@@ -505,7 +505,7 @@ fn every_role_recovers_from_its_log() {
     }
 }
 
-/// A foreign, late or senseless message changes nothing.
+/// A foreign, late or invalid message changes nothing.
 #[test]
 fn senseless_messages_change_nothing() {
     let mut world = world();
@@ -600,7 +600,8 @@ fn seeds() -> u64 {
     std::env::var("SEEDS").ok().and_then(|seeds| seeds.parse().ok()).unwrap_or(300)
 }
 
-/// A crash can take the coordinator's mark back, so the acceptors may hold more above it than they have room for.
+/// A crash can lower the coordinator's low-water mark, so the acceptors may hold more above it than they have space
+/// for.
 #[test]
 fn a_full_acceptor_admits_the_transaction_that_holds_the_mark_back() {
     let small = |at| {

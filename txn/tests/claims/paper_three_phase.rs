@@ -1,6 +1,5 @@
 //! Three-phase commit, claim by claim (Skeen: Nonblocking Commit Protocols, SIGMOD 1981; Bernstein, Hadzilacos, Goodman
-//! 1987, 7.5), with the machines moved by hand, and by seeds: what it survives in its own model, and what breaks it
-//! outside.
+//! 1987, 7.5), in scripted and randomized runs: what it survives in its own model, and what breaks it outside.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
@@ -27,7 +26,7 @@ fn world() -> Three {
     world_of(3)
 }
 
-/// Until all have voted, and the votes are on the way.
+/// Until all have voted, and the votes are in flight.
 fn voted(world: &mut Three) {
     world.commit(request(txn(1), 3));
     world.sync_all();
@@ -130,7 +129,7 @@ fn one_that_pre_committed_commits_all() {
     }
 }
 
-/// TR1, TR2: one has heard the outcome: all get it.
+/// TR1, TR2: one has received the outcome: all get it.
 #[test]
 fn a_participant_that_knows_the_outcome_forwards_it() {
     let mut world = world();
@@ -147,7 +146,7 @@ fn a_participant_that_knows_the_outcome_forwards_it() {
     assert!((1..=3).all(|n| world.told(n, txn(1)) == Some(Outcome::Commit)));
 }
 
-/// Section 7.5: the backup coordinator dies as well, in the middle: the next one ends it, all alone at last.
+/// Section 7.5: if the backup coordinator also fails midway, the next one finishes the transaction.
 #[test]
 fn a_backup_coordinator_that_dies_is_followed_by_the_next() {
     for when in 0..12 {
@@ -254,7 +253,7 @@ fn the_coordinator_continues_without_dead_participants() {
     assert_eq!(world.told(3, txn(1)), Some(Outcome::Commit));
 }
 
-/// A site that is queried before it votes refuses permanently, and ignores late work.
+/// A site that is queried before it votes votes no permanently, and ignores late work.
 #[test]
 fn a_participant_asked_before_its_promise_rejects() {
     let mut world = world();
@@ -276,9 +275,9 @@ fn a_participant_asked_before_its_promise_rejects() {
     assert_eq!(world.told(3, txn(1)), None, "its resource never heard of it");
 }
 
-/// Outside the model: a partition (Skeen 1981, 7; field notes 2.4). Participants 1 and 2 have pre-committed and are split
-/// from 3, which waits. The first two end it by TR4 and commit; the third is alone, and ends it by TR3. The trace is
-/// printed, and the damage is reported once they meet again.
+/// Outside the model: a partition (Skeen 1981, 7). Participants 1 and 2 have pre-committed and are split from 3, which
+/// waits. The first two end it by TR4 and commit; the third is alone, and ends it by TR3. The trace is printed, and the
+/// damage is reported once the partition heals.
 #[test]
 fn a_partition_mixes_outcomes() {
     let mut world = world();
@@ -314,7 +313,7 @@ fn a_partition_mixes_outcomes() {
     assert!(world.events.iter().any(|event| is_damage(&event)), "a mixed outcome is reported");
 }
 
-/// Outside the model: an early timeout, with nobody dead and nothing lost. The coordinator is slow, not gone.
+/// Outside the model: an early timeout, without any crash or message loss. The coordinator is slow, not gone.
 #[test]
 fn an_early_timeout_mixes_outcomes() {
     let mut world = world();
@@ -325,7 +324,7 @@ fn an_early_timeout_mixes_outcomes() {
         world.sync(p(n));
         world.deliver(p(n), c());
     }
-    // The coordinator believes that 3 is dead, and commits; 3 believes the same of everybody else.
+    // The coordinator believes that 3 is dead, and commits; 3 believes the same of all other sites.
     world.tick(c());
     world.tick(c());
     assert_eq!(world.outcome(c(), txn(1)), Some(Outcome::Commit));
@@ -343,8 +342,8 @@ fn an_early_timeout_mixes_outcomes() {
     assert_eq!(world.mixed(), Some(txn(1)));
 }
 
-/// In the model (fail-stop, nothing lost, timeouts only for the dead when nothing is on the way): never mixed, and while
-/// a participant that has not crashed is up, it knows.
+/// Within the model (fail-stop, no message loss, accurate timeouts), outcomes are never mixed, and every participant
+/// that has not crashed learns the outcome.
 #[test]
 fn fail_stop_crashes_never_mix_and_never_block() {
     let (mut commits, mut aborts, mut steps) = (0, 0, 0);
@@ -413,7 +412,7 @@ fn fail_stop_crashes_never_mix_and_never_block() {
     assert!(commits > 50 && aborts > 50, "{commits} commits, {aborts} aborts");
 }
 
-/// Exactly once: the same id asked again has the same outcome and is not done again, before and after a crash.
+/// Exactly once: a retry returns the same outcome and is not executed again, before and after a crash.
 #[test]
 fn a_repeated_request_is_answered_and_not_done_again() {
     let mut world = world();
@@ -485,7 +484,7 @@ fn every_role_recovers_from_its_log() {
     }
 }
 
-/// A foreign, late or senseless message changes nothing.
+/// A foreign, late or invalid message changes nothing.
 #[test]
 fn senseless_messages_change_nothing() {
     let mut world = world();

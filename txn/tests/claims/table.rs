@@ -174,7 +174,7 @@ fn paxos(n: usize, faster: bool) -> Cost {
     measure::<PaxosCommit>(n, sites(n).into_iter().chain(more).collect(), config, 0)
 }
 
-/// A world that has committed once, so that amortised costs are already paid.
+/// A simulation that has committed once, so that amortised costs are already paid.
 fn warm<P: Protocol>(
     n: usize,
     sites: &[Address],
@@ -220,7 +220,7 @@ fn measure<P: Protocol>(
     Cost { messages, forced, delays, writes }
 }
 
-/// Repeats `act`, and answers of resources, until nothing happens any more.
+/// Repeats `act` and completes resource calls until the simulation is idle.
 fn quiet<P: Protocol>(world: &mut World<P>, act: impl Fn(&mut World<P>)) {
     loop {
         let steps = world.steps;
@@ -257,7 +257,7 @@ fn ways<P: Protocol>(world: &mut World<P>, n: usize, mut unit: impl FnMut(&mut W
     (told.expect("the client is told"), released)
 }
 
-/// Whether the participant has carried the transaction out, or dropped out of it.
+/// Whether the participant has applied the outcome, or has voted read-only.
 fn is_rid<P: Protocol>(world: &World<P>, n: u64) -> bool {
     let view = world.machine(p(n)).view();
     view.txn(txn(2)).is_some_and(|txn| txn.phase == triune_txn::commit::Phase::Finished)

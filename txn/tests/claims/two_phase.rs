@@ -30,7 +30,7 @@ struct Site {
     vote: Vote,
     /// The last outcome that the resource received, by transaction.
     done: BTreeMap<TxnId, Outcome>,
-    /// The resource answers no flush until the test does.
+    /// The resource completes no flush until the test does.
     holds_flush: bool,
 }
 
@@ -39,7 +39,7 @@ struct Site {
 struct World {
     now: Nanos,
     sites: BTreeMap<Address, Site>,
-    /// Messages on their way; those to a site that is down wait here.
+    /// Messages in flight; those to a site that is down wait here.
     wire: VecDeque<(Address, Address, Msg)>,
     down: Vec<Address>,
     replies: Vec<(TxnId, Result<Outcome, CommitError>)>,
@@ -138,7 +138,7 @@ impl World {
         self.step(at, Input::Resource(answer));
     }
 
-    /// Delivers until nothing moves.
+    /// Delivers messages until the simulation is idle.
     fn settle_down(&mut self) {
         while let Some(place) = self.wire.iter().position(|(_, to, _)| !self.down.contains(to)) {
             let (from, to, msg) = self.wire.remove(place).unwrap();
@@ -273,7 +273,7 @@ fn a_lone_participant_answers_for_a_coordinator_that_forgot() {
     world.step(coordinator, Input::Commit(Request { txn, branches: branches.clone() }));
     world.settle_down();
     assert_eq!(world.replies.last(), Some(&(txn, Ok(Outcome::Commit))));
-    // The participant permanently refuses an unknown id.
+    // The participant permanently rejects an unknown id.
     let never = TxnId::new(COORDINATOR, 1, 77);
     world.step(coordinator, Input::Commit(Request { txn: never, branches }));
     world.settle_down();
@@ -286,7 +286,7 @@ fn participants_in_doubt_get_the_presumed_outcome_after_a_restart() {
     for presumption in [Presumption::Nothing, Presumption::Abort, Presumption::Commit] {
         let mut world = World::new(3, with(presumption));
         let txn = world.commit(1, [1, 2, 3]);
-        // It never hears the votes.
+        // It never receives the votes.
         world.down.push(coordinator);
         world.settle_down();
         world.wire.clear();
@@ -315,7 +315,7 @@ fn a_decision_survives_a_coordinator_crash_and_reaches_absent_participants() {
             let (from, to, msg) = world.wire.pop_front().unwrap();
             world.step(to, Input::Message { from, msg });
         }
-        // Decided and durable; the participants never heard of it, and the coordinator restarts.
+        // Decided and durable; the participants never received it, and the coordinator restarts.
         world.wire.clear();
         world.restart(coordinator);
         world.settle_down();
@@ -331,13 +331,14 @@ fn a_queried_peer_rejects_if_unprepared_and_reports_a_known_outcome() {
     let coordinator = Address::coordinator(COORDINATOR);
     let mut world = World::new(2, |_| ());
     let txn = world.commit(1, [1, 2]);
-    // Participant 2 never hears of it, the coordinator is gone: participant 1 asks 2, which may refuse.
+    // Participant 2 never receives the `Prepare`, and the coordinator is down. Participant 1 queries 2, which may
+    // abort.
     world.wire.retain(|(_, to, _)| to.node == NodeId(1));
     world.down.push(coordinator);
     world.settle_down();
     world.pass(Nanos::from_secs(1));
     assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Abort));
-    // The late copy is refused.
+    // The late copy is rejected.
     let body = Bytes::from_static(b"work");
     let mode = triune_txn::two_phase::Mode {
         presumption: Presumption::Abort,
@@ -368,14 +369,14 @@ fn below_the_mark_without_a_record_a_participant_says_unknown() {
     let ask = |txn| Input::Message { from: peer, msg: Msg::Inquire { txn, presumption: Presumption::Abort } };
     world.step(me, ask(first));
     assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn: first, answer: TxnStatus::Unknown });
-    // Above it and without a vote: a refusal is forced, then it says aborted.
+    // Above it and without a vote: a rejection is forced, then it says aborted.
     let forced = world.forced;
     let above = TxnId::new(COORDINATOR, 1, 99);
     world.step(me, ask(above));
     assert_eq!(world.forced, forced + 1);
     let aborted = TxnStatus::Decided(Outcome::Abort);
     assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn: above, answer: aborted });
-    // A client that asks this late learns that the outcome is forgotten.
+    // A client that retries this late learns that the outcome is forgotten.
     world.commit(1, [1, 2]);
     assert_eq!(world.replies.last(), Some(&(first, Err(CommitError::Forgotten))));
 }
@@ -432,7 +433,7 @@ fn a_heuristic_outcome_that_contradicts_is_reported_at_both_ends_and_kept_until_
         let (from, to, msg) = world.wire.pop_front().unwrap();
         world.step(to, Input::Message { from, msg });
     }
-    // Decided to commit; before participant 1 hears it, an operator aborts there.
+    // Decided to commit; before participant 1 learns it, an operator aborts there.
     let held: Vec<_> = world.wire.drain(..).collect();
     world.step(me, Input::Settle { txn, outcome: Outcome::Abort, by: "anna: lock storm".into() });
     assert_eq!(world.settled, [Ok(())]);
@@ -481,8 +482,8 @@ fn an_outcome_by_hand_is_carried_out_again_after_a_checkpoint() {
     assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Abort));
 }
 
-/// An inquiry cancels work that has no vote yet. A crash may lose that refusal, and a late `Prepare` may then start the
-/// work again. This is safe because nobody learns of the refusal before it is durable.
+/// An inquiry cancels work that has no vote yet. A crash may lose that rejection, and a late `Prepare` may then start
+/// the work again. This is safe because no site learns of the rejection before it is durable.
 #[test]
 fn cancelled_work_is_prepared_again_only_if_its_rejection_was_never_sent() {
     let (coordinator, me, txn) = (hand::c(), hand::p(1), hand::txn(1));
@@ -532,7 +533,7 @@ fn under_presumed_commit_a_no_vote_is_durable_before_it_is_sent() {
     }
 }
 
-/// A database that has committed a branch by hand no longer holds it after a restart.
+/// A database that has committed a branch manually no longer holds it after a restart.
 #[test]
 fn a_lost_branch_keeps_the_outcome_that_an_operator_gave_it() {
     let me = Address::participant(NodeId(1));
@@ -601,7 +602,7 @@ fn a_last_agent_decides_and_is_asked_again_by_a_coordinator_that_crashed() {
     let coordinator = Address::coordinator(COORDINATOR);
     let mut world = World::new(3, |config| config.two_phase.last_agent = true);
     let txn = world.commit(1, [1, 2, 3]);
-    // Up to the moment when the agent has decided and its answer is lost.
+    // Up to the moment when the agent has decided and its response is lost.
     while world.at(3).done.is_empty() {
         let (from, to, msg) = world.wire.pop_front().unwrap();
         world.step(to, Input::Message { from, msg });

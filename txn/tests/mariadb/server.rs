@@ -74,7 +74,7 @@ impl Mariadb {
     fn program(&self, name: &str) -> Command {
         let mut program = Command::new(name);
         program.env("PATH", format!("{}:/usr/sbin", env::var("PATH").unwrap())).arg("--no-defaults");
-        // A server that starts deletes the temporary tables of others that share its folder.
+        // A server that starts deletes the temporary tables of others that share its directory.
         program.arg(format!("--datadir={}", self.dir.display())).arg(format!("--tmpdir={}/tmp", self.dir.display()));
         program.args(["--innodb-log-file-size=8M", "--innodb-buffer-pool-size=32M"]);
         program

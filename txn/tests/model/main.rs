@@ -1,12 +1,13 @@
-//! Every order of every event in a small scope, on the production machines: one transaction, a coordinator and two or
-//! three participants (Paxos Commit: three acceptors and two leaders as well), every vote, up to two crashes, each with
-//! or without recovery; messages lost, delayed, duplicated and reordered at will. `world.rs` defines scopes and
-//! equivalent orders, and each test states its bounds.
+//! Model checking: explores every order of events in a small scope, on the production machines: one transaction, a
+//! coordinator and two or three participants (Paxos Commit: three acceptors and two leaders as well), every vote, up to
+//! two crashes, each with or without recovery; messages lost, delayed, duplicated and reordered at will. `state.rs`
+//! defines scopes and equivalent orders, and each test states its bounds.
 //!
-//! `cargo test -p triune-txn --test model -- --nocapture` prints states, transitions and what was seen. The searches run
-//! to an empty queue; one that meets a limit fails. Unoptimised code (a `debug` directory) searches small bounds; the
-//! full ones are searched with `--profile sim` or `--release`. `TRIUNE_MODEL_BOUNDS=participants,crashes,recoveries,attempts`
-//! asks for others, `TRIUNE_MODEL_PROGRESS=1` shows each depth.
+//! `cargo test -p triune-txn --test model -- --nocapture` prints states, transitions and what was seen. The searches
+//! run to an empty queue; one that reaches a limit fails. Unoptimised code (a `debug` directory) searches small bounds;
+//! the full ones are searched with `--profile sim` or `--release`.
+//! `TRIUNE_MODEL_BOUNDS=participants,crashes,recoveries,attempts` selects others, `TRIUNE_MODEL_PROGRESS=1` shows each
+//! depth.
 
 #![allow(
     clippy::unwrap_used,
@@ -209,7 +210,7 @@ fn read_only_votes_one_phase_and_last_agent_are_atomic() {
             let name = format!("2PC, presumed {presumption:?}, one phase");
             must_hold(&name, lone, scope, &["commit", "abort"]);
 
-            // The agent is the last participant: its place counts, and participants are not alike.
+            // The agent is the last participant: its position matters, so participants are not symmetric.
             let options = TwoPhaseOptions { last_agent: true, ..options };
             let scope = Scope { progress: |_| Progress::Any, ..two_phase_scope(bounds, options) };
             let votes =
@@ -380,7 +381,7 @@ fn names_hide_nothing() {
     }
 }
 
-/// Known bugs, each in the protocols and bounds that show it.
+/// Injected bugs, each in the protocols and bounds that show it.
 #[cfg(feature = "mutants")]
 mod mutants {
     use triune_txn::commit::Mutant;
@@ -434,7 +435,7 @@ mod mutants {
         }
     }
 
-    /// The others take two transactions, a checkpoint, or acceptors: the seeded world finds them.
+    /// The others need two transactions, a checkpoint, or acceptors: the seeded simulation finds them.
     const IN_TWO_PHASE: [Mutant; 8] = [
         Mutant::DecisionBeforeDurable,
         Mutant::PresumptionReversed,

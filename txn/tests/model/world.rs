@@ -1,29 +1,27 @@
-//! One transaction of one protocol as a world to be searched whole: its machines, their logs, every message ever sent.
+//! The state space of one transaction: its machines, their logs, and every message ever sent.
 //!
-//! A site is a value that is never changed but replaced, and what a site does depends on itself alone. So each different
-//! site is kept once and named by a number, each step of each site is computed once and remembered, and the world
-//! itself is a handful of numbers: a search over whole worlds costs look-ups.
+//! Site states are immutable, and a site's steps depend only on its own state. Each distinct site state is therefore
+//! interned, and its steps are memoized. A global state is just a few ids, so the search consists mostly of lookups.
 //!
 //! 1. **Network.** A message stays deliverable forever, which models loss, delay and duplication.
 //!    ([`Network::Reliable`]: it is delivered once, or dies with its receiver.) A message that its receiver always
 //!    ignores is not kept; [`World::check_ignored`] verifies this.
-//! 2. **Writes.** A step's writes are durable with it, or the site is *doomed*: from the first write that is lost on
+//! 2. **Writes.** A step's writes are durable with it, or the site is doomed: from the first write that is lost on
 //!    nothing more becomes durable, until the site crashes. This chooses in advance every crash between a write and its
-//!    completion: what does not wait for a lost write still leaves, and other sites may act between.
+//!    completion: what does not wait for a lost write is still sent, and other sites may act between.
 //! 3. **Crashes.** With messages that wait forever, a site that is down is one that is not scheduled, and coming back
 //!    is one action: crash, then recovery from the log. Staying down permanently is judged where progress is: see 6. A
 //!    doomed site skips steps that no other site can observe.
-//! 4. **Answers at once.** Where messages wait forever, an extra message removes no behaviour: whatever can happen
-//!    without it still can. So a step that only sends (an answer, a question repeated), or only brings a site nearer to
-//!    what it does once it has heard enough ([`Scope::adds_up`], [`Scope::asks`]), is taken at once with the step
-//!    before it.
-//! 5. **Symmetry.** Participants that vote alike are interchangeable: a state is named by the least of the names it has
-//!    under all renamings of participants.
+//! 4. **Eager steps.** Where messages wait forever, an extra message removes no behaviour: whatever can happen without
+//!    it still can. So a step that only sends (a response or a retransmission), or only adds to a count of responses
+//!    ([`Scope::adds_up`], [`Scope::asks`]), is taken together with the step before it.
+//! 5. **Symmetry.** Participants that vote alike are interchangeable: a state is identified by its smallest hash under
+//!    all renamings of participants.
 //! 6. **Progress** is judged for every choice of sites that may be down permanently, their messages lost, wherever the
 //!    others have delivered each other all that is deliverable: a run without further failures must decide, or must
 //!    not, as the scope says. A state with a message still to deliver has a successor that is judged.
-//! 7. A resource answers at once; how it votes is drawn by the root. Each site has a clock of its own, which a timeout
-//!    moves to its deadline: any order of timeouts is possible.
+//! 7. A resource responds immediately; how it votes is drawn by the root. Each site has a clock of its own, which a
+//!    timeout moves to its deadline: any order of timeouts is possible.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -51,7 +49,7 @@ pub const fn participant(n: u8) -> NodeId {
     NodeId(u64::from_le_bytes([n, FILL, FILL, FILL, FILL, FILL, FILL, FILL]))
 }
 
-/// How messages travel, and when a timeout may strike.
+/// The delivery model, and when a timeout may fire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Network {
     /// Deliverable forever, once sent; perhaps never delivered. Timeouts at any time.
@@ -84,7 +82,7 @@ pub struct Scope<P: Protocol> {
     pub asks: fn(&P::Msg) -> bool,
     /// The required result of a run without further failures.
     pub progress: fn(&[Info]) -> Progress,
-    /// Whether nothing is taken at once: more states, and states of one name have the same successors.
+    /// Whether eager steps are disabled. There are then more states, and equal fingerprints imply equal successors.
     pub is_plain: bool,
 }
 
@@ -95,7 +93,7 @@ pub enum Progress {
     MustDecide,
     /// Some live, prepared participant never learns the outcome.
     MustBlock,
-    /// Either: not asked.
+    /// Progress is not checked.
     Any,
 }
 
@@ -107,7 +105,7 @@ pub struct Info {
     pub has_crashed: bool,
     /// Prepared, without an outcome.
     pub is_in_doubt: bool,
-    /// Has not promised, and knows nothing.
+    /// Has not voted, and does not know the outcome.
     pub has_yet_to_vote: bool,
     pub knows: Option<Outcome>,
 }
@@ -130,13 +128,13 @@ struct Letter<M> {
     msg: M,
 }
 
-/// A letter, and what is known of it.
+/// An interned message with its metadata.
 struct Posted<M> {
     letter: Letter<M>,
-    /// The places of its sender and its receiver.
+    /// The indexes of its sender and its receiver.
     from: usize,
     to: usize,
-    /// Its number among the letters to that receiver.
+    /// Its index among the messages to that receiver.
     number: usize,
     /// The bit of the attempt it belongs to.
     attempt: u64,
@@ -157,11 +155,11 @@ struct Site<P: Protocol> {
     has_crashed: bool,
     /// Nothing becomes durable any more, until it crashes.
     is_doomed: bool,
-    /// What its resource ever carried out, and its client was ever told: bit 0 abort, bit 1 commit.
+    /// Every outcome that its resource has applied or its client has received: bit 0 abort, bit 1 commit.
     ever: u8,
 }
 
-/// A site, and what is known of it.
+/// An interned site state with its metadata.
 struct Known<P: Protocol> {
     site: Rc<Site<P>>,
     info: Info,
@@ -176,7 +174,7 @@ struct Known<P: Protocol> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Step {
     Timeout,
-    /// The client asks, perhaps again. Coordinators only.
+    /// The client submits or retries its request. Coordinators only.
     Ask,
     /// Crash and, where messages wait forever, recovery.
     Crash,
@@ -197,15 +195,15 @@ struct Stepped {
 /// Whether a step preserves all possible behaviours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Adds {
-    /// It may.
+    /// The step may disable a behaviour.
     No,
-    /// It does not: it is taken at once.
+    /// The step disables nothing, and is taken eagerly.
     Always,
-    /// It does not, and is worth taking only for what it sends.
+    /// The step disables nothing, and matters only for the messages that it sends.
     Messages,
 }
 
-/// What all worlds of a search share.
+/// What all states of a search share.
 struct Shared<P: Protocol> {
     scope: Scope<P>,
     renamings: Vec<BTreeMap<NodeId, NodeId>>,
@@ -227,11 +225,11 @@ struct Shared<P: Protocol> {
     dead: RefCell<Vec<u32>>,
 }
 
-/// The world: numbers.
+/// The global state, as the ids of interned site states and messages.
 pub struct World<P: Protocol> {
     shared: Rc<Shared<P>>,
     sites: [u32; SITES_MAX],
-    /// Sent (network forever), or on its way (reliable).
+    /// Sent (network forever), or in flight (reliable).
     letters: [u64; LETTER_WORDS],
     /// Attempts begun, a bit each.
     attempts: u64,
@@ -239,7 +237,7 @@ pub struct World<P: Protocol> {
     recoveries: u8,
     ever: u8,
     is_broken: bool,
-    /// The state's name under each renaming, kept up with every change.
+    /// The state's hash under each renaming, updated incrementally.
     names: [u128; RENAMINGS],
 }
 
@@ -249,7 +247,7 @@ impl<P: Protocol> Clone for World<P> {
     }
 }
 
-/// One thing that happens.
+/// One transition.
 pub struct Action<P: Protocol> {
     shared: Rc<Shared<P>>,
     at: usize,
@@ -263,7 +261,7 @@ pub struct Action<P: Protocol> {
 impl<P: Protocol> fmt::Debug for Action<P> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_broken {
-            return write!(f, "nobody fails any more");
+            return write!(f, "no further failures");
         }
         let at = self.shared.scope.sites[self.at].0;
         let text = match self.step {
@@ -364,7 +362,7 @@ impl<P: Protocol> World<P> {
         world
     }
 
-    /// A site comes into, or goes out of, the names of the world.
+    /// Adds a site to the state's hashes, or removes it.
     fn rename(&mut self, site: u32, goes: bool) {
         let sites = self.shared.sites.borrow();
         for (name, part) in self.names.iter_mut().zip(&sites[site as usize].names) {
@@ -501,7 +499,7 @@ impl<P: Protocol> World<P> {
         self.send(&stepped.sent);
     }
 
-    /// Takes every step that takes nothing away, in a world where none was open `before` the sites in `changed` did.
+    /// Takes all eager steps that the sites in `changed` have enabled. None was enabled in the state `before`.
     fn answer_at_once(&mut self, mut changed: u16, mut before: [u64; LETTER_WORDS]) {
         while changed != 0 && !self.shared.scope.is_plain {
             let now = self.letters;
@@ -558,7 +556,7 @@ impl<P: Protocol> World<P> {
         self.letters == [0; LETTER_WORDS] && (is_back || known.waits_for.iter().any(has_crashed))
     }
 
-    /// The least of its names, and what else tells it apart.
+    /// The canonical fingerprint: the smallest hash, combined with the remaining state.
     fn name(&self) -> u128 {
         let least = self.names[..self.shared.renamings.len()].iter().min().copied().unwrap_or_default();
         let rest = [self.crashes, self.recoveries, self.ever, u8::from(self.is_broken)].map(u32::from);
@@ -740,7 +738,7 @@ impl<P: Protocol> World<P> {
                 self.carry_out(at, step, 0, id);
                 continue;
             }
-            // Every site in its turn; a site that has nothing to do is passed over.
+            // Sites take turns, and idle ones are skipped.
             let all = (turn..self.count()).chain(0..turn);
             let next = all.filter(|at| self.info(*at).is_alive && self.may_time_out(*at)).find_map(|at| {
                 let id = self.step(at, Step::Timeout, 0);
@@ -999,7 +997,7 @@ impl<P: Protocol> Site<P> {
         }
         let mut bytes = |bytes: &[u8]| to.bytes(&renamed(bytes, renaming));
         self.durable.iter().for_each(|record| bytes(record));
-        // A lost write blocks its line permanently, so only the set of blocked lines matters.
+        // A lost write blocks its gate queue permanently, so only the set of blocked queues matters.
         let shut: BTreeSet<Option<Address>> = self.gate.waiting().map(receiver).collect();
         to.unordered(shut, |to, receiver| match receiver {
             Some(address) => to.address(address),
@@ -1083,7 +1081,7 @@ impl<'a, P: Protocol> Run<'a, P> {
     fn input(&mut self, input: Input<P::Msg>) {
         let mut effects = Effects::default();
         let now = self.site.now;
-        self.site.machine.as_mut().expect("only the living are spoken to").step(now, input, &mut effects);
+        self.site.machine.as_mut().expect("only a running site gets input").step(now, input, &mut effects);
         self.carry_out(effects);
     }
 
@@ -1123,7 +1121,7 @@ impl<'a, P: Protocol> Run<'a, P> {
                 ResourceAnswer::Finished { txn: *txn, is_done: true }
             }
             ResourceOp::Flush => ResourceAnswer::Flushed { is_done: true },
-            _ => unreachable!("a question the model does not know"),
+            _ => unreachable!("an operation the model does not know"),
         }
     }
 
@@ -1232,13 +1230,13 @@ const fn bit(outcome: Outcome) -> u8 {
     }
 }
 
-/// Beside the outcomes in [`Site::ever`].
+/// A flag in [`Site::ever`], in addition to the outcomes.
 const UNREADABLE: u8 = 4;
 /// Seven of the eight bytes of a participant's node.
 const FILL: u8 = 0x5a;
-/// Sites there may be.
+/// The maximum number of sites.
 const SITES_MAX: usize = 9;
-/// Different messages there may be, in words of 64.
+/// The size of the message bitmap, in 64-bit words.
 const LETTER_WORDS: usize = 16;
 /// Renamings of three participants.
 const RENAMINGS: usize = 6;

@@ -1,4 +1,4 @@
-//! What the SQL functions record, and what they refuse.
+//! What the SQL functions record, and what they reject.
 
 use super::script::check;
 use super::*;

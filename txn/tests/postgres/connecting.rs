@@ -1,4 +1,4 @@
-//! TLS, passwords, several hosts, silent servers and poolers.
+//! TLS, passwords, several hosts, unresponsive servers and poolers.
 
 use std::net::TcpListener;
 use std::process::{Child, Stdio};
@@ -152,7 +152,7 @@ impl Drop for Pooler {
 async fn calls_and_reads_work_through_a_pooler_in_transaction_mode() {
     let server = migrated(&[]);
     let port = free_port();
-    // It takes its sessions in turn, so no two statements of a client in a row meet the same one.
+    // The pooler assigns sessions round robin, so consecutive statements of a client use different ones.
     let settings = format!(
         "[databases]\npostgres = host=127.0.0.1 port={} user=postgres\n[pgbouncer]\nlisten_addr = 127.0.0.1\n\
         listen_port = {port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\nserver_round_robin = 1\n",

@@ -64,7 +64,7 @@ async fn settle(outbox: &mut PostgresOutbox, page: &Page) {
     assert!(outbox.settle(&page.position, &position(page.position.batch + 1), &applied(page)).await.unwrap());
 }
 
-/// Reads and settles all that waits.
+/// Reads and settles all pending transactions.
 async fn drain(outbox: &mut PostgresOutbox) -> Vec<Waiting> {
     let mut all = Vec::new();
     loop {

@@ -6,7 +6,7 @@ use super::*;
 async fn a_transaction_that_appears_after_a_later_one_is_not_skipped() {
     let server = migrated(&[]);
     let mut outbox = outbox(&server.url());
-    // It draws its seq at once, as if it were slow between the trigger and its commit.
+    // It draws its seq immediately, as if it were slow between the trigger and its commit.
     let slow = session(&server, &format!("BEGIN; SET CONSTRAINTS ALL IMMEDIATE; {}", call("slow"))).await;
     server.sql(&call("fast"));
     let fast = drain(&mut outbox).await;

@@ -160,7 +160,7 @@ async fn nothing_counts_until_the_synchronous_standby_has_it() {
     for (seq, how) in [(1, "cancel"), (2, "terminate")] {
         prepared(&resource, seq + 10).await;
         standby.crash();
-        // The interrupted COMMIT PREPARED has committed here, and so its repeat finds nothing to do.
+        // The interrupted COMMIT PREPARED has committed here, and so its retry finds nothing to do.
         for statement in ["COMMIT PREPARED", "SELECT pg_logical_emit_message"] {
             let resource = resource.clone();
             let commit = tokio::spawn(async move { resource.commit(txn(seq + 10)).await });
@@ -223,20 +223,20 @@ async fn after_the_coordinator_dies<P: Protocol<Msg: Send> + Send + 'static>() -
 #[tokio::test]
 async fn two_phase_commit_keeps_the_accounts_locked_until_the_coordinator_is_back() {
     let expected =
-        ["without it: anna is locked, ben is locked", "it is back and is asked again: Abort; anna has 70, ben has 130"];
+        ["without it: anna is locked, ben is locked", "retried after its restart: Abort; anna has 70, ben has 130"];
     assert_eq!(after_the_coordinator_dies::<TwoPhase>().await, expected);
 }
 
 #[tokio::test]
 async fn three_phase_commit_aborts_without_the_coordinator() {
     let expected =
-        ["without it: anna has 70, ben has 130", "it is back and is asked again: Abort; anna has 70, ben has 130"];
+        ["without it: anna has 70, ben has 130", "retried after its restart: Abort; anna has 70, ben has 130"];
     assert_eq!(after_the_coordinator_dies::<ThreePhase>().await, expected);
 }
 
 #[tokio::test]
 async fn paxos_commit_commits_without_the_coordinator() {
     let expected =
-        ["without it: anna has 20, ben has 180", "it is back and is asked again: Commit; anna has 20, ben has 180"];
+        ["without it: anna has 20, ben has 180", "retried after its restart: Commit; anna has 20, ben has 180"];
     assert_eq!(after_the_coordinator_dies::<PaxosCommit>().await, expected);
 }

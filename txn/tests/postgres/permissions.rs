@@ -1,4 +1,4 @@
-//! Who may call what, and whose code runs with whose rights.
+//! Privileges: which role may call which function, and which role its code runs as.
 
 use triune_txn::source::Error;
 

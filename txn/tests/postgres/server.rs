@@ -1,7 +1,7 @@
 //! Starts real PostgreSQL servers for tests. It uses only `std`, so tests of other crates can include it by its path.
 //!
-//! `scripts/install postgres` installs the programs. `TRIUNE_POSTGRES_DIR` names their folder; the default is Debian's
-//! newest. PostgreSQL refuses to run as root, so root runs it as the user `postgres`.
+//! `scripts/install postgres` installs the binaries. `TRIUNE_POSTGRES_DIR` names their directory; the default is
+//! Debian's newest. PostgreSQL refuses to run as root, so root runs it as the user `postgres`.
 
 #![allow(dead_code, clippy::unwrap_used, reason = "each test program uses a part of it")]
 
@@ -34,7 +34,7 @@ impl Postgres {
         Self::start_from(programs(), settings)
     }
 
-    /// Starts the version whose programs are in that folder.
+    /// Starts the version whose binaries are in that directory.
     pub(crate) fn start_from(programs: PathBuf, settings: &[&str]) -> Self {
         let dir = new_path();
         run(Command::new("cp").arg("-a").arg(template(&programs)).arg(&dir)).unwrap();
@@ -64,7 +64,7 @@ impl Postgres {
         self.control(&["promote"]).unwrap();
     }
 
-    /// Ends all its processes at once. What was not yet written to the WAL files is lost.
+    /// Kills all its processes immediately. What was not yet written to the WAL files is lost.
     pub(crate) fn crash(&self) {
         self.control(&["stop", "-m", "immediate"]).unwrap();
     }
@@ -174,7 +174,7 @@ pub(crate) fn wait_for(what: &str, mut condition: impl FnMut() -> bool) {
     }
 }
 
-/// A path in the temporary folder that does not exist yet.
+/// A path in the temporary directory that does not exist yet.
 pub(crate) fn new_path() -> PathBuf {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let name = || format!("triune-postgres-{}-{}", std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
@@ -204,7 +204,7 @@ fn template(programs: &Path) -> PathBuf {
     let name = format!("postgres-{}-{}", version.ino(), version.mtime());
     let template = Path::new(env!("CARGO_TARGET_TMPDIR")).join(name);
     if !template.exists() {
-        // The server's user may be unable to reach the target folder.
+        // The server's user may be unable to reach the target directory.
         let made = new_path();
         let moved = template.with_extension(std::process::id().to_string());
         let options = ["-U", "postgres", "-A", "trust", "-E", "UTF8", "--no-locale", "--no-sync", "--wal-segsize=1"];

@@ -1,4 +1,4 @@
-//! One site as a process: a coordinator, or a participant with its store. It answers one command per line of standard
+//! One site as a process: a coordinator, or a participant with its store. It executes one command per line of standard
 //! input, and kills itself at the configured step.
 
 use std::collections::BTreeMap;

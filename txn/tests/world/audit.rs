@@ -1,14 +1,14 @@
 //! Invariants checked at every step, from the actions of resources and the responses to clients.
 //!
-//! 1. *Atomic*: no resource carries out what another, or a client's answer, contradicts.
+//! 1. *Atomic*: all resources and clients see the same outcome.
 //! 2. *Durable*: a client always gets the same outcome, and the resources apply it.
-//! 3. *Exactly once*: a resource's numbers are at all times the sum of the transactions that it was told to commit, each
-//!    counted once, but for those it holds promised again after a crash.
+//! 3. *Exactly once*: a resource's values always equal the sum of its committed transactions, each counted once, except
+//!    for those that are prepared again after a crash.
 //! 4. *Terminating*: after the faults end, all sites learn the outcome, no locks remain, and either all writing
 //!    participants commit or none does.
 //!
-//! Where heuristics are on, a participant that took one is excused from 1 and 4; but then *every* contradiction must be
-//! reported where it was made. That the coordinator hears of it too is counted: its copy may be lost with a message.
+//! A participant that made a heuristic decision is exempt from 1 and 4, but must report every conflict locally. Reports
+//! at the coordinator are only counted, because the message may be lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,9 +31,9 @@ struct Record {
     branches: Vec<(NodeId, Work)>,
     /// The outcome and its first source.
     fate: Option<(Outcome, By)>,
-    /// Which resources carried it out, ever.
+    /// The resources that have ever committed it.
     applied: BTreeSet<NodeId>,
-    /// Which resources undid it, ever.
+    /// The resources that have ever rolled it back.
     undone: BTreeSet<NodeId>,
     /// The participants' heuristic outcomes.
     heuristics: BTreeMap<NodeId, Outcome>,
@@ -43,7 +43,7 @@ struct Record {
 }
 
 impl Record {
-    /// Whether `node` undid it as it was told, forgot that in a crash, and was then settled by hand: too late.
+    /// Whether `node` rolled the branch back, lost that record in a crash, and only then got a manual decision.
     fn is_too_late(&self, node: NodeId) -> bool {
         self.heuristics.contains_key(&node) && self.undone.contains(&node)
     }
@@ -88,7 +88,7 @@ impl Audit {
         }
     }
 
-    /// A client hears how it ended. Returns whether it is the first time.
+    /// Records the outcome that a client received. Returns whether it is the first time.
     ///
     /// A fully read-only transaction is not logged, so a crash may harmlessly turn *committed* into *aborted*.
     pub fn told(&mut self, txn: TxnId, outcome: Outcome) -> bool {
@@ -99,7 +99,7 @@ impl Audit {
         !std::mem::replace(&mut record.told, true)
     }
 
-    /// A resource that held `txn` has carried it out or undone it.
+    /// Records that a resource committed or rolled back its prepared branch of `txn`.
     pub fn ended(&mut self, txn: TxnId, node: NodeId, outcome: Outcome) {
         let record = self.txns.get_mut(&txn).expect("it was begun");
         let is_excused = record.heuristics.contains_key(&node);
@@ -115,7 +115,7 @@ impl Audit {
             let was_applied = record.applied.remove(&node);
             assert!(!was_applied || is_excused, "violation: {txn:?} is undone at {node:?} after it was carried out");
             if was_applied {
-                // Resource and log lost the commit in a crash, and it was settled otherwise before it came again.
+                // Resource and log lost the commit in a crash, and it was resolved otherwise before it came again.
                 let work = record.branches.iter().find(|(at, _)| *at == node).map(|(_, work)| work);
                 let sums = self.sums.entry(node).or_default();
                 for (key, delta) in work.expect("it takes part") {
@@ -136,11 +136,11 @@ impl Audit {
         assert!(is_known, "violation: {txn:?} commits at {node:?}, where nothing of it is held");
     }
 
-    /// Compares the numbers of a resource with what it was told.
+    /// Compares a resource's values with its committed transactions.
     pub fn check(&self, node: NodeId, store: &Store) {
         let expected = self.sums.get(&node).copied().unwrap_or_default();
-        // Its outcome was lost with the crash, and it is promised again; the resource may have flushed some of it or
-        // not. It holds those numbers until it is told, and they are compared then.
+        // Its outcome was lost with the crash, and it is prepared again; the resource may have flushed some of it or
+        // not. It holds those numbers until it gets the outcome, and they are compared then.
         let is_open = |key: usize| {
             let is_again = |txn: &TxnId| {
                 let Record { branches, applied, .. } = &self.txns[txn];
@@ -169,7 +169,7 @@ impl Audit {
 
     /// The final check, after all sites have learned the outcomes.
     ///
-    /// Returns the transactions, those that heuristics mixed, and how many of these the coordinator heard of.
+    /// Returns the transactions, those that heuristics mixed, and how many of these the coordinator learned of.
     pub fn finish(&self, stores: &BTreeMap<NodeId, &Store>) -> (u64, u64, u64) {
         for (node, store) in stores {
             assert_eq!(store.list_prepared().next(), None, "violation: {node:?} still holds a transaction");

@@ -1,4 +1,4 @@
-//! The protocols and variants that are simulated, and what each one's world is like.
+//! The simulated protocols and variants, and their fault models.
 
 use triune_sim::{FaultClass, NetConfig, Rng, SeedRun, Swarm};
 use triune_transport::{Nanos, NodeId};
@@ -15,11 +15,11 @@ use super::run_as;
 /// What is simulated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Two-phase commit, each presumption with the shortcuts drawn by the seed.
+    /// Two-phase commit, each presumption with the optimizations drawn by the seed.
     PresumedNothing,
     PresumedAbort,
     PresumedCommit,
-    /// Presumed abort, with participants that settle by themselves and operators who settle by hand.
+    /// Presumed abort, with automatic and manual heuristic decisions.
     Heuristics,
     /// Under its own assumptions: sites fail by stopping, nothing is lost, delays are bounded.
     ThreePhase,
@@ -83,7 +83,7 @@ const SHORTCUTS: [&str; 2] = ["last agents that commit", "one-phase commits"];
 /// Events that must occur with heuristics.
 const HEURISTICS: [&str; 5] = [
     "heuristics",
-    "settled by hand",
+    "resolved manually",
     "damage reported",
     "mixed by heuristics, and reported",
     "mixed by heuristics, and heard of by the coordinator",
@@ -131,14 +131,14 @@ const FAIL_STOP: [FaultClass; 6] = [
     FaultClass::Reordering,
 ];
 
-/// What a kind's world is like.
+/// A kind's fault model.
 pub(super) struct Traits {
     pub(super) classes: &'static [FaultClass],
     pub(super) is_two_phase: bool,
     pub(super) heuristics: bool,
     pub(super) resources_fail: bool,
     pub(super) disks_fail: bool,
-    /// Whether timeouts may strike the living.
+    /// Whether live sites may time out.
     pub(super) is_hasty: bool,
     pub(super) participants_min: u64,
     /// No sync takes longer.

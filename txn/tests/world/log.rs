@@ -15,9 +15,9 @@ use triune_txn::driver::{DecisionLog, LogError, WalLog};
 pub enum Synced {
     /// Up to here all is durable, role by role.
     Done(Vec<(Role, IoSeq)>),
-    /// No space: the same again, later.
+    /// The disk is full. Retry later.
     Full,
-    /// The log is of no more use to this process.
+    /// The log is unusable until a restart.
     Failed,
 }
 

@@ -1,6 +1,6 @@
-//! The seeded world of one protocol: its machines at nodes with logs, resources and clocks of their own, a network, and
-//! ten clients at a time whose transactions overlap; everything fails as the seed says, and after every step what must
-//! hold is checked (`audit`).
+//! The deterministic simulation of one protocol: nodes with their own logs, resources and clocks, a network, and ten
+//! concurrent clients whose transactions overlap. The seed determines the faults, and `audit` checks the invariants
+//! after every step.
 //!
 //! A seed draws its cluster (the placement of roles), limits, timeouts, options and fault mix, runs to its number of
 //! steps, then the faults end, and within bounded time every transaction must finish.
@@ -82,7 +82,7 @@ struct Member<P: Protocol> {
     syncs: u32,
     /// Operations at the resource, and those behind them.
     busy: BTreeMap<Option<TxnId>, VecDeque<(ResourceOp, bool)>>,
-    /// Its resource has answered a `Prepare`, and the participant has not heard that yet.
+    /// Its resource has completed a `Prepare`, and the participant has not received the vote yet.
     unheard: BTreeSet<TxnId>,
     boot: u64,
     next_seq: u64,
@@ -98,11 +98,11 @@ impl<P: Protocol> Member<P> {
     }
 }
 
-/// What a client wants, until it is answered or gives up.
+/// A client's request, until it completes or is abandoned.
 #[derive(Clone, Debug)]
 struct Asked {
     request: Request,
-    /// Whether it has been answered: then it asks again only to see that the answer stays.
+    /// Whether the client has the outcome. Later retries only check that it does not change.
     answered: bool,
 }
 
@@ -122,15 +122,15 @@ pub struct World<P: Protocol> {
     lines: Option<VecDeque<String>>,
     steps: u64,
     asked: BTreeMap<TxnId, Asked>,
-    /// How many of those are not answered.
+    /// The number of those that have no outcome yet.
     open: usize,
-    /// The id whose question in progress is a forged one.
+    /// The id whose request in progress is a forged one.
     forged: Option<TxnId>,
     sync_mean: Nanos,
     think_mean: Nanos,
     op_mean: Nanos,
     is_over: bool,
-    /// Transactions that were promised when their participant came up again.
+    /// Transactions that were prepared when their participant restarted.
     in_doubt: BTreeMap<(TxnId, NodeId), ()>,
     out: Effects<P::Msg>,
     released: Vec<Effect<P::Msg>>,
@@ -198,7 +198,7 @@ impl<P: Protocol> World<P> {
         let nodes = world.layout.nodes();
         for id in nodes {
             let roles = world.layout.roles_of(id);
-            // A commit that a flush has made durable cannot be settled otherwise by hand, if a crash lets one try.
+            // A commit that a flush has made durable cannot be resolved otherwise manually, if a crash lets one try.
             let make = if world.rng.coin() && !world.traits.heuristics { Make::Volatile } else { Make::Durable };
             let disk = root.fork(&format!("disk of {}", id.0));
             let mut config = Config { node: id, ..base.clone() };
@@ -355,7 +355,7 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    /// Now and then a message goes through its bytes.
+    /// Occasionally passes a message through the codec.
     fn through_the_codec(&self, from: triune_txn::commit::Address, to: Role, msg: P::Msg) -> P::Msg {
         if !self.steps.is_multiple_of(64) {
             return msg;
@@ -413,7 +413,7 @@ impl<P: Protocol> World<P> {
         self.arm(ix);
     }
 
-    /// Carries out effects from `first` on; what they cause at once uses the rest of the buffer.
+    /// Executes the effects from `first` on. Any effects that they cause use the rest of the buffer.
     fn perform_from(&mut self, ix: usize, role: Role, mut released: Vec<Effect<P::Msg>>, first: usize) {
         let effects: Vec<Effect<P::Msg>> = released.drain(first..).collect();
         self.released = released;
@@ -435,10 +435,10 @@ impl<P: Protocol> World<P> {
             Effect::Resource { op, .. } => self.on_resource_op(ix, op),
             Effect::Reply { txn, result, .. } => self.on_reply(txn, result),
             Effect::Settled { result, .. } => {
-                self.counters.hit(if result.is_ok() { "settled by hand" } else { "refused to settle" });
+                self.counters.hit(if result.is_ok() { "resolved manually" } else { "resolution rejected" });
             }
             Effect::Event(event) => self.on_event(ix, role, event),
-            effect => panic!("an effect unheard of: {effect:?}"),
+            effect => panic!("unknown effect: {effect:?}"),
         }
     }
 
@@ -450,7 +450,7 @@ impl<P: Protocol> World<P> {
             return self.queue.push(at, Happening::Local(ix, member.life, to.role, Input::Message { from, msg }));
         }
         let letter = Letter { from: role, to: to.role, msg };
-        // A queue that is full or a link that is down loses it: every protocol asks again.
+        // A full queue or a broken link drops the message. Every protocol retransmits.
         let _ = self.net.send(self.now, member.id, to.node, Channel::Log, letter, &mut self.deliveries);
         self.schedule();
     }
@@ -481,7 +481,7 @@ impl<P: Protocol> World<P> {
                     let Some(host) = self.members[ix].host(role) else { return };
                     let mut released = Vec::new();
                     host.gate.persisted(seq, &mut released);
-                    // The machine may hear of it before or after what waited for it has gone out.
+                    // The machine may be notified before or after the waiting effects are released.
                     if self.rng.coin() {
                         self.step(ix, role, Input::Persisted(seq));
                         released.into_iter().for_each(|effect| self.perform(ix, role, effect));
@@ -569,7 +569,7 @@ impl<P: Protocol> World<P> {
             self.members[ix].hosts.push(Host { machine, gate });
             wanted.push((role, released));
         }
-        // The resource first takes its branches up again, one after the other, before anything else.
+        // The resource first restores its branches, sequentially.
         let mut answers = Vec::new();
         for (role, effects) in wanted {
             for effect in effects {
@@ -755,14 +755,14 @@ impl<P: Protocol> World<P> {
                 }
                 ResourceAnswer::Flushed { is_done: !fails }
             }
-            op => panic!("a question unheard of: {op:?}"),
+            op => panic!("unknown operation: {op:?}"),
         }
     }
 }
 
 /// Clients and operators.
 impl<P: Protocol> World<P> {
-    /// Keeps ten transactions in progress; sometimes asks again about one that was answered, or forges one.
+    /// Keeps ten transactions in progress; sometimes retries a completed one, or forges one.
     fn on_clients(&mut self) {
         if self.is_over {
             return;
@@ -810,7 +810,7 @@ impl<P: Protocol> World<P> {
         if self.rng.coin() { vec![(first, a)] } else { vec![(first, a), ((first + 1) % KEYS as u8, b)] }
     }
 
-    /// Asks its coordinator, for the first time or again; while there is no answer, again and again.
+    /// Submits the request to its coordinator, and retries until there is a response.
     fn ask(&mut self, txn: TxnId) {
         let Some(Asked { request, answered }) = self.asked.get(&txn).cloned() else { return };
         let ix = self.index[txn.coordinator.0 as usize];
@@ -865,11 +865,11 @@ impl<P: Protocol> World<P> {
             }
             Err(CommitError::Conflict) => {
                 assert_eq!(self.forged, Some(txn), "violation: {txn:?} conflicts with itself");
-                self.counters.hit("forged ids refused");
+                self.counters.hit("forged ids rejected");
             }
             Err(CommitError::Busy { .. }) => self.counters.hit("busy"),
             Err(CommitError::Stopped) => self.counters.hit("stopped"),
-            Err(error) => panic!("violation: {txn:?} is refused: {error}, known: {known:?}"),
+            Err(error) => panic!("violation: {txn:?} is rejected: {error}, known: {known:?}"),
         }
     }
 
@@ -878,7 +878,7 @@ impl<P: Protocol> World<P> {
             && !std::mem::replace(&mut asked.answered, true)
         {
             self.open -= 1;
-            // Few are asked about again: the others are let go.
+            // Only a few completed requests are kept for retries.
             if self.rng.chance(Ppm::percent(80)) {
                 self.asked.remove(&txn);
             }
@@ -928,7 +928,7 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    /// Settles in-doubt branches manually, and clears settled ones.
+    /// Resolves in-doubt branches manually, and clears resolved ones.
     fn on_operator(&mut self) {
         if self.is_over {
             return;

@@ -1,8 +1,8 @@
-//! The resource of the seeded world: four numbers, each locked between promise and outcome, in two makes.
+//! The simulated resource: four counters, each locked from prepare to outcome. It has two variants.
 //!
-//! *Volatile* (as `driver::KvStore`): what a commit writes is in memory until a flush; after a crash the participant's
-//! log gives it its promises and its unflushed commits back, as values to be written, so their order counts.
-//! *Durable* (as a database with prepared transactions): it remembers its promises and its commits by itself.
+//! A volatile one, like `driver::KvStore`, keeps commits in memory until a flush. After a crash, the participant's log
+//! restores its prepared branches and replays its unflushed commits as values, so their order matters. A durable one,
+//! like a database with prepared transactions, persists both itself.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,16 +38,16 @@ pub struct Store {
     /// What a crash leaves of them.
     flushed: [i64; KEYS],
     locks: [Option<TxnId>; KEYS],
-    /// Promised or about to be: what a commit writes.
+    /// The writes of each prepared branch.
     held: BTreeMap<TxnId, Vec<(u8, i64)>>,
-    /// Held when it came up, and the participant has not said that it promised them.
+    /// Branches that were prepared at startup, and that the participant has not restored.
     orphans: BTreeSet<TxnId>,
 }
 
 /// The result of applying an outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ended {
-    /// It held the branch, and has let go.
+    /// It held the branch, and has released it.
     Done,
     /// It held the branch, but the participant never voted for it.
     Orphan,
@@ -96,7 +96,7 @@ impl Store {
         self.held.insert(txn, writes);
     }
 
-    /// Takes a promise up again.
+    /// Restores a prepared branch.
     pub fn recover(&mut self, txn: TxnId, redo: &Redo) -> bool {
         match self.make {
             Make::Durable => {

@@ -41,7 +41,7 @@ fn settle<T, E: std::error::Error>(
             let name = format!("{rejection:?}");
             let known = ["LeaseNotFound", "LeaseExists", "KeyNotFound", "Compacted", "FutureRev"];
             let known = known.into_iter().find(|known| name.starts_with(known));
-            (Outcome::Rejected(known.expect("a known refusal")), Vec::new())
+            (Outcome::Rejected(known.expect("a known error")), Vec::new())
         }
         Err(ApplyError::Store(error)) => panic!("{error}"),
     }
@@ -333,7 +333,7 @@ fn every_answer_equals_the_models_over_flushes_crashes_and_compactions() {
         run(seed, 250, &mut seen);
     }
     println!(
-        "{} applied, {} refused, {} reads ({} compacted), {} flushes ({} refused), {} crashes, {} entries replayed, {} sweeps",
+        "{} applied, {} rejected, {} reads ({} compacted), {} flushes ({} rejected), {} crashes, {} entries replayed, {} sweeps",
         seen.applied,
         seen.rejected,
         seen.reads,

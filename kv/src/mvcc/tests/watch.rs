@@ -101,7 +101,7 @@ impl Client {
             if response.created {
                 let (watch_request, created_at) = self.asked.remove(0);
                 if let Some(reason) = response.canceled {
-                    assert_eq!(response.watch_id, WATCH_ID_NONE, "a refused watch has no ID");
+                    assert_eq!(response.watch_id, WATCH_ID_NONE, "a rejected watch has no ID");
                     let rejected = [CancelReason::Compacted, CancelReason::EmptyRange, CancelReason::DuplicateId];
                     assert!(rejected.contains(&reason));
                     seen.rejected += 1;

@@ -1,8 +1,7 @@
-//! A world moved by hand: machines of one protocol, their logs, their messages on the way. Nothing happens by itself:
-//! a test delivers, syncs, drops, crashes and lets time pass, or leaves that to [`World::run`] or to a seed.
+//! A scripted simulation of one protocol: its machines, their logs and the messages in flight. A test explicitly
+//! delivers, syncs, drops, crashes and advances time, or leaves that to [`World::run`] or to a seed.
 //!
-//! After every step the machine's invariants are checked, and the promise of atomic commit: no resource commits what
-//! another aborts, and no client is told otherwise.
+//! Each step checks the machine's invariants and atomicity: all resources and clients see the same outcome.
 
 #![allow(dead_code, reason = "each test file uses its part")]
 #![allow(clippy::indexing_slicing, reason = "tests")]
@@ -17,7 +16,7 @@ use triune_txn::commit::{
     Protocol, Recovered, Request, ResourceAnswer, ResourceOp, Role, TxnId, Vote,
 };
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Letter<M> {
     pub(crate) from: Address,
@@ -41,18 +40,18 @@ struct Site<P: Protocol> {
     forced: usize,
 }
 
-/// The world.
+/// All sites and the network between them.
 pub(crate) struct World<P: Protocol> {
     pub(crate) now: Nanos,
     sites: BTreeMap<Address, Site<P>>,
     pub(crate) wire: Vec<Letter<P::Msg>>,
-    /// Messages that ever left a machine.
+    /// The number of messages sent.
     pub(crate) sent: usize,
     /// The outcome that each resource applied.
     pub(crate) ends: BTreeMap<(TxnId, NodeId), BTreeSet<Outcome>>,
     pub(crate) replies: BTreeMap<TxnId, Vec<Result<Outcome, CommitError>>>,
     pub(crate) events: Vec<Event>,
-    /// A line a step, for reading.
+    /// One line per step, for debugging.
     pub(crate) trace: Vec<String>,
     /// The blocked directions.
     pub(crate) cuts: BTreeSet<(NodeId, NodeId)>,
@@ -60,7 +59,7 @@ pub(crate) struct World<P: Protocol> {
     pub(crate) crashed: BTreeSet<Address>,
     /// Whether a mixed outcome is an error.
     pub(crate) is_atomic: bool,
-    /// Resources do not answer a flush; the test does.
+    /// Resources do not complete a flush; the test does.
     pub(crate) holds_flushes: bool,
     pub(crate) steps: usize,
 }
@@ -135,7 +134,7 @@ impl<P: Protocol> World<P> {
         world
     }
 
-    /// Forgets what was counted so far.
+    /// Resets the counters.
     pub(crate) fn forget_counts(&mut self) {
         self.sent = 0;
         self.sites.values_mut().for_each(|site| site.forced = 0);
@@ -196,13 +195,13 @@ impl<P: Protocol> World<P> {
         self.check();
     }
 
-    /// A client asks to commit.
+    /// Submits a commit request.
     pub(crate) fn commit(&mut self, request: Request) {
         let at = Address::coordinator(request.txn.coordinator);
         self.input(at, Input::Commit(request));
     }
 
-    /// Delivers the first letter that fits; returns whether there was one.
+    /// Delivers the first matching message; returns whether there was one.
     pub(crate) fn deliver_one(&mut self, fits: impl Fn(&Letter<P::Msg>) -> bool) -> bool {
         match self.wire.iter().position(fits) {
             Some(index) => {
@@ -214,7 +213,7 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    /// Delivers all letters on the way between the two that are there now, in order.
+    /// Delivers all messages that are now in flight between the two sites, in order.
     pub(crate) fn deliver(&mut self, from: Address, to: Address) {
         let letters: Vec<_> = self.take(|letter| letter.from == from && letter.to == to);
         assert!(!letters.is_empty(), "nothing on the way from {from:?} to {to:?}: {:#?}", self.wire);
@@ -225,14 +224,14 @@ impl<P: Protocol> World<P> {
         if self.cuts.contains(&(letter.from.node, letter.to.node)) {
             return;
         }
-        // Through the codec, as everywhere.
+        // Every message passes through the codec.
         let frame = Frame { from: letter.from, to: letter.to.role, msg: letter.msg };
         let read = Frame::decode::<P>(letter.from.node, frame.encode::<P>()).expect("its own bytes");
         assert_eq!(read, frame);
         self.input(letter.to, Input::Message { from: letter.from, msg: read.msg });
     }
 
-    /// Takes letters off the wire.
+    /// Removes the matching messages from the network.
     pub(crate) fn take(&mut self, fits: impl Fn(&Letter<P::Msg>) -> bool) -> Vec<Letter<P::Msg>> {
         let (taken, left) = std::mem::take(&mut self.wire).into_iter().partition(fits);
         self.wire = left;
@@ -263,7 +262,7 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    /// The resource at `at` answers the first question that waits.
+    /// Completes the first pending call of the resource at `at`.
     pub(crate) fn answer(&mut self, at: Address) -> bool {
         if self.site(at).answers.is_empty() {
             return false;
@@ -273,7 +272,7 @@ impl<P: Protocol> World<P> {
         true
     }
 
-    /// Lets everything happen that needs no time, each machine's writes first.
+    /// Runs all steps that need no timeout, each machine's writes first.
     pub(crate) fn run(&mut self) {
         for _ in 0..100_000 {
             self.sync_all();
@@ -317,7 +316,7 @@ impl<P: Protocol> World<P> {
         site.gate = Gate::new(site.last_seq);
     }
 
-    /// The machine comes up from its log.
+    /// Restarts the machine from its log.
     pub(crate) fn start(&mut self, at: Address) {
         let now = self.now;
         let site = self.site(at);
@@ -334,7 +333,7 @@ impl<P: Protocol> World<P> {
         self.execute(at, out);
     }
 
-    /// No letter passes between the two sides, either way.
+    /// Partitions the two sides in both directions.
     pub(crate) fn cut(&mut self, left: &[NodeId], right: &[NodeId]) {
         for l in left {
             for r in right {
@@ -415,7 +414,7 @@ impl<P: Protocol> World<P> {
             }
             ResourceOp::Flush if self.holds_flushes => return,
             ResourceOp::Flush => ResourceAnswer::Flushed { is_done: true },
-            op => panic!("unknown question {op:?}"),
+            op => panic!("unknown operation {op:?}"),
         };
         self.site(at).answers.push(answer);
     }
@@ -434,7 +433,7 @@ impl<P: Protocol> World<P> {
     }
 }
 
-/// What a seed may do.
+/// The faults that a seed may inject.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Faults {
     pub(crate) crashes: bool,

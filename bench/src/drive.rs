@@ -179,7 +179,7 @@ impl Shared {
             return Some((number, due));
         }
         tokio::time::sleep_until(due.into()).await;
-        // The timer sleeps in whole milliseconds. What it overslept is not the server's latency.
+        // The timer has millisecond resolution. Oversleeping does not count as server latency.
         Some((number, Instant::now()))
     }
 

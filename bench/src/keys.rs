@@ -6,7 +6,7 @@ pub(super) fn key(number: u32) -> Bytes {
     Bytes::from(format!("{PREFIX}{number:010}"))
 }
 
-/// The beginning of every key that this tool writes.
+/// The prefix of every key that this tool writes.
 pub(super) const PREFIX: &str = "bench/";
 
 /// The first key after all that start with [`PREFIX`].

@@ -43,7 +43,7 @@ pub struct Options {
     /// Number of connections that the clients share [default: one per endpoint]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=10_000))]
     connections: Option<u32>,
-    /// Send this many requests per second [default: as fast as the server answers]
+    /// Send this many requests per second [default: as fast as the server responds]
     #[arg(long, value_name = "PER_SECOND", value_parser = clap::value_parser!(u32).range(1..))]
     rate: Option<u32>,
     /// Stop after this many requests [default: see --duration]
@@ -94,7 +94,7 @@ fn expected(values: &str) -> String {
     format!("expected {values}")
 }
 
-/// How to get into the servers.
+/// TLS settings and credentials for the servers.
 #[derive(Clone, Copy, Default)]
 pub struct Access<'a> {
     /// The TLS settings, or `None` for plain connections.
@@ -119,7 +119,7 @@ impl Options {
     }
 }
 
-/// Runs the benchmark and prints the report. It is a failure if all requests failed, or if events or keys are missing.
+/// Runs the benchmark and prints the report. The run fails if all requests failed, or if events or keys are missing.
 ///
 /// # Errors
 /// If a server cannot be reached, or refuses the login.

@@ -20,9 +20,9 @@ pub(super) struct Report {
     pub(super) latency: Histogram<u64>,
     pub(super) errors: Errors,
     pub(super) deliveries: Option<Deliveries>,
-    /// What the processes of `--pids` have used.
+    /// The resource usage of the processes in `--pids`.
     pub(super) server: Used,
-    /// What the load generator itself has used.
+    /// The resource usage of the load generator itself.
     pub(super) own: Used,
 }
 
@@ -148,5 +148,5 @@ fn percentiles_json(latency: &Histogram<u64>) -> Value {
     })
 }
 
-/// The most reasons for failures that are listed. The rest count as "other".
+/// The maximum number of distinct failure reasons in the report. The rest count as "other".
 const REASONS_MAX: usize = 20;

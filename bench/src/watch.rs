@@ -53,10 +53,10 @@ impl Watchers {
         let mut tasks = JoinSet::new();
         for (_, connection) in (0..options.watchers).zip(connections.iter().cycle()) {
             let (send, mut frames) = connection.stream(WATCH, frame(&create())).await?;
-            let created = frames.next().await?.ok_or(CallError::Malformed("no answer to a watch"))?;
+            let created = frames.next().await?.ok_or(CallError::Malformed("no response to a watch request"))?;
             let created = WatchResponse::decode(created).map_err(|_| CallError::Malformed("watch response"))?;
             if !created.created || created.canceled {
-                return Err(CallError::Malformed("the watch was refused"));
+                return Err(CallError::Malformed("the watch was rejected"));
             }
             tasks.spawn_local(watch(send, frames, epoch, Rc::clone(&seen)));
         }
@@ -90,7 +90,7 @@ async fn watch(send: SendStream<Bytes>, mut frames: Frames, epoch: Instant, seen
             seen.latency.saturating_record(late);
         }
     }
-    // Until here, this has kept the sending half of the stream open.
+    // This kept the sending half of the stream open.
     drop(send);
 }
 

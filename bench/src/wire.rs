@@ -17,14 +17,14 @@ use triune_listener::Dialer;
 /// Why a call failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(super) enum CallError {
-    /// The server answered with a gRPC status.
+    /// The server responded with a gRPC status.
     #[error("status {code}: {message}")]
     Status { code: i32, message: String },
-    /// The connection broke, or could not be made.
+    /// The connection broke, or could not be established.
     #[error("connection: {0}")]
     Connection(String),
-    /// The answer is not what the protocol allows.
-    #[error("malformed answer: {0}")]
+    /// The response violates the protocol.
+    #[error("malformed response: {0}")]
     Malformed(&'static str),
 }
 
@@ -56,7 +56,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Calls a method that takes one message and answers one.
+    /// Makes a unary call.
     pub(super) async fn unary<R: Message + Default>(
         &self,
         method: &'static str,
@@ -113,7 +113,7 @@ enum CallKind {
 async fn connect(dialer: &Dialer) -> Result<SendRequest<Bytes>, CallError> {
     let broken = |error: std::io::Error| CallError::Connection(error.to_string());
     let socket = tokio::time::timeout(CONNECT_TIMEOUT, dialer.dial()).await;
-    let socket = socket.map_err(|_| CallError::Connection("no answer in 5 s".to_owned()))?.map_err(broken)?;
+    let socket = socket.map_err(|_| CallError::Connection("timed out after 5 s".to_owned()))?.map_err(broken)?;
     let (sender, connection) = h2::client::Builder::new()
         .enable_push(false)
         .initial_window_size(WINDOW_BYTES)
@@ -150,7 +150,7 @@ async fn call(
     Ok((send, Frames { body: response.into_body(), buffered: BytesMut::new() }))
 }
 
-/// The messages of one answer.
+/// The messages of one response.
 pub(super) struct Frames {
     body: RecvStream,
     buffered: BytesMut,
@@ -172,7 +172,11 @@ impl Frames {
                 None => {
                     let trailers = self.body.trailers().await?;
                     check_status(&trailers.unwrap_or_default())?;
-                    return if self.buffered.is_empty() { Ok(None) } else { Err(CallError::Malformed("cut short")) };
+                    return if self.buffered.is_empty() {
+                        Ok(None)
+                    } else {
+                        Err(CallError::Malformed("truncated message"))
+                    };
                 }
             }
         }
@@ -218,7 +222,7 @@ fn check_status(headers: &HeaderMap) -> Result<(), CallError> {
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const WINDOW_BYTES: u32 = 8 << 20;
-/// The head of a gRPC frame: a flag for compression, and the length.
+/// The gRPC frame header: a compression flag and the length.
 const HEAD_BYTES: usize = 5;
 const MESSAGE_BYTES_MAX: usize = 2 << 30;
 

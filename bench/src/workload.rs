@@ -19,7 +19,7 @@ pub(crate) enum Workload {
     Put,
     /// Linearizable reads of random keys
     Get,
-    /// Serializable reads of random keys, answered without a quorum
+    /// Serializable reads of random keys, served without a quorum
     GetSerializable,
     /// Transactions with one successful compare and one put
     Txn,
@@ -50,7 +50,7 @@ impl Workload {
     }
 }
 
-/// Makes requests; one for each client.
+/// Generates the requests of one client.
 pub(super) struct Source {
     workload: Workload,
     keys: u32,
@@ -61,7 +61,7 @@ pub(super) struct Source {
     random: Random,
 }
 
-/// One request, encoded before its time is taken.
+/// One request, encoded before timing starts.
 pub(super) enum Call {
     Range(Bytes),
     Put(Bytes),
@@ -70,7 +70,7 @@ pub(super) enum Call {
     Resume { watchers: u32, keys: u32 },
 }
 
-/// The count of a `RangeResponse`. Decoding a million pairs would take the processor from the servers.
+/// The count of a `RangeResponse`. Decoding a million pairs would take CPU time from the servers.
 #[derive(prost::Message)]
 struct RangeCount {
     #[prost(int64, tag = "4")]

@@ -51,13 +51,13 @@ fn etcdctl_sees_no_difference_on_any_member_or_protocol() {
     same_as_etcd("zab", 2);
 }
 
-/// Our session on this member of a cluster that replicates by this protocol.
+/// Compares the session on one member of a Triune cluster with the reference.
 fn same_as_etcd(protocol: &'static str, member: usize) {
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--protocol", protocol]);
     assert_equal(&format!("our member {member}, {protocol}"), etcd(), &session_on(cluster, member));
 }
 
-/// The session on a member of etcd, taken once.
+/// The reference output of etcd, recorded once.
 fn etcd() -> &'static str {
     static SESSION: OnceLock<String> = OnceLock::new();
     SESSION.get_or_init(|| session_of_etcd(0))

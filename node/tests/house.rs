@@ -1,7 +1,7 @@
-//! The house rules a compiler does not check: which crate may use which, and what a pure core must not name.
+//! Project rules that the compiler does not check: dependencies between crates, and the purity of cores.
 //!
-//! The arrows are read from the manifests, dev-dependencies included. The purity test reads every source file that is
-//! core: all of a crate but the paths in its `[package.metadata.triune] shell`.
+//! The dependencies are read from the manifests, dev-dependencies included. The purity test reads every source file of
+//! a crate except the paths in its `[package.metadata.triune] shell`.
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
@@ -30,8 +30,8 @@ const CRATES: [&str; 13] = [
     "node",
 ];
 
-/// What each crate may depend on, and what only its tests may. `consensus` has `sim` for its seeded world, which is an
-/// option of its own: see [`the_seeded_world_is_an_option_of_consensus`].
+/// What each crate may depend on, and what only its tests may. `consensus` has `sim` for its cluster simulation, which
+/// is a separate feature: see [`the_seeded_world_is_an_option_of_consensus`].
 fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
     match name {
         "transport" | "storage" => (&[], &["sim"]),
@@ -88,7 +88,7 @@ fn arrows_point_only_where_the_design_allows() {
             assert!(found == name || dev.contains(&found.as_str()), "the tests of {name} must not depend on {found}");
         }
     }
-    assert!(seen >= 10, "only {seen} arrows found: the manifests are no longer understood");
+    assert!(seen >= 10, "only {seen} dependencies found: the manifests are no longer understood");
 }
 
 /// Users of the consensus crate build the simulator only with the feature `world`, which no other feature enables.
@@ -100,7 +100,7 @@ fn the_seeded_world_is_an_option_of_consensus() {
     for (name, needs) in features {
         let needs: Vec<_> = needs.as_array().unwrap().iter().map(|need| need.as_str().unwrap()).collect();
         assert_eq!(needs.contains(&"dep:triune-sim"), name == "world", "{name} builds the simulator");
-        assert!(!needs.contains(&"world"), "{name} builds the seeded world");
+        assert!(!needs.contains(&"world"), "{name} builds the cluster simulation");
     }
 }
 
@@ -116,7 +116,7 @@ fn ci_runs_every_test_that_cargo_test_leaves_out() {
     }
 }
 
-/// What a core must not name, and why.
+/// Identifiers that are forbidden in a core, with the reason.
 const IMPURE: [(&str, &str); 15] = [
     ("tokio", "a runtime"),
     ("std::net", "a socket"),
@@ -130,8 +130,8 @@ const IMPURE: [(&str, &str); 15] = [
     ("thread_rng", "ambient randomness"),
     ("getrandom", "ambient randomness"),
     ("RandomState", "ambient randomness"),
-    ("HashMap::new", "an order that changes"),
-    ("HashSet::new", "an order that changes"),
+    ("HashMap::new", "nondeterministic iteration order"),
+    ("HashSet::new", "nondeterministic iteration order"),
     ("mpsc", "a channel end"),
 ];
 
@@ -207,7 +207,7 @@ fn every_source_file_opens_by_saying_what_it_is() {
         }
         for path in found {
             let text = fs::read_to_string(&path).unwrap();
-            assert!(text.starts_with("//!"), "{} does not open by saying what it is", path.display());
+            assert!(text.starts_with("//!"), "{} has no module comment", path.display());
         }
     }
 }
@@ -258,7 +258,7 @@ fn imports(module: &[String], text: &str) -> Vec<Vec<String>> {
 /// A folder counts as one module among its siblings. Its files may use its `mod.rs`, whose types they implement.
 fn edges(name: &str) -> BTreeSet<(String, String)> {
     let (modules, mut edges) = (modules(name), BTreeSet::new());
-    // What `lib.rs` exports again counts as an import of the module that has it.
+    // A re-export in `lib.rs` counts as an import of the module that defines the item.
     let exports =
         imports(&[], &modules[&Vec::new()].replace("pub use ", "use crate::").replace("(crate) use ", " use crate::"));
     let origin = |item: &String| exports.iter().find(|path| !item.is_empty() && path.last() == Some(item));

@@ -1,7 +1,4 @@
 //! The four commit protocols: frames, the log records of every role, and the formats of the driver.
-//!
-//! A *role* is a site's part in a protocol, such as coordinator or participant. The *driver* runs the roles with a real
-//! log and a key-value store. A *redo* record has the writes that the store has prepared.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

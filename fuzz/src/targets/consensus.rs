@@ -1,7 +1,4 @@
 //! Raft, Multi-Paxos and Zab: messages, configuration entries, hard states, and the saved state of a `Replica`.
-//!
-//! A *hard state* is what a protocol syncs beside its log, such as its term and vote. A *run* is a range of entries of
-//! one epoch, and a *hole* is a range of damaged ones.
 
 use bytes::{Bytes, BytesMut};
 use triune_consensus::paxos::{Paxos, PaxosMsg};

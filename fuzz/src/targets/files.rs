@@ -1,7 +1,5 @@
 //! Files in the data directory: log segments and the identity. The offsets are those of `docs/internals/formats-wal.md` and
 //! `docs/internals/formats.md`.
-//!
-//! To *seal* is to store the correct checksums in a mutated file, so that it reaches the code behind them.
 
 use std::sync::Arc;
 
@@ -28,7 +26,7 @@ pub(super) fn wal(input: &[u8]) -> bool {
     disk.create_dir_all(WAL_DIR).unwrap();
     for (seq, segment) in (1..=3).zip(split(input)) {
         let mut segment = segment.to_vec();
-        // An input of whole blocks leaves out the unused ones. Any other stands for a truncated file.
+        // An input of whole blocks omits the unused ones. Any other represents a truncated file.
         if segment.len().is_multiple_of(BLOCK) {
             segment.resize(segment.len().max(SEGMENT_BYTES), 0);
         }
@@ -50,8 +48,8 @@ pub(super) fn wal(input: &[u8]) -> bool {
     })
 }
 
-/// A segment begins with two blocks, each with a header that has its checksum at byte 60. The *salt* is part of all
-/// later checksums, and the *chain* is the checksum of the previous batch. `TWB1` begins a batch, and `TWC1` the commit
+/// A segment begins with two blocks, each with a header that has its checksum at byte 60. The salt is part of all later
+/// checksums, and the chain value is the checksum of the previous batch. `TWB1` begins a batch, and `TWC1` the commit
 /// frame in the last 32 bytes of a block.
 fn seal_segment(file: &mut [u8]) -> Option<()> {
     for at in [0, BLOCK] {

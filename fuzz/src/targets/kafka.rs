@@ -1,12 +1,5 @@
-//! Four targets for the queue: Kafka requests, Kafka responses, logged operations on transactions, and deliveries.
-//!
-//! The queue's partitions are spread over several Raft groups. A *delivery* is a run of messages from one Raft group to
-//! another, such as new topics, forwarded records and transaction markers. The receiver logs it. *Rows* are a state's
-//! form on disk.
-//!
-//! The fuzzer calls each target with one input. A target returns whether that was valid, and fails by panicking.
-//! `Cap::check` panics if a decoder's peak heap use exceeds a multiple of the input's length plus a constant. `BINARY`
-//! is the tightest cap, `RECOVERY` allows four times as much for each byte, and `INFLATED` has a large constant.
+//! Four targets for the queue: Kafka requests, Kafka responses, logged operations on transactions, and deliveries
+//! between groups.
 
 use std::sync::Arc;
 
@@ -194,7 +187,7 @@ pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
     let first_coordinates_all = true;
     let seed = 0;
     sender.spread(raft_groups, first_coordinates_all, seed);
-    // Partitions go to the Raft groups in turn. `first` takes the turn of group 0, so that `t` is in group 1.
+    // Partitions are assigned to groups round-robin. `first` lands in group 0, so `t` lands in group 1.
     for name in ["first", "t"] {
         sender.create_topic(&NewTopic::new(name, 1), seed).unwrap();
     }
@@ -212,7 +205,7 @@ pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
     std::iter::from_fn(next).collect()
 }
 
-/// The id that the coordinator makes in the first frame: the empty client id, and `unique` 0.
+/// The id that the coordinator generates in the first frame: the empty client id, and `unique` 0.
 fn first_member_id() -> String {
     format!("-{:032x}", 0)
 }

@@ -1,7 +1,7 @@
-//! What members exchange besides consensus: forwarded frames, commands, formation messages, snapshots and their rows.
+//! What members exchange besides consensus: forwarded frames, commands, bootstrap messages, snapshots and their rows.
 //!
-//! *Rows* are the state on disk, and the *mark* is the row with the log position. A command is an *envelope*, its fixed
-//! header, and protobuf fields whose numbers select the operations. Its *sections* are payloads beside those.
+//! A command is a fixed header (the envelope), protobuf fields whose numbers select the operations, and out-of-line
+//! payloads (sections).
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -103,7 +103,7 @@ fn read_stream(stream: &[u8], chunk_bytes: usize) -> (StoreBatch, Result<(), Rea
 pub(super) fn snapshot_seeds() -> Vec<Vec<u8>> {
     let mut rows = kv_rows();
     add_queue_rows(&mut rows);
-    // The member's own rows. In the mark, field 1 is the format, 4 the voters and 10 the quorums.
+    // The member's own rows. In the applied state, field 1 is the format, 4 the voters and 10 the quorums.
     let system = [
         (
             "mark",

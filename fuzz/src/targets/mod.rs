@@ -104,7 +104,7 @@ fn join(parts: &[impl AsRef<[u8]>]) -> Vec<u8> {
 
 /// Appends zeros to `prefix` until it is valid. This gives a seed for a message kind without listing its fields.
 fn zero_filled(prefix: &[u8], run: fn(&[u8]) -> bool) -> Option<Vec<u8>> {
-    // Gives up at 96 zeros.
+    // Stops at 96 zeros.
     (0..96).map(|zeros| [prefix, &vec![0; zeros]].concat()).find(|input| run(input))
 }
 

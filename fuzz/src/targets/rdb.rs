@@ -9,7 +9,7 @@ use super::resp::{FILL, reloaded};
 /// A value that is accepted must survive a restart, and its own payload must give the same value.
 pub(super) fn value(input: &[u8]) -> bool {
     let mut replica = Durable::default();
-    // Compression makes one byte into 44 elements. Beyond that, the decoder's own limit applies.
+    // Compression expands one byte to 44 elements. Beyond that, the decoder's own limit applies.
     if !Cap::BUFFERED.check(4096 * (input.len() + 16), || restore(&mut replica, b"a", input)) {
         return false;
     }

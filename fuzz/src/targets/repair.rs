@@ -1,6 +1,4 @@
 //! A message about damaged records, from another member. It may repair the chunk, but never change what it holds.
-//!
-//! A *chunk* is a stored run of a partition's batches. A member that finds one damaged asks its peers for a copy.
 
 use std::sync::Arc;
 

@@ -1,6 +1,4 @@
 //! Bytes from a Redis client, and the cache's saved forms.
-//!
-//! `Durable` is a replica of the replicated databases, and its *rows* are its state on disk.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +9,7 @@ use triune_cache::{Batch, Command, encode_request};
 
 use super::cap::Cap;
 
-/// The requests must not depend on how the stream is cut. They then run on a replica, whose rows must load again.
+/// The requests must not depend on how the stream is split. They then run on a replica, whose rows must load again.
 pub(super) fn stream(input: &[u8]) -> bool {
     let (commands, error) = normalize(input, input.len().max(1));
     assert_eq!(normalize(input, 1), (commands.clone(), error));

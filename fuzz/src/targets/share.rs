@@ -1,6 +1,4 @@
-//! Logged operations on share groups. They are applied, and the rows must give the same state.
-//!
-//! A *share group* (KIP-932) hands single records to its consumers. *Rows* are the queue's state on disk.
+//! Logged operations on share groups (KIP-932). They are applied, and the rows must give the same state.
 
 use std::sync::Arc;
 

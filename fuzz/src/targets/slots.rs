@@ -1,7 +1,4 @@
 //! The logged steps of a slot move, and the records of the saved memory class.
-//!
-//! Keys hash to *slots*, which are divided among Raft groups. A *step* is a log entry that changes which group owns
-//! them. The *memory class* is the databases that are not replicated, which a member can save to a file.
 
 use bytes::Bytes;
 use triune_cache::partition::{GROUPS_MAX, Step};

@@ -1,7 +1,4 @@
 //! A snapshot from the leader, for a member that has some of its records. It never changes that member's own store.
-//!
-//! A *chunk* is a stored run of a partition's batches. What arrives goes into a *successor*, a new store that is to
-//! replace the old one. The *mark* is the row with the log position.
 
 use std::sync::Arc;
 
@@ -84,7 +81,7 @@ fn store(batches: usize) -> (SegmentStore<Arc<dyn OrderedStore>>, StoreBatch) {
         let batch = Batch::build(&[Record::new(PAYLOAD)], None);
         queue.append(&Append { topic: "t".into(), partition, batch }, 0).unwrap();
     }
-    // The smallest mark has only field 1, its format.
+    // The smallest applied state has only field 1, its format.
     let mark = vec![8, ClusterVersion::OLDEST.0];
     let mut rows = StoreBatch { ops: vec![(META_TABLE, "mark".into(), Some(mark.into()))] };
     queue.take_rows(&mut rows);

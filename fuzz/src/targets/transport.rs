@@ -1,7 +1,4 @@
 //! A peer connection: a hello, then frames.
-//!
-//! A *link* is a connection that carries frames. Each frame belongs to a *channel*, and a *lane* is the set of channels
-//! that share one link.
 
 use triune_transport::tcp::Hello;
 use triune_transport::tcp::codec::{
@@ -38,7 +35,7 @@ fn read_frames(wire: &[u8], lane: Lane, read_bytes: usize) -> Result<(), FrameEr
     for piece in wire.chunks(read_bytes) {
         decoder.space().extend_from_slice(piece);
         while let Some((channel, payload)) = decoder.next_frame()? {
-            // A longer input can have fragments, and then the frames end in another order than they begin.
+            // A longer input can have fragments, and then the frames can complete out of order.
             if wire.len() <= FRAGMENT_BYTES {
                 unread = unread.strip_prefix(&frame(channel, &payload)[..]).expect("a frame encodes to its input");
             }

@@ -1,4 +1,4 @@
-//! The JSON gateway, locks and elections answer as those of the current etcd do. The cases are in `etcd/gateway.py`.
+//! The JSON gateway, locks and elections behave as in the current etcd. The cases are in `etcd/gateway.py`.
 
 use std::process::Command;
 

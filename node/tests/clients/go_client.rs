@@ -1,4 +1,4 @@
-//! etcd's Go client gets the same answers from Triune as from the current etcd. The cases are in `go_client.go`.
+//! etcd's Go client gets the same responses from Triune as from the current etcd. The cases are in `go_client.go`.
 //!
 //! These tests need `go` in `PATH` and `TRIUNE_ETCD_DIR` (see `scripts/install etcd`).
 
@@ -22,7 +22,7 @@ fn the_current_go_client_sees_no_difference() {
     println!("{expected}");
     assert_equal("Triune", &expected, &session(Cluster::start(Server::Triune { disk: "real" })));
 
-    // Not compared with etcd, whose answers to such bursts would depend on the load of the machine.
+    // Not compared with etcd, whose responses to such bursts would depend on the load of the machine.
     let bursts = run_cases(&client, &Cluster::start(Server::Triune { disk: "real" }), &["streams"]);
     assert_eq!(bursts, "## streams\nlast renewal: 600\nevent for watch 7\n");
 }

@@ -1,8 +1,8 @@
 //! Server processes on loopback: ours, or etcd as the reference.
 //!
 //! `start` and `restore` return when all members are ready. A test that watches a start, or expects it to fail, calls
-//! `prepare` and `launch` instead. A cluster kills only what it started, and on drop all of that. After a panic its
-//! directory stays, with a log for each member. Every test that passes ends with [`Cluster::check_disks`].
+//! `prepare` and `launch` instead. A cluster kills the processes that it started on drop, and no others. After a panic
+//! its directory is kept, with a log for each member. Every test that passes ends with [`Cluster::check_disks`].
 
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, File};
@@ -37,7 +37,7 @@ pub struct Cluster {
     pub etcd_binary: PathBuf,
     /// The limits on open files of members started from now on, as `soft:hard`.
     pub open_files: Option<&'static str>,
-    /// The first members, which form the cluster.
+    /// The number of initial members.
     founders: usize,
     extra: Vec<&'static str>,
     dir: PathBuf,
@@ -122,7 +122,7 @@ impl Cluster {
         Self { server, etcd_binary: "etcd".into(), open_files: None, founders, extra: Vec::new(), dir, members }
     }
 
-    /// One more flag, or value of one, for every member started from now on. `--name=value` replaces an earlier value.
+    /// Adds a flag or a flag's value for every member started from now on. `--name=value` replaces an earlier value.
     pub fn flag(&mut self, flag: &'static str) {
         let name = |flag: &'static str| flag.split_once('=').map(|(name, _)| name);
         self.extra.retain(|earlier| name(flag).is_none() || name(earlier) != name(flag));
@@ -166,7 +166,7 @@ impl Cluster {
         self.peer_addrs().swap_remove(at)
     }
 
-    /// SIGTERM; the process ends by itself.
+    /// Sends SIGTERM for a graceful shutdown.
     pub fn terminate(&self, at: usize) {
         self.signal(at, Signal::TERM);
     }
@@ -193,12 +193,12 @@ impl Cluster {
         self.dir.join(format!("m{at}"))
     }
 
-    /// All a member has logged.
+    /// A member's complete log output.
     pub fn log_text(&self, at: usize) -> String {
         fs::read(self.log(at)).map(|bytes| String::from_utf8_lossy(&bytes).into_owned()).unwrap_or_default()
     }
 
-    /// Waits until a member has logged `text`. A thread of its own writes the log, so a line can follow its effect.
+    /// Waits until a member has logged `text`. A background thread writes the log, so a line can follow its effect.
     #[track_caller]
     pub fn await_log(&self, at: usize, text: &str) {
         until(&format!("m{at} logs {text:?}"), || self.log_text(at).contains(text).then_some(()));
@@ -237,7 +237,7 @@ impl Cluster {
         for at in 0..self.founders {
             self.await_ready(at);
         }
-        // Members share out their leaderships a second after the first elections. A test must not meet that by chance.
+        // Leaders are rebalanced a second after the first elections. Tests must not race with that.
         if self.extra.iter().any(|flag| flag.starts_with("--groups")) {
             until("the leaderships are balanced", || self.has_balanced_leaders().then_some(()));
         }
@@ -283,7 +283,7 @@ impl Cluster {
         if let Some(dir) = &self.members[at].working_dir {
             command.current_dir(dir);
         }
-        // Many tests date their records 1970.
+        // Many tests use record timestamps near the Unix epoch.
         command.env("TRIUNE_MQ_RETENTION", "0");
         let errors = log.try_clone().expect("a second handle");
         command.stdin(Stdio::null()).stdout(log).stderr(errors);
@@ -308,7 +308,7 @@ impl Cluster {
         }
     }
 
-    /// Sends SIGSTOP and waits for its effect. On a busy machine, some threads run on after the signal.
+    /// Sends SIGSTOP and waits for its effect. On a busy machine, some threads keep running after the signal.
     pub fn pause(&self, at: usize) {
         self.signal(at, Signal::STOP);
         let pid = Pid::from_child(self.members[at].child.as_ref().unwrap());
@@ -330,7 +330,7 @@ impl Cluster {
         }
     }
 
-    /// A member's page `/metrics`. `None` if it does not answer, or wants TLS or a login.
+    /// A member's `/metrics` page. `None` if the member does not respond, or requires TLS or authentication.
     pub fn metrics(&self, at: usize) -> Option<String> {
         self.admin_page(at, "/metrics")
     }
@@ -427,7 +427,7 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // The members must be killed even if the check fails, so its panic is held back.
+        // The members must be killed even if the check fails, so its panic is deferred.
         let checked = (!std::thread::panicking()).then(|| catch_unwind(AssertUnwindSafe(|| self.check_disks())));
         self.kill_all();
         if matches!(checked, Some(Ok(()))) {

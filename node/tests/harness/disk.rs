@@ -20,7 +20,7 @@ pub fn compare(data: &Path, metrics: &str) -> Result<(), String> {
     let mut in_files = 0_u64;
     for (path, file) in files(&data.join("mq")).iter().filter_map(|path| Some((path, fs::metadata(path).ok()?))) {
         if file.nlink() > 1 {
-            return Err(format!("{} has several names, so a plain copy would repeat it", path.display()));
+            return Err(format!("{} has several hard links, so a plain copy would duplicate it", path.display()));
         }
         in_files += file.len();
     }

@@ -1,4 +1,4 @@
-//! Proxies between the members of a cluster, through which a test damages the links of one member.
+//! Proxies between the members of a cluster, which inject faults into the links of one member.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -14,9 +14,10 @@ use super::ports::free_port;
 pub enum LinkFault {
     /// Connections break, and new ones are closed.
     Down,
-    /// Connections break, and new ones get no answer until the repair. Unlike `Down`, this does not look like a crash.
+    /// Connections break, and new ones get no response until the repair. Unlike `Down`, this does not look like a
+    /// crash.
     Unanswered,
-    /// This share of the packets is lost. A program sees that as TCP's waits before it sends them again.
+    /// This percentage of packets is lost. The application sees that as TCP retransmission delays.
     Lossy { percent: u64 },
     /// Each connection carries at most this much, without loss.
     Slow { bytes_per_s: u32 },
@@ -55,12 +56,12 @@ impl Links {
         links
     }
 
-    /// Damages the links of member `at`, in place of any earlier fault.
+    /// Injects a fault into the links of member `at`, replacing any earlier fault.
     pub fn inject(&self, at: usize, fault: LinkFault) {
         *self.fault.lock().unwrap() = Some((at, fault));
     }
 
-    /// Ends the fault.
+    /// Clears the fault.
     pub fn repair(&self) {
         *self.fault.lock().unwrap() = None;
     }

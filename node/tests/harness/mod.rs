@@ -1,4 +1,4 @@
-//! What the tests with real processes share: one way to start a cluster, to claim a port, and to wait.
+//! The harness for tests with real processes: clusters, port reservation and polling.
 //!
 //! The test programs `process`, `operate` and `clients` each include this folder.
 

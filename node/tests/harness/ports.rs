@@ -1,7 +1,7 @@
-//! Loopback ports that no other test takes, not even while their member is down.
+//! Loopback ports that stay reserved for one test, even while their member is down.
 //!
-//! Tests run side by side, each in a process of its own. A process claims a TCP port by binding the UDP port with the
-//! same number, and the kernel releases the claim when the process ends. `tests/support/cluster.py` does the same.
+//! Tests run in parallel, each in a process of its own. A process claims a TCP port by binding the UDP port with the
+//! same number, and the kernel releases the claim when the process exits. `tests/support/cluster.py` does the same.
 
 use std::net::{TcpStream, UdpSocket};
 use std::ops::Range;

@@ -1,11 +1,11 @@
-//! Waiting for a fact. A test never sleeps for a fixed time, because the machine may be slow or busy.
+//! Polling for a condition. A test never sleeps for a fixed time, because the machine may be slow or busy.
 
 use std::time::{Duration, Instant};
 
 /// How long a test waits before it fails. It is far more than a slow machine needs.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Repeats `attempt` until it returns a value. `what` completes the sentence "timed out waiting until".
+/// Retries `attempt` until it returns a value. `what` completes the sentence "timed out waiting until".
 #[track_caller]
 pub fn until<T>(what: &str, mut attempt: impl FnMut() -> Option<T>) -> T {
     let started = Instant::now();

@@ -67,7 +67,7 @@ fn an_installed_snapshot_is_followed_by_a_flush() {
     c.stop(follower);
     (0..20).for_each(|_| drop(c.call(leader, put("k", "v")).unwrap()));
     c.run_for(Nanos::from_secs(5));
-    // Without a later entry, only the install itself can ask for the flush that shows that the disk has room.
+    // Without a later entry, only the install itself can request the flush that shows that the disk has room.
     c.mute = Some(Channel::Forward);
     c.hold_flushes = true;
     c.start(follower);

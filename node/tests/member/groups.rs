@@ -171,7 +171,7 @@ fn a_restart_keeps_all_groups_after_their_logs_are_released() {
     c.run_for(secs(7));
     assert!(c.nodes.iter().all(|node| node.disk.other_entries() >= 9), "entries are kept for followers");
     age_logs(&mut c, 0);
-    assert!(c.nodes.iter().all(|node| node.disk.other_entries() == 0), "an idle group does not hold the shared log");
+    assert!(c.nodes.iter().all(|node| node.disk.other_entries() == 0), "an idle group does not pin the shared log");
     let before = status(&mut c, 1);
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));

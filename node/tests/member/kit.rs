@@ -47,15 +47,15 @@ pub(super) struct Node {
     pub(super) id: NodeId,
     pub(super) name: String,
     pub(super) member: Option<Member>,
-    /// The member's next deadline, as of its last turn. Asking every member at each event would double a test's time.
+    /// The member's next deadline, as of its last turn. Polling every member at each event would double a test's time.
     deadline: Option<Nanos>,
     pub(super) disk: Disk,
     boot: u64,
     pub(super) answers: BTreeMap<RequestId, Answered>,
-    /// The calls whose clients have gone, although no `Cancel` has said so.
+    /// The calls whose clients have disconnected without a `Cancel`.
     pub(super) departed: Vec<RequestId>,
     pub(super) watched: BTreeMap<StreamId, Vec<mvcc::WatchResponse>>,
-    /// Credit not yet given back, where the test holds it.
+    /// Watch credit that the test is withholding.
     pub(super) owed: BTreeMap<StreamId, usize>,
     pub(super) ended: BTreeMap<StreamId, RequestError>,
     pub(super) fatal: Option<Fatal>,
@@ -91,7 +91,7 @@ pub(super) struct Cluster {
     pub(super) latency: Nanos,
     /// How much longer a frame with entries takes, as on a saturated link.
     pub(super) log_delay: Nanos,
-    /// The jobs that the stores of this node run on other threads never end.
+    /// The background jobs of this node's stores never complete.
     pub(super) endless_jobs: Option<usize>,
     /// The bandwidth of each channel from one member to another. `None` is unlimited.
     pub(super) bytes_per_s: Option<u64>,
@@ -99,13 +99,13 @@ pub(super) struct Cluster {
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     /// Frames of this channel are lost.
     pub(super) mute: Option<Channel>,
-    /// Watch credit is not given back.
+    /// Watch credit is not returned.
     pub(super) hold_credit: bool,
-    /// Flushes are not answered.
+    /// Flushes do not complete.
     pub(super) hold_flushes: bool,
-    /// If set, it gets the failed results of the handovers in groups other than 0, for the test to deliver.
+    /// If set, collects the failed results of the handovers in groups other than 0, for the test to deliver.
     pub(super) held_handovers: Option<Vec<Request>>,
-    /// If set, members unload their state for a snapshot, and it gets the new states for the test to deliver.
+    /// If set, members unload their state for a snapshot, and this collects the new states for the test to deliver.
     pub(super) held_installs: Option<Vec<Request>>,
     /// The log of this node completes no write.
     pub(super) stuck_log: Option<usize>,
@@ -116,7 +116,7 @@ pub(super) struct Cluster {
     pub(super) read_time: Option<Nanos>,
     /// The delayed completions of log writes and reads, each with its node. The key is the due time and a tiebreaker.
     syncs: BTreeMap<(Nanos, u64), (usize, MachineInput<Request>)>,
-    /// The member that a leader has last handed its data outside the log to.
+    /// The last member to which a leader handed over its unreplicated data.
     pub(super) last_successor: Option<NodeId>,
     /// Counts the writes of all members.
     pub(super) log_writes: u64,
@@ -128,7 +128,7 @@ pub(super) struct Cluster {
     pub(super) groups: u32,
     /// The newest cluster version of members that are started from now on.
     pub(super) version_max: ClusterVersion,
-    /// Members that are started from now on are in this many zones, in turn.
+    /// Members that are started from now on are assigned to this many zones round-robin.
     pub(super) zones: usize,
     /// The time of day at the start of members that are started from now on.
     pub(super) wall_ms: u64,
@@ -329,7 +329,7 @@ impl Cluster {
         self.nodes.iter().any(|node| node.id == id && node.member.is_some())
     }
 
-    /// Kills the process: what it wrote stays, what was on its way to it is lost.
+    /// Kills the process. Its writes survive, and frames in transit to it are lost.
     pub(super) fn stop(&mut self, n: usize) {
         let id = self.nodes[n].id;
         self.nodes[n].member = None;
@@ -343,7 +343,7 @@ impl Cluster {
         }
     }
 
-    /// Tells the member `at` that its link to `peer` has begun or ended.
+    /// Notifies member `at` that its link to `peer` is up or down.
     pub(super) fn link(&mut self, at: NodeId, peer: NodeId, up: bool) {
         let session = self.session(at, peer);
         let lane = triune_transport::Lane::Main;
@@ -575,7 +575,7 @@ impl Cluster {
         }
     }
 
-    /// The node that leads, if exactly one says so.
+    /// The leader, if exactly one node claims to lead.
     pub(super) fn leader(&self) -> Option<usize> {
         let leads = |n: &usize| {
             self.nodes[*n].member.as_ref().and_then(Member::view).is_some_and(|view| view.role == Role::Leader)
@@ -635,14 +635,14 @@ impl Cluster {
 
     /// Fails the node's pending flush with a full disk.
     pub(super) fn reject_flush(&mut self, n: usize) {
-        let at = self.held.iter().position(|(node, ..)| *node == n).expect("a flush is out");
+        let at = self.held.iter().position(|(node, ..)| *node == n).expect("a flush is in flight");
         let (_, flush) = self.held.remove(at);
         self.step(n, MachineInput::Request(Request::FlushRejected(flush)));
     }
 
     /// The size of the values in the node's pending flush.
     pub(super) fn flush_bytes(&self, n: usize) -> usize {
-        let (_, flush) = self.held.iter().find(|(node, ..)| *node == n).expect("a flush is out");
+        let (_, flush) = self.held.iter().find(|(node, ..)| *node == n).expect("a flush is in flight");
         flush.batches[0].1.ops.iter().filter_map(|(.., value)| value.as_ref()).map(Bytes::len).sum()
     }
 
@@ -751,7 +751,7 @@ pub(super) fn get(key: &str) -> Call {
     )
 }
 
-/// The one value a range gave.
+/// The single value in a range response.
 pub(super) fn value_of(result: Result<Reply, RequestError>) -> Option<String> {
     let Ok(Reply::Kv(kv::KvReply::Range(range))) = result else { panic!("not a range: {result:?}") };
     range.kvs.first().map(|kv| String::from_utf8(kv.value.to_vec()).unwrap())

@@ -1,4 +1,4 @@
-//! Membership changes with several groups: a member leaves only when every group can do without it.
+//! Membership changes with several groups: a member leaves only when no group needs it.
 
 use triune_consensus::MachineInput;
 use triune_member::api::{Call, Fatal, Request, RequestError};

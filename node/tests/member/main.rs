@@ -1,4 +1,4 @@
-//! Tests of whole members, one behaviour each, in a cluster without chance. `sim_member` adds random faults.
+//! Tests of whole members, one behaviour each, in a deterministic cluster. `sim_member` adds random faults.
 
 #![allow(
     clippy::unwrap_used,

@@ -1,6 +1,6 @@
 //! What a transaction across the three stores costs a member, in counts that do not depend on the machine.
 //!
-//! An *order* is the typical one: a compare, a new key, a durable cache entry and a record.
+//! The workload is a shop's order: a compare, a new key, a durable cache entry and a record.
 
 use bytes::Bytes;
 use triune_cache::txn as cache_txn;

@@ -112,7 +112,7 @@ fn the_right_to_write_one_key_reaches_nothing_else() {
     }
 }
 
-/// The member that takes the requests has missed the revocation. It catches up from the log or from a snapshot.
+/// The member that receives the requests has missed the revocation. It catches up from the log or from a snapshot.
 #[test]
 fn no_request_succeeds_after_a_revocation_under_partitions_and_restarts() {
     for seed in 0..10 {
@@ -135,7 +135,7 @@ fn no_request_succeeds_after_a_revocation_under_partitions_and_restarts() {
             let requests = [put(key, "revoked"), get(key)].map(|call| c.ask(stale, by_app(call)));
             c.run_for(Nanos::from_millis(rng.draw() % 2_000));
             c.cut.clear();
-            // A restarted member has missed the clocks of its peers. The shell has them repeated every second.
+            // A restarted member has missed the clocks of its peers. The shell triggers a resend every second.
             let tick = || MachineInput::Request(Request::WallClock { ms: 1_700_000_000_000, at: Nanos::from_secs(1) });
             (0..3).for_each(|n| c.step(n, tick()));
             assert!(requests.into_iter().all(|id| c.answer(stale, id).1.is_err()), "seed {seed}");

@@ -1,4 +1,4 @@
-//! Data groups: where they are, how they move, and what goes on while members are down.
+//! Data groups: placement, replica moves, and availability while members are down.
 
 use std::collections::BTreeSet;
 
@@ -127,7 +127,7 @@ fn groups_follow_the_members_as_they_come_and_go_and_keep_their_records() {
         balance(c);
         assert!((0..6).all(|n| c.member(n).groups().count() == 1 + 2), "each has group 1 and two data groups");
         (0..4).for_each(|partition| produce(c, partition, 10));
-        // The founders get back what they have erased.
+        // The replicas move back to the initial members, which had deleted them.
         for n in 3..6 {
             remove(c, n);
         }

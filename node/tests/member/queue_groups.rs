@@ -174,7 +174,7 @@ fn a_queue_that_was_used_before_it_is_spread_keeps_its_names_in_group_0() {
     let init = change(Producer::default(), Action::Init { timeout_ms: 1 });
     write(c, 0, init.clone()).unwrap();
     write(c, 0, Op::Spread(3)).unwrap();
-    // There are no other groups here, so the answer would never come.
+    // There are no other groups here, so the response would never come.
     c.ask(0, Call::write(init));
     let check = transaction::Query::Check(ID.into(), Producer { id: 0, epoch: 1 });
     let answer = c.call(0, read_call(Query::Transaction(check), Consistency::Linearizable));

@@ -56,12 +56,12 @@ fn count_batches(c: &mut Cluster, n: usize) -> i64 {
     count
 }
 
-/// Expects three voters with this many records, a current topic table, and that the group takes more.
+/// Expects three voters with this many records, a current topic table, and that the group accepts writes.
 fn assert_serves(c: &mut Cluster, records: i64) {
     balance(c);
     let voters = holders(c, FIRST_DATA_GROUP);
     assert_eq!(voters.len(), 3);
-    // The answer waits until every group has the topic.
+    // The response waits until every group has the topic.
     c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new(&format!("t{}", c.now.0), 1)]))).unwrap();
     produce(c, 0, 10);
     voters.into_iter().for_each(|n| assert_eq!(count_batches(c, n), records + 1));
@@ -73,7 +73,7 @@ fn a_group_continues_from_its_survivor_with_entries_that_it_did_not_know_to_be_c
     for protocol in ProtocolKind::ALL {
         let c = &mut cluster(protocol);
         assert!(recover(c, true).unwrap_err().contains("needs no recovery"));
-        // The leader answers and dies, before its followers learn of the commit.
+        // The leader responds and dies, before its followers learn of the commit.
         c.call(6, append(0, 10)).unwrap();
         [5, 6].into_iter().for_each(|n| c.stop(n));
         assert!(recover(c, true).unwrap_err().contains("only just stopped"));
@@ -113,7 +113,7 @@ fn a_group_without_a_survivor_continues_empty_only_on_request() {
     for protocol in ProtocolKind::ALL {
         let c = &mut cluster(protocol);
         lose(c, &[4, 5, 6]);
-        // This change of topics is still on its way when the whole table follows.
+        // This change of topics is still in transit when the whole table follows.
         c.ask(0, Call::write(Op::CreateTopics(vec![NewTopic::new("meanwhile", 1)])));
         assert!(recover(c, false).unwrap_err().contains("--allow-empty"));
         recover(c, true).unwrap();

@@ -69,7 +69,7 @@ fn one_file_that_is_restored_again_and_again_gives_no_number_twice() {
         c.settle();
         let first = issue_numbers(&mut c);
         assert!(first.iter().zip(seen).all(|(new, old)| *new > old + 1_000_000), "{first:?} after {seen:?}");
-        // A restart is no rewind, whether the jump is in the rows or only in the log.
+        // A restart is not a rewind, whether the jump is in the rows or only in the log.
         for (restarts, wait_s) in [(1, 0), (2, 10)] {
             c.run_for(Nanos::from_secs(wait_s));
             (0..3).for_each(|n| c.stop(n));

@@ -119,7 +119,7 @@ fn a_lost_forward_is_sent_again_under_its_number_and_executed_once() {
 fn a_command_forwarded_twice_is_executed_once() {
     let mut c = Cluster::ready(3);
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
-    // The leader hears the follower, the follower hears nothing: its own apply cannot answer it.
+    // Frames to the follower are lost, so it cannot apply the entry and respond. Its own frames reach the leader.
     let ids: Vec<NodeId> = c.nodes.iter().map(|n| n.id).collect();
     c.cut.insert((ids[leader], ids[follower]));
     let before = c.log_len();
@@ -197,7 +197,7 @@ fn an_unflushed_state_is_replayed_to_the_same_digest() {
         assert!(matches!(c.call(0, put(&format!("k{}", n % 3), "v")), Ok(Reply::Kv(kv::KvReply::Put(_)))));
     }
     c.run_for(secs(1));
-    assert_eq!(c.held_flushes(), 1, "one flush is out at a time");
+    assert_eq!(c.held_flushes(), 1, "one flush is in flight at a time");
     let (digest, position) = (c.member(0).digest(), c.member(0).position());
     c.stop(0);
     c.hold_flushes = false;
@@ -265,7 +265,7 @@ fn an_entry_that_arrives_inside_a_snapshot_is_answered_unknown() {
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
     let (l, f) = (c.nodes[leader].id, c.nodes[follower].id);
     let others: Vec<NodeId> = c.nodes.iter().map(|n| n.id).filter(|id| *id != f).collect();
-    // The follower is heard once more, and hears nothing until its log is gone from the others.
+    // The follower's request gets through, but it receives nothing until the others have compacted their logs.
     c.cut.extend(others.iter().map(|id| (*id, f)));
     let id = c.ask(follower, put("mine", "v"));
     c.run_for(Nanos::from_millis(20));
@@ -574,7 +574,7 @@ fn a_rejected_flush_is_merged_into_the_next_without_deleted_rows() {
     let compact = mvcc::CompactOp { revision: deleted.revision, physical: false };
     assert_eq!(c.call(0, Call::write(kv::Op::Compact(compact))), Ok(Reply::Kv(kv::KvReply::Compact)));
     c.run_for(secs(1));
-    assert!(c.flush_bytes(0) < 10_000, "deletes take room from the flush: {} bytes", c.flush_bytes(0));
+    assert!(c.flush_bytes(0) < 10_000, "deletes shrink the flush: {} bytes", c.flush_bytes(0));
     c.release_flushes();
     assert!(c.call(0, put("again", "v")).is_ok());
     c.run_for(secs(1));

@@ -316,14 +316,14 @@ fn a_leader_whose_links_rarely_work_is_replaced_within_three_seconds() {
     }
 }
 
-/// Ends the link from `peer` to `at`, and begins it again at once.
+/// Disconnects the link from `peer` to `at`, and reconnects it immediately.
 fn break_link(c: &mut Cluster, at: usize, peer: usize) {
     let [at, peer] = [at, peer].map(|n| c.nodes[n].id);
     c.link(at, peer, false);
     c.link(at, peer, true);
 }
 
-/// Heartbeats get through all the time, so the promises to the leader begin to run out only when it is ousted.
+/// Heartbeats get through all the time, so the promises to the leader begin to expire only when it is evicted.
 #[test]
 fn a_leader_whose_links_keep_breaking_is_replaced_within_two_seconds() {
     for protocol in PROTOCOLS {
@@ -340,7 +340,7 @@ fn a_leader_whose_links_keep_breaking_is_replaced_within_two_seconds() {
     }
 }
 
-/// Only the leader sees these links end. Its own frames all arrive.
+/// Only the leader sees these links break. Its own frames all arrive.
 #[test]
 fn a_leader_is_replaced_within_two_seconds_if_the_links_to_it_keep_breaking() {
     for protocol in PROTOCOLS {
@@ -419,7 +419,7 @@ fn a_proxy_that_restarts_causes_no_election_in_a_group_with_memory_databases() {
             c.run_for(Nanos::from_millis(240));
             restart_proxy(&mut c, leader, Nanos::from_millis(outage_ms));
             assert_eq!(terms(&c), before, "{protocol:?}, {outage_ms} ms");
-            // The leader may seem slow now, and hand over. That is quick, and takes the keys along.
+            // The leader may seem slow now, and transfer its leadership. That is quick, and preserves the keys.
             c.run_for(Nanos::from_millis(500));
             let holder = c.last_successor.unwrap_or(c.nodes[leader].id);
             assert_eq!(c.leader().map(|n| c.nodes[n].id), Some(holder), "{protocol:?}, {outage_ms} ms");
@@ -441,7 +441,7 @@ fn a_crash_hint_causes_an_early_election_without_memory_databases() {
     assert!((0..3).any(|n| n != leader && groups_led(&c, n) == 1));
 }
 
-/// The others pass over the full member when they pick their candidate, so it must do the same.
+/// The others skip the full member when they pick their candidate, so it must do the same.
 #[test]
 fn a_member_with_a_full_disk_does_not_replace_an_ousted_leader() {
     for offset in [1, 2] {
@@ -504,7 +504,7 @@ fn a_member_that_wins_an_election_just_after_its_restart_hands_over() {
     let [a, b] = [1, 2].map(|offset| c.nodes[(returning + offset) % 3].id);
     // Only the member that returns reaches a quorum.
     c.cut = [(a, b), (b, a)].into();
-    // The others lack its last entry, so they cannot get its vote.
+    // The others are missing its last entry, so they cannot get its vote.
     c.mute = Some(triune_transport::Channel::Log);
     c.ask(returning, put("k", "v"));
     c.stop(returning);

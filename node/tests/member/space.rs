@@ -1,4 +1,4 @@
-//! Full disks, full memory and quotas: who refuses what, and how it ends.
+//! Full disks, full memory and quotas: which writes are rejected, and how the cluster recovers.
 
 use triune_consensus::{MachineInput, Role};
 use triune_kv::mvcc;

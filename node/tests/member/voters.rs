@@ -1,4 +1,4 @@
-//! The cluster chooses its voters: by zones, and in place of those that stay dead.
+//! Automatic voter selection: spreading over zones, and replacing dead voters.
 
 use std::collections::BTreeSet;
 

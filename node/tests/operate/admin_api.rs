@@ -174,7 +174,7 @@ fn a_member_is_removed_through_its_own_port() {
     assert_eq!((status, &answer["is_outcome_unknown"]), (503, &json!(false)), "{answer}");
 }
 
-/// Makes a change of members. Like etcd, a member refuses one until the voters have been connected for some seconds,
+/// Makes a membership change. Like etcd, a member refuses one until the voters have been connected for some seconds,
 /// and nothing shows when that is. Any other failure is returned.
 pub fn once_voters_are_stable<T>(mut change: impl FnMut() -> Result<T, String>) -> Result<T, String> {
     until("the voters are stable", || match change() {
@@ -201,7 +201,7 @@ pub fn etcd_call_as(addr: &str, path: &str, login: &str, body: &str) {
     assert_eq!(status, 200, "{answer}");
 }
 
-/// Like [`etcd_call_as`], and returns the status and the answer.
+/// Like [`etcd_call_as`], and returns the status and the body.
 pub fn try_etcd_call_as(addr: &str, path: &str, login: &str, body: &str) -> (u16, Value) {
     let (name, password) = login.split_once(':').unwrap();
     let login = json!({ "name": name, "password": password }).to_string();
@@ -224,7 +224,7 @@ fn request(addr: &str, line: &str, headers: &str, body: &str) -> (u16, Value) {
     let mut stream = TcpStream::connect(addr).unwrap();
     stream.write_all(text.as_bytes()).unwrap();
     let mut response = Vec::new();
-    // A server that leaves a body unread resets the connection after its answer.
+    // A server that leaves a body unread resets the connection after its response.
     let _ = stream.read_to_end(&mut response);
     let response = String::from_utf8(response).unwrap();
     let (head, body) = response.split_once("\r\n\r\n").unwrap();

@@ -1,4 +1,4 @@
-//! The archive in a folder: restores to a time, a bucket that fails, and a standby that takes over.
+//! Continuous archiving to a directory: point-in-time recovery, bucket failures, and standby promotion.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -160,7 +160,7 @@ fn an_archive_that_is_added_later_begins_with_a_base_and_outlives_its_bucket_and
     for n in 0..20 {
         site.put(&format!("before {n}"), "old").unwrap();
     }
-    // The log is cut only after a flush.
+    // The log is compacted only after a flush.
     until("the state is flushed", || {
         triune(&[&"backup", &site.archive.with_file_name("b"), &"--endpoints", &site.cluster.endpoints()[0]]).ok()
     });

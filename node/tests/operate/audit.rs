@@ -1,4 +1,4 @@
-//! The audit log: what it has, who can read it, and what happens when it cannot be written.
+//! The audit log: its contents, access control, and what happens when it cannot be written.
 
 use std::io::Write as _;
 use std::net::TcpStream;

@@ -175,8 +175,8 @@ fn a_full_disk_on_either_side_ends_only_the_backup() {
         put(&channel(endpoint), "after", b"1").await.unwrap();
         save(&cluster, &file).expect("a backup needs no room for a copy on the member");
 
-        // These writes fit only if the state file reuses the pages that the view holds. The backup gives them up
-        // when it sees the free space halved, or the store takes them when the disk is full, whichever comes first.
+        // These writes fit only if the state file reuses the pages that the view holds. The backup releases them when
+        // it sees the free space halved, or the store reclaims them when the disk is full, whichever comes first.
         let stalled = stall(endpoint).await.unwrap();
         for _ in 0..12 {
             let revision = put(&channel(endpoint), "0", &[0; 300_000]).await.unwrap();

@@ -35,7 +35,7 @@ fn rubbish() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Sends `bytes` and returns whether the server closed, or answered, within `within`.
+/// Sends `bytes` and returns whether the server closed, or responded, within `within`.
 async fn throw(addr: &str, bytes: &[u8], within: Duration) -> bool {
     let mut stream = TcpStream::connect(addr).await.unwrap();
     let _ = stream.write_all(bytes).await;

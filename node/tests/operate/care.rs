@@ -8,7 +8,7 @@ use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use super::{channel, put, runtime};
 use crate::harness::{Cluster, Server, until_async};
 
-/// Waits for the port: a member opens its ports one after another, so it may already answer on another one.
+/// Waits for the port: a member opens its ports one after another, so it may already respond on another one.
 pub async fn http_get(endpoint: &str, path: &str) -> String {
     let mut stream = until_async("the port is open", || async { TcpStream::connect(endpoint).await.ok() }).await;
     let request = format!("GET {path} HTTP/1.1\r\nHost: {endpoint}\r\nConnection: close\r\n\r\n");

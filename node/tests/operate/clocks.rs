@@ -73,7 +73,7 @@ fn check_expiry(addr: &str, ahead_s: i64) {
     }
 }
 
-/// Repeats commands that an election has interrupted.
+/// Retries commands that an election has interrupted.
 fn call(addr: &str, commands: &str) -> String {
     let is_final = |replies: &String| !replies.contains(" -") && !replies.contains("CLOSED");
     until(commands, || Some(Redis::connect(addr).call(commands)).filter(is_final))

@@ -13,7 +13,7 @@ use triune_kv::mvcc::{
 use triune_kv::testing::{Store, StoreLimits, WatchLimits, WatcherHub};
 use triune_storage::{Index, MemStore, OrderedStore, Table};
 
-const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
+const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), meta: Table(3) };
 const KEYS: u64 = 100_000;
 
 fn key(n: u64) -> Bytes {
@@ -25,13 +25,13 @@ fn put(n: u64) -> PutOp {
 }
 
 /// A store and the index of its log.
-struct World {
+struct Fixture {
     disk: Arc<MemStore>,
     store: Store,
     index: u64,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let disk = Arc::new(MemStore::default());
         let store = Store::open(disk.clone(), TABLES, StoreLimits::default()).unwrap();
@@ -39,12 +39,12 @@ impl World {
     }
 
     fn filled() -> Self {
-        let mut world = Self::new();
+        let mut fixture = Self::new();
         for n in 0..KEYS {
-            world.put(&put(n));
+            fixture.put(&put(n));
         }
-        world.flush();
-        world
+        fixture.flush();
+        fixture
     }
 
     fn put(&mut self, op: &PutOp) -> triune_kv::mvcc::Events {
@@ -55,7 +55,7 @@ impl World {
     fn flush(&mut self) {
         while let Some(flush) = self.store.take_flush() {
             self.disk.commit(flush.batch).unwrap();
-            self.store.flushed(flush.mark);
+            self.store.flushed(flush.token);
         }
     }
 }
@@ -63,15 +63,15 @@ impl World {
 fn puts(c: &mut Criterion) {
     let mut group = c.benchmark_group("put");
     group.throughput(Throughput::Elements(1));
-    let mut world = World::filled();
+    let mut fixture = Fixture::filled();
     let mut n = 0;
     group.bench_function("64 B over 100k keys", |b| {
         b.iter(|| {
             n += 1;
             if n % 10_000 == 0 {
-                world.flush();
+                fixture.flush();
             }
-            black_box(world.put(&put(n * 7)))
+            black_box(fixture.put(&put(n * 7)))
         });
     });
     group.finish();
@@ -79,29 +79,29 @@ fn puts(c: &mut Criterion) {
 
 fn ranges(c: &mut Criterion) {
     let mut group = c.benchmark_group("range");
-    let world = World::filled();
+    let fixture = Fixture::filled();
     group.throughput(Throughput::Elements(1));
     let one = RangeOp { key: key(77), ..RangeOp::default() };
-    group.bench_function("one key", |b| b.iter(|| black_box(world.store.range(&one).unwrap())));
+    group.bench_function("one key", |b| b.iter(|| black_box(fixture.store.range(&one).unwrap())));
     group.throughput(Throughput::Elements(100));
     let hundred = RangeOp { key: "key/".into(), range_end: "key/000000000100".into(), ..RangeOp::default() };
-    group.bench_function("100 keys", |b| b.iter(|| black_box(world.store.range(&hundred).unwrap())));
+    group.bench_function("100 keys", |b| b.iter(|| black_box(fixture.store.range(&hundred).unwrap())));
     let count = RangeOp { key: "\0".into(), range_end: "\0".into(), count_only: true, ..RangeOp::default() };
     group.throughput(Throughput::Elements(KEYS));
-    group.bench_function("count of 100k", |b| b.iter(|| black_box(world.store.range(&count).unwrap())));
+    group.bench_function("count of 100k", |b| b.iter(|| black_box(fixture.store.range(&count).unwrap())));
     group.finish();
 }
 
 fn txns(c: &mut Criterion) {
     let mut group = c.benchmark_group("txn");
     group.throughput(Throughput::Elements(1));
-    let mut world = World::filled();
+    let mut fixture = Fixture::filled();
     let mut n = 0;
     group.bench_function("compare, put, range", |b| {
         b.iter(|| {
             n += 1;
             if n % 10_000 == 0 {
-                world.flush();
+                fixture.flush();
             }
             let compare = Compare {
                 result: CompareResult::Greater as i32,
@@ -112,9 +112,9 @@ fn txns(c: &mut Criterion) {
             };
             let success =
                 vec![Request::Put(put(n)).into(), Request::Range(RangeOp { key: key(n), ..RangeOp::default() }).into()];
-            world.index += 1;
+            fixture.index += 1;
             let op = TxnOp { compares: vec![compare], success, failure: Vec::new() };
-            black_box(world.store.apply_txn(Index(world.index), &op).unwrap())
+            black_box(fixture.store.apply_txn(Index(fixture.index), &op).unwrap())
         });
     });
     group.finish();
@@ -124,12 +124,12 @@ fn watches(c: &mut Criterion) {
     let mut group = c.benchmark_group("watch");
     for watches in [1_u64, 100] {
         group.throughput(Throughput::Elements(watches));
-        let mut world = World::filled();
+        let mut fixture = Fixture::filled();
         let mut hub = WatcherHub::new(WatchLimits::default());
         let watch_request = WatchCreate { key: key(1), ..WatchCreate::default() };
         let streams: Vec<_> = (0..watches).map(|_| hub.open_stream()).collect();
         for stream in &streams {
-            hub.create(*stream, &world.store, &watch_request);
+            hub.create(*stream, &fixture.store, &watch_request);
         }
         // Watches on other keys, which must not add cost.
         let elsewhere = hub.open_stream();
@@ -137,21 +137,21 @@ fn watches(c: &mut Criterion) {
             let range_end = Bytes::from(format!("other/{:08}", n + 1));
             let watch_request =
                 WatchCreate { key: format!("other/{n:08}").into(), range_end, ..WatchCreate::default() };
-            hub.create(elsewhere, &world.store, &watch_request);
+            hub.create(elsewhere, &fixture.store, &watch_request);
         }
-        hub.poll(elsewhere, &world.store, usize::MAX);
+        hub.poll(elsewhere, &fixture.store, usize::MAX);
         group.bench_function(format!("notify and poll {watches} of one key"), |b| {
             b.iter_custom(|iterations| {
                 let mut spent = Duration::ZERO;
                 for n in 0..iterations {
-                    let events = world.put(&put(1));
+                    let events = fixture.put(&put(1));
                     if n % 10_000 == 0 {
-                        world.flush();
+                        fixture.flush();
                     }
                     let started = Instant::now();
-                    hub.notify(&world.store, &events).unwrap();
+                    hub.notify(&fixture.store, &events).unwrap();
                     for stream in &streams {
-                        black_box(hub.poll(*stream, &world.store, 1 << 16));
+                        black_box(hub.poll(*stream, &fixture.store, 1 << 16));
                     }
                     spent += started.elapsed();
                 }
@@ -165,20 +165,20 @@ fn watches(c: &mut Criterion) {
 fn flushes(c: &mut Criterion) {
     let mut group = c.benchmark_group("flush");
     group.throughput(Throughput::Elements(1000));
-    let mut world = World::filled();
+    let mut fixture = Fixture::filled();
     group.bench_function("take a batch of 1000 puts", |b| {
         b.iter_custom(|iterations| {
             let mut spent = Duration::ZERO;
             for _ in 0..iterations {
                 for n in 0..1000 {
-                    world.put(&put(n));
+                    fixture.put(&put(n));
                 }
                 let started = Instant::now();
-                let flush = world.store.take_flush().unwrap();
+                let flush = fixture.store.take_flush().unwrap();
                 spent += started.elapsed();
-                world.disk.commit(flush.batch).unwrap();
+                fixture.disk.commit(flush.batch).unwrap();
                 let started = Instant::now();
-                world.store.flushed(flush.mark);
+                fixture.store.flushed(flush.token);
                 spent += started.elapsed();
             }
             spent
@@ -194,9 +194,9 @@ fn resident_bytes() -> u64 {
 
 /// An ordered store that discards all writes, so that only the MVCC store's own memory is measured.
 #[derive(Debug)]
-struct Abyss(MemStore);
+struct NullStore(MemStore);
 
-impl OrderedStore for Abyss {
+impl OrderedStore for NullStore {
     fn view(&self) -> Result<Box<dyn triune_storage::StoreView>, triune_storage::StoreError> {
         self.0.view()
     }
@@ -208,7 +208,7 @@ impl OrderedStore for Abyss {
 
 fn memory(_: &mut Criterion) {
     let limits = StoreLimits { cache_bytes_max: 0, ..StoreLimits::default() };
-    let mut store = Store::open(Arc::new(Abyss(MemStore::default())), TABLES, limits).unwrap();
+    let mut store = Store::open(Arc::new(NullStore(MemStore::default())), TABLES, limits).unwrap();
     let before = resident_bytes();
     let keys = 1_000_000;
     for n in 0..keys {
@@ -220,7 +220,7 @@ fn memory(_: &mut Criterion) {
         store.apply_put(Index(n + 1), &op).unwrap();
         if n % 1000 == 999 {
             let flush = store.take_flush().unwrap();
-            store.flushed(flush.mark);
+            store.flushed(flush.token);
         }
     }
     let after = resident_bytes();

@@ -10,7 +10,7 @@
 //! use triune_kv::testing::{Store, StoreLimits};
 //!
 //! let disk = Arc::new(MemStore::default());
-//! let tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
+//! let tables = Tables { revisions: Table(1), leases: Table(2), meta: Table(3) };
 //! let mut store = Store::open(disk.clone(), tables, StoreLimits::default())?;
 //! for (index, value) in [(1, "red"), (2, "blue")] {
 //!     let put = PutOp { key: "colour".into(), value: value.into(), ..PutOp::default() };
@@ -20,7 +20,7 @@
 //! assert_eq!(store.range(&then)?.kvs[0].value, "red");
 //! if let Some(flush) = store.take_flush() {
 //!     disk.commit(flush.batch)?;
-//!     store.flushed(flush.mark);
+//!     store.flushed(flush.token);
 //! }
 //! assert_eq!(Store::open(disk, tables, StoreLimits::default())?.revision(), 3);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
@@ -34,7 +34,7 @@ pub use crate::mvcc::apply::ApplyResult;
 pub use crate::mvcc::check_request::{RequestLimits, check_delete_range, check_put, check_range, check_txn};
 pub use crate::mvcc::lease::LeaseTable;
 pub use crate::mvcc::outcome::{Applied, CompactResult, LeaseGrantResult};
-pub use crate::mvcc::store::{FlushBatch, FlushMark, Store, StoreLimits};
+pub use crate::mvcc::store::{FlushBatch, FlushToken, Store, StoreLimits};
 pub use crate::mvcc::watch::{StreamKey, WatchLimits, WatcherHub};
 use crate::store::KvStore;
 pub use crate::store::compactor::CompactionPolicy;

@@ -18,7 +18,7 @@ use triune_transport::mem::{MemConfig, MemNetwork};
 use triune_transport::{Nanos, NodeId};
 use triune_txn::commit::{
     Address, Branch, Config, Effect, Effects, Input, Outcome, Presumption, Protocol, Recovered, Redo, Request,
-    ResourceAnswer, ResourceOp, Role, TxnId, Vote,
+    ResourceOp, ResourceResponse, Role, TxnId, Vote,
 };
 use triune_txn::driver::{self, DecisionLog, DriverConfig, DriverHandle, KvStore, KvWork, MemLog, WalLog};
 use triune_txn::e3pc::E3pc;
@@ -103,10 +103,10 @@ impl<P: Protocol> Loop<P> {
                     Effect::Resource { op, .. } => {
                         let answer = match op {
                             ResourceOp::Prepare { txn, .. } => {
-                                ResourceAnswer::Prepared { txn, vote: Vote::Yes, redo: Redo::new() }
+                                ResourceResponse::Prepared { txn, vote: Vote::Yes, redo: Redo::new() }
                             }
-                            ResourceOp::Finish { txn, .. } => ResourceAnswer::Finished { txn, is_done: true },
-                            _ => ResourceAnswer::Flushed { is_done: true },
+                            ResourceOp::Finish { txn, .. } => ResourceResponse::Finished { txn, is_done: true },
+                            _ => ResourceResponse::Flushed { is_done: true },
                         };
                         self.inputs.push_back((at, Input::Resource(answer)));
                     }

@@ -121,7 +121,7 @@ impl StartError {
         match self {
             Self::Resource { .. } | Self::Thread(_) => Advice::Wait,
             Self::Log { source, .. } => source.advice(),
-            Self::Recover { .. } | Self::NoResource => Advice::GiveUp,
+            Self::Recover { .. } | Self::NoResource => Advice::DoNotRetry,
         }
     }
 }

@@ -18,7 +18,7 @@
 //! use std::sync::Arc;
 //! use triune_transport::{Nanos, NodeId};
 //! use triune_txn::commit::{
-//!     Address, Branch, Config, Effect, Effects, Input, Outcome, Protocol, Recovered, Redo, Request, ResourceAnswer,
+//!     Address, Branch, Config, Effect, Effects, Input, Outcome, Protocol, Recovered, Redo, Request, ResourceResponse,
 //!     ResourceOp, TxnId, Vote,
 //! };
 //! use triune_txn::two_phase::TwoPhase;
@@ -41,11 +41,11 @@
 //!             Effect::Persist(write) => inputs.push_back((at, Input::Persisted(write.seq))),
 //!             Effect::Send { to, msg, .. } => inputs.push_back((to, Input::Message { from: at, msg })),
 //!             Effect::Resource { op: ResourceOp::Prepare { txn, .. }, .. } => {
-//!                 let yes = ResourceAnswer::Prepared { txn, vote: Vote::Yes, redo: Redo::new() };
+//!                 let yes = ResourceResponse::Prepared { txn, vote: Vote::Yes, redo: Redo::new() };
 //!                 inputs.push_back((at, Input::Resource(yes)));
 //!             }
 //!             Effect::Resource { op: ResourceOp::Finish { txn, .. }, .. } => {
-//!                 inputs.push_back((at, Input::Resource(ResourceAnswer::Finished { txn, is_done: true })));
+//!                 inputs.push_back((at, Input::Resource(ResourceResponse::Finished { txn, is_done: true })));
 //!             }
 //!             Effect::Reply { result, .. } => answer = Some(result),
 //!             _ => {}

@@ -12,8 +12,8 @@ use triune_storage::{Disk, MemDisk, MemStore, OpenMode, OrderedStore, Table, Wal
 use triune_transport::mem::{MemConfig, MemNetwork};
 use triune_transport::{Nanos, NodeId};
 use triune_txn::commit::{
-    Advice, Branch, CommitError, Config, Event, LogWrite, Outcome, Phase, Protocol, Recovered, Redo, Role, SettleError,
-    TxnId,
+    Advice, Branch, CommitError, Config, Event, LogWrite, Outcome, Phase, Protocol, Recovered, Redo, ResolveError,
+    Role, TxnId,
 };
 use triune_txn::driver::{
     self, Closures, CommitFailure, DecisionLog, DriverConfig, DriverExit, DriverHandle, KvStore, KvWork, LogError,
@@ -295,7 +295,7 @@ async fn a_resource_that_errs_hangs_or_panics_aborts_its_own_transaction_and_no_
 }
 
 /// If a resource cannot flush, its redo data stays in the log and the flush is retried. Transactions continue.
-async fn one_that_cannot_flush_goes_on<P: Protocol<Msg: Send> + Send + 'static>() {
+async fn continues_despite_failed_flushes<P: Protocol<Msg: Send> + Send + 'static>() {
     let cluster = Cluster::new();
     let faulty = Arc::new(FaultyResource::default());
     faulty.fails_to_flush.store(true, Ordering::SeqCst);
@@ -313,11 +313,11 @@ async fn one_that_cannot_flush_goes_on<P: Protocol<Msg: Send> + Send + 'static>(
 }
 
 #[tokio::test]
-async fn a_resource_that_cannot_flush_is_asked_again_now_and_then() {
-    one_that_cannot_flush_goes_on::<TwoPhase>().await;
-    one_that_cannot_flush_goes_on::<ThreePhase>().await;
-    one_that_cannot_flush_goes_on::<E3pc>().await;
-    one_that_cannot_flush_goes_on::<PaxosCommit>().await;
+async fn a_failed_flush_is_retried_periodically() {
+    continues_despite_failed_flushes::<TwoPhase>().await;
+    continues_despite_failed_flushes::<ThreePhase>().await;
+    continues_despite_failed_flushes::<E3pc>().await;
+    continues_despite_failed_flushes::<PaxosCommit>().await;
 }
 
 /// A log whose n-th write fails.
@@ -441,7 +441,7 @@ async fn a_log_that_fills_its_disk_makes_room_by_a_checkpoint() {
 }
 
 #[tokio::test]
-async fn an_in_doubt_transaction_is_shown_settled_by_hand_and_the_damage_reported() {
+async fn an_in_doubt_transaction_is_resolved_manually_and_the_damage_reported() {
     let cluster = Cluster::hasty();
     let banks = [kv(), kv()];
     let parts = cluster.participants(&banks).await;
@@ -458,7 +458,7 @@ async fn an_in_doubt_transaction_is_shown_settled_by_hand_and_the_damage_reporte
     cluster.network.cut(NodeId(1), NodeId(2));
     let view = parts[0].view().await.unwrap();
     assert_eq!(view[0].txn(txn).map(|view| view.phase), Some(Phase::Prepared));
-    assert_eq!(parts[0].settle(Role::Participant, txn, Outcome::Commit, "anna: freeing locks").await, Ok(Ok(())));
+    assert_eq!(parts[0].resolve(Role::Participant, txn, Outcome::Commit, "anna: freeing locks").await, Ok(Ok(())));
     assert_eq!(banks[0].get(b"k").unwrap(), Some("x".into()));
     assert_eq!(asked.await.unwrap(), Ok(Outcome::Abort));
     for n in [1, 2] {
@@ -548,7 +548,7 @@ async fn different_work_under_a_used_id_fails_only_its_own_client() {
     assert_eq!(again, Ok(Outcome::Commit));
     let conflict = other.unwrap_err();
     assert_eq!(conflict, CommitFailure::Rejected(CommitError::Conflict));
-    assert_eq!(conflict.advice(), Advice::GiveUp);
+    assert_eq!(conflict.advice(), Advice::DoNotRetry);
     // Another coordinator's id, and a node that coordinates nothing.
     let foreign = Err(CommitFailure::Rejected(CommitError::Foreign));
     assert_eq!(coordinator.commit(TxnId::new(NodeId(77), 1, 1), vec![put(1, "k")]).await, foreign);
@@ -584,7 +584,7 @@ async fn calls_that_hang_are_bounded_and_new_work_is_rejected_until_one_comes_ba
 }
 
 #[tokio::test]
-async fn a_branch_the_resource_lost_counts_as_aborted_by_hand_and_one_it_cannot_take_up_stops_the_start() {
+async fn a_lost_branch_is_a_heuristic_abort_and_an_unrecoverable_one_prevents_startup() {
     let cluster = Cluster::new();
     let (faulty, bank, log) = (Arc::new(FaultyResource::default()), kv(), MemLog::new());
     let one = cluster.start(NodeId(1), log.clone(), Some(faulty.clone())).await;
@@ -618,7 +618,7 @@ async fn a_branch_the_resource_lost_counts_as_aborted_by_hand_and_one_it_cannot_
     let views = one.view().await.unwrap();
     let view = views[0].txn(txn).unwrap();
     assert_eq!((view.heuristic, view.outcome), (Some(Outcome::Abort), Some(Outcome::Commit)));
-    assert_eq!(view.settled_by, "the resource has lost the branch");
+    assert_eq!(view.resolved_by, "the resource has lost the branch");
     // At the other end too.
     while coordinator.view().await.unwrap()[0].txn(txn).and_then(|view| view.heuristic) != Some(Outcome::Abort) {
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -628,7 +628,7 @@ async fn a_branch_the_resource_lost_counts_as_aborted_by_hand_and_one_it_cannot_
 }
 
 /// An isolated participant's in-doubt branch is resolved manually, survives a crash and is cleared.
-async fn settle_by_hand<P: Protocol<Msg: Send> + Send + 'static>() {
+async fn resolve_manually<P: Protocol<Msg: Send> + Send + 'static>() {
     let cluster = Cluster::hasty();
     let (bank, log) = (kv(), MemLog::new());
     let one = cluster.try_start::<P>(NodeId(1), log.clone(), Some(bank.clone())).await.unwrap();
@@ -649,14 +649,14 @@ async fn settle_by_hand<P: Protocol<Msg: Send> + Send + 'static>() {
     while one.view().await.unwrap()[0].txn(txn).is_none_or(|view| !view.phase.is_in_doubt()) {
         tokio::task::yield_now().await;
     }
-    assert_eq!(one.settle(Role::Participant, txn, Outcome::Commit, "anna: freeing locks").await, Ok(Ok(())));
+    assert_eq!(one.resolve(Role::Participant, txn, Outcome::Commit, "anna: freeing locks").await, Ok(Ok(())));
     while bank.prepared() > 0 {
         tokio::task::yield_now().await;
     }
     assert_eq!(bank.get(b"k").unwrap(), Some("x".into()));
-    let again = one.settle(Role::Participant, txn, Outcome::Abort, "ben").await.unwrap();
-    assert_eq!(again, Err(SettleError::Decided { outcome: Outcome::Commit }));
-    assert_eq!(one.forget(Role::Participant, txn).await.unwrap(), Err(SettleError::NotInDoubt));
+    let again = one.resolve(Role::Participant, txn, Outcome::Abort, "ben").await.unwrap();
+    assert_eq!(again, Err(ResolveError::Decided { outcome: Outcome::Commit }));
+    assert_eq!(one.forget(Role::Participant, txn).await.unwrap(), Err(ResolveError::NotInDoubt));
     one.stop().await;
 
     let bank = kv();
@@ -670,15 +670,15 @@ async fn settle_by_hand<P: Protocol<Msg: Send> + Send + 'static>() {
     let views = one.view().await.unwrap();
     let view = views[0].txn(txn).unwrap();
     assert_eq!((view.heuristic, view.outcome), (Some(Outcome::Commit), Some(Outcome::Abort)));
-    assert_eq!(view.settled_by, "anna: freeing locks");
+    assert_eq!(view.resolved_by, "anna: freeing locks");
     assert_eq!(one.forget(Role::Participant, txn).await, Ok(Ok(())));
 }
 
 #[tokio::test]
 async fn every_protocol_audits_a_manual_decision() {
-    settle_by_hand::<TwoPhase>().await;
-    settle_by_hand::<E3pc>().await;
-    settle_by_hand::<PaxosCommit>().await;
+    resolve_manually::<TwoPhase>().await;
+    resolve_manually::<E3pc>().await;
+    resolve_manually::<PaxosCommit>().await;
 }
 
 /// Two coordinators write one key, the one with the greater id first; the participant crashes before its store has
@@ -740,7 +740,7 @@ async fn a_log_with_a_changed_byte_is_corrupt_and_nothing_starts_on_it() {
     file.sync().unwrap();
     let error = cluster.try_start::<TwoPhase>(NodeId(1), open().unwrap(), Some(kv())).await.unwrap_err();
     assert!(matches!(error, StartError::Log { source: LogError::Corrupt { .. }, .. }), "{error}");
-    assert_eq!(error.advice(), Advice::GiveUp);
+    assert_eq!(error.advice(), Advice::DoNotRetry);
     // Other transactions are unaffected.
     assert_eq!(coordinator.commit(coordinator.begin(), vec![put(2, "k")]).await, Ok(Outcome::Commit));
 }

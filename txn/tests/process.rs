@@ -140,7 +140,7 @@ impl Cluster {
             self.kill(node);
             self.start(node, 0);
         }
-        self.settle();
+        self.wait_until_idle();
     }
 
     /// Returns the responses of the sites that are running.
@@ -164,7 +164,7 @@ impl Cluster {
     }
 
     /// Waits until no frame is in flight and no site has work to do.
-    fn settle(&mut self) {
+    fn wait_until_idle(&mut self) {
         loop {
             let before = self.ask_all("steps");
             self.flush_links();
@@ -177,14 +177,14 @@ impl Cluster {
     /// Advances the clocks of an idle cluster, and waits until it is idle again.
     fn tick(&mut self) {
         self.ask_all(&format!("advance {TICK_MS}"));
-        self.settle();
+        self.wait_until_idle();
     }
 
     /// Submits a transfer under one id until it has an outcome.
     fn transfer(&mut self) -> String {
         let deadline = Instant::now() + TIMEOUT;
         let (mut id, mut ticks) = (None, 0);
-        self.settle();
+        self.wait_until_idle();
         loop {
             assert!(Instant::now() < deadline, "no outcome");
             id = id.or_else(|| self.ask(self.coordinator(), "begin"));

@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use triune_storage::{MemDisk, MemStore, StreamBatch, Table, Wal};
 use triune_transport::{Nanos, NodeId};
 use triune_txn::commit::{
-    Address, Branch, Config, Effect, Effects, Frame, Input, Protocol, Recovered, Request, ResourceAnswer, ResourceOp,
+    Address, Branch, Config, Effect, Effects, Frame, Input, Protocol, Recovered, Request, ResourceOp, ResourceResponse,
     Role, TxnId, Vote, Wire as _,
 };
 use triune_txn::driver::{DecisionLog as _, KvStore, KvWork, Promise, Resource as _, WalLog};
@@ -159,10 +159,10 @@ impl Trace {
                 (at, Input::Persisted(write.seq))
             }
             Effect::Resource { op: ResourceOp::Prepare { txn, body }, .. } => {
-                (at, Input::Resource(ResourceAnswer::Prepared { txn, vote: Vote::Yes, redo: body }))
+                (at, Input::Resource(ResourceResponse::Prepared { txn, vote: Vote::Yes, redo: body }))
             }
             Effect::Resource { op: ResourceOp::Finish { txn, .. }, .. } => {
-                (at, Input::Resource(ResourceAnswer::Finished { txn, is_done: true }))
+                (at, Input::Resource(ResourceResponse::Finished { txn, is_done: true }))
             }
             _ => return None,
         })

@@ -17,7 +17,7 @@ use crate::pb::etcdserverpb::response_op::Response as StepResult;
 use crate::pb::etcdserverpb::{self as pb};
 
 /// Flags a call that administers the cluster, or compacts its history. Each of them needs the role `root`.
-pub(super) fn mark_change(record: &mut Record, logins: &Logins, request: &Request<Bytes>) {
+pub(super) fn audit_change(record: &mut Record, logins: &Logins, request: &Request<Bytes>) {
     if let Some(target) = target_of(record.operation, request.get_ref())
         && is_allowed(logins, request, |_| false)
     {
@@ -28,7 +28,7 @@ pub(super) fn mark_change(record: &mut Record, logins: &Logins, request: &Reques
 }
 
 /// Flags a request that can delete a range, and returns it.
-pub(super) fn mark_deletion<M: Deletes>(record: &mut Record, logins: &Logins, request: Request<M>) -> Request<M> {
+pub(super) fn audit_deletion<M: Deletes>(record: &mut Record, logins: &Logins, request: Request<M>) -> Request<M> {
     if let Some(pb::DeleteRangeRequest { key, range_end, .. }) = request.get_ref().deleted_range()
         && is_allowed(logins, &request, |account| account.allows(Access::Write, Resource::Keys(key, range_end)))
     {
@@ -39,7 +39,7 @@ pub(super) fn mark_deletion<M: Deletes>(record: &mut Record, logins: &Logins, re
 }
 
 /// Clears the audit flag if the call deleted only a few keys, and returns its result.
-pub(super) fn weigh_deletion<M: HasDeleted>(
+pub(super) fn audit_only_bulk_deletion<M: HasDeleted>(
     record: &mut Record,
     result: Result<Response<M>, Status>,
 ) -> Result<Response<M>, Status> {

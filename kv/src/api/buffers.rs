@@ -63,14 +63,14 @@ impl Buffers {
 
     /// Counts a unary response until its last byte has left the HTTP/2 library.
     pub(super) fn charge_body(&self, owner: Owner, body: &mut Body) -> Result<(), Status> {
-        if let Some(charge) = self.charge_answer(owner, body.size_hint().lower() as usize)? {
+        if let Some(charge) = self.charge_response(owner, body.size_hint().lower() as usize)? {
             *body = Body::new(Charged(std::mem::take(body), Arc::new(charge)));
         }
         Ok(())
     }
 
     /// Counts a response of `bytes`. Returns `None` if it is too small to count.
-    pub(super) fn charge_answer(&self, owner: Owner, bytes: usize) -> Result<Option<Charge>, Status> {
+    pub(super) fn charge_response(&self, owner: Owner, bytes: usize) -> Result<Option<Charge>, Status> {
         if bytes < COUNTED_BYTES_MIN {
             return Ok(None);
         }

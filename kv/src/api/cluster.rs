@@ -23,7 +23,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
         let pb::MemberAddRequest { peer_ur_ls, is_learner } = request.into_inner();
         let peer_addr = peer_addr(&peer_ur_ls)?;
         let call = calls::add_member(calls::NewMember { peer_addr, name, learner: is_learner });
-        let (h, (added, members)) = self.ask_typed(&options, call).await?;
+        let (h, (added, members)) = self.call_typed(&options, call).await?;
         let mut response = Response::new(pb::MemberAddResponse {
             header: header_without_revision(h),
             member: Some(member(added, self.config.peer_scheme)),
@@ -41,7 +41,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
     ) -> Result<Response<pb::MemberRemoveResponse>, Status> {
         let options = CallOptions::of(&request);
         let call = calls::remove_member(request.into_inner().id);
-        let (header, members) = self.ask_members(&options, call).await?;
+        let (header, members) = self.call_membership(&options, call).await?;
         Ok(Response::new(pb::MemberRemoveResponse { header, members }))
     }
 
@@ -52,7 +52,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
         let options = CallOptions::of(&request);
         let pb::MemberUpdateRequest { id, peer_ur_ls } = request.into_inner();
         let call = calls::update_member(id, peer_addr(&peer_ur_ls)?);
-        let (header, members) = self.ask_members(&options, call).await?;
+        let (header, members) = self.call_membership(&options, call).await?;
         Ok(Response::new(pb::MemberUpdateResponse { header, members }))
     }
 
@@ -62,7 +62,7 @@ impl pb::cluster_server::Cluster for EtcdApi {
     ) -> Result<Response<pb::MemberListResponse>, Status> {
         let options = CallOptions::of(&request);
         let consistency = Consistency::linearizable_if(request.into_inner().linearizable);
-        let (h, members) = self.ask_typed(&options, calls::list_members(consistency)).await?;
+        let (h, members) = self.call_typed(&options, calls::list_members(consistency)).await?;
         // etcd's message has no field for the names of these members, so they are sent as metadata.
         let unstarted = members.iter().filter(|member| !member.is_started() && !member.name.is_empty());
         let names =
@@ -84,19 +84,19 @@ impl pb::cluster_server::Cluster for EtcdApi {
     ) -> Result<Response<pb::MemberPromoteResponse>, Status> {
         let options = CallOptions::of(&request);
         let call = calls::promote_member(request.into_inner().id);
-        let (header, members) = self.ask_members(&options, call).await?;
+        let (header, members) = self.call_membership(&options, call).await?;
         Ok(Response::new(pb::MemberPromoteResponse { header, members }))
     }
 }
 
 impl EtcdApi {
     /// Makes a call that returns the member list.
-    async fn ask_members(
+    async fn call_membership(
         &self,
         options: &CallOptions,
         call: TypedCall<Vec<MemberRecord>>,
     ) -> Result<(Option<pb::ResponseHeader>, Vec<pb::Member>), Status> {
-        let (h, members) = self.ask_typed(options, call).await?;
+        let (h, members) = self.call_typed(options, call).await?;
         Ok((header_without_revision(h), list(members, self.config.peer_scheme)))
     }
 }

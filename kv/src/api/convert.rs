@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_transaction_that_asked_for_it_is_answered_from_an_old_state() {
+    fn a_transaction_is_serializable_only_on_request() {
         let range = |serializable| Request::Range(RangeOp { key: "k".into(), serializable, ..RangeOp::default() });
         let nested = |op: Request| Request::Txn(TxnOp { success: vec![op.into()], ..TxnOp::default() });
         check(vec![range(true).into()], true);

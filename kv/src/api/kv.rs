@@ -164,7 +164,7 @@ impl EtcdApi {
             // polls its sockets.
             tokio::task::yield_now().await;
         }
-        let (h, reply) = self.ask(options, call).await?;
+        let (h, reply) = self.call(options, call).await?;
         match reply.answer() {
             Some(kv::KvReply::Range(result)) => Ok((convert::range(Some(h), result), None)),
             Some(kv::KvReply::RangeChunk { kvs, rest }) => {

@@ -21,7 +21,7 @@ use tonic::{Response, Status};
 /// One message, encoded in chunks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Encoded {
-    pieces: VecDeque<Bytes>,
+    chunks: VecDeque<Bytes>,
     length: i32,
     trailers_sent: bool,
 }
@@ -94,20 +94,20 @@ impl Encoded {
         let mut bytes = Vec::with_capacity(prefix.len() + length as usize);
         bytes.extend_from_slice(&prefix);
         message.encode_raw(&mut bytes);
-        Ok(Self { pieces: [bytes.into()].into(), length, trailers_sent: false })
+        Ok(Self { chunks: [bytes.into()].into(), length, trailers_sent: false })
     }
 
-    /// Merges `piece` into the message. Fails when the message would reach 2 GiB, which clients cannot decode.
-    pub(super) fn push(&mut self, piece: &impl Message) -> Result<(), Status> {
-        let bytes = piece.encode_to_vec();
+    /// Merges `chunk` into the message. Fails when the message would reach 2 GiB, which clients cannot decode.
+    pub(super) fn push(&mut self, chunk: &impl Message) -> Result<(), Status> {
+        let bytes = chunk.encode_to_vec();
         let length = i32::try_from(bytes.len()).ok().and_then(|more| self.length.checked_add(more));
         self.length = length.ok_or_else(too_large)?;
-        self.pieces.push_back(bytes.into());
+        self.chunks.push_back(bytes.into());
         Ok(())
     }
 
     pub(super) fn into_response<M: Default>(mut self) -> Response<M> {
-        self.pieces.push_front(Bytes::copy_from_slice(&prefix(self.length)));
+        self.chunks.push_front(Bytes::copy_from_slice(&prefix(self.length)));
         let mut response = Response::new(M::default());
         response.extensions_mut().insert(self);
         response
@@ -121,13 +121,13 @@ impl hyper::body::Body for Encoded {
     /// Not exact, because that would add a `content-length` header.
     fn size_hint(&self) -> SizeHint {
         let mut hint = SizeHint::new();
-        hint.set_lower(self.pieces.iter().map(|piece| piece.len() as u64).sum());
+        hint.set_lower(self.chunks.iter().map(|chunk| chunk.len() as u64).sum());
         hint
     }
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        if let Some(piece) = self.pieces.pop_front() {
-            return Poll::Ready(Some(Ok(Frame::data(piece))));
+        if let Some(chunk) = self.chunks.pop_front() {
+            return Poll::Ready(Some(Ok(Frame::data(chunk))));
         }
         if self.trailers_sent {
             return Poll::Ready(None);

@@ -31,13 +31,13 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
             Ok(pb::AlarmType::Corrupt) => Some(AlarmKind::Corrupt),
             Err(_) => return Err(Status::invalid_argument("etcdserver: unknown alarm")),
         };
-        let (h, alarms) = self.ask_typed(&options, calls::alarm(action, member_id, alarm)).await?;
+        let (h, alarms) = self.call_typed(&options, calls::alarm(action, member_id, alarm)).await?;
         let alarms = alarms.into_iter().map(|(member_id, kind)| alarm_member(member_id, kind)).collect();
         Ok(Response::new(pb::AlarmResponse { header: header(h), alarms }))
     }
 
     async fn status(&self, request: Request<pb::StatusRequest>) -> Result<Response<pb::StatusResponse>, Status> {
-        let (h, status) = self.ask_typed(&CallOptions::of(&request), calls::status()).await?;
+        let (h, status) = self.call_typed(&CallOptions::of(&request), calls::status()).await?;
         let mut errors = Vec::new();
         if status.leader == 0 {
             errors.push("etcdserver: no leader".to_owned());
@@ -70,12 +70,12 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
         // A follower first applies any compaction that another member has just acknowledged: `Call::Health` is a
         // linearizable read. Defragmentation is local, so it proceeds without a quorum.
         let _no_quorum = self.member_client.call(Call::Health).timeout(CATCH_UP_TIMEOUT).require_leader().await;
-        let (h, _) = self.ask(&CallOptions::of(&request), Call::Defragment).await?;
+        let (h, _) = self.call(&CallOptions::of(&request), Call::Defragment).await?;
         Ok(Response::new(pb::DefragmentResponse { header: header(h) }))
     }
 
     async fn hash(&self, request: Request<pb::HashRequest>) -> Result<Response<pb::HashResponse>, Status> {
-        let (h, digest) = self.ask_typed(&CallOptions::of(&request), calls::digest()).await?;
+        let (h, digest) = self.call_typed(&CallOptions::of(&request), calls::digest()).await?;
         Ok(Response::new(pb::HashResponse { header: header(h), hash: digest as u32 }))
     }
 
@@ -96,7 +96,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
         request: Request<pb::MoveLeaderRequest>,
     ) -> Result<Response<pb::MoveLeaderResponse>, Status> {
         let options = CallOptions::of(&request);
-        let (h, _) = self.ask(&options, Call::MoveLeader(request.into_inner().target_id)).await?;
+        let (h, _) = self.call(&options, Call::MoveLeader(request.into_inner().target_id)).await?;
         Ok(Response::new(pb::MoveLeaderResponse { header: header(h) }))
     }
 
@@ -108,7 +108,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
         let pb::DowngradeRequest { action, version } = request.get_ref();
         match pb::downgrade_request::DowngradeAction::try_from(*action) {
             Ok(pb::downgrade_request::DowngradeAction::Cancel) => {
-                let (h, _) = self.ask(&CallOptions::of(&request), Call::Status).await?;
+                let (h, _) = self.call(&CallOptions::of(&request), Call::Status).await?;
                 let version = minor_version().trim_end_matches(".0").to_owned();
                 Ok(Response::new(pb::DowngradeResponse { header: header(h), version }))
             }

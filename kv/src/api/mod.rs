@@ -219,14 +219,14 @@ impl EtcdApi {
     /// Calls the member with the options of a request, on behalf of its caller.
     ///
     /// A timeout with an unknown outcome is `UNAVAILABLE`, unless the client's own deadline has passed.
-    async fn ask(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
+    async fn call(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), tonic::Status> {
         let start = Instant::now();
         self.call_member(options, call).await.map_err(|error| options.status(start, &error))
     }
 
-    /// Like [`Self::ask`], for a call that knows its response type.
-    async fn ask_typed<T>(&self, options: &CallOptions, typed: TypedCall<T>) -> Result<(Header, T), tonic::Status> {
-        let (header, reply) = self.ask(options, typed.call).await?;
+    /// Like [`Self::call`], for a call that knows its response type.
+    async fn call_typed<T>(&self, options: &CallOptions, typed: TypedCall<T>) -> Result<(Header, T), tonic::Status> {
+        let (header, reply) = self.call(options, typed.call).await?;
         Ok((header, (typed.response)(reply)))
     }
 
@@ -375,7 +375,10 @@ mod tests {
             member_client.connect(Box::new(Stalled { member_client: Arc::downgrade(&member_client), rejection }));
             let etcd = EtcdApi::new(Logins::new(member_client, Default::default()), EtcdConfig::default());
             let wait = WaitPolicy { timeout, ..WaitPolicy::default() };
-            assert_eq!(etcd.ask(&CallOptions { wait, ..CallOptions::default() }, call).await.unwrap_err().code(), code);
+            assert_eq!(
+                etcd.call(&CallOptions { wait, ..CallOptions::default() }, call).await.unwrap_err().code(),
+                code
+            );
         }
     }
 

@@ -37,7 +37,7 @@ pub(super) fn open<'a>(recorder: &'a Recorder, path: &str, incoming: &Incoming) 
 }
 
 /// Records the request's key, and returns the request.
-pub(super) fn note_key<M: NamesKey>(record: &mut Record, request: Request<M>) -> Request<M> {
+pub(super) fn record_key<M: NamesKey>(record: &mut Record, request: Request<M>) -> Request<M> {
     record.subject = request.get_ref().first_key().map(|key| Subject::Key(None, Name::new(without_headers(key))));
     request
 }
@@ -51,7 +51,7 @@ fn without_headers(key: &[u8]) -> &[u8] {
 }
 
 /// Records the result of a call, and counts the access to its key.
-pub(super) fn note_result(recorder: &Recorder, record: &mut Record, result: &Result<Response<Body>, Status>) {
+pub(super) fn record_result(recorder: &Recorder, record: &mut Record, result: &Result<Response<Body>, Status>) {
     record.outcome = match result {
         Ok(response) => {
             record.bytes += response.body().size_hint().lower();

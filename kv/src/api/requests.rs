@@ -31,7 +31,7 @@ pub(super) type LeasePage = (pb::LeaseTimeToLiveResponse, Option<Bytes>);
 impl EtcdApi {
     /// Runs the request on behalf of the caller in `options`.
     pub(super) async fn execute<R: KvRequest>(&self, options: &CallOptions, request: R) -> Result<R::Response, Status> {
-        let (h, reply) = self.ask(options, request.into_call()).await?;
+        let (h, reply) = self.call(options, request.into_call()).await?;
         reply.answer().and_then(|reply| R::response(h, reply)).ok_or_else(mismatch)
     }
 }

@@ -21,11 +21,11 @@ use triune_listener::requests::{Name, Record};
 use triune_member::api::{AuthError, RequestError, TokenError};
 use triune_member::users::Principal;
 
-use super::auditing::{mark_change, mark_deletion, weigh_deletion};
+use super::auditing::{audit_change, audit_deletion, audit_only_bulk_deletion};
 use super::decoding::translate;
 use super::framing::{Incoming, decode, streaming, streaming_large, unary};
-use super::recording::{self, note_key};
-use super::streams::Grace;
+use super::recording::{self, record_key};
+use super::streams::TokenDeadline;
 use super::{CallOptions, EtcdApi, concurrency, gateway, status};
 use crate::pb::etcdserverpb::cluster_server::Cluster as _;
 use crate::pb::etcdserverpb::kv_server::Kv as _;
@@ -57,7 +57,7 @@ impl Service<Request<Body>> for Router {
         Box::pin(async move {
             let mut open = recording::open(&etcd.recorder, head.uri.path(), &incoming);
             let result = open.stopwatch.time(pin!(serve(&etcd, head.uri.path(), incoming, &mut open.record))).await;
-            recording::note_result(&etcd.recorder, &mut open.record, &result);
+            recording::record_result(&etcd.recorder, &mut open.record, &result);
             Ok(result.unwrap_or_else(|status| concurrency::error(head.uri.path(), translate(status)).into_http()))
         })
     }
@@ -140,18 +140,18 @@ async fn dispatch(
     gateway::translate_body(&mut incoming);
     let request = match path {
         "/etcdserverpb.Watch/Watch" => {
-            let grace = Grace::of(logins, &incoming.extensions);
+            let grace = TokenDeadline::of(logins, &incoming.extensions);
             let responses = grace.limit(Watch::watch(etcd, incoming.stream()?).await?);
             return Ok(streaming_large(responses, super::watch::is_large));
         }
         "/etcdserverpb.Lease/LeaseKeepAlive" => {
-            let grace = Grace::of(logins, &incoming.extensions);
+            let grace = TokenDeadline::of(logins, &incoming.extensions);
             return Ok(streaming(grace.limit(etcd.lease_keep_alive(incoming.stream()?).await?)));
         }
         _ => incoming.message(&etcd.buffers).await?,
     };
     record.bytes = request.get_ref().len() as u64;
-    mark_change(record, logins, &request);
+    audit_change(record, logins, &request);
     // A client could open many calls while its token is valid, and send their messages later.
     if logins.issuer().is_some() && request.extensions().get().is_some_and(has_expired) {
         return Err(status(AuthError::Token(TokenError::Expired)));
@@ -169,18 +169,18 @@ async fn dispatch(
         return Box::pin(etcd.auth(method, request)).await;
     }
     match path {
-        "/etcdserverpb.KV/Range" => etcd.range(note_key(record, decode(request)?)).await.and_then(unary),
-        "/etcdserverpb.KV/RangeStream" => etcd.range_stream(note_key(record, decode(request)?)).await.map(streaming),
-        "/etcdserverpb.KV/Put" => etcd.put(note_key(record, decode(request)?)).await.and_then(unary),
+        "/etcdserverpb.KV/Range" => etcd.range(record_key(record, decode(request)?)).await.and_then(unary),
+        "/etcdserverpb.KV/RangeStream" => etcd.range_stream(record_key(record, decode(request)?)).await.map(streaming),
+        "/etcdserverpb.KV/Put" => etcd.put(record_key(record, decode(request)?)).await.and_then(unary),
         "/etcdserverpb.KV/DeleteRange" => {
-            let request = note_key(record, decode(request)?);
-            let result = etcd.delete_range(mark_deletion(record, logins, request)).await;
-            weigh_deletion(record, result).and_then(unary)
+            let request = record_key(record, decode(request)?);
+            let result = etcd.delete_range(audit_deletion(record, logins, request)).await;
+            audit_only_bulk_deletion(record, result).and_then(unary)
         }
         "/etcdserverpb.KV/Txn" => {
-            let request = note_key(record, decode(request)?);
-            let result = etcd.txn(mark_deletion(record, logins, request)).await;
-            weigh_deletion(record, result).and_then(unary)
+            let request = record_key(record, decode(request)?);
+            let result = etcd.txn(audit_deletion(record, logins, request)).await;
+            audit_only_bulk_deletion(record, result).and_then(unary)
         }
         "/etcdserverpb.KV/Compact" => etcd.compact(decode(request)?).await.and_then(unary),
         "/etcdserverpb.Lease/LeaseGrant" => etcd.lease_grant(decode(request)?).await.and_then(unary),
@@ -206,7 +206,7 @@ async fn dispatch(
         "/v3electionpb.Election/Proclaim" => etcd.proclaim(decode(request)?).await.and_then(unary),
         "/v3electionpb.Election/Leader" => etcd.leader(decode(request)?).await.and_then(unary),
         "/v3electionpb.Election/Observe" => {
-            let grace = Grace::of(logins, request.extensions());
+            let grace = TokenDeadline::of(logins, request.extensions());
             Ok(streaming(grace.limit(etcd.observe(decode(request)?).await?)))
         }
         "/v3electionpb.Election/Resign" => etcd.resign(decode(request)?).await.and_then(unary),

@@ -69,9 +69,9 @@ pub(super) fn holding<T: 'static>(
 /// The deadline of a stream that was opened with an OIDC token: the token's expiry plus a grace period. Other logins
 /// have no deadline.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Grace(Option<Instant>);
+pub(super) struct TokenDeadline(Option<Instant>);
 
-impl Grace {
+impl TokenDeadline {
     /// Finds the deadline for a request that the router has admitted.
     pub(super) fn of(logins: &Logins, extensions: &tonic::Extensions) -> Self {
         let left = extensions.get().and_then(time_left);

@@ -143,7 +143,7 @@ async fn run(
                         out.send(message).await?;
                         send_rejections(&mut watched, &out).await?;
                     }
-                    stream.taken(bytes).await;
+                    stream.release_credit(bytes).await;
                 }
                 WatchItem::End(rejection) => return Err(status_of(&rejection)),
             },

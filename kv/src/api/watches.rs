@@ -22,7 +22,7 @@ use crate::store::{self, Event, KvStore, StreamId, WatchRequest};
 /// What a watch stream's task receives.
 #[derive(Debug)]
 pub(super) enum WatchItem {
-    /// Responses to write to the client. Afterwards, return their credit with [`WatchStream::taken`].
+    /// Responses to write to the client. Afterwards, return their credit with [`WatchStream::release_credit`].
     Responses {
         /// The header of all these responses.
         header: Header,
@@ -115,8 +115,8 @@ impl WatchStream {
     /// Returns the credit of an item that was written, retrying while the member is busy.
     ///
     /// This is not cancel safe: the credit may be lost, so drop the stream too.
-    pub(super) async fn taken(&self, bytes: usize) {
-        self.member_client.tell(|| store::watch(self.id, WatchRequest::Taken { bytes })).await;
+    pub(super) async fn release_credit(&self, bytes: usize) {
+        self.member_client.tell(|| store::watch(self.id, WatchRequest::ReleaseCredit { bytes })).await;
     }
 }
 
@@ -173,8 +173,8 @@ mod tests {
     async fn credit_is_given_back_to_a_member_that_was_too_busy_to_take_it() {
         let (stream, inbox) = open(None);
         inbox.0.lock().0 = Some(PortError::Busy);
-        tokio::join!(stream.taken(7), async { inbox.0.lock().0 = None });
-        assert_eq!(inbox.0.lock().1.last(), Some(&WatchRequest::Taken { bytes: 7 }));
+        tokio::join!(stream.release_credit(7), async { inbox.0.lock().0 = None });
+        assert_eq!(inbox.0.lock().1.last(), Some(&WatchRequest::ReleaseCredit { bytes: 7 }));
     }
 
     #[tokio::test(start_paused = true)]

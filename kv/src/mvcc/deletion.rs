@@ -68,7 +68,7 @@ impl Deletion {
     /// Runs the next slice. Returns whether all keys are deleted.
     pub(super) fn step(&mut self, store: &mut Store, write: &mut Write, budget: &mut Budget) -> bool {
         while let Some(from) = self.next.take_if(|_| !budget.is_spent()) {
-            self.delete_stretch(store, write, from, budget);
+            self.delete_adjacent(store, write, from, budget);
             // Rows end at the same keys wherever the slices end, because they are part of the digest.
             if (self.row.is_full() || self.next.is_none())
                 && let Some(row) = self.row.close(write.next())
@@ -87,7 +87,7 @@ impl Deletion {
         DeleteRangeResult { revision: write.current(), deleted: self.deleted, prev_kvs: Vec::new() }
     }
 
-    fn delete_stretch(&mut self, store: &mut Store, write: &mut Write, from: Bytes, budget: &mut Budget) {
+    fn delete_adjacent(&mut self, store: &mut Store, write: &mut Write, from: Bytes, budget: &mut Budget) {
         let keys = store.index.range_mut(Span::new(&from, &self.range_end)).map(|(key, versions)| (&**key, versions));
         let mut bytes = DeletedBytes::default();
         let mut last_deleted = None;
@@ -148,7 +148,7 @@ impl Deletion {
     fn detach(&self, store: &mut Store, write: &Write, deleted: DeletedKeys, budget: &mut Budget) {
         // Detaching a key takes several times as long as deleting it. A small entry does it immediately anyway, so that
         // stale keys are rare.
-        if write.changes <= DETACHED_AT_ONCE_MAX {
+        if write.changes <= EAGER_DETACH_MAX {
             store.leases.detach(deleted, &store.index, budget);
         } else if self.lease.is_none() {
             // A revocation needs no such search: all keys that are left in its lease are freed later.
@@ -224,7 +224,7 @@ fn prefetched<'a, T>(mut items: impl Iterator<Item = (&'a [u8], T)>) -> impl Ite
 }
 
 /// The number of changes in an entry above which deleted keys are detached from their leases lazily.
-const DETACHED_AT_ONCE_MAX: u32 = 4_096;
+const EAGER_DETACH_MAX: u32 = 4_096;
 /// The keys in one batch of `prefetched`: a few times the number of reads that a processor can overlap.
 const PREFETCHED_KEYS: usize = 32;
 /// After this many consecutive keys of other leases, seeking the lease's next key is cheaper than scanning.

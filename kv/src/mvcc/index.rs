@@ -296,7 +296,7 @@ impl KeyIndex {
     /// Garbage-collects up to `keys_max` keys for a compaction at `at`, beginning with `from` (`None`: the first).
     /// Returns the key to continue with, or `None` when the end was reached. It may stop in the middle of a key with
     /// many versions.
-    pub(crate) fn sweep(
+    pub(crate) fn collect_garbage(
         &mut self,
         from: Option<&[u8]>,
         at: Revision,
@@ -304,7 +304,7 @@ impl KeyIndex {
         obsolete: &mut Vec<Point>,
     ) -> Option<Box<[u8]>> {
         let start = from.map_or(Bound::Unbounded, Bound::Included);
-        let mut room = keys_max.saturating_mul(SWEPT_VERSIONS_PER_KEY);
+        let mut room = keys_max.saturating_mul(GC_VERSIONS_PER_KEY);
         let mut gone = Vec::new();
         let mut next = None;
         for (seen, (key, versions)) in self.keys.range_mut::<[u8], _>((start, Bound::Unbounded)).enumerate() {
@@ -328,14 +328,14 @@ impl KeyIndex {
         for key in gone {
             self.keys.remove(&key);
         }
-        next.or_else(|| self.sweep_unlisted(at, room, obsolete))
+        next.or_else(|| self.collect_unlisted(at, room, obsolete))
     }
 
     /// Garbage-collects up to `count_max` unlisted deletions. If more are due, returns the last key as the one to
     /// continue with.
     ///
     /// They are removed last, because a row of deletions must outlive every version that it supersedes.
-    fn sweep_unlisted(&mut self, at: Revision, count_max: usize, obsolete: &mut Vec<Point>) -> Option<Box<[u8]>> {
+    fn collect_unlisted(&mut self, at: Revision, count_max: usize, obsolete: &mut Vec<Point>) -> Option<Box<[u8]>> {
         let due = self.unlisted.partition_point(|point| point.main < at);
         obsolete.extend(self.unlisted.drain(..due.min(count_max)));
         if due > count_max {
@@ -351,8 +351,8 @@ impl KeyIndex {
     }
 }
 
-/// One call of [`KeyIndex::sweep`] removes at most this many versions for each key that it may visit.
-pub(super) const SWEPT_VERSIONS_PER_KEY: usize = 4;
+/// One call of [`KeyIndex::collect_garbage`] removes at most this many versions for each key that it may visit.
+pub(super) const GC_VERSIONS_PER_KEY: usize = 4;
 
 const _: () = assert!(size_of::<Point>() == 16);
 const _: () = assert!(size_of::<Versions>() == 48);
@@ -373,9 +373,9 @@ mod tests {
         index.get(key.as_bytes()).map_or(Vec::new(), |versions| versions.since(0).map(|point| point.main).collect())
     }
 
-    fn sweep(index: &mut KeyIndex, at: i64) -> Vec<i64> {
+    fn collect_garbage(index: &mut KeyIndex, at: i64) -> Vec<i64> {
         let mut obsolete = Vec::new();
-        assert_eq!(index.sweep(None, at, usize::MAX, &mut obsolete), None);
+        assert_eq!(index.collect_garbage(None, at, usize::MAX, &mut obsolete), None);
         obsolete.iter().map(|point| point.main).collect()
     }
 
@@ -392,14 +392,14 @@ mod tests {
     }
 
     #[test]
-    fn a_sweep_leaves_what_is_still_readable() {
+    fn gc_keeps_readable_versions() {
         let check = |at: i64, obsolete: &[i64], left: &[i64]| {
             let mut index = KeyIndex::default();
             put(&mut index, "k", 2, 1);
             put(&mut index, "k", 4, 2);
             delete(&mut index, "k", 6);
             put(&mut index, "k", 8, 1);
-            assert_eq!(sweep(&mut index, at), obsolete, "obsolete at {at}");
+            assert_eq!(collect_garbage(&mut index, at), obsolete, "obsolete at {at}");
             assert_eq!(mains(&index, "k"), left, "left at {at}");
         };
         check(1, &[], &[2, 4, 6, 8]);
@@ -416,47 +416,47 @@ mod tests {
         let mut index = KeyIndex::default();
         put(&mut index, "k", 2, 1);
         delete(&mut index, "k", 3);
-        assert_eq!(sweep(&mut index, 3), [2]);
+        assert_eq!(collect_garbage(&mut index, 3), [2]);
         assert_eq!(index.len(), 0, "the key's memory is free before the row is removed");
-        assert_eq!(sweep(&mut index, 4), [3]);
+        assert_eq!(collect_garbage(&mut index, 4), [3]);
         assert!(index.unlisted.is_empty());
     }
 
     #[test]
-    fn unlisted_deletions_are_swept_in_slices() {
+    fn unlisted_deletions_are_collected_incrementally() {
         let mut index = KeyIndex::default();
         for n in 0..10 {
             put(&mut index, &format!("k{n}"), 2, 1);
             delete(&mut index, &format!("k{n}"), 3);
         }
-        assert_eq!(sweep(&mut index, 3), [2; 10]);
+        assert_eq!(collect_garbage(&mut index, 3), [2; 10]);
         let mut obsolete = Vec::new();
-        let mut cursor = index.sweep(None, 4, 1, &mut obsolete);
-        assert_eq!(obsolete.len(), SWEPT_VERSIONS_PER_KEY);
+        let mut cursor = index.collect_garbage(None, 4, 1, &mut obsolete);
+        assert_eq!(obsolete.len(), GC_VERSIONS_PER_KEY);
         while cursor.is_some() {
-            cursor = index.sweep(cursor.as_deref(), 4, 1, &mut obsolete);
+            cursor = index.collect_garbage(cursor.as_deref(), 4, 1, &mut obsolete);
         }
         assert_eq!(obsolete.len(), 10);
     }
 
     #[test]
-    fn the_versions_of_one_busy_key_are_swept_in_slices() {
+    fn the_versions_of_a_hot_key_are_collected_incrementally() {
         let mut index = KeyIndex::default();
         for main in 2..102 {
             put(&mut index, "k", main, main - 1);
         }
         let mut obsolete = Vec::new();
-        let mut cursor = index.sweep(None, 101, 3, &mut obsolete);
-        assert_eq!(obsolete.len(), 3 * SWEPT_VERSIONS_PER_KEY);
+        let mut cursor = index.collect_garbage(None, 101, 3, &mut obsolete);
+        assert_eq!(obsolete.len(), 3 * GC_VERSIONS_PER_KEY);
         while cursor.is_some() {
-            cursor = index.sweep(cursor.as_deref(), 101, 3, &mut obsolete);
+            cursor = index.collect_garbage(cursor.as_deref(), 101, 3, &mut obsolete);
         }
         assert!(obsolete.iter().map(|point| point.main).eq(2..101));
         assert_eq!(mains(&index, "k"), [101]);
     }
 
     #[test]
-    fn a_sweep_in_slices_reaches_every_key() {
+    fn incremental_gc_reaches_every_key() {
         let mut index = KeyIndex::default();
         for n in 0..10 {
             put(&mut index, &format!("k{n}"), 2 * n + 2, 1);
@@ -466,7 +466,7 @@ mod tests {
         let mut obsolete = Vec::new();
         let mut slices = 0;
         loop {
-            cursor = index.sweep(cursor.as_deref(), 100, 3, &mut obsolete);
+            cursor = index.collect_garbage(cursor.as_deref(), 100, 3, &mut obsolete);
             slices += 1;
             if cursor.is_none() {
                 break;

@@ -460,7 +460,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_hangs_on_one_lease_at_a_time() {
+    fn a_key_is_attached_to_one_lease_at_a_time() {
         let mut table = table(&[(1, 10), (2, 10)]);
         let key = Bytes::from_static(b"k");
         table.attach(&key, 0, 1);
@@ -499,7 +499,7 @@ mod tests {
     }
 
     #[test]
-    fn a_follower_answers_nothing_about_time() {
+    fn a_follower_does_not_track_expiry() {
         let mut clock = LeaseClock::new();
         clock.granted(at(0), 1, 5);
         assert_eq!(clock.renew(at(1), 1), Renewal::NotLeader);

@@ -70,7 +70,7 @@ pub use op::{
     SortTarget, TxnOp, prefix_end,
 };
 pub use outcome::{DeleteRangeResult, Event, EventKind, Events, OpResult, PutResult, RangeResult, TxnResult};
-pub use rows::{LeaseRow, MarkRow, Tables};
+pub use rows::{LeaseRow, MetaRow, Tables};
 pub use watch::{CancelReason, Outgoing, WATCH_ID_NONE, WatchCreate, WatchId, WatchResponse};
 
 #[cfg(test)]
@@ -82,7 +82,7 @@ pub(crate) use lease::{LeaseClock, Renewal};
 pub(crate) use outcome::{Applied, HashKv};
 #[cfg(test)]
 pub(crate) use store::FlushBatch;
-pub(crate) use store::{FlushMark, Store, StoreLimits};
+pub(crate) use store::{FlushToken, Store, StoreLimits};
 pub(crate) use watch::{StreamKey, WatchLimits, WatcherHub};
 #[cfg(test)]
 pub(crate) use write::WriteStep;

@@ -16,7 +16,7 @@ pub(crate) struct Rev {
 /// The length of a put's row key: `main` big-endian, `_`, and `sub` big-endian as i64.
 const PLAIN_LEN: usize = 17;
 /// The suffix of a tombstone's row key.
-const TOMBSTONE_MARK: u8 = b't';
+const TOMBSTONE_SUFFIX: u8 = b't';
 
 impl Rev {
     pub(crate) const fn new(main: Revision, sub: u32) -> Self {
@@ -34,7 +34,7 @@ impl Rev {
     pub(crate) fn tombstone_row_key(self) -> Vec<u8> {
         let mut key = Vec::with_capacity(PLAIN_LEN + 1);
         self.put_revision(&mut key);
-        key.push(TOMBSTONE_MARK);
+        key.push(TOMBSTONE_SUFFIX);
         key
     }
 
@@ -42,7 +42,7 @@ impl Rev {
     pub(crate) fn put_row_key(self, tombstone: bool, buffer: &mut impl BufMut) {
         self.put_revision(buffer);
         if tombstone {
-            buffer.put_u8(TOMBSTONE_MARK);
+            buffer.put_u8(TOMBSTONE_SUFFIX);
         }
     }
 
@@ -60,12 +60,12 @@ impl Rev {
     pub(crate) fn parse(row_key: &[u8]) -> Option<(Self, bool)> {
         let (main, rest) = row_key.split_first_chunk::<8>()?;
         let (sep, rest) = rest.split_first()?;
-        let (sub, mark) = rest.split_first_chunk::<8>()?;
-        if *sep != b'_' || !matches!(mark, [] | [TOMBSTONE_MARK]) {
+        let (sub, suffix) = rest.split_first_chunk::<8>()?;
+        if *sep != b'_' || !matches!(suffix, [] | [TOMBSTONE_SUFFIX]) {
             return None;
         }
         let sub = u32::try_from(i64::from_be_bytes(*sub)).ok()?;
-        Some((Self::new(i64::from_be_bytes(*main), sub), !mark.is_empty()))
+        Some((Self::new(i64::from_be_bytes(*main), sub), !suffix.is_empty()))
     }
 }
 

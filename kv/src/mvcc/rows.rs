@@ -7,9 +7,9 @@ use triune_storage::{StoreView, Table};
 
 use super::error::OpenError;
 
-/// The only row of [`Tables::mark`]. Every flush includes it.
+/// The only row of [`Tables::meta`]. Every flush includes it.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
-pub struct MarkRow {
+pub struct MetaRow {
     /// The version of the store's format.
     #[prost(uint32, tag = "1")]
     pub format: u32,
@@ -27,7 +27,7 @@ pub struct MarkRow {
     pub digest: u64,
     /// The newest compaction whose rows are all removed, or -1.
     #[prost(sint64, tag = "6")]
-    pub swept: i64,
+    pub gc_revision: i64,
 }
 
 /// A row of [`Tables::leases`]. Its key is the lease's id, big-endian.
@@ -42,32 +42,32 @@ pub struct LeaseRow {
     pub granted: u64,
 }
 
-impl MarkRow {
+impl MetaRow {
     /// The metadata of an empty store.
-    pub const BLANK: Self = Self { format: FORMAT, applied: 0, revision: 1, compacted: -1, digest: 0, swept: -1 };
+    pub const BLANK: Self = Self { format: FORMAT, applied: 0, revision: 1, compacted: -1, digest: 0, gc_revision: -1 };
 
     /// Reads the metadata, or returns [`Self::BLANK`] if there is none.
     ///
     /// # Errors
     /// If the row is unreadable, invalid or of a newer format.
     pub fn read(view: &dyn StoreView, tables: Tables) -> Result<Self, OpenError> {
-        match view.get(tables.mark, MARK_KEY)?.map_or(Ok(Self::BLANK), Self::decode) {
-            Ok(mark) if mark.format > FORMAT => Err(OpenError::Newer { found: mark.format, known: FORMAT }),
+        match view.get(tables.meta, META_KEY)?.map_or(Ok(Self::BLANK), Self::decode) {
+            Ok(meta) if meta.format > FORMAT => Err(OpenError::Newer { found: meta.format, known: FORMAT }),
             // Revisions start at 1. The upper bound keeps later additions from overflowing.
-            Ok(mark) if (1..=i64::MAX / 2).contains(&mark.revision) => Ok(mark),
-            _ => Err(OpenError::Corrupt { table: tables.mark.0 }),
+            Ok(meta) if (1..=i64::MAX / 2).contains(&meta.revision) => Ok(meta),
+            _ => Err(OpenError::Corrupt { table: tables.meta.0 }),
         }
     }
 
     /// Returns the operation that stores this metadata.
     #[must_use]
     pub fn row(&self, tables: Tables) -> (Table, Bytes, Option<Bytes>) {
-        (tables.mark, Bytes::from_static(MARK_KEY), Some(self.encode_to_vec().into()))
+        (tables.meta, Bytes::from_static(META_KEY), Some(self.encode_to_vec().into()))
     }
 }
 
 /// Part of the on-disk format.
-const MARK_KEY: &[u8] = b"mark";
+const META_KEY: &[u8] = b"mark";
 const FORMAT: u32 = 1;
 
 /// The store's tables. The application must reserve their numbers.
@@ -78,5 +78,5 @@ pub struct Tables {
     /// One row per lease.
     pub leases: Table,
     /// The metadata row: applied index, revision, compaction, digest.
-    pub mark: Table,
+    pub meta: Table,
 }

@@ -26,12 +26,12 @@ use triune_storage::{Index, OrderedStore, StoreBatch, StoreView, Table};
 use super::digest::Digest;
 use super::error::OpenError;
 use super::history::{Change, Row, deleted_key_bytes};
-use super::index::{KeyIndex, Point, SWEPT_VERSIONS_PER_KEY, Versions};
+use super::index::{GC_VERSIONS_PER_KEY, KeyIndex, Point, Versions};
 use super::lease::{Lease, LeaseTable};
 use super::op::{KeyValue, LeaseId, Revision};
 use super::outcome::{EventKind, Events};
 use super::revision::Rev;
-use super::rows::{LeaseRow, MarkRow, Tables};
+use super::rows::{LeaseRow, MetaRow, Tables};
 use super::tail::Tail;
 
 /// Limits on a store's memory and on its work per flush.
@@ -40,12 +40,12 @@ pub struct StoreLimits {
     /// Bytes of changes kept in memory after their flush. Default 32 MiB.
     pub cache_bytes_max: usize,
     /// Keys that garbage collection visits per flush. Default 16,384: about a millisecond.
-    pub sweep_keys_max: usize,
+    pub gc_keys_max: usize,
 }
 
 impl Default for StoreLimits {
     fn default() -> Self {
-        Self { cache_bytes_max: 32 << 20, sweep_keys_max: 16_384 }
+        Self { cache_bytes_max: 32 << 20, gc_keys_max: 16_384 }
     }
 }
 
@@ -55,12 +55,12 @@ pub struct FlushBatch {
     /// The rows.
     pub batch: StoreBatch,
     /// Pass this to [`Store::flushed`] when the commit has completed.
-    pub mark: FlushMark,
+    pub token: FlushToken,
 }
 
 /// What a flush makes durable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FlushMark {
+pub struct FlushToken {
     /// The last entry included.
     pub applied: Index,
     /// The revision after that entry.
@@ -68,7 +68,7 @@ pub struct FlushMark {
     /// The sequence number of the batch.
     seq: u64,
     /// The newest compaction whose rows are all removed once this flush is durable.
-    swept: Revision,
+    gc_revision: Revision,
 }
 
 /// Keeps the history that was readable at [`Store::pin`] from being removed, until the pin and its clones are dropped.
@@ -98,11 +98,11 @@ pub struct Store {
     bytes: u64,
     /// (revision, bytes): what a compaction at or above `revision` frees. Ascending, all above `compacted`.
     freeable: VecDeque<(Revision, u64)>,
-    sweep: Sweep,
+    gc: GarbageCollector,
     /// The sequence number of the latest batch.
     flush_seq: u64,
     /// The batch that was taken, and is not yet reported as flushed or rejected.
-    in_flight: Option<FlushMark>,
+    in_flight: Option<FlushToken>,
     /// Whether the last batch was rejected, and nothing was flushed since.
     was_flush_rejected: bool,
     /// The contents of the metadata row on disk.
@@ -111,11 +111,11 @@ pub struct Store {
 
 /// Garbage collection of compacted rows. A compaction is identified by its revision, and -1 means none.
 #[derive(Debug)]
-struct Sweep {
+struct GarbageCollector {
     /// The compaction whose removal is complete in memory.
     done: Revision,
     /// The compaction being collected, and its progress. `None` if GC is idle.
-    at: Option<(Revision, SweepStage)>,
+    at: Option<(Revision, GcStage)>,
     /// The versions that have left the index, and whose rows are still to be removed.
     obsolete: BinaryHeap<Reverse<Point>>,
     /// The newest compaction whose removal may have begun.
@@ -129,7 +129,7 @@ struct Sweep {
 /// The index is in key order, and the disk in revision order, so GC gathers the versions first. If it removed their
 /// rows as it found them, each time slice would rewrite most pages of the file.
 #[derive(Debug)]
-enum SweepStage {
+enum GcStage {
     /// Scanning the index from this key. `None` is the first key.
     Index(Option<Box<[u8]>>),
     /// Removing the gathered rows, oldest first.
@@ -139,7 +139,7 @@ enum SweepStage {
 #[derive(Clone, Copy, Debug)]
 struct Durable {
     applied: Index,
-    swept: Revision,
+    gc_revision: Revision,
 }
 
 /// The writes of one transaction, all under one revision.
@@ -188,9 +188,9 @@ impl Store {
     /// When a row cannot be read or does not decode.
     pub fn open(disk: Arc<dyn OrderedStore>, tables: Tables, limits: StoreLimits) -> Result<Self, OpenError> {
         let view = disk.view()?;
-        let mark = MarkRow::read(&*view, tables)?;
-        let applied = Index(mark.applied);
-        let pending = (mark.swept < mark.compacted).then_some((mark.compacted, SweepStage::Index(None)));
+        let meta = MetaRow::read(&*view, tables)?;
+        let applied = Index(meta.applied);
+        let pending = (meta.gc_revision < meta.compacted).then_some((meta.compacted, GcStage::Index(None)));
         let mut store = Self {
             disk: Arc::clone(&disk),
             tables,
@@ -198,27 +198,27 @@ impl Store {
             index: KeyIndex::default(),
             tail: Tail::default(),
             leases: LeaseTable::default(),
-            revision: mark.revision,
-            compacted: mark.compacted,
+            revision: meta.revision,
+            compacted: meta.compacted,
             applied,
-            digest: Digest::new(mark.digest),
+            digest: Digest::new(meta.digest),
             last_changes: 0,
             last_rows: 0,
             bytes: 0,
             freeable: VecDeque::new(),
-            sweep: Sweep {
-                done: mark.swept,
+            gc: GarbageCollector {
+                done: meta.gc_revision,
                 at: pending,
                 obsolete: BinaryHeap::new(),
                 // The progress of an unfinished GC is not persisted, so assume that it has begun.
-                begun: mark.compacted,
-                pin: HistoryPin(Arc::new(mark.compacted)),
+                begun: meta.compacted,
+                pin: HistoryPin(Arc::new(meta.compacted)),
                 old_pins: Vec::new(),
             },
             flush_seq: 0,
             in_flight: None,
             was_flush_rejected: false,
-            durable: Durable { applied, swept: mark.swept },
+            durable: Durable { applied, gc_revision: meta.gc_revision },
         };
         store.restore_leases(&*view)?;
         store.restore_revisions(&*view)?;
@@ -236,13 +236,13 @@ impl Store {
         self.tail = Tail::default();
         self.leases = LeaseTable::default();
         self.freeable = VecDeque::new();
-        self.sweep.obsolete = BinaryHeap::new();
+        self.gc.obsolete = BinaryHeap::new();
     }
 
     /// How many versions garbage collection has gathered and not yet removed.
     #[cfg(test)]
     pub(crate) fn gathered_versions(&self) -> usize {
-        self.sweep.obsolete.len()
+        self.gc.obsolete.len()
     }
 
     /// The last entry applied, or skipped.
@@ -291,13 +291,13 @@ impl Store {
     /// `WatcherHub::resync`.
     #[must_use]
     pub const fn tables(&self) -> [Table; 3] {
-        [self.tables.revisions, self.tables.leases, self.tables.mark]
+        [self.tables.revisions, self.tables.leases, self.tables.meta]
     }
 
     /// Protects a read that runs in slices from later compactions. Take the pin before the next entry is applied.
     #[must_use]
     pub(crate) fn pin(&self) -> HistoryPin {
-        self.sweep.pin.clone()
+        self.gc.pin.clone()
     }
 
     /// Whether the history that `pin` protects is available. Always true for this store's own pins; a store opened from
@@ -316,7 +316,7 @@ impl Store {
     /// Whether all compacted rows are removed from disk. A physical compaction waits for this.
     #[must_use]
     pub(crate) const fn compaction_done(&self) -> bool {
-        self.durable.swept >= self.compacted
+        self.durable.gc_revision >= self.compacted
     }
 
     /// Whether [`Store::take_flush`] has changes to write or garbage to collect. False while a batch is outstanding.
@@ -324,8 +324,8 @@ impl Store {
     #[must_use]
     pub(crate) fn wants_flush(&self) -> bool {
         let changed = self.tail.has_pending() || self.leases.is_dirty() || self.applied != self.durable.applied;
-        let sweeping = self.sweep.at.is_some() || self.sweep.done != self.durable.swept;
-        self.in_flight.is_none() && (changed || sweeping)
+        let is_collecting = self.gc.at.is_some() || self.gc.done != self.durable.gc_revision;
+        self.in_flight.is_none() && (changed || is_collecting)
     }
 
     /// Returns the next batch to commit, or `None` if there is no work or a batch is outstanding. Call it only between
@@ -340,7 +340,7 @@ impl Store {
         }
 
         let mut obsolete = Vec::new();
-        let swept = self.sweep_slice(&mut obsolete);
+        let gc_revision = self.gc_step(&mut obsolete);
 
         // The rows share one buffer, because another thread frees them, which is slow for many small allocations.
         let rows = self.tail.begin_flush();
@@ -363,42 +363,42 @@ impl Store {
             ops.push((self.tables.leases, lease_key(id), row.map(|row| row.encode_to_vec().into())));
         }
 
-        let row = MarkRow {
+        let row = MetaRow {
             applied: self.applied.0,
             revision: self.revision,
             compacted: self.compacted,
             digest: self.digest(),
-            swept,
-            ..MarkRow::BLANK
+            gc_revision,
+            ..MetaRow::BLANK
         };
         ops.push(row.row(self.tables));
 
         self.flush_seq += 1;
-        let mark = FlushMark { applied: self.applied, revision: self.revision, seq: self.flush_seq, swept };
-        self.in_flight = Some(mark);
-        Some(FlushBatch { batch: StoreBatch { ops }, mark })
+        let token = FlushToken { applied: self.applied, revision: self.revision, seq: self.flush_seq, gc_revision };
+        self.in_flight = Some(token);
+        Some(FlushBatch { batch: StoreBatch { ops }, token })
     }
 
     /// Reports that the batch of `token` is durable. Until then its changes stay in memory, and no other batch is
     /// issued.
     ///
     /// # Panics
-    /// If `mark` does not belong to the outstanding batch.
-    pub fn flushed(&mut self, mark: FlushMark) {
-        assert_eq!(self.in_flight, Some(mark), "a batch is flushed once, in order");
+    /// If `token` does not belong to the outstanding batch.
+    pub fn flushed(&mut self, token: FlushToken) {
+        assert_eq!(self.in_flight, Some(token), "a batch is flushed once, in order");
         self.in_flight = None;
         self.was_flush_rejected = false;
-        self.durable = Durable { applied: mark.applied, swept: mark.swept };
+        self.durable = Durable { applied: token.applied, gc_revision: token.gc_revision };
         self.tail.finish_flush(self.limits.cache_bytes_max);
     }
 
-    /// Reports that the batch of `mark` was not written because the disk is full. Its rows must be committed with the
+    /// Reports that the batch of `token` was not written because the disk is full. Its rows must be committed with the
     /// next batch, ahead of it ([`StoreBatch::followed_by`]).
     ///
     /// # Panics
-    /// If `mark` does not belong to the outstanding batch.
-    pub(crate) fn flush_rejected(&mut self, mark: FlushMark) {
-        assert_eq!(self.in_flight, Some(mark), "a batch is rejected once, and only while it is in flight");
+    /// If `token` does not belong to the outstanding batch.
+    pub(crate) fn flush_rejected(&mut self, token: FlushToken) {
+        assert_eq!(self.in_flight, Some(token), "a batch is rejected once, and only while it is in flight");
         self.in_flight = None;
         self.was_flush_rejected = true;
     }
@@ -412,7 +412,7 @@ impl Store {
 
     /// The oldest revision that GC has left intact. At most the compaction revision.
     pub(super) const fn intact_from(&self) -> Revision {
-        self.sweep.begun
+        self.gc.begun
     }
 
     /// Starts the writes of the entry at `index`.
@@ -549,8 +549,8 @@ impl Store {
     pub(super) fn set_compacted(&mut self, at: Revision) {
         assert!(at > self.compacted, "compactions ascend");
         assert!(at <= self.revision, "a future revision cannot be compacted");
-        let old_pin = std::mem::replace(&mut self.sweep.pin, HistoryPin(Arc::new(at)));
-        self.sweep.old_pins.push((self.compacted, Arc::downgrade(&old_pin.0)));
+        let old_pin = std::mem::replace(&mut self.gc.pin, HistoryPin(Arc::new(at)));
+        self.gc.old_pins.push((self.compacted, Arc::downgrade(&old_pin.0)));
         self.compacted = at;
         while let Some((revision, bytes)) = self.freeable.front().copied()
             && revision <= at
@@ -563,50 +563,50 @@ impl Store {
             self.freeable.shrink_to_fit();
         }
         // A GC pass in progress finishes first.
-        if self.sweep.at.is_none() {
-            self.sweep.at = Some((at, SweepStage::Index(None)));
+        if self.gc.at.is_none() {
+            self.gc.at = Some((at, GcStage::Index(None)));
         }
     }
 
     /// Runs a time slice of GC, and adds the versions to remove to `removed`. Returns the compaction whose removal is
     /// complete once those are gone.
-    fn sweep_slice(&mut self, removed: &mut Vec<Point>) -> Revision {
+    fn gc_step(&mut self, removed: &mut Vec<Point>) -> Revision {
         // Use small slices on a full disk, because removing a row may allocate a page before it frees one.
         let keys_max = if self.was_flush_rejected {
-            SWEEP_KEYS_FULL.min(self.limits.sweep_keys_max)
+            GC_KEYS_DISK_FULL.min(self.limits.gc_keys_max)
         } else {
-            self.limits.sweep_keys_max
+            self.limits.gc_keys_max
         };
         // A long read may still need what the compaction removes (invariant 5).
-        self.sweep.old_pins.retain(|(_, pin)| pin.strong_count() > 0);
+        self.gc.old_pins.retain(|(_, pin)| pin.strong_count() > 0);
         // The oldest pin allows GC up to the compaction at which it was taken. Without a pin, there is no limit.
-        let pinned = self.sweep.old_pins.first().map_or(Revision::MAX, |(compacted, _)| *compacted);
-        let Some((at, mut stage)) = self.sweep.at.take_if(|(at, _)| *at <= pinned) else { return self.sweep.done };
-        self.sweep.begun = at;
+        let pinned = self.gc.old_pins.first().map_or(Revision::MAX, |(compacted, _)| *compacted);
+        let Some((at, mut stage)) = self.gc.at.take_if(|(at, _)| *at <= pinned) else { return self.gc.done };
+        self.gc.begun = at;
 
-        if let SweepStage::Index(from) = stage {
+        if let GcStage::Index(from) = stage {
             let mut found = Vec::new();
-            let next = self.index.sweep(from.as_deref(), at, keys_max, &mut found);
-            self.sweep.obsolete.extend(found.into_iter().map(Reverse));
-            stage = next.map_or(SweepStage::Rows, |key| SweepStage::Index(Some(key)));
+            let next = self.index.collect_garbage(from.as_deref(), at, keys_max, &mut found);
+            self.gc.obsolete.extend(found.into_iter().map(Reverse));
+            stage = next.map_or(GcStage::Rows, |key| GcStage::Index(Some(key)));
         }
-        let is_walking = matches!(stage, SweepStage::Index(_));
+        let is_walking = matches!(stage, GcStage::Index(_));
         // A full disk needs the space immediately.
         let gathered_max = if is_walking && !self.was_flush_rejected { GATHERED_VERSIONS_MAX } else { 0 };
-        let excess = self.sweep.obsolete.len().saturating_sub(gathered_max);
-        for _ in 0..excess.min(keys_max.saturating_mul(SWEPT_VERSIONS_PER_KEY)) {
-            removed.extend(self.sweep.obsolete.pop().map(|Reverse(point)| point));
+        let excess = self.gc.obsolete.len().saturating_sub(gathered_max);
+        for _ in 0..excess.min(keys_max.saturating_mul(GC_VERSIONS_PER_KEY)) {
+            removed.extend(self.gc.obsolete.pop().map(|Reverse(point)| point));
         }
 
-        if is_walking || !self.sweep.obsolete.is_empty() {
-            self.sweep.at = Some((at, stage));
+        if is_walking || !self.gc.obsolete.is_empty() {
+            self.gc.at = Some((at, stage));
         } else {
-            self.sweep.done = at;
-            self.sweep.obsolete.shrink_to_fit();
+            self.gc.done = at;
+            self.gc.obsolete.shrink_to_fit();
             // A compaction that has arrived during this pass is collected next.
-            self.sweep.at = (at < self.compacted).then_some((self.compacted, SweepStage::Index(None)));
+            self.gc.at = (at < self.compacted).then_some((self.compacted, GcStage::Index(None)));
         }
-        self.sweep.done
+        self.gc.done
     }
 
     fn restore_leases(&mut self, view: &dyn StoreView) -> Result<(), OpenError> {
@@ -700,7 +700,7 @@ fn lease_key(id: LeaseId) -> Bytes {
 }
 
 /// Keys that GC visits per flush while the disk is full.
-const SWEEP_KEYS_FULL: usize = 256;
+const GC_KEYS_DISK_FULL: usize = 256;
 /// A GC pass that has gathered this many versions begins to remove their rows. They take 16 MB.
 const GATHERED_VERSIONS_MAX: usize = 1_000_000;
 /// A pair of at least this size shares the memory of its log entry.

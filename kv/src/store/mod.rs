@@ -47,7 +47,7 @@ pub use watch::{Event, Input, StreamId, WatchRequest};
 use writes::{Receiver, SlicedWrite};
 
 /// The tables of the key-value store in group 0's file.
-pub const TABLES: mvcc::Tables = mvcc::Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
+pub const TABLES: mvcc::Tables = mvcc::Tables { revisions: Table(1), leases: Table(2), meta: Table(3) };
 
 /// The store's part of a member's status.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, serde::Serialize)]
@@ -87,7 +87,7 @@ pub struct KvStore {
     /// Physical compactions that wait until the compacted rows are removed.
     physical_compactions: Vec<Ticket>,
     /// The flush whose rows the member is writing.
-    flush_in_flight: Option<mvcc::FlushMark>,
+    flush_in_flight: Option<mvcc::FlushToken>,
     /// The work that long reads may do in one turn. Writes get a multiple of it.
     slice_work: usize,
     /// See [`Limits::cache_bytes_max`].
@@ -119,7 +119,7 @@ impl Engine for KvStore {
     type Settings = Limits;
     type Stored = Stored;
 
-    const TABLES: &'static [Table] = &[TABLES.revisions, TABLES.leases, TABLES.mark];
+    const TABLES: &'static [Table] = &[TABLES.revisions, TABLES.leases, TABLES.meta];
     const IN_EVERY_GROUP: bool = false;
     // One HTTP/2 connection can make any number of concurrent calls, so they get only a part of the member's capacity.
     const IS_MULTIPLEXED: bool = true;
@@ -225,7 +225,7 @@ impl Engine for KvStore {
             }
             Op::Compact(op) => return self.compact(cx, origin, op),
         };
-        self.write_slice(cx, sliced, origin.ticket.map_or(Receiver::Nobody, Receiver::Client))
+        self.write_slice(cx, sliced, origin.ticket.map_or(Receiver::Remote, Receiver::Client))
     }
 
     fn compares_hold(&self, _: &Origin, op: &Op) -> Result<bool, Failure> {
@@ -242,7 +242,7 @@ impl Engine for KvStore {
         let (Op::Txn(txn) | Op::Sequence(txn)) = op else { unreachable!("`check` accepts only transactions") };
         self.watches.on_write(cx.now);
         let write = mvcc::TxnWrite::decided(&self.store, origin.index, txn, branch.is_success());
-        self.write_slice(cx, SlicedWrite::Txn(write), origin.ticket.map_or(Receiver::Nobody, |_| Receiver::Transaction))
+        self.write_slice(cx, SlicedWrite::Txn(write), origin.ticket.map_or(Receiver::Remote, |_| Receiver::Transaction))
     }
 
     fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<KvReply> {
@@ -299,14 +299,14 @@ impl Engine for KvStore {
         self.store.skip(upto);
         if let Some(mut flush) = self.store.take_flush() {
             batch.ops.append(&mut flush.batch.ops);
-            self.flush_in_flight = Some(flush.mark);
+            self.flush_in_flight = Some(flush.token);
         }
     }
 
     fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {
         match self.flush_in_flight.take() {
-            Some(mark) if outcome == FlushOutcome::Durable => self.store.flushed(mark),
-            Some(mark) => self.store.flush_rejected(mark),
+            Some(token) if outcome == FlushOutcome::Durable => self.store.flushed(token),
+            Some(token) => self.store.flush_rejected(token),
             None => {}
         }
 
@@ -370,21 +370,21 @@ impl KvStore {
     fn write_slice(&mut self, cx: &mut Context<Self>, write: SlicedWrite, receiver: Receiver) -> Outcome<KvReply> {
         let write =
             write.step(&mut self.store, &mut self.watches.hub, &mut self.lease_clock, &mut self.write_budget)?;
-        let SlicedWrite::Answering(mut answer) = write else {
+        let SlicedWrite::Responding(mut answer) = write else {
             self.paused = Some((write, receiver));
             return Ok(Step::Paused);
         };
         self.report_followed_changes(cx);
 
         // A response that is dropped needs no pairs.
-        if matches!(receiver, Receiver::Nobody) || answer.step(&self.store, &mut self.write_budget)? {
+        if matches!(receiver, Receiver::Remote) || answer.step(&self.store, &mut self.write_budget)? {
             return Ok(Step::Done(answer.reply));
         }
         if let Receiver::Client(ticket) = receiver {
             self.reads.complete(&self.store, ticket, answer);
             return Ok(Step::Reading);
         }
-        self.paused = Some((SlicedWrite::Answering(answer), receiver));
+        self.paused = Some((SlicedWrite::Responding(answer), receiver));
         Ok(Step::Paused)
     }
 

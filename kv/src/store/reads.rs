@@ -22,7 +22,7 @@ use triune_storage::StoreError;
 
 use super::KvError;
 use super::messages::{KvReply, Limits, Query, RangeRest};
-use super::writes::Answer;
+use super::writes::WriteResponse;
 use crate::mvcc::{self, Budget, HistoryPin, Store};
 
 /// The reads in progress.
@@ -49,7 +49,7 @@ enum Scan {
     Txn(mvcc::TxnScan),
     Hash(mvcc::HashWalk),
     /// The pairs that a write has deleted.
-    Deleted(Answer),
+    Deleted(WriteResponse),
 }
 
 /// What `HashKV` returned for a revision before that revision was compacted.
@@ -99,7 +99,7 @@ impl Reads {
 
     /// Queues the read of the deleted pairs for a write's response. It bypasses the limit, because the write is already
     /// applied.
-    pub(super) fn complete(&mut self, store: &Store, ticket: Ticket, answer: Answer) {
+    pub(super) fn complete(&mut self, store: &Store, ticket: Ticket, answer: WriteResponse) {
         self.queue.push_back(Read { ticket, scan: Scan::Deleted(answer), pin: Some(store.pin()) });
     }
 

@@ -44,7 +44,7 @@ pub enum WatchRequest {
     /// Requests the revision up to which the stream is complete.
     Progress,
     /// Returns the credit of an [`Event::Responses`].
-    Taken { bytes: usize },
+    ReleaseCredit { bytes: usize },
     /// Removes the stream with all its watches.
     Close,
 }
@@ -53,7 +53,7 @@ pub enum WatchRequest {
 #[derive(Debug)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Event {
-    /// Write the responses in order, then return their bytes with [`WatchRequest::Taken`].
+    /// Write the responses in order, then return their bytes with [`WatchRequest::ReleaseCredit`].
     Responses { stream: StreamId, responses: mvcc::Outgoing },
     /// The stream has ended with this error.
     End { stream: StreamId, rejection: RequestError },
@@ -133,7 +133,9 @@ impl Watches {
             },
             WatchRequest::Cancel { watch_id } => self.hub.cancel(key, store, watch_id),
             WatchRequest::Progress => self.hub.request_progress(key),
-            WatchRequest::Taken { bytes } => stream.bytes_in_flight = stream.bytes_in_flight.saturating_sub(bytes),
+            WatchRequest::ReleaseCredit { bytes } => {
+                stream.bytes_in_flight = stream.bytes_in_flight.saturating_sub(bytes)
+            }
             WatchRequest::Close => return self.close(id),
         }
         if self.hub.control_len(key) > CONTROL_MAX {

@@ -25,14 +25,14 @@ pub(super) enum SlicedWrite {
     Txn(mvcc::TxnWrite),
     Revoke(mvcc::RevokeWrite, mvcc::LeaseId),
     /// The store is up to date and the watches are not.
-    Publishing(Answer),
+    Publishing(WriteResponse),
     /// The watches are up to date too.
-    Answering(Answer),
+    Responding(WriteResponse),
 }
 
 /// The response to an applied write. It may still lack the pairs that its deletions return.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct WriteResponse {
     pub(super) reply: KvReply,
     pairs: mvcc::DeletedPairs,
 }
@@ -41,7 +41,7 @@ pub(super) struct Answer {
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Receiver {
     /// The client waits at another member.
-    Nobody,
+    Remote,
     /// This client, who can get the response after later entries are applied.
     Client(Ticket),
     /// A transaction across stores, which needs the response before its entry ends.
@@ -49,7 +49,7 @@ pub(super) enum Receiver {
 }
 
 impl SlicedWrite {
-    /// Runs until the write is `Answering` or `budget` is spent.
+    /// Runs until the write is `Responding` or `budget` is spent.
     pub(super) fn step(
         mut self,
         store: &mut Store,
@@ -58,24 +58,24 @@ impl SlicedWrite {
         budget: &mut Budget,
     ) -> Result<Self, Failure> {
         let answer = match self {
-            Self::Delete(ref mut write) => {
-                write.step(store, budget).map(|(result, pairs)| Answer { reply: KvReply::DeleteRange(result), pairs })
-            }
+            Self::Delete(ref mut write) => write
+                .step(store, budget)
+                .map(|(result, pairs)| WriteResponse { reply: KvReply::DeleteRange(result), pairs }),
             Self::Txn(ref mut write) => {
-                write.step(store, budget)?.map(|(result, pairs)| Answer { reply: KvReply::Txn(result), pairs })
+                write.step(store, budget)?.map(|(result, pairs)| WriteResponse { reply: KvReply::Txn(result), pairs })
             }
             Self::Revoke(ref mut write, id) => {
                 let result = write.step(store, budget)?;
                 if result.is_some() {
                     leases.revoked(id);
                 }
-                result.map(|_| Answer { reply: KvReply::LeaseRevoke, pairs: mvcc::DeletedPairs::default() })
+                result.map(|_| WriteResponse { reply: KvReply::LeaseRevoke, pairs: mvcc::DeletedPairs::default() })
             }
             Self::Publishing(answer) => {
                 let done = hub.publish(store, budget)?;
-                return Ok(if done { Self::Answering(answer) } else { Self::Publishing(answer) });
+                return Ok(if done { Self::Responding(answer) } else { Self::Publishing(answer) });
             }
-            Self::Answering(_) => None,
+            Self::Responding(_) => None,
         };
         match answer {
             Some(answer) => Self::Publishing(answer).step(store, hub, leases, budget),
@@ -84,7 +84,7 @@ impl SlicedWrite {
     }
 }
 
-impl Answer {
+impl WriteResponse {
     /// Returns the size of the deleted pairs that the complete reply has.
     pub(super) const fn pairs_bytes(&self) -> u64 {
         self.pairs.bytes()

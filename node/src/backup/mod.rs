@@ -26,7 +26,7 @@ use std::fmt;
 use std::io::{self, Read, Seek};
 
 use bytes::Bytes;
-use triune_kv::mvcc::MarkRow;
+use triune_kv::mvcc::MetaRow;
 use triune_member::format::snapshot;
 use triune_member::placement::is_data_group;
 use triune_member::store::StateError;
@@ -144,8 +144,8 @@ impl fmt::Display for Verified {
 }
 
 /// Reads the key-value store's row of metadata: its applied log index, its revision and its compaction.
-fn kv_metadata(view: &dyn StoreView) -> Result<MarkRow, StateError> {
-    MarkRow::read(view, triune_kv::store::TABLES).map_err(StateError::invalid)
+fn kv_metadata(view: &dyn StoreView) -> Result<MetaRow, StateError> {
+    MetaRow::read(view, triune_kv::store::TABLES).map_err(StateError::invalid)
 }
 
 /// Commits rows in batches of a bounded size.

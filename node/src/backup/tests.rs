@@ -17,7 +17,7 @@ use super::*;
 /// Both kinds of file, of a store at revision 7 whose compaction at 4 is not finished.
 fn files() -> [Vec<u8>; 2] {
     let store = Arc::new(SegmentStore::open(MemStore::new(), Arc::new(MemDisk::new()), "mq").unwrap());
-    let mut kv = Store::open(store.clone(), TABLES, StoreLimits { sweep_keys_max: 1, ..<_>::default() }).unwrap();
+    let mut kv = Store::open(store.clone(), TABLES, StoreLimits { gc_keys_max: 1, ..<_>::default() }).unwrap();
     for key in ["a", "b", "c", "a", "b", "c"] {
         kv.apply_put(Index(1), &PutOp { key: key.into(), ..PutOp::default() }).unwrap();
     }
@@ -60,7 +60,7 @@ fn an_unfinished_compaction_is_kept_and_a_disabled_user_does_not_reach_etcd() {
         let view = &*store.view().unwrap();
         let mark = kv_metadata(view).unwrap();
         let accounts = Accounts::read(view).unwrap();
-        assert_eq!((mark.revision, mark.compacted, mark.swept), (7, 4, -1));
+        assert_eq!((mark.revision, mark.compacted, mark.gc_revision), (7, 4, -1));
         assert_eq!((accounts.is_enabled(), accounts.users().count()), (true, users));
     }
 }

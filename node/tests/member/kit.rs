@@ -465,7 +465,7 @@ impl Cluster {
                     if self.hold_credit {
                         *node.owed.entry(stream).or_default() += bytes;
                     } else {
-                        inputs.push(MachineInput::Request(kv::watch(stream, WatchRequest::Taken { bytes })));
+                        inputs.push(MachineInput::Request(kv::watch(stream, WatchRequest::ReleaseCredit { bytes })));
                     }
                 }
                 Some(kv::Event::End { stream, rejection }) => _ = node.ended.insert(stream, rejection),

@@ -445,7 +445,7 @@ fn a_slow_watch_stops_at_its_credit_and_loses_nothing() {
     assert!(told < 40, "{told}");
     assert!((WATCH_CREDIT_BYTES..=WATCH_CREDIT_BYTES + 200_000).contains(&owed), "{owed}");
     c.hold_credit = false;
-    c.watch(0, 1, WatchRequest::Taken { bytes: owed });
+    c.watch(0, 1, WatchRequest::ReleaseCredit { bytes: owed });
     c.run_for(secs(1));
     let revisions: Vec<i64> = events(&c, 0, 1).iter().map(|e| e.kv.mod_revision).collect();
     assert_eq!(revisions, (2..=41).collect::<Vec<_>>());

@@ -257,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn fields_come_back_as_they_went() {
+    fn fields_round_trip() {
         let txn = TxnId::new(NodeId(7), 2, 9);
         let nodes = vec![NodeId(1), NodeId(2)];
         let fields =

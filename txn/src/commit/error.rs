@@ -12,7 +12,7 @@ pub enum Advice {
     /// Retry later with the same id.
     Wait,
     /// Retrying will not help.
-    GiveUp,
+    DoNotRetry,
 }
 
 /// Why a request to commit has no outcome.
@@ -69,7 +69,7 @@ impl CommitError {
     pub const fn advice(&self) -> Advice {
         match self {
             Self::Busy { .. } | Self::Stopped => Advice::Wait,
-            _ => Advice::GiveUp,
+            _ => Advice::DoNotRetry,
         }
     }
 }
@@ -78,7 +78,7 @@ impl CommitError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
-pub enum SettleError {
+pub enum ResolveError {
     /// The transaction is unknown here. Check the other sites.
     #[error("unknown transaction")]
     Unknown,
@@ -93,12 +93,12 @@ pub enum SettleError {
     NotHere,
 }
 
-impl SettleError {
+impl ResolveError {
     /// Returns whether and when to retry.
     pub const fn advice(&self) -> Advice {
         match self {
             Self::NotInDoubt => Advice::Wait,
-            Self::Unknown | Self::Decided { .. } | Self::NotHere => Advice::GiveUp,
+            Self::Unknown | Self::Decided { .. } | Self::NotHere => Advice::DoNotRetry,
         }
     }
 }

@@ -96,7 +96,7 @@ fn queue_of<M>(effect: &Effect<M>) -> Option<(QueueKey, IoSeq)> {
         Effect::Send { txn, to, after, .. } => Some(((Some(*txn), Receiver::Peer(*to)), *after)),
         Effect::Resource { op, after } => Some(((op.txn(), Receiver::Resource), *after)),
         Effect::Reply { txn, after, .. } => Some(((Some(*txn), Receiver::Client), *after)),
-        Effect::Settled { txn, after, .. } => Some(((Some(*txn), Receiver::Operator), *after)),
+        Effect::Resolved { txn, after, .. } => Some(((Some(*txn), Receiver::Operator), *after)),
         Effect::Persist(_) | Effect::Event(_) => None,
     }
 }

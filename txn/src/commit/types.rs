@@ -8,7 +8,7 @@ use bytes::Bytes;
 use triune_storage::IoSeq;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Address, CommitError, LowWaterMark, Outcome, Redo, Request, Role, SettleError, TxnId, Vote};
+use super::{Address, CommitError, LowWaterMark, Outcome, Redo, Request, ResolveError, Role, TxnId, Vote};
 
 /// An event that the application passes to a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,15 +24,15 @@ pub enum Input<M> {
     /// A client requests a commit, or retries one. Answered by [`Effect::Reply`]. Coordinators only.
     Commit(Request),
     /// The resource responds. Participants only.
-    Resource(ResourceAnswer),
-    /// An operator resolves an in-doubt transaction. Answered by [`Effect::Settled`], logged with `by`.
-    Settle {
+    Resource(ResourceResponse),
+    /// An operator resolves an in-doubt transaction. Answered by [`Effect::Resolved`], logged with `by`.
+    Resolve {
         txn: TxnId,
         outcome: Outcome,
         /// The operator and reason, for the audit. At most 1 KiB is kept.
         by: Bytes,
     },
-    /// An operator has dealt with a heuristic outcome, so it can be forgotten. Answered by [`Effect::Settled`].
+    /// An operator has dealt with a heuristic outcome, so it can be forgotten. Answered by [`Effect::Resolved`].
     Forget { txn: TxnId },
     /// The log is full and writes are waiting. The machine writes a checkpoint as soon as possible, using reserved
     /// space, to free the log.
@@ -44,7 +44,7 @@ pub enum Input<M> {
 /// The length at which an operator's audit note is truncated.
 pub(super) const AUDIT_BYTES_MAX: usize = 1_024;
 
-/// A participant's request to its resource, answered by a [`ResourceAnswer`]. Requests for one transaction are ordered.
+/// A participant's request to its resource, answered by a [`ResourceResponse`]. Requests for one transaction are ordered.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
@@ -73,7 +73,7 @@ impl ResourceOp {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the field names are self-explanatory")]
-pub enum ResourceAnswer {
+pub enum ResourceResponse {
     /// The response to [`ResourceOp::Prepare`].
     Prepared {
         txn: TxnId,
@@ -143,11 +143,11 @@ pub enum Effect<M> {
         /// The write that must be durable first.
         after: IoSeq,
     },
-    /// The response to [`Input::Settle`] or [`Input::Forget`].
-    Settled {
+    /// The response to [`Input::Resolve`] or [`Input::Forget`].
+    Resolved {
         txn: TxnId,
         /// Whether the operation succeeded.
-        result: Result<(), SettleError>,
+        result: Result<(), ResolveError>,
         /// The write that must be durable first.
         after: IoSeq,
     },
@@ -265,8 +265,8 @@ pub struct TxnView {
     pub outcome: Option<Outcome>,
     /// The outcome applied here without the coordinator, if any.
     pub heuristic: Option<Outcome>,
-    /// The operator and reason given to [`Input::Settle`]. Empty unless it was resolved manually.
-    pub settled_by: Bytes,
+    /// The operator and reason given to [`Input::Resolve`]. Empty unless it was resolved manually.
+    pub resolved_by: Bytes,
     /// The machines whose responses are outstanding.
     pub waits_for: Vec<Address>,
     /// When this phase began, by the local clock.

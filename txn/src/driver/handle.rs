@@ -12,12 +12,12 @@ use triune_transport::NodeId;
 
 use super::DriverStats;
 use super::log::LogError;
-use crate::commit::{Advice, Branch, CommitError, Outcome, Request, Role, SettleError, TxnId, View};
+use crate::commit::{Advice, Branch, CommitError, Outcome, Request, ResolveError, Role, TxnId, View};
 
 pub(super) enum Command {
     Commit { request: Request, reply: oneshot::Sender<Result<Outcome, CommitError>> },
-    Settle { role: Role, txn: TxnId, outcome: Outcome, by: Bytes, reply: oneshot::Sender<Result<(), SettleError>> },
-    Forget { role: Role, txn: TxnId, reply: oneshot::Sender<Result<(), SettleError>> },
+    Resolve { role: Role, txn: TxnId, outcome: Outcome, by: Bytes, reply: oneshot::Sender<Result<(), ResolveError>> },
+    Forget { role: Role, txn: TxnId, reply: oneshot::Sender<Result<(), ResolveError>> },
     View { reply: oneshot::Sender<Vec<View>> },
     Stop,
 }
@@ -130,9 +130,9 @@ impl DriverHandle {
     /// # Cancel safety
     /// A submitted transaction continues if the future is dropped.
     pub async fn commit(&self, txn: TxnId, branches: Vec<Branch>) -> Result<Outcome, CommitFailure> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(Command::Commit { request: Request { txn, branches }, reply })?;
-        answer.await.map_err(|_| HandleError::Ended)?.map_err(CommitFailure::Rejected)
+        let (reply, response) = oneshot::channel();
+        self.submit(Command::Commit { request: Request { txn, branches }, reply })?;
+        response.await.map_err(|_| HandleError::Ended)?.map_err(CommitFailure::Rejected)
     }
 
     /// Like [`DriverHandle::commit`], with a timeout.
@@ -154,9 +154,9 @@ impl DriverHandle {
     /// # Errors
     /// If the driver is busy or has stopped.
     pub async fn view(&self) -> Result<Vec<View>, HandleError> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(Command::View { reply })?;
-        answer.await.map_err(|_| HandleError::Ended)
+        let (reply, response) = oneshot::channel();
+        self.submit(Command::View { reply })?;
+        response.await.map_err(|_| HandleError::Ended)
     }
 
     /// Resolves an in-doubt transaction manually. `by` names the operator and reason for the log. It may contradict the
@@ -164,27 +164,27 @@ impl DriverHandle {
     ///
     /// # Errors
     /// The outer error if the driver is unavailable; the inner one if there is nothing to resolve.
-    pub async fn settle(
+    pub async fn resolve(
         &self,
         role: Role,
         txn: TxnId,
         outcome: Outcome,
         by: &str,
-    ) -> Result<Result<(), SettleError>, HandleError> {
-        let (reply, answer) = oneshot::channel();
+    ) -> Result<Result<(), ResolveError>, HandleError> {
+        let (reply, response) = oneshot::channel();
         let by = Bytes::copy_from_slice(by.as_bytes());
-        self.ask(Command::Settle { role, txn, outcome, by, reply })?;
-        answer.await.map_err(|_| HandleError::Ended)
+        self.submit(Command::Resolve { role, txn, outcome, by, reply })?;
+        response.await.map_err(|_| HandleError::Ended)
     }
 
     /// Forgets a heuristic outcome after an operator has dealt with it.
     ///
     /// # Errors
     /// The outer error if the driver is unavailable; the inner one if there is nothing to forget.
-    pub async fn forget(&self, role: Role, txn: TxnId) -> Result<Result<(), SettleError>, HandleError> {
-        let (reply, answer) = oneshot::channel();
-        self.ask(Command::Forget { role, txn, reply })?;
-        answer.await.map_err(|_| HandleError::Ended)
+    pub async fn forget(&self, role: Role, txn: TxnId) -> Result<Result<(), ResolveError>, HandleError> {
+        let (reply, response) = oneshot::channel();
+        self.submit(Command::Forget { role, txn, reply })?;
+        response.await.map_err(|_| HandleError::Ended)
     }
 
     /// Stops the driver immediately and closes the log cleanly. Unfinished transactions resume at the next start.
@@ -207,7 +207,7 @@ impl DriverHandle {
         &self.stats
     }
 
-    fn ask(&self, command: Command) -> Result<(), HandleError> {
+    fn submit(&self, command: Command) -> Result<(), HandleError> {
         self.requests.try_send(command).map_err(|error| match error {
             mpsc::error::TrySendError::Full(_) => HandleError::Busy,
             mpsc::error::TrySendError::Closed(_) => HandleError::Ended,

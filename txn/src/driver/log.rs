@@ -33,7 +33,7 @@ impl LogError {
         match self {
             Self::NoSpace => Advice::Wait,
             Self::Failed(_) => Advice::Retry,
-            Self::Corrupt { .. } => Advice::GiveUp,
+            Self::Corrupt { .. } => Advice::DoNotRetry,
         }
     }
 }

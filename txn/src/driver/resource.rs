@@ -11,7 +11,7 @@ use std::task::{Context, Poll, Waker};
 use async_trait::async_trait;
 use bytes::Bytes;
 
-use crate::commit::{Outcome, Redo, ResourceAnswer, ResourceOp, TxnId, Vote};
+use crate::commit::{Outcome, Redo, ResourceOp, ResourceResponse, TxnId, Vote};
 
 /// What a resource promises when it has prepared.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -93,15 +93,15 @@ pub trait Resource: Send + Sync + 'static {
 }
 
 /// A resource call in progress.
-pub(super) type Asked = Pin<Box<dyn Future<Output = ResourceAnswer> + Send>>;
+pub(super) type PendingCall = Pin<Box<dyn Future<Output = ResourceResponse> + Send>>;
 
 /// Calls `resource` and converts the result into a machine input.
-pub(super) fn ask(resource: Arc<dyn Resource>, op: ResourceOp) -> Asked {
+pub(super) fn call_resource(resource: Arc<dyn Resource>, op: ResourceOp) -> PendingCall {
     Box::pin(async move {
         match op {
             ResourceOp::Prepare { txn, body } => match resource.prepare(txn, body).await {
-                Ok(Promise::Yes { redo }) => ResourceAnswer::Prepared { txn, vote: Vote::Yes, redo },
-                Ok(Promise::ReadOnly) => ResourceAnswer::Prepared { txn, vote: Vote::ReadOnly, redo: Redo::new() },
+                Ok(Promise::Yes { redo }) => ResourceResponse::Prepared { txn, vote: Vote::Yes, redo },
+                Ok(Promise::ReadOnly) => ResourceResponse::Prepared { txn, vote: Vote::ReadOnly, redo: Redo::new() },
                 Err(error) => {
                     tracing::debug!(%txn, %error, "the resource votes no");
                     if matches!(error, ResourceError::Failed { .. }) {
@@ -112,7 +112,7 @@ pub(super) fn ask(resource: Arc<dyn Resource>, op: ResourceOp) -> Asked {
                 }
             },
             ResourceOp::Recover { txn, redo } => {
-                ResourceAnswer::Recovered { txn, is_restored: resource.recover(txn, redo).await.is_ok() }
+                ResourceResponse::Recovered { txn, is_restored: resource.recover(txn, redo).await.is_ok() }
             }
             ResourceOp::Finish { txn, outcome } => {
                 let result = match outcome {
@@ -122,35 +122,35 @@ pub(super) fn ask(resource: Arc<dyn Resource>, op: ResourceOp) -> Asked {
                 if let Err(error) = &result {
                     tracing::warn!(%txn, ?outcome, %error, "the resource failed to apply an outcome");
                 }
-                ResourceAnswer::Finished { txn, is_done: result.is_ok() }
+                ResourceResponse::Finished { txn, is_done: result.is_ok() }
             }
-            ResourceOp::Flush => ResourceAnswer::Flushed { is_done: resource.flush().await.is_ok() },
+            ResourceOp::Flush => ResourceResponse::Flushed { is_done: resource.flush().await.is_ok() },
         }
     })
 }
 
 /// The response that stands in for a resource that panicked, timed out or is too busy to be called.
-pub(super) fn failure_answer(op: &ResourceOp) -> ResourceAnswer {
+pub(super) fn failure_response(op: &ResourceOp) -> ResourceResponse {
     match op {
         ResourceOp::Prepare { txn, .. } => no(*txn),
-        ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn: *txn, is_restored: false },
-        ResourceOp::Finish { txn, .. } => ResourceAnswer::Finished { txn: *txn, is_done: false },
-        ResourceOp::Flush => ResourceAnswer::Flushed { is_done: false },
+        ResourceOp::Recover { txn, .. } => ResourceResponse::Recovered { txn: *txn, is_restored: false },
+        ResourceOp::Finish { txn, .. } => ResourceResponse::Finished { txn: *txn, is_done: false },
+        ResourceOp::Flush => ResourceResponse::Flushed { is_done: false },
     }
 }
 
-const fn no(txn: TxnId) -> ResourceAnswer {
-    ResourceAnswer::Prepared { txn, vote: Vote::No, redo: Redo::new() }
+const fn no(txn: TxnId) -> ResourceResponse {
+    ResourceResponse::Prepared { txn, vote: Vote::No, redo: Redo::new() }
 }
 
 /// Returns the response if it is ready immediately. Otherwise the caller spawns the future, which polls it again with a
 /// real waker.
-pub(super) fn poll_once(asked: &mut Asked, op: &ResourceOp) -> Option<ResourceAnswer> {
+pub(super) fn poll_once(call: &mut PendingCall, op: &ResourceOp) -> Option<ResourceResponse> {
     let mut context = Context::from_waker(Waker::noop());
     // The future is not polled again after a panic, and the resource is shared behind a reference anyway.
-    match catch_unwind(AssertUnwindSafe(|| asked.as_mut().poll(&mut context))) {
-        Ok(Poll::Ready(answer)) => Some(answer),
+    match catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(&mut context))) {
+        Ok(Poll::Ready(response)) => Some(response),
         Ok(Poll::Pending) => None,
-        Err(_) => Some(failure_answer(op)),
+        Err(_) => Some(failure_response(op)),
     }
 }

@@ -17,11 +17,11 @@ use triune_transport::{Channel, Event as Arrived, Nanos, Transport};
 
 use super::handle::{Command, DriverExit};
 use super::log::{DecisionLog, LogError};
-use super::resource::{Resource, ResourceError, ask, failure_answer, poll_once};
+use super::resource::{Resource, ResourceError, call_resource, failure_response, poll_once};
 use super::{DriverConfig, DriverStats, StartError};
 use crate::commit::{
     Address, Branch, CommitError, Effect, Effects, Frame, Gate, Input, IoSeq, LogWrite, Outcome, Protocol, Redo,
-    Request, ResourceAnswer, ResourceOp, Role, SettleError, TxnId,
+    Request, ResolveError, ResourceOp, ResourceResponse, Role, TxnId,
 };
 
 /// Inputs of one kind taken in one turn: enough to share a sync, few enough that deadlines are met.
@@ -44,7 +44,7 @@ struct PendingRequest {
     clients: Vec<Client>,
 }
 
-type Operator = oneshot::Sender<Result<(), SettleError>>;
+type Operator = oneshot::Sender<Result<(), ResolveError>>;
 
 /// A machine and the effects that wait for its writes.
 pub(super) struct Host<P: Protocol> {
@@ -68,7 +68,7 @@ pub(super) struct Site<P: Protocol> {
     resource: Option<Arc<dyn Resource>>,
     transport: Arc<dyn Transport>,
     /// The tasks of slow resource calls send their responses here.
-    completed: UnboundedSender<ResourceAnswer>,
+    completed: UnboundedSender<ResourceResponse>,
     stats: Arc<DriverStats>,
     /// The inputs of this turn.
     inputs: VecDeque<(Role, Input<P::Msg>)>,
@@ -83,7 +83,7 @@ pub(super) struct Site<P: Protocol> {
     in_flight: BTreeMap<Option<TxnId>, VecDeque<ResourceOp>>,
     /// The clients of each transaction. No queue is empty, and the front of each has been submitted to the machine.
     clients: BTreeMap<TxnId, VecDeque<PendingRequest>>,
-    /// The operators that wait for the response to a `Settle` or a `Forget`, in the order of their requests.
+    /// The operators that wait for the response to a `Resolve` or a `Forget`, in the order of their requests.
     operators: BTreeMap<(Role, TxnId), VecDeque<Operator>>,
     out: Effects<P::Msg>,
     released: Vec<Effect<P::Msg>>,
@@ -100,7 +100,7 @@ where
         log: Box<dyn DecisionLog>,
         resource: Option<Arc<dyn Resource>>,
         transport: Arc<dyn Transport>,
-        completed: UnboundedSender<ResourceAnswer>,
+        completed: UnboundedSender<ResourceResponse>,
         stats: Arc<DriverStats>,
     ) -> Self {
         Self {
@@ -127,7 +127,7 @@ where
     pub(super) async fn run(
         mut self,
         commands: Receiver<Command>,
-        completions: UnboundedReceiver<ResourceAnswer>,
+        completions: UnboundedReceiver<ResourceResponse>,
     ) -> DriverExit {
         let exit = self.serve(commands, completions).await;
         if matches!(exit, DriverExit::Stopped | DriverExit::TransportClosed) {
@@ -152,11 +152,11 @@ where
     async fn serve(
         &mut self,
         mut commands: Receiver<Command>,
-        mut completions: UnboundedReceiver<ResourceAnswer>,
+        mut completions: UnboundedReceiver<ResourceResponse>,
     ) -> DriverExit {
         let transport = Arc::clone(&self.transport);
         let mut frames = Vec::new();
-        let mut asked = Vec::new();
+        let mut call = Vec::new();
         let mut done = Vec::new();
         loop {
             if let Err(error) = self.turn() {
@@ -172,7 +172,7 @@ where
                         return DriverExit::TransportClosed;
                     }
                 }
-                count = commands.recv_many(&mut asked, TURN_INPUTS_MAX) => {
+                count = commands.recv_many(&mut call, TURN_INPUTS_MAX) => {
                     if count == 0 {
                         // Every handle is gone.
                         return DriverExit::Stopped;
@@ -183,19 +183,19 @@ where
 
             // Queued commands share this turn's sync.
             while let Ok(command) = commands.try_recv() {
-                asked.push(command);
-                if asked.len() >= TURN_INPUTS_MAX {
+                call.push(command);
+                if call.len() >= TURN_INPUTS_MAX {
                     break;
                 }
             }
 
-            for answer in done.drain(..) {
-                self.on_answered(answer);
+            for response in done.drain(..) {
+                self.on_resource_response(response);
             }
             for event in frames.drain(..) {
                 self.on_arrived(event);
             }
-            for command in asked.drain(..) {
+            for command in call.drain(..) {
                 if matches!(command, Command::Stop) {
                     return DriverExit::Stopped;
                 }
@@ -216,17 +216,17 @@ where
             let mut released = Vec::new();
             host.gate.admit(&mut host.recovery, &mut released);
             for effect in released {
-                let answer = match (effect, self.resource.clone()) {
+                let response = match (effect, self.resource.clone()) {
                     (Effect::Resource { op: ResourceOp::Recover { txn, redo }, .. }, Some(resource)) => {
                         recover_branch(resource, txn, redo, limit).await?
                     }
-                    (Effect::Resource { op, .. }, Some(resource)) => ask_and_wait(resource, op, limit).await,
+                    (Effect::Resource { op, .. }, Some(resource)) => call_with_timeout(resource, op, limit).await,
                     (effect, _) => {
                         self.perform(role, effect);
                         continue;
                     }
                 };
-                self.inputs.push_back((role, Input::Resource(answer)));
+                self.inputs.push_back((role, Input::Resource(response)));
             }
         }
 
@@ -236,7 +236,7 @@ where
             // The participant aborts listed branches that never voted yes. A failed listing counts as an empty one.
             let listing = tokio::spawn(async move { resource.list_prepared().await });
             if let Ok(Ok(Ok(txns))) = tokio::time::timeout(limit, listing).await {
-                self.inputs.push_back((Role::Participant, Input::Resource(ResourceAnswer::Listed { txns })));
+                self.inputs.push_back((Role::Participant, Input::Resource(ResourceResponse::Listed { txns })));
             }
         }
         Ok(())
@@ -356,7 +356,7 @@ where
             Effect::Send { to, msg, .. } => self.send(role, to, msg),
             Effect::Resource { op, .. } => self.on_resource_op(op),
             Effect::Reply { txn, result, .. } => self.on_reply(txn, &result),
-            Effect::Settled { txn, result, .. } => self.on_settled(role, txn, result),
+            Effect::Resolved { txn, result, .. } => self.on_resolved(role, txn, result),
             Effect::Event(event) => (self.config.on_event)(role, &event),
         }
     }
@@ -392,7 +392,7 @@ where
         }
     }
 
-    fn on_settled(&mut self, role: Role, txn: TxnId, result: Result<(), SettleError>) {
+    fn on_resolved(&mut self, role: Role, txn: TxnId, result: Result<(), ResolveError>) {
         let Some(waiting) = self.operators.get_mut(&(role, txn)) else { return };
         if let Some(operator) = waiting.pop_front() {
             let _ = operator.send(result);
@@ -426,8 +426,8 @@ where
     fn on_command(&mut self, command: Command) {
         match command {
             Command::Commit { request, reply } => self.on_commit(request, reply),
-            Command::Settle { role, txn, outcome, by, reply } => {
-                self.on_operator(role, txn, reply, Input::Settle { txn, outcome, by });
+            Command::Resolve { role, txn, outcome, by, reply } => {
+                self.on_operator(role, txn, reply, Input::Resolve { txn, outcome, by });
             }
             Command::Forget { role, txn, reply } => self.on_operator(role, txn, reply, Input::Forget { txn }),
             Command::View { reply } => {
@@ -464,7 +464,7 @@ where
 
     fn on_operator(&mut self, role: Role, txn: TxnId, reply: Operator, input: Input<P::Msg>) {
         if !self.hosts.contains_key(&role) {
-            let _ = reply.send(Err(SettleError::NotHere));
+            let _ = reply.send(Err(ResolveError::NotHere));
             return;
         }
         self.operators.entry((role, txn)).or_default().push_back(reply);
@@ -485,7 +485,7 @@ where
         let is_busy = self.in_flight.len() >= self.in_flight_max() || self.has_backlog_of(self.backlog_bytes_max());
         if is_busy && let ResourceOp::Prepare { txn, .. } = &op {
             // For a `Prepare`, the failure response is a no vote.
-            let busy = failure_answer(&op);
+            let busy = failure_response(&op);
             tracing::debug!(%txn, "voting no: too many pending resource calls or log writes");
             self.inputs.push_back((Role::Participant, Input::Resource(busy)));
             return;
@@ -515,28 +515,28 @@ where
     /// Calls the resource. Only a call that is not ready immediately becomes a task.
     fn start(&mut self, op: ResourceOp) {
         let Some(resource) = self.resource.clone() else { return };
-        let mut asked = ask(resource, op.clone());
-        if let Some(answer) = poll_once(&mut asked, &op) {
-            self.inputs.push_back((Role::Participant, Input::Resource(answer)));
+        let mut call = call_resource(resource, op.clone());
+        if let Some(response) = poll_once(&mut call, &op) {
+            self.inputs.push_back((Role::Participant, Input::Resource(response)));
             return;
         }
         self.in_flight.insert(op.txn(), VecDeque::new());
         let completed = self.completed.clone();
         tokio::spawn(async move {
             // The inner task catches a panic, so that the participant always gets a response.
-            let answer = tokio::spawn(asked).await.unwrap_or_else(|_| failure_answer(&op));
-            let _ = completed.send(answer);
+            let response = tokio::spawn(call).await.unwrap_or_else(|_| failure_response(&op));
+            let _ = completed.send(response);
         });
     }
 
-    fn on_answered(&mut self, answer: ResourceAnswer) {
-        let txn = match &answer {
-            ResourceAnswer::Prepared { txn, .. }
-            | ResourceAnswer::Finished { txn, .. }
-            | ResourceAnswer::Recovered { txn, .. } => Some(*txn),
-            ResourceAnswer::Listed { .. } | ResourceAnswer::Flushed { .. } => None,
+    fn on_resource_response(&mut self, response: ResourceResponse) {
+        let txn = match &response {
+            ResourceResponse::Prepared { txn, .. }
+            | ResourceResponse::Finished { txn, .. }
+            | ResourceResponse::Recovered { txn, .. } => Some(*txn),
+            ResourceResponse::Listed { .. } | ResourceResponse::Flushed { .. } => None,
         };
-        self.inputs.push_back((Role::Participant, Input::Resource(answer)));
+        self.inputs.push_back((Role::Participant, Input::Resource(response)));
         let behind = self.in_flight.remove(&txn).unwrap_or_default();
         for op in behind {
             self.on_resource_op(op);
@@ -564,11 +564,11 @@ fn bytes_of(write: &LogWrite) -> usize {
 }
 
 /// Calls the resource with a timeout, in a separate task that catches a panic.
-async fn ask_and_wait(resource: Arc<dyn Resource>, op: ResourceOp, limit: Duration) -> ResourceAnswer {
-    let asked = tokio::spawn(ask(resource, op.clone()));
-    match tokio::time::timeout(limit, asked).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(_)) | Err(_) => failure_answer(&op),
+async fn call_with_timeout(resource: Arc<dyn Resource>, op: ResourceOp, limit: Duration) -> ResourceResponse {
+    let call = tokio::spawn(call_resource(resource, op.clone()));
+    match tokio::time::timeout(limit, call).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(_)) | Err(_) => failure_response(&op),
     }
 }
 
@@ -578,9 +578,9 @@ async fn recover_branch(
     txn: TxnId,
     redo: Redo,
     limit: Duration,
-) -> Result<ResourceAnswer, StartError> {
-    let asked = tokio::spawn(async move { resource.recover(txn, redo).await });
-    let is_restored = match tokio::time::timeout(limit, asked).await {
+) -> Result<ResourceResponse, StartError> {
+    let call = tokio::spawn(async move { resource.recover(txn, redo).await });
+    let is_restored = match tokio::time::timeout(limit, call).await {
         Ok(Ok(Ok(()))) => true,
         Ok(Ok(Err(error @ ResourceError::Rejected { .. }))) => {
             tracing::error!(%txn, %error, "the resource lost a prepared branch");
@@ -595,7 +595,7 @@ async fn recover_branch(
             return Err(StartError::Resource { txn, source: ResourceError::Failed { why } });
         }
     };
-    Ok(ResourceAnswer::Recovered { txn, is_restored })
+    Ok(ResourceResponse::Recovered { txn, is_restored })
 }
 
 /// All messages share one channel, so that no kind has priority over another.

@@ -33,7 +33,7 @@ use super::message::{Msg, State};
 use super::recovery::{self, Machine};
 use super::site::{FIRST, Report, SiteState};
 use crate::commit::codec::Fields;
-use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Tell};
+use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Notify};
 use crate::commit::{
     Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, LowWaterMark, Outcome, Phase, RecoverError,
     Recovered, Request, Role, TxnId, Urgency, View, WireError,
@@ -99,7 +99,7 @@ impl Coordinator {
             Input::Commit(request) => self.on_commit(now, request, out),
             Input::NoSpace => self.ledger.journal.no_space(),
             Input::IoFailed => self.ledger.stop(out),
-            Input::Settle { txn, .. } | Input::Forget { txn } => super::nothing_to_settle(txn, out),
+            Input::Resolve { txn, .. } | Input::Forget { txn } => super::nothing_to_resolve(txn, out),
             Input::Resource(_) => {}
         }
         self.ledger.checkpoint_if_due(out);
@@ -146,7 +146,7 @@ impl Coordinator {
         }
 
         let Some(txn) = msg.txn() else { return };
-        if self.ledger.is_unheard(txn) {
+        if self.ledger.is_unknown(txn) {
             if txn.coordinator == self.ledger.config.node && self.ledger.is_forgotten(txn) {
                 out.send(txn, from, Base::Forgotten { txn }.into(), IoSeq::NONE);
             }
@@ -163,8 +163,8 @@ impl Coordinator {
             Msg::Base(Base::Decide { outcome, .. }) => {
                 // If this site leads an attempt, the others wait for it, so it passes the outcome on.
                 let is_leading = self.site(txn).is_some_and(|site| site.lead.is_some());
-                let tell = if is_leading { Tell::Participants } else { Tell::Nobody };
-                self.ledger.learn(now, from, txn, outcome, tell, out);
+                let notify = if is_leading { Notify::Participants } else { Notify::ClientOnly };
+                self.ledger.learn(now, from, txn, outcome, notify, out);
             }
             Msg::Moved { attempt, .. } => recovery::on_moved(self, now, from, txn, attempt, out),
             Msg::Report { attempt, state, last_attempt, .. } => {
@@ -172,14 +172,14 @@ impl Coordinator {
             }
             Msg::Outdated { attempt, last_elected, .. } => recovery::on_outdated(self, txn, attempt, last_elected),
             Msg::Elect { .. } | Msg::Move { .. } | Msg::Base(Base::Inquire { .. }) => {
-                self.on_asked(now, from, txn, msg, out);
+                self.on_request(now, from, txn, msg, out);
             }
             msg => super::misbehaved(from, &msg, out),
         }
     }
 
     /// Responds to a site in doubt with the outcome, or else takes part in its attempt.
-    fn on_asked(&mut self, now: Nanos, from: Address, txn: TxnId, msg: Msg, out: &mut Effects<Msg>) {
+    fn on_request(&mut self, now: Nanos, from: Address, txn: TxnId, msg: Msg, out: &mut Effects<Msg>) {
         if let Some((outcome, after)) = self.ledger.outcome(txn) {
             let mark = self.ledger.mark();
             out.send(txn, from, Base::Decide { txn, mark, outcome }.into(), after);
@@ -201,7 +201,7 @@ impl Coordinator {
     fn on_commit(&mut self, now: Nanos, request: Request, out: &mut Effects<Msg>) {
         let txn = request.txn;
         match self.ledger.admit(&request, out) {
-            Admission::Answered => {}
+            Admission::Handled => {}
             // The id is of an earlier boot and has no record. *Begun* is forced, so that boot sent no `Prepare` for it.
             // This boot cannot begin it, because the low-water mark may have passed it.
             Admission::EarlierBoot => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
@@ -255,7 +255,7 @@ impl Coordinator {
     fn on_rejected(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if self.ledger.txn_state(txn).is_some() {
             // This participant never voted yes, so no site can reach PC.
-            self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
+            self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Notify::Participants, out);
         }
         match self.ledger.outcome(txn) {
             // A rejection is durable at its sender, so it also acknowledges the abort.
@@ -290,7 +290,7 @@ impl Coordinator {
             match open.voting.as_ref().map(|voting| voting.prepares_sent) {
                 None => recovery::on_timeout(self, now, txn, out),
                 Some(prepares_sent) if prepares_sent < prepares_max => self.prepare(now, txn, out),
-                Some(_) => self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out),
+                Some(_) => self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Notify::Participants, out),
             }
         }
     }
@@ -340,7 +340,7 @@ impl Machine for Coordinator {
     }
 
     fn decided(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, out: &mut Effects<Msg>) {
-        self.ledger.decide(now, txn, outcome, Urgency::Lazy, Tell::Participants, out);
+        self.ledger.decide(now, txn, outcome, Urgency::Lazy, Notify::Participants, out);
     }
 
     fn arm(&mut self, txn: TxnId, deadline: Nanos) {

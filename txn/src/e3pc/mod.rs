@@ -46,8 +46,8 @@ pub use message::{Attempt, Msg, State};
 pub use participant::Participant;
 
 use crate::commit::{
-    Address, Config, Digest, Effect, Effects, Event, Input, IoSeq, Protocol, RecoverError, Recovered, Role,
-    SettleError, TxnId, View,
+    Address, Config, Digest, Effect, Effects, Event, Input, IoSeq, Protocol, RecoverError, Recovered, ResolveError,
+    Role, TxnId, View,
 };
 
 /// The machine of one role of E3PC.
@@ -125,8 +125,8 @@ impl Protocol for E3pc {
 }
 
 /// A connected quorum never blocks, so this role accepts no manual decisions.
-fn nothing_to_settle(txn: TxnId, out: &mut Effects<Msg>) {
-    out.push(Effect::Settled { txn, result: Err(SettleError::NotHere), after: IoSeq::NONE });
+fn nothing_to_resolve(txn: TxnId, out: &mut Effects<Msg>) {
+    out.push(Effect::Resolved { txn, result: Err(ResolveError::NotHere), after: IoSeq::NONE });
 }
 
 fn misbehaved(from: Address, msg: &Msg, out: &mut Effects<Msg>) {

@@ -54,7 +54,7 @@ struct E3pcBranch {
     /// This site's elections and moves in the transaction. `site.after` is the last write of them or of the vote.
     site: SiteState,
     /// The coordinator has been queried, so the next timeout starts recovery.
-    has_asked: bool,
+    has_inquired: bool,
 }
 
 impl Participant {
@@ -99,7 +99,7 @@ impl Participant {
             }
             Input::NoSpace => self.cohort.journal.no_space(),
             Input::IoFailed => self.cohort.is_stopped = true,
-            Input::Settle { txn, outcome, by } => self.cohort.on_settle(now, txn, outcome, by, out),
+            Input::Resolve { txn, outcome, by } => self.cohort.on_resolve(now, txn, outcome, by, out),
             Input::Forget { txn } => self.cohort.on_forget(txn, out),
             // Clients' requests go to coordinators only.
             Input::Commit(_) => {}
@@ -203,7 +203,7 @@ impl Participant {
     /// transaction cannot commit without its vote, so the sender may abort.
     fn check_in_doubt(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
-        if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working(_)) {
+        if matches!(self.cohort.branch_status(txn), BranchStatus::Unknown | BranchStatus::Working(_)) {
             self.cohort.reject(now, txn, out);
         }
         match self.cohort.branch_status(txn) {
@@ -220,7 +220,7 @@ impl Participant {
                 out.send(txn, from, Base::Forgotten { txn }.into(), IoSeq::NONE);
                 false
             }
-            BranchStatus::Unheard | BranchStatus::Working(_) => false,
+            BranchStatus::Unknown | BranchStatus::Working(_) => false,
         }
     }
 
@@ -241,11 +241,11 @@ impl Participant {
     fn on_doubt(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let Some(branch) = self.cohort.prepared_state(txn) else { return };
-        if branch.has_asked {
+        if branch.has_inquired {
             recovery::on_timeout(self, now, txn, out);
             return;
         }
-        branch.has_asked = true;
+        branch.has_inquired = true;
         let after = branch.site.after;
         out.event(Event::InDoubt { txn });
         out.send(txn, Address::coordinator(txn.coordinator), Base::Inquire { txn }.into(), after);
@@ -298,7 +298,7 @@ impl Machine for Participant {
 
 impl E3pcBranch {
     const fn new(txn: TxnId, participants: Vec<NodeId>) -> Self {
-        Self { participants, site: SiteState::new(Address::coordinator(txn.coordinator)), has_asked: false }
+        Self { participants, site: SiteState::new(Address::coordinator(txn.coordinator)), has_inquired: false }
     }
 
     /// Whether `from` is the coordinator or one of this transaction's participants.
@@ -320,13 +320,13 @@ impl BranchState for E3pcBranch {
     }
 
     fn decode(record: &Fields) -> Result<Self, WireError> {
-        Ok(Self { participants: record.participants()?, site: SiteState::decode(record)?, has_asked: false })
+        Ok(Self { participants: record.participants()?, site: SiteState::decode(record)?, has_inquired: false })
     }
 
     fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
         to.unordered(&self.participants, |to, node| to.node(*node));
         self.site.digest(journal, to);
-        to.bool(self.has_asked);
+        to.bool(self.has_inquired);
     }
 
     fn show(&self, _: TxnId) -> (Phase, Vec<Address>) {

@@ -46,7 +46,7 @@ pub(super) struct SiteState {
     pub(super) after: IoSeq,
     pub(super) lead: Option<Lead>,
     /// The highest attempt seen.
-    pub(super) heard: Attempt,
+    pub(super) highest_seen: Attempt,
 }
 
 /// An attempt that this site leads.
@@ -96,7 +96,7 @@ impl SiteState {
             state: State::Wait,
             after: IoSeq::NONE,
             lead: None,
-            heard: FIRST,
+            highest_seen: FIRST,
         }
     }
 
@@ -114,7 +114,7 @@ impl SiteState {
         }
         self.last_elected = attempt;
         self.elected = from;
-        self.heard = self.heard.max(attempt);
+        self.highest_seen = self.highest_seen.max(attempt);
         is_new
     }
 
@@ -130,7 +130,7 @@ impl SiteState {
 
     /// Starts an attempt above all known ones. The caller must log this site's own election.
     pub(super) fn start_attempt(&mut self, me: Address) -> Attempt {
-        let attempt = Attempt(self.heard.max(self.last_elected).0.saturating_add(1));
+        let attempt = Attempt(self.highest_seen.max(self.last_elected).0.saturating_add(1));
         self.elect(attempt, me);
         self.lead = Some(Lead { attempt, stage: Stage::Collecting(BTreeMap::new()), is_rejected: false });
         attempt
@@ -205,7 +205,7 @@ impl SiteState {
 
     /// Records that a site rejected `attempt`, because it has elected a rival for `last_elected`.
     pub(super) fn on_outdated(&mut self, attempt: Attempt, last_elected: Attempt) {
-        self.heard = self.heard.max(last_elected);
+        self.highest_seen = self.highest_seen.max(last_elected);
         if let Some(lead) = &mut self.lead
             && lead.attempt == attempt
         {
@@ -216,7 +216,7 @@ impl SiteState {
     /// Whether a new attempt is needed. One rejection is enough: two sites can pick the same number and split the
     /// elections, so that neither ever gets a quorum.
     pub(super) fn needs_new_attempt(&self) -> bool {
-        self.lead.as_ref().is_none_or(|lead| lead.is_rejected || self.heard > lead.attempt)
+        self.lead.as_ref().is_none_or(|lead| lead.is_rejected || self.highest_seen > lead.attempt)
     }
 
     pub(super) fn encode(&self, record: Fields) -> Fields {
@@ -235,7 +235,15 @@ impl SiteState {
         if last_attempt > last_elected || (last_attempt == NEVER) != (state == State::Wait) {
             return Err(WireError::Malformed { field: "attempt" });
         }
-        Ok(Self { last_elected, elected, last_attempt, state, after: IoSeq::NONE, lead: None, heard: last_elected })
+        Ok(Self {
+            last_elected,
+            elected,
+            last_attempt,
+            state,
+            after: IoSeq::NONE,
+            lead: None,
+            highest_seen: last_elected,
+        })
     }
 
     pub(super) fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
@@ -243,7 +251,7 @@ impl SiteState {
         to.address(self.elected);
         to.u64(u64::from(self.last_attempt.0));
         to.u64(self.state as u64);
-        to.u64(u64::from(self.heard.0));
+        to.u64(u64::from(self.highest_seen.0));
         crate::commit::cohort::digest_write(journal, self.after, to);
         match &self.lead {
             None => to.u64(0),
@@ -270,7 +278,7 @@ impl SiteState {
     pub(super) fn check_invariants(&self) {
         assert!(self.last_attempt <= self.last_elected, "a site moves only in an attempt that it has elected");
         assert_eq!(self.last_attempt == NEVER, self.state == State::Wait, "attempts lead out of W");
-        assert!(self.heard >= self.last_elected, "the elected attempt was seen");
+        assert!(self.highest_seen >= self.last_elected, "the elected attempt was seen");
         assert!(
             self.lead.as_ref().is_none_or(|lead| lead.attempt == self.last_elected),
             "a site leads only its last elected attempt"

@@ -82,7 +82,7 @@ pub enum Next {
     Done(Result<Committed, Error>),
 }
 
-type Answer = Result<(Header, Reply), RequestError>;
+type CallResult = Result<(Header, Reply), RequestError>;
 
 /// The round whose responses the next step takes.
 #[derive(Debug)]
@@ -143,15 +143,15 @@ impl Coordinator {
     /// Takes the responses to the calls of the last [`Next`]. The first step takes none.
     ///
     /// # Panics
-    /// If `answers` belong to other calls.
-    pub fn step(&mut self, now: Now, mut answers: Vec<Result<(Header, Reply), RequestError>>) -> Next {
+    /// If `responses` belong to other calls.
+    pub fn step(&mut self, now: Now, mut responses: Vec<Result<(Header, Reply), RequestError>>) -> Next {
         match mem::replace(&mut self.phase, Phase::Ready) {
             Phase::Ready => self.begin(now),
-            Phase::Locating => self.on_located(now, answers.remove(0)),
-            Phase::Copying(shares) => self.on_copies(now, shares, answers),
-            Phase::Preparing(attempt, asked) => self.on_votes(now, attempt, asked.into_iter().zip(answers)),
-            Phase::Deciding(attempt) => self.on_decision(now, attempt, answers.remove(0)),
-            Phase::Committing(attempt, decided) => self.on_commits(now, attempt, decided, answers),
+            Phase::Locating => self.on_located(now, responses.remove(0)),
+            Phase::Copying(shares) => self.on_copies(now, shares, responses),
+            Phase::Preparing(attempt, asked) => self.on_votes(now, attempt, asked.into_iter().zip(responses)),
+            Phase::Deciding(attempt) => self.on_decision(now, attempt, responses.remove(0)),
+            Phase::Committing(attempt, decided) => self.on_commits(now, attempt, decided, responses),
             // The responses to the aborts are ignored. If one has failed, recovery releases those locks after the
             // deadline.
             Phase::Aborting(reason) => self.retry(now, reason),
@@ -178,7 +178,7 @@ impl Coordinator {
         Next::Calls { calls: vec![splitter.locate()], timeout: self.time_left(now) }
     }
 
-    fn on_located(&mut self, now: Now, answer: Answer) -> Next {
+    fn on_located(&mut self, now: Now, answer: CallResult) -> Next {
         let (at, splitter) = self.split_part.expect("only a split part is located");
         let op = self.ops.get(at).expect("the part has an operation");
         let shares = match answer.and_then(|(_, located)| splitter.split(op, located)) {
@@ -194,8 +194,8 @@ impl Coordinator {
         Next::Calls { calls: reads, timeout: self.time_left(now) }
     }
 
-    fn on_copies(&mut self, now: Now, mut shares: Box<dyn Shares>, answers: Vec<Answer>) -> Next {
-        match answers.into_iter().map(|answer| answer.map(|(_, reply)| reply)).collect() {
+    fn on_copies(&mut self, now: Now, mut shares: Box<dyn Shares>, responses: Vec<CallResult>) -> Next {
+        match responses.into_iter().map(|answer| answer.map(|(_, reply)| reply)).collect() {
             Ok(replies) => shares.run_on_copies(replies, now.log_ms, self.ids.draw()),
             Err(error) => return self.retry(now, definite(error)),
         }
@@ -242,12 +242,17 @@ impl Coordinator {
         Next::Calls { calls, timeout: Some(Nanos::from_millis(left_ms.min(self.lock_ms))) }
     }
 
-    fn on_votes(&mut self, now: Now, mut attempt: Attempt, answers: impl Iterator<Item = (GroupId, Answer)>) -> Next {
+    fn on_votes(
+        &mut self,
+        now: Now,
+        mut attempt: Attempt,
+        responses: impl Iterator<Item = (GroupId, CallResult)>,
+    ) -> Next {
         let mut rejections = Vec::new();
         // The groups that did not respond. Their prepare may have taken effect.
         let mut silent = Vec::new();
 
-        for (group, answer) in answers {
+        for (group, answer) in responses {
             match answer {
                 Ok((_, reply)) => {
                     attempt.votes.insert(group, attempt.shares.vote(reply).expect("a prepare is answered by a vote"));
@@ -291,7 +296,7 @@ impl Coordinator {
         Next::Calls { calls: vec![call], timeout: self.time_left(now) }
     }
 
-    fn on_decision(&mut self, now: Now, attempt: Option<Attempt>, answer: Answer) -> Next {
+    fn on_decision(&mut self, now: Now, attempt: Option<Attempt>, answer: CallResult) -> Next {
         let (header, reply) = match (answer, &attempt) {
             (Ok(answer), _) => answer,
             // The decision may be in the log. An abort could then undo the other groups' shares of a committed
@@ -337,9 +342,9 @@ impl Coordinator {
         self.done(decided)
     }
 
-    fn on_commits(&mut self, now: Now, attempt: Attempt, mut decided: Decided, answers: Vec<Answer>) -> Next {
+    fn on_commits(&mut self, now: Now, attempt: Attempt, mut decided: Decided, responses: Vec<CallResult>) -> Next {
         let mut failure = None;
-        for (group, answer) in attempt.unfinished(&decided).into_iter().zip(answers) {
+        for (group, answer) in attempt.unfinished(&decided).into_iter().zip(responses) {
             match answer {
                 Ok((_, reply)) => {
                     decided.shares.insert(group, reply);

@@ -68,10 +68,10 @@ async fn run(
     mut client: oneshot::Sender<(Result<Committed, Error>, Stopwatch)>,
 ) {
     let began = Instant::now();
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     loop {
         let now = Now { elapsed: began.elapsed().into(), log_ms: member_client.clock.now().log_ms };
-        let (calls, timeout, pause) = match coordinator.step(now, mem::take(&mut answers)) {
+        let (calls, timeout, pause) = match coordinator.step(now, mem::take(&mut responses)) {
             Next::Calls { calls, timeout } => (calls, timeout, None),
             Next::Pause(time) => (Vec::new(), None, Some(Duration::from_nanos(time.0))),
             Next::Done(result) => {
@@ -86,7 +86,7 @@ async fn run(
             let started: Vec<_> =
                 calls.into_iter().map(|call| member_client.call(call).wait_policy(wait).start()).collect();
             for call in started {
-                answers.push(call.await.map_err(|error| error.rejection));
+                responses.push(call.await.map_err(|error| error.rejection));
             }
             if let Some(time) = pause {
                 sleep(time).await;

@@ -13,7 +13,7 @@ use serde_json::json;
 use super::commands;
 use super::connector::{Connector, in_time};
 use crate::source::{
-    Backlog, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, Retention, Settlement, TxnId, Waiting,
+    Backlog, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Retention, Settlement, TxnId,
 };
 
 /// The script for the client `mariadb` that creates the database `triune`. It can be run again, and it upgrades
@@ -151,7 +151,7 @@ impl Outbox for MariadbOutbox {
 }
 
 /// Decodes a row of `triune.read_page`.
-fn waiting(row: Row) -> Result<Waiting, Error> {
+fn waiting(row: Row) -> Result<PendingTxn, Error> {
     let (id, seq, called_ms, commands, failed): ([u8; 16], u64, i64, Vec<u8>, Option<String>) = columns(row)?;
     let mut calls = commands::decode(&commands, called_ms);
     // The other commands of this call have taken effect, and a retry must not reapply them.
@@ -159,7 +159,7 @@ fn waiting(row: Row) -> Result<Waiting, Error> {
         let positions = serde_json::from_str::<Vec<i64>>(&failed).unwrap_or_default();
         calls.retain(|call| positions.contains(&call.number));
     }
-    Ok(Waiting { id: TxnId(u128::from_be_bytes(id)), seq, calls })
+    Ok(PendingTxn { id: TxnId(u128::from_be_bytes(id)), seq, calls })
 }
 
 /// Returns one item for the argument `reasons` of `triune.settle` for each call that has failed commands.

@@ -104,7 +104,7 @@ impl Acceptor {
             Input::Persisted(seq) => self.journal.persisted(seq),
             Input::NoSpace => self.journal.no_space(),
             Input::IoFailed => self.is_stopped = true,
-            Input::Settle { txn, .. } | Input::Forget { txn } => super::nothing_to_settle(txn, out),
+            Input::Resolve { txn, .. } | Input::Forget { txn } => super::nothing_to_resolve(txn, out),
             Input::Timeout | Input::Commit(_) | Input::Resource(_) => {}
         }
         self.checkpoint_if_due(out);
@@ -130,7 +130,7 @@ impl Acceptor {
                 phase,
                 outcome: None,
                 heuristic: None,
-                settled_by: Bytes::new(),
+                resolved_by: Bytes::new(),
                 waits_for,
                 since: entry.since,
             }
@@ -202,12 +202,12 @@ impl Acceptor {
         let is_faster = self.config.paxos.faster;
         let coordinator = Address::coordinator(txn.coordinator);
         #[cfg(feature = "mutants")]
-        let takes_late = self.config.has(crate::commit::Mutant::VoteAfterPromise);
+        let accepts_late_vote = self.config.has(crate::commit::Mutant::VoteAfterPromise);
         #[cfg(not(feature = "mutants"))]
-        let takes_late = false;
+        let accepts_late_vote = false;
         let Some(entry) = self.entry(now, from, txn, participants, out) else { return };
         // After a promise to a leader, a vote of ballot 0 could contradict the outcome that the leader chooses.
-        if entry.promised.round > 0 && !takes_late {
+        if entry.promised.round > 0 && !accepts_late_vote {
             return;
         }
 

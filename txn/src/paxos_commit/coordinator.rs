@@ -43,7 +43,7 @@ use triune_transport::{Nanos, NodeId};
 use super::message::Msg;
 use crate::commit::codec::Fields;
 use crate::commit::cohort::digest_write;
-use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Tell};
+use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Notify};
 use crate::commit::{
     Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
     Request, Role, TxnId, Urgency, View, WireError,
@@ -62,7 +62,7 @@ pub struct Coordinator {
     /// id until the mark passes it, so only the first `lost_window` of these are sent to a leader.
     lost_above_mark: VecDeque<TxnId>,
     /// The last lost id that was sent to a leader. `None` before the first.
-    last_asked: Option<TxnId>,
+    last_requested: Option<TxnId>,
     /// The index of the leader to ask about lost ids.
     leader_index: usize,
 }
@@ -97,8 +97,14 @@ impl Coordinator {
         let unresolved = ledger.find_lost();
         let lost_above_mark = unresolved.iter().copied().collect();
         ledger.set_unresolved(&unresolved);
-        let mut coordinator =
-            Self { ledger, reserved: BTreeMap::new(), unresolved, lost_above_mark, last_asked: None, leader_index: 0 };
+        let mut coordinator = Self {
+            ledger,
+            reserved: BTreeMap::new(),
+            unresolved,
+            lost_above_mark,
+            last_requested: None,
+            leader_index: 0,
+        };
         // Reserve the first block now, so that the first transaction need not wait for that write.
         coordinator.reserve(0, out);
         for txn in open {
@@ -124,7 +130,7 @@ impl Coordinator {
             Input::Commit(request) => self.on_commit(now, request, out),
             Input::NoSpace => self.ledger.journal.no_space(),
             Input::IoFailed => self.ledger.stop(out),
-            Input::Settle { txn, .. } | Input::Forget { txn } => super::nothing_to_settle(txn, out),
+            Input::Resolve { txn, .. } | Input::Forget { txn } => super::nothing_to_resolve(txn, out),
             Input::Resource(_) => {}
         }
         self.drop_lost_below_mark(now, out);
@@ -149,14 +155,14 @@ impl Coordinator {
         to.ordered(self.reserved.keys(), |to, block| to.u64(*block));
         to.ordered(&self.unresolved, |to, txn| to.txn(*txn));
         to.u64(self.lost_above_mark.len() as u64);
-        to.u64(self.lost_above_mark.iter().filter(|txn| Some(**txn) <= self.last_asked).count() as u64);
+        to.u64(self.lost_above_mark.iter().filter(|txn| Some(**txn) <= self.last_requested).count() as u64);
         to.u64(self.leader_index as u64);
     }
 
     /// Panics if an invariant does not hold.
     pub(super) fn check_invariants(&self) {
         self.ledger.check_invariants();
-        assert!(self.unresolved.iter().all(|txn| self.ledger.is_unheard(*txn)), "an unresolved id has no entry");
+        assert!(self.unresolved.iter().all(|txn| self.ledger.is_unknown(*txn)), "an unresolved id has no entry");
         assert_eq!(
             self.ledger.oldest_unresolved(),
             self.unresolved.first().copied(),
@@ -203,7 +209,7 @@ impl Coordinator {
         let txn = request.txn;
         let txn_state = |after| Voting { branches: request.branches.clone(), after, ..Voting::default() };
         match self.ledger.admit(&request, out) {
-            Admission::Answered => {}
+            Admission::Handled => {}
             Admission::New => {
                 let after = self.reserve_for(txn.seq, out);
                 self.ledger.begin_logged(now, &request, txn_state(after), Urgency::Lazy, out);
@@ -227,7 +233,7 @@ impl Coordinator {
     fn on_accepted(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         let config = Arc::clone(&self.ledger.config);
         let majority = config.paxos.acceptors.len() / 2 + 1;
-        let tell = if config.paxos.faster { Tell::Nobody } else { Tell::Participants };
+        let notify = if config.paxos.faster { Notify::ClientOnly } else { Notify::Participants };
         let Some(voting) = self.ledger.txn_state(txn) else { return };
         #[cfg(feature = "mutants")]
         let is_twice = config.has(crate::commit::Mutant::VoteCountedTwice) && voting.accepted.contains(&from.node);
@@ -235,7 +241,7 @@ impl Coordinator {
         let majority = if is_twice { 0 } else { majority };
         voting.accepted.insert(from.node);
         if voting.accepted.len() >= majority {
-            self.ledger.decide(now, txn, Outcome::Commit, Urgency::Lazy, tell, out);
+            self.ledger.decide(now, txn, Outcome::Commit, Urgency::Lazy, notify, out);
         }
     }
 
@@ -247,7 +253,7 @@ impl Coordinator {
         match self.ledger.outcome(txn) {
             Some((Outcome::Commit, _)) => super::misbehaved(from, &Base::Rejected { txn }.into(), out),
             _ => {
-                self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
+                self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Notify::Participants, out);
                 // A rejection is durable at its sender, so it also acknowledges the abort.
                 self.ledger.on_done(from.node, &[txn], out);
             }
@@ -271,8 +277,8 @@ impl Coordinator {
             self.remove_unresolved(txn);
         }
         // Only a transaction with an entry, old or just adopted, has an outcome to record.
-        if !self.ledger.is_unheard(txn) {
-            self.ledger.learn(now, from, txn, outcome, Tell::Nobody, out);
+        if !self.ledger.is_unknown(txn) {
+            self.ledger.learn(now, from, txn, outcome, Notify::ClientOnly, out);
         }
     }
 
@@ -357,7 +363,7 @@ impl Coordinator {
             for txn in oldest.filter(|txn| self.unresolved.contains(txn)) {
                 let msg = Msg::Resolve { txn, mark, participants: Vec::new() };
                 out.send(txn, Address::leader(*leader), msg, IoSeq::NONE);
-                self.last_asked = Some(txn);
+                self.last_requested = Some(txn);
             }
         }
         let lost_timer = self.ledger.lost_timer();
@@ -390,7 +396,8 @@ impl Coordinator {
             return;
         }
         let window_end = self.lost_above_mark.iter().take(self.lost_window()).next_back().copied();
-        let has_unasked = window_end.is_some_and(|end| self.last_asked.is_none_or(|last_asked| end > last_asked));
+        let has_unasked =
+            window_end.is_some_and(|end| self.last_requested.is_none_or(|last_requested| end > last_requested));
         if has_unasked {
             self.resolve_lost(now, out);
         }

@@ -46,7 +46,7 @@ pub struct Leader {
     boot: u64,
     timers: Timers,
     marks: LowWaterMarks,
-    runs: BTreeMap<TxnId, Run>,
+    resolutions: BTreeMap<TxnId, Resolution>,
     /// The number of decided resolutions.
     decided: usize,
     /// New resolutions start above this round, so that ballots of evicted resolutions are not reused. Never decreases.
@@ -56,14 +56,14 @@ pub struct Leader {
 
 /// This leader's work on one transaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Run {
+struct Resolution {
     /// Empty while the participants are unknown.
     participants: Vec<NodeId>,
     round: u32,
     /// The highest round that an acceptor has promised to another leader, or 0 if no acceptor has rejected this ballot.
     preempted: u32,
     /// The sites that have requested the outcome.
-    askers: BTreeSet<Address>,
+    requesters: BTreeSet<Address>,
     /// The resolution has timed out since the last request, so it may be evicted.
     is_idle: bool,
     stage: Stage,
@@ -95,8 +95,8 @@ impl Leader {
         config.validate()?;
         let timers = Timers::default();
         let marks = LowWaterMarks::default();
-        let runs = BTreeMap::new();
-        Ok(Self { config, boot: from.boot, timers, marks, runs, decided: 0, rounds_used: 0, is_stopped: false })
+        let resolutions = BTreeMap::new();
+        Ok(Self { config, boot: from.boot, timers, marks, resolutions, decided: 0, rounds_used: 0, is_stopped: false })
     }
 
     /// Processes one input.
@@ -108,11 +108,11 @@ impl Leader {
             Input::Message { from, msg } => self.on_message(now, from, msg, out),
             Input::Timeout => {
                 while let Some(txn) = self.timers.pop_due(now) {
-                    self.on_run_timeout(now, txn, out);
+                    self.on_resolution_timeout(now, txn, out);
                 }
             }
             Input::IoFailed => self.is_stopped = true,
-            Input::Settle { txn, .. } | Input::Forget { txn } => super::nothing_to_settle(txn, out),
+            Input::Resolve { txn, .. } | Input::Forget { txn } => super::nothing_to_resolve(txn, out),
             Input::Persisted(_) | Input::Commit(_) | Input::Resource(_) | Input::NoSpace => {}
         }
     }
@@ -124,12 +124,12 @@ impl Leader {
 
     /// Returns the status of each transaction.
     pub(super) fn view(&self) -> View {
-        let view = |(txn, run): (&TxnId, &Run)| {
+        let view = |(txn, resolution): (&TxnId, &Resolution)| {
             let silent = |heard: &dyn Fn(&NodeId) -> bool| {
                 let acceptors = self.config.paxos.acceptors.iter();
                 acceptors.filter(|node| !heard(node)).map(|node| Address::acceptor(*node)).collect()
             };
-            let (phase, outcome, waits_for) = match &run.stage {
+            let (phase, outcome, waits_for) = match &resolution.stage {
                 Stage::Promising(promises) => (Phase::Voting, None, silent(&|node| promises.contains_key(node))),
                 Stage::Proposing { voted, .. } => (Phase::Voting, None, silent(&|node| voted.contains(node))),
                 Stage::Decided(outcome) => (Phase::Finished, Some(*outcome), Vec::new()),
@@ -139,12 +139,12 @@ impl Leader {
                 phase,
                 outcome,
                 heuristic: None,
-                settled_by: Bytes::new(),
+                resolved_by: Bytes::new(),
                 waits_for,
-                since: run.since,
+                since: resolution.since,
             }
         };
-        let txns = self.runs.iter().map(view).collect();
+        let txns = self.resolutions.iter().map(view).collect();
         View { role: Role::Leader, txns, mark: None, is_stopped: self.is_stopped }
     }
 
@@ -155,15 +155,15 @@ impl Leader {
         to.u64(u64::from(self.rounds_used));
         self.timers.digest(to);
         self.marks.digest(to);
-        to.ordered(&self.runs, |to, (txn, run)| {
+        to.ordered(&self.resolutions, |to, (txn, resolution)| {
             to.txn(*txn);
-            to.unordered(&run.participants, |to, node| to.node(*node));
-            to.u64(u64::from(run.round));
-            to.u64(u64::from(run.preempted));
-            to.unordered(&run.askers, |to, asker| to.address(*asker));
+            to.unordered(&resolution.participants, |to, node| to.node(*node));
+            to.u64(u64::from(resolution.round));
+            to.u64(u64::from(resolution.preempted));
+            to.unordered(&resolution.requesters, |to, requester| to.address(*requester));
             // Idleness matters only when the table is full.
-            to.bool(run.is_idle && self.runs.len() >= self.config.limits.transactions_max);
-            match &run.stage {
+            to.bool(resolution.is_idle && self.resolutions.len() >= self.config.limits.transactions_max);
+            match &resolution.stage {
                 Stage::Promising(promises) => to.unordered(promises, |to, (node, promise)| {
                     to.node(*node);
                     to.unordered(&promise.prepared, |to, node| to.node(*node));
@@ -183,11 +183,19 @@ impl Leader {
 
     /// Panics if an invariant does not hold.
     pub(super) fn check_invariants(&self) {
-        let is_decided = |run: &&Run| matches!(run.stage, Stage::Decided(_));
-        assert_eq!(self.runs.values().filter(is_decided).count(), self.decided, "decided resolutions are counted");
-        for (txn, run) in &self.runs {
-            assert!(run.round > 0, "round 0 is the participants': {txn:?}");
-            assert_eq!(is_decided(&run), !self.timers.is_armed(*txn), "an undecided resolution has a timer: {txn:?}");
+        let is_decided = |resolution: &&Resolution| matches!(resolution.stage, Stage::Decided(_));
+        assert_eq!(
+            self.resolutions.values().filter(is_decided).count(),
+            self.decided,
+            "decided resolutions are counted"
+        );
+        for (txn, resolution) in &self.resolutions {
+            assert!(resolution.round > 0, "round 0 is the participants': {txn:?}");
+            assert_eq!(
+                is_decided(&resolution),
+                !self.timers.is_armed(*txn),
+                "an undecided resolution has a timer: {txn:?}"
+            );
         }
     }
 
@@ -206,8 +214,8 @@ impl Leader {
             Msg::Phase2b { txn, ballot } if is_acceptor => self.on_phase_2b(now, from.node, txn, ballot, out),
             Msg::Preempted { txn, ballot, promised } if is_acceptor => {
                 let mine = self.ballot(txn);
-                if let Some(run) = self.runs.get_mut(&txn).filter(|_| mine == Some(ballot)) {
-                    run.preempted = run.preempted.max(promised.round);
+                if let Some(resolution) = self.resolutions.get_mut(&txn).filter(|_| mine == Some(ballot)) {
+                    resolution.preempted = resolution.preempted.max(promised.round);
                 }
             }
             Msg::Base(Base::Forgotten { txn }) if is_acceptor => self.on_forgotten(txn, out),
@@ -225,35 +233,35 @@ impl Leader {
             return;
         }
 
-        if let Some(run) = self.runs.get_mut(&txn) {
-            if run.participants.is_empty() {
-                run.participants = participants;
+        if let Some(resolution) = self.resolutions.get_mut(&txn) {
+            if resolution.participants.is_empty() {
+                resolution.participants = participants;
             }
-            run.askers.insert(from);
-            run.is_idle = false;
-            if matches!(run.stage, Stage::Decided(_)) {
+            resolution.requesters.insert(from);
+            resolution.is_idle = false;
+            if matches!(resolution.stage, Stage::Decided(_)) {
                 self.send_outcome(txn, [from].into(), out);
             }
             return;
         }
-        if self.runs.len() - self.decided >= self.config.limits.transactions_max {
-            let has_room = self.evict_idle_run();
-            if !has_room {
+        if self.resolutions.len() - self.decided >= self.config.limits.transactions_max {
+            let has_capacity = self.evict_idle();
+            if !has_capacity {
                 // The sender retries.
                 return;
             }
         }
-        let run = Run {
+        let resolution = Resolution {
             participants,
             round: self.rounds_used + 1,
             preempted: 0,
-            askers: [from].into(),
+            requesters: [from].into(),
             is_idle: false,
             stage: Stage::Promising(BTreeMap::new()),
             since: now,
         };
-        self.runs.insert(txn, run);
-        self.ask(now, txn, out);
+        self.resolutions.insert(txn, resolution);
+        self.send_stage(now, txn, out);
     }
 
     /// Counts a promise for the current ballot.
@@ -267,19 +275,19 @@ impl Leader {
         out: &mut Effects<Msg>,
     ) {
         let majority = self.majority();
-        let Some(run) = self.runs.get_mut(&txn) else { return };
-        let Stage::Promising(promises) = &mut run.stage else { return };
+        let Some(resolution) = self.resolutions.get_mut(&txn) else { return };
+        let Stage::Promising(promises) = &mut resolution.stage else { return };
         promises.insert(from, promise);
-        if run.participants.is_empty() {
-            run.participants = participants;
+        if resolution.participants.is_empty() {
+            resolution.participants = participants;
         }
         if promises.len() >= majority {
-            let outcome = choose(&run.participants, promises);
+            let outcome = choose(&resolution.participants, promises);
             #[cfg(feature = "mutants")]
             let outcome =
                 if self.config.has(crate::commit::Mutant::PresumptionReversed) { Outcome::Commit } else { outcome };
-            run.stage = Stage::Proposing { outcome, voted: BTreeSet::new() };
-            self.ask(now, txn, out);
+            resolution.stage = Stage::Proposing { outcome, voted: BTreeSet::new() };
+            self.send_stage(now, txn, out);
         }
     }
 
@@ -288,52 +296,52 @@ impl Leader {
             return;
         }
         let majority = self.majority();
-        let Some(run) = self.runs.get_mut(&txn) else { return };
-        let Stage::Proposing { outcome, voted } = &mut run.stage else { return };
+        let Some(resolution) = self.resolutions.get_mut(&txn) else { return };
+        let Stage::Proposing { outcome, voted } = &mut resolution.stage else { return };
         voted.insert(from);
         if voted.len() >= majority {
-            run.stage = Stage::Decided(*outcome);
-            run.since = now;
+            resolution.stage = Stage::Decided(*outcome);
+            resolution.since = now;
             self.decided += 1;
-            let participants = run.participants.iter().map(|node| Address::participant(*node));
+            let participants = resolution.participants.iter().map(|node| Address::participant(*node));
             let receivers = participants.chain([Address::coordinator(txn.coordinator)]).collect();
             self.timers.disarm(txn);
             self.send_outcome(txn, receivers, out);
-            self.evict_decided_runs();
+            self.evict_decided();
         }
     }
 
     /// Ends an undecided resolution that is below an acceptor's low-water mark, and passes `Forgotten` on to the
     /// requesters.
     fn on_forgotten(&mut self, txn: TxnId, out: &mut Effects<Msg>) {
-        if self.runs.get(&txn).is_none_or(|run| matches!(run.stage, Stage::Decided(_))) {
+        if self.resolutions.get(&txn).is_none_or(|resolution| matches!(resolution.stage, Stage::Decided(_))) {
             return;
         }
-        let Some(run) = self.forget(txn) else { return };
-        for asker in run.askers {
-            out.send(txn, asker, Base::Forgotten { txn }.into(), IoSeq::NONE);
+        let Some(resolution) = self.forget(txn) else { return };
+        for requester in resolution.requesters {
+            out.send(txn, requester, Base::Forgotten { txn }.into(), IoSeq::NONE);
         }
     }
 
-    fn on_run_timeout(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
-        if let Some(run) = self.runs.get_mut(&txn) {
-            run.is_idle = true;
-            if run.preempted >= run.round {
-                run.round = run.preempted + 1;
-                run.stage = Stage::Promising(BTreeMap::new());
+    fn on_resolution_timeout(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
+        if let Some(resolution) = self.resolutions.get_mut(&txn) {
+            resolution.is_idle = true;
+            if resolution.preempted >= resolution.round {
+                resolution.round = resolution.preempted + 1;
+                resolution.stage = Stage::Promising(BTreeMap::new());
             }
-            self.ask(now, txn, out);
+            self.send_stage(now, txn, out);
         }
     }
 
     /// Sends the current stage's message to the acceptors that have not responded.
-    fn ask(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
+    fn send_stage(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let mark = self.marks.of(txn.coordinator);
         let Some(ballot) = self.ballot(txn) else { return };
-        let Some(run) = self.runs.get(&txn) else { return };
+        let Some(resolution) = self.resolutions.get(&txn) else { return };
         for node in &self.config.paxos.acceptors {
-            let participants = run.participants.clone();
-            let msg = match &run.stage {
+            let participants = resolution.participants.clone();
+            let msg = match &resolution.stage {
                 Stage::Promising(promises) if !promises.contains_key(node) => {
                     Msg::Phase1a { txn, mark, ballot, participants }
                 }
@@ -347,13 +355,15 @@ impl Leader {
 
         // A leader waits longer the later it is in the list, so that one of two rivals succeeds (invariant 3).
         let place = self.config.paxos.leaders.iter().position(|node| *node == self.config.node).unwrap_or(0);
-        let backoff = u64::from(run.round.min(BACKOFF_FACTOR_MAX)) * (place as u64 + 1);
+        let backoff = u64::from(resolution.round.min(BACKOFF_FACTOR_MAX)) * (place as u64 + 1);
         self.timers.arm(txn, now.after(Nanos(self.config.resend.0.saturating_mul(backoff))));
     }
 
     fn send_outcome(&mut self, txn: TxnId, receivers: BTreeSet<Address>, out: &mut Effects<Msg>) {
         let mark = self.marks.of(txn.coordinator);
-        let Some(Run { stage: Stage::Decided(outcome), participants, .. }) = self.runs.get(&txn) else { return };
+        let Some(Resolution { stage: Stage::Decided(outcome), participants, .. }) = self.resolutions.get(&txn) else {
+            return;
+        };
         for to in receivers {
             let msg = match to.role {
                 Role::Coordinator => Msg::Resolved { txn, outcome: *outcome, participants: participants.clone() },
@@ -364,7 +374,7 @@ impl Leader {
     }
 
     fn ballot(&self, txn: TxnId) -> Option<Ballot> {
-        let round = self.runs.get(&txn)?.round;
+        let round = self.resolutions.get(&txn)?.round;
         Some(Ballot { round, leader: self.config.node, boot: self.boot })
     }
 
@@ -376,7 +386,7 @@ impl Leader {
         if self.marks.raise(coordinator, mark) {
             let first = TxnId::new(coordinator, 0, 0);
             let end = TxnId::new(coordinator, mark.incarnation, mark.seq);
-            let over: Vec<TxnId> = self.runs.range(first..end).map(|(txn, _)| *txn).collect();
+            let over: Vec<TxnId> = self.resolutions.range(first..end).map(|(txn, _)| *txn).collect();
             for txn in over {
                 self.forget(txn);
             }
@@ -384,30 +394,32 @@ impl Leader {
     }
 
     /// Evicts an idle resolution, and returns whether there was one. A later request restarts it.
-    fn evict_idle_run(&mut self) -> bool {
-        let is_idle = |(_, run): &(&TxnId, &Run)| run.is_idle && !matches!(run.stage, Stage::Decided(_));
-        let Some(txn) = self.runs.iter().find(is_idle).map(|(txn, _)| *txn) else { return false };
+    fn evict_idle(&mut self) -> bool {
+        let is_idle = |(_, resolution): &(&TxnId, &Resolution)| {
+            resolution.is_idle && !matches!(resolution.stage, Stage::Decided(_))
+        };
+        let Some(txn) = self.resolutions.iter().find(is_idle).map(|(txn, _)| *txn) else { return false };
         self.forget(txn);
         true
     }
 
     /// Forgets the oldest decisions beyond the limit; the acceptors still know them.
-    fn evict_decided_runs(&mut self) {
+    fn evict_decided(&mut self) {
         while self.decided > self.config.limits.remembered_max {
-            let is_decided = |(_, run): &(&TxnId, &Run)| matches!(run.stage, Stage::Decided(_));
-            let Some(txn) = self.runs.iter().find(is_decided).map(|(txn, _)| *txn) else { return };
+            let is_decided = |(_, resolution): &(&TxnId, &Resolution)| matches!(resolution.stage, Stage::Decided(_));
+            let Some(txn) = self.resolutions.iter().find(is_decided).map(|(txn, _)| *txn) else { return };
             self.forget(txn);
         }
     }
 
-    fn forget(&mut self, txn: TxnId) -> Option<Run> {
-        let run = self.runs.remove(&txn)?;
+    fn forget(&mut self, txn: TxnId) -> Option<Resolution> {
+        let resolution = self.resolutions.remove(&txn)?;
         self.timers.disarm(txn);
-        if matches!(run.stage, Stage::Decided(_)) {
+        if matches!(resolution.stage, Stage::Decided(_)) {
             self.decided -= 1;
         }
-        self.rounds_used = self.rounds_used.max(run.round);
-        Some(run)
+        self.rounds_used = self.rounds_used.max(resolution.round);
+        Some(resolution)
     }
 }
 

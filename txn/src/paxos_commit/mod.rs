@@ -53,7 +53,7 @@ pub use participant::Participant;
 
 use crate::commit::{
     Address, Config, ConfigError, Digest, Effect, Effects, Event, Input, IoSeq, Protocol, RecoverError, Recovered,
-    Role, SettleError, TxnId, View,
+    ResolveError, Role, TxnId, View,
 };
 #[cfg(doc)]
 use crate::commit::{Base, PaxosOptions};
@@ -157,8 +157,8 @@ impl Protocol for PaxosCommit {
 }
 
 /// This role never blocks, so it accepts no manual decisions.
-fn nothing_to_settle(txn: TxnId, out: &mut Effects<Msg>) {
-    out.push(Effect::Settled { txn, result: Err(SettleError::NotHere), after: IoSeq::NONE });
+fn nothing_to_resolve(txn: TxnId, out: &mut Effects<Msg>) {
+    out.push(Effect::Resolved { txn, result: Err(ResolveError::NotHere), after: IoSeq::NONE });
 }
 
 fn misbehaved(from: Address, msg: &Msg, out: &mut Effects<Msg>) {

@@ -99,7 +99,7 @@ impl Participant {
             }
             Input::NoSpace => self.cohort.journal.no_space(),
             Input::IoFailed => self.cohort.is_stopped = true,
-            Input::Settle { txn, outcome, by } => self.cohort.on_settle(now, txn, outcome, by, out),
+            Input::Resolve { txn, outcome, by } => self.cohort.on_resolve(now, txn, outcome, by, out),
             Input::Forget { txn } => self.cohort.on_forget(txn, out),
             // Clients' requests go to coordinators only.
             Input::Commit(_) => {}

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::source::{Call, TxnId, Waiting};
+use crate::source::{Call, PendingTxn, TxnId};
 
 /// One row of `triune.calls`, or of the history if it is replayed.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ impl Prefix {
     }
 
     /// Returns the first parts within the limits, but at least one, and the page's `more_until`.
-    pub(super) fn into_page(self, parts_max: usize, bytes_max: usize) -> (Vec<Waiting>, Option<u64>) {
+    pub(super) fn into_page(self, parts_max: usize, bytes_max: usize) -> (Vec<PendingTxn>, Option<u64>) {
         let highest = self.rows.last().map(|last| last.seq);
         let mut parts = cut(self.rows);
         // The last part could be longer in a later read, and would then have another id. If it is the only part, every
@@ -71,7 +71,7 @@ impl Prefix {
         let kept = totals.take_while(|&total| total <= bytes_max).count().min(complete).min(parts_max).max(1);
         let more_until = self.more_until.or(highest.filter(|_| self.is_cut || kept < parts.len()));
         parts.truncate(kept);
-        (parts.into_iter().map(Part::into_waiting).collect(), more_until)
+        (parts.into_iter().map(Part::into_pending).collect(), more_until)
     }
 }
 
@@ -99,13 +99,13 @@ struct Part {
 }
 
 impl Part {
-    fn has_room(&self, row: &Row, bytes: usize) -> bool {
+    fn has_capacity(&self, row: &Row, bytes: usize) -> bool {
         self.merged.shares_transaction(row) && self.rows < ROWS_MAX && self.bytes + bytes <= BYTES_MAX
     }
 
-    fn into_waiting(self) -> Waiting {
+    fn into_pending(self) -> PendingTxn {
         let Row { txn, n, seq, is_replay, calls, .. } = self.merged;
-        Waiting { id: id(if is_replay { 0 } else { txn }, n), seq, calls }
+        PendingTxn { id: id(if is_replay { 0 } else { txn }, n), seq, calls }
     }
 }
 
@@ -114,7 +114,7 @@ fn cut(rows: Vec<Row>) -> Vec<Part> {
     for row in rows {
         let bytes: usize = row.calls.iter().flat_map(|call| &call.args).map(|arg| arg.len()).sum();
         match parts.last_mut() {
-            Some(part) if part.has_room(&row, bytes) => {
+            Some(part) if part.has_capacity(&row, bytes) => {
                 part.merged.n = row.n;
                 part.merged.calls.extend(row.calls);
                 part.rows += 1;

@@ -298,10 +298,10 @@ impl Resource for PostgresResource {
 /// Queries the status of a branch that is not in `pg_prepared_xacts`.
 async fn fate(session: &Session, evidence: &Evidence) -> Result<Fate, Error> {
     // `pg_xact_status` fails for an xid that has not been issued.
-    let ask = format!(
+    let query = format!(
         "SELECT {SERVER}, CASE WHEN $1::xid8 < pg_current_xact_id() THEN pg_xact_status($1::xid8) ELSE 'not issued' END"
     );
-    let row = session.query_one(&ask, &[(&evidence.xid, Type::TEXT)]).await?;
+    let row = session.query_one(&query, &[(&evidence.xid, Type::TEXT)]).await?;
     let is_our_xid = row.try_get::<_, i64>(0)? == evidence.system
         && (evidence.is_replicated || row.try_get::<_, &str>(1)? == evidence.timeline);
     Ok(match row.try_get(2)? {

@@ -7,7 +7,7 @@ use triune_member::api::RequestError;
 
 use super::cursor::Cursor;
 use super::outbox::{OutboxPosition, TxnId};
-use super::store::{Answer, Op, Query, SourceStore, View};
+use super::store::{Op, Query, SourceReply, SourceStore, View};
 
 /// Calls the store through this member. All reads are linearizable.
 #[derive(Clone)]
@@ -16,7 +16,7 @@ pub(super) struct StoreClient(pub(super) Handle<SourceStore>);
 impl StoreClient {
     pub(super) async fn cursors(&self) -> Result<BTreeMap<String, Cursor>, RequestError> {
         match self.0.read(Query::Cursors).await? {
-            Answer::Cursors(cursors) => Ok(cursors),
+            SourceReply::Cursors(cursors) => Ok(cursors),
             other => unreachable!("expected cursors, got {other:?}"),
         }
     }
@@ -28,13 +28,13 @@ impl StoreClient {
         ids: Vec<TxnId>,
     ) -> Result<View, RequestError> {
         match self.0.read(Query::View { name: name.to_owned(), position, ids }).await? {
-            Answer::View(view) => Ok(*view),
+            SourceReply::View(view) => Ok(*view),
             other => unreachable!("expected a view, got {other:?}"),
         }
     }
 
     /// Applies the operation if its guard holds, and returns whether it did.
     pub(super) async fn change(&self, op: Op) -> Result<bool, RequestError> {
-        Ok(self.0.write(op).await? == Answer::Changed(true))
+        Ok(self.0.write(op).await? == SourceReply::Changed(true))
     }
 }

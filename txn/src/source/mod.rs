@@ -43,10 +43,10 @@ mod waits;
 
 pub use cursor::{Cursor, CursorState, Lineage};
 pub use outbox::{
-    Backlog, Call, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, Retention, Settlement, TxnId,
-    Waiting,
+    Backlog, Call, Error, FailedCall, Invalidations, Outbox, OutboxPosition, Page, PendingTxn, Retention, Settlement,
+    TxnId,
 };
 pub use reader::Outcome;
 pub use sources::{Connect, Report, SourceError, Sources};
-pub use store::{Answer, Op, Query, SourceStore, Stored, View};
+pub use store::{Op, Query, SourceReply, SourceStore, Stored, View};
 pub use task::Sink;

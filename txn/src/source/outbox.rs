@@ -17,7 +17,7 @@ use bytes::Bytes;
 pub trait Outbox: Send {
     /// Reads the position and the first transactions by `seq`, in one snapshot of the primary. It removes no call.
     ///
-    /// The page is a prefix of all that the snapshot sees, and has whole [`Waiting`]s only: at most `transactions_max`,
+    /// The page is a prefix of all that the snapshot sees, and has whole [`PendingTxn`]s only: at most `transactions_max`,
     /// whose arguments have at most `bytes_max` bytes in all. The first transaction is returned whatever its size.
     async fn read(&mut self, transactions_max: usize, bytes_max: usize) -> Result<Page, Error>;
 
@@ -55,7 +55,7 @@ pub trait Outbox: Send {
     async fn backfill(&mut self, checks_all: bool) -> Result<bool, Error>;
 }
 
-/// Identifies a [`Waiting`] in its database. A random part keeps it unique after a failover.
+/// Identifies a [`PendingTxn`] in its database. A random part keeps it unique after a failover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TxnId(pub u128);
 
@@ -94,7 +94,7 @@ pub struct OutboxPosition {
 
 /// A committed transaction in the outbox, or one part of a large one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Waiting {
+pub struct PendingTxn {
     /// The transaction's id, which stays the same after a failover or a restore.
     pub id: TxnId,
     /// The sequence number that the transaction was assigned at commit. A higher one can become visible before a lower
@@ -112,7 +112,7 @@ pub struct Page {
     /// The position in that snapshot.
     pub position: OutboxPosition,
     /// The pending transactions, in the order of `seq`.
-    pub transactions: Vec<Waiting>,
+    pub transactions: Vec<PendingTxn>,
     /// If a limit truncated the page, the highest `seq` in the snapshot. `None` guarantees that the page has
     /// everything.
     pub more_until: Option<u64>,

@@ -17,7 +17,7 @@
 use async_trait::async_trait;
 
 use super::cursor::{Conflict, Cursor, CursorState};
-use super::outbox::{Call, FailedCall, OutboxPosition, Page, Settlement, TxnId, Waiting};
+use super::outbox::{Call, FailedCall, OutboxPosition, Page, PendingTxn, Settlement, TxnId};
 use super::store::{Advance, Batch, Change, Op, Start, Stop, View};
 use super::waits::Waits;
 
@@ -120,9 +120,9 @@ pub(super) trait ReaderIo {
     async fn probe(&mut self) -> Result<(), String>;
 
     /// Completes the waits up to this number: what was committed before them is applied or rejected.
-    fn complete_waits(&mut self, answered: u64);
+    fn complete_waits(&mut self, completed: u64);
 
-    fn log(&mut self, note: Note);
+    fn log(&mut self, note: LogEvent);
 }
 
 /// The outcome of a commit.
@@ -156,9 +156,9 @@ pub(super) enum End {
 
 /// An event for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Note {
+pub(super) enum LogEvent {
     /// The database had lost the cleanup of these batches, and perhaps commits as well.
-    WentBack {
+    RolledBack {
         from: u64,
         to: u64,
     },
@@ -199,9 +199,9 @@ impl Reader {
         }
     }
 
-    /// Runs one round. The waits up to the number `asked` have arrived.
-    pub(super) async fn round(&mut self, io: &mut impl ReaderIo, asked: u64) -> Result<End, String> {
-        self.waits.asked = asked;
+    /// Runs one round. The waits up to the number `requested` have arrived.
+    pub(super) async fn round(&mut self, io: &mut impl ReaderIo, requested: u64) -> Result<End, String> {
+        self.waits.requested = requested;
         self.is_serving = false;
         // A probe counts only in its own round. If that fails, the original may have lost the database as well.
         let mut probed_at = None;
@@ -312,9 +312,9 @@ impl Reader {
         if !cursor.has_adopted(from) {
             let is_unseen = from.batch < cursor.batch && self.replied_batch != Some(cursor.batch);
             if from.batch < known_batch {
-                io.log(Note::WentBack { from: known_batch, to: from.batch });
+                io.log(LogEvent::RolledBack { from: known_batch, to: from.batch });
             } else if is_unseen && !settlement.applied.is_empty() {
-                io.log(Note::RepliesUnseen { batch: cursor.batch });
+                io.log(LogEvent::RepliesUnseen { batch: cursor.batch });
             }
         }
         Ok(End::Again)
@@ -324,7 +324,7 @@ impl Reader {
     async fn serve(&mut self, io: &mut impl ReaderIo, mut page: Page) -> Result<End, String> {
         self.is_serving = true;
         self.waits.observe(&page);
-        io.complete_waits(self.waits.answered);
+        io.complete_waits(self.waits.completed);
 
         if page.is_probed {
             // The response has no calls, so that a full store cannot block it.
@@ -367,10 +367,10 @@ impl Reader {
         self.replied_batch = Some(page.position.batch.saturating_add(1));
         self.failed = failed_calls(&page, errors);
         for call in &self.failed {
-            io.log(Note::CallFailed(call.clone()));
+            io.log(LogEvent::CallFailed(call.clone()));
         }
         self.waits.pass(&page);
-        io.complete_waits(self.waits.answered);
+        io.complete_waits(self.waits.completed);
 
         let settlement = Settlement { applied: ids_of(&page), failed: self.failed.clone(), ..Settlement::default() };
         self.settle_batch(io, &page, settlement).await
@@ -392,7 +392,7 @@ impl Reader {
             return Ok(end(outcome));
         }
         for (id, reason) in &settlement.rejected {
-            io.log(Note::Rejected { id: *id, reason: reason.clone() });
+            io.log(LogEvent::Rejected { id: *id, reason: reason.clone() });
         }
         self.settle_batch(io, page, settlement).await
     }
@@ -469,7 +469,7 @@ fn ids_of(page: &Page) -> Vec<TxnId> {
 }
 
 fn calls_of(page: &Page) -> Vec<Call> {
-    page.transactions.iter().flat_map(|Waiting { calls, .. }| calls).cloned().collect()
+    page.transactions.iter().flat_map(|PendingTxn { calls, .. }| calls).cloned().collect()
 }
 
 /// Finds the calls of `page` that `errors` names by their indexes.

@@ -179,7 +179,7 @@ impl Sources {
     /// # Errors
     /// If `limit` passes first, or if the source is unknown or stopped.
     pub async fn wait(&self, name: &str, limit: Duration) -> Result<(), SourceError> {
-        self.ask_leader(Request::wait(name), limit).await.map(drop)
+        self.call_leader(Request::wait(name), limit).await.map(drop)
     }
 
     /// Describes every source that has a cursor or that the leader has a database for, in the order of their names.
@@ -189,7 +189,7 @@ impl Sources {
     /// # Errors
     /// If no leader responds within four seconds.
     pub async fn reports(&self) -> Result<Vec<Report>, SourceError> {
-        self.ask_leader(Request::REPORTS, 2 * BACKLOG_TIMEOUT).await
+        self.call_leader(Request::REPORTS, 2 * BACKLOG_TIMEOUT).await
     }
 
     /// Requeues the source's rejected transactions, and returns their number.
@@ -226,7 +226,7 @@ impl Sources {
     }
 
     /// Sends the request to the leader with the time that is left, and again whenever the leader changes.
-    async fn ask_leader(&self, request: Request, limit: Duration) -> Result<Vec<Report>, SourceError> {
+    async fn call_leader(&self, request: Request, limit: Duration) -> Result<Vec<Report>, SourceError> {
         let began = Instant::now();
         let mut topology = self.0.member_client.topology();
         let ask = async {
@@ -283,14 +283,14 @@ impl Sources {
         // Take the next wait number, which also wakes the task. The task publishes up to which number waits are over.
         let mut number = 0;
         let mut progress = signals.progress.subscribe();
-        signals.asked.send_modify(|asked| {
-            *asked += 1;
-            number = *asked;
+        signals.requested.send_modify(|requested| {
+            *requested += 1;
+            number = *requested;
         });
         loop {
             {
                 let progress = progress.borrow_and_update();
-                if progress.answered >= number {
+                if progress.completed >= number {
                     return Ok(());
                 }
                 if let Some((failed_until, reason)) = &progress.stopped

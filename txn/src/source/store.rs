@@ -136,7 +136,7 @@ pub enum Query {
 
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum SourceReply {
     /// Whether an [`Op`] took effect.
     Changed(bool),
     /// The cursors, by the names of their sources.
@@ -369,7 +369,7 @@ impl SourceStore {
 impl Engine for SourceStore {
     type Op = Op;
     type Query = Query;
-    type Answer = Answer;
+    type Answer = SourceReply;
     type Input = Infallible;
     type Event = Infallible;
     type Settings = ();
@@ -432,23 +432,23 @@ impl Engine for SourceStore {
         Ok(())
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, branch: Branch) -> Outcome<Answer> {
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: Op, branch: Branch) -> Outcome<SourceReply> {
         if branch.is_success()
             && let Some(change) = op.change
         {
             self.change(op.name, change);
         }
-        Ok(Step::Done(Answer::Changed(branch.is_success())))
+        Ok(Step::Done(SourceReply::Changed(branch.is_success())))
     }
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<Answer> {
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<SourceReply> {
         Ok(Some(match query {
             Query::Cursors => {
-                Answer::Cursors(self.sources.iter().map(|(name, it)| (name.clone(), it.cursor.clone())).collect())
+                SourceReply::Cursors(self.sources.iter().map(|(name, it)| (name.clone(), it.cursor.clone())).collect())
             }
-            Query::View { name, position, ids } => {
-                Answer::View(Box::new(self.sources.get(&name).map(|it| it.view(&position, &ids)).unwrap_or_default()))
-            }
+            Query::View { name, position, ids } => SourceReply::View(Box::new(
+                self.sources.get(&name).map(|it| it.view(&position, &ids)).unwrap_or_default(),
+            )),
         }))
     }
 
@@ -496,7 +496,7 @@ impl LeaderState for SourceStore {
     type Response = bool;
 }
 
-impl From<bool> for Answer {
+impl From<bool> for SourceReply {
     fn from(is_changed: bool) -> Self {
         Self::Changed(is_changed)
     }
@@ -537,7 +537,7 @@ impl Participant for Part {
     }
 
     fn results(reply: Reply) -> Option<bool> {
-        if let Answer::Changed(is_changed) = reply.answer()? { Some(is_changed) } else { None }
+        if let SourceReply::Changed(is_changed) = reply.answer()? { Some(is_changed) } else { None }
     }
 }
 

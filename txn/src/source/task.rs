@@ -15,7 +15,7 @@ use triune_member::{MemberClient, Topology};
 
 use super::client::StoreClient;
 use super::outbox::{Call, Error, FailedCall, Outbox, OutboxPosition, Page, Retention, Settlement, TxnId};
-use super::reader::{CloneCheck, End, Limits, Note, Outcome, Reader, ReaderIo};
+use super::reader::{CloneCheck, End, Limits, LogEvent, Outcome, Reader, ReaderIo};
 use super::store::{Op, Part, View};
 use crate::global::Transaction;
 
@@ -49,14 +49,14 @@ pub trait Sink: Send + Sync {
 #[derive(Debug, Default)]
 pub(super) struct Signals {
     /// The number of the last wait.
-    pub(super) asked: watch::Sender<u64>,
+    pub(super) requested: watch::Sender<u64>,
     pub(super) progress: watch::Sender<Progress>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Progress {
     /// The waits up to this number have succeeded.
-    pub(super) answered: u64,
+    pub(super) completed: u64,
     /// The other waits up to this number have found the source stopped, for this reason.
     pub(super) stopped: Option<(u64, String)>,
     /// Why the last round failed.
@@ -84,7 +84,7 @@ enum SinkState {
 }
 
 /// Work that is due about once a second, and after each round while it has more to do.
-struct Chore {
+struct PeriodicJob {
     name: &'static str,
     due: Instant,
     has_more: bool,
@@ -112,17 +112,17 @@ impl<'a> Task<'a> {
     ) {
         let cluster_id = member_client.topology().borrow().cluster_id;
         let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT, *clone_check);
-        let mut waits = self.signals.asked.subscribe();
-        let mut maintenance = Chore::new("maintenance");
-        let mut backfill = Chore::new("backfill");
+        let mut waits = self.signals.requested.subscribe();
+        let mut maintenance = PeriodicJob::new("maintenance");
+        let mut backfill = PeriodicJob::new("backfill");
         let mut pause = POLL_INTERVAL;
         let mut last = End::Idle;
         loop {
             let began = Instant::now();
-            let asked = *waits.borrow_and_update();
-            let end = self.round(&mut reader, asked).await.unwrap_or_else(End::Failed);
+            let requested = *waits.borrow_and_update();
+            let end = self.round(&mut reader, requested).await.unwrap_or_else(End::Failed);
             *clone_check = reader.clone_check();
-            self.publish(&last, &end, asked);
+            self.publish(&last, &end, requested);
 
             if reader.is_serving() && (maintenance.take_turn() || maintenance.has_more) {
                 maintenance.record(self.name, self.outbox.maintain(keep).await);
@@ -162,9 +162,9 @@ impl<'a> Task<'a> {
         }
     }
 
-    async fn round(&mut self, reader: &mut Reader, asked: u64) -> Result<End, String> {
+    async fn round(&mut self, reader: &mut Reader, requested: u64) -> Result<End, String> {
         self.sink_state = SinkState::Idle;
-        let end = reader.round(self, asked).await?;
+        let end = reader.round(self, requested).await?;
         if end == End::Idle {
             self.sink.check(self.name).await?;
         }
@@ -213,7 +213,7 @@ impl<'a> Task<'a> {
     }
 
     /// Logs a change of the source's state, and fails the waits of a stopped one.
-    fn publish(&self, last: &End, end: &End, asked: u64) {
+    fn publish(&self, last: &End, end: &End, requested: u64) {
         let source = self.name;
         match (last, end) {
             _ if last == end => {}
@@ -227,7 +227,7 @@ impl<'a> Task<'a> {
         self.signals.progress.send_if_modified(|progress| {
             progress.failure = if let End::Failed(reason) = end { Some(reason.clone()) } else { None };
             if let End::Stopped(reason) = end {
-                progress.stopped = Some((asked, reason.clone()));
+                progress.stopped = Some((requested, reason.clone()));
             }
             // Only a stop wakes the waits. Reports read the failure when they need it.
             matches!(end, End::Stopped(_))
@@ -299,20 +299,20 @@ impl ReaderIo for Task<'_> {
         Ok(())
     }
 
-    fn complete_waits(&mut self, answered: u64) {
+    fn complete_waits(&mut self, completed: u64) {
         self.signals.progress.send_if_modified(|progress| {
-            let is_new = progress.answered != answered;
-            progress.answered = answered;
+            let is_new = progress.completed != completed;
+            progress.completed = completed;
             is_new
         });
     }
 
-    fn log(&mut self, note: Note) {
+    fn log(&mut self, note: LogEvent) {
         log(self.name, &note);
     }
 }
 
-impl Chore {
+impl PeriodicJob {
     fn new(name: &'static str) -> Self {
         Self { name, due: Instant::now(), has_more: false, failure: None }
     }
@@ -322,7 +322,7 @@ impl Chore {
         let now = Instant::now();
         let is_due = self.due <= now;
         if is_due {
-            self.due = now + CHORE_INTERVAL;
+            self.due = now + JOB_INTERVAL;
         }
         is_due
     }
@@ -332,7 +332,7 @@ impl Chore {
         let failure = has_more.err();
         if let Some(error) = &failure {
             // A call that takes long to fail must still leave time for rounds.
-            self.due = Instant::now() + CHORE_INTERVAL;
+            self.due = Instant::now() + JOB_INTERVAL;
             if failure != self.failure {
                 tracing::warn!(source, %error, "{} failed; retrying", self.name);
             }
@@ -352,26 +352,26 @@ fn guarded(op: Op) -> Transaction {
     transaction
 }
 
-fn log(source: &str, note: &Note) {
+fn log(source: &str, note: &LogEvent) {
     match note {
-        Note::WentBack { from, to } => tracing::warn!(
+        LogEvent::RolledBack { from, to } => tracing::warn!(
             source,
             from_batch = from,
             to_batch = to,
             "the database was rolled back by a failover or a restore, or was recreated. Nothing is applied twice, \
              but it may have lost transactions whose effects are already visible"
         ),
-        Note::Rejected { id, reason } => {
+        LogEvent::Rejected { id, reason } => {
             tracing::warn!(source, txn = %id, %reason, "rejected a transaction; it moves to the table triune.rejected");
         }
-        Note::CallFailed(FailedCall { id, number, reason }) => tracing::warn!(
+        LogEvent::CallFailed(FailedCall { id, number, reason }) => tracing::warn!(
             source,
             txn = %id,
             call = number,
             %reason,
             "a command failed, and goes to the table triune.rejected; the rest of its transaction is applied"
         ),
-        Note::RepliesUnseen { batch } => tracing::debug!(
+        LogEvent::RepliesUnseen { batch } => tracing::debug!(
             source,
             batch,
             "settled a batch without its replies; a command that failed in it is not in the table triune.rejected"
@@ -388,4 +388,4 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const INVALIDATION_INTERVAL: Duration = Duration::from_millis(250);
 /// The maximum number of early invalidations in one commit.
 const INVALIDATIONS_MAX: usize = 1_000;
-const CHORE_INTERVAL: Duration = Duration::from_secs(1);
+const JOB_INTERVAL: Duration = Duration::from_secs(1);

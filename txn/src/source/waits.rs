@@ -15,9 +15,9 @@ use super::outbox::Page;
 #[derive(Debug, Default)]
 pub(super) struct Waits {
     /// The last wait that arrived before this round began.
-    pub(super) asked: u64,
+    pub(super) requested: u64,
     /// All waits up to this one are complete.
-    pub(super) answered: u64,
+    pub(super) completed: u64,
     /// The last wait of each entry, and its target. Both ascend.
     pending: VecDeque<(u64, u64)>,
 }
@@ -32,11 +32,11 @@ impl Waits {
         for (_, target) in &mut self.pending {
             *target = highest.min(*target);
         }
-        let last_with_target = self.pending.back().map_or(self.answered, |(wait, _)| *wait);
-        if self.asked > last_with_target {
+        let last_with_target = self.pending.back().map_or(self.completed, |(wait, _)| *wait);
+        if self.requested > last_with_target {
             // The waits of a dropped entry end with the new one, which is late but correct.
             self.pending.truncate(PENDING_MAX - 1);
-            self.pending.push_back((self.asked, highest));
+            self.pending.push_back((self.requested, highest));
         }
         // An empty page has nothing left, so `u64::MAX` ends every wait.
         self.release(page.transactions.first().map_or(u64::MAX, |first| first.seq));
@@ -55,12 +55,12 @@ impl Waits {
     /// Completes the waits whose target is below `seq`. The snapshot of the last page must have nothing left below it.
     fn release(&mut self, seq: u64) {
         while let Some((wait, _)) = self.pending.pop_front_if(|(_, target)| *target < seq) {
-            self.answered = wait;
+            self.completed = wait;
         }
     }
 
     pub(super) const fn are_open(&self) -> bool {
-        self.answered < self.asked
+        self.completed < self.requested
     }
 }
 

@@ -29,7 +29,7 @@ use triune_transport::{Nanos, NodeId};
 use super::message::{Msg, Rank, State};
 use crate::commit::codec::Fields;
 use crate::commit::cohort::digest_write;
-use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Tell};
+use crate::commit::ledger::{Admission, CoordinatorState, Ledger, Notify};
 use crate::commit::{
     Address, Base, Branch, Config, Digest, Effects, Input, IoSeq, Journal, Outcome, Phase, RecoverError, Recovered,
     Request, Role, TxnId, Urgency, View, WireError,
@@ -96,7 +96,7 @@ impl Coordinator {
             Input::Commit(request) => self.on_commit(now, request, out),
             Input::NoSpace => self.ledger.journal.no_space(),
             Input::IoFailed => self.ledger.stop(out),
-            Input::Settle { txn, .. } | Input::Forget { txn } => super::nothing_to_settle(txn, out),
+            Input::Resolve { txn, .. } | Input::Forget { txn } => super::nothing_to_resolve(txn, out),
             Input::Resource(_) => {}
         }
         self.ledger.checkpoint_if_due(out);
@@ -141,7 +141,7 @@ impl Coordinator {
         }
 
         let Some(txn) = msg.txn() else { return };
-        if self.ledger.is_unheard(txn) {
+        if self.ledger.is_unknown(txn) {
             if txn.coordinator == self.ledger.config.node && self.ledger.is_forgotten(txn) {
                 out.send(txn, from, Base::Forgotten { txn }.into(), IoSeq::NONE);
             }
@@ -155,9 +155,11 @@ impl Coordinator {
         match msg {
             Msg::Voted { .. } => self.on_voted(now, from, txn, out),
             Msg::Base(Base::Rejected { .. }) => self.on_rejected(now, from, txn, out),
-            Msg::Base(Base::Decide { outcome, .. }) => self.ledger.learn(now, from, txn, outcome, Tell::Nobody, out),
+            Msg::Base(Base::Decide { outcome, .. }) => {
+                self.ledger.learn(now, from, txn, outcome, Notify::ClientOnly, out)
+            }
             Msg::PreCommitted { rank: Rank(0), .. } => self.on_pre_committed(now, from, txn, out),
-            Msg::Recovered { state, asks, .. } => self.on_recovered(now, from, txn, state, asks, out),
+            Msg::Recovered { state, wants_reply, .. } => self.on_recovered(now, from, txn, state, wants_reply, out),
             Msg::Base(Base::Inquire { .. }) => self.on_inquire(now, from, txn, out),
             msg => super::misbehaved(from, &msg, out),
         }
@@ -166,7 +168,7 @@ impl Coordinator {
     fn on_commit(&mut self, now: Nanos, request: Request, out: &mut Effects<Msg>) {
         let txn = request.txn;
         match self.ledger.admit(&request, out) {
-            Admission::Answered => {}
+            Admission::Handled => {}
             // The id is of an earlier boot and has no record. *Begun* is forced, so that boot sent no `Prepare` for it.
             // This boot cannot begin it, because the low-water mark may have passed it.
             Admission::EarlierBoot => out.reply(txn, Ok(Outcome::Abort), IoSeq::NONE),
@@ -205,7 +207,7 @@ impl Coordinator {
     fn on_rejected(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) {
         if self.ledger.txn_state(txn).is_some() {
             // This participant never voted yes, so no site can pre-commit.
-            self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
+            self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Notify::Participants, out);
         }
         match self.ledger.outcome(txn) {
             // A rejection is durable at its sender, so it also acknowledges the abort.
@@ -220,7 +222,7 @@ impl Coordinator {
         let Stage::PreCommitting { done } = &mut undecided.stage else { return };
         done.insert(from.node);
         if done.len() == count {
-            self.ledger.decide(now, txn, Outcome::Commit, Urgency::Lazy, Tell::Participants, out);
+            self.ledger.decide(now, txn, Outcome::Commit, Urgency::Lazy, Notify::Participants, out);
         }
     }
 
@@ -231,15 +233,15 @@ impl Coordinator {
         from: Address,
         txn: TxnId,
         state: State,
-        asks: bool,
+        wants_reply: bool,
         out: &mut Effects<Msg>,
     ) {
         match self.ledger.txn_state(txn) {
             Some(Undecided { stage: Stage::Recovered { recovered_states }, after, .. }) => {
                 recovered_states.insert(from, state);
                 // The coordinator does not log its pre-commit, so after a crash it always reports state w.
-                if asks {
-                    out.send(txn, from, Msg::Recovered { txn, state: State::Wait, asks: false }, *after);
+                if wants_reply {
+                    out.send(txn, from, Msg::Recovered { txn, state: State::Wait, wants_reply: false }, *after);
                 }
             }
             _ => self.on_inquire(now, from, txn, out),
@@ -269,12 +271,12 @@ impl Coordinator {
             match self.ledger.txn_state(txn) {
                 None => {}
                 Some(Undecided { stage: Stage::Voting { .. }, attempts, .. }) if *attempts >= attempts_max => {
-                    self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Tell::Participants, out);
+                    self.ledger.decide(now, txn, Outcome::Abort, Urgency::Lazy, Notify::Participants, out);
                 }
                 Some(Undecided { stage: Stage::PreCommitting { done }, attempts, .. }) if *attempts >= attempts_max => {
                     // Invariant 3: if no participant has pre-committed, only this record proves the commit.
                     let urgency = if done.is_empty() { Urgency::Forced } else { Urgency::Lazy };
-                    self.ledger.decide(now, txn, Outcome::Commit, urgency, Tell::Participants, out);
+                    self.ledger.decide(now, txn, Outcome::Commit, urgency, Notify::Participants, out);
                 }
                 Some(_) => self.send_stage(now, txn, None, out),
             }
@@ -303,7 +305,7 @@ impl Coordinator {
                     Base::Prepare { txn, mark, participants, body: body.unwrap_or_default() }.into()
                 }
                 Stage::PreCommitting { .. } => Msg::PreCommit { txn, rank: Rank(0) },
-                Stage::Recovered { .. } => Msg::Recovered { txn, state: State::Wait, asks: true },
+                Stage::Recovered { .. } => Msg::Recovered { txn, state: State::Wait, wants_reply: true },
             };
             out.send(txn, Address::participant(node), msg, after);
         }

@@ -64,7 +64,7 @@ pub enum Msg {
         txn: TxnId,
         state: State,
         /// Whether a response is requested.
-        asks: bool,
+        wants_reply: bool,
     },
 }
 
@@ -108,8 +108,8 @@ impl Wire for Msg {
             Self::Report { txn, rank, state, has_crashed } => {
                 Fields { rank: rank.0, state: state as u32, flag: has_crashed, ..Fields::about(REPORT, txn) }
             }
-            Self::Recovered { txn, state, asks } => {
-                Fields { state: state as u32, flag: asks, ..Fields::about(RECOVERED, txn) }
+            Self::Recovered { txn, state, wants_reply } => {
+                Fields { state: state as u32, flag: wants_reply, ..Fields::about(RECOVERED, txn) }
             }
         };
         fields.write(buf);
@@ -125,7 +125,7 @@ impl Wire for Msg {
             ELECTED => Self::Elected { txn: f.txn()?, rank },
             STATE_REQ => Self::StateReq { txn: f.txn()?, rank },
             REPORT => Self::Report { txn: f.txn()?, rank, state: State::decode(&f)?, has_crashed: f.flag },
-            RECOVERED => Self::Recovered { txn: f.txn()?, state: State::decode(&f)?, asks: f.flag },
+            RECOVERED => Self::Recovered { txn: f.txn()?, state: State::decode(&f)?, wants_reply: f.flag },
             _ => Self::Base(Base::from_fields(f)?),
         })
     }

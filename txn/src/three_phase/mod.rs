@@ -48,8 +48,8 @@ pub use message::{Msg, Rank, State};
 pub use participant::Participant;
 
 use crate::commit::{
-    Address, Config, Digest, Effect, Effects, Event, Input, IoSeq, Protocol, RecoverError, Recovered, Role,
-    SettleError, TxnId, View,
+    Address, Config, Digest, Effect, Effects, Event, Input, IoSeq, Protocol, RecoverError, Recovered, ResolveError,
+    Role, TxnId, View,
 };
 
 /// The machine of one role of three-phase commit.
@@ -127,8 +127,8 @@ impl Protocol for ThreePhase {
 }
 
 /// Within its model the protocol does not block. Outside it, a manual decision here could only add damage.
-fn nothing_to_settle(txn: TxnId, out: &mut Effects<Msg>) {
-    out.push(Effect::Settled { txn, result: Err(SettleError::NotHere), after: IoSeq::NONE });
+fn nothing_to_resolve(txn: TxnId, out: &mut Effects<Msg>) {
+    out.push(Effect::Resolved { txn, result: Err(ResolveError::NotHere), after: IoSeq::NONE });
 }
 
 fn misbehaved(from: Address, msg: &Msg, out: &mut Effects<Msg>) {

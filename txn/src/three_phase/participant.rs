@@ -99,7 +99,7 @@ impl Participant {
             }
             Input::NoSpace => self.cohort.journal.no_space(),
             Input::IoFailed => self.cohort.is_stopped = true,
-            Input::Settle { txn, outcome, by } => self.cohort.on_settle(now, txn, outcome, by, out),
+            Input::Resolve { txn, outcome, by } => self.cohort.on_resolve(now, txn, outcome, by, out),
             Input::Forget { txn } => self.cohort.on_forget(txn, out),
             // Clients' requests go to coordinators only.
             Input::Commit(_) => {}
@@ -167,7 +167,7 @@ impl Participant {
                 if has_site_role(from, txn) =>
             {
                 if self.check_in_doubt(now, from, txn, out) {
-                    self.on_asked(now, from, txn, msg, out);
+                    self.on_request(now, from, txn, msg, out);
                 }
             }
             msg => super::misbehaved(from, &msg, out),
@@ -184,7 +184,7 @@ impl Participant {
     /// transaction cannot commit without its vote, so the sender may abort.
     fn check_in_doubt(&mut self, now: Nanos, from: Address, txn: TxnId, out: &mut Effects<Msg>) -> bool {
         let mark = self.cohort.marks.of(txn.coordinator);
-        if matches!(self.cohort.branch_status(txn), BranchStatus::Unheard | BranchStatus::Working(_)) {
+        if matches!(self.cohort.branch_status(txn), BranchStatus::Unknown | BranchStatus::Working(_)) {
             self.cohort.reject(now, txn, out);
         }
         match self.cohort.branch_status(txn) {
@@ -201,12 +201,12 @@ impl Participant {
                 out.send(txn, from, Base::Forgotten { txn }.into(), IoSeq::NONE);
                 false
             }
-            BranchStatus::Unheard | BranchStatus::Working(_) => false,
+            BranchStatus::Unknown | BranchStatus::Working(_) => false,
         }
     }
 
     /// Handles another site's request about a prepared branch.
-    fn on_asked(&mut self, now: Nanos, from: Address, txn: TxnId, msg: Msg, out: &mut Effects<Msg>) {
+    fn on_request(&mut self, now: Nanos, from: Address, txn: TxnId, msg: Msg, out: &mut Effects<Msg>) {
         let inquire = self.cohort.config.inquire;
         let Some(branch) = self.cohort.prepared_state(txn) else { return };
         let is_leader = |rank| leader_of(rank, branch.coordinator, &branch.participants) == from;
@@ -231,7 +231,7 @@ impl Participant {
                 }
             }
             Msg::Elected { rank, .. } if is_mine(rank) => self.on_elected(now, from, txn, rank, out),
-            Msg::Recovered { state, asks, .. } => self.on_recovered(now, from, txn, state, asks, out),
+            Msg::Recovered { state, wants_reply, .. } => self.on_recovered(now, from, txn, state, wants_reply, out),
             Msg::Base(Base::Inquire { .. }) => self.send_stage(txn, Some(from.node), out),
             msg => super::misbehaved(from, &msg, out),
         }
@@ -250,14 +250,14 @@ impl Participant {
         }
     }
 
-    /// Handles the state report of a restarted site. With `asks`, that site wants this one's state in return.
+    /// Handles the state report of a restarted site. With `wants_reply`, that site wants this one's state in return.
     fn on_recovered(
         &mut self,
         now: Nanos,
         from: Address,
         txn: TxnId,
         state: State,
-        asks: bool,
+        wants_reply: bool,
         out: &mut Effects<Msg>,
     ) {
         let Some(branch) = self.cohort.prepared_state(txn) else { return };
@@ -267,8 +267,8 @@ impl Participant {
             termination.recovered_states.insert(from, state);
             let state = termination.state;
             let after = termination.after;
-            if asks {
-                out.send(txn, from, Msg::Recovered { txn, state, asks: false }, after);
+            if wants_reply {
+                out.send(txn, from, Msg::Recovered { txn, state, wants_reply: false }, after);
             }
             self.on_total_failure(now, txn, out);
         } else if termination.lead.is_some() {
@@ -311,7 +311,7 @@ impl Participant {
             }
             return;
         }
-        if let Some(Lead { stage: Stage::Asking(all), .. }) = &mut branch.termination.lead {
+        if let Some(Lead { stage: Stage::Collecting(all), .. }) = &mut branch.termination.lead {
             all.insert(from.node, reported);
             self.advance_termination(now, txn, Silent::Awaited, out);
         }
@@ -351,10 +351,10 @@ impl Participant {
         } else if let Some(lead) = &termination.lead {
             let silent = if lead.attempts >= attempts_max { Silent::Dead } else { Silent::Awaited };
             self.advance_termination(now, txn, silent, out);
-        } else if termination.has_asked {
+        } else if termination.has_inquired {
             self.suspect(now, txn, out);
         } else {
-            termination.has_asked = true;
+            termination.has_inquired = true;
             out.event(Event::InDoubt { txn });
             out.send(txn, leader, Base::Inquire { txn }.into(), after);
             self.cohort.timers.arm(txn, now.after(inquire));
@@ -373,7 +373,7 @@ impl Participant {
             self.lead(now, txn, out);
         } else {
             // A newly elected leader gets only one timeout.
-            branch.termination.has_asked = true;
+            branch.termination.has_inquired = true;
             out.send(txn, leader, Msg::Elected { txn, rank }, after);
             self.cohort.timers.arm(txn, now.after(inquire));
         }
@@ -435,7 +435,7 @@ impl Participant {
         }
         for node in awaited.into_iter().filter(|node| only.is_none_or(|only| only == *node)) {
             let msg = match lead.stage {
-                Stage::Asking(_) => Msg::StateReq { txn, rank },
+                Stage::Collecting(_) => Msg::StateReq { txn, rank },
                 Stage::PreCommitting(_) => Msg::PreCommit { txn, rank },
             };
             out.send(txn, Address::participant(node), msg, after);
@@ -477,7 +477,7 @@ impl Participant {
         let after = branch.termination.after;
         let silent = branch.others().into_iter().filter(|site| !branch.termination.recovered_states.contains_key(site));
         for to in silent {
-            out.send(txn, to, Msg::Recovered { txn, state, asks: true }, after);
+            out.send(txn, to, Msg::Recovered { txn, state, wants_reply: true }, after);
         }
         self.cohort.timers.arm(txn, now.after(inquire));
     }

@@ -43,7 +43,7 @@ pub(super) struct Termination {
     /// The rank of the leader that this participant follows. It never decreases.
     pub(super) rank: Rank,
     /// Whether an inquiry to the leader is unanswered.
-    pub(super) has_asked: bool,
+    pub(super) has_inquired: bool,
     /// Whether this participant has crashed since it voted yes.
     pub(super) has_crashed: bool,
     /// The states reported by other restarted sites.
@@ -65,7 +65,7 @@ pub(super) struct Lead {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     /// The reported states. `None` for a participant that has crashed.
-    Asking(BTreeMap<NodeId, Option<State>>),
+    Collecting(BTreeMap<NodeId, Option<State>>),
     /// The participants that have not acknowledged the pre-commit.
     PreCommitting(BTreeSet<NodeId>),
 }
@@ -93,7 +93,7 @@ impl Termination {
         Self {
             state,
             rank: Rank(0),
-            has_asked: false,
+            has_inquired: false,
             has_crashed: false,
             recovered_states: BTreeMap::new(),
             lead: None,
@@ -115,21 +115,21 @@ impl Termination {
             self.lead = None;
         }
         self.rank = rank;
-        self.has_asked = false;
+        self.has_inquired = false;
         true
     }
 
     /// Makes this participant the backup coordinator of the rank that it follows.
     pub(super) fn begin(&mut self) {
         assert!(!self.has_crashed, "a restarted participant must not lead");
-        self.lead = Some(Lead { attempts: 0, stage: Stage::Asking(BTreeMap::new()) });
+        self.lead = Some(Lead { attempts: 0, stage: Stage::Collecting(BTreeMap::new()) });
     }
 
     /// The participants that have not responded.
     pub(super) fn awaited(&self, me: NodeId, participants: &[NodeId]) -> Vec<NodeId> {
         match self.lead.as_ref().map(|lead| &lead.stage) {
             None => Vec::new(),
-            Some(Stage::Asking(reported)) => {
+            Some(Stage::Collecting(reported)) => {
                 participants.iter().filter(|node| **node != me && !reported.contains_key(node)).copied().collect()
             }
             Some(Stage::PreCommitting(waiting)) => waiting.iter().copied().collect(),
@@ -139,7 +139,7 @@ impl Termination {
     /// Applies the termination rule to the operational sites, including the leader. All others must have responded or
     /// be dead. Returns `None` unless this participant leads and is still collecting states.
     pub(super) fn rule(&self) -> Option<Rule> {
-        let Some(Lead { stage: Stage::Asking(reported), .. }) = &self.lead else { return None };
+        let Some(Lead { stage: Stage::Collecting(reported), .. }) = &self.lead else { return None };
         let operational = || reported.iter().filter_map(|(node, state)| state.map(|state| (*node, state)));
         let is_committable = self.state == State::PreCommit || operational().any(|(_, s)| s == State::PreCommit);
         if !is_committable {
@@ -161,7 +161,7 @@ impl Termination {
     pub(super) fn digest(&self, journal: &Journal, to: &mut Digest<'_>) {
         to.u64(self.state as u64);
         to.u64(u64::from(self.rank.0));
-        to.bool(self.has_asked);
+        to.bool(self.has_inquired);
         to.bool(self.has_crashed);
         digest_write(journal, self.after, to);
         to.unordered(&self.recovered_states, |to, (site, state)| {
@@ -171,7 +171,7 @@ impl Termination {
         to.u64(self.lead.as_ref().map_or(0, |lead| 1 + u64::from(lead.attempts)));
         match self.lead.as_ref().map(|lead| &lead.stage) {
             None => {}
-            Some(Stage::Asking(reported)) => to.unordered(reported, |to, (node, state)| {
+            Some(Stage::Collecting(reported)) => to.unordered(reported, |to, (node, state)| {
                 to.node(*node);
                 // `State` is 0 or 1, so 2 is free for a crashed participant.
                 to.u64(state.map_or(2, |state| state as u64));
@@ -198,7 +198,7 @@ mod tests {
         let mut termination = Termination::new(own);
         termination.begin();
         let reported = reported.iter().map(|(node, state)| (NodeId(*node), *state)).collect();
-        termination.lead = Some(Lead { attempts: 1, stage: Stage::Asking(reported) });
+        termination.lead = Some(Lead { attempts: 1, stage: Stage::Collecting(reported) });
         termination.rule()
     }
 

@@ -47,7 +47,7 @@ use crate::commit::codec::Fields;
 use crate::commit::ledger::{Admission, CoordinatorState, Decision, Ledger};
 use crate::commit::{
     Address, Branch, Config, Digest, Effect, Effects, Event, Input, IoSeq, Journal, Outcome, Phase, Presumption,
-    RecoverError, Recovered, Request, Role, SettleError, TxnId, Urgency, View, Vote, WireError,
+    RecoverError, Recovered, Request, ResolveError, Role, TxnId, Urgency, View, Vote, WireError,
 };
 
 /// The coordinator's machine.
@@ -92,7 +92,7 @@ impl Coordinator {
             coordinator.ledger.await_outcome(txn);
             // The agent may have committed, so it must be asked. Without one, no site can have committed.
             if coordinator.deciding_agent(txn).is_some() {
-                coordinator.ask(now, txn, out);
+                coordinator.request_votes(now, txn, out);
             } else {
                 coordinator.decide(now, txn, Outcome::Abort, out);
             }
@@ -114,7 +114,7 @@ impl Coordinator {
             Input::Timeout => self.on_timeout(now, out),
             Input::Persisted(seq) => self.ledger.on_persisted(seq),
             Input::Commit(request) => self.on_commit(now, &request, out),
-            Input::Settle { txn, outcome, by } => self.on_settle(now, txn, outcome, by, out),
+            Input::Resolve { txn, outcome, by } => self.on_resolve(now, txn, outcome, by, out),
             Input::Forget { txn } => self.ledger.on_forget(txn, out),
             Input::NoSpace => self.ledger.journal.no_space(),
             Input::IoFailed => self.ledger.stop(out),
@@ -156,11 +156,11 @@ impl Coordinator {
         let is_lone = request.branches.len() == 1;
         let last = request.branches.last().map(|branch| branch.node);
         match self.ledger.admit(request, out) {
-            Admission::Answered => {}
+            Admission::Handled => {}
             // A lone participant may have decided without any record here.
             Admission::EarlierBoot if is_lone => {
                 self.ledger.begin(now, request, Undecided::new(presumption, BTreeSet::new(), last));
-                self.ask(now, txn, out);
+                self.request_votes(now, txn, out);
             }
             Admission::EarlierBoot => out.reply(txn, Ok(self.presume(txn, presumption)), IoSeq::NONE),
             Admission::New => {
@@ -176,7 +176,7 @@ impl Coordinator {
                 if needs_record {
                     self.force(txn, out);
                 }
-                self.ask(now, txn, out);
+                self.request_votes(now, txn, out);
             }
         }
     }
@@ -190,7 +190,7 @@ impl Coordinator {
     }
 
     /// Requests the missing votes, or the agent's decision.
-    fn ask(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
+    fn request_votes(&mut self, now: Nanos, txn: TxnId, out: &mut Effects<Msg>) {
         let mark = self.ledger.mark();
         let config = Arc::clone(&self.ledger.config);
         let peers = self.ledger.participants(txn).to_vec();
@@ -248,7 +248,7 @@ impl Coordinator {
             self.decide(now, txn, Outcome::Abort, out);
         } else if undecided.deciding_agent().is_some() {
             self.force(txn, out);
-            self.ask(now, txn, out);
+            self.request_votes(now, txn, out);
         } else if undecided.missing.is_empty() {
             self.decide(now, txn, Outcome::Commit, out);
         }
@@ -313,7 +313,7 @@ impl Coordinator {
                 (TxnStatus::Decided(self.presume(txn, presumption)), IoSeq::NONE)
             }
             Some((outcome, after)) => (TxnStatus::Decided(outcome), after),
-            None if !self.ledger.is_unheard(txn) => (TxnStatus::Undecided, IoSeq::NONE),
+            None if !self.ledger.is_unknown(txn) => (TxnStatus::Undecided, IoSeq::NONE),
             // This id can still be begun and committed, so nothing may be presumed.
             None if txn.incarnation >= self.ledger.boot && !self.ledger.is_below_floor(txn) => {
                 let what = "asked about a transaction that was never started";
@@ -367,15 +367,15 @@ impl Coordinator {
             } else if self.ledger.txn_state(txn).is_some_and(|undecided| undecided.attempts >= attempts_max) {
                 self.decide(now, txn, Outcome::Abort, out);
             } else {
-                self.ask(now, txn, out);
+                self.request_votes(now, txn, out);
             }
         }
     }
 
-    fn on_settle(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, by: Bytes, out: &mut Effects<Msg>) {
+    fn on_resolve(&mut self, now: Nanos, txn: TxnId, outcome: Outcome, by: Bytes, out: &mut Effects<Msg>) {
         let result = match self.ledger.outcome(txn) {
-            Some((outcome, _)) => Err(SettleError::Decided { outcome }),
-            None if self.ledger.is_unheard(txn) => Err(SettleError::Unknown),
+            Some((outcome, _)) => Err(ResolveError::Decided { outcome }),
+            None if self.ledger.is_unknown(txn) => Err(ResolveError::Unknown),
             None if self.deciding_agent(txn).is_some() => {
                 self.ledger.record_heuristic(txn, outcome, by, out);
                 // The operator decides in the agent's place, so no other site could repeat this outcome.
@@ -387,9 +387,9 @@ impl Coordinator {
                 self.decide(now, txn, outcome, out);
                 Ok(())
             }
-            None => Err(SettleError::NotInDoubt),
+            None => Err(ResolveError::NotInDoubt),
         };
-        out.push(Effect::Settled { txn, result, after: self.ledger.journal.last() });
+        out.push(Effect::Resolved { txn, result, after: self.ledger.journal.last() });
     }
 
     fn deciding_agent(&mut self, txn: TxnId) -> Option<NodeId> {

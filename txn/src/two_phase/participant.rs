@@ -45,7 +45,7 @@ use crate::commit::codec::Fields;
 use crate::commit::cohort::{BranchState, BranchStatus, Cohort, NoVote, Prepare, PrepareResult};
 use crate::commit::{
     Address, Config, Digest, Effects, Event, Input, IoSeq, Journal, LowWaterMark, LowWaterMarks, Outcome, Phase,
-    Presumption, RecoverError, Recovered, ResourceAnswer, Role, TxnId, TxnView, Urgency, View, Vote, WireError,
+    Presumption, RecoverError, Recovered, ResourceResponse, Role, TxnId, TxnView, Urgency, View, Vote, WireError,
 };
 
 /// The participant's machine.
@@ -116,7 +116,7 @@ impl Participant {
             Input::Resource(answer) => self.on_resource(now, answer, out),
             Input::NoSpace => self.cohort.journal.no_space(),
             Input::IoFailed => self.cohort.is_stopped = true,
-            Input::Settle { txn, outcome, by } => self.cohort.on_settle(now, txn, outcome, by, out),
+            Input::Resolve { txn, outcome, by } => self.cohort.on_resolve(now, txn, outcome, by, out),
             Input::Forget { txn } => self.cohort.on_forget(txn, out),
             // Clients' requests go to coordinators only.
             Input::Commit(_) => {}
@@ -137,7 +137,7 @@ impl Participant {
             phase: Phase::Finished,
             outcome: None,
             heuristic: None,
-            settled_by: Bytes::new(),
+            resolved_by: Bytes::new(),
             waits_for: Vec::new(),
             since: Nanos::ZERO,
         }));
@@ -214,7 +214,7 @@ impl Participant {
         match self.cohort.branch_status(txn) {
             // The branch may have voted read-only before a crash, and the transaction may have ended since, so it must
             // not be prepared again (invariant 3). A deciding participant never votes read-only.
-            BranchStatus::Unheard if !decides && self.reserved_by_earlier_boots.covers(txn) => {
+            BranchStatus::Unknown if !decides && self.reserved_by_earlier_boots.covers(txn) => {
                 vote(txn, Vote::No, IoSeq::NONE, out);
             }
             // The coordinator has missed this participant's decision, so resend it.
@@ -235,8 +235,8 @@ impl Participant {
         }
     }
 
-    fn on_resource(&mut self, now: Nanos, answer: ResourceAnswer, out: &mut Effects<Msg>) {
-        if let ResourceAnswer::Prepared { txn, vote: Vote::ReadOnly, .. } = answer
+    fn on_resource(&mut self, now: Nanos, answer: ResourceResponse, out: &mut Effects<Msg>) {
+        if let ResourceResponse::Prepared { txn, vote: Vote::ReadOnly, .. } = answer
             && matches!(self.cohort.branch_status(txn), BranchStatus::Working(branch) if branch.may_drop_out())
         {
             if let Some(write) = self.cohort.drop_out(txn, out) {
@@ -265,7 +265,7 @@ impl Participant {
         let mut acknowledges = ack == Ack::Always;
         match self.cohort.branch_status(txn) {
             // The branch has no locks and will never prepare, so there is nothing to write.
-            BranchStatus::Unheard if is_read_only => {}
+            BranchStatus::Unknown if is_read_only => {}
             BranchStatus::Finished(before, _) if before != outcome => {
                 return out.event(Event::Misbehaved { from, txn, what: "sent an impossible decision" });
             }
@@ -282,7 +282,7 @@ impl Participant {
         let after = match self.cohort.branch_status(txn) {
             BranchStatus::Finished(_, after) => after,
             BranchStatus::Forgotten => IoSeq::NONE,
-            BranchStatus::Unheard if is_read_only => self.reserved_after,
+            BranchStatus::Unknown if is_read_only => self.reserved_after,
             // The cohort has rejected a commit of a branch that never voted yes.
             _ => return,
         };
@@ -300,7 +300,7 @@ impl Participant {
             self.may_have_dropped_out(txn)
         };
         let can_reject = match self.cohort.branch_status(txn) {
-            BranchStatus::Unheard => !is_read_only,
+            BranchStatus::Unknown => !is_read_only,
             status => matches!(status, BranchStatus::Working(_)),
         };
         // A participant that has not voted may still abort, which unblocks the requester. A read-only voter may not,
@@ -338,7 +338,7 @@ impl Participant {
             }
             branch.inquiries = branch.inquiries.saturating_add(1).min(inquiries_max);
             if let Some(heuristic) = heuristic.filter(|heuristic| branch.inquiries >= heuristic.inquiries) {
-                self.cohort.become_settled(now, txn, heuristic.outcome, Bytes::new(), out);
+                self.cohort.apply_heuristic(now, txn, heuristic.outcome, Bytes::new(), out);
             }
         }
         // A heuristically resolved branch keeps inquiring, so that damage is detected.

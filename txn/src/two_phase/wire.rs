@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn messages_come_back_as_they_went_and_no_prefix_of_one_is_one() {
+    fn messages_round_trip_and_no_prefix_decodes() {
         let txn = TxnId::new(NodeId(9), 2, 7);
         let mode = Mode { presumption: Presumption::Commit, read_only: true, cooperative: false, decides: true };
         let mark = LowWaterMark { incarnation: 2, seq: 3 };

@@ -13,7 +13,7 @@ use triune_txn::paxos_commit::PaxosCommit;
 use triune_txn::three_phase::ThreePhase;
 use triune_txn::two_phase::TwoPhase;
 
-use hand::{World, a, c, l, p, request, txn};
+use hand::{Simulation, a, c, l, p, request, txn};
 
 /// What one failure-free commit cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -180,14 +180,14 @@ fn warm<P: Protocol>(
     sites: &[Address],
     config: impl Fn(NodeId) -> Config + Copy,
     read_only: usize,
-) -> World<P> {
-    let mut world = World::<P>::new(sites.iter().copied(), config);
-    (1..=read_only as u64).for_each(|n| world.votes(p(n), Vote::ReadOnly));
-    world.commit(request(txn(1), n as u64));
-    world.run();
-    assert!(matches!(world.replies[&txn(1)][..], [Ok(_)]));
-    world.forget_counts();
-    world
+) -> Simulation<P> {
+    let mut sim = Simulation::<P>::new(sites.iter().copied(), config);
+    (1..=read_only as u64).for_each(|n| sim.votes(p(n), Vote::ReadOnly));
+    sim.commit(request(txn(1), n as u64));
+    sim.run();
+    assert!(matches!(sim.replies[&txn(1)][..], [Ok(_)]));
+    sim.forget_counts();
+    sim
 }
 
 fn measure<P: Protocol>(
@@ -196,57 +196,61 @@ fn measure<P: Protocol>(
     config: impl Fn(NodeId) -> Config + Copy,
     read_only: usize,
 ) -> Cost {
-    let mut world = warm::<P>(n, &sites, config, read_only);
-    let delays = ways(&mut world, n, |world| {
+    let mut sim = warm::<P>(n, &sites, config, read_only);
+    let delays = ways(&mut sim, n, |sim| {
         // Disks and resources take no time, messages one unit each.
-        let letters = world.take(|_| true);
+        let letters = sim.take(|_| true);
         let is_any = !letters.is_empty();
-        letters.into_iter().for_each(|letter| world.arrive(letter));
-        quiet(world, |world| world.sync_all());
+        letters.into_iter().for_each(|letter| sim.arrive(letter));
+        quiet(sim, |sim| sim.sync_all());
         is_any
     });
-    let (messages, forced) = (world.sent, world.forced());
-    let mut world = warm::<P>(n, &sites, config, read_only);
+    let (messages, forced) = (sim.sent, sim.forced());
+    let mut sim = warm::<P>(n, &sites, config, read_only);
     let mut known = 0;
-    let writes = ways(&mut world, n, |world| {
+    let writes = ways(&mut sim, n, |sim| {
         // Messages and resources take no time, forced writes one unit each.
-        quiet(world, |world| while world.deliver_one(|_| true) {});
-        let is_any = world.forced() > known;
-        known = world.forced();
-        world.sync_all();
-        quiet(world, |world| while world.deliver_one(|_| true) {});
+        quiet(sim, |sim| while sim.deliver_one(|_| true) {});
+        let is_any = sim.forced() > known;
+        known = sim.forced();
+        sim.sync_all();
+        quiet(sim, |sim| while sim.deliver_one(|_| true) {});
         is_any
     });
     Cost { messages, forced, delays, writes }
 }
 
 /// Repeats `act` and completes resource calls until the simulation is idle.
-fn quiet<P: Protocol>(world: &mut World<P>, act: impl Fn(&mut World<P>)) {
+fn quiet<P: Protocol>(sim: &mut Simulation<P>, act: impl Fn(&mut Simulation<P>)) {
     loop {
-        let steps = world.steps;
-        act(world);
-        while world.addresses().into_iter().any(|at| world.answer(at)) {}
-        if world.steps == steps {
+        let steps = sim.steps;
+        act(sim);
+        while sim.addresses().into_iter().any(|at| sim.answer(at)) {}
+        if sim.steps == steps {
             return;
         }
     }
 }
 
 /// The delays until the client gets the outcome, and until the last resource releases its locks.
-fn ways<P: Protocol>(world: &mut World<P>, n: usize, mut unit: impl FnMut(&mut World<P>) -> bool) -> (usize, usize) {
+fn ways<P: Protocol>(
+    sim: &mut Simulation<P>,
+    n: usize,
+    mut unit: impl FnMut(&mut Simulation<P>) -> bool,
+) -> (usize, usize) {
     let (mut units, mut told, mut released) = (0, None, 0);
-    world.commit(request(txn(2), n as u64));
+    sim.commit(request(txn(2), n as u64));
     let mut ended = 0;
     let mut is_first = true;
     loop {
-        if world.replies.contains_key(&txn(2)) && told.is_none() {
+        if sim.replies.contains_key(&txn(2)) && told.is_none() {
             told = Some(units);
         }
-        let now = (1..=n as u64).filter(|n| is_rid(world, *n)).count();
+        let now = (1..=n as u64).filter(|n| is_rid(sim, *n)).count();
         if now > ended {
             (ended, released) = (now, units);
         }
-        let goes_on = unit(world);
+        let goes_on = unit(sim);
         if !goes_on && !is_first {
             break;
         }
@@ -258,8 +262,8 @@ fn ways<P: Protocol>(world: &mut World<P>, n: usize, mut unit: impl FnMut(&mut W
 }
 
 /// Whether the participant has applied the outcome, or has voted read-only.
-fn is_rid<P: Protocol>(world: &World<P>, n: u64) -> bool {
-    let view = world.machine(p(n)).view();
+fn is_rid<P: Protocol>(sim: &Simulation<P>, n: u64) -> bool {
+    let view = sim.machine(p(n)).view();
     view.txn(txn(2)).is_some_and(|txn| txn.phase == triune_txn::commit::Phase::Finished)
 }
 

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 use triune_txn::commit::{
     Address, Branch, CommitError, Config, Effect, Effects, Event, Gate, Heuristic, Input, IoSeq, Outcome, Phase,
-    Presumption, Protocol, Recovered, Request, ResourceAnswer, ResourceOp, SettleError, TxnId, Vote,
+    Presumption, Protocol, Recovered, Request, ResolveError, ResourceOp, ResourceResponse, TxnId, Vote,
 };
 use triune_txn::two_phase::{Msg, TwoPhase, TxnStatus};
 
@@ -36,29 +36,29 @@ struct Site {
 
 /// All machines, and everything that happened.
 #[derive(Default)]
-struct World {
+struct Simulation {
     now: Nanos,
     sites: BTreeMap<Address, Site>,
     /// Messages in flight; those to a site that is down wait here.
     wire: VecDeque<(Address, Address, Msg)>,
     down: Vec<Address>,
     replies: Vec<(TxnId, Result<Outcome, CommitError>)>,
-    settled: Vec<Result<(), SettleError>>,
+    settled: Vec<Result<(), ResolveError>>,
     events: Vec<Event>,
     messages: usize,
     forced: usize,
 }
 
-impl World {
+impl Simulation {
     fn new(participants: u64, change: impl Fn(&mut Config)) -> Self {
-        let mut world = Self::default();
+        let mut sim = Self::default();
         let addresses = (1..=participants).map(|n| Address::participant(NodeId(n)));
         for at in addresses.chain([Address::coordinator(COORDINATOR)]) {
             let mut config = Config::new(at.node);
             change(&mut config);
-            world.start(at, Arc::new(config), Vec::new(), IoSeq::NONE, 1);
+            sim.start(at, Arc::new(config), Vec::new(), IoSeq::NONE, 1);
         }
-        world
+        sim
     }
 
     fn start(&mut self, at: Address, config: Arc<Config>, log: Vec<Bytes>, last: IoSeq, boot: u64) {
@@ -116,7 +116,7 @@ impl World {
             }
             Effect::Resource { op, .. } => self.resource(at, op),
             Effect::Reply { txn, result, .. } => self.replies.push((txn, result)),
-            Effect::Settled { result, .. } => self.settled.push(result),
+            Effect::Resolved { result, .. } => self.settled.push(result),
             Effect::Event(event) => self.events.push(event),
             other => panic!("{other:?}"),
         }
@@ -125,21 +125,21 @@ impl World {
     fn resource(&mut self, at: Address, op: ResourceOp) {
         let site = self.sites.get_mut(&at).unwrap();
         let answer = match op {
-            ResourceOp::Prepare { txn, body } => ResourceAnswer::Prepared { txn, vote: site.vote, redo: body },
+            ResourceOp::Prepare { txn, body } => ResourceResponse::Prepared { txn, vote: site.vote, redo: body },
             ResourceOp::Finish { txn, outcome } => {
                 site.done.insert(txn, outcome);
-                ResourceAnswer::Finished { txn, is_done: true }
+                ResourceResponse::Finished { txn, is_done: true }
             }
-            ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn, is_restored: true },
+            ResourceOp::Recover { txn, .. } => ResourceResponse::Recovered { txn, is_restored: true },
             ResourceOp::Flush if site.holds_flush => return,
-            ResourceOp::Flush => ResourceAnswer::Flushed { is_done: true },
+            ResourceOp::Flush => ResourceResponse::Flushed { is_done: true },
             other => panic!("{other:?}"),
         };
         self.step(at, Input::Resource(answer));
     }
 
     /// Delivers messages until the simulation is idle.
-    fn settle_down(&mut self) {
+    fn run_until_idle(&mut self) {
         while let Some(place) = self.wire.iter().position(|(_, to, _)| !self.down.contains(to)) {
             let (from, to, msg) = self.wire.remove(place).unwrap();
             self.step(to, Input::Message { from, msg });
@@ -155,7 +155,7 @@ impl World {
                 self.step(at, Input::Timeout);
             }
         }
-        self.settle_down();
+        self.run_until_idle();
     }
 
     fn commit(&mut self, seq: u64, participants: impl IntoIterator<Item = u64>) -> TxnId {
@@ -182,16 +182,16 @@ fn with(presumption: Presumption) -> impl Fn(&mut Config) {
 
 /// Commits a second transaction of `n` participants and counts what it costs.
 fn cost(n: u64, change: impl Fn(&mut Config), vote: impl Fn(u64) -> Vote) -> (usize, usize) {
-    let mut world = World::new(n, change);
-    (1..=n).for_each(|p| world.at(p).vote = vote(p));
-    world.commit(1, 1..=n);
-    world.settle_down();
-    (world.messages, world.forced) = (0, 0);
-    let txn = world.commit(2, 1..=n);
-    world.settle_down();
-    assert_eq!(world.replies.last(), Some(&(txn, Ok(Outcome::Commit))));
-    assert_eq!(world.events, []);
-    (world.messages, world.forced)
+    let mut sim = Simulation::new(n, change);
+    (1..=n).for_each(|p| sim.at(p).vote = vote(p));
+    sim.commit(1, 1..=n);
+    sim.run_until_idle();
+    (sim.messages, sim.forced) = (0, 0);
+    let txn = sim.commit(2, 1..=n);
+    sim.run_until_idle();
+    assert_eq!(sim.replies.last(), Some(&(txn, Ok(Outcome::Commit))));
+    assert_eq!(sim.events, []);
+    (sim.messages, sim.forced)
 }
 
 /// Mohan, Lindsay, Obermarck 1986, table 1, with the coordinator in a process of its own.
@@ -222,20 +222,20 @@ fn shortcuts_cost_less() {
 #[test]
 fn a_no_vote_aborts_everywhere_at_the_cost_of_the_presumption() {
     for (presumption, messages) in [(Presumption::Nothing, 8), (Presumption::Abort, 7), (Presumption::Commit, 8)] {
-        let mut world = World::new(3, with(presumption));
-        world.at(3).vote = Vote::No;
-        let txn = world.commit(1, [1, 3]);
-        world.settle_down();
+        let mut sim = Simulation::new(3, with(presumption));
+        sim.at(3).vote = Vote::No;
+        let txn = sim.commit(1, [1, 3]);
+        sim.run_until_idle();
         assert_eq!(
-            world.replies,
+            sim.replies,
             [(txn, Err::<Outcome, _>(CommitError::Empty)); 0]
                 .into_iter()
                 .chain([(txn, Ok(Outcome::Abort))])
                 .collect::<Vec<_>>()
         );
-        assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Abort));
-        assert!(world.messages <= messages, "{presumption:?}: {}", world.messages);
-        assert_eq!(world.phase(Address::coordinator(COORDINATOR), txn), Some(Phase::Finished));
+        assert_eq!(sim.at(1).done.get(&txn), Some(&Outcome::Abort));
+        assert!(sim.messages <= messages, "{presumption:?}: {}", sim.messages);
+        assert_eq!(sim.phase(Address::coordinator(COORDINATOR), txn), Some(Phase::Finished));
     }
 }
 
@@ -243,61 +243,61 @@ fn a_no_vote_aborts_everywhere_at_the_cost_of_the_presumption() {
 fn the_same_id_is_carried_out_once_and_answered_the_same_before_and_after_a_crash() {
     let coordinator = Address::coordinator(COORDINATOR);
     for presumption in [Presumption::Nothing, Presumption::Abort, Presumption::Commit] {
-        let mut world = World::new(2, with(presumption));
-        let txn = world.commit(1, [1, 2]);
-        world.settle_down();
-        world.messages = 0;
-        assert_eq!(world.commit(1, [1, 2]), txn);
-        world.commit(1, [1]);
-        world.restart(coordinator);
+        let mut sim = Simulation::new(2, with(presumption));
+        let txn = sim.commit(1, [1, 2]);
+        sim.run_until_idle();
+        sim.messages = 0;
+        assert_eq!(sim.commit(1, [1, 2]), txn);
+        sim.commit(1, [1]);
+        sim.restart(coordinator);
         let request = |nodes: &[u64]| Request {
             txn,
             branches: nodes.iter().map(|n| Branch { node: NodeId(*n), body: "work".into() }).collect(),
         };
-        world.step(coordinator, Input::Commit(request(&[1, 2])));
-        let replies: Vec<_> = world.replies.iter().map(|(_, result)| result.clone()).collect();
+        sim.step(coordinator, Input::Commit(request(&[1, 2])));
+        let replies: Vec<_> = sim.replies.iter().map(|(_, result)| result.clone()).collect();
         let committed = Ok(Outcome::Commit);
         assert_eq!(replies, [committed.clone(), committed.clone(), Err(CommitError::Conflict), committed]);
-        assert_eq!(world.messages, 0, "{presumption:?}: asked again, done again");
+        assert_eq!(sim.messages, 0, "{presumption:?}: asked again, done again");
     }
 }
 
 #[test]
 fn a_lone_participant_answers_for_a_coordinator_that_forgot() {
     let coordinator = Address::coordinator(COORDINATOR);
-    let mut world = World::new(1, |_| ());
-    let txn = world.commit(1, [1]);
-    world.settle_down();
-    world.restart(coordinator);
+    let mut sim = Simulation::new(1, |_| ());
+    let txn = sim.commit(1, [1]);
+    sim.run_until_idle();
+    sim.restart(coordinator);
     let branches = vec![Branch { node: NodeId(1), body: "work".into() }];
-    world.step(coordinator, Input::Commit(Request { txn, branches: branches.clone() }));
-    world.settle_down();
-    assert_eq!(world.replies.last(), Some(&(txn, Ok(Outcome::Commit))));
+    sim.step(coordinator, Input::Commit(Request { txn, branches: branches.clone() }));
+    sim.run_until_idle();
+    assert_eq!(sim.replies.last(), Some(&(txn, Ok(Outcome::Commit))));
     // The participant permanently rejects an unknown id.
     let never = TxnId::new(COORDINATOR, 1, 77);
-    world.step(coordinator, Input::Commit(Request { txn: never, branches }));
-    world.settle_down();
-    assert_eq!(world.replies.last(), Some(&(never, Ok(Outcome::Abort))));
+    sim.step(coordinator, Input::Commit(Request { txn: never, branches }));
+    sim.run_until_idle();
+    assert_eq!(sim.replies.last(), Some(&(never, Ok(Outcome::Abort))));
 }
 
 #[test]
 fn participants_in_doubt_get_the_presumed_outcome_after_a_restart() {
     let coordinator = Address::coordinator(COORDINATOR);
     for presumption in [Presumption::Nothing, Presumption::Abort, Presumption::Commit] {
-        let mut world = World::new(3, with(presumption));
-        let txn = world.commit(1, [1, 2, 3]);
+        let mut sim = Simulation::new(3, with(presumption));
+        let txn = sim.commit(1, [1, 2, 3]);
         // It never receives the votes.
-        world.down.push(coordinator);
-        world.settle_down();
-        world.wire.clear();
-        assert_eq!(world.phase(Address::participant(NodeId(1)), txn), Some(Phase::Prepared));
-        world.pass(Nanos::from_secs(1));
-        assert_eq!(world.phase(Address::participant(NodeId(1)), txn), Some(Phase::Prepared), "nobody can know");
-        world.restart(coordinator);
-        world.settle_down();
-        world.pass(Nanos::from_secs(1));
+        sim.down.push(coordinator);
+        sim.run_until_idle();
+        sim.wire.clear();
+        assert_eq!(sim.phase(Address::participant(NodeId(1)), txn), Some(Phase::Prepared));
+        sim.pass(Nanos::from_secs(1));
+        assert_eq!(sim.phase(Address::participant(NodeId(1)), txn), Some(Phase::Prepared), "nobody can know");
+        sim.restart(coordinator);
+        sim.run_until_idle();
+        sim.pass(Nanos::from_secs(1));
         for n in 1..=3 {
-            assert_eq!(world.at(n).done.get(&txn), Some(&Outcome::Abort), "{presumption:?}");
+            assert_eq!(sim.at(n).done.get(&txn), Some(&Outcome::Abort), "{presumption:?}");
         }
     }
 }
@@ -306,22 +306,22 @@ fn participants_in_doubt_get_the_presumed_outcome_after_a_restart() {
 fn a_decision_survives_a_coordinator_crash_and_reaches_absent_participants() {
     let coordinator = Address::coordinator(COORDINATOR);
     for presumption in [Presumption::Nothing, Presumption::Abort, Presumption::Commit] {
-        let mut world = World::new(2, |config| {
+        let mut sim = Simulation::new(2, |config| {
             config.two_phase.presumption = presumption;
             config.two_phase.cooperative = false;
         });
-        let txn = world.commit(1, [1, 2]);
-        while world.replies.is_empty() {
-            let (from, to, msg) = world.wire.pop_front().unwrap();
-            world.step(to, Input::Message { from, msg });
+        let txn = sim.commit(1, [1, 2]);
+        while sim.replies.is_empty() {
+            let (from, to, msg) = sim.wire.pop_front().unwrap();
+            sim.step(to, Input::Message { from, msg });
         }
         // Decided and durable; the participants never received it, and the coordinator restarts.
-        world.wire.clear();
-        world.restart(coordinator);
-        world.settle_down();
-        world.pass(Nanos::from_secs(1));
+        sim.wire.clear();
+        sim.restart(coordinator);
+        sim.run_until_idle();
+        sim.pass(Nanos::from_secs(1));
         for n in 1..=2 {
-            assert_eq!(world.at(n).done.get(&txn), Some(&Outcome::Commit), "{presumption:?}");
+            assert_eq!(sim.at(n).done.get(&txn), Some(&Outcome::Commit), "{presumption:?}");
         }
     }
 }
@@ -329,15 +329,15 @@ fn a_decision_survives_a_coordinator_crash_and_reaches_absent_participants() {
 #[test]
 fn a_queried_peer_rejects_if_unprepared_and_reports_a_known_outcome() {
     let coordinator = Address::coordinator(COORDINATOR);
-    let mut world = World::new(2, |_| ());
-    let txn = world.commit(1, [1, 2]);
+    let mut sim = Simulation::new(2, |_| ());
+    let txn = sim.commit(1, [1, 2]);
     // Participant 2 never receives the `Prepare`, and the coordinator is down. Participant 1 queries 2, which may
     // abort.
-    world.wire.retain(|(_, to, _)| to.node == NodeId(1));
-    world.down.push(coordinator);
-    world.settle_down();
-    world.pass(Nanos::from_secs(1));
-    assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Abort));
+    sim.wire.retain(|(_, to, _)| to.node == NodeId(1));
+    sim.down.push(coordinator);
+    sim.run_until_idle();
+    sim.pass(Nanos::from_secs(1));
+    assert_eq!(sim.at(1).done.get(&txn), Some(&Outcome::Abort));
     // The late copy is rejected.
     let body = Bytes::from_static(b"work");
     let mode = triune_txn::two_phase::Mode {
@@ -347,139 +347,139 @@ fn a_queried_peer_rejects_if_unprepared_and_reports_a_known_outcome() {
         decides: false,
     };
     let late = Msg::Prepare { txn, mark: txn.position(), mode, peers: vec![NodeId(1), NodeId(2)], body };
-    world.wire.clear();
-    world.step(Address::participant(NodeId(2)), Input::Message { from: coordinator, msg: late });
+    sim.wire.clear();
+    sim.step(Address::participant(NodeId(2)), Input::Message { from: coordinator, msg: late });
     assert_eq!(
-        world.wire.back(),
+        sim.wire.back(),
         Some(&(Address::participant(NodeId(2)), coordinator, Msg::Vote { txn, vote: Vote::No }))
     );
 }
 
 #[test]
 fn below_the_mark_without_a_record_a_participant_says_unknown() {
-    let mut world = World::new(2, |config| config.limits.remembered_max = 1);
-    let first = world.commit(1, [1, 2]);
-    world.settle_down();
+    let mut sim = Simulation::new(2, |config| config.limits.remembered_max = 1);
+    let first = sim.commit(1, [1, 2]);
+    sim.run_until_idle();
     for seq in 2..=4 {
-        world.commit(seq, [1, 2]);
-        world.settle_down();
+        sim.commit(seq, [1, 2]);
+        sim.run_until_idle();
     }
-    assert_eq!(world.phase(Address::participant(NodeId(1)), first), None, "kept beyond the mark");
+    assert_eq!(sim.phase(Address::participant(NodeId(1)), first), None, "kept beyond the mark");
     let (me, peer) = (Address::participant(NodeId(1)), Address::participant(NodeId(2)));
     let ask = |txn| Input::Message { from: peer, msg: Msg::Inquire { txn, presumption: Presumption::Abort } };
-    world.step(me, ask(first));
-    assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn: first, answer: TxnStatus::Unknown });
+    sim.step(me, ask(first));
+    assert_eq!(sim.wire.pop_back().unwrap().2, Msg::Answer { txn: first, answer: TxnStatus::Unknown });
     // Above it and without a vote: a rejection is forced, then it says aborted.
-    let forced = world.forced;
+    let forced = sim.forced;
     let above = TxnId::new(COORDINATOR, 1, 99);
-    world.step(me, ask(above));
-    assert_eq!(world.forced, forced + 1);
+    sim.step(me, ask(above));
+    assert_eq!(sim.forced, forced + 1);
     let aborted = TxnStatus::Decided(Outcome::Abort);
-    assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn: above, answer: aborted });
+    assert_eq!(sim.wire.pop_back().unwrap().2, Msg::Answer { txn: above, answer: aborted });
     // A client that retries this late learns that the outcome is forgotten.
-    world.commit(1, [1, 2]);
-    assert_eq!(world.replies.last(), Some(&(first, Err(CommitError::Forgotten))));
+    sim.commit(1, [1, 2]);
+    assert_eq!(sim.replies.last(), Some(&(first, Err(CommitError::Forgotten))));
 }
 
 #[test]
 fn a_crash_does_not_turn_a_read_only_vote_into_a_rejection() {
     let me = Address::participant(NodeId(3));
-    let mut world = World::new(3, |_| ());
-    world.at(3).vote = Vote::ReadOnly;
-    let txn = world.commit(1, [1, 2, 3]);
-    world.settle_down();
-    world.restart(me);
-    world.settle_down();
+    let mut sim = Simulation::new(3, |_| ());
+    sim.at(3).vote = Vote::ReadOnly;
+    let txn = sim.commit(1, [1, 2, 3]);
+    sim.run_until_idle();
+    sim.restart(me);
+    sim.run_until_idle();
     let peer = Address::participant(NodeId(1));
     let msg = Msg::Inquire { txn, presumption: Presumption::Abort };
-    world.step(me, Input::Message { from: peer, msg });
-    assert_eq!(world.wire.pop_back().unwrap().2, Msg::Answer { txn, answer: TxnStatus::Unknown });
+    sim.step(me, Input::Message { from: peer, msg });
+    assert_eq!(sim.wire.pop_back().unwrap().2, Msg::Answer { txn, answer: TxnStatus::Unknown });
 }
 
 #[test]
 fn ids_reserved_for_read_only_votes_do_not_keep_a_restarted_participant_from_deciding() {
     let coordinator = Address::coordinator(COORDINATOR);
-    let mut world = World::new(3, |config| config.two_phase.last_agent = true);
-    world.at(2).vote = Vote::ReadOnly;
-    world.commit(1, [1, 2, 3]);
-    world.settle_down();
-    world.restart(Address::participant(NodeId(2)));
+    let mut sim = Simulation::new(3, |config| config.two_phase.last_agent = true);
+    sim.at(2).vote = Vote::ReadOnly;
+    sim.commit(1, [1, 2, 3]);
+    sim.run_until_idle();
+    sim.restart(Address::participant(NodeId(2)));
     // Reserved: 64 ids. A lone participant, and a last agent, decide all the same.
-    let lone = world.commit(2, [2]);
-    let led = world.commit(3, [1, 2]);
-    world.settle_down();
-    assert_eq!(world.replies[1..], [(lone, Ok(Outcome::Commit)), (led, Ok(Outcome::Commit))]);
+    let lone = sim.commit(2, [2]);
+    let led = sim.commit(3, [1, 2]);
+    sim.run_until_idle();
+    assert_eq!(sim.replies[1..], [(lone, Ok(Outcome::Commit)), (led, Ok(Outcome::Commit))]);
     // The delegation is lost. The others stay in doubt until the restarted coordinator asks the agent.
-    let lost = world.commit(4, [1, 2]);
-    while world.sites[&coordinator].machine.view().txn(lost).map(|view| view.phase) != Some(Phase::Terminating) {
-        let (from, to, msg) = world.wire.pop_front().unwrap();
-        world.step(to, Input::Message { from, msg });
+    let lost = sim.commit(4, [1, 2]);
+    while sim.sites[&coordinator].machine.view().txn(lost).map(|view| view.phase) != Some(Phase::Terminating) {
+        let (from, to, msg) = sim.wire.pop_front().unwrap();
+        sim.step(to, Input::Message { from, msg });
     }
-    world.wire.clear();
-    world.restart(coordinator);
-    world.settle_down();
-    assert_eq!(world.replies.last(), Some(&(lost, Ok(Outcome::Abort))));
-    world.pass(Nanos::from_secs(1));
-    assert_eq!(world.at(1).done.get(&lost), Some(&Outcome::Abort));
+    sim.wire.clear();
+    sim.restart(coordinator);
+    sim.run_until_idle();
+    assert_eq!(sim.replies.last(), Some(&(lost, Ok(Outcome::Abort))));
+    sim.pass(Nanos::from_secs(1));
+    assert_eq!(sim.at(1).done.get(&lost), Some(&Outcome::Abort));
 }
 
 #[test]
 fn a_heuristic_outcome_that_contradicts_is_reported_at_both_ends_and_kept_until_forgotten() {
     let coordinator = Address::coordinator(COORDINATOR);
     let me = Address::participant(NodeId(1));
-    let mut world = World::new(2, |config| config.two_phase.cooperative = false);
-    let txn = world.commit(1, [1, 2]);
-    while world.replies.is_empty() {
-        let (from, to, msg) = world.wire.pop_front().unwrap();
-        world.step(to, Input::Message { from, msg });
+    let mut sim = Simulation::new(2, |config| config.two_phase.cooperative = false);
+    let txn = sim.commit(1, [1, 2]);
+    while sim.replies.is_empty() {
+        let (from, to, msg) = sim.wire.pop_front().unwrap();
+        sim.step(to, Input::Message { from, msg });
     }
     // Decided to commit; before participant 1 learns it, an operator aborts there.
-    let held: Vec<_> = world.wire.drain(..).collect();
-    world.step(me, Input::Settle { txn, outcome: Outcome::Abort, by: "anna: lock storm".into() });
-    assert_eq!(world.settled, [Ok(())]);
-    assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Abort));
-    world.restart(me);
-    world.wire.extend(held);
-    world.settle_down();
+    let held: Vec<_> = sim.wire.drain(..).collect();
+    sim.step(me, Input::Resolve { txn, outcome: Outcome::Abort, by: "anna: lock storm".into() });
+    assert_eq!(sim.settled, [Ok(())]);
+    assert_eq!(sim.at(1).done.get(&txn), Some(&Outcome::Abort));
+    sim.restart(me);
+    sim.wire.extend(held);
+    sim.run_until_idle();
     let damage = Event::Damage { txn, node: NodeId(1), taken: Outcome::Abort, decided: Outcome::Commit };
-    assert_eq!(world.events.iter().filter(|event| **event == damage).count(), 2, "{:?}", world.events);
+    assert_eq!(sim.events.iter().filter(|event| **event == damage).count(), 2, "{:?}", sim.events);
     for at in [coordinator, me] {
-        world.restart(at);
-        world.settle_down();
-        let view = world.sites[&at].machine.view().txn(txn).cloned().unwrap();
+        sim.restart(at);
+        sim.run_until_idle();
+        let view = sim.sites[&at].machine.view().txn(txn).cloned().unwrap();
         assert_eq!(view.heuristic, Some(Outcome::Abort), "{at:?}");
-        world.step(at, Input::Forget { txn });
-        assert_eq!(world.settled.last(), Some(&Ok(())));
-        world.restart(at);
-        let view = world.sites[&at].machine.view().txn(txn).cloned();
+        sim.step(at, Input::Forget { txn });
+        assert_eq!(sim.settled.last(), Some(&Ok(())));
+        sim.restart(at);
+        let view = sim.sites[&at].machine.view().txn(txn).cloned();
         assert_eq!(view.and_then(|view| view.heuristic), None, "{at:?}");
     }
 }
 
 /// A manual decision must be replayed after a crash, even if the operator has cleared it.
 #[test]
-fn an_outcome_by_hand_is_carried_out_again_after_a_checkpoint() {
+fn a_manual_outcome_is_replayed_after_a_checkpoint() {
     let me = Address::participant(NodeId(1));
-    let mut world = World::new(2, |config| {
+    let mut sim = Simulation::new(2, |config| {
         config.two_phase.cooperative = false;
         (config.limits.request_bytes_max, config.limits.redo_bytes_max) = (10, 16);
     });
     // The first makes a flush due, which does not cover the second.
-    world.at(1).holds_flush = true;
-    world.commit(1, [1, 2]);
-    world.settle_down();
-    let txn = world.commit(2, [1, 2]);
-    while world.replies.len() < 2 {
-        let (from, to, msg) = world.wire.pop_front().unwrap();
-        world.step(to, Input::Message { from, msg });
+    sim.at(1).holds_flush = true;
+    sim.commit(1, [1, 2]);
+    sim.run_until_idle();
+    let txn = sim.commit(2, [1, 2]);
+    while sim.replies.len() < 2 {
+        let (from, to, msg) = sim.wire.pop_front().unwrap();
+        sim.step(to, Input::Message { from, msg });
     }
-    world.step(me, Input::Settle { txn, outcome: Outcome::Abort, by: "anna".into() });
-    world.settle_down();
-    world.step(me, Input::Forget { txn });
-    assert_eq!(world.settled, [Ok(()), Ok(())]);
-    world.step(me, Input::Resource(ResourceAnswer::Flushed { is_done: true }));
-    world.restart(me);
-    assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Abort));
+    sim.step(me, Input::Resolve { txn, outcome: Outcome::Abort, by: "anna".into() });
+    sim.run_until_idle();
+    sim.step(me, Input::Forget { txn });
+    assert_eq!(sim.settled, [Ok(()), Ok(())]);
+    sim.step(me, Input::Resource(ResourceResponse::Flushed { is_done: true }));
+    sim.restart(me);
+    assert_eq!(sim.at(1).done.get(&txn), Some(&Outcome::Abort));
 }
 
 /// An inquiry cancels work that has no vote yet. A crash may lose that rejection, and a late `Prepare` may then start
@@ -488,27 +488,24 @@ fn an_outcome_by_hand_is_carried_out_again_after_a_checkpoint() {
 fn cancelled_work_is_prepared_again_only_if_its_rejection_was_never_sent() {
     let (coordinator, me, txn) = (hand::c(), hand::p(1), hand::txn(1));
     for is_synced in [false, true] {
-        let mut world = hand::World::<TwoPhase>::new([coordinator, me], Config::new);
-        world.commit(hand::request(txn, 1));
-        world.sync_all();
-        let prepare = world.wire.pop().unwrap();
-        world.arrive(prepare.clone());
-        world.input(
-            me,
-            Input::Message { from: coordinator, msg: Msg::Inquire { txn, presumption: Presumption::Abort } },
-        );
-        while world.answer(me) {}
-        assert_eq!(world.told(1, txn), Some(Outcome::Abort));
+        let mut sim = hand::Simulation::<TwoPhase>::new([coordinator, me], Config::new);
+        sim.commit(hand::request(txn, 1));
+        sim.sync_all();
+        let prepare = sim.wire.pop().unwrap();
+        sim.arrive(prepare.clone());
+        sim.input(me, Input::Message { from: coordinator, msg: Msg::Inquire { txn, presumption: Presumption::Abort } });
+        while sim.answer(me) {}
+        assert_eq!(sim.told(1, txn), Some(Outcome::Abort));
         if is_synced {
-            world.sync(me);
+            sim.sync(me);
         }
-        assert_eq!(world.take(|letter| letter.from == me).len(), usize::from(is_synced));
-        world.crash(me);
-        world.ends.clear();
-        world.start(me);
-        world.arrive(prepare);
-        world.run();
-        assert_eq!(world.replies[&txn], [Ok(if is_synced { Outcome::Abort } else { Outcome::Commit })]);
+        assert_eq!(sim.take(|letter| letter.from == me).len(), usize::from(is_synced));
+        sim.crash(me);
+        sim.ends.clear();
+        sim.start(me);
+        sim.arrive(prepare);
+        sim.run();
+        assert_eq!(sim.replies[&txn], [Ok(if is_synced { Outcome::Abort } else { Outcome::Commit })]);
     }
 }
 
@@ -517,19 +514,19 @@ fn cancelled_work_is_prepared_again_only_if_its_rejection_was_never_sent() {
 fn under_presumed_commit_a_no_vote_is_durable_before_it_is_sent() {
     let (coordinator, me) = (hand::c(), hand::p(1));
     for (presumption, sent_early) in [(Presumption::Abort, 1), (Presumption::Commit, 0)] {
-        let mut world = hand::World::<TwoPhase>::new([coordinator, me, hand::p(2)], |node| {
+        let mut sim = hand::Simulation::<TwoPhase>::new([coordinator, me, hand::p(2)], |node| {
             let mut config = Config::new(node);
             config.two_phase.presumption = presumption;
             config
         });
-        world.votes(me, Vote::No);
-        world.commit(hand::request(hand::txn(1), 2));
-        world.sync_all();
-        assert!(world.deliver_one(|letter| letter.to == me));
-        while world.answer(me) {}
-        assert_eq!(world.take(|letter| letter.from == me).len(), sent_early, "{presumption:?}");
-        world.sync(me);
-        assert_eq!(world.take(|letter| letter.from == me).len(), 1 - sent_early, "{presumption:?}");
+        sim.votes(me, Vote::No);
+        sim.commit(hand::request(hand::txn(1), 2));
+        sim.sync_all();
+        assert!(sim.deliver_one(|letter| letter.to == me));
+        while sim.answer(me) {}
+        assert_eq!(sim.take(|letter| letter.from == me).len(), sent_early, "{presumption:?}");
+        sim.sync(me);
+        assert_eq!(sim.take(|letter| letter.from == me).len(), 1 - sent_early, "{presumption:?}");
     }
 }
 
@@ -537,104 +534,104 @@ fn under_presumed_commit_a_no_vote_is_durable_before_it_is_sent() {
 #[test]
 fn a_lost_branch_keeps_the_outcome_that_an_operator_gave_it() {
     let me = Address::participant(NodeId(1));
-    let mut world = World::new(2, |_| ());
-    let txn = world.commit(1, [1, 2]);
-    world.down.push(Address::coordinator(COORDINATOR));
-    world.settle_down();
-    world.step(me, Input::Settle { txn, outcome: Outcome::Commit, by: "anna".into() });
-    world.step(me, Input::Resource(ResourceAnswer::Recovered { txn, is_restored: false }));
-    assert_eq!(world.at(1).machine.view().txn(txn).unwrap().heuristic, Some(Outcome::Commit));
+    let mut sim = Simulation::new(2, |_| ());
+    let txn = sim.commit(1, [1, 2]);
+    sim.down.push(Address::coordinator(COORDINATOR));
+    sim.run_until_idle();
+    sim.step(me, Input::Resolve { txn, outcome: Outcome::Commit, by: "anna".into() });
+    sim.step(me, Input::Resource(ResourceResponse::Recovered { txn, is_restored: false }));
+    assert_eq!(sim.at(1).machine.view().txn(txn).unwrap().heuristic, Some(Outcome::Commit));
 }
 
 #[test]
 fn a_decision_in_place_of_an_agent_is_shown_with_its_damage_until_forgotten() {
     let coordinator = Address::coordinator(COORDINATOR);
-    let mut world = World::new(1, |config| (config.limits.remembered_max, config.checkpoint_records) = (1, 1));
-    let txn = world.commit(1, [1]);
-    world.step(coordinator, Input::Settle { txn, outcome: Outcome::Abort, by: "anna".into() });
-    world.settle_down();
+    let mut sim = Simulation::new(1, |config| (config.limits.remembered_max, config.checkpoint_records) = (1, 1));
+    let txn = sim.commit(1, [1]);
+    sim.step(coordinator, Input::Resolve { txn, outcome: Outcome::Abort, by: "anna".into() });
+    sim.run_until_idle();
     let damage = Event::Damage { txn, node: NodeId(1), taken: Outcome::Commit, decided: Outcome::Abort };
-    assert_eq!(world.events.last(), Some(&damage));
+    assert_eq!(sim.events.last(), Some(&damage));
     // The report outlives the outcome's eviction, and a restart.
-    world.commit(2, [1]);
-    world.settle_down();
-    world.step(coordinator, Input::NoSpace);
-    world.restart(coordinator);
-    let view = world.sites[&coordinator].machine.view().txn(txn).cloned().unwrap();
+    sim.commit(2, [1]);
+    sim.run_until_idle();
+    sim.step(coordinator, Input::NoSpace);
+    sim.restart(coordinator);
+    let view = sim.sites[&coordinator].machine.view().txn(txn).cloned().unwrap();
     assert_eq!((view.outcome, view.heuristic), (Some(Outcome::Abort), Some(Outcome::Commit)));
-    assert_eq!(view.settled_by, "anna");
-    world.step(coordinator, Input::Forget { txn });
-    world.restart(coordinator);
-    assert_eq!((world.phase(coordinator, txn), world.settled), (None, vec![Ok(()), Ok(())]));
+    assert_eq!(view.resolved_by, "anna");
+    sim.step(coordinator, Input::Forget { txn });
+    sim.restart(coordinator);
+    assert_eq!((sim.phase(coordinator, txn), sim.settled), (None, vec![Ok(()), Ok(())]));
 }
 
 #[test]
 fn a_participant_reports_its_doubt_once() {
-    let mut world = World::new(2, |_| {});
-    let txn = world.commit(1, [1, 2]);
-    world.down.push(Address::coordinator(COORDINATOR));
-    world.settle_down();
+    let mut sim = Simulation::new(2, |_| {});
+    let txn = sim.commit(1, [1, 2]);
+    sim.down.push(Address::coordinator(COORDINATOR));
+    sim.run_until_idle();
     for _ in 0..5 {
-        world.pass(Nanos::from_secs(1));
+        sim.pass(Nanos::from_secs(1));
     }
-    assert_eq!(world.events.iter().filter(|event| **event == Event::InDoubt { txn }).count(), 2);
+    assert_eq!(sim.events.iter().filter(|event| **event == Event::InDoubt { txn }).count(), 2);
 }
 
 #[test]
-fn a_configured_heuristic_acts_after_so_many_questions() {
+fn a_configured_heuristic_acts_after_its_inquiries() {
     let heuristic = Heuristic { inquiries: 3, outcome: Outcome::Commit };
-    let mut world = World::new(2, |config| config.heuristic = Some(heuristic));
-    let txn = world.commit(1, [1, 2]);
-    world.down.push(Address::coordinator(COORDINATOR));
-    world.settle_down();
+    let mut sim = Simulation::new(2, |config| config.heuristic = Some(heuristic));
+    let txn = sim.commit(1, [1, 2]);
+    sim.down.push(Address::coordinator(COORDINATOR));
+    sim.run_until_idle();
     for _ in 0..2 {
-        world.pass(Nanos::from_secs(1));
-        assert_eq!(world.at(1).done.get(&txn), None);
+        sim.pass(Nanos::from_secs(1));
+        assert_eq!(sim.at(1).done.get(&txn), None);
     }
-    world.pass(Nanos::from_secs(1));
-    assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Commit));
+    sim.pass(Nanos::from_secs(1));
+    assert_eq!(sim.at(1).done.get(&txn), Some(&Outcome::Commit));
     let by = Bytes::new();
-    assert!(world.events.contains(&Event::Heuristic { txn, outcome: Outcome::Commit, by }));
+    assert!(sim.events.contains(&Event::Heuristic { txn, outcome: Outcome::Commit, by }));
 }
 
 #[test]
 fn a_last_agent_decides_and_is_asked_again_by_a_coordinator_that_crashed() {
     let coordinator = Address::coordinator(COORDINATOR);
-    let mut world = World::new(3, |config| config.two_phase.last_agent = true);
-    let txn = world.commit(1, [1, 2, 3]);
+    let mut sim = Simulation::new(3, |config| config.two_phase.last_agent = true);
+    let txn = sim.commit(1, [1, 2, 3]);
     // Up to the moment when the agent has decided and its response is lost.
-    while world.at(3).done.is_empty() {
-        let (from, to, msg) = world.wire.pop_front().unwrap();
-        world.step(to, Input::Message { from, msg });
+    while sim.at(3).done.is_empty() {
+        let (from, to, msg) = sim.wire.pop_front().unwrap();
+        sim.step(to, Input::Message { from, msg });
     }
-    world.wire.clear();
-    world.restart(coordinator);
-    world.settle_down();
+    sim.wire.clear();
+    sim.restart(coordinator);
+    sim.run_until_idle();
     for n in 1..=3 {
-        assert_eq!(world.at(n).done.get(&txn), Some(&Outcome::Commit));
+        assert_eq!(sim.at(n).done.get(&txn), Some(&Outcome::Commit));
     }
-    assert_eq!(world.replies.last(), Some(&(txn, Ok(Outcome::Commit))));
+    assert_eq!(sim.replies.last(), Some(&(txn, Ok(Outcome::Commit))));
 }
 
 #[test]
 fn limits_give_typed_errors_and_do_not_affect_other_transactions() {
-    let mut world = World::new(3, |config| {
+    let mut sim = Simulation::new(3, |config| {
         config.limits.participants_max = 2;
         config.limits.request_bytes_max = 10;
         config.limits.transactions_max = 1;
     });
     let coordinator = Address::coordinator(COORDINATOR);
-    world.commit(1, [1, 2, 3]);
-    world.commit(2, []);
-    world.commit(3, [1, 1]);
+    sim.commit(1, [1, 2, 3]);
+    sim.commit(2, []);
+    sim.commit(3, [1, 1]);
     let txn = TxnId::new(COORDINATOR, 1, 4);
     let branches = vec![Branch { node: NodeId(1), body: Bytes::from(vec![0; 11]) }];
-    world.step(coordinator, Input::Commit(Request { txn, branches: branches.clone() }));
+    sim.step(coordinator, Input::Commit(Request { txn, branches: branches.clone() }));
     let foreign = TxnId::new(NodeId(5), 1, 1);
-    world.step(coordinator, Input::Commit(Request { txn: foreign, branches }));
-    world.commit(5, [1, 2]);
-    world.commit(6, [1, 2]);
-    let errors: Vec<_> = world.replies.drain(..).map(|(_, result)| result.unwrap_err()).collect();
+    sim.step(coordinator, Input::Commit(Request { txn: foreign, branches }));
+    sim.commit(5, [1, 2]);
+    sim.commit(6, [1, 2]);
+    let errors: Vec<_> = sim.replies.drain(..).map(|(_, result)| result.unwrap_err()).collect();
     assert_eq!(
         errors,
         [
@@ -646,101 +643,101 @@ fn limits_give_typed_errors_and_do_not_affect_other_transactions() {
             CommitError::Busy { count_max: 1 },
         ]
     );
-    world.settle_down();
-    assert_eq!(world.replies, [(TxnId::new(COORDINATOR, 1, 5), Ok(Outcome::Commit))]);
+    sim.run_until_idle();
+    assert_eq!(sim.replies, [(TxnId::new(COORDINATOR, 1, 5), Ok(Outcome::Commit))]);
 }
 
 /// Requests about ids of earlier boots have the same limits.
 #[test]
-fn questions_about_an_earlier_boot_are_bounded() {
+fn requests_for_an_earlier_boot_are_bounded() {
     let coordinator = Address::coordinator(COORDINATOR);
-    let mut world = World::new(2, |config| config.limits.transactions_max = 2);
-    world.restart(coordinator);
+    let mut sim = Simulation::new(2, |config| config.limits.transactions_max = 2);
+    sim.restart(coordinator);
     for (seq, participants) in [(1, 1), (2, 1), (3, 1), (4, 0)] {
         let txn = TxnId::new(COORDINATOR, 1, seq);
         let branches = (1..=participants).map(|n| Branch { node: NodeId(n), body: "work".into() }).collect();
-        world.step(coordinator, Input::Commit(Request { txn, branches }));
+        sim.step(coordinator, Input::Commit(Request { txn, branches }));
     }
     let rejected = [Err(CommitError::Busy { count_max: 2 }), Err(CommitError::Empty)];
-    assert_eq!(world.replies.drain(..).map(|(_, result)| result).collect::<Vec<_>>(), rejected);
+    assert_eq!(sim.replies.drain(..).map(|(_, result)| result).collect::<Vec<_>>(), rejected);
 }
 
 /// Redo data of in-doubt branches is bounded. A flush frees that of applied outcomes.
 #[test]
-fn redo_is_bounded_and_a_flush_makes_room() {
-    let mut world = World::new(2, |config| {
+fn redo_is_bounded_and_a_flush_frees_space() {
+    let mut sim = Simulation::new(2, |config| {
         (config.limits.request_bytes_max, config.limits.redo_bytes_max) = (100, 100);
     });
-    let ask = |world: &mut World, seq, bytes| {
+    let ask = |sim: &mut Simulation, seq, bytes| {
         let branch = |n| Branch { node: NodeId(n), body: Bytes::from(vec![0; bytes]) };
         let request = Request { txn: TxnId::new(COORDINATOR, 1, seq), branches: vec![branch(1), branch(2)] };
-        world.step(Address::coordinator(COORDINATOR), Input::Commit(request));
-        world.settle_down();
-        world.replies.pop().map(|(_, result)| result)
+        sim.step(Address::coordinator(COORDINATOR), Input::Commit(request));
+        sim.run_until_idle();
+        sim.replies.pop().map(|(_, result)| result)
     };
     let two = Address::participant(NodeId(2));
     for seq in 1..=20 {
-        assert_eq!(ask(&mut world, seq, 45), Some(Ok(Outcome::Commit)), "{seq}");
+        assert_eq!(ask(&mut sim, seq, 45), Some(Ok(Outcome::Commit)), "{seq}");
     }
-    world.down.push(two);
-    assert_eq!(ask(&mut world, 21, 50), None, "one of them has promised, and waits");
-    assert_eq!(ask(&mut world, 22, 50), None);
-    assert_eq!(ask(&mut world, 23, 50), Some(Ok(Outcome::Abort)), "no room at the one that is up");
-    world.down.clear();
-    world.settle_down();
-    let outcomes: Vec<_> = world.replies.drain(..).map(|(_, result)| result).collect();
+    sim.down.push(two);
+    assert_eq!(ask(&mut sim, 21, 50), None, "one of them has promised, and waits");
+    assert_eq!(ask(&mut sim, 22, 50), None);
+    assert_eq!(ask(&mut sim, 23, 50), Some(Ok(Outcome::Abort)), "no room at the one that is up");
+    sim.down.clear();
+    sim.run_until_idle();
+    let outcomes: Vec<_> = sim.replies.drain(..).map(|(_, result)| result).collect();
     assert_eq!(outcomes, [Ok(Outcome::Commit), Ok(Outcome::Commit)]);
-    assert_eq!(ask(&mut world, 24, 50), Some(Ok(Outcome::Commit)));
+    assert_eq!(ask(&mut sim, 24, 50), Some(Ok(Outcome::Commit)));
 }
 
 #[test]
 fn a_resource_that_hangs_lies_or_prepares_twice_costs_its_own_transaction_only() {
     let me = Address::participant(NodeId(1));
-    let mut world = World::new(2, |_| ());
-    let txn = world.commit(1, [1, 2]);
-    world.settle_down();
+    let mut sim = Simulation::new(2, |_| ());
+    let txn = sim.commit(1, [1, 2]);
+    sim.run_until_idle();
     let never = TxnId::new(COORDINATOR, 1, 50);
     for stranger in [txn, never] {
-        let answer = ResourceAnswer::Prepared { txn: stranger, vote: Vote::Yes, redo: Bytes::new() };
-        world.step(me, Input::Resource(answer));
+        let answer = ResourceResponse::Prepared { txn: stranger, vote: Vote::Yes, redo: Bytes::new() };
+        sim.step(me, Input::Resource(answer));
     }
-    assert!(matches!(world.events[..], [Event::Resource { txn, .. }] if txn == never), "{:?}", world.events);
-    assert_eq!(world.at(1).done.get(&txn), Some(&Outcome::Commit));
-    assert_eq!(world.at(1).done.get(&never), Some(&Outcome::Abort), "an unrequested branch must be released");
+    assert!(matches!(sim.events[..], [Event::Resource { txn, .. }] if txn == never), "{:?}", sim.events);
+    assert_eq!(sim.at(1).done.get(&txn), Some(&Outcome::Commit));
+    assert_eq!(sim.at(1).done.get(&never), Some(&Outcome::Abort), "an unrequested branch must be released");
 }
 
 #[test]
 fn logs_are_checkpointed_and_replayed_to_the_same_state() {
-    let mut world = World::new(2, |config| {
+    let mut sim = Simulation::new(2, |config| {
         config.checkpoint_records = 8;
         config.limits.remembered_max = 4;
     });
     for seq in 1..=100 {
-        world.commit(seq, [1, 2]);
-        world.settle_down();
+        sim.commit(seq, [1, 2]);
+        sim.run_until_idle();
     }
-    for at in world.sites.keys().copied().collect::<Vec<_>>() {
-        let records = world.sites[&at].log.len();
+    for at in sim.sites.keys().copied().collect::<Vec<_>>() {
+        let records = sim.sites[&at].log.len();
         assert!(records <= 60, "{at:?} keeps {records} records");
-        let views = |world: &World| {
-            let view = world.sites[&at].machine.view();
+        let views = |sim: &Simulation| {
+            let view = sim.sites[&at].machine.view();
             view.txns.iter().map(|v| (v.txn, v.outcome)).collect::<Vec<_>>()
         };
-        let before = views(&world);
-        world.restart(at);
-        world.settle_down();
-        let after = views(&world);
+        let before = views(&sim);
+        sim.restart(at);
+        sim.run_until_idle();
+        let after = views(&sim);
         assert!(before.iter().all(|line| after.contains(line)), "{at:?}: {before:?} became {after:?}");
     }
 }
 
 #[test]
 fn a_corrupt_log_is_rejected_with_the_record_that_is_wrong() {
-    let mut world = World::new(2, |_| ());
-    world.commit(1, [1, 2]);
-    world.settle_down();
-    for at in world.sites.keys().copied().collect::<Vec<_>>() {
-        let Site { config, log, last, .. } = &world.sites[&at];
+    let mut sim = Simulation::new(2, |_| ());
+    sim.commit(1, [1, 2]);
+    sim.run_until_idle();
+    for at in sim.sites.keys().copied().collect::<Vec<_>>() {
+        let Site { config, log, last, .. } = &sim.sites[&at];
         for index in 0..log.len() {
             let mut records = log.clone();
             records[index] = records[index].slice(..records[index].len() - 1);

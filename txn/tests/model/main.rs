@@ -165,7 +165,7 @@ fn two_phase_scope(bounds: Bounds, options: TwoPhaseOptions) -> Scope<two_phase:
         attempt_of: |_, _| None,
         attempts: 0,
         adds_up: |msg| matches!(msg, two_phase::Msg::Vote { vote: Vote::Yes, .. } | two_phase::Msg::Ack { .. }),
-        asks: |msg| matches!(msg, two_phase::Msg::Inquire { .. }),
+        is_inquiry: |msg| matches!(msg, two_phase::Msg::Inquire { .. }),
         is_relevant: |msg, to| {
             let says_nothing = matches!(
                 msg,
@@ -241,7 +241,7 @@ fn three_phase_scope(bounds: Bounds) -> Scope<three_phase::ThreePhase> {
                 matches!(msg, Msg::Voted { .. } | Msg::PreCommitted { .. } | Msg::Report { has_crashed: false, .. });
             heard || matches!(msg, Msg::Base(Base::Done { .. }))
         },
-        asks: |_| false,
+        is_inquiry: |_| false,
         is_relevant: |msg, _| !matches!(msg, three_phase::Msg::Base(Base::Forgotten { .. })),
         progress: |infos| {
             let never_crashed = live_participants(infos).any(|info| !info.has_crashed);
@@ -289,7 +289,7 @@ fn e3pc_scope(bounds: Bounds) -> Scope<e3pc::E3pc> {
         adds_up: |msg| {
             matches!(msg, e3pc::Msg::Voted { .. } | e3pc::Msg::Moved { .. } | e3pc::Msg::Base(Base::Done { .. }))
         },
-        asks: |msg| matches!(msg, e3pc::Msg::Base(Base::Inquire { .. })),
+        is_inquiry: |msg| matches!(msg, e3pc::Msg::Base(Base::Inquire { .. })),
         is_relevant: |msg, _| !matches!(msg, e3pc::Msg::Base(Base::Forgotten { .. })),
         progress: |infos| {
             let sites = alive(infos, Role::Coordinator) + alive(infos, Role::Participant);
@@ -336,7 +336,7 @@ fn paxos_scope(bounds: Bounds, faster: bool) -> Scope<paxos_commit::PaxosCommit>
                 Msg::Accepted { .. } | Msg::Phase2b { .. } | Msg::Resolve { .. } | Msg::Base(Base::Done { .. })
             )
         },
-        asks: |msg| {
+        is_inquiry: |msg| {
             use paxos_commit::Msg;
             matches!(msg, Msg::Prepared { .. } | Msg::Resolve { .. } | Msg::Base(Base::Inquire { .. }))
         },

@@ -5,7 +5,7 @@
 //!
 //! 1. **Network.** A message stays deliverable forever, which models loss, delay and duplication.
 //!    ([`Network::Reliable`]: it is delivered once, or dies with its receiver.) A message that its receiver always
-//!    ignores is not kept; [`World::check_ignored`] verifies this.
+//!    ignores is not kept; [`GlobalState::check_ignored`] verifies this.
 //! 2. **Writes.** A step's writes are durable with it, or the site is doomed: from the first write that is lost on
 //!    nothing more becomes durable, until the site crashes. This chooses in advance every crash between a write and its
 //!    completion: what does not wait for a lost write is still sent, and other sites may act between.
@@ -14,7 +14,7 @@
 //!    doomed site skips steps that no other site can observe.
 //! 4. **Eager steps.** Where messages wait forever, an extra message removes no behaviour: whatever can happen without
 //!    it still can. So a step that only sends (a response or a retransmission), or only adds to a count of responses
-//!    ([`Scope::adds_up`], [`Scope::asks`]), is taken together with the step before it.
+//!    ([`Scope::adds_up`], [`Scope::is_inquiry`]), is taken together with the step before it.
 //! 5. **Symmetry.** Participants that vote alike are interchangeable: a state is identified by its smallest hash under
 //!    all renamings of participants.
 //! 6. **Progress** is judged for every choice of sites that may be down permanently, their messages lost, wherever the
@@ -35,7 +35,7 @@ use triune_sim::explore;
 use triune_transport::{Nanos, NodeId};
 use triune_txn::commit::{
     Address, Branch, Config, Digest, Effect, Effects, Gate, Input, IoSeq, LogWrite, Outcome, Phase, Protocol,
-    Recovered, Request, ResourceAnswer, ResourceOp, Role, TxnId, Vote, Wire,
+    Recovered, Request, ResourceOp, ResourceResponse, Role, TxnId, Vote, Wire,
 };
 
 /// The coordinator's node.
@@ -79,7 +79,7 @@ pub struct Scope<P: Protocol> {
     /// Whether receiving such a message without responding only adds to a count, and disables no behaviour.
     pub adds_up: fn(&P::Msg) -> bool,
     /// Whether a timeout that sends only such messages disables no behaviour.
-    pub asks: fn(&P::Msg) -> bool,
+    pub is_inquiry: fn(&P::Msg) -> bool,
     /// The required result of a run without further failures.
     pub progress: fn(&[Info]) -> Progress,
     /// Whether eager steps are disabled. There are then more states, and equal fingerprints imply equal successors.
@@ -122,7 +122,7 @@ pub fn live_participants(infos: &[Info]) -> impl Iterator<Item = &Info> {
 
 /// A message that has been sent.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Letter<M> {
+struct Envelope<M> {
     from: Address,
     to: Address,
     msg: M,
@@ -130,7 +130,7 @@ struct Letter<M> {
 
 /// An interned message with its metadata.
 struct Posted<M> {
-    letter: Letter<M>,
+    letter: Envelope<M>,
     /// The indexes of its sender and its receiver.
     from: usize,
     to: usize,
@@ -210,10 +210,10 @@ struct Shared<P: Protocol> {
     sites: RefCell<Vec<Known<P>>>,
     site_ids: RefCell<HashMap<(usize, u128), u32>>,
     letters: RefCell<Vec<Posted<P::Msg>>>,
-    letter_ids: RefCell<HashMap<Letter<P::Msg>, u16>>,
+    letter_ids: RefCell<HashMap<Envelope<P::Msg>, u16>>,
     numbers: RefCell<Vec<usize>>,
     /// Messages that are always ignored.
-    ignored: RefCell<HashMap<Letter<P::Msg>, usize>>,
+    ignored: RefCell<HashMap<Envelope<P::Msg>, usize>>,
     attempts: RefCell<Vec<u64>>,
     steps: RefCell<Vec<Stepped>>,
     /// Whether a run without failures from here decides.
@@ -226,7 +226,7 @@ struct Shared<P: Protocol> {
 }
 
 /// The global state, as the ids of interned site states and messages.
-pub struct World<P: Protocol> {
+pub struct GlobalState<P: Protocol> {
     shared: Rc<Shared<P>>,
     sites: [u32; SITES_MAX],
     /// Sent (network forever), or in flight (reliable).
@@ -241,7 +241,7 @@ pub struct World<P: Protocol> {
     names: [u128; RENAMINGS],
 }
 
-impl<P: Protocol> Clone for World<P> {
+impl<P: Protocol> Clone for GlobalState<P> {
     fn clone(&self) -> Self {
         Self { shared: Rc::clone(&self.shared), ..*self }
     }
@@ -267,7 +267,7 @@ impl<P: Protocol> fmt::Debug for Action<P> {
         let text = match self.step {
             Step::Deliver(letter) => {
                 let letters = self.shared.letters.borrow();
-                let Letter { from, msg, .. } = &letters[usize::from(letter)].letter;
+                let Envelope { from, msg, .. } = &letters[usize::from(letter)].letter;
                 format!("{from:?} ─▶ {at:?}: {msg:?}")
             }
             step => format!("{at:?}: {step:?}"),
@@ -281,7 +281,7 @@ impl<P: Protocol> fmt::Debug for Action<P> {
 }
 
 /// The roots of a search: nothing has happened yet, and participants are about to vote in each of the ways given.
-pub fn roots<P: Protocol>(scope: Scope<P>) -> Vec<World<P>> {
+pub fn roots<P: Protocol>(scope: Scope<P>) -> Vec<GlobalState<P>> {
     let mut participants: Vec<NodeId> =
         scope.sites.iter().map(|(address, _)| *address).filter(is_participant).map(|a| a.node).collect();
     participants.sort_unstable();
@@ -309,7 +309,7 @@ pub fn roots<P: Protocol>(scope: Scope<P>) -> Vec<World<P>> {
     let dead = |at| shared.intern(at, Site { has_crashed: true, ..blank(Vote::Yes) });
     let dead = (0..shared.scope.sites.len()).map(dead).collect();
     *shared.dead.borrow_mut() = dead;
-    votes.iter().map(|votes| World::root(&shared, votes)).collect()
+    votes.iter().map(|votes| GlobalState::root(&shared, votes)).collect()
 }
 
 fn is_participant(address: &Address) -> bool {
@@ -332,9 +332,9 @@ fn permutations(nodes: &[NodeId]) -> Vec<BTreeMap<NodeId, NodeId>> {
     all.into_iter().map(|order| nodes.iter().copied().zip(order).collect()).collect()
 }
 
-impl<P: Protocol> World<P> {
+impl<P: Protocol> GlobalState<P> {
     fn root(shared: &Rc<Shared<P>>, votes: &[Vote]) -> Self {
-        let mut world = Self {
+        let mut sim = Self {
             shared: Rc::clone(shared),
             sites: [0; SITES_MAX],
             letters: [0; LETTER_WORDS],
@@ -353,13 +353,13 @@ impl<P: Protocol> World<P> {
             let mut run = Run::new(shared, at, blank(vote));
             run.recover();
             let stepped = run.end(0);
-            world.sites[at] = stepped.site;
-            world.rename(stepped.site, false);
+            sim.sites[at] = stepped.site;
+            sim.rename(stepped.site, false);
             first.extend(stepped.sent.iter().copied());
         }
-        world.send(&first);
-        world.answer_at_once(u16::MAX, [0; LETTER_WORDS]);
-        world
+        sim.send(&first);
+        sim.take_eager_steps(u16::MAX, [0; LETTER_WORDS]);
+        sim
     }
 
     /// Adds a site to the state's hashes, or removes it.
@@ -500,7 +500,7 @@ impl<P: Protocol> World<P> {
     }
 
     /// Takes all eager steps that the sites in `changed` have enabled. None was enabled in the state `before`.
-    fn answer_at_once(&mut self, mut changed: u16, mut before: [u64; LETTER_WORDS]) {
+    fn take_eager_steps(&mut self, mut changed: u16, mut before: [u64; LETTER_WORDS]) {
         while changed != 0 && !self.shared.scope.is_plain {
             let now = self.letters;
             let mut next = 0;
@@ -679,9 +679,9 @@ impl<P: Protocol> World<P> {
             if !(0..self.count()).all(is_quiet) {
                 continue;
             }
-            let mut world = self.clone();
-            world.kill(dead);
-            world.check_fair_run()?;
+            let mut sim = self.clone();
+            sim.kill(dead);
+            sim.check_fair_run()?;
         }
         Ok(())
     }
@@ -786,7 +786,7 @@ impl<P: Protocol> World<P> {
     }
 }
 
-impl<P: Protocol> explore::World for World<P> {
+impl<P: Protocol> explore::World for GlobalState<P> {
     type Action = Action<P>;
 
     fn actions(&self, out: &mut Vec<Action<P>>) {
@@ -827,7 +827,7 @@ impl<P: Protocol> explore::World for World<P> {
         }
         let (before, letters) = (self.ever, self.letters);
         self.carry_out(action.at, action.step, action.doom, action.stepped);
-        self.answer_at_once(1 << action.at, letters);
+        self.take_eager_steps(1 << action.at, letters);
         match action.step {
             Step::Crash if self.is_reliable() => self.hit("crash"),
             Step::Crash => self.hit("crash and recovery"),
@@ -879,7 +879,7 @@ impl<P: Protocol> Shared<P> {
         let mut run = Run::new(self, at, site);
         match step {
             Step::Deliver(letter) => {
-                let Letter { from, msg, .. } = self.letters.borrow()[usize::from(letter)].letter.clone();
+                let Envelope { from, msg, .. } = self.letters.borrow()[usize::from(letter)].letter.clone();
                 run.input(Input::Message { from, msg });
             }
             Step::Timeout => {
@@ -929,7 +929,7 @@ impl<P: Protocol> Shared<P> {
                 };
                 if adds_up && !is_ignorant() { Adds::Always } else { Adds::No }
             }
-            Step::Timeout if !stepped.sent.is_empty() && sent().all(self.scope.asks) => Adds::Messages,
+            Step::Timeout if !stepped.sent.is_empty() && sent().all(self.scope.is_inquiry) => Adds::Messages,
             _ => Adds::No,
         }
     }
@@ -1104,23 +1104,23 @@ impl<'a, P: Protocol> Run<'a, P> {
                     self.input(Input::Resource(answer));
                 }
                 Effect::Reply { result: Ok(outcome), .. } => self.site.ever |= bit(outcome),
-                Effect::Reply { .. } | Effect::Settled { .. } | Effect::Event(_) => {}
+                Effect::Reply { .. } | Effect::Resolved { .. } | Effect::Event(_) => {}
                 _ => unreachable!("an effect the model does not know"),
             }
         }
     }
 
-    fn answer(&mut self, op: &ResourceOp) -> ResourceAnswer {
+    fn answer(&mut self, op: &ResourceOp) -> ResourceResponse {
         match op {
             ResourceOp::Prepare { txn, .. } => {
-                ResourceAnswer::Prepared { txn: *txn, vote: self.site.vote, redo: Bytes::new() }
+                ResourceResponse::Prepared { txn: *txn, vote: self.site.vote, redo: Bytes::new() }
             }
-            ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn: *txn, is_restored: true },
+            ResourceOp::Recover { txn, .. } => ResourceResponse::Recovered { txn: *txn, is_restored: true },
             ResourceOp::Finish { txn, outcome } => {
                 self.site.ever |= bit(*outcome);
-                ResourceAnswer::Finished { txn: *txn, is_done: true }
+                ResourceResponse::Finished { txn: *txn, is_done: true }
             }
-            ResourceOp::Flush => ResourceAnswer::Flushed { is_done: true },
+            ResourceOp::Flush => ResourceResponse::Flushed { is_done: true },
             _ => unreachable!("an operation the model does not know"),
         }
     }
@@ -1130,7 +1130,7 @@ impl<'a, P: Protocol> Run<'a, P> {
         let Some(place) = shared.scope.sites.iter().position(|(address, _)| *address == to) else { return };
         let attempt = (shared.scope.attempt_of)(&msg, self.address);
         let is_relevant = (shared.scope.is_relevant)(&msg, to.role);
-        let letter = Letter { from: self.address, to, msg };
+        let letter = Envelope { from: self.address, to, msg };
         if !is_relevant {
             shared.ignored.borrow_mut().insert(letter, place);
             return;

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use server::Postgres;
 use triune_txn::postgres::{Connector, MIGRATION, PostgresOutbox, Session};
-use triune_txn::source::{Call, Outbox, OutboxPosition, Page, Retention, Settlement, Waiting};
+use triune_txn::source::{Call, Outbox, OutboxPosition, Page, PendingTxn, Retention, Settlement};
 
 /// Starts a server and runs the migration.
 fn migrated(settings: &[&str]) -> Postgres {
@@ -65,7 +65,7 @@ async fn settle(outbox: &mut PostgresOutbox, page: &Page) {
 }
 
 /// Reads and settles all pending transactions.
-async fn drain(outbox: &mut PostgresOutbox) -> Vec<Waiting> {
+async fn drain(outbox: &mut PostgresOutbox) -> Vec<PendingTxn> {
     let mut all = Vec::new();
     loop {
         let page = read(outbox).await;
@@ -96,7 +96,7 @@ fn position(batch: u64) -> OutboxPosition {
 }
 
 /// One line for each transaction, with commas between its calls.
-fn shown(transactions: &[Waiting]) -> Vec<String> {
+fn shown(transactions: &[PendingTxn]) -> Vec<String> {
     transactions.iter().map(|waiting| waiting.calls.iter().map(words).collect::<Vec<_>>().join(", ")).collect()
 }
 

@@ -36,7 +36,7 @@ async fn the_migration_needs_no_superuser_can_be_repeated_and_grants_nothing() {
 }
 
 #[tokio::test]
-async fn a_right_allows_nothing_else() {
+async fn a_permission_allows_nothing_else() {
     check(
         r#"CREATE ROLE app; SELECT triune.allow('app', 'publish'); SET ROLE app; SELECT triune.publish('t', 'k', 'v');
         > t k v

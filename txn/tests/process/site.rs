@@ -234,7 +234,7 @@ impl Site {
         match finished.await.unwrap() {
             Ok(Outcome::Commit) => "commit".to_owned(),
             Ok(Outcome::Abort) => "abort".to_owned(),
-            Err(error) if error.advice() != Advice::GiveUp => "wait".to_owned(),
+            Err(error) if error.advice() != Advice::DoNotRetry => "wait".to_owned(),
             Err(error) => format!("error: {error}"),
         }
     }

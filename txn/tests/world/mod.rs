@@ -24,7 +24,7 @@ use triune_sim::{
 use triune_transport::{Channel, Nanos, NodeId};
 use triune_txn::commit::{
     Branch, CommitError, Config, Effect, Effects, Event, Frame, Gate, Input, Outcome, Phase, Protocol, Redo, Request,
-    ResourceAnswer, ResourceOp, Role, TxnId, Vote,
+    ResourceOp, ResourceResponse, Role, TxnId, Vote,
 };
 
 use self::audit::Audit;
@@ -39,16 +39,16 @@ const CONCURRENT: usize = 10;
 
 /// A message between machines.
 #[derive(Clone, Debug)]
-struct Letter<M> {
+struct Envelope<M> {
     from: Role,
     to: Role,
     msg: M,
 }
 
 #[derive(Clone, Debug)]
-enum Happening<M> {
-    Net(Delivery<Letter<M>>),
-    Arrived(Arrival<Letter<M>>),
+enum SimEvent<M> {
+    Net(Delivery<Envelope<M>>),
+    Arrived(Arrival<Envelope<M>>),
     Timer(usize, u32),
     Sync(usize, u32, u32),
     Local(usize, u32, Role, Input<M>),
@@ -76,7 +76,7 @@ struct Member<P: Protocol> {
     /// Increases with each crash, which cancels older events.
     life: u32,
     paused: bool,
-    deferred: Vec<Happening<P::Msg>>,
+    deferred: Vec<SimEvent<P::Msg>>,
     timer_at: Option<Nanos>,
     sync_at: Option<Nanos>,
     syncs: u32,
@@ -100,16 +100,16 @@ impl<P: Protocol> Member<P> {
 
 /// A client's request, until it completes or is abandoned.
 #[derive(Clone, Debug)]
-struct Asked {
+struct ClientRequest {
     request: Request,
     /// Whether the client has the outcome. Later retries only check that it does not change.
     answered: bool,
 }
 
-pub struct World<P: Protocol> {
+pub struct Simulation<P: Protocol> {
     now: Nanos,
     rng: Rng,
-    queue: EventQueue<Happening<P::Msg>>,
+    queue: EventQueue<SimEvent<P::Msg>>,
     net: Net,
     members: Vec<Member<P>>,
     index: [usize; 64],
@@ -121,7 +121,7 @@ pub struct World<P: Protocol> {
     trace: Trace,
     lines: Option<VecDeque<String>>,
     steps: u64,
-    asked: BTreeMap<TxnId, Asked>,
+    asked: BTreeMap<TxnId, ClientRequest>,
     /// The number of those that have no outcome yet.
     open: usize,
     /// The id whose request in progress is a forged one.
@@ -134,30 +134,30 @@ pub struct World<P: Protocol> {
     in_doubt: BTreeMap<(TxnId, NodeId), ()>,
     out: Effects<P::Msg>,
     released: Vec<Effect<P::Msg>>,
-    deliveries: Vec<Delivery<Letter<P::Msg>>>,
+    deliveries: Vec<Delivery<Envelope<P::Msg>>>,
 }
 
 /// Runs one seed of one protocol; what a failure panics with becomes its message, with the last lines if asked for.
 fn run_as<P: Protocol>(seed: u64, plan: &Plan) -> Result<SeedRun, String> {
-    let mut world = World::<P>::new(seed, plan);
+    let mut sim = Simulation::<P>::new(seed, plan);
     let steps = plan.steps;
     let result = catch_unwind(AssertUnwindSafe(|| {
-        world.run_until(|world| world.steps >= steps);
-        world.finish()
+        sim.run_until(|sim| sim.steps >= steps);
+        sim.finish()
     }));
     match result {
-        Ok(Ok(())) => Ok(world.summary()),
-        Ok(Err(error)) => Err(world.explain(&error)),
+        Ok(Ok(())) => Ok(sim.summary()),
+        Ok(Err(error)) => Err(sim.explain(&error)),
         Err(payload) => {
             let text = payload.downcast_ref::<String>().map(String::as_str);
             let text = text.or_else(|| payload.downcast_ref::<&str>().copied()).unwrap_or("panic without a message");
-            Err(world.explain(text))
+            Err(sim.explain(text))
         }
     }
 }
 
 /// Building.
-impl<P: Protocol> World<P> {
+impl<P: Protocol> Simulation<P> {
     fn new(seed: u64, plan: &Plan) -> Self {
         let root = Rng::new(seed).fork(plan.kind.name());
         let mut rng = root.fork("world");
@@ -167,7 +167,7 @@ impl<P: Protocol> World<P> {
         let swarm = Swarm::draw(&mut rng, traits.classes, Nanos::from_millis(gap_mean));
         let (net, chaos) = (kinds::network(&traits, &swarm, &mut rng), layout.nodes());
         let is_real = traits.disks_fail && rng.below(16) == 0;
-        let mut world = Self {
+        let mut sim = Self {
             now: Nanos::from_millis(1),
             queue: EventQueue::new(),
             net: Net::new(net, &root),
@@ -194,18 +194,18 @@ impl<P: Protocol> World<P> {
             layout,
             rng,
         };
-        let base = world.draw_config(plan);
-        let nodes = world.layout.nodes();
+        let base = sim.draw_config(plan);
+        let nodes = sim.layout.nodes();
         for id in nodes {
-            let roles = world.layout.roles_of(id);
+            let roles = sim.layout.roles_of(id);
             // A commit that a flush has made durable cannot be resolved otherwise manually, if a crash lets one try.
-            let make = if world.rng.coin() && !world.traits.heuristics { Make::Volatile } else { Make::Durable };
+            let make = if sim.rng.coin() && !sim.traits.heuristics { Make::Volatile } else { Make::Durable };
             let disk = root.fork(&format!("disk of {}", id.0));
             let mut config = Config { node: id, ..base.clone() };
-            kinds::draw_options(plan.kind, &mut config, &mut world.rng);
-            let skew = world.rng.span(Nanos::ZERO, Nanos::from_secs(1_000));
-            world.index[id.0 as usize] = world.members.len();
-            world.members.push(Member {
+            kinds::draw_options(plan.kind, &mut config, &mut sim.rng);
+            let skew = sim.rng.span(Nanos::ZERO, Nanos::from_secs(1_000));
+            sim.index[id.0 as usize] = sim.members.len();
+            sim.members.push(Member {
                 id,
                 config: Arc::new(config),
                 store: roles.contains(&Role::Participant).then(|| Store::new(make)),
@@ -226,16 +226,16 @@ impl<P: Protocol> World<P> {
             });
         }
         if is_real {
-            world.counters.hit("seeds on the real log");
+            sim.counters.hit("seeds on the real log");
         }
-        for ix in 0..world.members.len() {
-            world.start(ix);
+        for ix in 0..sim.members.len() {
+            sim.start(ix);
         }
-        world.queue.push(world.now, Happening::Clients);
-        if world.traits.heuristics {
-            world.queue.push(world.now, Happening::Operator);
+        sim.queue.push(sim.now, SimEvent::Clients);
+        if sim.traits.heuristics {
+            sim.queue.push(sim.now, SimEvent::Operator);
         }
-        world
+        sim
     }
 
     fn draw_config(&mut self, plan: &Plan) -> Config {
@@ -272,7 +272,7 @@ impl<P: Protocol> World<P> {
 }
 
 /// Time.
-impl<P: Protocol> World<P> {
+impl<P: Protocol> Simulation<P> {
     fn run_until(&mut self, done: impl Fn(&Self) -> bool) {
         while !done(self) {
             let next_fault = self.chaos.next_at();
@@ -292,53 +292,53 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    fn on(&mut self, happening: Happening<P::Msg>) {
+    fn on(&mut self, happening: SimEvent<P::Msg>) {
         match happening {
-            Happening::Net(delivery) => {
+            SimEvent::Net(delivery) => {
                 let arrival = self.net.arrive(self.now, delivery, &mut self.deliveries);
                 self.schedule();
                 if let Some(arrival) = arrival {
-                    self.on(Happening::Arrived(arrival));
+                    self.on(SimEvent::Arrived(arrival));
                 }
             }
-            Happening::Arrived(arrival) => {
+            SimEvent::Arrived(arrival) => {
                 let NetEvent::Frame { frame, .. } = &arrival.event else { return };
                 let (ix, to) = (self.index[arrival.to.0 as usize], frame.to);
                 if self.members[ix].paused {
-                    return self.members[ix].deferred.push(Happening::Arrived(arrival));
+                    return self.members[ix].deferred.push(SimEvent::Arrived(arrival));
                 }
-                let NetEvent::Frame { frame: Letter { from, msg, .. }, .. } = arrival.event else { return };
+                let NetEvent::Frame { frame: Envelope { from, msg, .. }, .. } = arrival.event else { return };
                 let from = triune_txn::commit::Address { node: arrival.from, role: from };
                 let msg = self.through_the_codec(from, to, msg);
                 self.step(ix, to, Input::Message { from, msg });
             }
-            Happening::Timer(ix, life) if self.takes(ix, life, &happening) => self.on_timer(ix),
-            Happening::Sync(ix, life, number) if self.takes(ix, life, &happening) => {
+            SimEvent::Timer(ix, life) if self.takes(ix, life, &happening) => self.on_timer(ix),
+            SimEvent::Sync(ix, life, number) if self.takes(ix, life, &happening) => {
                 if self.members[ix].syncs == number {
                     self.on_sync(ix);
                 }
             }
-            Happening::Local(ix, life, _, _) if self.takes(ix, life, &happening) => {
-                let Happening::Local(_, _, role, input) = happening else { return };
-                if let Input::Resource(ResourceAnswer::Prepared { txn, .. }) = &input {
+            SimEvent::Local(ix, life, _, _) if self.takes(ix, life, &happening) => {
+                let SimEvent::Local(_, _, role, input) = happening else { return };
+                if let Input::Resource(ResourceResponse::Prepared { txn, .. }) = &input {
                     self.members[ix].unheard.remove(txn);
                 }
                 self.step(ix, role, input);
             }
-            Happening::Done(ix, life, _) if self.takes(ix, life, &happening) => {
-                let Happening::Done(_, _, op) = happening else { return };
+            SimEvent::Done(ix, life, _) if self.takes(ix, life, &happening) => {
+                let SimEvent::Done(_, _, op) = happening else { return };
                 self.on_done(ix, op);
             }
-            Happening::Start(ix) => self.start(ix),
-            Happening::Clients => self.on_clients(),
-            Happening::Ask(txn) => self.ask(txn),
-            Happening::Operator => self.on_operator(),
-            Happening::Timer(..) | Happening::Sync(..) | Happening::Local(..) | Happening::Done(..) => {}
+            SimEvent::Start(ix) => self.start(ix),
+            SimEvent::Clients => self.on_clients(),
+            SimEvent::Ask(txn) => self.ask(txn),
+            SimEvent::Operator => self.on_operator(),
+            SimEvent::Timer(..) | SimEvent::Sync(..) | SimEvent::Local(..) | SimEvent::Done(..) => {}
         }
     }
 
     /// Whether the event is handled now. A paused process gets it when it resumes.
-    fn takes(&mut self, ix: usize, life: u32, happening: &Happening<P::Msg>) -> bool {
+    fn takes(&mut self, ix: usize, life: u32, happening: &SimEvent<P::Msg>) -> bool {
         let member = &mut self.members[ix];
         if member.life != life || !member.is_up() {
             return false;
@@ -351,7 +351,7 @@ impl<P: Protocol> World<P> {
 
     fn schedule(&mut self) {
         for delivery in self.deliveries.drain(..) {
-            self.queue.push(delivery.at, Happening::Net(delivery));
+            self.queue.push(delivery.at, SimEvent::Net(delivery));
         }
     }
 
@@ -382,13 +382,13 @@ impl<P: Protocol> World<P> {
         let at = member.clock.true_time_of(deadline).max(self.now);
         if member.timer_at.is_none_or(|armed| at < armed) {
             member.timer_at = Some(at);
-            self.queue.push(at, Happening::Timer(ix, member.life));
+            self.queue.push(at, SimEvent::Timer(ix, member.life));
         }
     }
 }
 
 /// Machines.
-impl<P: Protocol> World<P> {
+impl<P: Protocol> Simulation<P> {
     fn step(&mut self, ix: usize, role: Role, input: Input<P::Msg>) {
         let member = &mut self.members[ix];
         let now = member.clock.now_at(self.now);
@@ -434,7 +434,7 @@ impl<P: Protocol> World<P> {
             Effect::Send { to, msg, .. } => self.send(ix, role, to, msg),
             Effect::Resource { op, .. } => self.on_resource_op(ix, op),
             Effect::Reply { txn, result, .. } => self.on_reply(txn, result),
-            Effect::Settled { result, .. } => {
+            Effect::Resolved { result, .. } => {
                 self.counters.hit(if result.is_ok() { "resolved manually" } else { "resolution rejected" });
             }
             Effect::Event(event) => self.on_event(ix, role, event),
@@ -447,9 +447,9 @@ impl<P: Protocol> World<P> {
         if to.node == member.id {
             let from = triune_txn::commit::Address { node: member.id, role };
             let at = self.now.after(Nanos::from_micros(10));
-            return self.queue.push(at, Happening::Local(ix, member.life, to.role, Input::Message { from, msg }));
+            return self.queue.push(at, SimEvent::Local(ix, member.life, to.role, Input::Message { from, msg }));
         }
-        let letter = Letter { from: role, to: to.role, msg };
+        let letter = Envelope { from: role, to: to.role, msg };
         // A full queue or a broken link drops the message. Every protocol retransmits.
         let _ = self.net.send(self.now, member.id, to.node, Channel::Log, letter, &mut self.deliveries);
         self.schedule();
@@ -462,7 +462,7 @@ impl<P: Protocol> World<P> {
         if member.sync_at.is_none_or(|armed| at < armed) {
             member.sync_at = Some(at);
             member.syncs += 1;
-            self.queue.push(at, Happening::Sync(ix, member.life, member.syncs));
+            self.queue.push(at, SimEvent::Sync(ix, member.life, member.syncs));
         }
     }
 
@@ -505,14 +505,14 @@ impl<P: Protocol> World<P> {
                 }
                 self.crash(ix, false);
                 let back = self.rng.exponential(Nanos::from_millis(300));
-                self.queue.push(self.now.after(back), Happening::Start(ix));
+                self.queue.push(self.now.after(back), SimEvent::Start(ix));
             }
         }
     }
 }
 
 /// Crash and recovery.
-impl<P: Protocol> World<P> {
+impl<P: Protocol> Simulation<P> {
     fn crash(&mut self, ix: usize, power: bool) {
         let member = &mut self.members[ix];
         if !member.is_up() {
@@ -585,7 +585,7 @@ impl<P: Protocol> World<P> {
                 self.in_doubt.insert((txn, id), ());
                 self.counters.hit("in doubt after a restart");
             }
-            answers.push(ResourceAnswer::Listed { txns: store.holds() });
+            answers.push(ResourceResponse::Listed { txns: store.holds() });
         }
         answers.into_iter().for_each(|answer| self.step(ix, Role::Participant, Input::Resource(answer)));
         self.arm(ix);
@@ -640,7 +640,7 @@ impl<P: Protocol> World<P> {
         for (n, happening) in (0..).zip(deferred) {
             // Deliver the queued events in order, interleaved with overdue timers.
             let delay = match happening {
-                Happening::Timer(..) => Nanos::from_micros(self.rng.range(0, spread)),
+                SimEvent::Timer(..) => Nanos::from_micros(self.rng.range(0, spread)),
                 _ => Nanos::from_micros(n * 50),
             };
             self.queue.push(self.now.after(delay), happening);
@@ -649,14 +649,14 @@ impl<P: Protocol> World<P> {
 }
 
 /// Resources.
-impl<P: Protocol> World<P> {
+impl<P: Protocol> Simulation<P> {
     /// One operation on a transaction at a time.
     fn on_resource_op(&mut self, ix: usize, op: ResourceOp) {
         let txn = op.txn();
         // An abort before the yes vote is not final: the branch may be prepared again after a crash.
         let is_abort = matches!(op, ResourceOp::Finish { outcome: Outcome::Abort, .. });
-        let is_unheard = txn.is_some_and(|txn| self.members[ix].unheard.contains(&txn));
-        let is_cancel = is_abort && (is_unheard || self.members[ix].busy.contains_key(&txn));
+        let is_unknown = txn.is_some_and(|txn| self.members[ix].unheard.contains(&txn));
+        let is_cancel = is_abort && (is_unknown || self.members[ix].busy.contains_key(&txn));
         if let Some(behind) = self.members[ix].busy.get_mut(&txn) {
             if !behind.iter().any(|(waiting, _)| *waiting == op) {
                 behind.push_back((op, is_cancel));
@@ -666,16 +666,16 @@ impl<P: Protocol> World<P> {
         let takes = self.op_time(&op);
         if takes == Nanos::ZERO {
             let answer = self.carry_out_as(ix, op, false, is_cancel);
-            if let ResourceAnswer::Prepared { txn, .. } = &answer {
+            if let ResourceResponse::Prepared { txn, .. } = &answer {
                 self.members[ix].unheard.insert(*txn);
             }
             let life = self.members[ix].life;
-            self.queue.push(self.now, Happening::Local(ix, life, Role::Participant, Input::Resource(answer)));
+            self.queue.push(self.now, SimEvent::Local(ix, life, Role::Participant, Input::Resource(answer)));
             return;
         }
         let life = self.members[ix].life;
         self.members[ix].busy.insert(txn, VecDeque::new());
-        self.queue.push(self.now.after(takes), Happening::Done(ix, life, op));
+        self.queue.push(self.now.after(takes), SimEvent::Done(ix, life, op));
     }
 
     fn op_time(&mut self, op: &ResourceOp) -> Nanos {
@@ -698,11 +698,11 @@ impl<P: Protocol> World<P> {
         }
     }
 
-    fn carry_out(&mut self, ix: usize, op: ResourceOp, is_recovery: bool) -> ResourceAnswer {
+    fn carry_out(&mut self, ix: usize, op: ResourceOp, is_recovery: bool) -> ResourceResponse {
         self.carry_out_as(ix, op, is_recovery, false)
     }
 
-    fn carry_out_as(&mut self, ix: usize, op: ResourceOp, is_recovery: bool, is_cancel: bool) -> ResourceAnswer {
+    fn carry_out_as(&mut self, ix: usize, op: ResourceOp, is_recovery: bool, is_cancel: bool) -> ResourceResponse {
         let fails = self.traits.resources_fail && !self.is_over && self.rng.chance(Ppm(1_000));
         let Member { id, store, .. } = &mut self.members[ix];
         let (id, store) = (*id, store.as_mut().expect("a participant has one"));
@@ -711,7 +711,7 @@ impl<P: Protocol> World<P> {
         }
         match op {
             ResourceOp::Prepare { txn, .. } if fails => {
-                ResourceAnswer::Prepared { txn, vote: Vote::No, redo: Redo::new() }
+                ResourceResponse::Prepared { txn, vote: Vote::No, redo: Redo::new() }
             }
             ResourceOp::Prepare { txn, body } => {
                 let (vote, redo) = store.prepare(txn, &store::decode(&body));
@@ -721,12 +721,14 @@ impl<P: Protocol> World<P> {
                 if vote == Vote::No {
                     self.counters.hit("votes against");
                 }
-                ResourceAnswer::Prepared { txn, vote, redo }
+                ResourceResponse::Prepared { txn, vote, redo }
             }
             ResourceOp::Recover { txn, redo } => {
-                ResourceAnswer::Recovered { txn, is_restored: store.recover(txn, &redo) }
+                ResourceResponse::Recovered { txn, is_restored: store.recover(txn, &redo) }
             }
-            ResourceOp::Finish { txn, .. } if fails && !is_recovery => ResourceAnswer::Finished { txn, is_done: false },
+            ResourceOp::Finish { txn, .. } if fails && !is_recovery => {
+                ResourceResponse::Finished { txn, is_done: false }
+            }
             ResourceOp::Finish { txn, outcome } => {
                 let ended = match outcome {
                     Outcome::Commit => store.commit(txn),
@@ -746,14 +748,14 @@ impl<P: Protocol> World<P> {
                 if !is_recovery {
                     self.audit.check(id, self.members[ix].store.as_ref().expect("a participant has one"));
                 }
-                ResourceAnswer::Finished { txn, is_done: true }
+                ResourceResponse::Finished { txn, is_done: true }
             }
             ResourceOp::Flush => {
                 if !fails {
                     store.flush();
                     self.counters.hit("flushes");
                 }
-                ResourceAnswer::Flushed { is_done: !fails }
+                ResourceResponse::Flushed { is_done: !fails }
             }
             op => panic!("unknown operation: {op:?}"),
         }
@@ -761,7 +763,7 @@ impl<P: Protocol> World<P> {
 }
 
 /// Clients and operators.
-impl<P: Protocol> World<P> {
+impl<P: Protocol> Simulation<P> {
     /// Keeps ten transactions in progress; sometimes retries a completed one, or forges one.
     fn on_clients(&mut self) {
         if self.is_over {
@@ -777,7 +779,7 @@ impl<P: Protocol> World<P> {
             }
         }
         let gap = self.rng.exponential(self.think_mean);
-        self.queue.push(self.now.after(gap), Happening::Clients);
+        self.queue.push(self.now.after(gap), SimEvent::Clients);
     }
 
     fn begin(&mut self) {
@@ -795,7 +797,7 @@ impl<P: Protocol> World<P> {
         let body = |(node, work): &(NodeId, Work)| Branch { node: *node, body: store::encode(work) };
         let request = Request { txn, branches: branches.iter().map(body).collect() };
         self.audit.begun(txn, branches);
-        self.asked.insert(txn, Asked { request, answered: false });
+        self.asked.insert(txn, ClientRequest { request, answered: false });
         self.open += 1;
         self.ask(txn);
     }
@@ -812,7 +814,7 @@ impl<P: Protocol> World<P> {
 
     /// Submits the request to its coordinator, and retries until there is a response.
     fn ask(&mut self, txn: TxnId) {
-        let Some(Asked { request, answered }) = self.asked.get(&txn).cloned() else { return };
+        let Some(ClientRequest { request, answered }) = self.asked.get(&txn).cloned() else { return };
         let ix = self.index[txn.coordinator.0 as usize];
         if self.members[ix].is_up() && !self.members[ix].paused {
             if answered {
@@ -838,7 +840,7 @@ impl<P: Protocol> World<P> {
                 return;
             }
             let pause = self.rng.span(Nanos::from_millis(5), Nanos::from_millis(600));
-            self.queue.push(self.now.after(pause), Happening::Ask(txn));
+            self.queue.push(self.now.after(pause), SimEvent::Ask(txn));
         }
     }
 
@@ -886,7 +888,7 @@ impl<P: Protocol> World<P> {
     }
 
     fn count_shape(&mut self, txn: TxnId, outcome: Outcome) {
-        let Some(Asked { request, .. }) = self.asked.get(&txn) else { return };
+        let Some(ClientRequest { request, .. }) = self.asked.get(&txn) else { return };
         let options = &self.members[self.index[txn.coordinator.0 as usize]].config.two_phase;
         let count = request.branches.len();
         if self.traits.is_two_phase && outcome == Outcome::Commit {
@@ -934,7 +936,7 @@ impl<P: Protocol> World<P> {
             return;
         }
         let pause = self.rng.exponential(Nanos::from_millis(100));
-        self.queue.push(self.now.after(pause), Happening::Operator);
+        self.queue.push(self.now.after(pause), SimEvent::Operator);
         let Some(node) = self.rng.pick(&self.layout.participants).copied() else { return };
         let ix = self.index[node.0 as usize];
         if self.members[ix].paused {
@@ -947,7 +949,7 @@ impl<P: Protocol> World<P> {
             view.txns.iter().filter(|t| t.heuristic.is_some() && t.outcome.is_some()).map(|t| t.txn).collect();
         let outcome = if self.rng.coin() { Outcome::Commit } else { Outcome::Abort };
         if let Some(txn) = self.rng.pick(&in_doubt).copied() {
-            self.step(ix, Role::Participant, Input::Settle { txn, outcome, by: "an operator, by hand".into() });
+            self.step(ix, Role::Participant, Input::Resolve { txn, outcome, by: "an operator, by hand".into() });
         }
         if let Some(txn) = self.rng.pick(&settled).copied() {
             self.step(ix, Role::Participant, Input::Forget { txn });
@@ -956,7 +958,7 @@ impl<P: Protocol> World<P> {
 }
 
 /// The end.
-impl<P: Protocol> World<P> {
+impl<P: Protocol> Simulation<P> {
     /// Ends the faults; every transaction must end.
     fn finish(&mut self) -> Result<(), String> {
         self.is_over = true;
@@ -972,7 +974,7 @@ impl<P: Protocol> World<P> {
         self.sync_mean = Nanos::from_micros(200);
         for _ in 0..600 {
             let until = self.now.after(Nanos::from_millis(200));
-            self.run_until(|world| world.queue.peek_at().is_none_or(|at| at > until));
+            self.run_until(|sim| sim.queue.peek_at().is_none_or(|at| at > until));
             self.now = self.now.max(until);
             if self.has_ended() {
                 let stores = self.members.iter().filter_map(|member| Some((member.id, member.store.as_ref()?)));
@@ -1047,7 +1049,7 @@ const fn kind_of<M>(input: &Input<M>) -> &'static str {
         Input::Persisted(_) => "persisted",
         Input::Commit(_) => "commit",
         Input::Resource(_) => "resource",
-        Input::Settle { .. } => "settle",
+        Input::Resolve { .. } => "settle",
         Input::Forget { .. } => "forget",
         _ => "other",
     }

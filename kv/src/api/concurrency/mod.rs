@@ -150,7 +150,7 @@ impl Caller {
                     (None, None) => {}
                 }
             }
-            stream.taken(bytes).await;
+            stream.release_credit(bytes).await;
         }
     }
 

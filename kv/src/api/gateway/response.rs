@@ -58,7 +58,7 @@ async fn body(exchange: Exchange, response: Response<Body>) -> Result<axum::body
 async fn next_json(exchange: &Exchange, messages: &mut Streaming<Bytes>) -> Result<Option<Bytes>, Status> {
     let Some(wire) = messages.message().await? else { return Ok(None) };
     let method = exchange.method;
-    let charge = exchange.buffers.charge_answer(exchange.owner, wire.len() / 3 * 4)?;
+    let charge = exchange.buffers.charge_response(exchange.owner, wire.len() / 3 * 4)?;
     let (before, after) = if method.streams_responses { (r#"{"result":"#, "}\n") } else { ("", "") };
     let converted = offload(wire.len(), move || {
         let mut json = before.to_owned();

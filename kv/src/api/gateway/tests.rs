@@ -58,11 +58,11 @@ async fn the_messages_of_a_stream_do_not_depend_on_its_chunks() {
 
 #[test]
 fn an_answer_encoded_in_pieces_has_one_list() {
-    let piece = |version, header| {
+    let chunk = |version, header| {
         let kvs = vec![mvccpb::KeyValue { version, ..Default::default() }];
         pb::RangeResponse { header, kvs, ..Default::default() }.encode_to_vec()
     };
-    let (wire, mut json) = ([piece(1, None), piece(2, Some(Default::default()))].concat(), String::new());
+    let (wire, mut json) = ([chunk(1, None), chunk(2, Some(Default::default()))].concat(), String::new());
     to_json::convert(Method::find("/etcdserverpb.KV/Range").unwrap().response, &wire, &mut json).unwrap();
     assert_eq!(json, r#"{"header":{},"kvs":[{"version":"1"},{"version":"2"}]}"#);
 }

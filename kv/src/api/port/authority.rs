@@ -287,7 +287,7 @@ mod tests {
         let mut results = (1..=bytes.len()).map(|cut| {
             let mut rewriter = AuthorityRewriter::default();
             let mut out = BytesMut::new();
-            bytes.chunks(cut).for_each(|piece| rewriter.push(piece, &mut out));
+            bytes.chunks(cut).for_each(|chunk| rewriter.push(chunk, &mut out));
             (out.to_vec(), rewriter.is_off())
         });
         let first = results.next().unwrap();

@@ -163,19 +163,19 @@ async fn check_health(member_client: &MemberClient, uri: &Uri) -> Result<(), Str
 }
 
 async fn status(member_client: &MemberClient) -> Result<Box<Status>, String> {
-    ask(member_client, calls::status()).await
+    call_with_timeout(member_client, calls::status()).await
 }
 
 async fn read(member_client: &MemberClient, consistency: Consistency) -> Result<(), String> {
     let op = RangeOp { key: Bytes::from_static(b"\0"), keys_only: true, ..RangeOp::default() };
-    ask(member_client, Call::read_with::<kv::KvStore>(kv::Query::Range(op), consistency)).await.map(drop)
+    call_with_timeout(member_client, Call::read_with::<kv::KvStore>(kv::Query::Range(op), consistency)).await.map(drop)
 }
 
 fn check_ports(member_client: &MemberClient) -> Result<(), String> {
     member_client.watchdog().not_serving().map_or(Ok(()), Err)
 }
 
-async fn ask<T>(member_client: &MemberClient, call: impl Into<TypedCall<T>>) -> Result<T, String> {
+async fn call_with_timeout<T>(member_client: &MemberClient, call: impl Into<TypedCall<T>>) -> Result<T, String> {
     // The outer timeout is for a member that is stuck, and so cannot enforce the inner one.
     let rejection = match tokio::time::timeout(WITHIN, member_client.call(call).timeout(WITHIN)).await {
         Ok(Ok((_, reply))) => return Ok(reply),

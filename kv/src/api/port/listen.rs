@@ -30,7 +30,7 @@ const LOGIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// HTTP/2's preface and the header of the settings that follow it.
 const FIRST_BYTES: usize = 24 + 9;
 /// The size of a read while the rewriter is active.
-const PIECE_BYTES: usize = 4 << 10;
+const CHUNK_BYTES: usize = 4 << 10;
 
 /// Serves gRPC and HTTP/1 endpoints. After `stop`, returns when the last request has completed.
 pub(super) async fn serve_grpc(
@@ -112,13 +112,13 @@ impl ClientSocket {
     /// Reads until the rewriter produces output or the stream ends.
     fn poll_rewritten(&mut self, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         while self.ahead.is_empty() {
-            let mut piece = [0; PIECE_BYTES];
-            let mut piece = ReadBuf::new(&mut piece);
-            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut piece))?;
-            if piece.filled().is_empty() {
+            let mut chunk = [0; CHUNK_BYTES];
+            let mut chunk = ReadBuf::new(&mut chunk);
+            ready!(Pin::new(&mut self.stream).poll_read(cx, &mut chunk))?;
+            if chunk.filled().is_empty() {
                 return Poll::Ready(Ok(()));
             }
-            self.rewriter.push(piece.filled(), &mut self.ahead);
+            self.rewriter.push(chunk.filled(), &mut self.ahead);
         }
         let taken = self.ahead.len().min(buf.remaining());
         buf.put_slice(&self.ahead.split_to(taken));

@@ -46,7 +46,7 @@ fn serve(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, etcd: &Etcd
     let metrics = Arc::new(GrpcMetrics::default());
     listeners.collectors().add(metrics.clone());
     let etcd = EtcdApi { recorder: listeners.requests().add_port(PROTOCOL.name), ..etcd.clone() };
-    let routes = Measured::new(pages::beside(&etcd, pages, Arc::clone(&metrics)), metrics);
+    let routes = Measured::new(pages::with_grpc(&etcd, pages, Arc::clone(&metrics)), metrics);
     let header_bytes_max = listeners.logins().login_bytes_max() as u32;
     host.serve(listen::serve_grpc(acceptor, routes, listeners.logins().subscribe(), header_bytes_max, host.closing()));
 }

@@ -94,7 +94,7 @@ impl RowBatch {
         let mut reader = store.reader();
         let table = store.tables.revisions;
         self.block.reserve(self.bytes.min(BLOCK_BYTES).saturating_sub(self.block.len()));
-        while self.has_room(budget)
+        while self.has_capacity(budget)
             && let Some(rev) = self.first_wanted()
         {
             // The tail has the newest changes in memory, including those that are not on disk yet.
@@ -108,7 +108,7 @@ impl RowBatch {
             let view = reader.view()?;
             let row = view.get(table, &rev.row_key())?.ok_or(StoreError::Corrupt { table: table.0 })?;
             self.keep(&row, budget);
-            if self.is_near(rev) && self.has_room(budget) {
+            if self.is_near(rev) && self.has_capacity(budget) {
                 self.load_neighbours(view, table, rev, budget)?;
             }
         }
@@ -138,7 +138,7 @@ impl RowBatch {
                 budget.spend(cost::row(row.len()));
                 wasted += cost::row(row.len());
             }
-            wasted < 2 * cost::SEEK && self.is_near(rev) && self.has_room(budget)
+            wasted < 2 * cost::SEEK && self.is_near(rev) && self.has_capacity(budget)
         })
     }
 
@@ -161,7 +161,7 @@ impl RowBatch {
         self.first_wanted().is_some_and(|next| next.main - rev.main <= NEAR_REVISIONS)
     }
 
-    const fn has_room(&self, budget: &Budget) -> bool {
+    const fn has_capacity(&self, budget: &Budget) -> bool {
         !budget.is_spent() && !self.is_block_full()
     }
 

@@ -18,17 +18,17 @@ use crate::mvcc::{
 use bytes::Bytes;
 use triune_storage::{Index, MemStore, OrderedStore, Table};
 
-const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
+const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), meta: Table(3) };
 
 /// A store, a hub and the index of the log.
-struct World {
+struct Fixture {
     disk: Arc<MemStore>,
     store: Store,
     hub: WatcherHub,
     index: u64,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         Self::with(WatchLimits::default())
     }
@@ -113,7 +113,7 @@ impl World {
     fn flush(&mut self) {
         while let Some(flush) = self.store.take_flush() {
             self.disk.commit(flush.batch).unwrap();
-            self.store.flushed(flush.mark);
+            self.store.flushed(flush.token);
         }
     }
 
@@ -197,52 +197,52 @@ fn events(responses: &[WatchResponse]) -> Vec<String> {
 
 #[test]
 fn the_empty_store_is_at_revision_one() {
-    let world = World::new();
-    assert_eq!((world.store.revision(), world.store.compacted()), (1, -1));
+    let fixture = Fixture::new();
+    assert_eq!((fixture.store.revision(), fixture.store.compacted()), (1, -1));
     let empty = RangeResult { revision: 1, kvs: Vec::new(), count: 0, more: false };
-    assert_eq!(world.store.range(&all()).unwrap(), empty);
+    assert_eq!(fixture.store.range(&all()).unwrap(), empty);
 }
 
 #[test]
 fn a_transaction_takes_one_revision_however_many_keys() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let puts = ["c", "a", "b"].map(|key| Request::Put(put(key, "v"))).to_vec();
-    assert_eq!(world.txn(&success(puts)).unwrap().revision, 2);
-    let result = world.store.range(&all()).unwrap();
+    assert_eq!(fixture.txn(&success(puts)).unwrap().revision, 2);
+    let result = fixture.store.range(&all()).unwrap();
     assert!(result.kvs.iter().all(|kv| kv.mod_revision == 2 && kv.create_revision == 2 && kv.version == 1));
-    assert_eq!(world.delete("a", "c"), (3, 2));
-    assert_eq!(world.store.revision(), 3);
+    assert_eq!(fixture.delete("a", "c"), (3, 2));
+    assert_eq!(fixture.store.revision(), 3);
 }
 
 #[test]
 fn events_of_a_transaction_come_in_the_order_of_its_steps() {
-    let mut world = World::new();
-    let stream = world.watch(&watch_request("\0", "\0", 0));
+    let mut fixture = Fixture::new();
+    let stream = fixture.watch(&watch_request("\0", "\0", 0));
     let puts = ["c", "a", "b"].map(|key| Request::Put(put(key, "v"))).to_vec();
-    world.txn(&success(puts)).unwrap();
-    assert_eq!(events(&world.poll(stream)), ["+c@2", "+a@2", "+b@2"]);
+    fixture.txn(&success(puts)).unwrap();
+    assert_eq!(events(&fixture.poll(stream)), ["+c@2", "+a@2", "+b@2"]);
 }
 
 #[test]
 fn an_operation_without_effect_keeps_the_revision() {
-    let mut world = World::new();
-    world.put("a", "1");
-    assert_eq!(world.delete("x", "z"), (2, 0));
-    assert_eq!(world.delete("b", "a"), (2, 0));
-    assert_eq!(world.txn(&TxnOp::default()).unwrap().revision, 2);
-    assert_eq!(world.txn(&success(vec![Request::Range(all())])).unwrap().revision, 2);
-    assert_eq!(world.txn(&success(vec![Request::DeleteRange(delete("x", ""))])).unwrap().revision, 2);
-    world.grant(1);
-    assert_eq!(world.revoke(1), Ok((2, 0)));
-    assert_eq!(world.store.revision(), 2);
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    assert_eq!(fixture.delete("x", "z"), (2, 0));
+    assert_eq!(fixture.delete("b", "a"), (2, 0));
+    assert_eq!(fixture.txn(&TxnOp::default()).unwrap().revision, 2);
+    assert_eq!(fixture.txn(&success(vec![Request::Range(all())])).unwrap().revision, 2);
+    assert_eq!(fixture.txn(&success(vec![Request::DeleteRange(delete("x", ""))])).unwrap().revision, 2);
+    fixture.grant(1);
+    assert_eq!(fixture.revoke(1), Ok((2, 0)));
+    assert_eq!(fixture.store.revision(), 2);
 }
 
 #[test]
 fn an_old_read_answers_with_the_current_revision() {
-    let mut world = World::new();
-    world.put("a", "1");
-    world.put("a", "2");
-    let result = world.store.range(&RangeOp { revision: 2, ..range("a", "") }).unwrap();
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.put("a", "2");
+    let result = fixture.store.range(&RangeOp { revision: 2, ..range("a", "") }).unwrap();
     assert_eq!((result.revision, text(&result.kvs[0].value)), (3, "1".to_owned()));
 }
 
@@ -250,54 +250,54 @@ fn an_old_read_answers_with_the_current_revision() {
 
 #[test]
 fn versions_restart_after_a_deletion() {
-    let mut world = World::new();
-    let pair = |world: &World| {
-        let kv = world.store.range(&range("a", "")).unwrap().kvs.remove(0);
+    let mut fixture = Fixture::new();
+    let pair = |fixture: &Fixture| {
+        let kv = fixture.store.range(&range("a", "")).unwrap().kvs.remove(0);
         (kv.create_revision, kv.mod_revision, kv.version)
     };
-    world.put("a", "1");
-    world.put("a", "2");
-    assert_eq!(pair(&world), (2, 3, 2));
-    world.delete("a", "");
-    world.put("a", "3");
-    assert_eq!(pair(&world), (5, 5, 1));
+    fixture.put("a", "1");
+    fixture.put("a", "2");
+    assert_eq!(pair(&fixture), (2, 3, 2));
+    fixture.delete("a", "");
+    fixture.put("a", "3");
+    assert_eq!(pair(&fixture), (5, 5, 1));
 }
 
 #[test]
 fn ignore_flags_keep_what_is_there_and_need_it() {
-    let mut world = World::new();
-    world.grant(7);
+    let mut fixture = Fixture::new();
+    fixture.grant(7);
     let keep_value = PutOp { ignore_value: true, lease: 7, ..put("a", "") };
     let keep_lease = PutOp { ignore_lease: true, prev_kv: true, ..put("a", "2") };
-    assert_eq!(world.put_op(keep_value.clone()), Err(PutError::KeyNotFound));
-    assert_eq!(world.put_op(keep_lease.clone()), Err(PutError::KeyNotFound));
-    world.put("a", "1");
-    world.put_op(keep_value).unwrap();
-    let prev = world.put_op(keep_lease).unwrap().prev_kv.unwrap();
+    assert_eq!(fixture.put_op(keep_value.clone()), Err(PutError::KeyNotFound));
+    assert_eq!(fixture.put_op(keep_lease.clone()), Err(PutError::KeyNotFound));
+    fixture.put("a", "1");
+    fixture.put_op(keep_value).unwrap();
+    let prev = fixture.put_op(keep_lease).unwrap().prev_kv.unwrap();
     assert_eq!((text(&prev.value), prev.lease, prev.version), ("1".to_owned(), 7, 2));
-    let kv = world.store.range(&range("a", "")).unwrap().kvs.remove(0);
+    let kv = fixture.store.range(&range("a", "")).unwrap().kvs.remove(0);
     assert_eq!((text(&kv.value), kv.lease), ("2".to_owned(), 7));
 }
 
 #[test]
 fn an_unknown_lease_is_reported_before_a_missing_key_except_in_a_transaction() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let op = PutOp { lease: 9, ignore_value: true, ..put("a", "") };
-    assert_eq!(world.put_op(op.clone()), Err(PutError::LeaseNotFound));
-    assert_eq!(world.txn(&success(vec![Request::Put(op)])), Err(TxnError::KeyNotFound));
+    assert_eq!(fixture.put_op(op.clone()), Err(PutError::LeaseNotFound));
+    assert_eq!(fixture.txn(&success(vec![Request::Put(op)])), Err(TxnError::KeyNotFound));
 }
 
 /// etcd 3.4.23 lets this pass its checks and then panics on every member.
 #[test]
 fn a_put_that_keeps_what_its_own_transaction_deleted_keeps_it() {
-    let mut world = World::new();
-    world.put("a", "1");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
     let keep = PutOp { ignore_value: true, prev_kv: true, ..put("a", "") };
     let op = success(vec![Request::DeleteRange(delete("a", "\0")), Request::Put(keep)]);
-    let result = world.txn(&op).unwrap();
+    let result = fixture.txn(&op).unwrap();
     let OpResult::Put(put) = &result.responses[1] else { panic!("{result:?}") };
     assert_eq!(put.prev_kv, None);
-    let kv = world.store.range(&range("a", "")).unwrap().kvs.remove(0);
+    let kv = fixture.store.range(&range("a", "")).unwrap().kvs.remove(0);
     assert_eq!((text(&kv.value), kv.create_revision, kv.version), ("1".to_owned(), 3, 1));
 }
 
@@ -305,60 +305,60 @@ fn a_put_that_keeps_what_its_own_transaction_deleted_keeps_it() {
 
 #[test]
 fn range_ends_are_read_as_etcd_reads_them() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for key in ["a", "a\0", "ab", "b", "\u{7f}"] {
-        world.put(key, "v");
+        fixture.put(key, "v");
     }
-    assert_eq!(world.keys(&range("a", "")), ["a"]);
-    assert_eq!(world.keys(&range("a", "b")), ["a", "a\0", "ab"]);
-    assert_eq!(world.keys(&range("ab", "\0")), ["ab", "b", "\u{7f}"]);
-    assert_eq!(world.keys(&range("\0", "\0")).len(), 5);
-    assert_eq!(world.keys(&range("b", "a")), Vec::<String>::new());
-    assert_eq!(world.keys(&range("b", "b")), Vec::<String>::new());
+    assert_eq!(fixture.keys(&range("a", "")), ["a"]);
+    assert_eq!(fixture.keys(&range("a", "b")), ["a", "a\0", "ab"]);
+    assert_eq!(fixture.keys(&range("ab", "\0")), ["ab", "b", "\u{7f}"]);
+    assert_eq!(fixture.keys(&range("\0", "\0")).len(), 5);
+    assert_eq!(fixture.keys(&range("b", "a")), Vec::<String>::new());
+    assert_eq!(fixture.keys(&range("b", "b")), Vec::<String>::new());
 }
 
 #[test]
 fn the_count_ignores_limit_and_revision_filters() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for key in ["a", "b", "c", "d"] {
-        world.put(key, "v");
+        fixture.put(key, "v");
     }
-    let limited = world.store.range(&RangeOp { limit: 2, ..all() }).unwrap();
+    let limited = fixture.store.range(&RangeOp { limit: 2, ..all() }).unwrap();
     assert_eq!((limited.kvs.len(), limited.count, limited.more), (2, 4, true));
-    let exact = world.store.range(&RangeOp { limit: 4, ..all() }).unwrap();
+    let exact = fixture.store.range(&RangeOp { limit: 4, ..all() }).unwrap();
     assert_eq!((exact.kvs.len(), exact.count, exact.more), (4, 4, false));
-    let filtered = world.store.range(&RangeOp { min_mod_revision: 4, limit: 1, ..all() }).unwrap();
+    let filtered = fixture.store.range(&RangeOp { min_mod_revision: 4, limit: 1, ..all() }).unwrap();
     assert_eq!((filtered.kvs.len(), filtered.count, filtered.more), (1, 4, true));
-    let counted = world.store.range(&RangeOp { count_only: true, limit: 1, ..all() }).unwrap();
+    let counted = fixture.store.range(&RangeOp { count_only: true, limit: 1, ..all() }).unwrap();
     assert_eq!((counted.kvs.len(), counted.count, counted.more), (0, 4, false));
 }
 
 #[test]
 fn filters_and_orders_look_past_the_limit() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for key in ["a", "b", "c", "d"] {
-        world.put(key, "v");
+        fixture.put(key, "v");
     }
-    assert_eq!(world.keys(&RangeOp { limit: 1, min_create_revision: 4, ..all() }), ["c"]);
+    assert_eq!(fixture.keys(&RangeOp { limit: 1, min_create_revision: 4, ..all() }), ["c"]);
     let descend = SortOrder::Descend as i32;
-    assert_eq!(world.keys(&RangeOp { limit: 2, sort_order: descend, ..all() }), ["d", "c"]);
+    assert_eq!(fixture.keys(&RangeOp { limit: 2, sort_order: descend, ..all() }), ["d", "c"]);
     let by_mod = RangeOp { sort_target: SortTarget::Mod as i32, ..all() };
-    assert_eq!(world.keys(&RangeOp { limit: 1, sort_order: descend, ..by_mod }), ["d"]);
+    assert_eq!(fixture.keys(&RangeOp { limit: 1, sort_order: descend, ..by_mod }), ["d"]);
 }
 
 #[test]
 fn another_target_without_an_order_sorts_upwards() {
-    let mut world = World::new();
-    world.put("a", "3");
-    world.put("b", "1");
-    world.put("c", "2");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "3");
+    fixture.put("b", "1");
+    fixture.put("c", "2");
     let by_value = RangeOp { sort_target: SortTarget::Value as i32, ..all() };
-    assert_eq!(world.keys(&by_value), ["b", "c", "a"]);
+    assert_eq!(fixture.keys(&by_value), ["b", "c", "a"]);
     // The limit still applies first, so only `limit + 1` keys are sorted.
-    assert_eq!(world.keys(&RangeOp { limit: 1, ..by_value.clone() }), ["b"]);
+    assert_eq!(fixture.keys(&RangeOp { limit: 1, ..by_value.clone() }), ["b"]);
     let without_values = RangeOp { keys_only: true, ..by_value };
-    assert_eq!(world.keys(&without_values), ["b", "c", "a"]);
-    assert!(world.store.range(&without_values).unwrap().kvs.iter().all(|kv| kv.value.is_empty()));
+    assert_eq!(fixture.keys(&without_values), ["b", "c", "a"]);
+    assert!(fixture.store.range(&without_values).unwrap().kvs.iter().all(|kv| kv.value.is_empty()));
 }
 
 // Transactions.
@@ -367,7 +367,7 @@ fn another_target_without_an_order_sorts_upwards() {
 fn a_missing_key_compares_as_zero_but_never_by_value() {
     let check = |target, result, operand, expected: bool| {
         let op = TxnOp { compares: vec![compare(target, result, "none", operand)], ..TxnOp::default() };
-        assert_eq!(World::new().txn(&op).unwrap().succeeded, expected, "{op:?}");
+        assert_eq!(Fixture::new().txn(&op).unwrap().succeeded, expected, "{op:?}");
     };
     use CompareResult::{Equal, Greater, Less, NotEqual};
     check(CompareTarget::Version, Equal, CompareOperand::Version(0), true);
@@ -382,24 +382,24 @@ fn a_missing_key_compares_as_zero_but_never_by_value() {
 
 #[test]
 fn a_ranged_compare_holds_for_every_key() {
-    let mut world = World::new();
-    world.put("a", "x");
-    world.put("b", "x");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "x");
+    fixture.put("b", "x");
     let mut every = compare(CompareTarget::Value, CompareResult::Equal, "a", CompareOperand::Value(bytes("x")));
     every.range_end = bytes("c");
     let op = TxnOp { compares: vec![every], ..TxnOp::default() };
-    assert!(world.txn(&op).unwrap().succeeded);
-    world.put("b", "y");
-    assert!(!world.txn(&op).unwrap().succeeded);
+    assert!(fixture.txn(&op).unwrap().succeeded);
+    fixture.put("b", "y");
+    assert!(!fixture.txn(&op).unwrap().succeeded);
 }
 
 #[test]
 fn nested_compares_see_the_state_before_and_ranges_the_steps_before() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let absent = compare(CompareTarget::Version, CompareResult::Equal, "a", CompareOperand::Version(0));
     let nested = TxnOp { compares: vec![absent], ..success(vec![Request::Put(put("b", "2"))]) };
     let op = success(vec![Request::Put(put("a", "1")), Request::Txn(nested), Request::Range(all())]);
-    let result = world.txn(&op).unwrap();
+    let result = fixture.txn(&op).unwrap();
     let [OpResult::Put(_), OpResult::Txn(inner), OpResult::Range(seen)] = &result.responses[..] else {
         panic!("{result:?}")
     };
@@ -409,102 +409,102 @@ fn nested_compares_see_the_state_before_and_ranges_the_steps_before() {
 
 #[test]
 fn a_rejected_transaction_has_done_nothing() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for _ in 0..3 {
-        world.put("a", "1");
+        fixture.put("a", "1");
     }
-    world.compact(3).unwrap();
+    fixture.compact(3).unwrap();
     let old = RangeOp { revision: 2, ..range("a", "") };
     let rejected = success(vec![Request::Put(put("b", "1")), Request::Range(old)]);
-    assert_eq!(world.txn(&rejected), Err(TxnError::Compacted { compacted: 3 }));
+    assert_eq!(fixture.txn(&rejected), Err(TxnError::Compacted { compacted: 3 }));
     let future = RangeOp { revision: 9, ..range("a", "") };
     let rejected = success(vec![Request::Put(put("b", "1")), Request::Range(future)]);
-    assert_eq!(world.txn(&rejected), Err(TxnError::FutureRev { current: 4 }));
+    assert_eq!(fixture.txn(&rejected), Err(TxnError::FutureRev { current: 4 }));
     let leased = PutOp { lease: 5, ..put("c", "1") };
     let rejected = success(vec![Request::Put(put("b", "1")), Request::Put(leased)]);
-    assert_eq!(world.txn(&rejected), Err(TxnError::LeaseNotFound));
-    assert_eq!((world.store.revision(), world.keys(&all())), (4, vec!["a".to_owned()]));
+    assert_eq!(fixture.txn(&rejected), Err(TxnError::LeaseNotFound));
+    assert_eq!((fixture.store.revision(), fixture.keys(&all())), (4, vec!["a".to_owned()]));
 }
 
 #[test]
-fn members_reject_alike_whether_swept_or_not() {
-    let (mut swept, mut lazy) = (World::new(), World::new());
-    for world in [&mut swept, &mut lazy] {
+fn members_reject_alike_before_and_after_gc() {
+    let (mut collected, mut lazy) = (Fixture::new(), Fixture::new());
+    for fixture in [&mut collected, &mut lazy] {
         for value in ["1", "2", "3"] {
-            world.put("a", value);
+            fixture.put("a", value);
         }
-        world.compact(3).unwrap();
+        fixture.compact(3).unwrap();
     }
-    swept.flush();
+    collected.flush();
     let old = RangeOp { revision: 2, ..range("a", "") };
     let op = success(vec![Request::Put(put("b", "1")), Request::Range(old)]);
-    assert_eq!(swept.txn(&op), lazy.txn(&op));
-    assert_eq!(swept.store.digest(), lazy.store.digest());
-    assert_eq!(swept.store.approx_bytes(), lazy.store.approx_bytes());
-    assert_eq!(swept.store.hash_kv(0), lazy.store.hash_kv(0));
+    assert_eq!(collected.txn(&op), lazy.txn(&op));
+    assert_eq!(collected.store.digest(), lazy.store.digest());
+    assert_eq!(collected.store.approx_bytes(), lazy.store.approx_bytes());
+    assert_eq!(collected.store.hash_kv(0), lazy.store.hash_kv(0));
 }
 
 // Compaction.
 
 #[test]
 fn a_compaction_moves_forward_within_history() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for _ in 0..4 {
-        world.put("a", "1");
+        fixture.put("a", "1");
     }
-    assert_eq!(world.compact(6), Err(CompactError::FutureRev { current: 5 }));
-    assert_eq!(world.compact(3), Ok(5));
-    assert_eq!(world.compact(3), Err(CompactError::Compacted { compacted: 3 }));
-    assert_eq!(world.compact(2), Err(CompactError::Compacted { compacted: 3 }));
-    assert_eq!(world.compact(5), Ok(5));
+    assert_eq!(fixture.compact(6), Err(CompactError::FutureRev { current: 5 }));
+    assert_eq!(fixture.compact(3), Ok(5));
+    assert_eq!(fixture.compact(3), Err(CompactError::Compacted { compacted: 3 }));
+    assert_eq!(fixture.compact(2), Err(CompactError::Compacted { compacted: 3 }));
+    assert_eq!(fixture.compact(5), Ok(5));
 }
 
 #[test]
 fn the_compacted_revision_itself_can_be_read_and_watched() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for value in ["1", "2", "3"] {
-        world.put("a", value);
+        fixture.put("a", value);
     }
-    world.compact(3).unwrap();
-    for sweep in [false, true] {
-        if sweep {
-            world.flush();
-            assert!(world.store.compaction_done());
+    fixture.compact(3).unwrap();
+    for runs_gc in [false, true] {
+        if runs_gc {
+            fixture.flush();
+            assert!(fixture.store.compaction_done());
         }
         let at = |revision| RangeOp { revision, ..range("a", "") };
-        assert_eq!(text(&world.store.range(&at(3)).unwrap().kvs[0].value), "2");
-        assert_eq!(world.store.range(&at(2)), Err(RangeError::Compacted { compacted: 3 }));
-        let stream = world.watch(&watch_request("a", "", 3));
-        assert_eq!(events(&world.poll(stream)), ["+a@3", "+a@4"]);
+        assert_eq!(text(&fixture.store.range(&at(3)).unwrap().kvs[0].value), "2");
+        assert_eq!(fixture.store.range(&at(2)), Err(RangeError::Compacted { compacted: 3 }));
+        let stream = fixture.watch(&watch_request("a", "", 3));
+        assert_eq!(events(&fixture.poll(stream)), ["+a@3", "+a@4"]);
     }
 }
 
 #[test]
 fn a_deletion_at_the_compacted_revision_is_still_watched() {
-    let mut world = World::new();
-    world.put("a", "1");
-    world.delete("a", "");
-    world.put("b", "1");
-    world.compact(3).unwrap();
-    world.flush();
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.delete("a", "");
+    fixture.put("b", "1");
+    fixture.compact(3).unwrap();
+    fixture.flush();
     for span in ["", "\0"] {
-        let stream = world.watch(&watch_request("a", span, 3));
-        assert_eq!(events(&world.poll(stream))[0], "-a@3");
+        let stream = fixture.watch(&watch_request("a", span, 3));
+        assert_eq!(events(&fixture.poll(stream))[0], "-a@3");
     }
-    world.compact(4).unwrap();
-    world.flush();
-    assert_eq!(world.store.keys_len(), 1);
+    fixture.compact(4).unwrap();
+    fixture.flush();
+    assert_eq!(fixture.store.keys_len(), 1);
 }
 
 #[test]
 fn a_watch_below_the_compaction_is_created_then_cancelled() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for _ in 0..4 {
-        world.put("a", "1");
+        fixture.put("a", "1");
     }
-    world.compact(4).unwrap();
-    let stream = world.watch(&watch_request("a", "", 2));
-    let told = world.poll(stream);
+    fixture.compact(4).unwrap();
+    let stream = fixture.watch(&watch_request("a", "", 2));
+    let told = fixture.poll(stream);
     assert_eq!(told.len(), 2);
     assert!(told[0].created && told[0].canceled.is_none());
     assert_eq!((told[1].canceled, told[1].compact_revision), (Some(CancelReason::Compacted), 4));
@@ -513,59 +513,59 @@ fn a_watch_below_the_compaction_is_created_then_cancelled() {
 
 #[test]
 fn a_watch_that_fell_behind_is_cancelled_by_a_later_compaction() {
-    let mut world = World::with(WatchLimits { queue_bytes_max: 300, ..WatchLimits::default() });
-    let stream = world.watch(&watch_request("a", "", 0));
-    assert!(world.poll(stream)[0].created);
+    let mut fixture = Fixture::with(WatchLimits { queue_bytes_max: 300, ..WatchLimits::default() });
+    let stream = fixture.watch(&watch_request("a", "", 0));
+    assert!(fixture.poll(stream)[0].created);
     for _ in 0..20 {
-        world.put("a", "a longer value than most");
+        fixture.put("a", "a longer value than most");
     }
-    assert_eq!(world.hub.watch_counts(), (1, 1));
-    world.compact(15).unwrap();
-    let told = world.poll(stream);
+    assert_eq!(fixture.hub.watch_counts(), (1, 1));
+    fixture.compact(15).unwrap();
+    let told = fixture.poll(stream);
     assert_eq!((told[0].canceled, told[0].compact_revision), (Some(CancelReason::Compacted), 15));
-    assert_eq!(world.hub.watch_counts(), (0, 0));
+    assert_eq!(fixture.hub.watch_counts(), (0, 0));
 }
 
 #[test]
-fn bytes_for_the_quota_fall_at_the_compaction_not_at_the_sweep() {
-    let mut world = World::new();
+fn quota_usage_falls_at_compaction_not_at_gc() {
+    let mut fixture = Fixture::new();
     for _ in 0..100 {
-        world.put("a", "some value");
+        fixture.put("a", "some value");
     }
-    let before = world.store.approx_bytes();
-    world.compact(101).unwrap();
-    let after = world.store.approx_bytes();
+    let before = fixture.store.approx_bytes();
+    fixture.compact(101).unwrap();
+    let after = fixture.store.approx_bytes();
     assert!(after * 50 < before, "{before} to {after}");
-    world.flush();
-    assert_eq!(world.store.approx_bytes(), after);
-    assert_eq!(open(&world.disk).approx_bytes(), after);
+    fixture.flush();
+    assert_eq!(fixture.store.approx_bytes(), after);
+    assert_eq!(open(&fixture.disk).approx_bytes(), after);
 }
 
 /// Taken from etcd 3.4.23: `etcdctl endpoint hashkv` after each of these steps.
 #[test]
 fn the_hash_is_etcds() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let mut hashes = Vec::new();
-    let mut note = |world: &World| hashes.push(world.store.hash_kv(0).unwrap().hash);
-    note(&world);
-    world.put("a", "1");
-    note(&world);
-    world.put("b", "22");
-    world.put("a", "333");
-    world.delete("b", "");
-    note(&world);
-    world.put("c", "x");
+    let mut note = |fixture: &Fixture| hashes.push(fixture.store.hash_kv(0).unwrap().hash);
+    note(&fixture);
+    fixture.put("a", "1");
+    note(&fixture);
+    fixture.put("b", "22");
+    fixture.put("a", "333");
+    fixture.delete("b", "");
+    note(&fixture);
+    fixture.put("c", "x");
     let steps =
         vec![Request::Put(put("t1", "v1")), Request::Put(put("t2", "v2")), Request::DeleteRange(delete("c", ""))];
-    world.txn(&success(steps)).unwrap();
-    note(&world);
+    fixture.txn(&success(steps)).unwrap();
+    note(&fixture);
     for revision in [4, 5, 6] {
-        world.compact(revision).unwrap();
-        note(&world);
-        world.flush();
+        fixture.compact(revision).unwrap();
+        note(&fixture);
+        fixture.flush();
     }
-    world.put("b", "again");
-    note(&world);
+    fixture.put("b", "again");
+    note(&fixture);
     let seen = [
         1_084_519_789,
         2_587_454_935,
@@ -577,58 +577,58 @@ fn the_hash_is_etcds() {
         2_219_419_482,
     ];
     assert_eq!(hashes, seen);
-    assert_eq!(world.store.hash_kv(7).unwrap().hash, 3_674_001_532);
-    assert_eq!(world.store.hash_kv(5), Err(RangeError::Compacted { compacted: 6 }));
-    assert_eq!(world.store.hash_kv(9), Err(RangeError::FutureRev { current: 8 }));
+    assert_eq!(fixture.store.hash_kv(7).unwrap().hash, 3_674_001_532);
+    assert_eq!(fixture.store.hash_kv(5), Err(RangeError::Compacted { compacted: 6 }));
+    assert_eq!(fixture.store.hash_kv(9), Err(RangeError::FutureRev { current: 8 }));
 }
 
 /// A member hashes incrementally. Concurrent writes, flushes and compactions do not affect the result.
 #[test]
 fn a_hash_in_slices_is_the_hash_at_its_beginning() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     for n in 0..20 {
-        world.put(&format!("k{}", n % 7), &n.to_string());
+        fixture.put(&format!("k{}", n % 7), &n.to_string());
         if n == 9 {
-            world.flush();
+            fixture.flush();
         }
     }
-    world.txn(&success(vec![Request::Put(put("t1", "v")), Request::Put(put("t2", "v"))])).unwrap();
-    world.delete("k3", "");
-    let whole = world.store.hash_kv(0).unwrap();
-    let mut walk = world.store.hash_begin(0).unwrap();
+    fixture.txn(&success(vec![Request::Put(put("t1", "v")), Request::Put(put("t2", "v"))])).unwrap();
+    fixture.delete("k3", "");
+    let whole = fixture.store.hash_kv(0).unwrap();
+    let mut walk = fixture.store.hash_begin(0).unwrap();
     let mut slices = 1;
     let found = loop {
-        match world.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap() {
+        match fixture.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap() {
             Some(found) => break found,
             None => slices += 1,
         }
-        world.put("k1", "later");
+        fixture.put("k1", "later");
         if slices == 4 {
-            world.flush();
+            fixture.flush();
         }
     };
     assert_eq!((found.hash, found.hash_revision), (whole.hash, whole.hash_revision));
     assert!(slices >= 7, "{slices}");
 
-    let mut walk = world.store.hash_begin(0).unwrap();
-    let revision = world.store.revision();
-    assert_eq!(world.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap(), None);
-    world.compact(12).unwrap();
-    world.flush();
+    let mut walk = fixture.store.hash_begin(0).unwrap();
+    let revision = fixture.store.revision();
+    assert_eq!(fixture.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap(), None);
+    fixture.compact(12).unwrap();
+    fixture.flush();
     let found = loop {
-        if let Some(found) = world.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap() {
+        if let Some(found) = fixture.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap() {
             break found;
         }
     };
-    assert_eq!(found, world.store.hash_kv(revision).unwrap(), "the hash restarted");
+    assert_eq!(found, fixture.store.hash_kv(revision).unwrap(), "the hash restarted");
 
-    let mut walk = world.store.hash_begin(0).unwrap();
-    assert_eq!(world.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap(), None);
-    world.put("k1", "newest");
-    world.compact(revision + 1).unwrap();
-    world.flush();
+    let mut walk = fixture.store.hash_begin(0).unwrap();
+    assert_eq!(fixture.store.hash_step(&mut walk, &mut Budget::new(64)).unwrap(), None);
+    fixture.put("k1", "newest");
+    fixture.compact(revision + 1).unwrap();
+    fixture.flush();
     assert_eq!(
-        world.store.hash_step(&mut walk, &mut Budget::new(64)),
+        fixture.store.hash_step(&mut walk, &mut Budget::new(64)),
         Err(RangeError::Compacted { compacted: revision + 1 })
     );
 }
@@ -637,61 +637,61 @@ fn a_hash_in_slices_is_the_hash_at_its_beginning() {
 
 #[test]
 fn a_put_needs_its_lease_and_leaves_the_one_before() {
-    let mut world = World::new();
-    assert_eq!(world.put_op(PutOp { lease: 1, ..put("a", "") }), Err(PutError::LeaseNotFound));
-    world.grant(1);
-    world.grant(2);
-    world.put_op(PutOp { lease: 1, ..put("a", "") }).unwrap();
-    world.put_op(PutOp { lease: 2, ..put("a", "") }).unwrap();
-    assert_eq!(world.revoke(1), Ok((3, 0)));
-    world.put("a", "");
-    assert_eq!(world.revoke(2), Ok((4, 0)));
-    assert_eq!(world.keys(&all()), ["a"]);
-    assert_eq!(world.revoke(2), Err(LeaseRevokeError::LeaseNotFound));
+    let mut fixture = Fixture::new();
+    assert_eq!(fixture.put_op(PutOp { lease: 1, ..put("a", "") }), Err(PutError::LeaseNotFound));
+    fixture.grant(1);
+    fixture.grant(2);
+    fixture.put_op(PutOp { lease: 1, ..put("a", "") }).unwrap();
+    fixture.put_op(PutOp { lease: 2, ..put("a", "") }).unwrap();
+    assert_eq!(fixture.revoke(1), Ok((3, 0)));
+    fixture.put("a", "");
+    assert_eq!(fixture.revoke(2), Ok((4, 0)));
+    assert_eq!(fixture.keys(&all()), ["a"]);
+    assert_eq!(fixture.revoke(2), Err(LeaseRevokeError::LeaseNotFound));
 }
 
 #[test]
 fn a_revoke_deletes_its_keys_in_one_revision_by_key() {
-    let mut world = World::new();
-    world.grant(1);
+    let mut fixture = Fixture::new();
+    fixture.grant(1);
     for key in ["c", "a", "b"] {
-        world.put_op(PutOp { lease: 1, ..put(key, "") }).unwrap();
+        fixture.put_op(PutOp { lease: 1, ..put(key, "") }).unwrap();
     }
-    world.delete("b", "");
-    world.flush();
-    world.store = open(&world.disk);
-    let stream = world.watch(&watch_request("\0", "\0", 0));
-    assert_eq!(world.revoke(1), Ok((6, 2)));
-    assert_eq!(events(&world.poll(stream)), ["-a@6", "-c@6"]);
+    fixture.delete("b", "");
+    fixture.flush();
+    fixture.store = open(&fixture.disk);
+    let stream = fixture.watch(&watch_request("\0", "\0", 0));
+    assert_eq!(fixture.revoke(1), Ok((6, 2)));
+    assert_eq!(events(&fixture.poll(stream)), ["-a@6", "-c@6"]);
 }
 
 // Watches.
 
 #[test]
 fn an_empty_key_is_the_lowest_and_a_zero_end_is_unbounded() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let (least, endless, prefix) = (
-        world.watch(&watch_request("", "", 0)),
-        world.watch(&watch_request("", "\0", 0)),
-        world.watch(&watch_request("b", "c", 0)),
+        fixture.watch(&watch_request("", "", 0)),
+        fixture.watch(&watch_request("", "\0", 0)),
+        fixture.watch(&watch_request("b", "c", 0)),
     );
-    world.put("\0", "1");
-    world.put("b1", "2");
-    world.put("c", "2");
-    assert_eq!(events(&world.poll(least)), ["+\0@2"]);
-    assert_eq!(events(&world.poll(endless)), ["+\0@2", "+b1@3", "+c@4"]);
-    assert_eq!(events(&world.poll(prefix)), ["+b1@3"]);
+    fixture.put("\0", "1");
+    fixture.put("b1", "2");
+    fixture.put("c", "2");
+    assert_eq!(events(&fixture.poll(least)), ["+\0@2"]);
+    assert_eq!(events(&fixture.poll(endless)), ["+\0@2", "+b1@3", "+c@4"]);
+    assert_eq!(events(&fixture.poll(prefix)), ["+b1@3"]);
 }
 
 #[test]
-fn rejected_watches_are_created_and_cancelled_at_once_without_a_number() {
-    let mut world = World::new();
-    let stream = world.watch(&WatchCreate { watch_id: 5, ..watch_request("a", "", 0) });
-    world.hub.create(stream, &world.store, &WatchCreate { watch_id: 5, ..watch_request("b", "", 0) });
-    world.hub.create(stream, &world.store, &watch_request("b", "a", 0));
-    world.hub.create(stream, &world.store, &watch_request("b", "b", 0));
-    world.hub.create(stream, &world.store, &watch_request("a", "", -1));
-    let told = world.poll(stream);
+fn rejected_watches_are_created_and_cancelled_in_one_response_without_an_id() {
+    let mut fixture = Fixture::new();
+    let stream = fixture.watch(&WatchCreate { watch_id: 5, ..watch_request("a", "", 0) });
+    fixture.hub.create(stream, &fixture.store, &WatchCreate { watch_id: 5, ..watch_request("b", "", 0) });
+    fixture.hub.create(stream, &fixture.store, &watch_request("b", "a", 0));
+    fixture.hub.create(stream, &fixture.store, &watch_request("b", "b", 0));
+    fixture.hub.create(stream, &fixture.store, &watch_request("a", "", -1));
+    let told = fixture.poll(stream);
     assert!(told.iter().all(|response| response.created));
     assert_eq!(told.iter().map(|response| response.watch_id).collect::<Vec<_>>(), [5, -1, -1, -1, -1]);
     let reasons: Vec<_> = told.iter().map(|response| response.canceled).collect();
@@ -701,191 +701,191 @@ fn rejected_watches_are_created_and_cancelled_at_once_without_a_number() {
 
 #[test]
 fn numbers_left_to_the_stream_pass_over_taken_ones() {
-    let mut world = World::new();
-    let stream = world.watch(&WatchCreate { watch_id: 1, ..watch_request("a", "", 0) });
+    let mut fixture = Fixture::new();
+    let stream = fixture.watch(&WatchCreate { watch_id: 1, ..watch_request("a", "", 0) });
     for _ in 0..3 {
-        world.hub.create(stream, &world.store, &watch_request("a", "", 0));
+        fixture.hub.create(stream, &fixture.store, &watch_request("a", "", 0));
     }
-    let ids: Vec<_> = world.poll(stream).iter().map(|response| response.watch_id).collect();
+    let ids: Vec<_> = fixture.poll(stream).iter().map(|response| response.watch_id).collect();
     assert_eq!(ids, [1, 0, 2, 3]);
 }
 
 #[test]
 fn a_watch_of_a_future_revision_is_silent_until_then() {
-    let mut world = World::new();
-    world.put("a", "1");
-    let stream = world.watch(&WatchCreate { progress_notify: true, ..watch_request("a", "", 5) });
-    assert!(world.poll(stream)[0].created);
-    world.hub.request_progress(stream);
-    world.hub.tick_progress(&world.store);
-    world.put("a", "2");
-    world.put("a", "3");
-    assert_eq!(world.poll(stream), []);
-    world.put("a", "4");
-    let told = world.poll(stream);
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    let stream = fixture.watch(&WatchCreate { progress_notify: true, ..watch_request("a", "", 5) });
+    assert!(fixture.poll(stream)[0].created);
+    fixture.hub.request_progress(stream);
+    fixture.hub.tick_progress(&fixture.store);
+    fixture.put("a", "2");
+    fixture.put("a", "3");
+    assert_eq!(fixture.poll(stream), []);
+    fixture.put("a", "4");
+    let told = fixture.poll(stream);
     assert_eq!(events(&told), ["+a@5"]);
     assert!(told.last().unwrap().is_progress(), "the request is answered once the start is reached");
 }
 
 #[test]
 fn a_future_watch_stays_in_the_future_over_a_snapshot() {
-    let mut world = World::new();
-    world.put("a", "1");
-    let stream = world.watch(&watch_request("a", "", 5));
-    world.poll(stream);
-    let mut later = World::new();
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    let stream = fixture.watch(&watch_request("a", "", 5));
+    fixture.poll(stream);
+    let mut later = Fixture::new();
     for value in ["1", "2", "3"] {
         later.put("a", value);
     }
-    (world.store, world.index) = (later.store, later.index);
-    world.hub.resync(&world.store);
-    assert_eq!(world.poll(stream), []);
-    world.put("a", "4");
-    assert_eq!(events(&world.poll(stream)), ["+a@5"]);
+    (fixture.store, fixture.index) = (later.store, later.index);
+    fixture.hub.resync(&fixture.store);
+    assert_eq!(fixture.poll(stream), []);
+    fixture.put("a", "4");
+    assert_eq!(events(&fixture.poll(stream)), ["+a@5"]);
 }
 
 #[test]
 fn a_quiet_watch_is_not_cancelled_by_a_compaction_that_came_with_a_snapshot() {
-    let mut world = World::new();
-    let stream = world.watch(&watch_request("a", "", 0));
-    world.poll(stream);
+    let mut fixture = Fixture::new();
+    let stream = fixture.watch(&watch_request("a", "", 0));
+    fixture.poll(stream);
     for _ in 0..5 {
-        world.put("b", "1");
+        fixture.put("b", "1");
     }
-    world.compact(5).unwrap();
-    world.flush();
-    world.store = open(&world.disk);
-    world.hub.resync(&world.store);
-    world.put("a", "1");
-    assert_eq!(events(&world.poll(stream)), ["+a@7"]);
+    fixture.compact(5).unwrap();
+    fixture.flush();
+    fixture.store = open(&fixture.disk);
+    fixture.hub.resync(&fixture.store);
+    fixture.put("a", "1");
+    assert_eq!(events(&fixture.poll(stream)), ["+a@7"]);
 }
 
 #[test]
 fn filters_leave_out_a_kind() {
-    let mut world = World::new();
-    let no_put = world.watch(&WatchCreate { no_put: true, ..watch_request("a", "", 0) });
-    let no_delete = world.watch(&WatchCreate { no_delete: true, ..watch_request("a", "", 0) });
-    world.put("a", "1");
-    world.delete("a", "");
-    assert_eq!(events(&world.poll(no_put)), ["-a@3"]);
-    assert_eq!(events(&world.poll(no_delete)), ["+a@2"]);
+    let mut fixture = Fixture::new();
+    let no_put = fixture.watch(&WatchCreate { no_put: true, ..watch_request("a", "", 0) });
+    let no_delete = fixture.watch(&WatchCreate { no_delete: true, ..watch_request("a", "", 0) });
+    fixture.put("a", "1");
+    fixture.delete("a", "");
+    assert_eq!(events(&fixture.poll(no_put)), ["-a@3"]);
+    assert_eq!(events(&fixture.poll(no_delete)), ["+a@2"]);
 }
 
 #[test]
 fn previous_pairs_go_only_to_watches_that_request_them() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let (with, without) = (
-        world.watch(&WatchCreate { prev_kv: true, ..watch_request("a", "", 0) }),
-        world.watch(&watch_request("a", "", 0)),
+        fixture.watch(&WatchCreate { prev_kv: true, ..watch_request("a", "", 0) }),
+        fixture.watch(&watch_request("a", "", 0)),
     );
-    world.put("a", "1");
-    world.put("a", "2");
-    world.delete("a", "");
+    fixture.put("a", "1");
+    fixture.put("a", "2");
+    fixture.delete("a", "");
     let prev = |responses: Vec<WatchResponse>| -> Vec<Option<String>> {
         let events = responses.iter().flat_map(|response| response.events.iter());
         events.map(|event| event.prev_kv.as_ref().map(|kv| text(&kv.value))).collect()
     };
-    assert_eq!(prev(world.poll(with)), [None, Some("1".to_owned()), Some("2".to_owned())]);
-    assert_eq!(prev(world.poll(without)), [None, None, None]);
+    assert_eq!(prev(fixture.poll(with)), [None, Some("1".to_owned()), Some("2".to_owned())]);
+    assert_eq!(prev(fixture.poll(without)), [None, None, None]);
 }
 
 #[test]
 fn a_revision_is_split_only_for_watches_that_allow_fragments() {
-    let mut world = World::with(WatchLimits { fragment_bytes: 300, ..WatchLimits::default() });
+    let mut fixture = Fixture::with(WatchLimits { fragment_bytes: 300, ..WatchLimits::default() });
     let (whole, split) = (
-        world.watch(&watch_request("\0", "\0", 0)),
-        world.watch(&WatchCreate { fragment: true, ..watch_request("\0", "\0", 0) }),
+        fixture.watch(&watch_request("\0", "\0", 0)),
+        fixture.watch(&WatchCreate { fragment: true, ..watch_request("\0", "\0", 0) }),
     );
     let puts = (0..10).map(|n| Request::Put(put(&format!("k{n}"), "value"))).collect();
-    world.txn(&success(puts)).unwrap();
+    fixture.txn(&success(puts)).unwrap();
     let parts = |responses: &[WatchResponse]| -> Vec<(usize, bool)> {
         responses[1..].iter().map(|response| (response.events.len(), response.fragment)).collect()
     };
-    assert_eq!(parts(&world.poll(whole)), [(10, false)]);
-    assert_eq!(parts(&world.poll(split)), [(4, true), (4, true), (2, false)]);
+    assert_eq!(parts(&fixture.poll(whole)), [(10, false)]);
+    assert_eq!(parts(&fixture.poll(split)), [(4, true), (4, true), (2, false)]);
 }
 
 #[test]
 fn progress_is_reported_once_when_all_watches_have_caught_up() {
-    let mut world = World::with(WatchLimits { catch_up_revisions: 2, ..WatchLimits::default() });
+    let mut fixture = Fixture::with(WatchLimits { catch_up_revisions: 2, ..WatchLimits::default() });
     for _ in 0..10 {
-        world.put("a", "1");
+        fixture.put("a", "1");
     }
-    let stream = world.watch(&watch_request("b", "", 0));
-    world.hub.create(stream, &world.store, &watch_request("a", "", 2));
-    world.hub.request_progress(stream);
-    world.hub.request_progress(stream);
-    let told = world.poll(stream);
+    let stream = fixture.watch(&watch_request("b", "", 0));
+    fixture.hub.create(stream, &fixture.store, &watch_request("a", "", 2));
+    fixture.hub.request_progress(stream);
+    fixture.hub.request_progress(stream);
+    let told = fixture.poll(stream);
     let progress: Vec<_> = told.iter().enumerate().filter(|(_, response)| response.is_progress()).collect();
     assert_eq!(progress.len(), 1);
     let (place, progress) = progress[0];
     assert_eq!((progress.watch_id, progress.revision, place), (WATCH_ID_NONE, 11, told.len() - 1));
-    let idle = world.hub.open_stream();
-    world.hub.request_progress(idle);
-    assert_eq!(world.poll(idle), [], "the stream has no watches");
+    let idle = fixture.hub.open_stream();
+    fixture.hub.request_progress(idle);
+    assert_eq!(fixture.poll(idle), [], "the stream has no watches");
 }
 
 #[test]
 fn periodic_progress_goes_to_the_quiet_watches_that_asked() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let (asked, silent) = (
-        world.watch(&WatchCreate { progress_notify: true, ..watch_request("a", "", 0) }),
-        world.watch(&watch_request("a", "", 0)),
+        fixture.watch(&WatchCreate { progress_notify: true, ..watch_request("a", "", 0) }),
+        fixture.watch(&watch_request("a", "", 0)),
     );
-    world.put("a", "1");
-    world.poll(asked);
-    world.poll(silent);
-    world.hub.tick_progress(&world.store);
-    assert_eq!(world.poll(asked), [], "an event came since the last tick");
-    world.hub.tick_progress(&world.store);
-    let told = world.poll(asked);
+    fixture.put("a", "1");
+    fixture.poll(asked);
+    fixture.poll(silent);
+    fixture.hub.tick_progress(&fixture.store);
+    assert_eq!(fixture.poll(asked), [], "an event came since the last tick");
+    fixture.hub.tick_progress(&fixture.store);
+    let told = fixture.poll(asked);
     assert_eq!((told.len(), told[0].is_progress(), told[0].revision, told[0].watch_id), (1, true, 2, 0));
-    assert_eq!(world.poll(silent), []);
+    assert_eq!(fixture.poll(silent), []);
 }
 
 #[test]
 fn a_cancellation_is_confirmed_and_an_unknown_watch_is_ignored() {
-    let mut world = World::new();
-    let stream = world.watch(&watch_request("a", "", 0));
-    world.put("a", "1");
-    world.hub.cancel(stream, &world.store, 0);
-    world.hub.cancel(stream, &world.store, 0);
-    world.put("a", "2");
-    let told = world.poll(stream);
+    let mut fixture = Fixture::new();
+    let stream = fixture.watch(&watch_request("a", "", 0));
+    fixture.put("a", "1");
+    fixture.hub.cancel(stream, &fixture.store, 0);
+    fixture.hub.cancel(stream, &fixture.store, 0);
+    fixture.put("a", "2");
+    let told = fixture.poll(stream);
     assert_eq!(told.len(), 2);
     assert_eq!(told[1].canceled, Some(CancelReason::Requested));
-    let stream = world.watch(&watch_request("a", "", 0));
-    world.hub.close_stream(stream);
-    world.put("a", "3");
-    assert_eq!(world.hub.watch_counts(), (0, 0));
+    let stream = fixture.watch(&watch_request("a", "", 0));
+    fixture.hub.close_stream(stream);
+    fixture.put("a", "3");
+    assert_eq!(fixture.hub.watch_counts(), (0, 0));
 }
 
 #[test]
 fn a_slow_watch_holds_little_and_loses_nothing() {
     let limits = WatchLimits { queue_bytes_max: 10_000, ..WatchLimits::default() };
-    let mut world = World::with(limits);
-    let stream = world.watch(&watch_request("k", "l", 0));
+    let mut fixture = Fixture::with(limits);
+    let stream = fixture.watch(&watch_request("k", "l", 0));
     let mut expected = Vec::new();
     for n in 0..2000 {
         let key = format!("k{}", n % 7);
         expected.push(format!("+{key}@{}", n + 2));
-        world.put(&key, &"x".repeat(100));
-        world.hub.check_invariants();
+        fixture.put(&key, &"x".repeat(100));
+        fixture.hub.check_invariants();
         if n % 50 == 0 {
-            world.flush();
+            fixture.flush();
         }
     }
-    assert_eq!(world.hub.watch_counts(), (1, 1), "it reads from the store now");
-    assert_eq!(events(&world.poll(stream)), expected);
-    assert_eq!(world.hub.watch_counts(), (1, 0), "and is live again");
+    assert_eq!(fixture.hub.watch_counts(), (1, 1), "it reads from the store now");
+    assert_eq!(events(&fixture.poll(stream)), expected);
+    assert_eq!(fixture.hub.watch_counts(), (1, 0), "and is live again");
 }
 
 #[test]
 fn a_hundred_watches_of_a_key_share_its_events() {
-    let mut world = World::new();
-    let streams: Vec<_> = (0..100).map(|_| world.watch(&watch_request("a", "", 0))).collect();
-    world.put("a", "1");
-    let told: Vec<_> = streams.iter().map(|stream| world.poll(*stream).pop().unwrap().events).collect();
+    let mut fixture = Fixture::new();
+    let streams: Vec<_> = (0..100).map(|_| fixture.watch(&watch_request("a", "", 0))).collect();
+    fixture.put("a", "1");
+    let told: Vec<_> = streams.iter().map(|stream| fixture.poll(*stream).pop().unwrap().events).collect();
     assert!(told.iter().all(|events| Arc::ptr_eq(events, &told[0])));
 }
 
@@ -893,29 +893,29 @@ fn a_hundred_watches_of_a_key_share_its_events() {
 /// applied: it must not revoke the new one. Nor must a checkpoint of the old one shorten it. Also after a restart.
 #[test]
 fn an_expiry_ends_only_the_lease_that_ran_out() {
-    let mut world = World::new();
-    world.grant(7);
-    let old = world.store.leases().get(7).unwrap().granted;
-    world.revoke(7).unwrap();
-    world.grant(7);
-    assert!(!world.expire(7, old));
-    let index = world.next();
+    let mut fixture = Fixture::new();
+    fixture.grant(7);
+    let old = fixture.store.leases().get(7).unwrap().granted;
+    fixture.revoke(7).unwrap();
+    fixture.grant(7);
+    assert!(!fixture.expire(7, old));
+    let index = fixture.next();
     let late = LeaseCheckpoint { id: 7, remaining_s: 1, granted: old };
-    world.store.apply_lease_checkpoint(index, &LeaseCheckpointOp { checkpoints: vec![late] }).unwrap();
-    world.flush();
-    let store = open(&world.disk);
-    for store in [&store, &world.store] {
+    fixture.store.apply_lease_checkpoint(index, &LeaseCheckpointOp { checkpoints: vec![late] }).unwrap();
+    fixture.flush();
+    let store = open(&fixture.disk);
+    for store in [&store, &fixture.store] {
         let lease = store.leases().get(7).expect("the new lease lives");
         assert!(lease.granted > old && lease.remaining_s == 0);
     }
-    let new = world.store.leases().get(7).unwrap().granted;
-    assert!(world.expire(7, new));
+    let new = fixture.store.leases().get(7).unwrap().granted;
+    assert!(fixture.expire(7, new));
 }
 
 #[test]
 fn a_small_put_does_not_keep_its_log_entry_alive() {
-    let mut world = World::new();
+    let mut fixture = Fixture::new();
     let entry = bytes("key, value, and other commands");
-    world.put_op(PutOp { key: entry.slice(..3), value: entry.slice(5..10), ..PutOp::default() }).unwrap();
+    fixture.put_op(PutOp { key: entry.slice(..3), value: entry.slice(5..10), ..PutOp::default() }).unwrap();
     assert!(entry.is_unique());
 }

@@ -25,7 +25,7 @@ use triune_storage::{Index, MemStore, OrderedStore, StoreBatch, Table};
 
 use super::common;
 
-const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
+const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), meta: Table(3) };
 
 fn open(disk: &Arc<MemStore>, limits: StoreLimits) -> Store {
     Store::open(Arc::clone(disk) as Arc<dyn OrderedStore>, TABLES, limits).unwrap()
@@ -135,7 +135,7 @@ impl SlowRead {
             Err(error) => {
                 assert!(matches!(error, RangeError::Compacted { .. }), "seed {seed}: {error}");
                 assert!(self.pin.is_none() || seen.crashes > self.crashes_before, "seed {seed}: the pin did not hold");
-                seen.reads_lost_to_the_sweep += 1;
+                seen.reads_lost_to_gc += 1;
                 return false;
             }
         }
@@ -155,7 +155,7 @@ fn fingerprint(store: &Store) -> (Index, i64, i64, u64, u64, u32, String) {
 fn rows(disk: &MemStore) -> Vec<(Table, Bytes, Bytes)> {
     let mut rows = Vec::new();
     let view = disk.view().unwrap();
-    for table in [TABLES.revisions, TABLES.leases, TABLES.mark] {
+    for table in [TABLES.revisions, TABLES.leases, TABLES.meta] {
         let mut visit = |key: &[u8], value: &[u8]| {
             rows.push((table, Bytes::copy_from_slice(key), Bytes::copy_from_slice(value)));
             true
@@ -200,18 +200,17 @@ struct Seen {
     reads: u64,
     compacted_reads: u64,
     reads_across_compactions: u64,
-    reads_lost_to_the_sweep: u64,
+    reads_lost_to_gc: u64,
     crashes: u64,
     replayed: u64,
     flushes: u64,
     flushes_rejected: u64,
-    sweeps_done: u64,
+    gc_passes: u64,
 }
 
 fn run(seed: u64, steps: u64, seen: &mut Seen) {
     let mut rng = Rng::new(seed);
-    let limits =
-        StoreLimits { cache_bytes_max: *rng.pick(&[0, 500, 1 << 20]), sweep_keys_max: *rng.pick(&[1, 3, 1000]) };
+    let limits = StoreLimits { cache_bytes_max: *rng.pick(&[0, 500, 1 << 20]), gc_keys_max: *rng.pick(&[1, 3, 1000]) };
     let disk = Arc::new(MemStore::default());
     let mut store = open(&disk, limits);
     // A second member that never flushes.
@@ -272,7 +271,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
         if rng.chance(10)
             && let Some(flush) = out.take()
         {
-            store.flush_rejected(flush.mark);
+            store.flush_rejected(flush.token);
             held = flush.batch;
             seen.flushes_rejected += 1;
         }
@@ -280,16 +279,16 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
             && let Some(flush) = out.take()
         {
             disk.commit(flush.batch).unwrap();
-            durable = flush.mark.applied.0;
+            durable = flush.token.applied.0;
             if rng.chance(95) {
-                store.flushed(flush.mark);
+                store.flushed(flush.token);
                 seen.flushes += 1;
                 check_bytes(&store, &disk, seed);
                 if rng.chance(5) {
                     check_snapshot(&store, &disk, seed);
                     seen.snapshots += u64::from(store.durable() == store.applied());
                 }
-                seen.sweeps_done += u64::from(model.compacted >= 0 && store.compaction_done());
+                seen.gc_passes += u64::from(model.compacted >= 0 && store.compaction_done());
             } else {
                 // Crash after the commit, but before the store is notified.
                 crash(&mut store, &disk, limits, durable, &log, seed, seen);
@@ -333,7 +332,7 @@ fn every_answer_equals_the_models_over_flushes_crashes_and_compactions() {
         run(seed, 250, &mut seen);
     }
     println!(
-        "{} applied, {} rejected, {} reads ({} compacted), {} flushes ({} rejected), {} crashes, {} entries replayed, {} sweeps",
+        "{} applied, {} rejected, {} reads ({} compacted), {} flushes ({} rejected), {} crashes, {} entries replayed, {} GC passes",
         seen.applied,
         seen.rejected,
         seen.reads,
@@ -342,19 +341,19 @@ fn every_answer_equals_the_models_over_flushes_crashes_and_compactions() {
         seen.flushes_rejected,
         seen.crashes,
         seen.replayed,
-        seen.sweeps_done
+        seen.gc_passes
     );
     for counter in [
         seen.snapshots,
         seen.reads_across_compactions,
-        seen.reads_lost_to_the_sweep,
+        seen.reads_lost_to_gc,
         seen.rejected,
         seen.compacted_reads,
         seen.flushes,
         seen.flushes_rejected,
         seen.crashes,
         seen.replayed,
-        seen.sweeps_done,
+        seen.gc_passes,
     ] {
         assert!(counter > 0, "a case was never covered");
     }
@@ -369,8 +368,8 @@ fn an_invalid_store_is_rejected_at_open() {
         let opened = Store::open(disk as Arc<dyn OrderedStore>, TABLES, StoreLimits::default());
         assert_eq!(opened.err(), Some(expected));
     };
-    check(TABLES.mark, b"mark", b"\xff", OpenError::Corrupt { table: 3 });
-    check(TABLES.mark, b"mark", b"\x08\x02", OpenError::Newer { found: 2, known: 1 });
+    check(TABLES.meta, b"mark", b"\xff", OpenError::Corrupt { table: 3 });
+    check(TABLES.meta, b"mark", b"\x08\x02", OpenError::Newer { found: 2, known: 1 });
     check(TABLES.leases, b"short", b"", OpenError::Corrupt { table: 2 });
     check(TABLES.revisions, b"short", b"", OpenError::Corrupt { table: 1 });
     // A pair whose revision is ahead of the metadata row.
@@ -388,16 +387,16 @@ fn a_batch_is_not_flushed_twice() {
     let disk = Arc::new(MemStore::default());
     let mut store = open(&disk, StoreLimits::default());
     store.skip(Index(1));
-    let mark = store.take_flush().unwrap().mark;
+    let token = store.take_flush().unwrap().token;
     assert_eq!(store.take_flush(), None, "one batch at a time");
-    store.flushed(mark);
-    store.flushed(mark);
+    store.flushed(token);
+    store.flushed(token);
 }
 
 #[test]
-fn an_idle_store_sweeps_to_the_end() {
+fn an_idle_store_completes_gc() {
     let disk = Arc::new(MemStore::default());
-    let mut store = open(&disk, StoreLimits { sweep_keys_max: 3, ..StoreLimits::default() });
+    let mut store = open(&disk, StoreLimits { gc_keys_max: 3, ..StoreLimits::default() });
     for index in 1..=100_u64 {
         // Most keys have nothing to remove.
         let key = Bytes::from(if index < 20 { format!("key{index:02}") } else { "last".to_owned() });
@@ -408,10 +407,10 @@ fn an_idle_store_sweeps_to_the_end() {
     while store.wants_flush() {
         let flush = store.take_flush().expect("a batch comes when one is wanted");
         disk.commit(flush.batch).unwrap();
-        store.flushed(flush.mark);
+        store.flushed(flush.token);
         calls += 1;
         if calls == 2 {
-            store = open(&disk, StoreLimits { sweep_keys_max: 3, ..StoreLimits::default() });
+            store = open(&disk, StoreLimits { gc_keys_max: 3, ..StoreLimits::default() });
             assert!(!store.compaction_done(), "a restart in the middle resumes it");
         }
         assert!(calls < 100, "it never ends");
@@ -424,15 +423,15 @@ fn an_idle_store_sweeps_to_the_end() {
 }
 
 #[test]
-fn deletions_share_rows_and_a_restart_during_their_sweep_brings_no_key_back() {
+fn deletions_share_rows_and_a_restart_during_gc_resurrects_no_key() {
     let disk = Arc::new(MemStore::default());
-    let limits = StoreLimits { sweep_keys_max: 70, ..StoreLimits::default() };
+    let limits = StoreLimits { gc_keys_max: 70, ..StoreLimits::default() };
     let mut store = open(&disk, limits);
     let flush = |store: &mut Store| {
         let flush = store.take_flush().unwrap();
         let rows = flush.batch.ops.len();
         disk.commit(flush.batch).unwrap();
-        store.flushed(flush.mark);
+        store.flushed(flush.token);
         rows
     };
     for n in 0..1_000 {
@@ -456,9 +455,9 @@ fn deletions_share_rows_and_a_restart_during_their_sweep_brings_no_key_back() {
 }
 
 #[test]
-fn a_sweep_removes_rows_in_the_order_of_the_disk() {
+fn gc_removes_rows_in_disk_order() {
     let disk = Arc::new(MemStore::default());
-    let mut store = open(&disk, StoreLimits { sweep_keys_max: 3, ..StoreLimits::default() });
+    let mut store = open(&disk, StoreLimits { gc_keys_max: 3, ..StoreLimits::default() });
     for n in 0..200 {
         let key = format!("key{:02}", n * 37 % 100).into();
         store.apply_put(Index(1), &PutOp { key, ..PutOp::default() }).unwrap();
@@ -469,16 +468,16 @@ fn a_sweep_removes_rows_in_the_order_of_the_disk() {
         let removals = flush.batch.ops.iter().filter(|(.., row)| row.is_none());
         removed.extend(removals.map(|(_, key, _)| key.clone()));
         disk.commit(flush.batch).unwrap();
-        store.flushed(flush.mark);
+        store.flushed(flush.token);
     }
     assert_eq!(removed.len(), 100);
     assert!(removed.is_sorted());
 }
 
 #[test]
-fn unloading_frees_the_versions_that_a_sweep_has_gathered() {
+fn unloading_frees_the_versions_that_gc_has_gathered() {
     let disk = Arc::new(MemStore::default());
-    let mut store = open(&disk, StoreLimits { sweep_keys_max: 3, ..StoreLimits::default() });
+    let mut store = open(&disk, StoreLimits { gc_keys_max: 3, ..StoreLimits::default() });
     for n in 0..20 {
         let key = format!("key{}", n % 10).into();
         store.apply_put(Index(1), &PutOp { key, ..PutOp::default() }).unwrap();
@@ -487,7 +486,7 @@ fn unloading_frees_the_versions_that_a_sweep_has_gathered() {
     while store.gathered_versions() == 0 {
         let flush = store.take_flush().unwrap();
         disk.commit(flush.batch).unwrap();
-        store.flushed(flush.mark);
+        store.flushed(flush.token);
     }
     store.unload();
     assert_eq!(store.gathered_versions(), 0);
@@ -530,7 +529,7 @@ fn the_keys_of_a_large_deletion_leave_their_lease_later_and_are_not_revoked_with
     store.apply_compact(Index(1), &CompactOp { revision: store.revision(), physical: true }).unwrap();
     while let Some(flush) = store.take_flush() {
         disk.commit(flush.batch).unwrap();
-        store.flushed(flush.mark);
+        store.flushed(flush.token);
     }
     put(&mut store, 4_900, 1);
     put(&mut store, 4_901, 0);

@@ -23,7 +23,7 @@ use triune_storage::{Index, MemStore, OrderedStore, Table};
 
 use super::common;
 
-const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), mark: Table(3) };
+const TABLES: Tables = Tables { revisions: Table(1), leases: Table(2), meta: Table(3) };
 
 fn apply(store: &mut Store, index: u64, op: &Op) -> Events {
     let index = Index(index);
@@ -132,7 +132,7 @@ impl Client {
 fn run(seed: u64, steps: u64, seen: &mut Seen) {
     let mut rng = Rng::new(seed);
     let disk = Arc::new(MemStore::default());
-    let store_limits = StoreLimits { cache_bytes_max: *rng.pick(&[0, 2000, 1 << 20]), sweep_keys_max: 2 };
+    let store_limits = StoreLimits { cache_bytes_max: *rng.pick(&[0, 2000, 1 << 20]), gc_keys_max: 2 };
     let open = || Store::open(Arc::clone(&disk) as Arc<dyn OrderedStore>, TABLES, store_limits).unwrap();
     let mut store = open();
     let limits = WatchLimits {
@@ -176,7 +176,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
         if unheard {
             while let Some(flush) = store.take_flush() {
                 disk.commit(flush.batch).unwrap();
-                store.flushed(flush.mark);
+                store.flushed(flush.token);
             }
             store = open();
             hub.resync(&store);
@@ -193,7 +193,7 @@ fn run(seed: u64, steps: u64, seen: &mut Seen) {
             && let Some(flush) = store.take_flush()
         {
             disk.commit(flush.batch).unwrap();
-            store.flushed(flush.mark);
+            store.flushed(flush.token);
         }
         let at = rng.below(clients.len() as u64) as usize;
         let client = &mut clients[at];

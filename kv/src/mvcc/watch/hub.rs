@@ -37,7 +37,7 @@ use crate::mvcc::op::Revision;
 use crate::mvcc::outcome::{Event, EventKind, Events};
 use crate::mvcc::store::Store;
 use catch_up::CatchUp;
-use gather::{Batch, Cuts};
+use gather::{Batch, EventSubsets};
 pub use outgoing::Outgoing;
 use outgoing::Part;
 use publish::Publishing;
@@ -174,15 +174,15 @@ impl WatcherHub {
         self.notified = revision;
         self.catch_up.keep_pace(events.len(), bytes_of(events));
 
-        // `Cuts` builds the part of the events that a watch wants, once for all watches that want the same part.
-        let mut cuts = Cuts::new(store, events);
+        // `EventSubsets` builds the part of the events that a watch wants, once for all watches that want the same part.
+        let mut subsets = EventSubsets::new(store, events);
         if let [event] = &**events {
             // The common case allocates only in the queues.
             let mut concerned = Vec::new();
             self.spans.stab(&event.kv.key, &mut |watcher| concerned.push(watcher));
             for watcher in concerned {
                 let only_event = [0];
-                self.offer(watcher, revision, &only_event, &mut cuts)?;
+                self.offer(watcher, revision, &only_event, &mut subsets)?;
             }
         } else {
             let mut concerned: BTreeMap<WatcherKey, Vec<u32>> = BTreeMap::new();
@@ -190,7 +190,7 @@ impl WatcherHub {
                 self.spans.stab(&event.kv.key, &mut |watcher| concerned.entry(watcher).or_default().push(at));
             }
             for (watcher, which) in concerned {
-                self.offer(watcher, revision, &which, &mut cuts)?;
+                self.offer(watcher, revision, &which, &mut subsets)?;
             }
         }
         // This revision may be the start that a progress request has waited for.
@@ -277,7 +277,7 @@ impl WatcherHub {
     /// Like [`Self::poll`], but leaves the building of the responses to the receiver. The cost does not depend on the
     /// number of events.
     pub(crate) fn take(&mut self, stream: StreamKey, store: &Store, budget_bytes: usize) -> Outgoing {
-        self.answer_progress(stream, store);
+        self.queue_progress(stream, store);
         let mut out = Outgoing::default();
         while let Some(part) = self.take_next(stream) {
             out.push(part);
@@ -384,7 +384,7 @@ impl WatcherHub {
         key: WatcherKey,
         revision: Revision,
         which: &[u32],
-        cuts: &mut Cuts<'_>,
+        subsets: &mut EventSubsets<'_>,
     ) -> Result<(), StoreError> {
         let Some(watcher) = self.watchers.get_mut(&key) else { return Ok(()) };
         if !watcher.live {
@@ -396,7 +396,7 @@ impl WatcherHub {
         if revision < watcher.next {
             return Ok(());
         }
-        if let Some(batch) = cuts.cut(watcher, which)? {
+        if let Some(batch) = subsets.subset(watcher, which)? {
             self.enqueue(key, revision, batch);
         }
         Ok(())
@@ -476,7 +476,7 @@ impl WatcherHub {
     }
 
     /// Queues the progress response that the client requested, once all its watches are live and have started.
-    fn answer_progress(&mut self, stream: StreamKey, store: &Store) {
+    fn queue_progress(&mut self, stream: StreamKey, store: &Store) {
         let Some(state) = self.streams.get_mut(&stream) else { return };
         if !state.progress_wanted || state.behind > 0 {
             return;

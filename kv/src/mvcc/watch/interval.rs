@@ -22,14 +22,14 @@ pub(super) enum Upper {
     /// Before this key.
     Before(Bytes),
     /// No upper bound.
-    Endless,
+    Unbounded,
 }
 
 impl Upper {
     fn is_above(&self, key: &[u8]) -> bool {
         match self {
             Self::Before(end) => key < &**end,
-            Self::Endless => true,
+            Self::Unbounded => true,
         }
     }
 }
@@ -39,7 +39,7 @@ impl KeySpan {
     pub(super) fn new(key: Bytes, end: Bytes) -> Option<Self> {
         match &*end {
             [] => Some(Self::Point(key)),
-            [0] => Some(Self::Range(key, Upper::Endless)),
+            [0] => Some(Self::Range(key, Upper::Unbounded)),
             _ if key < end => Some(Self::Range(key, Upper::Before(end))),
             _ => None,
         }

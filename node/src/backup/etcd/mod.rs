@@ -13,7 +13,7 @@ use std::ops::Bound::Unbounded;
 
 use bytes::{Buf as _, Bytes};
 use prost::Message;
-use triune_kv::mvcc::{LeaseRow, MarkRow, Revision, etcd_rows};
+use triune_kv::mvcc::{LeaseRow, MetaRow, Revision, etcd_rows};
 use triune_kv::store::TABLES;
 use triune_member::format::snapshot::ROW_BYTES_MAX;
 use triune_member::users::Accounts;
@@ -66,10 +66,10 @@ fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Err
     })?;
     file.end_bucket(LEASE)?;
 
-    // The store's row of metadata (`MarkRow`) has the compaction in force (`compacted`), and the last one whose rows
-    // are all removed (`swept`). If the two differ, etcd finishes the compaction at its first start.
+    // The store's row of metadata (`MetaRow`) has the compaction in force (`compacted`), and the last one whose rows
+    // are all removed (`gc_revision`). If the two differ, etcd finishes the compaction at its first start.
     let metadata = kv_metadata(view)?;
-    for (key, revision) in [(FINISHED_COMPACTION, metadata.swept), (SCHEDULED_COMPACTION, metadata.compacted)] {
+    for (key, revision) in [(FINISHED_COMPACTION, metadata.gc_revision), (SCHEDULED_COMPACTION, metadata.compacted)] {
         if revision > 0 {
             // etcd's encoding of a revision: the main revision, an underscore, and the sub-revision 0.
             file.put(key, &[&revision.to_be_bytes()[..], b"_", &[0; 8]].concat())?;
@@ -94,7 +94,7 @@ pub(super) fn import(file: &mut dyn ReadSeek, store: &dyn OrderedStore) -> Resul
 
     let mut rows = Importer::new(store);
     let mut accounts = auth::Import::default();
-    let mut metadata = MarkRow { applied: IMPORT_INDEX, ..MarkRow::BLANK };
+    let mut metadata = MetaRow { applied: IMPORT_INDEX, ..MetaRow::BLANK };
     for (name, bucket) in buckets {
         let name = String::from_utf8_lossy(&name);
         reader.scan(bucket, &mut |key, value| match &*name {

@@ -193,7 +193,7 @@ impl World {
                         self.watched(n, &responses.into_responses())?;
                     }
                     let at = self.now.after(self.rng.exponential(Nanos::from_millis(2)));
-                    let input = MachineInput::Request(kv::watch(stream, WatchRequest::Taken { bytes }));
+                    let input = MachineInput::Request(kv::watch(stream, WatchRequest::ReleaseCredit { bytes }));
                     self.events.push(at, Ev::Input { n, life: self.nodes[n].life, input });
                 }
                 Some(kv::Event::End { stream: LEADER_STREAM, .. }) => self.listeners.has_watch_ended = true,

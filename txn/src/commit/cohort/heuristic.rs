@@ -9,7 +9,7 @@ use triune_transport::Nanos;
 use super::log::Record;
 use super::{BranchState, Cohort, Completion, Stage};
 use crate::commit::types::AUDIT_BYTES_MAX;
-use crate::commit::{Effect, Effects, Event, IoSeq, Outcome, ResourceOp, SettleError, TxnId};
+use crate::commit::{Effect, Effects, Event, IoSeq, Outcome, ResolveError, ResourceOp, TxnId};
 
 impl<S: BranchState> Cohort<S> {
     /// The heuristic outcome of a branch, until the operator clears it.
@@ -19,7 +19,7 @@ impl<S: BranchState> Cohort<S> {
 
     /// Applies an operator's decision to the resource. The branch stays prepared, so that a conflicting outcome is
     /// detected.
-    pub(crate) fn on_settle<M>(
+    pub(crate) fn on_resolve<M>(
         &mut self,
         now: Nanos,
         txn: TxnId,
@@ -29,22 +29,22 @@ impl<S: BranchState> Cohort<S> {
     ) {
         by.truncate(AUDIT_BYTES_MAX);
         let result = match self.branches.get(&txn).map(|branch| &branch.stage) {
-            Some(Stage::Prepared { by_hand: None, .. }) => {
-                self.become_settled(now, txn, outcome, by, out);
+            Some(Stage::Prepared { manual: None, .. }) => {
+                self.apply_heuristic(now, txn, outcome, by, out);
                 Ok(())
             }
-            Some(Stage::Prepared { by_hand: Some(completion), .. }) => {
-                Err(SettleError::Decided { outcome: completion.outcome })
+            Some(Stage::Prepared { manual: Some(completion), .. }) => {
+                Err(ResolveError::Decided { outcome: completion.outcome })
             }
-            Some(Stage::Working(_)) => Err(SettleError::NotInDoubt),
-            Some(Stage::Finished(finished)) => Err(SettleError::Decided { outcome: finished.outcome }),
-            None => Err(SettleError::Unknown),
+            Some(Stage::Working(_)) => Err(ResolveError::NotInDoubt),
+            Some(Stage::Finished(finished)) => Err(ResolveError::Decided { outcome: finished.outcome }),
+            None => Err(ResolveError::Unknown),
         };
-        out.push(Effect::Settled { txn, result, after: self.journal.last() });
+        out.push(Effect::Resolved { txn, result, after: self.journal.last() });
     }
 
     /// Applies a heuristic decision to a prepared branch, unless it already has one.
-    pub(crate) fn become_settled<M>(
+    pub(crate) fn apply_heuristic<M>(
         &mut self,
         now: Nanos,
         txn: TxnId,
@@ -53,15 +53,15 @@ impl<S: BranchState> Cohort<S> {
         out: &mut Effects<M>,
     ) {
         let Some(branch) = self.branches.get_mut(&txn) else { return };
-        let Stage::Prepared { redo, has_locks, by_hand: by_hand @ None, .. } = &mut branch.stage else { return };
+        let Stage::Prepared { redo, has_locks, manual: manual @ None, .. } = &mut branch.stage else { return };
         let completion = Completion::new(outcome, has_locks.then(|| redo.clone()));
         let is_applied = completion.is_applied;
-        *by_hand = Some(completion);
+        *manual = Some(completion);
         branch.since = now;
 
-        let record = Record::<S>::Settled { txn, outcome, by: by.clone(), is_flushed: false };
+        let record = Record::<S>::Resolved { txn, outcome, by: by.clone(), is_flushed: false };
         let after = self.journal.force(record.to_bytes(), out);
-        self.by_hand.insert(txn, by.clone());
+        self.manual.insert(txn, by.clone());
         out.event(Event::Heuristic { txn, outcome, by });
         if !is_applied {
             out.resource(ResourceOp::Finish { txn, outcome }, after);
@@ -71,9 +71,9 @@ impl<S: BranchState> Cohort<S> {
     /// Clears the heuristic outcome of a finished branch, at an operator's request.
     pub(crate) fn on_forget<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
         let (result, after) = match self.branches.get_mut(&txn).map(|branch| &mut branch.stage) {
-            Some(Stage::Finished(finished)) if finished.is_by_hand => {
-                finished.is_by_hand = false;
-                self.by_hand.remove(&txn);
+            Some(Stage::Finished(finished)) if finished.is_manual => {
+                finished.is_manual = false;
+                self.manual.remove(&txn);
                 let after = self.journal.force(Record::<S>::Forgotten { txn }.to_bytes(), out);
                 // Below the coordinator's low-water mark, only the heuristic outcome kept the branch in memory.
                 if self.marks.covers(txn) {
@@ -81,9 +81,9 @@ impl<S: BranchState> Cohort<S> {
                 }
                 (Ok(()), after)
             }
-            Some(Stage::Working(_) | Stage::Prepared { .. }) => (Err(SettleError::NotInDoubt), IoSeq::NONE),
-            Some(Stage::Finished(_)) | None => (Err(SettleError::Unknown), IoSeq::NONE),
+            Some(Stage::Working(_) | Stage::Prepared { .. }) => (Err(ResolveError::NotInDoubt), IoSeq::NONE),
+            Some(Stage::Finished(_)) | None => (Err(ResolveError::Unknown), IoSeq::NONE),
         };
-        out.push(Effect::Settled { txn, result, after });
+        out.push(Effect::Resolved { txn, result, after });
     }
 }

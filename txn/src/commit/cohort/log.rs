@@ -35,12 +35,12 @@ impl<S: BranchState> Cohort<S> {
             branches: BTreeMap::new(),
             unflushed: BTreeMap::new(),
             completion_count: 0,
-            by_hand: BTreeMap::new(),
+            manual: BTreeMap::new(),
             live: 0,
             redo_bytes: 0,
             applied_count: 0,
             applied_bytes: 0,
-            is_low_on_room: false,
+            is_low_on_space: false,
             is_flushing: false,
             is_stopped: false,
         };
@@ -85,31 +85,31 @@ impl<S: BranchState> Cohort<S> {
                     let redo = redo.clone();
                     records.push(Record::Prepared { txn, redo, has_locks: *has_locks, branch_state }.to_bytes());
                 }
-                Stage::Finished(Finished { outcome, completion, is_by_hand, .. }) => {
+                Stage::Finished(Finished { outcome, completion, is_manual, .. }) => {
                     if let Some(redo) = &completion.redo {
                         records.push(Record::<S>::Redo { txn, redo: redo.clone() }.to_bytes());
                     }
                     records.push(Record::<S>::Finished { txn, outcome: *outcome }.to_bytes());
                     let was_overridden = completion.outcome != *outcome;
                     let is_unflushed = completion.redo.is_some();
-                    if was_overridden && !is_by_hand && is_unflushed {
+                    if was_overridden && !is_manual && is_unflushed {
                         // An operator gave the resource the opposite outcome, and has since cleared that decision.
                         // Until a flush, recovery must still replay the operator's outcome, so log it and its clearing
                         // again.
-                        let settled = Record::<S>::Settled {
+                        let resolved = Record::<S>::Resolved {
                             txn,
                             outcome: completion.outcome,
                             by: Bytes::new(),
                             is_flushed: false,
                         };
-                        records.extend([settled.to_bytes(), Record::<S>::Forgotten { txn }.to_bytes()]);
+                        records.extend([resolved.to_bytes(), Record::<S>::Forgotten { txn }.to_bytes()]);
                     }
                 }
             }
             if let (Some(outcome), Some(completion)) = (branch.stage.heuristic(), branch.stage.completion()) {
-                let by = self.by_hand.get(&txn).cloned().unwrap_or_default();
+                let by = self.manual.get(&txn).cloned().unwrap_or_default();
                 let is_flushed = completion.redo.is_none();
-                records.push(Record::<S>::Settled { txn, outcome, by, is_flushed }.to_bytes());
+                records.push(Record::<S>::Resolved { txn, outcome, by, is_flushed }.to_bytes());
             }
         }
         records
@@ -122,7 +122,7 @@ impl<S: BranchState> Cohort<S> {
                 if self.branches.contains_key(&txn) {
                     return Err(Contradiction);
                 }
-                let stage = Stage::Prepared { branch_state, redo, has_locks, by_hand: None };
+                let stage = Stage::Prepared { branch_state, redo, has_locks, manual: None };
                 self.branches.insert(txn, Branch { stage, since: now });
                 self.live += 1;
             }
@@ -134,16 +134,16 @@ impl<S: BranchState> Cohort<S> {
                 // The outcome is a placeholder. The `Finished` record that follows replaces it, and keeps the redo.
                 let outcome = Outcome::Abort;
                 let completion = Completion::new(Outcome::Abort, Some(redo));
-                let finished = Finished { outcome, after: IoSeq::NONE, completion, is_by_hand: false };
+                let finished = Finished { outcome, after: IoSeq::NONE, completion, is_manual: false };
                 self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
             }
             Record::Finished { txn, outcome } => {
-                let mut by_hand = None;
+                let mut manual = None;
                 let redo = match self.branches.remove(&txn).map(|branch| branch.stage) {
                     None => None,
-                    Some(Stage::Prepared { redo, has_locks, by_hand: completion, .. }) => {
+                    Some(Stage::Prepared { redo, has_locks, manual: completion, .. }) => {
                         self.live -= 1;
-                        by_hand = completion;
+                        manual = completion;
                         has_locks.then_some(redo)
                     }
                     Some(Stage::Finished(finished)) => finished.completion.redo,
@@ -151,31 +151,31 @@ impl<S: BranchState> Cohort<S> {
                 };
                 #[cfg(feature = "mutants")]
                 let redo = redo.filter(|_| !self.config.has(crate::commit::Mutant::RedoForgottenBeforeFlush));
-                let is_by_hand = by_hand.is_some();
-                let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
-                let finished = Finished { outcome, after: IoSeq::NONE, completion, is_by_hand };
+                let is_manual = manual.is_some();
+                let completion = manual.unwrap_or_else(|| Completion::new(outcome, redo));
+                let finished = Finished { outcome, after: IoSeq::NONE, completion, is_manual };
                 self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
                 self.assign_replay_position(txn);
             }
-            Record::Settled { txn, outcome, by, is_flushed } => {
+            Record::Resolved { txn, outcome, by, is_flushed } => {
                 match &mut self.branches.get_mut(&txn).ok_or(Contradiction)?.stage {
                     Stage::Working(_) => return Err(Contradiction),
-                    Stage::Prepared { redo, has_locks, by_hand, .. } => {
+                    Stage::Prepared { redo, has_locks, manual, .. } => {
                         let needs_replay = *has_locks && !is_flushed;
-                        *by_hand = Some(Completion::new(outcome, needs_replay.then(|| redo.clone())));
+                        *manual = Some(Completion::new(outcome, needs_replay.then(|| redo.clone())));
                     }
                     Stage::Finished(finished) => {
-                        finished.is_by_hand = true;
+                        finished.is_manual = true;
                         finished.completion.outcome = outcome;
                     }
                 }
-                self.by_hand.insert(txn, by);
+                self.manual.insert(txn, by);
                 self.assign_replay_position(txn);
             }
             Record::Forgotten { txn } => {
-                self.by_hand.remove(&txn).ok_or(Contradiction)?;
+                self.manual.remove(&txn).ok_or(Contradiction)?;
                 if let Some(Branch { stage: Stage::Finished(finished), .. }) = self.branches.get_mut(&txn) {
-                    finished.is_by_hand = false;
+                    finished.is_manual = false;
                 }
             }
             Record::LowWaterMark { node, mark } => {
@@ -221,9 +221,9 @@ impl<S: BranchState> Cohort<S> {
 
         let mut prepared = Vec::new();
         for (txn, branch) in &self.branches {
-            let Stage::Prepared { redo, has_locks, by_hand, .. } = &branch.stage else { continue };
+            let Stage::Prepared { redo, has_locks, manual, .. } = &branch.stage else { continue };
             prepared.push(*txn);
-            if *has_locks && by_hand.is_none() {
+            if *has_locks && manual.is_none() {
                 out.resource(ResourceOp::Recover { txn: *txn, redo: redo.clone() }, IoSeq::NONE);
             }
         }
@@ -246,7 +246,7 @@ pub(super) enum Record<S> {
     /// The branch has an outcome.
     Finished { txn: TxnId, outcome: Outcome },
     /// An operator's decision. `is_flushed`: the resource has made that durable (checkpoints only).
-    Settled { txn: TxnId, outcome: Outcome, by: Bytes, is_flushed: bool },
+    Resolved { txn: TxnId, outcome: Outcome, by: Bytes, is_flushed: bool },
     /// The operator has cleared the heuristic outcome.
     Forgotten { txn: TxnId },
     /// A coordinator's low-water mark. In checkpoints only.
@@ -265,7 +265,7 @@ impl<S: BranchState> Record<S> {
             Self::Moved { txn, branch_state } => branch_state.encode(Fields::about(1, *txn)),
             Self::Redo { txn, redo } => Fields { body: redo.clone(), ..Fields::about(2, *txn) },
             Self::Finished { txn, outcome } => Fields::about(3, *txn).with_outcome(*outcome),
-            Self::Settled { txn, outcome, by, is_flushed } => {
+            Self::Resolved { txn, outcome, by, is_flushed } => {
                 Fields { body: by.clone(), flag: *is_flushed, ..Fields::about(4, *txn).with_outcome(*outcome) }
             }
             Self::Forgotten { txn } => Fields::about(5, *txn),
@@ -282,7 +282,7 @@ impl<S: BranchState> Record<S> {
             1 => Self::Moved { txn: f.txn()?, branch_state: S::decode(&f)? },
             2 => Self::Redo { txn: f.txn()?, redo: f.body },
             3 => Self::Finished { txn: f.txn()?, outcome: f.outcome()? },
-            4 => Self::Settled { txn: f.txn()?, outcome: f.outcome()?, by: f.body, is_flushed: f.flag },
+            4 => Self::Resolved { txn: f.txn()?, outcome: f.outcome()?, by: f.body, is_flushed: f.flag },
             5 => Self::Forgotten { txn: f.txn()? },
             6 => Self::LowWaterMark { node: f.node()?, mark: f.mark()? },
             7 => Self::Reserved { node: f.node()?, mark: f.mark()? },

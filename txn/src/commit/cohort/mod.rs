@@ -75,7 +75,7 @@ pub(crate) struct Cohort<S> {
     /// Numbers outcomes in the order the resource applied them. Recovery replays them in that order.
     completion_count: u64,
     /// The operator and reason of each manual decision, until the operator clears it.
-    by_hand: BTreeMap<TxnId, Bytes>,
+    manual: BTreeMap<TxnId, Bytes>,
     /// The number of unfinished branches.
     live: usize,
     /// An upper bound on the redo bytes kept: the last exact count plus all bytes added since.
@@ -84,7 +84,7 @@ pub(crate) struct Cohort<S> {
     applied_count: usize,
     applied_bytes: usize,
     /// Whether space for redo data is low. A flush is then due, and a checkpoint follows it.
-    is_low_on_room: bool,
+    is_low_on_space: bool,
     /// Whether the resource was asked to flush.
     is_flushing: bool,
     pub(crate) is_stopped: bool,
@@ -107,7 +107,7 @@ enum Stage<S> {
         /// False if the resource voted read-only, so that it needs no outcome.
         has_locks: bool,
         /// An operator's decision. It goes to the resource but does not affect the protocol.
-        by_hand: Option<Completion>,
+        manual: Option<Completion>,
     },
     Finished(Finished),
 }
@@ -120,7 +120,7 @@ struct Finished {
     after: IoSeq,
     completion: Completion,
     /// An operator resolved the branch before the outcome was known, possibly differently.
-    is_by_hand: bool,
+    is_manual: bool,
 }
 
 /// An outcome passed to the resource.
@@ -147,7 +147,7 @@ impl<S> Stage<S> {
     const fn completion(&self) -> Option<&Completion> {
         match self {
             Self::Working(_) => None,
-            Self::Prepared { by_hand, .. } => by_hand.as_ref(),
+            Self::Prepared { manual, .. } => manual.as_ref(),
             Self::Finished(finished) => Some(&finished.completion),
         }
     }
@@ -155,8 +155,8 @@ impl<S> Stage<S> {
     /// The heuristic outcome, if there is one.
     const fn heuristic(&self) -> Option<Outcome> {
         match self {
-            Self::Prepared { by_hand: Some(completion), .. }
-            | Self::Finished(Finished { completion, is_by_hand: true, .. }) => Some(completion.outcome),
+            Self::Prepared { manual: Some(completion), .. }
+            | Self::Finished(Finished { completion, is_manual: true, .. }) => Some(completion.outcome),
             _ => None,
         }
     }
@@ -164,7 +164,7 @@ impl<S> Stage<S> {
     const fn completion_mut(&mut self) -> Option<&mut Completion> {
         match self {
             Self::Working(_) => None,
-            Self::Prepared { by_hand, .. } => by_hand.as_mut(),
+            Self::Prepared { manual, .. } => manual.as_mut(),
             Self::Finished(finished) => Some(&mut finished.completion),
         }
     }
@@ -182,7 +182,7 @@ enum AtResource {
 #[derive(Debug)]
 pub(crate) enum BranchStatus<'a, S> {
     /// Unknown, but its `Prepare` may still arrive.
-    Unheard,
+    Unknown,
     /// Unknown and below the low-water mark.
     Forgotten,
     /// The resource is preparing the branch.
@@ -224,7 +224,7 @@ impl<S: BranchState> Cohort<S> {
             return BranchStatus::Forgotten;
         }
         match self.branches.get_mut(&txn).map(|branch| &mut branch.stage) {
-            None => BranchStatus::Unheard,
+            None => BranchStatus::Unknown,
             Some(Stage::Working(branch_state)) => BranchStatus::Working(branch_state),
             Some(Stage::Prepared { branch_state, .. }) => BranchStatus::Prepared(branch_state),
             Some(Stage::Finished(finished)) => BranchStatus::Finished(finished.outcome, finished.after),
@@ -281,7 +281,7 @@ impl<S: BranchState> Cohort<S> {
                 out.send(txn, from, branch_state.rejection(txn).msg, after);
                 PrepareResult::Nothing
             }
-            BranchStatus::Unheard => {
+            BranchStatus::Unknown => {
                 let limits = &self.config.limits;
                 let is_full = body.len() > limits.request_bytes_max || self.live >= limits.transactions_max;
                 let is_invalid =
@@ -291,7 +291,7 @@ impl<S: BranchState> Cohort<S> {
                 }
                 // A rejected `Prepare` gets an explicit rejection. If it were only dropped, a coordinator that has
                 // delegated the decision to this participant would wait forever.
-                if is_invalid || is_full || !self.has_room(body.len()) {
+                if is_invalid || is_full || !self.has_capacity(body.len()) {
                     self.reject_with(now, txn, branch_state.rejection(txn), AtResource::MayHaveLocks, out);
                 } else {
                     self.begin(now, txn, body, branch_state, out);
@@ -370,10 +370,10 @@ impl<S: BranchState> Cohort<S> {
                 out.event(Event::Damage { txn, node, taken, decided: outcome });
             }
             BranchStatus::Finished(..) | BranchStatus::Forgotten => {}
-            BranchStatus::Unheard | BranchStatus::Working(_) if outcome == Outcome::Commit => {
+            BranchStatus::Unknown | BranchStatus::Working(_) if outcome == Outcome::Commit => {
                 out.event(Event::Misbehaved { from, txn, what: "sent Commit for a branch that was never prepared" });
             }
-            BranchStatus::Unheard | BranchStatus::Working(_) | BranchStatus::Prepared(_) => {
+            BranchStatus::Unknown | BranchStatus::Working(_) | BranchStatus::Prepared(_) => {
                 self.finish_branch(now, txn, outcome, urgency, AtResource::MayHaveLocks, out);
             }
         }
@@ -429,20 +429,20 @@ impl<S: BranchState> Cohort<S> {
         let view = |(txn, branch): (&TxnId, &Branch<S>)| {
             let (phase, outcome, waits_for) = match &branch.stage {
                 Stage::Working(_) => (Phase::Working, None, Vec::new()),
-                Stage::Prepared { branch_state, by_hand, .. } => {
+                Stage::Prepared { branch_state, manual, .. } => {
                     let (phase, waits_for) = branch_state.show(*txn);
-                    (if by_hand.is_some() { Phase::Finished } else { phase }, None, waits_for)
+                    (if manual.is_some() { Phase::Finished } else { phase }, None, waits_for)
                 }
                 Stage::Finished(f) if f.completion.is_applied => (Phase::Finished, Some(f.outcome), Vec::new()),
                 Stage::Finished(f) => (Phase::Deciding, Some(f.outcome), Vec::new()),
             };
-            let settled_by = self.by_hand.get(txn).cloned().unwrap_or_default();
+            let resolved_by = self.manual.get(txn).cloned().unwrap_or_default();
             TxnView {
                 txn: *txn,
                 phase,
                 outcome,
                 heuristic: branch.stage.heuristic(),
-                settled_by,
+                resolved_by,
                 waits_for,
                 since: branch.since,
             }
@@ -454,7 +454,7 @@ impl<S: BranchState> Cohort<S> {
     pub(crate) fn digest(&self, to: &mut Digest<'_>) {
         to.bool(self.is_stopped);
         to.bool(self.is_flushing);
-        to.bool(self.is_low_on_room);
+        to.bool(self.is_low_on_space);
         to.u64(self.applied_count as u64);
         to.u64(self.redo_bytes as u64);
         to.u64(self.applied_bytes as u64);
@@ -511,8 +511,8 @@ impl<S: BranchState> Cohort<S> {
                     "an unapplied outcome has redo data: {txn:?}"
                 );
             }
-            let is_by_hand = branch.stage.heuristic().is_some();
-            assert_eq!(is_by_hand, self.by_hand.contains_key(txn), "a manual decision needs an audit note: {txn:?}");
+            let is_manual = branch.stage.heuristic().is_some();
+            assert_eq!(is_manual, self.manual.contains_key(txn), "a manual decision needs an audit note: {txn:?}");
         }
     }
 
@@ -527,12 +527,12 @@ impl<S: BranchState> Cohort<S> {
         out: &mut Effects<M>,
     ) -> IoSeq {
         let mut records = Vec::new();
-        let mut by_hand = None;
+        let mut manual = None;
         let redo = match self.branches.get(&txn).map(|branch| &branch.stage) {
             None => None,
             // A completion without redo counts as applied. An empty redo makes sure that the resource gets the abort.
             Some(Stage::Working(_)) => (at_resource == AtResource::MayHaveLocks).then(Bytes::new),
-            Some(Stage::Prepared { branch_state, redo, has_locks, by_hand: completion }) => {
+            Some(Stage::Prepared { branch_state, redo, has_locks, manual: completion }) => {
                 // A deciding branch must never be in doubt, so its yes vote and its outcome are one atomic write.
                 if branch_state.decides() {
                     let redo = redo.clone();
@@ -540,7 +540,7 @@ impl<S: BranchState> Cohort<S> {
                     let branch_state = branch_state.clone();
                     records.push(Record::Prepared { txn, redo, has_locks, branch_state }.to_bytes());
                 }
-                by_hand.clone_from(completion);
+                manual.clone_from(completion);
                 has_locks.then(|| redo.clone())
             }
             Some(Stage::Finished(finished)) => return finished.after,
@@ -559,15 +559,15 @@ impl<S: BranchState> Cohort<S> {
         #[cfg(feature = "mutants")]
         let after = if skips_sync { IoSeq::NONE } else { after };
 
-        let is_by_hand = by_hand.is_some();
-        let completion = by_hand.unwrap_or_else(|| Completion::new(outcome, redo));
+        let is_manual = manual.is_some();
+        let completion = manual.unwrap_or_else(|| Completion::new(outcome, redo));
         if completion.outcome != outcome {
             out.event(Event::Damage { txn, node: self.config.node, taken: completion.outcome, decided: outcome });
         }
         let is_applied = completion.is_applied;
         // A heuristic outcome stays in force at the resource, even if the decision differs.
         let resource_outcome = completion.outcome;
-        let finished = Finished { outcome, after, completion, is_by_hand };
+        let finished = Finished { outcome, after, completion, is_manual };
         self.branches.insert(txn, Branch { stage: Stage::Finished(finished), since: now });
         self.timers.disarm(txn);
 
@@ -586,7 +586,7 @@ impl<S: BranchState> Cohort<S> {
         let first = TxnId::new(coordinator, 0, 0);
         let end = TxnId::new(coordinator, incarnation, seq);
         let is_over = |branch: &Branch<S>| match &branch.stage {
-            Stage::Finished(finished) => finished.completion.is_applied && !finished.is_by_hand,
+            Stage::Finished(finished) => finished.completion.is_applied && !finished.is_manual,
             _ => false,
         };
         let over = self.branches.range(first..end).filter(|(_, branch)| is_over(branch)).map(|(txn, _)| *txn);

@@ -11,27 +11,27 @@ use triune_transport::Nanos;
 
 use super::log::Record;
 use super::{AtResource, Branch, BranchState, BranchStatus, Cohort, Completion, Stage};
-use crate::commit::{Effects, Event, IoSeq, Outcome, Redo, ResourceAnswer, ResourceOp, TxnId, Urgency, Vote};
+use crate::commit::{Effects, Event, IoSeq, Outcome, Redo, ResourceOp, ResourceResponse, TxnId, Urgency, Vote};
 
 impl<S: BranchState> Cohort<S> {
     /// Handles a resource's response. Returns a branch that has voted yes, and the write that its vote waits for.
     pub(crate) fn on_resource(
         &mut self,
         now: Nanos,
-        answer: ResourceAnswer,
+        response: ResourceResponse,
         out: &mut Effects<S::Msg>,
     ) -> Option<(TxnId, IoSeq)> {
-        match answer {
-            ResourceAnswer::Prepared { txn, vote, redo } => return self.on_vote(now, txn, vote, redo, out),
-            ResourceAnswer::Finished { txn, is_done } => self.on_applied(txn, is_done, out),
-            ResourceAnswer::Recovered { txn, is_restored: false } => {
+        match response {
+            ResourceResponse::Prepared { txn, vote, redo } => return self.on_vote(now, txn, vote, redo, out),
+            ResourceResponse::Finished { txn, is_done } => self.on_applied(txn, is_done, out),
+            ResourceResponse::Recovered { txn, is_restored: false } => {
                 out.event(Event::Resource { txn, what: "lost a prepared branch" });
                 // Treat it as a heuristic abort, so that a conflicting outcome is reported.
-                self.become_settled(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
+                self.apply_heuristic(now, txn, Outcome::Abort, Bytes::from_static(LOST), out);
             }
-            ResourceAnswer::Recovered { .. } => {}
-            ResourceAnswer::Flushed { is_done } => self.on_flushed(is_done, out),
-            ResourceAnswer::Listed { txns } => self.on_listed(now, &txns, out),
+            ResourceResponse::Recovered { .. } => {}
+            ResourceResponse::Flushed { is_done } => self.on_flushed(is_done, out),
+            ResourceResponse::Listed { txns } => self.on_listed(now, &txns, out),
         }
         None
     }
@@ -61,7 +61,7 @@ impl<S: BranchState> Cohort<S> {
 
         let branch_state = branch_state.clone();
         let has_locks = vote == Vote::Yes;
-        let is_too_large = has_locks && !self.has_room(redo.len());
+        let is_too_large = has_locks && !self.has_capacity(redo.len());
         if is_too_large {
             out.event(Event::Resource { txn, what: "returned a redo record above the size limit" });
         }
@@ -76,7 +76,7 @@ impl<S: BranchState> Cohort<S> {
         }
         let branch = self.branches.get_mut(&txn)?;
         branch.stage =
-            Stage::Prepared { branch_state: branch_state.clone(), redo: redo.clone(), has_locks, by_hand: None };
+            Stage::Prepared { branch_state: branch_state.clone(), redo: redo.clone(), has_locks, manual: None };
         branch.since = now;
         // The coordinator has delegated the decision to this participant, so its yes is the commit.
         if branch_state.decides() {
@@ -98,8 +98,8 @@ impl<S: BranchState> Cohort<S> {
                 Some(Stage::Prepared { .. }) if self.config.has(crate::commit::Mutant::VoteChangedAfterTimeout) => {
                     self.finish_branch(now, txn, Outcome::Abort, Urgency::Lazy, AtResource::MayHaveLocks, out);
                 }
-                Some(Stage::Prepared { by_hand, .. }) => {
-                    if let Some(Completion { outcome, is_applied: false, .. }) = by_hand {
+                Some(Stage::Prepared { manual, .. }) => {
+                    if let Some(Completion { outcome, is_applied: false, .. }) = manual {
                         out.resource(ResourceOp::Finish { txn, outcome: *outcome }, IoSeq::NONE);
                     }
                     return Some(txn);
@@ -125,11 +125,11 @@ impl<S: BranchState> Cohort<S> {
     pub(crate) fn flush_if_due<M>(&mut self, out: &mut Effects<M>) {
         // Flush after each quarter of the limit, so that space is freed before the participant has to vote no.
         if self.applied_bytes >= self.config.limits.redo_bytes_max.div_ceil(4) {
-            self.is_low_on_room = true;
+            self.is_low_on_space = true;
         }
         // Unflushed outcomes enlarge a checkpoint and could postpone it indefinitely, so they trigger a flush too.
         let is_due =
-            self.is_low_on_room || self.applied_count >= self.config.checkpoint_records || self.is_checkpoint_due();
+            self.is_low_on_space || self.applied_count >= self.config.checkpoint_records || self.is_checkpoint_due();
         if self.is_flushing || !is_due {
             return;
         }
@@ -154,12 +154,12 @@ impl<S: BranchState> Cohort<S> {
     }
 
     /// Returns whether `bytes` more of redo data fit. If not, it also makes a flush due.
-    pub(super) fn has_room(&mut self, bytes: usize) -> bool {
-        let has_room = self.redo_bytes.saturating_add(bytes) <= self.config.limits.redo_bytes_max;
-        if !has_room {
-            self.is_low_on_room = true;
+    pub(super) fn has_capacity(&mut self, bytes: usize) -> bool {
+        let has_capacity = self.redo_bytes.saturating_add(bytes) <= self.config.limits.redo_bytes_max;
+        if !has_capacity {
+            self.is_low_on_space = true;
         }
-        has_room
+        has_capacity
     }
 
     /// Counts the bytes of redo that are kept.
@@ -211,7 +211,7 @@ impl<S: BranchState> Cohort<S> {
         for txn in txns.iter().copied() {
             match self.branch_status(txn) {
                 BranchStatus::Working(_) | BranchStatus::Prepared(_) => continue,
-                BranchStatus::Unheard | BranchStatus::Forgotten => {
+                BranchStatus::Unknown | BranchStatus::Forgotten => {
                     self.finish_branch(now, txn, Outcome::Abort, Urgency::Forced, AtResource::Nothing, out);
                 }
                 BranchStatus::Finished(..) => {}
@@ -246,10 +246,10 @@ impl<S: BranchState> Cohort<S> {
             completion.is_covered = false;
         }
         self.redo_bytes = self.count_redo();
-        let has_freed_room = self.is_low_on_room && is_done;
-        self.is_low_on_room = false;
+        let has_freed_space = self.is_low_on_space && is_done;
+        self.is_low_on_space = false;
         // Write a checkpoint even if the flush failed. Otherwise every step would request another flush.
-        if has_freed_room || self.is_checkpoint_due() {
+        if has_freed_space || self.is_checkpoint_due() {
             let records = self.records();
             self.journal.checkpoint(records, out);
         }

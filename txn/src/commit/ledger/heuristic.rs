@@ -9,7 +9,7 @@ use triune_transport::{Nanos, NodeId};
 use super::log::Record;
 use super::{CoordinatorState, Ledger, Report};
 use crate::commit::types::AUDIT_BYTES_MAX;
-use crate::commit::{Digest, Effect, Effects, Event, IoSeq, Outcome, Phase, SettleError, TxnId, TxnView};
+use crate::commit::{Digest, Effect, Effects, Event, IoSeq, Outcome, Phase, ResolveError, TxnId, TxnView};
 
 impl<C: CoordinatorState> Ledger<C> {
     /// Records that an operator decides in place of another site.
@@ -44,9 +44,9 @@ impl<C: CoordinatorState> Ledger<C> {
     pub(crate) fn on_forget<M>(&mut self, txn: TxnId, out: &mut Effects<M>) {
         let (result, after) = match self.reports.remove(&txn) {
             Some(_) => (Ok(()), self.journal.force(Record::<C>::Cleared { txn }.to_bytes(), out)),
-            None => (Err(SettleError::Unknown), IoSeq::NONE),
+            None => (Err(ResolveError::Unknown), IoSeq::NONE),
         };
-        out.push(Effect::Settled { txn, result, after });
+        out.push(Effect::Resolved { txn, result, after });
     }
 
     /// Adds the reports to the entries' views, which are sorted by id.
@@ -55,16 +55,17 @@ impl<C: CoordinatorState> Ledger<C> {
             // An operator's decision precedes the damage that it causes, and the damage matters more.
             let (Some(first), Some(last)) = (reports.first(), reports.last()) else { continue };
             let heuristic = Some(last.taken);
-            let settled_by = first.by.clone();
+            let resolved_by = first.by.clone();
             let at = views.partition_point(|view| view.txn < txn);
             if let Some(view) = views.get_mut(at).filter(|view| view.txn == txn) {
                 view.heuristic = heuristic;
-                view.settled_by = settled_by;
+                view.resolved_by = resolved_by;
             } else {
                 let phase = Phase::Finished;
                 let outcome = Some(last.decided);
                 let waits_for = Vec::new();
-                views.insert(at, TxnView { txn, phase, outcome, heuristic, settled_by, waits_for, since: Nanos::ZERO });
+                views
+                    .insert(at, TxnView { txn, phase, outcome, heuristic, resolved_by, waits_for, since: Nanos::ZERO });
             }
         }
     }

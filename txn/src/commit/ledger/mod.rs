@@ -133,17 +133,17 @@ pub(crate) struct Decision {
 
 /// Whom the coordinator notifies of a decision, in addition to the client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Tell {
+pub(crate) enum Notify {
     Participants,
     /// Another site notifies the participants.
-    Nobody,
+    ClientOnly,
 }
 
 /// What to do about a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
     /// The request has a response, or will get one.
-    Answered,
+    Handled,
     New,
     /// The id is of an earlier boot and has no entry. That boot may have begun the transaction without logging it.
     EarlierBoot,
@@ -195,7 +195,7 @@ impl<C: CoordinatorState> Ledger<C> {
             Ok(None) => return Admission::New,
             Err(error) => out.reply(request.txn, Err(error), IoSeq::NONE),
         }
-        Admission::Answered
+        Admission::Handled
     }
 
     /// Returns the outcome of a decided request and its write, or `None` for a new or undecided one.
@@ -328,7 +328,7 @@ impl<C: CoordinatorState> Ledger<C> {
     }
 
     /// Whether `txn` has no entry, because it was never begun, was lost in a crash or was evicted.
-    pub(crate) fn is_unheard(&self, txn: TxnId) -> bool {
+    pub(crate) fn is_unknown(&self, txn: TxnId) -> bool {
         !self.entries.contains_key(&txn)
     }
 
@@ -340,7 +340,7 @@ impl<C: CoordinatorState> Ledger<C> {
         txn: TxnId,
         outcome: Outcome,
         urgency: Urgency,
-        tell: Tell,
+        notify: Notify,
         out: &mut Effects<M>,
     ) {
         let participants = self.participants(txn).to_vec();
@@ -350,7 +350,7 @@ impl<C: CoordinatorState> Ledger<C> {
 
         let mark = self.mark();
         for node in participants {
-            if tell == Tell::Participants {
+            if notify == Notify::Participants {
                 out.send(txn, Address::participant(node), Base::Decide { txn, mark, outcome }.into(), after);
             }
             // A full batch of acknowledgements is requested immediately, without waiting for the timer.
@@ -422,7 +422,7 @@ impl<C: CoordinatorState> Ledger<C> {
         from: Address,
         txn: TxnId,
         outcome: Outcome,
-        tell: Tell,
+        notify: Notify,
         out: &mut Effects<M>,
     ) {
         match self.outcome(txn) {
@@ -430,7 +430,7 @@ impl<C: CoordinatorState> Ledger<C> {
                 out.event(Event::Damage { txn, node: from.node, taken: outcome, decided: ours });
             }
             Some(_) => {}
-            None => self.decide(now, txn, outcome, Urgency::Lazy, tell, out),
+            None => self.decide(now, txn, outcome, Urgency::Lazy, notify, out),
         }
     }
 
@@ -536,7 +536,7 @@ impl<C: CoordinatorState> Ledger<C> {
                 phase,
                 outcome,
                 heuristic: None,
-                settled_by: Bytes::new(),
+                resolved_by: Bytes::new(),
                 waits_for,
                 since: entry.since,
             }

@@ -216,7 +216,7 @@ impl<V: Voter> Engine for Decisions<V> {
     }
 
     fn next_turn(&self) -> Option<Nanos> {
-        self.recovery.next_look
+        self.recovery.next_scan
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {

@@ -30,7 +30,7 @@ use crate::global::voter::Voter;
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
     /// When to scan next. `None` while there are neither prepared transactions nor records.
-    pub(super) next_look: Option<Nanos>,
+    pub(super) next_scan: Option<Nanos>,
     /// Each group's last serial at the previous scan. Later prepares are left to their coordinators.
     seen: BTreeMap<GroupId, u64>,
 }
@@ -39,7 +39,7 @@ pub(super) struct Recovery {
 pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
     let now = groups.now();
     let Some(Decisions { log, recovery, is_read_only, restored_serials, .. }) = groups.get(FIRST_GROUP) else { return };
-    if recovery.next_look.is_some_and(|at| now < at) {
+    if recovery.next_scan.is_some_and(|at| now < at) {
         return;
     }
     // Groups are numbered without gaps, so the first missing one ends the list.
@@ -50,7 +50,7 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
         return groups.update(FIRST_GROUP, |decisions, _| decisions.restored_serials = Some(serials));
     }
     let is_idle = log.records.is_empty() && voters().all(|(_, voter)| voter.prepared().next().is_none());
-    if is_idle && recovery.next_look.is_none() {
+    if is_idle && recovery.next_scan.is_none() {
         return;
     }
 
@@ -92,8 +92,8 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
         }
     }
 
-    let next_look = (!is_idle).then(|| now.after(LOOK_EVERY));
-    groups.update(FIRST_GROUP, |decisions, _| decisions.recovery = Recovery { next_look, seen });
+    let next_scan = (!is_idle).then(|| now.after(SCAN_INTERVAL));
+    groups.update(FIRST_GROUP, |decisions, _| decisions.recovery = Recovery { next_scan, seen });
     for (group, op) in finishes {
         groups.propose(group, op);
     }
@@ -103,7 +103,7 @@ pub(super) fn run<V: Voter>(groups: &mut impl Groups<Decisions<V>>) {
 }
 
 /// The interval between scans. It is far longer than a transaction, so recovery seldom overtakes a live coordinator.
-const LOOK_EVERY: Nanos = Nanos::from_millis(100);
+const SCAN_INTERVAL: Nanos = Nanos::from_millis(100);
 /// The maximum number of outcomes that one scan proposes to one group. A slow log gets each of them again at the next
 /// scan.
 const FINISHES_MAX: usize = 128;

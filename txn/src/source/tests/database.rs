@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use crate::source::{FailedCall, OutboxPosition, Page, Settlement, TxnId, Waiting};
+use crate::source::{FailedCall, OutboxPosition, Page, PendingTxn, Settlement, TxnId};
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Database {
@@ -51,7 +51,7 @@ impl Database {
     }
 
     /// Reads the transactions above `seq_min`, which a correct reader leaves at 0.
-    pub(super) fn read(&self, seq_min: u64, max: usize, load: impl Fn(TxnId, u64) -> Waiting) -> Page {
+    pub(super) fn read(&self, seq_min: u64, max: usize, load: impl Fn(TxnId, u64) -> PendingTxn) -> Page {
         let waiting = self.waiting.iter().copied().filter(|(seq, _)| *seq > seq_min);
         let mut rows = self.replays.iter().map(|id| (0, *id)).chain(waiting);
         let transactions = rows.by_ref().take(max).map(|(seq, id)| load(id, seq)).collect();

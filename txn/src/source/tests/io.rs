@@ -7,7 +7,7 @@ use std::task::{Context, Poll, Waker};
 
 use async_trait::async_trait;
 
-use crate::source::reader::{End, Note, Outcome, Reader, ReaderIo};
+use crate::source::reader::{End, LogEvent, Outcome, Reader, ReaderIo};
 use crate::source::{Call, Op, OutboxPosition, Page, Settlement, TxnId, View};
 
 /// A reader, and its round in progress.
@@ -53,8 +53,8 @@ struct SimIo(Arc<Mutex<Mailbox>>);
 struct Mailbox {
     request: Option<Request>,
     response: Option<Response>,
-    notes: Vec<Note>,
-    answered: u64,
+    notes: Vec<LogEvent>,
+    completed: u64,
 }
 
 impl SimReader {
@@ -62,11 +62,11 @@ impl SimReader {
         Self { reader: Arc::new(tokio::sync::Mutex::new(reader)), round: None, io: SimIo::default() }
     }
 
-    /// Begins a round. The waits up to the number `asked` have arrived.
-    pub(super) fn begin(&mut self, asked: u64) -> Polled {
+    /// Begins a round. The waits up to the number `requested` have arrived.
+    pub(super) fn begin(&mut self, requested: u64) -> Polled {
         let mut reader = Arc::clone(&self.reader).try_lock_owned().expect("the last round is over");
         let mut io = self.io.clone();
-        self.round = Some(Box::pin(async move { reader.round(&mut io, asked).await.unwrap_or_else(End::Failed) }));
+        self.round = Some(Box::pin(async move { reader.round(&mut io, requested).await.unwrap_or_else(End::Failed) }));
         self.poll()
     }
 
@@ -81,13 +81,13 @@ impl SimReader {
         self.round = None;
     }
 
-    pub(super) fn take_notes(&self) -> Vec<Note> {
+    pub(super) fn take_notes(&self) -> Vec<LogEvent> {
         std::mem::take(&mut self.io.0.lock().unwrap().notes)
     }
 
     /// Returns the number of the last completed wait.
-    pub(super) fn answered(&self) -> u64 {
-        self.io.0.lock().unwrap().answered
+    pub(super) fn completed(&self) -> u64 {
+        self.io.0.lock().unwrap().completed
     }
 
     fn poll(&mut self) -> Polled {
@@ -158,11 +158,11 @@ impl ReaderIo for SimIo {
         Ok(())
     }
 
-    fn complete_waits(&mut self, answered: u64) {
-        self.0.lock().unwrap().answered = answered;
+    fn complete_waits(&mut self, completed: u64) {
+        self.0.lock().unwrap().completed = completed;
     }
 
-    fn log(&mut self, note: Note) {
+    fn log(&mut self, note: LogEvent) {
         self.0.lock().unwrap().notes.push(note);
     }
 }

@@ -13,15 +13,15 @@ use triune_transport::Nanos;
 
 use super::database::{Committing, Database, original};
 use super::io::{Polled, Request, Response, SimReader};
-use crate::source::reader::{CloneCheck, End, Limits, Note, Outcome, Reader};
+use crate::source::reader::{CloneCheck, End, Limits, LogEvent, Outcome, Reader};
 use crate::source::store::{Advance, Change, Start};
-use crate::source::{Answer, Call, Cursor, Op, OutboxPosition, Query, Settlement, SourceStore, TxnId, Waiting};
+use crate::source::{Call, Cursor, Op, OutboxPosition, PendingTxn, Query, Settlement, SourceReply, SourceStore, TxnId};
 
 pub(super) const NAME: &str = "shop";
 
 /// An injected bug that the checker must find.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mistake {
+pub(super) enum Mutant {
     /// A batch is applied wherever the cursor is.
     NoGuard,
     /// A read continues after the highest `seq` that was applied.
@@ -45,14 +45,14 @@ pub(super) enum Recovery {
     Promotion,
 }
 
-pub(super) struct World {
+pub(super) struct Simulation {
     pub(super) rng: Rng,
     pub(super) database: Database,
     pub(super) store: SourceStore,
     pub(super) cluster_id: u64,
     pub(super) readers: Vec<Process>,
     pub(super) counters: Counters,
-    pub(super) notes: Vec<Note>,
+    pub(super) notes: Vec<LogEvent>,
     /// The number of log entries and of writes to the database.
     pub(super) writes: u64,
     /// The calls of these transactions get an error as their reply.
@@ -60,11 +60,11 @@ pub(super) struct World {
     /// The operations that the store has been given. Applying them again makes a copy of it.
     entries: Vec<Op>,
     limits: Limits,
-    mistake: Option<Mistake>,
+    mutant: Option<Mutant>,
     /// The states that an asynchronous standby may have, oldest first.
     history: Vec<Database>,
     backup: Database,
-    /// Transactions that have made their calls, with the `seq` of [`Mistake::SeqAtCall`].
+    /// Transactions that have made their calls, with the `seq` of [`Mutant::SeqAtCall`].
     open: Vec<(TxnId, Option<u64>)>,
     late: Vec<Request>,
     transactions: BTreeMap<TxnId, Facts>,
@@ -79,7 +79,7 @@ pub(super) struct Process {
     next: Next,
     /// For each wait, what was committed before it.
     waits: Vec<Vec<TxnId>>,
-    pub(super) answered: usize,
+    pub(super) completed: usize,
     end: Option<End>,
 }
 
@@ -108,9 +108,9 @@ struct Facts {
     may_repeat: bool,
 }
 
-impl World {
-    pub(super) fn new(seed: u64, limits: Limits, mistake: Option<Mistake>) -> Self {
-        let mut world = Self {
+impl Simulation {
+    pub(super) fn new(seed: u64, limits: Limits, mutant: Option<Mutant>) -> Self {
+        let mut sim = Self {
             rng: Rng::new(seed),
             database: Database::default(),
             store: SourceStore::default(),
@@ -122,7 +122,7 @@ impl World {
             failing: BTreeSet::new(),
             entries: Vec::new(),
             limits,
-            mistake,
+            mutant,
             history: vec![Database::default()],
             backup: Database::default(),
             open: Vec::new(),
@@ -132,8 +132,8 @@ impl World {
             highest_seq: 0,
             may_stop: false,
         };
-        world.readers = vec![world.process(), world.process()];
-        world
+        sim.readers = vec![sim.process(), sim.process()];
+        sim
     }
 
     /// Takes random steps, then lets everything finish, and checks that nothing is missing.
@@ -149,8 +149,8 @@ impl World {
         self.drain(0);
         self.take_steps(steps / 2, false);
         let mut store = store_after(&self.entries);
-        let Answer::Cursors(cursors) = read(&mut store, Query::Cursors) else { unreachable!() };
-        let probes = self.mistake != Some(Mistake::NoProbe);
+        let SourceReply::Cursors(cursors) = read(&mut store, Query::Cursors) else { unreachable!() };
+        let probes = self.mutant != Some(Mutant::NoProbe);
         let clone_check = if probes { CloneCheck::at_start(cursors.get(NAME)) } else { CloneCheck::Passed };
         let mut reader = SimReader::new(Reader::new(self.cluster_id, NAME, self.limits, clone_check));
         let mut polled = reader.begin(0);
@@ -288,7 +288,7 @@ impl World {
             assert_eq!(self.database.rejected.contains(id), facts.is_bad, "the table of rejections: {id}");
         }
         assert!(self.database.waiting.is_empty() && self.database.replays.is_empty(), "the outbox is not empty");
-        assert!(self.readers.iter().all(|process| process.answered == process.waits.len()), "a wait never ends");
+        assert!(self.readers.iter().all(|process| process.completed == process.waits.len()), "a wait never ends");
     }
 
     /// Runs rounds until two consecutive ones have nothing to do, and returns how the last one ended.
@@ -328,7 +328,7 @@ impl World {
             |n| Call { db: n, args: vec![id.0.to_be_bytes().to_vec().into()], invalidates: false, number: n.into() };
         let calls = (0..=self.rng.below(3) as u8).map(call).collect();
         self.transactions.insert(id, Facts { calls, is_bad, ..Facts::default() });
-        let seq = (self.mistake == Some(Mistake::SeqAtCall)).then(|| self.database.draw_seq());
+        let seq = (self.mutant == Some(Mutant::SeqAtCall)).then(|| self.database.draw_seq());
         self.open.push((id, seq));
         id
     }
@@ -386,7 +386,7 @@ impl World {
     }
 
     pub(super) fn cursor(&mut self) -> Option<Cursor> {
-        let Answer::Cursors(mut cursors) = self.read(Query::Cursors) else { unreachable!() };
+        let SourceReply::Cursors(mut cursors) = self.read(Query::Cursors) else { unreachable!() };
         cursors.remove(NAME)
     }
 
@@ -418,25 +418,25 @@ impl World {
         }
         for note in process.reader.take_notes() {
             self.counters.hit(match note {
-                Note::WentBack { .. } => "went back",
-                Note::Rejected { .. } => "rejected",
-                Note::CallFailed(_) => "a call failed",
-                Note::RepliesUnseen { .. } => "replies unseen",
+                LogEvent::RolledBack { .. } => "went back",
+                LogEvent::Rejected { .. } => "rejected",
+                LogEvent::CallFailed(_) => "a call failed",
+                LogEvent::RepliesUnseen { .. } => "replies unseen",
             });
             self.notes.push(note);
         }
-        let answered = process.reader.answered() as usize;
-        for id in process.waits[process.answered..answered].iter().flatten() {
+        let completed = process.reader.completed() as usize;
+        for id in process.waits[process.completed..completed].iter().flatten() {
             let facts = &self.transactions[id];
             assert!(facts.was_lost || (facts.is_done && !self.undelivered.contains(id)), "a wait ended before {id}");
         }
-        self.counters.add("waits", (answered - std::mem::replace(&mut process.answered, answered)) as u64);
+        self.counters.add("waits", (completed - std::mem::replace(&mut process.completed, completed)) as u64);
     }
 
     fn process(&mut self) -> Process {
         let clone_check = CloneCheck::at_start(self.cursor().as_ref());
         let reader = SimReader::new(Reader::new(self.cluster_id, NAME, self.limits, clone_check));
-        Process { reader, next: Next::Begin, waits: Vec::new(), answered: 0, end: None }
+        Process { reader, next: Next::Begin, waits: Vec::new(), completed: 0, end: None }
     }
 
     fn replace_database(&mut self, mut database: Database) {
@@ -477,12 +477,12 @@ impl World {
     fn perform(&mut self, request: Request, has_faults: bool) -> Response {
         match request {
             Request::Read { transactions_max } => {
-                let seq_min = if self.mistake == Some(Mistake::ResumeAfterHighestSeq) { self.highest_seq } else { 0 };
-                let load = |id, seq| Waiting { id, seq, calls: self.transactions[&original(id)].calls.clone() };
+                let seq_min = if self.mutant == Some(Mutant::ResumeAfterHighestSeq) { self.highest_seq } else { 0 };
+                let load = |id, seq| PendingTxn { id, seq, calls: self.transactions[&original(id)].calls.clone() };
                 Response::Page(self.database.read(seq_min, transactions_max, load))
             }
             Request::View { mut position, mut ids } => {
-                if self.mistake == Some(Mistake::NoKeptIds) {
+                if self.mutant == Some(Mutant::NoKeptIds) {
                     let cursor = self.cursor().unwrap_or_default();
                     position.batch = position.batch.max(cursor.batch.saturating_sub(1));
                     ids.clear();
@@ -498,11 +498,11 @@ impl World {
             Request::Write(op) | Request::Reject(op) => Response::Outcome(self.log(op, &[], has_faults)),
             Request::Commit(op, calls) => Response::Outcome(self.log(op, &calls, has_faults)),
             Request::Flush => {
-                self.undelivered.retain(|_| self.mistake == Some(Mistake::NoFlush));
+                self.undelivered.retain(|_| self.mutant == Some(Mutant::NoFlush));
                 Response::Done
             }
             Request::Settle { from, to, mut settlement } => {
-                settlement.rewind.take_if(|_| self.mistake == Some(Mistake::NoRewind));
+                settlement.rewind.take_if(|_| self.mutant == Some(Mutant::NoRewind));
                 Response::Settled(self.settle(&from, to, &settlement))
             }
             Request::Probe => {
@@ -528,7 +528,7 @@ impl World {
         if calls.iter().any(|call| self.transactions[&id_of(call)].is_bad) {
             return Outcome::Rejected("no such partition".into());
         }
-        if self.mistake == Some(Mistake::NoGuard) {
+        if self.mutant == Some(Mutant::NoGuard) {
             op.batch = self.cursor().map_or(0, |cursor| cursor.batch);
         }
         let change = op.change.clone().unwrap();
@@ -574,7 +574,7 @@ impl World {
         }
     }
 
-    fn read(&mut self, query: Query) -> Answer {
+    fn read(&mut self, query: Query) -> SourceReply {
         read(&mut self.store, query)
     }
 }
@@ -590,14 +590,14 @@ fn store_after(entries: &[Op]) -> SourceStore {
 fn apply(store: &mut SourceStore, index: u64, op: Op) -> bool {
     let command = CommandId { session: 1, seq: index };
     let origin = Origin { index: Index(index), stamp_ms: 0, seed: 0, command, ticket: None };
-    store.apply(&mut Context::new(Nanos::ZERO), &origin, op) == Ok(Step::Done(Answer::Changed(true)))
+    store.apply(&mut Context::new(Nanos::ZERO), &origin, op) == Ok(Step::Done(SourceReply::Changed(true)))
 }
 
 fn view(store: &mut SourceStore, position: OutboxPosition, ids: Vec<TxnId>) -> Response {
-    let Answer::View(view) = read(store, Query::View { name: NAME.into(), position, ids }) else { unreachable!() };
+    let SourceReply::View(view) = read(store, Query::View { name: NAME.into(), position, ids }) else { unreachable!() };
     Response::View(view)
 }
 
-fn read(store: &mut SourceStore, query: Query) -> Answer {
+fn read(store: &mut SourceStore, query: Query) -> SourceReply {
     store.read(&mut Context::new(Nanos::ZERO), Ticket::Call(RequestId(1)), query).unwrap().unwrap()
 }

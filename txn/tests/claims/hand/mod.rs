@@ -1,5 +1,5 @@
 //! A scripted simulation of one protocol: its machines, their logs and the messages in flight. A test explicitly
-//! delivers, syncs, drops, crashes and advances time, or leaves that to [`World::run`] or to a seed.
+//! delivers, syncs, drops, crashes and advances time, or leaves that to [`Simulation::run`] or to a seed.
 //!
 //! Each step checks the machine's invariants and atomicity: all resources and clients see the same outcome.
 
@@ -13,12 +13,12 @@ use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 use triune_txn::commit::{
     Address, Branch, CommitError, Config, Effect, Effects, Event, Frame, Gate, Input, IoSeq, LogWrite, Outcome, Phase,
-    Protocol, Recovered, Request, ResourceAnswer, ResourceOp, Role, TxnId, Vote,
+    Protocol, Recovered, Request, ResourceOp, ResourceResponse, Role, TxnId, Vote,
 };
 
 /// A message in flight.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Letter<M> {
+pub(crate) struct Envelope<M> {
     pub(crate) from: Address,
     pub(crate) to: Address,
     pub(crate) msg: M,
@@ -35,16 +35,16 @@ struct Site<P: Protocol> {
     boot: u64,
     /// Writes that are not durable yet.
     writes: Vec<LogWrite>,
-    answers: Vec<ResourceAnswer>,
+    answers: Vec<ResourceResponse>,
     vote: Vote,
     forced: usize,
 }
 
 /// All sites and the network between them.
-pub(crate) struct World<P: Protocol> {
+pub(crate) struct Simulation<P: Protocol> {
     pub(crate) now: Nanos,
     sites: BTreeMap<Address, Site<P>>,
-    pub(crate) wire: Vec<Letter<P::Msg>>,
+    pub(crate) wire: Vec<Envelope<P::Msg>>,
     /// The number of messages sent.
     pub(crate) sent: usize,
     /// The outcome that each resource applied.
@@ -96,9 +96,9 @@ pub(crate) fn request(txn: TxnId, participants: u64) -> Request {
     Request { txn, branches: (1..=participants).map(branch).collect() }
 }
 
-impl<P: Protocol> World<P> {
+impl<P: Protocol> Simulation<P> {
     pub(crate) fn new(addresses: impl IntoIterator<Item = Address>, config: impl Fn(NodeId) -> Config) -> Self {
-        let mut world = Self {
+        let mut sim = Self {
             now: Nanos(1),
             sites: BTreeMap::new(),
             wire: Vec::new(),
@@ -126,12 +126,12 @@ impl<P: Protocol> World<P> {
                 vote: Vote::Yes,
                 forced: 0,
             };
-            world.sites.insert(address, site);
-            world.start(address);
+            sim.sites.insert(address, site);
+            sim.start(address);
         }
-        world.sync_all();
-        world.forget_counts();
-        world
+        sim.sync_all();
+        sim.forget_counts();
+        sim
     }
 
     /// Resets the counters.
@@ -202,7 +202,7 @@ impl<P: Protocol> World<P> {
     }
 
     /// Delivers the first matching message; returns whether there was one.
-    pub(crate) fn deliver_one(&mut self, fits: impl Fn(&Letter<P::Msg>) -> bool) -> bool {
+    pub(crate) fn deliver_one(&mut self, fits: impl Fn(&Envelope<P::Msg>) -> bool) -> bool {
         match self.wire.iter().position(fits) {
             Some(index) => {
                 let letter = self.wire.remove(index);
@@ -220,7 +220,7 @@ impl<P: Protocol> World<P> {
         letters.into_iter().for_each(|letter| self.arrive(letter));
     }
 
-    pub(crate) fn arrive(&mut self, letter: Letter<P::Msg>) {
+    pub(crate) fn arrive(&mut self, letter: Envelope<P::Msg>) {
         if self.cuts.contains(&(letter.from.node, letter.to.node)) {
             return;
         }
@@ -232,7 +232,7 @@ impl<P: Protocol> World<P> {
     }
 
     /// Removes the matching messages from the network.
-    pub(crate) fn take(&mut self, fits: impl Fn(&Letter<P::Msg>) -> bool) -> Vec<Letter<P::Msg>> {
+    pub(crate) fn take(&mut self, fits: impl Fn(&Envelope<P::Msg>) -> bool) -> Vec<Envelope<P::Msg>> {
         let (taken, left) = std::mem::take(&mut self.wire).into_iter().partition(fits);
         self.wire = left;
         taken
@@ -383,7 +383,7 @@ impl<P: Protocol> World<P> {
             Effect::Send { to, msg, .. } => {
                 self.sent += 1;
                 if self.sites.contains_key(&to) {
-                    self.wire.push(Letter { from: at, to, msg });
+                    self.wire.push(Envelope { from: at, to, msg });
                 }
             }
             Effect::Resource { op, .. } => self.ask(at, op),
@@ -404,16 +404,16 @@ impl<P: Protocol> World<P> {
         let answer = match op {
             ResourceOp::Prepare { txn, .. } => {
                 let redo = if vote == Vote::Yes { Bytes::from_static(b"redo") } else { Bytes::new() };
-                ResourceAnswer::Prepared { txn, vote, redo }
+                ResourceResponse::Prepared { txn, vote, redo }
             }
-            ResourceOp::Recover { txn, .. } => ResourceAnswer::Recovered { txn, is_restored: true },
+            ResourceOp::Recover { txn, .. } => ResourceResponse::Recovered { txn, is_restored: true },
             ResourceOp::Finish { txn, outcome } => {
                 self.trace.push(format!("{at:?} resource: {outcome:?}"));
                 self.ends.entry((txn, at.node)).or_default().insert(outcome);
-                ResourceAnswer::Finished { txn, is_done: true }
+                ResourceResponse::Finished { txn, is_done: true }
             }
             ResourceOp::Flush if self.holds_flushes => return,
-            ResourceOp::Flush => ResourceAnswer::Flushed { is_done: true },
+            ResourceOp::Flush => ResourceResponse::Flushed { is_done: true },
             op => panic!("unknown operation {op:?}"),
         };
         self.site(at).answers.push(answer);
@@ -444,39 +444,39 @@ pub(crate) struct Faults {
 /// The coordinator announces a second outcome before the first is in its log, then crashes. It must recover both, so
 /// its mark must not have let the others forget the first. `is_last` selects the message that makes it decide.
 pub(crate) fn an_outcome_survives_until_the_mark_passes<P: Protocol>(
-    world: &mut World<P>,
+    sim: &mut Simulation<P>,
     is_last: impl Fn(&P::Msg, TxnId) -> bool,
 ) {
     let (first, second) = (txn(1), txn(2));
-    world.commit(request(first, 1));
-    world.commit(request(second, 1));
-    run_but(world, None, |msg| is_last(msg, first) || is_last(msg, second));
+    sim.commit(request(first, 1));
+    sim.commit(request(second, 1));
+    run_but(sim, None, |msg| is_last(msg, first) || is_last(msg, second));
     // From here on the coordinator's disk is slow.
     for _ in 0..5 {
-        run_but(world, Some(c()), |msg| is_last(msg, second));
-        world.tick(c());
+        run_but(sim, Some(c()), |msg| is_last(msg, second));
+        sim.tick(c());
     }
-    assert_eq!(world.machine(c()).view().txn(first).map(|view| view.phase), Some(Phase::Finished));
-    run_but(world, Some(c()), |_| false);
-    assert_eq!(world.told(1, second), Some(Outcome::Commit));
-    world.crash(c());
-    world.start(c());
-    heal(world, &[1, 2].into());
+    assert_eq!(sim.machine(c()).view().txn(first).map(|view| view.phase), Some(Phase::Finished));
+    run_but(sim, Some(c()), |_| false);
+    assert_eq!(sim.told(1, second), Some(Outcome::Commit));
+    sim.crash(c());
+    sim.start(c());
+    heal(sim, &[1, 2].into());
     for txn in [first, second] {
-        world.replies.remove(&txn);
-        world.commit(request(txn, 1));
-        heal(world, &BTreeSet::new());
-        assert_eq!(world.replies.get(&txn), Some(&vec![Ok(Outcome::Commit)]), "{txn:?}");
+        sim.replies.remove(&txn);
+        sim.commit(request(txn, 1));
+        heal(sim, &BTreeSet::new());
+        assert_eq!(sim.replies.get(&txn), Some(&vec![Ok(Outcome::Commit)]), "{txn:?}");
     }
 }
 
-/// Like [`World::run`], but messages that match `held` stay in flight, and the disk at `slow` is not synced.
-pub(crate) fn run_but<P: Protocol>(world: &mut World<P>, slow: Option<Address>, held: impl Fn(&P::Msg) -> bool) {
+/// Like [`Simulation::run`], but messages that match `held` stay in flight, and the disk at `slow` is not synced.
+pub(crate) fn run_but<P: Protocol>(sim: &mut Simulation<P>, slow: Option<Address>, held: impl Fn(&P::Msg) -> bool) {
     loop {
-        let sites = world.addresses();
-        sites.iter().filter(|at| Some(**at) != slow).for_each(|at| world.sync(*at));
-        let answered = sites.into_iter().any(|at| world.answer(at));
-        if !answered && !world.deliver_one(|letter| !held(&letter.msg)) {
+        let sites = sim.addresses();
+        sites.iter().filter(|at| Some(**at) != slow).for_each(|at| sim.sync(*at));
+        let answered = sites.into_iter().any(|at| sim.answer(at));
+        if !answered && !sim.deliver_one(|letter| !held(&letter.msg)) {
             return;
         }
     }
@@ -504,7 +504,7 @@ impl Choices {
 
 /// Injects faults for `steps`, then requires all sites to learn all outcomes in bounded time. Returns the outcomes.
 pub(crate) fn chaos<P: Protocol>(
-    world: &mut World<P>,
+    sim: &mut Simulation<P>,
     seed: u64,
     steps: usize,
     transactions: u64,
@@ -513,88 +513,88 @@ pub(crate) fn chaos<P: Protocol>(
 ) -> Vec<Option<Outcome>> {
     let mut choices = Choices::new(seed);
     let coordinator = c();
-    for at in world.addresses().into_iter().filter(|at| at.role == Role::Participant) {
+    for at in sim.addresses().into_iter().filter(|at| at.role == Role::Participant) {
         if choices.percent(10) {
-            world.votes(at, if choices.percent(70) { Vote::No } else { Vote::ReadOnly });
+            sim.votes(at, if choices.percent(70) { Vote::No } else { Vote::ReadOnly });
         }
     }
     let mut begun = BTreeSet::new();
     for _ in 0..steps {
-        let addresses = world.addresses();
+        let addresses = sim.addresses();
         let at = addresses[choices.below(addresses.len())];
         match choices.below(100) {
-            0..50 if !world.wire.is_empty() => {
+            0..50 if !sim.wire.is_empty() => {
                 // Mostly in order; sometimes any, sometimes twice, sometimes never.
-                let index = if choices.percent(60) { 0 } else { choices.below(world.wire.len()) };
-                let letter = world.wire.remove(index);
+                let index = if choices.percent(60) { 0 } else { choices.below(sim.wire.len()) };
+                let letter = sim.wire.remove(index);
                 if faults.loss && choices.percent(5) {
                     continue;
                 }
                 if choices.percent(5) {
-                    world.wire.push(letter.clone());
+                    sim.wire.push(letter.clone());
                 }
-                world.arrive(letter);
+                sim.arrive(letter);
             }
-            0..70 => world.sync(at),
+            0..70 => sim.sync(at),
             70..85 => {
-                world.answer(at);
+                sim.answer(at);
             }
             85..92 => {
                 if begun.len() < transactions as usize || choices.percent(20) {
                     let seq = 1 + choices.below(transactions as usize) as u64;
                     begun.insert(seq);
-                    if world.is_up(coordinator) {
-                        world.commit(request(txn(seq), participants));
+                    if sim.is_up(coordinator) {
+                        sim.commit(request(txn(seq), participants));
                     }
                 }
             }
             92..96 => {
                 if faults.early_timeouts {
-                    world.tick_next();
-                } else if world.wire.is_empty() {
-                    world.run();
-                    world.tick_next();
+                    sim.tick_next();
+                } else if sim.wire.is_empty() {
+                    sim.run();
+                    sim.tick_next();
                 }
             }
             96..98 if faults.crashes => {
-                if world.is_up(at) {
-                    world.crash(at);
+                if sim.is_up(at) {
+                    sim.crash(at);
                 }
             }
             _ => {
-                if !world.is_up(at) {
-                    world.start(at);
+                if !sim.is_up(at) {
+                    sim.start(at);
                 }
             }
         }
     }
-    heal(world, &begun)
+    heal(sim, &begun)
 }
 
 /// Restarts all sites and stops message loss. Every site must learn the outcomes.
-pub(crate) fn heal<P: Protocol>(world: &mut World<P>, begun: &BTreeSet<u64>) -> Vec<Option<Outcome>> {
-    world.cuts.clear();
-    for at in world.addresses() {
-        if !world.is_up(at) {
-            world.start(at);
+pub(crate) fn heal<P: Protocol>(sim: &mut Simulation<P>, begun: &BTreeSet<u64>) -> Vec<Option<Outcome>> {
+    sim.cuts.clear();
+    for at in sim.addresses() {
+        if !sim.is_up(at) {
+            sim.start(at);
         }
     }
     for _ in 0..2_000 {
-        world.run();
+        sim.run();
         let in_doubt = |at: &Address| {
-            let view = world.machine(*at).view();
+            let view = sim.machine(*at).view();
             view.txns.iter().any(|txn| txn.outcome.is_none())
         };
         let watched = [Role::Participant, Role::Coordinator];
-        let open = world.addresses().into_iter().filter(|at| watched.contains(&at.role)).find(in_doubt);
+        let open = sim.addresses().into_iter().filter(|at| watched.contains(&at.role)).find(in_doubt);
         if open.is_none() {
-            return begun.iter().map(|seq| world.outcome(c(), txn(*seq))).collect();
+            return begun.iter().map(|seq| sim.outcome(c(), txn(*seq))).collect();
         }
-        if !world.tick_next() {
+        if !sim.tick_next() {
             break;
         }
     }
-    panic!("a participant is still in doubt\n{}", world.trace.join("\n"));
+    panic!("a participant is still in doubt\n{}", sim.trace.join("\n"));
 }
 
 /// The first seed in which the bug shows: `run` panics. `None` if it survives all of them.

@@ -240,8 +240,8 @@ impl WatcherHub {
         let Some(stream) = self.streams.get_mut(&watcher.stream) else { return };
         watcher.next = upto + 1;
         // A live watch with a full queue would drop it at the next event and read the same history again.
-        let has_room = batch.as_ref().is_none_or(|batch| batch.bytes < self.limits.queue_bytes_max);
-        watcher.live = upto >= store.revision() && has_room;
+        let has_capacity = batch.as_ref().is_none_or(|batch| batch.bytes < self.limits.queue_bytes_max);
+        watcher.live = upto >= store.revision() && has_capacity;
         if watcher.live {
             stream.behind -= 1;
             if stream.progress_wanted {

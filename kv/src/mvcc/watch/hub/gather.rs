@@ -22,13 +22,13 @@ use crate::mvcc::watch::interval::{SpanIndex, WatcherKey};
 /// The events of one response. Never empty.
 #[derive(Clone, Debug)]
 pub(super) struct Batch {
-    events: Sharing,
+    events: SharedEvents,
     pub(super) bytes: usize,
 }
 
 /// How a batch shares its events with the batches of other watches.
 #[derive(Clone, Debug)]
-enum Sharing {
+enum SharedEvents {
     WholeList(Events),
     EachEvent(Vec<Arc<Event>>),
 }
@@ -53,7 +53,7 @@ struct Gathered {
 
 impl Batch {
     pub(super) fn new(events: Events) -> Self {
-        Self { bytes: bytes_of(&events), events: Sharing::WholeList(events) }
+        Self { bytes: bytes_of(&events), events: SharedEvents::WholeList(events) }
     }
 
     /// Makes a batch of those `changes` that the watch wants, if there are any.
@@ -72,16 +72,16 @@ impl Batch {
 
     pub(super) fn first_revision(&self) -> Revision {
         let first = match &self.events {
-            Sharing::WholeList(events) => events.first(),
-            Sharing::EachEvent(events) => events.first().map(Arc::as_ref),
+            SharedEvents::WholeList(events) => events.first(),
+            SharedEvents::EachEvent(events) => events.first().map(Arc::as_ref),
         };
         first.expect("a batch has an event").kv.mod_revision
     }
 
     pub(super) fn into_events(self) -> Events {
         match self.events {
-            Sharing::WholeList(events) => events,
-            Sharing::EachEvent(events) => events.into_iter().map(Arc::unwrap_or_clone).collect(),
+            SharedEvents::WholeList(events) => events,
+            SharedEvents::EachEvent(events) => events.into_iter().map(Arc::unwrap_or_clone).collect(),
         }
     }
 }
@@ -175,12 +175,12 @@ impl Gathered {
     }
 
     fn into_batch(self) -> Batch {
-        Batch { events: Sharing::EachEvent(self.events), bytes: self.bytes }
+        Batch { events: SharedEvents::EachEvent(self.events), bytes: self.bytes }
     }
 }
 
 /// The subsets of one revision's events that watches select. Each is built once and shared.
-pub(super) struct Cuts<'a> {
+pub(super) struct EventSubsets<'a> {
     store: &'a Store,
     events: &'a Events,
     /// The events with previous pairs, built on first use.
@@ -191,13 +191,13 @@ pub(super) struct Cuts<'a> {
     whole: [Option<Batch>; 2],
 }
 
-impl<'a> Cuts<'a> {
+impl<'a> EventSubsets<'a> {
     pub(super) const fn new(store: &'a Store, events: &'a Events) -> Self {
         Self { store, events, with_prev: None, parts: BTreeMap::new(), whole: [None, None] }
     }
 
     /// Returns the events at the positions `which` that the watch wants, or `None` if it wants none.
-    pub(super) fn cut(&mut self, watcher: &Watcher, which: &[u32]) -> Result<Option<Batch>, StoreError> {
+    pub(super) fn subset(&mut self, watcher: &Watcher, which: &[u32]) -> Result<Option<Batch>, StoreError> {
         let all = self.source(watcher.prev_kv)?;
         let event = |at: &u32| usize::try_from(*at).ok().and_then(|at| all.get(at));
         let wanted = |at: &&u32| event(at).is_some_and(|event| watcher.wants(event.kind));
@@ -211,11 +211,11 @@ impl<'a> Cuts<'a> {
             return Ok(Some(whole.get_or_insert_with(|| Batch::new(Arc::clone(&all))).clone()));
         }
         let part: Vec<u32> = which.iter().filter(wanted).copied().collect();
-        let cut = self
+        let subset = self
             .parts
             .entry((part, watcher.prev_kv))
             .or_insert_with_key(|(part, _)| Batch::new(part.iter().filter_map(event).cloned().collect()));
-        Ok(Some(cut.clone()))
+        Ok(Some(subset.clone()))
     }
 
     /// Returns all events of the revision, with their previous pairs if `prev_kv` is set.

@@ -13,7 +13,7 @@
 //! Responses, errors, digest, quota bytes and hash depend only on the log, not on crashes or on when a member writes to
 //! its disk (`mvcc/tests/model.rs`). The disk holds the state after exactly one index. A watch receives every event in
 //! its range once and in order, or learns the oldest available revision; a revision is split only on request
-//! (`mvcc/tests/watch.rs`). The hash matches etcd's for the same history (`mvcc/tests/fine_points.rs`).
+//! (`mvcc/tests/watch.rs`). The hash matches etcd's for the same history (`mvcc/tests/edge_cases.rs`).
 //!
 //! # Limits
 //! Members write to their disks and remove compacted rows at different times. The watches of a stream are not ordered

@@ -2,12 +2,12 @@
 //! seed that finds it passes without the bug. `SEEDS` is the budget in seeds.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 
-mod world;
+mod simulation;
 
 use triune_sim::Plan as Seeds;
 use triune_txn::commit::Mutant;
 
-use world::{Kind, Plan, run};
+use simulation::{Kind, Plan, run};
 
 const STEPS: u64 = 3_000;
 

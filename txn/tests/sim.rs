@@ -7,14 +7,14 @@
 //! that replays it.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "tests")]
 
-mod world;
+mod simulation;
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Instant, SystemTime};
 
 use triune_sim::{Plan as Seeds, Summary};
 
-use world::{Kind, Plan, run, sometimes};
+use simulation::{Kind, Plan, run, sometimes};
 
 /// Held by the kind whose seeds are running: each has all cores, so one kind runs at a time.
 static CORES: Mutex<()> = Mutex::new(());

@@ -3,9 +3,9 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
-use crate::hand;
+use crate::scripted;
 
-use hand::{COORDINATOR, Choices, Envelope, Faults, Simulation, c, chaos, node, p, request, txn};
+use scripted::{COORDINATOR, Choices, Envelope, Faults, Simulation, c, chaos, node, p, request, txn};
 use triune_txn::commit::{
     Address, Base, CommitError, Config, Input, LowWaterMark, Outcome, Phase, Protocol, ResourceResponse, TxnId, Vote,
     Wire,
@@ -380,7 +380,7 @@ fn the_mark_passes_no_outcome_that_a_crash_would_lose() {
         config
     };
     let mut sim = Simulation::<E3pc>::new([c(), p(1)], few);
-    hand::an_outcome_survives_until_the_mark_passes(
+    scripted::an_outcome_survives_until_the_mark_passes(
         &mut sim,
         |msg, txn| matches!(msg, Msg::Moved { txn: of, .. } if *of == txn),
     );

@@ -3,9 +3,9 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
-use crate::hand;
+use crate::scripted;
 
-use hand::{COORDINATOR, Choices, Faults, Simulation, a, c, chaos, l, node, p, request, run_but, txn};
+use scripted::{COORDINATOR, Choices, Faults, Simulation, a, c, chaos, l, node, p, request, run_but, txn};
 use triune_transport::NodeId;
 use triune_txn::commit::{
     Address, Base, CommitError, Config, Input, LowWaterMark, Outcome, Phase, Protocol, Role, TxnId, Vote,
@@ -439,7 +439,7 @@ fn a_leader_evicts_idle_runs() {
     let mut sim = Paxos::new([c(), p(1), p(2), a(1), a(2), a(3), l(1)], small);
     let ask = |sim: &mut Paxos, seq| {
         let msg = Msg::Resolve { txn: txn(seq), mark: LowWaterMark::default(), participants: vec![node(1), node(2)] };
-        sim.arrive(hand::Envelope { from: p(1), to: l(1), msg });
+        sim.arrive(scripted::Envelope { from: p(1), to: l(1), msg });
     };
     (1..=2).for_each(|seq| ask(&mut sim, seq));
     sim.wire.clear();
@@ -462,7 +462,7 @@ fn the_mark_passes_no_outcome_that_a_crash_would_lose() {
         config
     };
     let mut sim = Simulation::<PaxosCommit>::new([c(), p(1), a(1), l(1)], few);
-    hand::an_outcome_survives_until_the_mark_passes(
+    scripted::an_outcome_survives_until_the_mark_passes(
         &mut sim,
         |msg, txn| matches!(msg, Msg::Accepted { txn: of } if *of == txn),
     );
@@ -528,7 +528,7 @@ fn invalid_messages_change_nothing() {
     for at in sim.addresses() {
         for from in sim.addresses() {
             for msg in &msgs {
-                sim.arrive(hand::Envelope { from, to: at, msg: msg.clone() });
+                sim.arrive(scripted::Envelope { from, to: at, msg: msg.clone() });
             }
         }
     }
@@ -581,7 +581,7 @@ fn known_bugs_show_in_the_seeds() {
     };
     let faults = Faults { crashes: true, loss: true, early_timeouts: true };
     for mutant in [DecisionBeforeDurable, LatePrepareJoins, PresumptionReversed, VoteChangedAfterTimeout] {
-        let found = hand::killed_by(1_000, |seed| {
+        let found = scripted::killed_by(1_000, |seed| {
             let settings = move |at| {
                 let mut config = config(seed % 2 == 0, 3)(at);
                 config.mutant = Some(mutant);

@@ -3,9 +3,9 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test may panic")]
 
-use crate::hand;
+use crate::scripted;
 
-use hand::{COORDINATOR, Choices, Envelope, Simulation, c, node, p, request, txn};
+use scripted::{COORDINATOR, Choices, Envelope, Simulation, c, node, p, request, txn};
 use triune_txn::commit::{
     Address, Base, CommitError, Config, Event, LowWaterMark, Outcome, Phase, Protocol, TxnId, Vote, Wire,
 };
@@ -442,7 +442,7 @@ fn the_mark_passes_no_outcome_that_a_crash_would_lose() {
         config
     };
     let mut sim = Simulation::<ThreePhase>::new([c(), p(1)], few);
-    hand::an_outcome_survives_until_the_mark_passes(
+    scripted::an_outcome_survives_until_the_mark_passes(
         &mut sim,
         |msg, txn| matches!(msg, Msg::PreCommitted { txn: of, .. } if *of == txn),
     );

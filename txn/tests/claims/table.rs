@@ -2,7 +2,7 @@
 //! `TRIUNE_TABLE_WRITE=1` updates it.
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, clippy::print_stdout, reason = "tests")]
 
-use crate::hand;
+use crate::scripted;
 
 use std::fmt::Write as _;
 
@@ -13,7 +13,7 @@ use triune_txn::paxos_commit::PaxosCommit;
 use triune_txn::three_phase::ThreePhase;
 use triune_txn::two_phase::TwoPhase;
 
-use hand::{Simulation, a, c, l, p, request, txn};
+use scripted::{Simulation, a, c, l, p, request, txn};
 
 /// What one failure-free commit cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, clippy::indexing_slicing, reason = "a test")]
 
-use crate::hand;
+use crate::scripted;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -486,10 +486,10 @@ fn a_manual_outcome_is_replayed_after_a_checkpoint() {
 /// the work again. This is safe because no site learns of the rejection before it is durable.
 #[test]
 fn cancelled_work_is_prepared_again_only_if_its_rejection_was_never_sent() {
-    let (coordinator, me, txn) = (hand::c(), hand::p(1), hand::txn(1));
+    let (coordinator, me, txn) = (scripted::c(), scripted::p(1), scripted::txn(1));
     for is_synced in [false, true] {
-        let mut sim = hand::Simulation::<TwoPhase>::new([coordinator, me], Config::new);
-        sim.commit(hand::request(txn, 1));
+        let mut sim = scripted::Simulation::<TwoPhase>::new([coordinator, me], Config::new);
+        sim.commit(scripted::request(txn, 1));
         sim.sync_all();
         let prepare = sim.wire.pop().unwrap();
         sim.arrive(prepare.clone());
@@ -512,15 +512,15 @@ fn cancelled_work_is_prepared_again_only_if_its_rejection_was_never_sent() {
 /// Otherwise a crash and a late `Prepare` could leave the branch in doubt, to be presumed committed.
 #[test]
 fn under_presumed_commit_a_no_vote_is_durable_before_it_is_sent() {
-    let (coordinator, me) = (hand::c(), hand::p(1));
+    let (coordinator, me) = (scripted::c(), scripted::p(1));
     for (presumption, sent_early) in [(Presumption::Abort, 1), (Presumption::Commit, 0)] {
-        let mut sim = hand::Simulation::<TwoPhase>::new([coordinator, me, hand::p(2)], |node| {
+        let mut sim = scripted::Simulation::<TwoPhase>::new([coordinator, me, scripted::p(2)], |node| {
             let mut config = Config::new(node);
             config.two_phase.presumption = presumption;
             config
         });
         sim.votes(me, Vote::No);
-        sim.commit(hand::request(hand::txn(1), 2));
+        sim.commit(scripted::request(scripted::txn(1), 2));
         sim.sync_all();
         assert!(sim.deliver_one(|letter| letter.to == me));
         while sim.answer(me) {}

@@ -18,7 +18,7 @@
     reason = "a test: a panic is its way to fail, and it has no readers outside"
 )]
 
-mod world;
+mod state;
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -28,7 +28,7 @@ use triune_transport::NodeId;
 use triune_txn::commit::{Address, Base, Config, PaxosOptions, Presumption, Protocol, Role, TwoPhaseOptions, Vote};
 use triune_txn::{e3pc, paxos_commit, three_phase, two_phase};
 
-use world::{COORDINATOR, Info, Network, Progress, Scope, alive, live_participants, participant, roots};
+use state::{COORDINATOR, Info, Network, Progress, Scope, alive, live_participants, participant, roots};
 
 /// How far a search goes.
 #[derive(Clone, Copy, Debug)]

@@ -2,7 +2,7 @@
 
 #[allow(clippy::unwrap_used, clippy::indexing_slicing, unreachable_pub, reason = "tests")]
 mod common;
-mod fine_points;
+mod edge_cases;
 mod guarantees;
 mod model;
 mod watch;

@@ -4,12 +4,12 @@
 
 mod database;
 mod io;
-mod world;
+mod simulation;
 
 use triune_member::store::{Engine as _, conformance};
 use triune_sim::{Plan, Rng, SeedRun, Summary};
 
-use self::world::{Mutant, NAME, Recovery, Simulation};
+use self::simulation::{Mutant, NAME, Recovery, Simulation};
 use super::reader::{End, Limits, LogEvent};
 use super::store::SOURCES_MAX;
 use super::store::{Advance, Batch, Change, Start, Stop};

@@ -57,13 +57,13 @@ impl Archive {
     /// Returns one sentence for the age, one for the last gap, and one for each standby.
     pub fn summary(&self) -> String {
         let mut text = if self.last_cut_ms.is_none() && self.last_gap.is_none() {
-            "The archive has no cut yet that can be restored.".into()
+            "The archive has no restore point yet.".into()
         } else {
             format!("The archive is {} behind.", duration(self.age_ms))
         };
         if let Some((from, to)) = self.last_gap {
             let to = to.map_or("now".into(), |to| format!("{} UTC", utc(to)));
-            text += &format!(" No time from {} UTC to {to} can be restored.", utc(from));
+            text += &format!(" It has a gap from {} UTC to {to}.", utc(from));
             if self.gaps > 1 {
                 text += &format!(" That is the last of {} gaps.", self.gaps);
             }
@@ -71,8 +71,8 @@ impl Archive {
         for members in self.standbys.chunk_by(|a, b| a.standby == b.standby) {
             let lags: Option<Vec<_>> = members.iter().map(|member| member.lag_ms).collect();
             let lag_ms = lags.and_then(|lags| lags.into_iter().max());
-            let state =
-                lag_ms.map_or("imports its bases".into(), |ms| format!("is {} behind the archive", duration(ms)));
+            let state = lag_ms
+                .map_or("is importing base snapshots".into(), |ms| format!("is {} behind the archive", duration(ms)));
             text += &format!(" Standby {} {state}.", members.first().map_or("", |member| &member.standby));
         }
         text
@@ -92,7 +92,7 @@ mod tests {
         status.last_cut = Some(without_bases);
         let archive = Archive::new(&status);
         assert_eq!(archive.last_cut_ms, None);
-        assert_eq!(archive.summary(), "The archive has no cut yet that can be restored.");
+        assert_eq!(archive.summary(), "The archive has no restore point yet.");
 
         status.last_cut = Some(CutKey { since_ms: 5, ..without_bases });
         let archive = Archive::new(&status);

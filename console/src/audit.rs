@@ -25,7 +25,7 @@ impl AuditEntries {
     /// Says how far back the log is complete, if it has lost entries.
     pub fn eviction_notice(&self) -> Option<String> {
         let since = utc(self.complete_since_ms?);
-        Some(format!("Before {since} UTC, entries of the busiest users have been evicted."))
+        Some(format!("Before {since} UTC, entries of the busiest users were evicted."))
     }
 }
 
@@ -78,7 +78,8 @@ impl AuditFilter {
         let mut complete_since_ms = None;
         for kind in AuditKind::ALL.into_iter().filter(|kind| self.kind.is_none_or(|wanted| wanted == *kind)) {
             let found = self.read_kind(logins.member_client(), kind).await?;
-            entries.extend(found.entries);
+            // Denials are stored under another name.
+            entries.extend(found.entries.into_iter().map(|entry| AuditEntry { kind: kind.name().into(), ..entry }));
             complete_since_ms = complete_since_ms.max(found.complete_since_ms);
         }
         entries.sort_by_key(|entry| Reverse(entry.time_ms));

@@ -36,7 +36,7 @@ pub struct Cluster {
     /// The members, in the order in which they were added.
     pub members: Vec<Member>,
     /// Which further losses the cluster survives. `None` until `seen_from` knows its voters.
-    pub survival: Option<FaultTolerance>,
+    pub fault_tolerance: Option<FaultTolerance>,
     /// How far the archive is. `None` if the cluster has none.
     pub archive: Option<Archive>,
     /// What needs attention now. Empty if all is well.
@@ -110,7 +110,7 @@ impl Cluster {
             answers && record.joining_disk == 0 && !topology.stuck.contains(&record.node())
         });
         let running = Vec::from_iter(running.map(|(record, _)| record));
-        let survival = FaultTolerance::new(topology, &running);
+        let fault_tolerance = FaultTolerance::new(topology, &running);
         let lost_zones = lost_zones(topology, &running).into_iter().map(|zone| problems::lost_zone(own_name, zone));
         let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader);
         Self {
@@ -119,7 +119,7 @@ impl Cluster {
             seen_from: own_name.into(),
             at_ms,
             leader: leader.map(|leader| leader.name.clone()),
-            survival,
+            fault_tolerance,
             archive: current().filter_map(|report| report.archive.clone()).min_by_key(|archive| archive.age_ms),
             problems: merge_problems(reported.chain(silent).chain(slow).chain(lost_zones)),
             events: merge_events(answers.iter().flat_map(|answer| answer.report.events.clone()).collect()),
@@ -135,9 +135,9 @@ impl Cluster {
     pub fn summary(&self) -> String {
         let leader = self.leader.as_ref().map_or("has no leader".into(), |name| format!("is led by {name}"));
         let name = if self.name.is_empty() { &self.id } else { &self.name };
-        let survival = self.survival.as_ref().map(|it| format!("\n{}", it.summary())).unwrap_or_default();
+        let fault_tolerance = self.fault_tolerance.as_ref().map(|it| format!("\n{}", it.summary())).unwrap_or_default();
         let archive = self.archive.as_ref().map(|it| format!("\n{}", it.summary())).unwrap_or_default();
-        format!("Cluster {name} {leader}, as seen from {}.{survival}{archive}", self.seen_from)
+        format!("Cluster {name} {leader}, as seen from {}.{fault_tolerance}{archive}", self.seen_from)
     }
 }
 
@@ -149,7 +149,7 @@ impl Member {
         "Version",
         "Groups led",
         "Lag",
-        "Answer",
+        "Response time",
         "Log sync",
         "Disk used",
         "Disk free",

@@ -69,20 +69,20 @@ impl FaultTolerance {
     pub fn summary(&self) -> String {
         if !self.stopped_groups.is_empty() {
             let groups = Vec::from_iter(self.stopped_groups.iter().map(u32::to_string)).join(", ");
-            return format!("These groups have lost the majority of their voters: {groups}.");
+            return format!("These groups have lost quorum: {groups}.");
         }
         let members = match self.members {
-            0 => format!("It does not survive the loss of {}.", alternatives(&self.needed_members)),
-            1 => "It survives the loss of any one member.".into(),
-            count => format!("It survives the loss of any {count} members."),
+            0 => format!("It cannot tolerate the loss of {}.", alternatives(&self.needed_members)),
+            1 => "It tolerates the loss of any one member.".into(),
+            count => format!("It tolerates the loss of any {count} members."),
         };
         let fatal = Vec::from_iter(self.zones.iter().filter(|(_, survives)| !**survives).map(|(zone, _)| zone.clone()));
         if self.zones.is_empty() {
             members
         } else if fatal.is_empty() {
-            format!("{members} It survives the loss of any one zone.")
+            format!("{members} It tolerates the loss of any one zone.")
         } else {
-            format!("{members} It does not survive the loss of zone {}.", alternatives(&fatal))
+            format!("{members} It cannot tolerate the loss of zone {}.", alternatives(&fatal))
         }
     }
 }
@@ -128,20 +128,20 @@ mod tests {
     fn only_voters_that_answer_count() {
         assert_eq!(
             summary("AaBC", &[]),
-            "It survives the loss of any one member. It survives the loss of any one zone."
+            "It tolerates the loss of any one member. It tolerates the loss of any one zone."
         );
         assert_eq!(
             summary("AABC", &[]),
-            "It survives the loss of any one member. It does not survive the loss of zone a."
+            "It tolerates the loss of any one member. It cannot tolerate the loss of zone a."
         );
         assert_eq!(
             summary("AABBC", &[]),
-            "It survives the loss of any 2 members. It survives the loss of any one zone."
+            "It tolerates the loss of any 2 members. It tolerates the loss of any one zone."
         );
         assert_eq!(
             summary("AaBC", &[1]),
-            "It does not survive the loss of m3 or m4. It does not survive the loss of zone b or c."
+            "It cannot tolerate the loss of m3 or m4. It cannot tolerate the loss of zone b or c."
         );
-        assert_eq!(summary("AaBC", &[1, 3]), "These groups have lost the majority of their voters: 0.");
+        assert_eq!(summary("AaBC", &[1, 3]), "These groups have lost quorum: 0.");
     }
 }

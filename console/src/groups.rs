@@ -106,7 +106,7 @@ impl Groups {
     /// Says why the first blocked move waits.
     pub fn blocked_reason(&self) -> Option<String> {
         let Group { group, waits_for, .. } = self.groups.iter().find(|group| group.is_blocked)?;
-        Some(format!("group {group} waits for {}", waits_for.as_ref()?))
+        Some(format!("group {group} is waiting for {}", waits_for.as_ref()?))
     }
 
     /// Returns a few sentences on the moves and their pace.
@@ -117,12 +117,12 @@ impl Groups {
                 .into();
         }
         let state = match self.moves().count() {
-            0 if self.is_balanced => "Nothing is to move.".into(),
+            0 if self.is_balanced => "No moves are pending.".into(),
             0 => "The voters of group 0 are changing.".into(),
             moves => format!("Moves left: {moves}, with about {} to copy.", size(self.bytes_left())),
         };
         let paused = if self.is_paused { " Balancing is paused." } else { "" };
-        format!("{state} Each copy runs at up to {} a second.{paused}", size(self.bytes_per_s))
+        format!("{state} Each move is throttled to {}/s.{paused}", size(self.bytes_per_s))
     }
 }
 
@@ -144,10 +144,10 @@ impl Group {
             bytes: placed.bytes,
             bytes_left: sent.map(|sent| sent.total_bytes.saturating_sub(sent.bytes)),
             waits_for: placed.wait.map(|wait| match wait {
-                Wait::Turn => "its turn".to_owned(),
+                Wait::Turn => "earlier moves".to_owned(),
                 Wait::Leader => "a leader".to_owned(),
-                Wait::Unreachable(disk) => format!("{} to answer", name(&disk)),
-                Wait::Room => "a running member with room".to_owned(),
+                Wait::Unreachable(disk) => format!("{} to respond", name(&disk)),
+                Wait::Room => "a running member with free disk space".to_owned(),
             }),
             is_blocked: placed.wait.is_some_and(|wait| wait != Wait::Turn),
             // A new cluster has voters a moment before it has a member table.
@@ -168,14 +168,14 @@ impl Group {
         };
         let route = self.target.as_ref().map(|target| {
             match (only_in(&self.voters, target).as_str(), only_in(target, &self.voters).as_str()) {
-                ("", "") => "confirms its voters".to_owned(),
+                ("", "") => "confirming voters".to_owned(),
                 ("", to) => format!("to {to}"),
                 (from, "") => format!("from {from}"),
                 (from, to) => format!("from {from} to {to}"),
             }
         });
         let left = self.bytes_left.map(|bytes| format!("{} left", size(bytes)));
-        let wait = self.waits_for.as_ref().map(|what| format!("waits for {what}"));
+        let wait = self.waits_for.as_ref().map(|what| format!("waiting for {what}"));
         [route, left, wait].into_iter().flatten().reduce(|text, part| format!("{text}, {part}"))
     }
 }
@@ -258,7 +258,7 @@ mod tests {
         let status = PlacementStatus { groups: vec![moving, queued], ..PlacementStatus::default() };
         let groups = Groups::new(&status, &members, 2);
         let moves = Vec::from_iter(groups.moves().filter_map(Group::describe_move));
-        assert_eq!(moves, ["from m3(old) to m3, 2 MiB left, waits for m3 to answer", "waits for its turn"]);
+        assert_eq!(moves, ["from m3(old) to m3, 2 MiB left, waiting for m3 to respond", "waiting for earlier moves"]);
         assert!(groups.data().map(|it| (it.has_lost_disk, it.is_blocked)).eq([(true, true), (true, false)]));
         assert!(groups.members.iter().map(|share| share.data_groups).eq([2, 2, 0]));
         assert_eq!(groups.bytes_left(), 10 << 20);

@@ -22,16 +22,16 @@ pub fn overview_html(cluster: &Cluster) -> String {
         h2 { "Members" }
         (members(&cluster.members))
 
-        h2 { "One commit" }
-        p.dim { "Transactions that change several stores at once. The table counts them since each member started." }
+        h2 { "Cross-store transactions" }
+        p.dim { "Transactions that change several stores atomically. Counts are since each member started." }
         div.commits {
             (commits(&cluster.commits))
             div.panel { (plotter.plot("Transactions per second", COMMIT, Quantity::Rate)) }
             div.panel { (plotter.plot(LATENCY, COMMIT, Quantity::Latency)) }
         }
 
-        h2 { "The last " (plotter.span_ms / 60_000) " minutes" }
-        p.dim { "Each member has its colour, and grey is the sum of their rates. For latency, a thick line is the 99th percentile, and a thin one the median." }
+        h2 { "Last " (plotter.span_ms / 60_000) " minutes" }
+        p.dim { "One colour per member; grey is the total. Latency charts show p99 as a thick line and p50 as a thin line." }
         div.plots {
             @for (series, rate) in PLOTS {
                 div.panel {
@@ -65,19 +65,19 @@ fn commits(commits: &[CommitCounts]) -> Markup {
         let origin = match origin.as_str() {
             "etcd" => "etcd clients",
             "redis" => "Redis clients",
-            "source" => "SQL, in batches",
+            "source" => "SQL source batches",
             other => other,
         };
         [origin.to_owned(), count(*committed), count(*guard_failed), count(*rejected), count(*unknown)]
             .map(|it| it.render())
     };
-    let columns = [Name("From"), Number("Committed"), Number("Guard failed"), Number("Refused"), Number("Unknown")];
+    let columns = [Name("Origin"), Number("Committed"), Number("Guard failed"), Number("Rejected"), Number("Unknown")];
     table("commits", columns, commits.iter().map(row))
 }
 
 fn events(events: &[Event]) -> Markup {
     let row = |event: &Event| [utc(event.at_ms).render(), event.text.render(), event.members.join(", ").render()];
-    table("events", [Name("Time (UTC)"), Text("Event"), Name("Noticed by")], events.iter().take(EVENTS_MAX).map(row))
+    table("events", [Name("Time (UTC)"), Text("Event"), Name("Reported by")], events.iter().take(EVENTS_MAX).map(row))
 }
 
 /// The name of each series, with the caption of its rate.
@@ -87,5 +87,5 @@ const PLOTS: [(&str, &str); 4] = [
     ("kafka", "Kafka requests per second"),
     (LOG, "Log syncs per second"),
 ];
-const LATENCY: &str = "Their time in ms, p99 and p50";
+const LATENCY: &str = "Latency (ms), p99 and p50";
 const EVENTS_MAX: usize = 50;

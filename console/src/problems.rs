@@ -22,7 +22,7 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     let mut problems = Vec::new();
     let mut add = |text: &str, advice: &str| problems.push(problem(name, text, advice));
     let Some(status) = status else {
-        add("The member does not serve", "It is forming or joining a cluster, or is overloaded. Its log says which.");
+        add("The member is not ready", "It is bootstrapping or joining a cluster, or is overloaded. Check its log.");
         return problems;
     };
     if status.groups_repairing > 0 {
@@ -33,11 +33,11 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         );
     }
     if !status.has_leader {
-        add("There is no leader", "Writes fail until a majority of the voters run and reach each other.");
+        add("There is no leader", "Writes fail until a majority of the voters are running and can reach each other.");
     } else if let Some(groups) = groups {
         of_placement(groups, &mut add);
     } else if status.groups_leaderless > 0 {
-        add("A group has no leader", "Its partitions and slots wait. To see which, run: triune group list");
+        add("A group has no leader", "Its partitions and slots are unavailable. For details, run: triune group list");
     }
 
     let mut alarms: Vec<_> = status.alarms.iter().map(|(_, kind)| *kind).collect();
@@ -48,20 +48,20 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         match alarm {
             // Quotas differ if the members' budgets do. This one is not the cause, or no longer.
             AlarmKind::Quota if !is_near_quota => add(
-                "Alarm NOSPACE: it was raised for a member's quota",
-                "Puts fail, although this member is below its quota. The smallest quota counts, and by default it is an eighth \
-                 of --memory-budget. When every member has room, run: etcdctl alarm disarm",
+                "Alarm NOSPACE: a member has exceeded its quota",
+                "Puts fail, although this member is below its quota. The smallest quota applies, and by default it is an eighth \
+                 of --memory-budget. When every member is below its quota, run: etcdctl alarm disarm",
             ),
             AlarmKind::Quota => add(
                 &format!("Alarm NOSPACE: the key-value store has reached its quota of {}", size(status.quota_bytes)),
                 "Puts fail. Delete and compact keys, or raise --etcd-quota. Then run: etcdctl alarm disarm",
             ),
             AlarmKind::NoSpace => add(
-                "Alarm NOSPACE: it was raised through etcd's API",
-                "All three stores refuse new data until you run: etcdctl alarm disarm",
+                "Alarm NOSPACE: raised through the etcd API",
+                "All three stores reject new data until you run: etcdctl alarm disarm",
             ),
             AlarmKind::Corrupt => add(
-                "Alarm CORRUPT: a member's state is reported as damaged",
+                "Alarm CORRUPT: a member's state is reported as corrupt",
                 "Reads and writes fail. Replace the member that etcdctl lists with the alarm, then disarm the alarm.",
             ),
         }
@@ -72,30 +72,36 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     match status.room.own {
         DiskLevel::Ample => {}
         DiskLevel::Low | DiskLevel::Tight => add("The disk is nearly full", "Delete data, or enlarge the disk."),
-        DiskLevel::Full | DiskLevel::Stuck => add("The disk is full", "The member drops behind until you free space."),
+        DiskLevel::Full | DiskLevel::Stuck => add("The disk is full", "The member falls behind until you free space."),
     }
     // `quorum` is the level that a quorum of the voters reaches. It decides which writes the cluster refuses.
     match status.room.quorum {
         DiskLevel::Ample => {}
         DiskLevel::Low | DiskLevel::Tight => {
-            add("Too many disks are nearly full", "Producers are refused. Delete a topic, or enlarge the disks.");
+            add(
+                "Too many disks are nearly full",
+                "Produce requests are rejected. Delete a topic, or enlarge the disks.",
+            );
         }
         DiskLevel::Full | DiskLevel::Stuck => {
-            add("Too many disks are full", "All stores refuse new data. Delete data, or enlarge the disks.");
+            add("Too many disks are full", "All stores reject new data. Delete data, or enlarge the disks.");
         }
     }
     if status.room.own_memory == MemoryLevel::Stuck {
-        add("The memory budget is used up", "The member drops behind. Restart it with more memory (--memory-budget).");
+        add(
+            "The memory budget is exhausted",
+            "The member falls behind. Restart it with more memory (--memory-budget).",
+        );
     } else if status.room.is_short_of_memory() {
         add(
-            "The memory budget is nearly used up",
-            "Delete data and compact the history of keys, or give this member more memory (--memory-budget).",
+            "The memory budget is nearly exhausted",
+            "Delete data and compact the key-value history, or give this member more memory (--memory-budget).",
         );
     }
     if status.room.lacks_memory {
         add(
-            "A member is short of memory",
-            "All stores refuse new data, because that member leads a group or a majority needs it.",
+            "A member is low on memory",
+            "All stores reject new data, because that member leads a group or is needed for a quorum.",
         );
     }
     // A full disk also stops the log, and is listed above.
@@ -103,7 +109,7 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         of_health(status.health, &mut add);
     }
     if status.clock_skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
-        add("The clock differs from the majority's", "Check the machine's time synchronization.");
+        add("Clock skew detected", "Check the machine's time synchronization.");
     }
 
     // A quota that has raised its alarm is already listed above, and so is a shortage of memory.
@@ -115,8 +121,8 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     for (limit, level) in usage.iter().filter(|(limit, level)| level.reaches_percent(80) && !is_listed(limit)) {
         let is_size = matches!(limit, QUOTA | memory::SETTING | "cache.maxmemory") || limit.contains("bytes");
         let [used, max] = [level.used, level.max].map(|it| if is_size { size(it) } else { count(it) });
-        let advice = format!("{used} of {max} are in use. Reduce the use, or raise the limit.");
-        let state = if level.reaches_percent(100) { "reached" } else { "near" };
+        let advice = format!("{used} of {max} are in use. Reduce usage, or raise the limit.");
+        let state = if level.reaches_percent(100) { "reached" } else { "nearly reached" };
         add(&format!("The limit {limit} is {state}"), &advice);
     }
     problems
@@ -126,9 +132,9 @@ fn of_health(Health { condition, delay_ms, log_wait_ms }: Health, add: &mut impl
     // This needs no comparison, so it is also reported if all disks hang.
     if log_wait_ms >= LOG_WAIT_MS_MAX {
         let advice = format!("A write has waited {}. Check the disk and its file system.", duration(log_wait_ms));
-        add("The disk hangs", &advice);
+        add("The disk is stalled", &advice);
     } else if condition >= Condition::Slow {
-        let advice = "It hands over its leaderships. Check its disk, its CPU and its network.";
+        let advice = "It transfers leadership to other members. Check its disk, CPU and network.";
         add("A member is much slower than the others", &format!("{advice} Average wait: {}.", duration(delay_ms)));
     }
 }
@@ -139,15 +145,18 @@ fn of_placement(groups: &Groups, add: &mut impl FnMut(&str, &str)) {
         numbers.reduce(|list, number| format!("{list}, {number}"))
     };
     if let Some(list) = list(|group| group.leader.is_none()) {
-        add("A group has no leader", &format!("Its partitions wait until most of its voters run. Groups: {list}."));
+        add("A group has no leader", &format!("Its partitions are unavailable until it has a quorum. Groups: {list}."));
     }
     if let Some(list) = list(|group| group.has_lost_disk) {
-        let advice = "Restart no other voter of it until its new replica is complete.";
+        let advice = "Do not restart its other voters until the new replica has caught up.";
         add("A group has lost a disk", &format!("{advice} Groups: {list}."));
     }
     // `blocked_reason` reads like "group 2001 waits for a leader".
     if let Some(blocked_reason) = groups.blocked_reason() {
-        add("A move cannot go on", &format!("The move of {blocked_reason}. Start the stopped members, or add space."));
+        add(
+            "A replica move is blocked",
+            &format!("The move of {blocked_reason}. Start the stopped members, or add space."),
+        );
     }
 }
 
@@ -159,7 +168,7 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
         problems.push(problem(name, &format!("The source {source} {text}"), advice));
     };
     match report.state() {
-        ("waiting", Some(reason)) => add("is waiting", &format!("It tries again by itself. Reason: {reason}")),
+        ("waiting", Some(reason)) => add("is waiting", &format!("It retries automatically. Reason: {reason}")),
         ("stopped", Some(reason)) => {
             let advice = format!("Check `triune source list`, then run `triune source resume {source}`.");
             add("is stopped", &format!("{advice} Reason: {reason}"));
@@ -168,7 +177,7 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
         ("removed", _) => {
             let advice =
                 format!("Start the members with --source {source}=URL, or run `triune source forget {source}`.");
-            add("is no longer read", &advice);
+            add("is no longer configured", &advice);
         }
         _ => {}
     }
@@ -177,7 +186,7 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
     if backlog.oldest_ms > SOURCE_DELAY_MS_MAX {
         let stats =
             format!("Backlog: {}. The oldest has waited {}.", count(backlog.transactions), duration(backlog.oldest_ms));
-        add("is late", &format!("Its transactions have not taken effect yet. {stats} Check the leader's log."));
+        add("is lagging", &format!("Its transactions have not been applied yet. {stats} Check the leader's log."));
     }
     if backlog.rejected > 0 {
         let advice = format!(
@@ -197,12 +206,12 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
 pub(crate) fn of_archive(name: &str, archive: &Archive) -> Vec<Problem> {
     let mut problems = Vec::new();
     if archive.age_ms > ARCHIVE_AGE_MS_MAX {
-        let cause = archive.error.as_deref().unwrap_or("a base is not complete, or the leader has no --archive");
-        problems.push(problem(name, "The archive is behind", &format!("A restore would lack recent writes: {cause}.")));
+        let cause = archive.error.as_deref().unwrap_or("a base snapshot is incomplete, or the leader has no --archive");
+        problems.push(problem(name, "The archive is behind", &format!("A restore would lose recent writes: {cause}.")));
     }
     for member in archive.standbys.iter().filter(|member| member.lag_ms.is_some_and(|ms| ms > STANDBY_LAG_MS_MAX)) {
         let text = format!("{} of standby {} is more than a minute behind", member.name, member.standby);
-        let advice = "A promotion would take longer. Check its log. If it is gone for good, delete its object under \
+        let advice = "A promotion would take longer. Check its log. If it was decommissioned, delete its object under \
                       standbys/ in the archive.";
         problems.push(problem(name, &text, advice));
     }
@@ -214,17 +223,17 @@ pub(crate) fn unreachable(name: &str, peer: &str) -> Problem {
 }
 
 pub(crate) fn lost_zone(name: &str, zone: &str) -> Problem {
-    let advice = "Its votes stay if moving them would give another zone the majority. Start or add a member there, or in a new zone.";
+    let advice = "Its voters are not replaced if that would give another zone the majority. Start or add a member there, or in a new zone.";
     problem(name, &format!("No member of zone {zone} is running"), advice)
 }
 
 pub(crate) fn slow(name: &str, peer: &str) -> Problem {
-    problem(name, &format!("{peer} answers slowly"), "Check its CPU, its memory and the network.")
+    problem(name, &format!("{peer} is responding slowly"), "Check its CPU, memory and network.")
 }
 
 /// Makes a problem of an entry of `MemberClient::recent_failures`, which sets the two minutes.
 pub(crate) fn failure(name: &str, what: &str) -> Problem {
-    problem(name, what, "This happened in the last two minutes. The member's log has the cause, and says what to do.")
+    problem(name, what, "This happened in the last two minutes. See the member's log for details.")
 }
 
 fn problem(name: &str, text: &str, advice: &str) -> Problem {
@@ -264,7 +273,7 @@ mod tests {
         usage.record("a", 99, 100);
         usage.record("b", 120, 100);
         let status = Status { has_leader: true, ..Status::default() };
-        assert_eq!(texts(&status, &usage), ["The limit a is near", "The limit b is reached"]);
+        assert_eq!(texts(&status, &usage), ["The limit a is nearly reached", "The limit b is reached"]);
     }
 
     #[test]
@@ -273,7 +282,7 @@ mod tests {
         let alarmed = Status { has_leader: true, alarms, db_bytes_in_use: 4 << 20, ..Status::default() };
         let with_quota = |quota_bytes| texts(&Status { quota_bytes, ..alarmed.clone() }, &Usage::default());
         assert_eq!(with_quota(4 << 20), ["Alarm NOSPACE: the key-value store has reached its quota of 4 MiB"]);
-        assert_eq!(with_quota(2 << 30), ["Alarm NOSPACE: it was raised for a member's quota"]);
+        assert_eq!(with_quota(2 << 30), ["Alarm NOSPACE: a member has exceeded its quota"]);
     }
 
     #[test]
@@ -292,9 +301,9 @@ mod tests {
         let tracking_failure = Some("orders has no key".into());
         for (report, text, detail) in [
             (Report { failure: Some("port 5432".into()), backlog: None, ..idle() }, "is waiting", "port 5432"),
-            (Report { is_configured: false, backlog: None, ..idle() }, "is no longer read", "--source shop=URL"),
+            (Report { is_configured: false, backlog: None, ..idle() }, "is no longer configured", "--source shop=URL"),
             (Report { cursor: stopped, ..idle() }, "is stopped", "`triune source resume shop`. Reason: batch 7"),
-            (running(Backlog { oldest_ms: 61_000, ..Backlog::default() }), "is late", "61.0 s"),
+            (running(Backlog { oldest_ms: 61_000, ..Backlog::default() }), "is lagging", "61.0 s"),
             (
                 running(Backlog { rejected: 3, ..Backlog::default() }),
                 "has rejected transactions",

@@ -84,7 +84,7 @@ pub(crate) fn is_corruption(error: &io::Error) -> bool {
 
 /// The first bytes of an encrypted file. The format's version follows.
 pub(crate) const MAGIC: &[u8] = b"age-encryption.org/";
-pub(crate) const CORRUPT: &str = "the encrypted data is incomplete or damaged";
+pub(crate) const CORRUPT: &str = "the encrypted data is incomplete or corrupt";
 
 #[cfg(feature = "age")]
 mod keys {

@@ -49,9 +49,7 @@ impl BoundKeys {
         if let Some(txn) = transaction.get::<triune_cache::txn::Txn>()
             && txn.keys(Class::Memory).chain(txn.keys(Class::Durable)).any(|(db, key)| self.bindings.binds(db, key))
         {
-            return Err(RequestError::Invalid(
-                "this cache key is bound by cache.bind; use the key that it shows".into(),
-            ));
+            return Err(RequestError::Invalid("this cache key is bound by cache.bind; use its source key".into()));
         }
         // etcd clients send a `TxnOp`, and Redis clients a `Sequence`.
         let txn = transaction.get::<TxnOp>().or_else(|| Some(&transaction.get::<kv::Sequence>()?.0));

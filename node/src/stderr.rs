@@ -93,7 +93,7 @@ fn write_forever() {
         let dropped = queue.dropped;
         drop(queue);
         if can_report && dropped > reported {
-            tracing::warn!(lines = dropped - reported, "dropped log lines, because standard error did not take them");
+            tracing::warn!(lines = dropped - reported, "dropped log lines because stderr was blocked");
             reported = dropped;
         }
     }

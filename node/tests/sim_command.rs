@@ -25,7 +25,7 @@ fn one_seed_prints_the_same_trace_twice() {
         for kind in ["timeout", "message", "send", "write", "apply", "role", "propose"] {
             assert!(told.lines().any(|line| line.split_whitespace().nth(2) == Some(kind)), "no {kind} in\n{told}");
         }
-        assert!(told.contains("1 seeds held, "), "{told}");
+        assert!(told.contains("1 seeds passed, "), "{told}");
         assert!(told.contains("  writes acknowledged"), "{told}");
     }
 }
@@ -50,7 +50,7 @@ fn many_seeds_are_counted_the_same_on_one_thread_and_on_two() {
     let run = |threads| sim(&["--protocol", "raft", "--seeds", "6", "--steps", "500", "--threads", threads]);
     let (one, two) = (run("1"), run("2"));
     assert!(one.status.success());
-    assert!(text(&one.stdout).starts_with("6 seeds held, "), "{}", text(&one.stdout));
+    assert!(text(&one.stdout).starts_with("6 seeds passed, "), "{}", text(&one.stdout));
     assert_eq!(one.stdout, two.stdout);
     assert!(one.stderr.is_empty(), "progress is for terminals: {}", text(&one.stderr));
 }

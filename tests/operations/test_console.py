@@ -203,7 +203,7 @@ def check_other_stores(root):
     root.open("keys?prefix=private", MARKUP)
     root.screenshot("keys")
     root.open("cache?database=9&key=session", "string", "never")
-    root.open("cache?key=session", "does not have this key")
+    root.open("cache?key=session", "Key not found")
     root.open("cache?database=16&key=session", "out of range", status=503)
     root.open("cache?key=order:1", "hash", "in 9 h", "paid")
     root.screenshot("cache")
@@ -268,7 +268,7 @@ def check_faults(cluster, visit, leader):
     cluster.stop(f"m{leader}")
     dark.sees(f"m{leader} is unreachable", re.compile(f"is led by m[{survivor}{other}]"))
     dark.screenshot("killed-leader")
-    doomed.sees("This member does not answer")
+    doomed.sees("This member is not responding")
     doomed.screenshot("stale")
 
     cluster.stop(f"m{other}")
@@ -283,7 +283,7 @@ def check_faults(cluster, visit, leader):
     cluster.until(
         "the member responds", lambda: cluster.page(survivor, "/healthz") and "no leader" in cluster.log(f"m{survivor}")
     )
-    dark.open("keys?prefix=order/", "cannot check rights", status=503)
+    dark.open("keys?prefix=order/", "cannot check permissions", status=503)
 
 
 def test_pages(cluster, postgres, visit):
@@ -311,7 +311,7 @@ def test_placement(cluster, visit):
     for words in "group add 3", "group throttle 1MiB", "topic create large --partitions=1":
         run(cluster.binary, *words.split(), endpoint)
     run(cluster.binary, "produce", "large", endpoint, input=("x" * 99_999 + "\n") * 300)
-    tab.sees("2002", "Nothing is to move", "28 MiB")
+    tab.sees("2002", "No moves are pending", "28 MiB")
 
     cluster.stop("m2")
     shutil.rmtree(cluster.directory / "m2")
@@ -324,7 +324,7 @@ def test_placement(cluster, visit):
     assert cluster.page(2, "/readyz") is None, "a member is not ready while its groups lack it"
 
     cluster.stop("m2")
-    tab.open("", "A group has lost a disk", "waits for m2 to answer")
+    tab.open("", "A group has lost a disk", "waiting for m2 to respond")
     assert cluster.metric(0, "triune_moves_blocked")
     run(cluster.binary, "group", "throttle", "64MiB", endpoint)
     cluster.start(2)

@@ -31,7 +31,7 @@ pub(super) async fn audit(visit: PageRequest) -> Response {
 async fn content(visit: &PageRequest, kind: Option<AuditKind>) -> Result<Markup, Failure> {
     visit.require_current_users()?;
     if !Inspector::may_read(&visit.visitor, AUDIT_TOPIC) {
-        return Err(Failure(StatusCode::FORBIDDEN, "This page needs the role auditor or root.".into()));
+        return Err(Failure(StatusCode::FORBIDDEN, "This page requires the auditor or root role.".into()));
     }
     let filter = AuditFilter { kind, text: visit.text("find"), limit: ENTRIES_MAX };
     let audit = filter.read(&visit.site.logins).await;
@@ -42,10 +42,10 @@ async fn content(visit: &PageRequest, kind: Option<AuditKind>) -> Result<Markup,
         [Name("Time (UTC)"), Name("User"), Name("Operation"), Text("Target"), Name("Outcome"), Name("Client")];
     Ok(html! {
         (table("audit", columns, shown.iter().map(row)))
-        @if entries.is_empty() { p.dim { "The audit log has no such entry." } }
+        @if entries.is_empty() { p.dim { "No matching audit log entries." } }
         (pager)
         @if let Some(notice) = audit.eviction_notice() { p.dim { (notice) } }
-        @if entries.len() == ENTRIES_MAX { p.dim { "These are only the latest matches. Search for a text to find earlier ones." } }
+        @if entries.len() == ENTRIES_MAX { p.dim { "Only the latest matches are shown. Narrow the search to find earlier ones." } }
     })
 }
 
@@ -58,7 +58,7 @@ fn row(entry: &AuditEntry) -> Row<6> {
     let words = entry.target.iter().flat_map(|target| target.split(' '));
     let cells = [
         utc(entry.time_ms).render(),
-        entry.user.as_deref().map_or_else(|| html! { span.dim { "no login" } }, escaped_key),
+        entry.user.as_deref().map_or_else(|| html! { span.dim { "anonymous" } }, escaped_key),
         html! { span.dim { (optional(entry.port.as_ref())) } " " (entry.operation) },
         html! { @for word in words { (escaped_key(word)) " " } },
         html! { (entry.outcome) @if entry.count > 1 { " × " (count(entry.count)) } },

@@ -31,11 +31,11 @@ async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     Ok(html! {
         (missing_members(&hottest.unreachable))
         p.dim {
-            "The busiest of each port, estimated over the last 10 to 20 seconds. "
-            "Connections with the same user, host and name are one client."
+            "The busiest clients per port, estimated over the last 10 to 20 seconds. "
+            "Connections with the same user, host and name count as one client."
         }
         (table("clients", columns, hottest.clients.iter().map(|client| client_row(client, total_per_s))))
-        @if hottest.clients.is_empty() { p { "No client has made a request." } }
+        @if hottest.clients.is_empty() { p { "No recent requests." } }
         @for (id, title, heading, names) in [("keys", "Hottest keys", "Key", &hottest.keys), ("topics", "Hottest topics", "Topic", &hottest.topics)] {
             @if !names.is_empty() {
                 h2 { (title) }
@@ -49,7 +49,7 @@ fn client_row(client: &HotClient, total_per_s: f64) -> [Markup; 8] {
     let share = client.rate.requests_per_s / total_per_s.max(f64::MIN_POSITIVE);
     let host = if client.host.contains(':') { format!("[{}]", client.host) } else { client.host.clone() };
     [
-        client.client_name.as_deref().map_or_else(|| html! { span.dim { "no name" } }, escaped_key),
+        client.client_name.as_deref().map_or_else(|| html! { span.dim { "unnamed" } }, escaped_key),
         optional(client.user.as_deref().map(escaped_key)),
         html! { (host) span.dim { ":" (client.last_tcp_port) } },
         client.port.render(),
@@ -88,7 +88,7 @@ pub(super) fn subject(port: &str, database: Option<u8>, name: &str) -> Markup {
 
 pub(super) fn missing_members(names: &[String]) -> Markup {
     html! {
-        @if !names.is_empty() { div.problem { "These members do not answer, so their requests are missing: " (names.join(", ")) } }
+        @if !names.is_empty() { div.problem { "These members are unreachable, so their requests are missing: " (names.join(", ")) } }
     }
 }
 

@@ -49,7 +49,7 @@ pub(super) async fn one(visit: PageRequest) -> Response {
 async fn content(visit: &PageRequest, id: &str) -> Result<Markup, Failure> {
     let inspector = inspector(visit)?;
     let report = inspector.lag(&visit.visitor).await?;
-    let unknown = || Failure(StatusCode::NOT_FOUND, "The list of consumer groups does not have this one.".into());
+    let unknown = || Failure(StatusCode::NOT_FOUND, "Consumer group not found.".into());
     let group = report.groups.iter().find(|group| group.id == id).ok_or_else(unknown)?;
     // The role `monitor` sees the offsets, but not the members.
     let roster = inspector.roster(&visit.visitor, id).await.map_err(Failure::from);
@@ -88,8 +88,8 @@ fn members(members: &[RosterEntry]) -> Markup {
     let columns = [Name("Client"), Name("Host"), Text("Assigned partitions"), Name("Member ID")];
     html! {
         (table("members", columns, members.iter().take(ROWS_MAX).map(row)))
-        @if members.is_empty() { p.dim { "No consumer has joined." } }
-        @if members.len() > ROWS_MAX { p.dim { "These are the first " (ROWS_MAX) " members." } }
+        @if members.is_empty() { p.dim { "No active members." } }
+        @if members.len() > ROWS_MAX { p.dim { "Showing the first " (ROWS_MAX) " members." } }
     }
 }
 
@@ -126,7 +126,7 @@ fn offsets(visit: &PageRequest, group: &ConsumerGroupLag, members: &[RosterEntry
             optional(readers.get(&(topic, partition)).map(|client_id| key(client_id.as_bytes()))),
         ]
     });
-    let columns = [Name("Topic"), Number("Partition"), Number("Committed offset"), Number("Lag"), Name("Read by")];
+    let columns = [Name("Topic"), Number("Partition"), Number("Committed offset"), Number("Lag"), Name("Consumer")];
     html! {
         (table("offsets", columns, rows))
         @if all.is_empty() { p.dim { "No offsets." } }

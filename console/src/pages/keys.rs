@@ -42,7 +42,7 @@ async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     Ok(html! {
         (table)
         p.pager {
-            @if let Some(total) = total { span.dim { (shown) " of " (count(total)) " keys from here on" } }
+            @if let Some(total) = total { span.dim { (shown) " of " (count(total)) " remaining keys" } }
             @if let Some(next) = next { a href=(visit.link_with("from", next)) { "Next" } }
         }
     })
@@ -59,14 +59,17 @@ fn pairs_table(pairs: &[KeyValue]) -> Markup {
             optional((pair.lease != 0).then(|| format!("{:x}", pair.lease))),
         ]
     };
-    let columns = [Name("Key"), Text("Value"), Number("Version"), Number("Changed at revision"), Name("Lease")];
+    let columns = [Name("Key"), Text("Value"), Number("Version"), Number("Mod revision"), Name("Lease")];
     table("keys", columns, pairs.iter().map(row))
 }
 
 /// Explains a refusal. Without a prefix, a user with few rights gets the prefixes that it may read.
 fn denied(visit: &PageRequest) -> Result<Markup, Failure> {
     if !visit.bytes("prefix").is_empty() {
-        return Err(Failure(StatusCode::FORBIDDEN, "You may not read all keys with this prefix.".into()));
+        return Err(Failure(
+            StatusCode::FORBIDDEN,
+            "You do not have permission to read all keys with this prefix.".into(),
+        ));
     }
     let accounts = visit.site.logins.accounts();
     let roles =
@@ -76,7 +79,7 @@ fn denied(visit: &PageRequest) -> Result<Markup, Failure> {
         *kind != Permission::WRITE && !key.starts_with(b".triune/") && *range_end == prefix_end(key)
     });
     Ok(html! {
-        p { "You may not read all keys. Choose a prefix that your roles allow." }
+        p { "You do not have permission to read all keys. Choose a prefix that your roles allow." }
         ul { @for Permission { key, .. } in readable { li { a href=(link("", [("prefix", &key[..])])) { (markup::key(key)) } } } }
     })
 }

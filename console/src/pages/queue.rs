@@ -53,7 +53,7 @@ pub(super) fn total_lag<'a>(partitions: impl IntoIterator<Item = &'a PartitionLa
 }
 
 pub(super) fn truncation(report: &LagReport) -> Markup {
-    html! { @if report.is_truncated { div.problem { "There are too many partitions or offsets to list all of them, or no replica of a partition answers." } } }
+    html! { @if report.is_truncated { div.problem { "The list is incomplete: there are too many partitions or offsets, or a partition has no reachable replica." } } }
 }
 
 /// Renders records, each with its partition. It takes some milliseconds, so keep it off the member's runtime.
@@ -87,6 +87,6 @@ impl From<InspectError> for Failure {
             InspectError::Queue(QueueError::UnknownTopicOrPartition) => StatusCode::NOT_FOUND,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };
-        Self(status, format!("Cannot show this: {error}."))
+        Self(status, format!("Cannot load this page: {error}."))
     }
 }

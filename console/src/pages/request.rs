@@ -54,7 +54,10 @@ impl FromRequestParts<Site> for PageRequest {
         // Another site's page can point its own host name at this port (DNS rebinding). Without users, no login would
         // stop it.
         if visitor.may_be_rebound(request) {
-            return Err((StatusCode::FORBIDDEN, "without users, open the console as localhost or by IP address\n")
+            return Err((
+                StatusCode::FORBIDDEN,
+                "with authentication disabled, open the console as localhost or by IP address\n",
+            )
                 .into_response());
         }
         let decode = |text: &str| Vec::from_iter(percent_decode_str(&text.replace('+', " ")));
@@ -115,7 +118,7 @@ impl PageRequest {
     }
 
     pub(super) fn require_monitor(&self) -> Result<(), Failure> {
-        let text = "This page needs the role monitor or root. The others show what your roles allow.";
+        let text = "This page requires the monitor or root role. Other pages show what your roles allow.";
         if self.visitor.may_monitor() { Ok(()) } else { Err(Failure(StatusCode::FORBIDDEN, text.into())) }
     }
 
@@ -127,7 +130,7 @@ impl PageRequest {
     /// Pages that name the keys and users of all clients need this, as the admin API does.
     pub(super) fn require_root(&self) -> Result<(), Failure> {
         self.require_current_users()?;
-        let text = "This page needs the role root, because it names users and keys.";
+        let text = "This page requires the root role, because it shows users and keys.";
         if self.is_root() { Ok(()) } else { Err(Failure(StatusCode::FORBIDDEN, text.into())) }
     }
 
@@ -135,7 +138,8 @@ impl PageRequest {
     ///
     /// A member that has had no leader since its start may not know that authentication is on, or that a right is gone.
     pub(super) fn require_current_users(&self) -> Result<(), Failure> {
-        let text = "This member cannot check rights until it has reached a leader. Open the console of another member.";
+        let text =
+            "This member cannot check permissions until it has reached a leader. Open the console of another member.";
         if self.had_current_users { Ok(()) } else { Err(Failure::unavailable(text)) }
     }
 

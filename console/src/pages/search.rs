@@ -24,7 +24,7 @@ pub(super) async fn search(visit: PageRequest) -> Response {
 pub(super) fn fields(visit: &PageRequest) -> Markup {
     html! {
         input type="hidden" name="name" value=(visit.text("name"));
-        (text_field(visit, "Key is", "key"))
+        (text_field(visit, "Exact key", "key"))
         (text_field(visit, "Contains text", "text"))
         @for (label, name) in [("From (UTC)", "from"), ("Until (UTC)", "until")] {
             label { span { (label) } input type="datetime-local" step="1" name=(name) value=(visit.text(name)); }
@@ -48,7 +48,7 @@ async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
 
 fn parse(visit: &PageRequest) -> Result<Search, Failure> {
     let bytes = |name| Some(Bytes::copy_from_slice(visit.bytes(name))).filter(|bytes| !bytes.is_empty());
-    let invalid = || Failure(StatusCode::BAD_REQUEST, "Write a time as in 2026-12-31T16:23:24.".into());
+    let invalid = || Failure(StatusCode::BAD_REQUEST, "Invalid time. Use the format 2026-12-31T16:23:24.".into());
     let time_ms = |name| match visit.text(name).as_str() {
         "" => Ok(None),
         text => parse_utc(text).map(Some).ok_or_else(invalid),
@@ -81,7 +81,7 @@ fn progress(visit: &PageRequest, name: &str, findings: &Findings) -> Markup {
                 @else if findings.next.is_none() { "The search is complete." }
             }
             @if let Some(next) = findings.next {
-                span.dim { "Partitions done: " (next.partition) " of " (findings.partitions) "." }
+                span.dim { "Partitions searched: " (next.partition) " of " (findings.partitions) "." }
                 a id="continue" href=(next_url(next)) { "Continue" }
             }
         }

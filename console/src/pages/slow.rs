@@ -35,14 +35,14 @@ async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
         Name("Member"),
         Name("Request"),
         Number("ms"),
-        Text("Stages, in ms"),
+        Text("Latency breakdown (ms)"),
         Name("Key or topic"),
         Name("Client"),
     ];
     Ok(html! {
         (missing_members(&unreachable))
         @if shown.is_empty() {
-            p.dim { "No such request has been slow since the members started. The limit is " code { "--slow-request-threshold" } "." }
+            p.dim { "No matching slow requests since the members started. The threshold is " code { "--slow-request-threshold" } "." }
         } @else {
             dl.legend { @for stage in &STAGES { div { dt { span class={ "dot " (stage.name) } {} (stage.name) } dd { (stage.advice) } } } }
         }
@@ -110,21 +110,21 @@ const STAGES: [Stage; 4] = [
     Stage {
         name: "wait",
         micros: |request| request.waiting_us,
-        advice: "For a leader, a login, a locked key or a processor. Look for an election, and at the clients' load.",
+        advice: "Waiting for a leader, authentication, a locked key or CPU. Check for elections and high load.",
     },
     Stage {
         name: "replicate",
         micros: |request| request.replicating_us,
-        advice: "For the network and the other members' disks. Look for a slow member.",
+        advice: "Waiting for the network and the other members' disks. Check for a slow member.",
     },
     Stage {
         name: "sync",
         micros: |request| request.syncing_us,
-        advice: "For this member's disk. Look at its log syncs, and at what else uses the disk.",
+        advice: "Waiting for this member's disk. Check its log sync latency and other disk activity.",
     },
     Stage {
         name: "apply",
         micros: |request| request.applying_us,
-        advice: "For earlier writes, and its own work. Look for a long command or a large range just before.",
+        advice: "Applying earlier writes and this request. Check for a preceding slow command or large range.",
     },
 ];

@@ -18,7 +18,7 @@ pub(super) async fn sources(visit: PageRequest) -> Response {
 async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     visit.require_current_users()?;
     visit.require_monitor()?;
-    let no_leader = |_| Failure::unavailable("The leader reads the sources, and it does not answer.");
+    let no_leader = |_| Failure::unavailable("Cannot list the sources: the leader is not responding.");
     let reports = visit.site.sources.reports().await.map_err(no_leader)?;
     let own_name = &visit.site.status_poll.recorder.name;
     let columns =

@@ -46,7 +46,7 @@ async fn content(visit: &PageRequest, name: &str) -> Result<Markup, Failure> {
     Ok(html! {
         div data-live=(link("topic-activity", [("name", name.as_bytes())])) { (activity) }
         @if Inspector::may_read(&visit.visitor, name) {
-            h2 { "Find a record in all partitions" }
+            h2 { "Search all partitions" }
             form action="search" { (search::fields(visit)) button { "Search" } }
         }
         h2 id="records-title" { "Committed records of partition " (partition) }
@@ -72,7 +72,7 @@ async fn sizes(visit: &PageRequest, name: &str) -> Result<Vec<u64>, Failure> {
 }
 
 fn unknown() -> Failure {
-    let text = "This topic does not exist. If it was deleted, the audit log says who did that.";
+    let text = "This topic does not exist. If it was deleted, the audit log shows by whom.";
     Failure(StatusCode::NOT_FOUND, text.into())
 }
 
@@ -155,7 +155,7 @@ async fn partitions(
         ]
     });
     let columns =
-        [Name("Partition"), Number("First offset"), Number("Next offset"), Number("Offsets held"), Number("Size")];
+        [Name("Partition"), Number("First offset"), Number("Next offset"), Number("Retained offsets"), Number("Size")];
     Ok(html! { (table("partitions", columns, rows)) (pager) })
 }
 
@@ -166,7 +166,7 @@ fn settings(topic: &TopicDescription) -> Markup {
         html! { ul.settings { @for text in texts { li { (key(text.as_bytes())) } } } }
     };
     html! {
-        @if own.is_empty() { p.dim { "The topic overrides no default." } } @else { (list(&own)) }
+        @if own.is_empty() { p.dim { "No overrides." } } @else { (list(&own)) }
         details { summary { "Defaults" } (list(&defaults)) }
     }
 }

@@ -35,7 +35,7 @@ async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     }
     Ok(html! {
         (truncation(&report))
-        @if report.is_truncated && !filter.is_empty() { p { "Try the whole name: " (topic_link(&filter)) } }
+        @if report.is_truncated && !filter.is_empty() { p { "Try the exact name: " (topic_link(&filter)) } }
         (table("topics", [Name("Topic"), Number("Partitions"), Number("Size"), Number("Records/s")], rows))
         @if topics.is_empty() { p.dim { "No topics." } }
         (pager)

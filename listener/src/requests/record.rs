@@ -107,11 +107,19 @@ impl AuditKind {
     /// All kinds, in the order of their numbers.
     pub const ALL: [Self; 3] = [Self::Administration, Self::Deletion, Self::Denial];
 
-    /// Returns the word that entries and commands use.
+    /// Returns the name in the CLI, the admin API and the console.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Administration => "administration",
             Self::Deletion => "deletion",
+            Self::Denial => "denial",
+        }
+    }
+
+    /// Returns the value of `kind` in a stored entry. Consumers of the audit topic depend on it.
+    pub(crate) const fn stored_name(self) -> &'static str {
+        match self {
+            Self::Administration | Self::Deletion => self.name(),
             Self::Denial => "refusal",
         }
     }

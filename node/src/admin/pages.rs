@@ -59,7 +59,7 @@ async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
             let text = format!("[\n{}\n]\n", lines.join(",\n"));
             ([(header::CONTENT_TYPE, "application/json")], text).into_response()
         }
-        _ => (StatusCode::SERVICE_UNAVAILABLE, "the member does not answer\n").into_response(),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, "the member is not responding\n").into_response(),
     }
 }
 

@@ -87,12 +87,12 @@ impl Source {
     /// Adds to an error what the operator can still do.
     pub(crate) fn explain(&self, error: ArchiveError) -> anyhow::Error {
         if matches!(error, ArchiveError::Encrypted { .. }) {
-            return anyhow!("{error}; pass the secret key with --identity");
+            return anyhow!("{error}; pass the private key with --identity");
         }
         let Some(bad_ms) = error.bad_object_ms() else { return error.into() };
         match self.catalog.last_before(bad_ms) {
-            Some(cut) => anyhow!("{error}. The last time before it is --at {}", WallTime(cut.wall_time_ms)),
-            None => anyhow!("{error}. No earlier time is in the archive"),
+            Some(cut) => anyhow!("{error}. The last restore point before it is --at {}", WallTime(cut.wall_time_ms)),
+            None => anyhow!("{error}. The archive has no earlier restore point"),
         }
     }
 }

@@ -81,7 +81,7 @@ impl Upload {
         self.may_be_published = true;
         self.bucket.publish(&self.key, self.manifest.to_string().into()).map_err(|error| {
             let key = &self.key;
-            io::Error::other(format!("cannot put the last object, so {key} has the older or the new backup: {error}"))
+            io::Error::other(format!("cannot upload the manifest, so {key} has the older or the new backup: {error}"))
         })?;
         if let Some(Object::Manifest(older)) = older {
             self.delete_parts(older);
@@ -94,7 +94,7 @@ impl Upload {
         // It counts before the put, because a failed put may leave a piece of it.
         self.manifest.parts += 1;
         let part = std::mem::take(&mut self.buffer);
-        self.bucket.put(&key, part.into()).map_err(|error| io::Error::other(format!("cannot put {key}: {error}")))
+        self.bucket.put(&key, part.into()).map_err(|error| io::Error::other(format!("cannot upload {key}: {error}")))
     }
 
     /// Gives up at the first failure, because each request to a bucket that is down takes long.
@@ -156,7 +156,7 @@ impl Download {
             }
             _ => return Ok(None),
         };
-        result.map(Some).map_err(|error| io::Error::other(format!("cannot get {key}: {error}")))
+        result.map(Some).map_err(|error| io::Error::other(format!("cannot download {key}: {error}")))
     }
 }
 
@@ -235,7 +235,7 @@ mod tests {
         }
 
         fn open(&self) -> Box<dyn ObjectStore> {
-            bucket::open(&BucketUrl::Directory(self.0.clone()), "the folder").unwrap()
+            bucket::open(&BucketUrl::Directory(self.0.clone()), "the directory").unwrap()
         }
 
         fn keys(&self) -> Vec<String> {
@@ -289,7 +289,7 @@ mod tests {
         let upload = directory.begin(&[1; 350]);
         let away = Directory(directory.0.with_extension("away"));
         fs::rename(&directory.0, &away.0).unwrap();
-        assert!(upload.finish().unwrap_err().to_string().contains("cannot put k.parts/"));
+        assert!(upload.finish().unwrap_err().to_string().contains("cannot upload k.parts/"));
         assert_eq!(away.read().unwrap(), file(250));
     }
 
@@ -299,7 +299,7 @@ mod tests {
         directory.begin(&file(250)).finish().unwrap();
         let lost = directory.keys().remove(2);
         directory.open().delete(&lost).unwrap();
-        assert_eq!(directory.read().unwrap_err().to_string(), format!("cannot get {lost}: not found"));
+        assert_eq!(directory.read().unwrap_err().to_string(), format!("cannot download {lost}: not found"));
     }
 
     #[test]

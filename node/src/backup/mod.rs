@@ -61,7 +61,7 @@ pub(crate) enum Error {
     #[error("the file is incomplete: it has {found} of {expected} bytes")]
     Incomplete { found: u64, expected: u64 },
     /// Use another backup.
-    #[error("the file is damaged: {0}")]
+    #[error("the file is corrupt: {0}")]
     Corrupt(&'static str),
 }
 

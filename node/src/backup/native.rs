@@ -92,7 +92,7 @@ impl Header {
             taken_ms: fields.get_u64_le(),
         };
         if !(1..=GLOBAL_GROUPS_MAX).contains(&header.groups) || header.data_groups > DATA_GROUPS_MAX {
-            return Err(Error::Corrupt("its number of groups is impossible"));
+            return Err(Error::Corrupt("its number of groups is invalid"));
         }
         Ok(header)
     }

@@ -99,7 +99,7 @@ impl fmt::Display for TieredCheck {
 }
 
 fn check_object(bucket: &dyn ObjectStore, key: &str, bytes_min: u64) -> anyhow::Result<()> {
-    const ADVICE: &str = "put a good copy back, correct --mq-bucket, or leave it out to go on without these records";
+    const ADVICE: &str = "restore the object, correct --mq-bucket, or omit it to continue without these records";
     match bucket.size(key) {
         Ok(bytes) if bytes >= bytes_min => Ok(()),
         Ok(bytes) => Err(anyhow!("the tiered object {key} has only {bytes} of {bytes_min} bytes; {ADVICE}")),

@@ -73,7 +73,7 @@ impl AdminClient {
         }
         let answer = serde_json::from_slice(&response.body).with_context(|| {
             let outcome = if change.is_some() { "the change was made, but " } else { "" };
-            format!("{outcome}the answer of {} cannot be read", port.addr)
+            format!("{outcome}the response from {} cannot be read", port.addr)
         })?;
         self.port = Some(port);
         Ok(answer)
@@ -118,13 +118,14 @@ impl HttpPort {
         let endpoint = &self.addr;
         let mut connection = self.connect().await?;
         let location = connection.locate().await?;
-        let location =
-            location.with_context(|| format!("{endpoint} is not Triune with all three stores, or is a standby"))?;
+        let location = location.with_context(|| format!("{endpoint} is not a Triune member, or is a standby"))?;
         if location.is_admin_port {
             return Ok(self);
         }
         let Some(number) = location.admin_port else {
-            bail!("the admin port of {endpoint} is off, and this command needs it; add admin to its --listeners");
+            bail!(
+                "the admin port of {endpoint} is disabled, and this command requires it; add admin to its --listeners"
+            );
         };
 
         let addr = SocketAddr::new(location.admin_ip.unwrap_or(connection.remote.ip()), number);
@@ -170,7 +171,7 @@ impl HttpPort {
             Ok(Err(error)) => bail!(
                 "cannot connect to {addr}: {error}; check that a member is running there, or name another with --endpoints"
             ),
-            Err(_) => bail!("{addr} did not answer within {:?}", self.timeout),
+            Err(_) => bail!("{addr} did not respond within {:?}", self.timeout),
         }
     }
 }
@@ -213,15 +214,15 @@ impl Connection<'_> {
         let bytes = match timeout(*limit, self.write_and_read(request)).await {
             Ok(result) => result.with_context(|| format!("cannot connect to {addr}"))?,
             Err(_) => bail!(
-                "{addr} did not answer within {limit:?}; the cluster may have no leader. Check `triune status`, or \
+                "{addr} did not respond within {limit:?}; the cluster may have no leader. Check `triune status`, or \
                  increase --timeout"
             ),
         };
         match Response::parse(&bytes) {
             Some(response) => Ok(response),
-            None if request.path != path::LOCATION => bail!("{addr} closed the connection without an answer"),
+            None if request.path != path::LOCATION => bail!("{addr} closed the connection without a response"),
             None => bail!(
-                "{addr} did not answer in HTTP; it may be a Redis, Kafka or peer port, or at its connection limit. {WRONG_PORT}"
+                "{addr} did not respond with HTTP; it may be a Redis, Kafka or peer port, or at its connection limit. {WRONG_PORT}"
             ),
         }
     }

@@ -15,9 +15,9 @@ use super::output::print_line;
 use crate::admin::api::types::path;
 
 #[derive(Debug, Args)]
-#[command(after_help = "To find who has deleted the topic orders: triune audit orders")]
+#[command(after_help = "To find out who deleted the topic orders: triune audit orders")]
 pub(super) struct Options {
-    /// Show only the entries that have this text in their operation, target, user, host or client, in any case
+    /// Show only entries whose operation, target, user, host or client contains this text (case-insensitive)
     text: Option<String>,
     /// Show only this kind of entry
     #[arg(long, value_parser = PossibleValuesParser::new(AuditKind::ALL.map(AuditKind::name)))]
@@ -54,7 +54,7 @@ pub(super) async fn run(options: Options) -> anyhow::Result<ExitCode> {
 
 fn describe(entries: Vec<AuditEntry>) -> String {
     if entries.is_empty() {
-        return "The audit log has no such entry.".to_owned();
+        return "No matching audit log entries.".to_owned();
     }
     let mut listing =
         Listing::new(["TIME (UTC)", "USER", "HOST", "CLIENT", "PORT", "OPERATION", "OUTCOME", "COUNT", "TARGET"]);

@@ -51,7 +51,7 @@ pub(super) struct Target {
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', default_value = "127.0.0.1:2379")]
     #[arg(env = "TRIUNE_ENDPOINTS")]
     endpoints: Vec<String>,
-    /// Timeout of each request
+    /// Request timeout
     #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_timeout)]
     timeout: Duration,
     #[command(flatten)]
@@ -95,7 +95,7 @@ impl Target {
         let built = built.origin(format!("{}://{}", dialer.scheme(), dialer.addr).parse().with_context(invalid)?);
 
         let probed = tokio::time::timeout(timeout, wrong_protocol(&dialer)).await;
-        match probed.ok().with_context(|| format!("{endpoint} did not answer within {timeout:?}"))? {
+        match probed.ok().with_context(|| format!("{endpoint} did not respond within {timeout:?}"))? {
             Ok(None) => {}
             Ok(Some(hint)) => {
                 bail!("{endpoint} {hint}. Pass a member's etcd address (--etcd-addr, port 2379 by default)")
@@ -207,7 +207,7 @@ async fn wrong_protocol(dialer: &Dialer) -> io::Result<Option<&'static str>> {
 pub(super) fn rejected(endpoint: &str, status: &Status) -> anyhow::Error {
     let advice = match status.code() {
         _ if is_status_of(status, AuthError::UserEmpty) => "; log in with --user",
-        Code::PermissionDenied => "; this command needs the role root",
+        Code::PermissionDenied => "; this command requires the root role",
         Code::InvalidArgument => {
             return anyhow::anyhow!("{}", status.message().trim_start_matches("etcdserver: "));
         }

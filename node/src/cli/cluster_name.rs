@@ -12,7 +12,7 @@ use crate::admin::api::types::{Name, path};
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
-    /// The new name, of letters, digits, '-', '_' and '.'; "" removes the name
+    /// New name, consisting of letters, digits, '-', '_' and '.'; "" removes the name
     name: Option<String>,
     #[command(flatten)]
     target: Target,

@@ -24,10 +24,10 @@ pub(super) struct Credentials {
     #[arg(long, global = true, help_heading = HEADING, value_name = "NAME[:PASSWORD]")]
     #[arg(env = "TRIUNE_USER", hide_env_values = true)]
     user: Option<String>,
-    /// Password of --user. Prefer the variable: other local users can see command lines
+    /// Password of --user. Prefer the environment variable: other local users can see command lines
     #[arg(long, global = true, help_heading = HEADING, env = "TRIUNE_PASSWORD", hide_env_values = true)]
     password: Option<String>,
-    /// Log in with the token in this file, which is from the cluster's OpenID Connect issuer
+    /// Log in with the OpenID Connect token in this file
     #[arg(long, global = true, help_heading = HEADING, value_name = "FILE", env = "TRIUNE_TOKEN_FILE")]
     token_file: Option<PathBuf>,
 }
@@ -66,4 +66,4 @@ impl fmt::Debug for Credentials {
     }
 }
 
-const HEADING: &str = "TLS and login";
+const HEADING: &str = "TLS and authentication";

@@ -22,7 +22,7 @@ pub(super) struct Options {
     /// Number of members, 1 to 5 [default: 3; with --from: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=5))]
     members: Option<u16>,
-    /// Use TLS on all ports, with throwaway certificates in the directory tls under --data-dir
+    /// Enable TLS on all ports, with certificates generated in the tls directory under --data-dir
     #[arg(long)]
     tls: bool,
     /// Print the addresses and all other settings of each member; for logs, use --log-level info
@@ -86,7 +86,7 @@ fn start(dev: Dev, fill: Option<Fill>, show_settings: bool) -> ExitCode {
         );
     }
     if cfg!(debug_assertions) {
-        eprintln!("This build is for trying Triune, not for measuring it. For that, use `cargo run --release -- dev`.");
+        eprintln!("This is a debug build. For benchmarks, use `cargo run --release -- dev`.");
     }
     run::dev::run(dev, fill)
 }

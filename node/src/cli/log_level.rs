@@ -11,12 +11,12 @@ use crate::admin::api::types::{Levels, NewLevel, path};
 
 #[derive(Debug, Args)]
 #[command(
-    after_help = "It acts on each member in --endpoints, and needs no leader. A change lasts until the member restarts."
+    after_help = "Applies to each member in --endpoints, and works without a leader. A change lasts until the member restarts."
 )]
 pub(super) struct Options {
     /// error, warn, info, debug or trace, or comma-separated target=level pairs
     level: Option<String>,
-    /// Return to the level of the member's settings
+    /// Reset to the configured level
     #[arg(long, conflicts_with = "level")]
     reset: bool,
     #[command(flatten)]
@@ -35,9 +35,7 @@ pub(super) async fn run(Options { level, reset, target }: Options) -> anyhow::Re
         };
         match answer {
             Ok(Levels { level, configured }) if level == configured => print_line(&format!("{endpoint}  {level}")),
-            Ok(Levels { level, configured }) => {
-                print_line(&format!("{endpoint}  {level} (the settings have {configured})"))
-            }
+            Ok(Levels { level, configured }) => print_line(&format!("{endpoint}  {level} (configured: {configured})")),
             Err(error) => {
                 eprintln!("triune: {error:#}");
                 code = ExitCode::FAILURE;

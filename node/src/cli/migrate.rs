@@ -31,13 +31,13 @@ use crate::run::start::EXIT_INTERRUPTED;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ImportAction {
-    /// Load an RDB file of Redis or Valkey, or follow a running server until you switch over
+    /// Load an RDB file of Redis or Valkey, or replicate from a running server until you switch over
     Redis(ImportOptions),
 }
 
 #[derive(Debug, Subcommand)]
 pub(super) enum ExportAction {
-    /// Write the cache's keys and functions to an RDB file. Stop the clients that write first
+    /// Write the cache's keys and functions to an RDB file. Stop all writers first
     Redis(ExportOptions),
 }
 
@@ -46,17 +46,17 @@ pub(super) struct ImportOptions {
     /// The RDB file to load
     #[arg(required_unless_present = "follow", conflicts_with = "follow")]
     file: Option<PathBuf>,
-    /// Be a replica of this server. To switch over, stop its clients and then press Ctrl-C or send SIGTERM
+    /// Replicate from this server. To switch over, stop its clients and then press Ctrl-C or send SIGTERM
     #[arg(long, value_name = "HOST:PORT")]
     follow: Option<String>,
-    /// Import only this database of the source, into that of Triune, which may be a memory database. Can be repeated
-    /// [default: all, with their own numbers]
+    /// Import only this source database, into the given Triune database, which may be a memory database. Can be
+    /// repeated [default: all, keeping their numbers]
     #[arg(long, value_name = "FROM=TO", value_parser = parse_databases)]
     database: Vec<(u64, u8)>,
-    /// First delete all keys of each database that gets keys
+    /// Flush each target database before importing into it
     #[arg(long)]
     replace: bool,
-    /// Import into databases that have keys, and overwrite those of the same name
+    /// Import into non-empty databases, overwriting existing keys
     #[arg(long, conflicts_with = "replace")]
     merge: bool,
     #[command(flatten)]
@@ -67,9 +67,9 @@ pub(super) struct ImportOptions {
 
 #[derive(Debug, Args)]
 pub(super) struct ExportOptions {
-    /// The file to write. An older one is replaced when the new one is complete
+    /// Output file. An existing RDB file is replaced once the new one is complete
     file: PathBuf,
-    /// The server that will load the file. It only matters if fields of hashes expire
+    /// Server that will load the file. Only matters for hash field expiration
     #[arg(long = "for", value_name = "SERVER", default_value = "redis")]
     reader: Reader,
     #[command(flatten)]
@@ -86,7 +86,7 @@ enum Reader {
 struct Target {
     #[command(flatten)]
     endpoints: Endpoints,
-    /// The Redis port of any member of Triune [default: found through --endpoints, or else 127.0.0.1:6379]
+    /// Redis address of any Triune member [default: discovered through --endpoints, or 127.0.0.1:6379]
     #[arg(long, value_name = "HOST:PORT")]
     redis_addr: Option<String>,
     #[command(flatten)]
@@ -94,12 +94,12 @@ struct Target {
 }
 
 #[derive(Args)]
-#[command(next_help_heading = "TLS and login at the server of --follow")]
+#[command(next_help_heading = "TLS and authentication for the --follow server")]
 struct SourceLogin {
-    /// A user with the rights +psync +replconf +ping +info
+    /// User with the ACL permissions +psync +replconf +ping +info
     #[arg(long, value_name = "NAME", default_value = "default")]
     source_user: String,
-    /// Its password. Prefer the variable: other local users can see command lines
+    /// Password of --source-user. Prefer the environment variable: other local users can see command lines
     #[arg(long, value_name = "PASSWORD", env = "REDISCLI_AUTH", hide_env_values = true)]
     source_password: Option<String>,
     /// Use TLS, and verify the server against the CA certificates in this PEM file
@@ -137,7 +137,7 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
     // Finding the port starts a runtime of its own, which this thread cannot.
     let triune = tokio::task::spawn_blocking(|| target.server()).await??;
     let import = Import { triune, databases: database.iter().copied().collect(), existing };
-    ensure!(import.databases.len() == database.len(), "--database names a database of the source twice");
+    ensure!(import.databases.len() == database.len(), "--database names a source database twice");
 
     let changes = if follow.is_some() { " and the later changes" } else { "" };
     let (result, mut status) = if let Some(addr) = follow {
@@ -177,7 +177,7 @@ async fn handle_signals(mut interrupt: Signal, mut terminate: Signal, switch: Ar
     let switched = Instant::now();
     // A key can bounce, and `timeout` sends its signal twice.
     while interrupt.recv().await.is_some() && switched.elapsed() < Duration::from_secs(1) {}
-    eprintln!("\ntriune: interrupted. The import is incomplete, and its keys may never expire. Repeat it.");
+    eprintln!("\ntriune: interrupted. The import is incomplete, and its keys may never expire. Run it again.");
     std::process::exit(EXIT_INTERRUPTED);
 }
 
@@ -240,7 +240,7 @@ impl Status {
                 ("following", format!("lag {lag_bytes} bytes; to switch over, stop the clients and press Ctrl-C"))
             }
             Event::Disconnected(error) => ("reconnecting", error.to_string()),
-            Event::Switching => ("switching", "keys get their true deadlines; do not start the clients yet".into()),
+            Event::Switching => ("switching", "restoring TTLs; do not start the clients yet".into()),
             Event::Switched => {
                 self.has_switched = true;
                 return;
@@ -282,20 +282,20 @@ impl Status {
         let has_whole_state = self.has_switched && !matches!(error, Error::Evicted);
         match (error, has_whole_state, self.has_copied) {
             (Error::NotEmpty(_), _, true) => {
-                "\nThe import is incomplete. Empty the databases that it has filled, and repeat it."
+                "\nThe import is incomplete. Flush the databases that it wrote to, and run it again."
             }
             (Error::Connection { .. } | Error::Rejected { .. }, _, false) => {
-                "\nFor TLS and a login, the source has --source-cacert and REDISCLI_AUTH, and Triune has --cacert and --user."
+                "\nFor TLS and authentication, use --source-cacert and REDISCLI_AUTH (source) or --cacert and --user (Triune)."
             }
             (_, _, true) if existing == Existing::Merge => {
-                "\nThe import is incomplete, and its keys may not expire. Repeat it. Keys that the source has deleted \
+                "\nThe import is incomplete, and its keys may not expire. Run it again. Keys that the source has deleted \
                  meanwhile will stay."
             }
             (Error::LateWrites(_), ..) | (_, true, _) => {
-                "\nTriune has an earlier state of the source, and its keys expire as usual. To get the rest, repeat the \
+                "\nTriune has an earlier state of the source, and its keys expire as usual. To get the rest, rerun the \
                  import with --replace."
             }
-            (_, _, true) => "\nThe import is incomplete, so do not use its keys. Repeat it with --replace.",
+            (_, _, true) => "\nThe import is incomplete, so do not use its keys. Run it again with --replace.",
             _ => "",
         }
     }

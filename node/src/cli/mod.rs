@@ -210,7 +210,7 @@ enum Action {
     /// Generate a shell completion script
     #[command(after_help = "To try it in bash: source <(triune completion bash)")]
     Completion {
-        /// The shell that will run the script
+        /// Target shell
         shell: clap_complete::Shell,
     },
     /// Generate man pages
@@ -257,10 +257,11 @@ struct RecoverOptions {
     /// Show what would be done without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Continue with empty partitions in the data groups that the directory lacks
+    /// Recover data groups that have no replica in the directory with empty partitions
     #[arg(long)]
     allow_empty: bool,
-    /// Keep the revision, the history and the offsets as they are. Use it only if the member has every acknowledged write
+    /// Preserve the revision, history and offsets instead of bumping them. Safe only if the member has every
+    /// acknowledged write
     #[arg(long)]
     exact: bool,
 }

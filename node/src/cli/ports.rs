@@ -17,7 +17,7 @@ use crate::config::Listener;
 // Unlike in `Target`, there is no default: a member on this machine need not have an etcd port.
 #[derive(Debug, Args)]
 pub(super) struct Endpoints {
-    /// Comma-separated etcd addresses (host:port) of one or more members, which are asked for their other ports
+    /// Comma-separated etcd addresses (host:port) of one or more members, used to discover their other ports
     #[arg(long, global = true, value_name = "ADDRESSES", value_delimiter = ',', env = "TRIUNE_ENDPOINTS")]
     endpoints: Vec<String>,
 }

@@ -27,7 +27,7 @@ pub(super) struct SlowOptions {
 #[derive(Debug, Args)]
 #[command(after_help = "The rates are estimates, over the last 10 to 20 seconds.")]
 pub(super) struct TopOptions {
-    /// Show N rows of each port in each table
+    /// Show N rows per port in each table
     #[arg(long, value_name = "N", default_value_t = 5)]
     limit: usize,
     #[command(flatten)]
@@ -54,16 +54,13 @@ pub(super) async fn top(options: TopOptions) -> anyhow::Result<ExitCode> {
 
 fn warn_of(unreachable: &[String]) {
     if !unreachable.is_empty() {
-        eprintln!(
-            "warning: the requests at these members are missing, which did not answer: {}",
-            unreachable.join(", ")
-        );
+        eprintln!("warning: results are missing from unreachable members: {}", unreachable.join(", "));
     }
 }
 
 fn describe_slow(requests: &[SlowRequest]) -> String {
     if requests.is_empty() {
-        return "No request has been slow since the members started.".to_owned();
+        return "No slow requests since the members started.".to_owned();
     }
     let mut listing = Listing::new([
         "BEGAN (UTC)",
@@ -105,7 +102,7 @@ fn describe_slow(requests: &[SlowRequest]) -> String {
 
 fn describe_top(top: &Hottest) -> String {
     if top.clients.is_empty() {
-        return "No client has made a request in the last 10 seconds.".to_owned();
+        return "No requests in the last 10 seconds.".to_owned();
     }
     let mut tables = vec![describe_clients(&top.clients)];
     for (column, names) in [("KEY", &top.keys), ("TOPIC", &top.topics)] {
@@ -160,9 +157,9 @@ fn with_database(name: &str, database: Option<u8>) -> String {
 }
 
 const STAGES: &str = "\
-A request is slow from --slow-request-threshold of its member on. Its time in ms is divided into:
-  WAIT       for a leader, a login, a locked key, the owner of a memory database, or a processor
-  REPLICATE  for the network, and for the disks of the other members
-  SYNC       for the disk of this member
-  APPLY      for earlier entries, and for the request's own work
-`set +15` stands for 16 requests of one connection that were served together.";
+Requests that reached their member's --slow-request-threshold. Latency breakdown, in ms:
+  WAIT       waiting for a leader, authentication, a locked key, the owner of a memory database, or CPU
+  REPLICATE  the network and the other members' disks
+  SYNC       this member's disk
+  APPLY      applying earlier entries and this request
+`set +15` is a batch of 16 requests from one connection.";

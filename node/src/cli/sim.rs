@@ -46,7 +46,7 @@ pub(super) struct Options {
     /// Print one JSON object per line
     #[arg(long)]
     json: bool,
-    /// Run every replica with this known bug
+    /// Inject this known bug into every replica
     #[cfg(feature = "mutants")]
     #[arg(long, value_name = "NAME", value_parser = mutant)]
     mutant: Option<Mutant>,
@@ -168,7 +168,7 @@ fn print(text: &str) {
 
 fn text_of(summary: &Summary) -> String {
     let Summary { seeds, steps, faults, hash, .. } = summary;
-    let mut text = format!("{seeds} seeds held, {steps} steps, {faults} faults, trace {hash}");
+    let mut text = format!("{seeds} seeds passed, {steps} steps, {faults} faults, trace {hash}");
     for (name, count) in summary.counters.iter() {
         let _ = write!(text, "\n{count:>10}  {name}");
     }

@@ -20,32 +20,32 @@ use crate::progress::{self, Unit};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
-    /// Show each range of slots with its group and owner, and the moves that remain
+    /// Show each slot range with its group and owner, and pending migrations
     List {
         #[command(flatten)]
         format: Format,
         #[command(flatten)]
         target: Target,
     },
-    /// Move slots to a group while they stay in use
+    /// Migrate slots to a group online
     Move {
         /// A slot (866), a range (0-4095), or the slot of a hash tag or key in braces ({orders})
         #[arg(value_parser = parse_slots)]
         slots: RangeInclusive<u16>,
-        /// The group that gets the slots
+        /// Destination group
         #[arg(long, value_name = "GROUP")]
         to: u32,
         #[command(flatten)]
         options: Options,
     },
-    /// Give all groups the same number of slots. Outside MULTI, a command or script can then use only keys of one group.
-    /// This may undo earlier moves
+    /// Distribute the slots evenly across all groups. Outside MULTI, a command or script can then use only keys of one
+    /// group. This may undo earlier moves
     Rebalance(Options),
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
-    /// Return at once instead of waiting until the keys have moved
+    /// Return without waiting for the migration to complete
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]

@@ -20,31 +20,31 @@ use crate::admin::api::types::{Name, ResumeSource, Retried, SourceStatus, path};
 pub(super) enum Action {
     /// Print the SQL migration that installs the outbox and its functions in a database
     Sql {
-        /// The kind of database
+        /// SQL dialect
         dialect: Dialect,
     },
     /// Show each source's state, backlog and rejections
     List(Options),
-    /// Continue a stopped source. This accepts the risk that its reason describes; see `triune source list`
+    /// Resume a stopped source, accepting the risk that `triune source list` describes
     Resume {
-        /// The source, as in --source NAME=URL
+        /// Source name, as in --source NAME=URL
         name: String,
-        /// After a restore, leave out the calls that the old cluster applied after the backup
+        /// After a restore, skip the calls that the old cluster applied after the backup
         #[arg(long)]
         skip: bool,
         #[command(flatten)]
         options: Options,
     },
-    /// Queue the transactions in the table triune.rejected again, before all that wait
+    /// Requeue the transactions in triune.rejected, ahead of the backlog
     Retry {
-        /// The source, as in --source NAME=URL
+        /// Source name, as in --source NAME=URL
         name: String,
         #[command(flatten)]
         options: Options,
     },
-    /// Delete what the cluster remembers of a source that was removed from the settings
+    /// Delete the stored state of a source that is no longer configured
     Forget {
-        /// The source, as `triune source list` shows it
+        /// Source name, as shown by `triune source list`
         name: String,
         #[command(flatten)]
         options: Options,
@@ -104,7 +104,7 @@ async fn retry(name: String, options: &Options) -> anyhow::Result<()> {
         print_line(&serde_json::to_string(&retried)?);
     } else {
         let noun = if retried.transactions == 1 { "transaction" } else { "transactions" };
-        print_line(&format!("queued {} {noun} again", retried.transactions));
+        print_line(&format!("requeued {} {noun}", retried.transactions));
     }
     Ok(())
 }
@@ -124,14 +124,14 @@ fn print(sources: &[SourceStatus], format: Format) -> anyhow::Result<()> {
             print_line(&format!("\n{name} is {state}: {reason}"));
         }
         match state.as_str() {
-            "stopped" => print_line(&format!("To continue it, run `triune source resume {name}`")),
+            "stopped" => print_line(&format!("To resume it, run `triune source resume {name}`")),
             "removed" => print_line(&format!("\n{name} is not read, because the leader has no --source {name}=URL")),
             _ => {}
         }
         if rejected.is_some_and(|count| count > 0) {
             print_line(&format!(
                 "\n{name} has rejected transactions. `SELECT reason FROM triune.rejected` says why, and \
-                 `triune source retry {name}` queues them again"
+                 `triune source retry {name}` requeues them"
             ));
         }
         if let Some(failure) = tracking_failure {

@@ -19,25 +19,26 @@ pub(super) struct NewMember {
     /// Name of the new member
     #[arg(value_parser = |text: &str| parse_name(text).map_err(|expected| format!("expected {expected}")))]
     pub(super) name: String,
-    /// Address at which the other members will reach it
+    /// Address to advertise to peers
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     pub(super) peer_addr: HostPort,
-    /// Its address for etcd clients [default: port 2379 for peer port 2380; other peer ports shift it equally]
+    /// Address for etcd clients [default: port 2379, shifted by the peer port's offset from 2380]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     etcd_addr: Option<HostPort>,
-    /// Its address for Redis clients [default: port 6379, shifted in the same way]
+    /// Address for Redis clients [default: port 6379, shifted in the same way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     redis_addr: Option<HostPort>,
-    /// Its address for Redis Cluster clients [default: port 7000, shifted in the same way]
+    /// Address for Redis Cluster clients [default: port 7000, shifted in the same way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     redis_cluster_addr: Option<HostPort>,
-    /// Its address for Kafka clients [default: port 9092, shifted in the same way]
+    /// Address for Kafka clients [default: port 9092, shifted in the same way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     kafka_addr: Option<HostPort>,
-    /// Its address for the admin API, the console, metrics and health checks [default: 127.0.0.1:8379, shifted in the same way]
+    /// Address for the admin API, the console, metrics and health checks [default: 127.0.0.1:8379, shifted in the same
+    /// way]
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     admin_addr: Option<HostPort>,
-    /// Its availability zone or rack. Voters are spread across zones
+    /// Availability zone or rack. Voters are spread across zones
     #[arg(long, value_name = "NAME")]
     pub(super) zone: Option<String>,
 }

@@ -16,13 +16,13 @@ use crate::admin::api::types::path;
 #[derive(Debug, Args)]
 #[command(after_help = "The exit status is 1 if there is no leader, or if a member is unreachable. See also --check.")]
 pub(super) struct Options {
-    /// Show it again every two seconds
+    /// Refresh every two seconds
     #[arg(long)]
     watch: bool,
     /// Also exit with status 1 if any problem is listed
     #[arg(long, conflicts_with = "watch")]
     check: bool,
-    /// Print JSON, with the recent events
+    /// Print JSON, including recent events
     #[arg(long)]
     json: bool,
     #[command(flatten)]

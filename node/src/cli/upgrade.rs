@@ -43,7 +43,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
 
 /// Returns a table of the members, and what the operator should do next.
 fn describe(upgrade: &Upgrade) -> String {
-    let mut table = Table::new(&["NAME", "RELEASE", "UNDERSTANDS"]);
+    let mut table = Table::new(&["NAME", "RELEASE", "SUPPORTS"]);
     for MemberRelease { name, release, cluster_version_max } in &upgrade.members {
         let note = if upgrade.unreachable.contains(name) { " (unreachable)" } else { "" };
         table.push(vec![name.clone(), release.clone(), format!("up to {cluster_version_max}{note}")]);
@@ -55,9 +55,9 @@ fn describe(upgrade: &Upgrade) -> String {
     let next = if !behind.is_empty() {
         format!("Version {newest} needs a newer release on {behind}.")
     } else if version < newest {
-        format!("Run `triune upgrade finish` to raise it to {newest}. Until then, you can go back.")
+        format!("Run `triune upgrade finish` to raise it to {newest}. Until then, you can roll back.")
     } else {
-        "No member understands a newer one.".to_owned()
+        "No member supports a newer version.".to_owned()
     };
     format!("{table}\n\nThe cluster version is {version}. {next}")
 }

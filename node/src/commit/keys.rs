@@ -124,7 +124,7 @@ impl CacheKey {
             "a cache key does not support ignore_value and ignore_lease",
         )?;
         let own_ms = if let Some(Parameter::TtlMs(ttl_ms)) = self.parameter { Some(ttl_ms) } else { None };
-        require(own_ms.is_none() || lease_ms.is_none(), &op.key, "give an expiry or a lease, not both")?;
+        require(own_ms.is_none() || lease_ms.is_none(), &op.key, "specify an expiry or a lease, not both")?;
         Ok(Step::set(self.db, self.key, op.value, own_ms.or(lease_ms)).with_previous(op.prev_kv))
     }
 

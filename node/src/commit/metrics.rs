@@ -113,8 +113,8 @@ impl Collector for CommitMetrics {
             }
             seconds.push(([("origin", origin)], series.seconds.clone()));
         }
-        page.family("triune_commits", "Transactions across stores that have ended", outcomes);
-        page.family("triune_commit_duration_seconds", "Time until such a transaction has ended", seconds);
+        page.family("triune_commits", "Completed cross-store transactions", outcomes);
+        page.family("triune_commit_duration_seconds", "Latency of cross-store transactions", seconds);
     }
 }
 

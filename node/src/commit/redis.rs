@@ -209,7 +209,7 @@ fn once(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     let name = args.text("id")?;
     let seconds = args.number::<u32>("number of seconds")?;
     if seconds == 0 {
-        return Err("the id must be remembered for at least one second".into());
+        return Err("the TTL must be at least one second".into());
     }
     // The id is a cursor that must be missing (0), and that is then 1 until it expires.
     let at_most = 0;

@@ -51,7 +51,7 @@ impl Position {
         (has_record && value > end).then(|| {
             format!(
                 "REJECTED the cursor {cursor:?} is beyond the end of partition {partition} of the topic {topic}. If the \
-                 topic was created again, delete the cursor with TXN.FORGET"
+                 topic was recreated, delete the cursor with TXN.FORGET"
             )
         })
     }

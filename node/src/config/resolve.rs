@@ -198,7 +198,7 @@ impl Resolved {
         match (listener, self.has_tls(listener), self.auth.root_password_file.is_some()) {
             (Listener::Peer, true, _) | (_, true, true) => None,
             (Listener::Peer, false, _) => Some("mutual TLS (--tls-ca, --tls-cert, --tls-key)"),
-            (_, false, false) => Some("TLS (--tls-cert, --tls-key) and users (--root-password-file)"),
+            (_, false, false) => Some("TLS (--tls-cert, --tls-key) and authentication (--root-password-file)"),
             (_, false, true) => Some("TLS (--tls-cert, --tls-key)"),
             (_, true, false) => Some("users (--root-password-file)"),
         }

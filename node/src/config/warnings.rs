@@ -14,8 +14,8 @@ pub(crate) fn memory_warnings(config: &Resolved, available: MemoryBudget) -> Vec
         let available_mib = available.0 >> 20;
         let advice = if budget_bytes > BUDGET_MIN.0 { "lower --memory-budget" } else { "give it more memory" };
         warnings.push(format!(
-            "the memory budget is {budget_mib} MiB, but the control group or the machine has only {available_mib} MiB, \
-             so this member can be killed before it refuses writes; {advice}"
+            "the memory budget is {budget_mib} MiB, but the cgroup or the machine has only {available_mib} MiB, \
+             so this member can be OOM-killed before it rejects writes; {advice}"
         ));
     }
     // This is no error, because large values of the key-value store count for its quota and stay on disk.
@@ -24,7 +24,7 @@ pub(crate) fn memory_warnings(config: &Resolved, available: MemoryBudget) -> Vec
         let stores_mib = stores_bytes >> 20;
         warnings.push(format!(
             "--etcd-quota and --maxmemory allow {stores_mib} MiB of data, but the memory budget is {budget_mib} MiB, \
-             so one store can use it up and stop the writes of all; lower them, or raise --memory-budget"
+             so one store can exhaust it and block writes to all stores; lower them, or raise --memory-budget"
         ));
     }
     warnings

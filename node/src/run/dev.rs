@@ -223,7 +223,7 @@ fn supervise(
             End::Corrupt(_) | End::AddedAgain => {
                 tracing::error!("{end}");
                 if let Err(error) = retire(&settings::member(&member)).map_err(anyhow::Error::new) {
-                    tracing::error!(error = %format!("{error:#}"), "cannot move the damaged data aside");
+                    tracing::error!(error = %format!("{error:#}"), "cannot move the corrupt data aside");
                 }
             }
             End::CorruptState(..) | End::Poisoned(_) | End::Panicked(_) | End::Rejected(_) => tracing::error!("{end}"),

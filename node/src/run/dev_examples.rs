@@ -36,7 +36,7 @@ pub(super) fn print(dev: &Dev, member: &Resolved) {
         stderr::print(format!("The console is at {}://{addr}/\n", if scheme.is_empty() { "http" } else { "https" }));
     }
     if let Some(addr) = advertised(Listener::Etcd).filter(|addr| addr.port() != Listener::Etcd.default_port()) {
-        stderr::print(format!("For other commands of triune: export TRIUNE_ENDPOINTS={scheme}{addr}\n"));
+        stderr::print(format!("For other triune commands: export TRIUNE_ENDPOINTS={scheme}{addr}\n"));
     }
     // The commands come last on a terminal.
     stderr::flush();

@@ -86,7 +86,7 @@ async fn joining(member_client: &MemberClient, metrics: &Metrics) {
 async fn draining(member_client: &MemberClient) -> Infallible {
     let groups_led = async || member_client.status().await.map_or(0, |(_, status)| status.groups_led);
     let total = groups_led().await;
-    let unit = if total == 0 { Unit::None } else { Unit::Count("groups handed over") };
+    let unit = if total == 0 { Unit::None } else { Unit::Count("leadership transfers") };
     let bar = progress::bar("draining", unit, Some(total));
     loop {
         sleep(POLL_INTERVAL).await;

@@ -127,7 +127,7 @@ async fn readyz(State(status): State<SharedStatus>, RawQuery(query): RawQuery) -
     let accepts_standby = query.as_deref() == Some("standby");
     let code = if is_following && accepts_standby { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let position =
-        status.reached.map_or("that imports its bases".into(), |cut| format!("at {}", WallTime(cut.wall_time_ms)));
+        status.reached.map_or("importing base snapshots".into(), |cut| format!("at {}", WallTime(cut.wall_time_ms)));
     let error = status.error.map(|error| format!(": {error}")).unwrap_or_default();
     (code, format!("a standby {position}{error}\n"))
 }
@@ -137,11 +137,11 @@ async fn metrics(State(status): State<SharedStatus>) -> impl IntoResponse {
     let mut page = Page::default();
     page.constant("triune_build_info", "The release that this member runs", "version", env!("CARGO_PKG_VERSION"));
     page.gauge("triune_standby", "Whether this member is a standby", 1_u64);
-    page.gauge("triune_standby_failing", "Whether its last attempt has failed", u64::from(status.error.is_some()));
+    page.gauge("triune_standby_failing", "Whether the last replay attempt failed", u64::from(status.error.is_some()));
     if let (Some(reached), Some(newest), Some(listed_at)) = (status.reached, status.newest, status.listed_at) {
         // What the archive has got since the last listing is unknown, so that time counts too.
         let lag_s = newest.log_ms.saturating_sub(reached.log_ms) as f64 / 1e3 + listed_at.elapsed().as_secs_f64();
-        page.gauge("triune_standby_lag_seconds", "Time by which this member is behind the archive", lag_s);
+        page.gauge("triune_standby_lag_seconds", "Lag of this member behind the archive", lag_s);
     }
     ([(header::CONTENT_TYPE, OPEN_METRICS)], page.encode())
 }

@@ -76,7 +76,7 @@ async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
         match &end {
             End::CorruptState(..) => continue,
             End::Corrupt(reason) => {
-                tracing::error!(reason, "the data is damaged; this member stops voting until it is restored");
+                tracing::error!(reason, "the data is corrupt; this member stops voting until it is restored");
             }
             // The member was removed, and has been added again. It must join without its old data.
             End::AddedAgain => {}

@@ -41,9 +41,9 @@ fn export(page: &mut Page, reports: &[Report]) {
 
     let backlogs = || reports.iter().filter_map(|report| Some((label(report), report.backlog.as_ref()?)));
     let waiting = backlogs().map(|(label, backlog)| (label, ConstGauge::new(backlog.transactions as f64)));
-    page.family("triune_source_backlog", "Committed SQL transactions that wait", waiting);
+    page.family("triune_source_backlog", "Committed SQL transactions not yet applied", waiting);
     let oldest = backlogs().map(|(label, backlog)| (label, ConstGauge::new(backlog.oldest_ms as f64 / 1_000.0)));
-    page.family("triune_source_oldest_seconds", "Age of the oldest SQL transaction that waits", oldest);
+    page.family("triune_source_oldest_seconds", "Age of the oldest pending SQL transaction", oldest);
     let rejections = backlogs().map(|(label, backlog)| (label, ConstGauge::new(backlog.rejected as f64)));
     page.family("triune_source_rejections", "Transactions in the table triune.rejected", rejections);
 }

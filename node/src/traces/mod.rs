@@ -80,7 +80,7 @@ impl TraceExporter {
             Err(_) => self.traces.count_dropped(batch.len()),
         }
         match &result {
-            Ok(()) if self.is_failing => tracing::info!("the collector accepts traces again"),
+            Ok(()) if self.is_failing => tracing::info!("trace export resumed"),
             Err(error) if !self.is_failing => {
                 tracing::warn!(%error, "traces are dropped; check the collector, OTEL_EXPORTER_OTLP_ENDPOINT and OTEL_EXPORTER_OTLP_PROTOCOL");
             }

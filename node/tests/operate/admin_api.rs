@@ -112,7 +112,7 @@ fn every_request_needs_the_role_root() {
     assert_eq!(request(admin, "GET /api/status", &basic("root:wrong"), "").0, 401);
 
     let status = |user: &str| triune(&[&"status", &"--endpoints", etcd, &"--user", &user]);
-    assert!(status("watcher:eyes").unwrap_err().contains("needs the role root"));
+    assert!(status("watcher:eyes").unwrap_err().contains("requires the root role"));
     assert!(status("root:secret").unwrap().contains("is led by m0"));
 }
 
@@ -130,7 +130,7 @@ fn the_log_level_changes_without_a_restart_and_without_a_leader() {
     assert!(error.unwrap_err().contains("cannot connect"));
     cluster.await_log(0, "DEBUG");
     let printed = triune(&[&"log-level", &"--endpoints", admin]).unwrap();
-    assert!(printed.contains("info,triune_consensus=debug (the settings have info)"), "{printed}");
+    assert!(printed.contains("info,triune_consensus=debug (configured: info)"), "{printed}");
     assert!(triune(&[&"log-level", &"--reset", &"--endpoints", admin]).unwrap().trim_end().ends_with("  info"));
 }
 

@@ -150,7 +150,10 @@ fn all_stores_return_to_one_time_after_the_loss_of_all_disks() {
         fs::write(object, "garbage").unwrap();
     }
     for error in [old.restore(None, &[]).err().unwrap(), triune(&[&"archive", &"verify", &old.archive]).unwrap_err()] {
-        assert!(error.contains("/entries/") && error.contains("is damaged") && error.contains(" time "), "{error}");
+        assert!(
+            error.contains("/entries/") && error.contains("is damaged") && error.contains(" restore point"),
+            "{error}"
+        );
     }
 }
 

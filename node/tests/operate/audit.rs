@@ -131,7 +131,7 @@ fn a_flood_of_rejections_is_counted_in_few_entries() {
     redis.call(&Vec::from_iter((0..3000).map(|number| format!("GET secret{number}"))).join(";"));
 
     let rejections = until("all refusals are counted", || {
-        let rejections = json(&cluster, 0, &format!("audit --kind=refusal --limit=9999 {ROOT}"))["entries"].clone();
+        let rejections = json(&cluster, 0, &format!("audit --kind=denial --limit=9999 {ROOT}"))["entries"].clone();
         let count: u64 = rejections.as_array()?.iter().filter_map(|entry| entry["count"].as_u64()).sum();
         (count == 3000).then_some(rejections)
     });
@@ -192,7 +192,7 @@ fn a_user_without_permissions_makes_only_rejections_which_an_orderly_stop_writes
     cluster.await_ready(0);
     let entries = json(&cluster, 0, &format!("audit --limit=99 {ROOT}"))["entries"].clone();
     for operation in ["Put", "txn.exec", "eval", "Produce"] {
-        assert!(find(&entries, &[("operation", operation), ("kind", "refusal")]).is_some(), "{operation}: {entries}");
+        assert!(find(&entries, &[("operation", operation), ("kind", "denial")]).is_some(), "{operation}: {entries}");
     }
     assert_eq!(find(&entries, &[("operation", "Alarm")]), None);
     assert!(!entries.to_string().contains("hunter2"), "{entries}");
@@ -258,7 +258,7 @@ fn a_flood_of_changes_evicts_no_entry_of_another_user() {
 
     let table = command(&cluster, 0, &format!("audit setuser --timeout=60s {ROOT}")).unwrap();
     assert!(table.contains("ben on +client"), "{table}");
-    assert!(table.contains("have been evicted"), "{table}");
+    assert!(table.contains("were evicted"), "{table}");
 
     // A consumer reads across the gap.
     let records = command(&cluster, 0, &format!("consume {AUDIT_TOPIC} --json {ROOT}")).unwrap();

@@ -69,13 +69,13 @@ fn only_a_recipient_can_restore_an_encrypted_backup() {
     assert_eq!(Redis::connect(&new.redis_addrs()[0]).call("STRLEN large"), ":3000001");
 
     for (command, message) in [
-        ("restore file", "it is encrypted; pass the file with its secret key as --identity"),
+        ("restore file", "it is encrypted; pass the file with its private key as --identity"),
         ("restore file --identity other", "encrypted for other keys"),
         ("cat file /dev/zero | restore - --identity other", "encrypted for other keys"),
         ("restore file --identity m0.log", "cannot use the identity file m0.log"),
         ("restore file --identity /dev/null", "AGE-SECRET-KEY-"),
-        ("head -c 100 file | restore - --identity key", "incomplete or damaged"),
-        ("head -c -1 file | restore - --identity key", "incomplete or damaged"),
+        ("head -c 100 file | restore - --identity key", "incomplete or corrupt"),
+        ("head -c -1 file | restore - --identity key", "incomplete or corrupt"),
     ] {
         shell.assert_fails(&format!("{command} --data-dir new"), message);
     }

@@ -62,7 +62,7 @@ fn one_address_serves_every_command_and_every_listing_has_json() {
     assert_eq!(redis.call("SELECT 9;EXISTS k"), "+OK :1");
 
     // The port's own option takes precedence.
-    assert!(shell(&cluster, "triune topic list --brokers 127.0.0.1:1").unwrap_err().contains("no member answers"));
+    assert!(shell(&cluster, "triune topic list --brokers 127.0.0.1:1").unwrap_err().contains("no member is reachable"));
     let warned = run("TRIUNE_ENDPOINT=x triune topic list 2>&1");
     assert!(warned.contains("TRIUNE_ENDPOINT is unknown and ignored; did you mean TRIUNE_ENDPOINTS?"), "{warned}");
 }
@@ -140,7 +140,7 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     assert!(shell(&cluster, "triune topic list --user ben:next").is_err());
     assert!(root("user set dora --all").unwrap().contains("password: "));
 
-    assert!(root("user add emma --consume '*.events'").unwrap_err().contains("expected the name of a topic"));
+    assert!(root("user add emma --consume '*.events'").unwrap_err().contains("expected a topic name"));
     root("user add emma --topic orders --cache jobs --new-password-file password").unwrap();
     let changes = root("user set emma --consume 'order*' --produce orders --cache jobs").unwrap();
     let expected = [

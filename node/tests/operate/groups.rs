@@ -57,7 +57,7 @@ fn a_cluster_grows_to_six_members_and_drains_them_again() {
     removal.args(["member", "remove", "m5", "--timeout=30s", "--endpoints", &cluster.endpoints()[0]]);
     let removal = removal.stderr(Stdio::piped()).spawn().unwrap();
     until("m5 is leaving", || run(&cluster, 0, "member list").ok().filter(|list| list.contains("leaving")));
-    assert!(run(&cluster, 0, "member remove m5 --cancel").unwrap().contains("stays"));
+    assert!(run(&cluster, 0, "member remove m5 --cancel").unwrap().contains("cancelled"));
     assert!(!removal.wait_with_output().unwrap().status.success());
     [3, 4].into_iter().for_each(|member| cluster.launch(member));
     [3, 4].into_iter().for_each(|member| cluster.await_ready(member));

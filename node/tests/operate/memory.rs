@@ -37,7 +37,7 @@ fn near_its_budget_a_member_rejects_new_data_on_all_ports_until_some_is_deleted(
     assert!(error.code() == Code::ResourceExhausted && error.message().contains("memory budget"), "{error}");
     assert_eq!(producer.produce(&record), Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR));
     let status = || triune(&[&"status", &"--endpoints", &endpoint]).unwrap();
-    until("the status has the problem", || status().contains("A member is short of memory").then_some(()));
+    until("the status has the problem", || status().contains("A member is low on memory").then_some(()));
     let checked = triune(&[&"status", &"--check", &"--endpoints", &endpoint]);
     assert!(checked.is_err_and(|stderr| !stderr.contains("--check")), "the problem must fail the check");
 

@@ -195,7 +195,7 @@ fn run(protocol: &'static str, sickness: Sickness) {
         clients.await_each();
         clients.forget_outages();
         match sickness {
-            Sickness::HangingDisk => delay_disk(cluster, sick, 600_000, "The disk hangs"),
+            Sickness::HangingDisk => delay_disk(cluster, sick, 600_000, "The disk is stalled"),
             Sickness::SlowDisk => delay_disk(cluster, sick, 500, "much slower than the others"),
             Sickness::LossyLinks => {
                 links.inject(sick, LinkFault::Lossy { percent: 30 });

@@ -94,7 +94,7 @@ fn a_rejection_shows_the_claim_and_a_role_covers_all_stores() {
     site.kafka(&token).create("orders");
     assert!(site.run("role add shop --all", ROOT).unwrap_err().contains("already exists"));
     assert!(site.run("role set shop --role root", ROOT).unwrap_err().contains("another role"));
-    assert!(site.run("role set shop --read-only", ROOT).unwrap_err().contains("name all rights"));
+    assert!(site.run("role set shop --read-only", ROOT).unwrap_err().contains("specify all of its permissions"));
 
     site.as_root("role set shop --kv invoice");
     assert_eq!(site.put(&token, "order").unwrap_err().code(), Code::PermissionDenied);
@@ -174,7 +174,7 @@ fn each_rejected_token_has_one_entry_in_the_audit_log_and_a_subject_has_its_name
     site.put(&anna, "local").unwrap_err();
     assert!(site.page("/api/status", &anna).starts_with("HTTP/1.0 403"));
     site.await_audit(
-        "refusal",
+        "denial",
         &[
             "- login - 1",
             "admin GET - 1",
@@ -203,7 +203,7 @@ fn each_rejected_token_has_one_entry_in_the_audit_log_and_a_subject_has_its_name
     assert!(top.contains("oidc:ida"), "{top}");
 
     let acl_log = site.redis(&admin).call("ACL LOG");
-    for kept in [site.audit("refusal").to_string(), acl_log] {
+    for kept in [site.audit("denial").to_string(), acl_log] {
         assert!(!kept.contains("eyJ"), "{kept}");
     }
 }
@@ -296,7 +296,7 @@ fn after_its_token_a_client_is_answered_stays_connected_and_must_log_in_again() 
     assert_eq!(idle_kafka.fetch("app", 0, 0).unwrap(), ["record"]);
 
     let fields = [("operation", "Produce"), ("user", "oidc:anna")];
-    until("the late Produce has an entry", || find(&site.audit("refusal"), &fields));
+    until("the late Produce has an entry", || find(&site.audit("denial"), &fields));
 }
 
 /// One member that trusts an issuer. The role `app` and the local user `local` may use the names that begin like theirs.

@@ -29,14 +29,14 @@ fn a_cluster_survives_the_loss_of_a_zone_and_heals() {
         cluster.env(at, "TRIUNE_ZONE", zone);
     }
     cluster.start_founders();
-    let survives_all = "It survives the loss of any one member. It survives the loss of any one zone.";
+    let survives_all = "It tolerates the loss of any one member. It tolerates the loss of any one zone.";
     await_status(&cluster, 2, survives_all);
     until("one member is a learner", || run(&cluster, 2, "member list").ok()?.find("learner"));
 
     cluster.kill(0);
     cluster.kill(1);
     await_write(&cluster, 2);
-    await_status(&cluster, 2, "It does not survive the loss of m2 or m3.");
+    await_status(&cluster, 2, "It cannot tolerate the loss of m2 or m3.");
 
     for at in [0, 1] {
         cluster.launch(at);

@@ -141,7 +141,7 @@ impl Outbox for MariadbOutbox {
         Ok(Invalidations { calls, bookmark: Some(json!(ranges).to_string()), has_more })
     }
 
-    async fn maintain(&mut self, _keep: Retention) -> Result<bool, Error> {
+    async fn maintain(&mut self, _retention: Retention) -> Result<bool, Error> {
         Ok(false)
     }
 

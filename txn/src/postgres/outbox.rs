@@ -161,10 +161,10 @@ impl Outbox for PostgresOutbox {
         })
     }
 
-    async fn maintain(&mut self, keep: Retention) -> Result<bool, Error> {
+    async fn maintain(&mut self, retention: Retention) -> Result<bool, Error> {
         // The database subtracts the time from today's date, and the result must be a valid date.
-        let keep_ms = i64::try_from(keep.time.as_millis()).unwrap_or(i64::MAX).min(KEEP_MS_MAX);
-        let keep_bytes = i64::try_from(keep.bytes).unwrap_or(i64::MAX);
+        let keep_ms = i64::try_from(retention.time.as_millis()).unwrap_or(i64::MAX).min(KEEP_MS_MAX);
+        let keep_bytes = i64::try_from(retention.bytes).unwrap_or(i64::MAX);
         let values = [(&keep_ms as _, Type::INT8), (&keep_bytes as _, Type::INT8)];
         get(&self.query("SELECT triune.maintain($1, $2)", &values).await?.0, "maintain")
     }

@@ -46,8 +46,8 @@ pub trait Outbox: Send {
     /// With the bookmark of an earlier response, it leaves out what was returned up to that response.
     async fn invalidations(&mut self, bookmark: Option<&str>) -> Result<Invalidations, Error>;
 
-    /// Removes some of the history that exceeds `keep`, and reclaims space. Returns whether more is left to do.
-    async fn maintain(&mut self, keep: Retention) -> Result<bool, Error>;
+    /// Removes some of the history that exceeds `retention`, and reclaims space. Returns whether more is left to do.
+    async fn maintain(&mut self, retention: Retention) -> Result<bool, Error>;
 
     /// Records the next chunk of rows of each table whose backfill runs. Returns whether more is left to do.
     ///

@@ -164,10 +164,10 @@ impl Sources {
         sources
     }
 
-    /// Reads the databases into `sink` whenever this member leads group 0. Each keeps as much history as `keep` says.
-    pub fn start(&self, host: &mut Host, sink: &Arc<dyn Sink>, keep: Retention) {
+    /// Reads the databases into `sink` whenever this member leads group 0. Each keeps as much history as `retention` says.
+    pub fn start(&self, host: &mut Host, sink: &Arc<dyn Sink>, retention: Retention) {
         for (name, database) in &self.0.databases {
-            host.spawn(self.clone().follow_leadership(name.clone(), Arc::clone(database), Arc::clone(sink), keep));
+            host.spawn(self.clone().follow_leadership(name.clone(), Arc::clone(database), Arc::clone(sink), retention));
         }
     }
 
@@ -204,7 +204,7 @@ impl Sources {
         database.for_reports.lock().await.retry().await.map_err(SourceError::Database)
     }
 
-    async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>, keep: Retention) {
+    async fn follow_leadership(self, name: String, database: Arc<Database>, sink: Arc<dyn Sink>, retention: Retention) {
         let mut topology = self.0.member_client.topology();
         // A follower reads the cursor too. If that has moved by the time it leads, it does not have to probe.
         let mut clone_check = loop {
@@ -219,7 +219,7 @@ impl Sources {
         while topology.wait_for(leads).await.is_ok() {
             let task = Task::new(&name, &database.signals, (database.connect)(), self.0.store.clone(), &*sink);
             tokio::select! {
-                () = task.run(&self.0.member_client, &mut clone_check, keep) => {}
+                () = task.run(&self.0.member_client, &mut clone_check, retention) => {}
                 _ = topology.wait_for(|topology| !leads(topology)) => {}
             }
         }

@@ -108,7 +108,7 @@ impl<'a> Task<'a> {
         mut self,
         member_client: &Arc<MemberClient>,
         clone_check: &mut CloneCheck,
-        keep: Retention,
+        retention: Retention,
     ) {
         let cluster_id = member_client.topology().borrow().cluster_id;
         let mut reader = Reader::new(cluster_id, self.name, Limits::DEFAULT, *clone_check);
@@ -125,7 +125,7 @@ impl<'a> Task<'a> {
             self.publish(&last, &end, requested);
 
             if reader.is_serving() && (maintenance.take_turn() || maintenance.has_more) {
-                maintenance.record(self.name, self.outbox.maintain(keep).await);
+                maintenance.record(self.name, self.outbox.maintain(retention).await);
             }
             // A backfill adds to the outbox, so it continues only when the source has caught up.
             if reader.is_serving() && end == End::Idle {

@@ -30,7 +30,7 @@ async function poll() {
       await update();
       [updated, stale.textContent] = [new Date(), ""];
     } catch {
-      const text = `This member does not answer. The page is from ${updated.toISOString().slice(11, 19)} UTC. Try the console of another member.`;
+      const text = `This member is not responding. Last updated at ${updated.toISOString().slice(11, 19)} UTC. Try the console of another member.`;
       if (stale.textContent !== text) stale.textContent = text;
     }
   }

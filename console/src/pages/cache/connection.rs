@@ -101,7 +101,7 @@ impl Replies {
     async fn read(&mut self) -> io::Result<Reply> {
         let mut line = Vec::new();
         self.stream.read_until(b'\n', &mut line).await?;
-        let closed = || io::Error::other("it has closed the connection");
+        let closed = || io::Error::other("connection closed");
         let (kind, text) = line.trim_ascii_end().split_first().ok_or_else(closed)?;
         let number = str::from_utf8(text).ok().and_then(|text| text.parse::<i64>().ok());
         Ok(match (kind, number) {

@@ -32,7 +32,7 @@ pub(super) async fn show(visit: &PageRequest, cache: &mut Connection) -> Result<
     let name = visit.bytes("key");
     let kind_name = preview(cache.call(&[b"TYPE", name]).await?.bytes());
     let Some(kind) = Kind::named(&kind_name) else {
-        return Ok(html! { p { "The database does not have this key." } });
+        return Ok(html! { p { "Key not found." } });
     };
     let ttl_ms = cache.call(&[b"PTTL", name]).await?;
     let bytes = cache.call(&[b"MEMORY", b"USAGE", name]).await?;

@@ -32,7 +32,7 @@ pub(super) async fn show(visit: &PageRequest, cache: &mut Connection, database: 
         ]);
     }
     Ok(html! {
-        (table("keys", [Name("Key"), Name("Type"), Number("Memory"), Name("Expires"), Text("Value begins")], rows))
+        (table("keys", [Name("Key"), Name("Type"), Number("Memory"), Name("Expires"), Text("Value preview")], rows))
         @if keys.is_empty() { p.dim { @if next.is_some() { "No key matches in this part of the database." } @else { "No keys." } } }
         @if let Some(next) = next { p.pager { a href=(visit.link_with("cursor", next.to_string())) { "Next" } } }
     })

@@ -24,11 +24,11 @@ pub(super) async fn cache(visit: PageRequest) -> Response {
     let database = visit.number::<u8>("database").unwrap_or(0);
     let fields = html! {
         label { span { "Database" } input type="number" name="database" min="0" max=(DATABASES - 1) value=(database); }
-        (text_field(&visit, "Pattern, as in cart:*", "pattern"))
+        (text_field(&visit, "Pattern, such as cart:*", "pattern"))
         // This field is always empty, because a key that stays in it would hide the list.
-        label { span { "Or one key" } input type="search" name="key"; }
+        label { span { "Exact key" } input type="search" name="key"; }
     };
-    let silent = |_| Err(Failure::unavailable("The cache does not answer. It needs a leader."));
+    let silent = |_| Err(Failure::unavailable("The cache is not responding. The cluster may have no leader."));
     let content = timeout(TIMEOUT, content(&visit, database)).await.unwrap_or_else(silent);
     visit.respond(Page::still("cache", "Cache").with_fields(fields), content)
 }
@@ -51,7 +51,7 @@ async fn content(visit: &PageRequest, database: u8) -> Result<Markup, Failure> {
     } else {
         html! { p.dim { "Enter a key, or a pattern if your ACL rules allow SCAN." } }
     };
-    Ok(html! { (summary) h2 { "Keys of database " (database) } (keys) })
+    Ok(html! { (summary) h2 { "Keys in database " (database) } (keys) })
 }
 
 /// Shows the main figures of a reply to `INFO`, and links to the databases that have keys.

@@ -185,7 +185,7 @@ impl Writer {
         let addr = event.caller.addr;
         let json = json!({
             "time_ms": time_ms,
-            "kind": self.kind.name(),
+            "kind": self.kind.stored_name(),
             "member": self.member,
             "port": event.port,
             "operation": event.operation,

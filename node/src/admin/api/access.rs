@@ -39,7 +39,7 @@ impl FromRequestParts<AdminApi> for Root {
         let etcd_ip = api.etcd_addr.map(|addr| addr.ip());
         if api.is_unprotected && !is_admitted_unprotected(client.remote.ip(), client.local.ip(), etcd_ip) {
             return Err(forbidden(
-                "without TLS and users, the admin API serves only clients on the member's machine, or at the IP address \
+                "without TLS and authentication, the admin API serves only clients on the member's machine, or at the IP address \
                  of the etcd port",
             ));
         }
@@ -50,7 +50,7 @@ impl FromRequestParts<AdminApi> for Root {
         let visitor = Visitor::identify(&api.logins, request).await?;
         // Another site's page can point its own host name at this port (DNS rebinding), and then read the answers.
         if visitor.may_be_rebound(request) {
-            return Err(forbidden("without users, address the admin API as localhost or by IP address"));
+            return Err(forbidden("with authentication disabled, address the admin API as localhost or by IP address"));
         }
         AuditContext::of(&request.extensions).lock().user = visitor.principal.name.clone();
         let root = Self { api: api.clone(), principal: visitor.principal };
@@ -88,7 +88,7 @@ impl Root {
             }
         };
         let waited = timeout(MEMBER_TABLE_TIMEOUT, completion).await;
-        waited.map_err(|_| ApiError::unavailable("the member is still waiting for the addresses of the others"))
+        waited.map_err(|_| ApiError::unavailable("the member is still waiting for its peers' addresses"))
     }
 
     /// Makes a call that changes nothing.
@@ -126,7 +126,7 @@ impl<T: DeserializeOwned> FromRequest<AdminApi> for Body<T> {
                 let message = format!("the body is larger than {BODY_BYTES_MAX} bytes, or is incomplete");
                 return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, message));
             }
-            Err(_) => return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time")),
+            Err(_) => return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body")),
         };
         notes.lock().body = Some(bytes.clone());
         let json: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
@@ -138,13 +138,13 @@ fn reject_web_pages(headers: &HeaderMap) -> Result<(), ApiError> {
     // Browsers send this header with every POST. Even the port's own origin is refused: the console changes nothing, and
     // a page that has pointed its name at this port (DNS rebinding) would pass a comparison with the host.
     if headers.contains_key(header::ORIGIN) {
-        return Err(forbidden("the admin API accepts no changes from a browser"));
+        return Err(forbidden("the admin API does not accept changes from a browser"));
     }
     // A form cannot send this type, and a script of another site needs a permission that this port never gives.
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let media_type = content_type.split(';').next().unwrap_or_default().trim();
     if !media_type.eq_ignore_ascii_case("application/json") {
-        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "a change needs Content-Type: application/json"));
+        return Err(ApiError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "POST requires Content-Type: application/json"));
     }
     Ok(())
 }

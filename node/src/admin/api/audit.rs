@@ -97,4 +97,4 @@ fn compact(body: &[u8]) -> String {
     serde_json::from_slice::<serde_json::Value>(body).map(|json| json.to_string()).unwrap_or_default()
 }
 
-const PARAMETERS: &str = "the parameters are find=TEXT, limit=NUMBER, and kind=administration, deletion or refusal";
+const PARAMETERS: &str = "the parameters are find=TEXT, limit=NUMBER, and kind=administration, deletion or denial";

@@ -65,7 +65,7 @@ impl ApiError {
     /// Reports the refusal of a call that changes nothing.
     pub(super) fn of_read(error: RequestError) -> Self {
         if error.is_outcome_unknown() {
-            return Self::unavailable("the member did not answer in time; the cluster may have no leader");
+            return Self::unavailable("the member did not respond in time; the cluster may have no leader");
         }
         Self::of_change(error)
     }
@@ -99,10 +99,10 @@ impl ApiError {
 impl From<AuthError> for ApiError {
     fn from(error: AuthError) -> Self {
         match error {
-            AuthError::NotReady => Self::unavailable("no leader, so this member cannot check logins yet"),
+            AuthError::NotReady => Self::unavailable("no leader, so this member cannot authenticate users yet"),
             AuthError::Token(TokenError::KeysUnavailable) => Self::unavailable(error.to_string()),
             AuthError::PermissionDenied => {
-                Self::new(StatusCode::FORBIDDEN, "permission denied; this request needs the role root")
+                Self::new(StatusCode::FORBIDDEN, "permission denied; this request requires the root role")
             }
             _ => Self::new(StatusCode::UNAUTHORIZED, error.to_string()),
         }

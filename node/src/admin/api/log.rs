@@ -21,7 +21,7 @@ pub(super) async fn set_level(_: Root, Body(request): Body<NewLevel>) -> ApiResu
 }
 
 fn installed() -> Result<&'static LogLevel, ApiError> {
-    LogLevel::installed().ok_or_else(|| ApiError::unavailable("this process has no log"))
+    LogLevel::installed().ok_or_else(|| ApiError::unavailable("logging is not initialized"))
 }
 
 fn describe(log: &LogLevel) -> Json<Levels> {

@@ -116,9 +116,9 @@ async fn locate_on_etcd_port(State(api): State<AdminApi>, client: Extension<Arc<
 }
 
 async fn unknown_path() -> ApiError {
-    ApiError::new(StatusCode::NOT_FOUND, "the admin API has no such path; check it, and this member's release")
+    ApiError::new(StatusCode::NOT_FOUND, "unknown admin API path; check the path and this member's version")
 }
 
 async fn wrong_method() -> ApiError {
-    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "wrong method for this path; reads use GET, and changes POST")
+    ApiError::new(StatusCode::METHOD_NOT_ALLOWED, "method not allowed; use GET for reads and POST for changes")
 }

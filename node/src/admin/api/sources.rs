@@ -27,7 +27,7 @@ pub(super) async fn resume(
     if !change(&root, op).await? {
         return Err(ApiError::conflict(format!("no source named {name} is stopped")));
     }
-    tracing::warn!(source = name, skip, "an operator has resumed the source");
+    tracing::warn!(source = name, skip, "source resumed by an operator");
     // The leader reads the sources. Asking it to wait for this one makes it notice the change at once. The result of
     // the wait is dropped, because the statuses below show the outcome.
     let _ = root.api.sources.wait(&name, RESUME_WAIT).await;
@@ -40,7 +40,7 @@ pub(super) async fn retry(root: Root, Body(Name { name }): Body<Name>) -> ApiRes
         SourceError::Database(source::Error::Unavailable(_)) => ApiError::outcome_unknown(error.to_string()),
         _ => ApiError::conflict(error.to_string()),
     })?;
-    tracing::info!(source = name, transactions, "an operator has queued the rejected transactions again");
+    tracing::info!(source = name, transactions, "rejected transactions requeued by an operator");
     Ok(Json(Retried { transactions }))
 }
 

@@ -34,11 +34,11 @@ pub(super) async fn watch(member_client: Arc<MemberClient>) {
                     used,
                     max,
                     setting,
-                    "at least 80% of a limit is in use; reduce the use or raise the limit"
+                    "at least 80% of a limit is in use; reduce usage or raise the limit"
                 );
             } else if !level.reaches_percent(70) && near.contains(limit) {
                 near.remove(limit);
-                tracing::info!(limit, used, max, "less than 70% of the limit is in use again");
+                tracing::info!(limit, used, max, "usage is back below 70% of the limit");
             }
         }
     }
@@ -59,8 +59,8 @@ pub(super) fn export(page: &mut Page, usage: &Usage) {
     let series = |value: fn(Level) -> u64| {
         usage.iter().map(move |(limit, level)| ([("limit", limit)], ConstGauge::new(value(level) as f64)))
     };
-    page.family("triune_limit_used", "Use of a limit that all clients share", series(|level| level.used));
-    page.family("triune_limit_max", "The value of that limit", series(|level| level.max));
+    page.family("triune_limit_used", "Current usage of a limit that all clients share", series(|level| level.used));
+    page.family("triune_limit_max", "Maximum of a limit that all clients share", series(|level| level.max));
 }
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);

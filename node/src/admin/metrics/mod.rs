@@ -73,7 +73,7 @@ impl Exporter {
         page.gauge("etcd_server_has_leader", "Whether this member knows a leader", u64::from(has_leader));
         page.constant("triune_build_info", "The release that this member runs", "version", env!("CARGO_PKG_VERSION"));
         let newest = u64::from(ClusterVersion::NEWEST.0);
-        page.gauge("triune_cluster_version_max", "The newest cluster version that this member understands", newest);
+        page.gauge("triune_cluster_version_max", "The newest cluster version that this member supports", newest);
         if let Some((header, status)) = member {
             page.gauge("triune_cluster_version", "The cluster version in effect", u64::from(status.cluster_version.0));
             export_consensus(&mut page, header, status);
@@ -91,12 +91,16 @@ impl Exporter {
         }
         page.counter("triune_login_failures", "Failed logins on all ports", self.logins.failures());
         if let Some(issuer) = self.logins.issuer() {
-            let help = "Whether the last load of the issuer's keys has failed";
+            let help = "Whether the last load of the issuer's keys failed";
             page.gauge("triune_oidc_reload_failed", help, u64::from(issuer.is_stale()));
         }
         limits::export(&mut page, &limits::usage(member_client, member.map(|(_, status)| &**status)));
         export_tls(&mut page, &self.certificates);
-        page.counter("triune_log_lines_dropped", "Log lines that standard error did not take", stderr::dropped_lines());
+        page.counter(
+            "triune_log_lines_dropped",
+            "Log lines dropped because stderr was blocked",
+            stderr::dropped_lines(),
+        );
         process::export(&mut page);
         page.encode()
     }
@@ -126,37 +130,37 @@ fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
     page.family("triune_cluster_info", "The cluster's id and name", [(cluster, ConstGauge::new(1_i64))]);
     page.gauge("etcd_server_is_leader", "Whether this member is the leader", has_role(Role::Leader));
     page.gauge("etcd_server_is_learner", "Whether this member is a learner", has_role(Role::Learner));
-    page.counter("etcd_server_leader_changes_seen", "Leader changes seen since the start", status.leader_changes);
+    page.counter("etcd_server_leader_changes_seen", "Leader changes seen since startup", status.leader_changes);
     // These two are gauges in etcd, despite their suffix.
     page.gauge("etcd_server_proposals_committed_total", "The last index known to be committed", status.commit);
     page.gauge("etcd_server_proposals_applied_total", "The last index applied", status.applied);
-    page.gauge("etcd_server_proposals_pending", "Requests that wait for the leader or a quorum", status.pending);
+    page.gauge("etcd_server_proposals_pending", "Requests waiting for the leader or a quorum", status.pending);
     let (proposals, proposals_failed) = status.proposals;
     page.counter("etcd_server_proposals_failed", "Proposals that failed or timed out", proposals_failed);
     page.counter("triune_proposals", "Proposals made at this member", proposals);
     page.gauge("triune_caught_up", "Whether all committed entries are applied", u64::from(status.caught_up));
-    page.gauge("triune_groups", "Groups with a replica here", status.groups);
+    page.gauge("triune_groups", "Groups with a local replica", status.groups);
     page.gauge("triune_groups_led", "Groups that this member leads", status.groups_led);
     page.gauge("triune_groups_leaderless", "Groups without a known leader", status.groups_leaderless);
     page.gauge(
         "triune_groups_repairing",
-        "Groups whose state is lost and waits for a snapshot",
+        "Groups that lost their local state and are waiting for a snapshot",
         status.groups_repairing,
     );
-    page.gauge("triune_groups_quiescent", "Idle groups whose replica here is asleep", status.groups_asleep);
+    page.gauge("triune_groups_quiescent", "Idle groups whose local replica is quiescent", status.groups_asleep);
     page.gauge(
         "triune_member_condition",
-        "This member's speed beside the others: 0 healthy, 1 recovering, 2 slow, 3 stalled",
+        "This member's health relative to its peers: 0 healthy, 1 recovering, 2 slow, 3 stalled",
         status.health.condition as u64,
     );
     page.gauge(
         "triune_member_delay_seconds",
-        "The average wait for the log, for applying, or for a majority",
+        "Average delay of log writes, applies or quorum acknowledgements",
         status.health.delay_ms as f64 / 1000.0,
     );
     page.gauge(
         "triune_log_wait_seconds",
-        "How long the oldest log write that is not durable has waited",
+        "Age of the oldest unsynced log write",
         status.health.log_wait_ms as f64 / 1000.0,
     );
     page.gauge(
@@ -175,8 +179,12 @@ fn export_space(page: &mut Page, status: &Status) {
     page.family("triune_alarms", "Active alarms", alarms);
     let own = status.room.own as u64;
     let quorum = status.room.quorum as u64;
-    page.gauge("triune_disk_level", "This member's disk: 0 ample, 1 low, 2 tight, 3 full, 4 dropping behind", own);
-    page.gauge("triune_disk_quorum_level", "Writes refused for disk space: 0 none, 1 records, 3 all new data", quorum);
+    page.gauge("triune_disk_level", "Disk pressure: 0 ample, 1 low, 2 tight, 3 full, 4 not writable", own);
+    page.gauge(
+        "triune_disk_quorum_level",
+        "Writes rejected for lack of disk space: 0 none, 1 records, 3 all new data",
+        quorum,
+    );
     let is_short = u64::from(status.room.is_short_of_memory());
     page.gauge("triune_memory_pressure", "Whether this member is near its memory budget", is_short);
     if let Some(memory) = status.memory {
@@ -206,14 +214,18 @@ fn export_driver(page: &mut Page, stats: &DriverStats) {
 
 fn export_archive(page: &mut Page, archive: &ArchiveStatus) {
     let seconds = |ms: u64| ms as f64 / 1e3;
-    page.gauge("triune_archive_age_seconds", "The time whose writes a restore would lack", seconds(archive.age_ms));
+    page.gauge(
+        "triune_archive_age_seconds",
+        "Archive lag: the window of writes that a restore would lose",
+        seconds(archive.age_ms),
+    );
     // A gauge, because it belongs to the cluster and does not start again with the process.
-    page.gauge("triune_archive_gaps", "Gaps that the cluster's archive has had", archive.gaps);
+    page.gauge("triune_archive_gaps", "Total number of gaps in the archive", archive.gaps);
     let lags = archive.standbys.iter().filter_map(|record| {
         let labels = [("standby", format!("{:016x}", record.standby)), ("member", record.member.clone())];
         Some((labels, ConstGauge::new(seconds(archive.lag_ms_of(record)?))))
     });
-    page.family("triune_archive_standby_lag_seconds", "Time by which a standby's member is behind the archive", lags);
+    page.family("triune_archive_standby_lag_seconds", "Lag of a standby member behind the archive", lags);
 }
 
 fn export_disk(page: &mut Page, metrics: &Metrics) {
@@ -223,9 +235,9 @@ fn export_disk(page: &mut Page, metrics: &Metrics) {
     page.gauge("triune_disk_free_bytes", "Free space in the data directory's file system", free_bytes);
     let parts = metrics.disk_used_bytes().into_iter();
     let parts = parts.map(|(part, bytes)| ([("part", part)], ConstGauge::new(bytes.cast_signed())));
-    page.family("triune_disk_used_bytes", "Space that a part of the data directory takes", parts);
+    page.family("triune_disk_used_bytes", "Disk usage of the data directory, by component", parts);
     let dead_bytes = metrics.dead_bytes.load(Ordering::Relaxed);
-    page.gauge("triune_disk_dead_record_bytes", "Size of the deleted records that are still in files", dead_bytes);
+    page.gauge("triune_disk_dead_record_bytes", "Size of deleted records that are not yet purged", dead_bytes);
     let overdue_s = metrics.purge_overdue_s.load(Ordering::Relaxed);
     page.gauge("triune_disk_purge_overdue_seconds", "Time by which the purge of deleted data is late", overdue_s);
     page.histogram("etcd_disk_wal_fsync_duration_seconds", "Time to append to the log and sync it", wal_sync);

@@ -22,8 +22,8 @@ impl Collector for PlacementMetrics {
         page.gauge("triune_data_groups", "Data groups of the cluster", count(|group| group.is_data));
         page.gauge("triune_data_groups_leaderless", "Data groups of the cluster without a known leader", leaderless);
         page.gauge("triune_groups_degraded", "Groups with a voter whose disk is lost", count(|it| it.has_lost_disk));
-        page.gauge("triune_moves", "Groups that move or are to move", groups.moves().count() as u64);
-        page.gauge("triune_moves_blocked", "Moves that wait for more than their turn", count(|it| it.is_blocked));
-        page.gauge("triune_moves_left_bytes", "What the moves have yet to copy", groups.bytes_left());
+        page.gauge("triune_moves", "Groups with a running or pending replica move", groups.moves().count() as u64);
+        page.gauge("triune_moves_blocked", "Replica moves that cannot proceed", count(|it| it.is_blocked));
+        page.gauge("triune_moves_left_bytes", "Bytes that replica moves have yet to copy", groups.bytes_left());
     }
 }

@@ -157,7 +157,7 @@ impl Backup {
         let wait = WaitPolicy { timeout: self.allow_stale.then_some(QUORUM_TIMEOUT), ..WaitPolicy::default() };
         match member_client.call(Call::Health).wait_policy(wait).await {
             Ok(_) => {}
-            Err(_) if self.allow_stale => tracing::warn!("cannot reach a quorum; this backup may lack recent writes"),
+            Err(_) if self.allow_stale => tracing::warn!("cannot reach a quorum; this backup may miss recent writes"),
             Err(error) => return Err(status_of(&error.rejection)),
         }
 
@@ -299,7 +299,7 @@ impl Write for Chunks {
         self.remaining_bytes = self.remaining_bytes.saturating_sub(bytes.len() as u64);
         let blob = Bytes::copy_from_slice(bytes);
         let chunk = SnapshotResponse { remaining_bytes: self.remaining_bytes, blob, ..SnapshotResponse::default() };
-        self.sender.blocking_send(chunk).map_err(|_| io::Error::other("the call has ended"))?;
+        self.sender.blocking_send(chunk).map_err(|_| io::Error::other("the call was cancelled"))?;
         Ok(bytes.len())
     }
 

@@ -158,7 +158,7 @@ impl Part {
         let reason = match timeout(limit, answer).await.ok().flatten() {
             Some(Response { error: Some(reason), .. }) => reason,
             Some(response) => return Ok(response),
-            None => "no answer".into(),
+            None => "no response".into(),
         };
         let name = &self.name;
         let reason = reason.trim_start_matches("etcdserver: ");
@@ -197,7 +197,7 @@ fn no_quorum(topology: &Topology, group: GroupId) -> Status {
         |member: &&MemberRecord| topology.placement.rows.get(&group).is_some_and(|row| row.names(member.node()));
     let names = Vec::from_iter(topology.members.iter().filter(votes).map(|member| member.name.as_str())).join(", ");
     Status::unavailable(format!(
-        "etcdserver: group {group} has no leader, and a backup would lack its records; start its voters ({names}), or \
+        "etcdserver: group {group} has no leader, and a backup would miss its records; start its voters ({names}), or \
          see `triune group recover --help`"
     ))
 }

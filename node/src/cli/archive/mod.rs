@@ -19,21 +19,22 @@ use crate::stores;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
-    /// List the times that can be restored, the gaps and the standbys
+    /// List the recovery windows, gaps and standbys
     List {
-        /// What the members have as --archive
+        /// Archive URL, as passed to --archive
         #[arg(value_parser = parse_url)]
         url: ArchiveUrl,
     },
-    /// Replay the whole archive, and check each object and each digest
+    /// Replay the whole archive and verify every object and digest
     Verify {
-        /// What the members have as --archive
+        /// Archive URL, as passed to --archive
         #[arg(value_parser = parse_url)]
         url: ArchiveUrl,
-        /// The file with the secret age key of an encrypted archive
+        /// File with the age private key of an encrypted archive
         #[arg(long, value_name = "FILE")]
         identity: Option<PathBuf>,
-        /// A directory with room for one copy of the data, which is removed at the end [default: the temporary directory]
+        /// Scratch directory with space for one copy of the data; the copy is deleted afterwards [default: the
+        /// temporary directory]
         #[arg(long, value_name = "DIR")]
         work_dir: Option<PathBuf>,
     },
@@ -58,7 +59,7 @@ pub(super) fn parse_url(text: &str) -> Result<ArchiveUrl, String> {
 fn timelines(url: &ArchiveUrl) -> anyhow::Result<Vec<Timeline>> {
     let mut timelines = Timeline::list(&url.connect("the URL")?).with_context(|| format!("cannot use {url}"))?;
     timelines.retain(|timeline| url.cluster.is_none_or(|cluster| cluster == timeline.archive.cluster()));
-    ensure!(!timelines.is_empty(), "there is no archive at {url}; check that the members have it as --archive");
+    ensure!(!timelines.is_empty(), "there is no archive at {url}; check that it matches the members' --archive");
     Ok(timelines)
 }
 
@@ -69,7 +70,7 @@ fn list(url: &ArchiveUrl) -> anyhow::Result<()> {
         list_spans(&Catalog::read(archive)?.spans());
         if !newest.is_restorable() {
             print_line(&format!(
-                "  gap      until a new base is complete; the last cut is {}",
+                "  gap      until a new base snapshot is complete; archived up to {}",
                 WallTime(newest.wall_time_ms)
             ));
         }
@@ -100,14 +101,14 @@ fn list_successors(archive: &Archive, newest_ms: u64) -> anyhow::Result<()> {
     }
     for record in archive.standbys()? {
         let state = match (&record.error, record.cut) {
-            (Some(error), _) => format!("does not follow: {error}"),
+            (Some(error), _) => format!("is failing: {error}"),
             (None, Some(cut)) => format!("is {} s behind", newest_ms.saturating_sub(cut.log_ms) / 1_000),
-            (None, None) => "imports the bases".into(),
+            (None, None) => "is importing base snapshots".into(),
         };
         print_line(&format!("  standby  {:016x}: {} {state}", record.standby, record.member));
     }
     if archive.is_fenced()? {
-        print_line("  fenced   a promotion has begun and not ended; run `triune promote` again");
+        print_line("  fenced   a promotion is incomplete; run `triune promote` again");
     }
     Ok(())
 }
@@ -128,7 +129,7 @@ fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> any
             failures.push(format!("{}: {error:#}", archive.directory()));
         }
     }
-    let advice = if timelines.len() > 1 { "\nto verify only one cluster, add its folder to the URL" } else { "" };
+    let advice = if timelines.len() > 1 { "\nto verify only one cluster, add its directory to the URL" } else { "" };
     ensure!(failures.is_empty(), "{}{advice}", failures.join("\n"));
     Ok(())
 }
@@ -138,10 +139,10 @@ fn verify(source: &Source, has_successor: bool, work_dir: &Path) -> anyhow::Resu
     let spans = source.catalog.spans();
     // An abandoned restore leaves such a folder, and nothing removes it.
     if spans.is_empty() && has_successor {
-        print_line("  it ended before its first bases were complete");
+        print_line("  it ended before its first base snapshots were complete");
         return Ok(());
     }
-    ensure!(!spans.is_empty(), "nothing can be restored yet, because the first bases are not complete");
+    ensure!(!spans.is_empty(), "nothing can be restored yet, because the first base snapshots are not complete");
     let dir = work_dir.join(format!("triune-verify-{}", std::process::id()));
     for span in spans {
         // It must be new, because it is removed with all that it holds.
@@ -172,7 +173,7 @@ fn verify_span(source: &Source, span: Span, dir: &Path) -> anyhow::Result<()> {
     })?;
 
     let bases = restorer.passed_bases();
-    let bar = progress::bar("reading bases", Unit::Bytes, Some(bases.clone().map(|base| base.bytes).sum()));
+    let bar = progress::bar("reading base snapshots", Unit::Bytes, Some(bases.clone().map(|base| base.bytes).sum()));
     for base in bases {
         check_base(&source.archive, base, stores.state_tables()).map_err(|error| source.explain(error))?;
         bar.inc(base.bytes);

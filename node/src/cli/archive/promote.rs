@@ -21,21 +21,23 @@ use crate::config::ArchiveUrl;
 use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
-#[command(after_help = "A promotion cannot be undone. To go back, make the old cluster a standby, and promote that.")]
+#[command(after_help = "A promotion cannot be undone. To fail back, make the old primary a standby and promote it.")]
 pub(crate) struct Options {
-    /// What the standby has as --standby
+    /// Archive URL, as passed to --standby
     #[arg(value_parser = parse_url)]
     url: ArchiveUrl,
-    /// Wait until the old cluster has stopped and archived its last write, so that nothing is lost. It must be running
+    /// Switch over without data loss: wait until the primary has stopped and archived its last write. The primary must
+    /// be running
     #[arg(long)]
     drain: bool,
-    /// How long --drain waits for the old cluster
+    /// How long --drain waits for the primary
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_timeout, requires = "drain")]
     timeout: Duration,
-    /// The standby that takes over, if several follow the archive; `triune archive list` shows the IDs
+    /// ID of the standby to promote, if there are several; see `triune archive list`
     #[arg(long, value_name = "ID", value_parser = |text: &str| u64::from_str_radix(text, 16))]
     standby: Option<u64>,
-    /// Fence the old cluster although the standby is not ready. There is no cluster until all its members have caught up
+    /// Fence the primary even if the standby is not ready. The service is unavailable until all standby members have
+    /// caught up
     #[arg(long)]
     force: bool,
 }
@@ -48,7 +50,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     };
     ensure!(
         options.standby.is_none_or(|standby| standby == end.standby),
-        "the standby {:016x} has been promoted instead",
+        "the standby {:016x} was promoted instead",
         end.standby
     );
 
@@ -72,15 +74,15 @@ fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
     }
     let last = last_manifest(archive)?;
     if options.drain && archive.newest_cut(|_| true)?.is_some_and(|newest| !newest.is_restorable()) {
-        bail!("the archive has a gap, so writes would be lost; wait for the next base, or leave out --drain");
+        bail!("the archive has a gap, so writes would be lost; wait for the next base snapshot, or omit --drain");
     }
     archive.put_fence()?;
 
     if options.drain {
         ensure!(
             await_final_cut(archive, options.timeout)?,
-            "the old cluster has not archived its last write within {:?}. It is fenced, and takes no more writes once \
-             it sees that. Run this command again; without --drain, it gives up the writes that are not archived",
+            "the primary did not archive its last write within {:?}. It is fenced, and stops accepting writes once \
+             it detects that. Run this command again; without --drain, unarchived writes are lost",
             options.timeout
         );
     } else if last.lag_ms_max > 0 {
@@ -105,7 +107,7 @@ fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
         // Two that have met must not meet again.
         sleep(Duration::from_millis(u64::from_le_bytes(random()) % 1_000));
     }
-    bail!("another promotion is in progress; if it has died, run this command again in {} s", CLAIM_MS / 1_000)
+    bail!("another promotion is in progress; if it crashed, run this command again in {} s", CLAIM_MS / 1_000)
 }
 
 fn choose_standby(archive: &Archive, wanted: Option<u64>) -> anyhow::Result<u64> {
@@ -128,21 +130,21 @@ fn await_ready(archive: &Archive, standby: u64) -> anyhow::Result<()> {
         let Some(obstacle) = StandbyRecord::obstacle(&records, wall_ms()) else { return Ok(()) };
         ensure!(
             began.elapsed() < READY_WAIT,
-            "nothing was changed, because the standby is not ready: {obstacle}. No promotion gets past a missing or \
-             damaged object; then use `triune restore --at`"
+            "nothing was changed, because the standby is not ready: {obstacle}. A promotion cannot skip a missing or \
+             corrupt object; in that case, use `triune restore --at`"
         );
         sleep(POLL_INTERVAL);
     }
 }
 
 fn last_manifest(archive: &Archive) -> anyhow::Result<Manifest> {
-    let cut = archive.newest_cut(CutKey::is_restorable)?.context("the archive has nothing that can be restored yet")?;
+    let cut = archive.newest_cut(CutKey::is_restorable)?.context("the archive has no restore point yet")?;
     Ok(archive.manifest(cut)?)
 }
 
 /// Returns whether the old cluster has stopped, and archived all its writes, within `time`.
 fn await_final_cut(archive: &Archive, time: Duration) -> anyhow::Result<bool> {
-    let _bar = progress::bar("waiting for the old cluster to stop", Unit::None, None);
+    let _bar = progress::bar("waiting for the primary to stop", Unit::None, None);
     let began = Instant::now();
     while !last_manifest(archive)?.is_final() {
         if began.elapsed() >= time {

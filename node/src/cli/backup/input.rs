@@ -157,7 +157,7 @@ fn unnamed_file(dir: &Path) -> io::Result<File> {
 }
 
 fn decrypt<R: Read + Seek>(file: R, identities: Option<&Identities>) -> anyhow::Result<impl Read + Seek + use<R>> {
-    let identities = identities.context("it is encrypted; pass the file with its secret key as --identity")?;
+    let identities = identities.context("it is encrypted; pass the file with its private key as --identity")?;
     identities.open(file).map_err(anyhow::Error::msg)
 }
 

@@ -22,34 +22,36 @@ use crate::encryption::Identities;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// What `triune backup` or `etcdctl snapshot save` has written: a file, - for standard input, or s3://BUCKET/KEY.
-    /// Or the URL that the members had as --archive
+    /// Output of `triune backup` or `etcdctl snapshot save` (a file, - for stdin, or s3://BUCKET/KEY), or an archive
+    /// URL
     backup: PathBuf,
-    /// In an archive, the last cut up to this time in UTC, such as 2026-12-29T14:03:07Z [default: the newest]
+    /// Target time of a point-in-time recovery, in UTC, such as 2026-12-29T14:03:07Z. Selects the last restore point up
+    /// to that time [default: the newest]
     #[arg(long, value_name = "TIME")]
     at: Option<WallTime>,
-    /// The empty data directory of one member of the new cluster
+    /// Empty data directory for one member of the new cluster
     #[arg(long, value_name = "DIR", required_unless_present = "check")]
     data_dir: Option<PathBuf>,
     /// Do nothing if the data directory already holds data, so that the command can run before each start
     #[arg(long, requires = "data_dir")]
     if_empty: bool,
-    /// Only verify the backup and describe it
+    /// Verify and describe the backup without restoring it
     #[arg(long, conflicts_with_all = ["data_dir", "exact"])]
     check: bool,
-    /// Keep the revision, the history and the offsets as they are. Use it only if no client has seen a later write
+    /// Preserve the revision, history and offsets instead of bumping them. Safe only if no client has seen a later
+    /// write
     #[arg(long)]
     exact: bool,
-    /// The member's name. With --initial-cluster, it gets only its own data groups and needs no room for the others
+    /// Member name. With --initial-cluster, only this member's data groups are restored
     #[arg(long, value_name = "NAME", requires_all = ["initial_cluster", "data_dir"])]
     name: Option<String>,
-    /// The founding members, as for `triune start`. Their names are enough
+    /// Initial members, as for `triune start`. Addresses are optional
     #[arg(long, value_name = "NAME=HOST:PORT,...", value_delimiter = ',', requires = "name")]
     initial_cluster: Vec<String>,
-    /// The file with the secret age key of an encrypted backup or archive
+    /// File with the age private key of an encrypted backup or archive
     #[arg(long, value_name = "FILE")]
     identity: Option<PathBuf>,
-    /// The bucket of tiered topics, as for `triune start`. Fail unless it has each object that the backup refers to
+    /// Tiered storage bucket, as for `triune start`. Fail unless it contains every object that the backup references
     #[arg(long, value_name = "URL", value_parser = parse_bucket)]
     mq_bucket: Option<BucketUrl>,
 }
@@ -69,7 +71,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let founders = options.initial_cluster.iter().filter_map(|member| member.split('=').next()).map(str::trim);
-    let share_of = |name: &String| Share::of(name, founders).with_context(|| format!("--initial-cluster lacks {name}"));
+    let share_of =
+        |name: &String| Share::of(name, founders).with_context(|| format!("--initial-cluster does not list {name}"));
     let scope = options.name.as_ref().map(share_of).transpose()?.map_or(RestoreScope::AllGroups, RestoreScope::Founder);
 
     let location = Location::of_input(&options.backup, options.at)?;

@@ -36,13 +36,14 @@ use crate::run::start::on_signals;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// A file, - for standard output, or s3://BUCKET/KEY. An older backup is replaced when the new backup is complete
+    /// A file, - for stdout, or s3://BUCKET/KEY. An existing backup is replaced once the new one is complete
     destination: PathBuf,
-    /// Encrypt the backup for this public age key; repeat the option for several
+    /// Encrypt the backup to this age public key. Can be repeated
     #[arg(long, value_name = "KEY", value_parser = clap::builder::NonEmptyStringValueParser::new())]
     #[arg(env = "TRIUNE_ARCHIVE_RECIPIENT", hide_env_values = true)]
     recipient: Vec<String>,
-    /// Without a quorum or under the CORRUPT alarm, save what a member has; it may lack recent writes
+    /// Back up a member's local state if there is no quorum or the CORRUPT alarm is active. The backup may miss recent
+    /// writes
     #[arg(long)]
     allow_stale: bool,
     #[command(flatten)]
@@ -156,7 +157,7 @@ impl Session {
             Err(Error::Unrecognized) => {
                 bail!("{endpoint} did not send a Triune backup; for an etcd server, use `etcdctl snapshot save`")
             }
-            Err(_) => bail!("{endpoint} sends another format of backup; use the binary that it runs"),
+            Err(_) => bail!("{endpoint} uses a different backup format; use the same version of triune as the server"),
         };
 
         let mut verifier = Verifier::default();
@@ -184,7 +185,7 @@ impl<'a> Download<'a> {
     async fn start(options: &'a Options) -> anyhow::Result<(Self, Bytes)> {
         match Self::from_any(options, "linearizable").await {
             Err(error) if options.allow_stale => {
-                eprintln!("warning: this backup may lack recent writes: {error}");
+                eprintln!("warning: this backup may miss recent writes: {error}");
                 Self::from_any(options, "allow-stale").await
             }
             result => result,
@@ -216,7 +217,7 @@ impl<'a> Download<'a> {
 
     async fn next(&mut self) -> anyhow::Result<Option<Bytes>> {
         let Ok(response) = timeout(self.silence_max, self.responses.message()).await else {
-            bail!("{} sent nothing for {:?}; a larger --timeout waits longer", self.endpoint, self.silence_max);
+            bail!("{} sent nothing for {:?}; increase --timeout to wait longer", self.endpoint, self.silence_max);
         };
         Ok(response.map_err(|status| rejected(self.endpoint, &status))?.map(|response| response.blob))
     }

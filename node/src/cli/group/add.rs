@@ -18,13 +18,13 @@ use crate::cli::output::print_line;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Options {
-    /// Add exactly this many more, each time. Without it, the command is safe to repeat
+    /// Number of data groups to add. Without this option, the command is idempotent
     #[arg(conflicts_with = "members", value_parser = clap::value_parser!(u32).range(1..=i64::from(DATA_GROUPS_MAX)))]
     count: Option<u32>,
-    /// Have enough groups for a cluster of this size, at 8 replicas for each member [default: its size, at least 9]
+    /// Plan for a cluster of this size, at 8 replicas per member [default: the current size, at least 9]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=MEMBERS_MAX as i64))]
     members: Option<u32>,
-    /// Only say what would happen
+    /// Print the plan without changing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -76,7 +76,7 @@ fn plan(groups: &Groups, total: u32) -> String {
     let all = groups.groups.len() - before + total;
 
     let mut lines = vec![
-        format!("The cluster goes from {before} to {total} data groups. This cannot be undone."),
+        format!("The cluster grows from {before} to {total} data groups. This cannot be undone."),
         format!(
             "New topics are spread over them. Each group is stored on {voters} of the {members} members, so a member \
              holds about {}.",
@@ -90,11 +90,11 @@ fn plan(groups: &Groups, total: u32) -> String {
             format!(
                 "A data group tolerates the loss of one of its {DATA_VOTERS} voters, however many members there are."
             ),
-            "Learners get groups and votes too. No member has all records, so take backups with `triune backup`."
+            "Learners also host groups and vote in them. No member has all records, so take backups with `triune backup`."
                 .to_owned(),
         ]);
     } else {
-        lines.push("Existing topics stay in the groups that they have.".to_owned());
+        lines.push("Existing topics stay in their current groups.".to_owned());
     }
     lines.push(format!("The limit on topics becomes mq.topic_copies_max divided by {all}, the number of all groups."));
     lines.join("\n  - ")

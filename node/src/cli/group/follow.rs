@@ -39,7 +39,11 @@ pub(in crate::cli) async fn follow_with(
                 answered_at = Instant::now();
             }
             Err(_) if answered_at.elapsed() < SILENCE_MAX => {}
-            Err(error) => return Err(error.context("the cluster goes on; follow it with `triune group list`")),
+            Err(error) => {
+                return Err(
+                    error.context("the operation continues in the background; follow it with `triune group list`")
+                );
+            }
         }
     }
     Ok(groups)

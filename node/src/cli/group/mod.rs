@@ -24,9 +24,9 @@ use crate::admin::api::types::{MoveGroup, SetThrottle, path};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
-    /// Show each group's voters and leader, and each move with its progress
+    /// Show each group's voters and leader, and the progress of replica moves
     List {
-        /// First wait until all members have started and nothing is to move
+        /// First wait until all members have started and no moves are pending
         #[arg(long)]
         wait: bool,
         #[command(flatten)]
@@ -34,36 +34,36 @@ pub(super) enum Action {
         #[command(flatten)]
         target: Target,
     },
-    /// Add data groups, which keep the records of new topics on three members each. This cannot be undone
+    /// Add data groups, which store the records of new topics on three members each. This cannot be undone
     Add(add::Options),
     /// Show or set the rate limit of replica moves, or pause rebalancing
     Throttle {
-        /// Bytes per second for each copy, such as 16MiB. A member receives at most two copies at once
+        /// Rate limit per move in bytes per second, such as 16MiB. A member receives at most two replicas concurrently
         #[arg(value_parser = |text: &str| positive_size(text).map_err(|expected| format!("expected {expected}")))]
         rate: Option<u64>,
-        /// Begin moves only to drain a member or to replace a lost disk
+        /// Pause rebalancing. Moves that drain a member or replace a lost disk still run
         #[arg(long, conflicts_with = "resume")]
         pause: bool,
-        /// Balance the groups again
+        /// Resume rebalancing
         #[arg(long)]
         resume: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Move a group to the members that you choose
+    /// Move a group's replicas to the given members
     Move {
-        /// Its number
+        /// Group ID
         group: u32,
-        /// All its voters after the move; the first should lead
+        /// All voters after the move; the first is the preferred leader
         #[arg(long, value_name = "NAME,...", value_delimiter = ',', required = true)]
         to: Vec<String>,
-        /// Return at once instead of waiting until it has moved
+        /// Return without waiting for the move to complete
         #[arg(long)]
         no_wait: bool,
         #[command(flatten)]
         target: Target,
     },
-    /// Continue a data group after most of its voters are permanently lost
+    /// Recover a data group after a permanent loss of quorum
     Recover(recover::Options),
 }
 

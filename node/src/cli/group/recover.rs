@@ -11,15 +11,15 @@ use crate::cli::client::Target;
 
 #[derive(Debug, Args)]
 pub(in crate::cli) struct Options {
-    /// Its number, as in `triune group list`
+    /// Group ID, as shown by `triune group list`
     group: u32,
-    /// Confirm that the data of its stopped voters is lost for good
+    /// Confirm that the data of the stopped voters is permanently lost
     #[arg(long, required = true)]
     force: bool,
-    /// If none of its voters is left, continue with empty partitions
+    /// If no voter survives, recover with empty partitions
     #[arg(long)]
     allow_empty: bool,
-    /// The member whose replica continues, if a move has left several; the others are erased
+    /// Member to recover from, if a move left several replicas; the others are erased
     #[arg(long, value_name = "NAME")]
     from: Option<String>,
     #[command(flatten)]
@@ -36,7 +36,7 @@ pub(super) async fn run(Options { group, force, allow_empty, from, target }: Opt
     } else {
         format!("group {group} continues on {survivor}; its partitions are empty, unless it was being copied there")
     };
-    text += "\nopen Kafka transactions are aborted, and the group gets further voters by itself";
+    text += "\nopen Kafka transactions are aborted, and new voters are added automatically";
     let lost = Vec::from_iter(former_voters.into_iter().filter(|name| *name != survivor));
     if !lost.is_empty() {
         text += &format!("\nnext: remove or replace the lost members: {}", lost.join(", "));

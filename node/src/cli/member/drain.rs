@@ -97,7 +97,7 @@ impl PlacementClient {
         self.begin_all(leaving).await?;
         for name in leaving.iter().filter(|member| self.is_leaving(member)).map(|member| label(member)) {
             eprintln!(
-                "{name} is being drained, also if you interrupt this command. To keep it, run `triune member remove \
+                "{name} is being drained, even if you interrupt this command. To keep it, run `triune member remove \
                  {name} --cancel`."
             );
         }
@@ -112,10 +112,13 @@ impl PlacementClient {
         let has_ended = |groups: &Groups| leaving.iter().filter_map(|it| load_of(groups, it)).all(|it| !it.is_leaving);
         let groups = follow_with(poll, "draining", self.groups, has_ended).await?;
         if let Some(kept) = leaving.iter().find(|member| load_of(&groups, member).is_some()) {
-            bail!("{} stays: its removal was cancelled, or too few voters would be running without it", label(kept));
+            bail!(
+                "{} was not removed: its removal was cancelled, or too few voters would be running without it",
+                label(kept)
+            );
         }
         let after = super::wait_until_removed(&target, &before, leaving).await;
-        after.context("all changes are made, but the members cannot be listed")
+        after.context("all changes were applied, but the members cannot be listed")
     }
 
     /// Begins all removals or none. Half of them could leave all groups of a zone on one member.

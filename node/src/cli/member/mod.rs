@@ -38,11 +38,11 @@ pub(super) enum MemberAction {
     List(CommonOptions),
     /// Add a member and print the command that starts it
     Add(Box<Add>),
-    /// Remove a member, after its data groups have moved away; its process exits and its data is not used again
+    /// Drain and remove a member. Its process exits, and its data directory cannot be reused
     Remove {
         #[command(flatten)]
         change: Change,
-        /// Keep a member whose groups are still moving away
+        /// Cancel the removal of a member that is still draining
         #[arg(long)]
         cancel: bool,
     },
@@ -68,7 +68,8 @@ pub(super) struct CommonOptions {
 pub(super) struct Add {
     #[command(flatten)]
     new: NewMember,
-    /// Keep it a learner until `member promote`; by default the cluster makes it a voter when it needs one
+    /// Keep the member a learner until `member promote`. By default, it is promoted automatically when a voter is
+    /// needed
     #[arg(long)]
     learner: bool,
     #[command(flatten)]
@@ -87,7 +88,7 @@ pub(super) struct Change {
 pub(super) struct Update {
     #[command(flatten)]
     change: Change,
-    /// New address at which the other members reach it
+    /// New address to advertise to peers
     #[arg(long, value_name = "HOST:PORT", value_parser = connectable)]
     peer_addr: HostPort,
 }
@@ -166,7 +167,7 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
 
     let next = match placement {
         _ if learner => "it becomes a voter after `triune member promote`",
-        Ok(Some(_)) | Err(_) => "it gets its share of the groups once it runs",
+        Ok(Some(_)) | Err(_) => "it receives replicas once it starts",
         Ok(None) => "it becomes a voter once it has caught up, if the cluster needs one",
     };
     print_line(&format!("member {} added; {next}. Start it with:\n\n  {start}\n", id_text(member.id)));
@@ -203,7 +204,7 @@ async fn cancel_removal(Change { member, common }: Change) -> anyhow::Result<()>
         PlacementClient::find(&server, &common.target).await?.filter(|placement| placement.is_leaving(&member));
     let mut placement = placement.with_context(|| format!("found no removal of {} to cancel", label(&member)))?;
     placement.cancel_removal(&member).await?;
-    common.report(&server.members().await?, &format!("{} stays", title(&member)))
+    common.report(&server.members().await?, &format!("removal of {} cancelled", title(&member)))
 }
 
 async fn promote(Change { member, common }: Change) -> anyhow::Result<()> {

@@ -24,7 +24,7 @@ pub(in crate::cli) struct Options {
     /// Names and peer addresses of all members, as in --initial-cluster
     #[arg(value_name = "NAME=HOST:PORT,...")]
     members: String,
-    /// Fail unless every member that stays is running, so that a rolling restart can follow
+    /// Fail unless every remaining member is running, so that a rolling restart can follow
     #[arg(long)]
     require_healthy: bool,
     /// First add data groups until there are this many; see `triune group add`
@@ -64,13 +64,13 @@ pub(super) async fn run(Options { members, require_healthy, data_groups, common 
         for member in &kept {
             if placement.is_leaving(member) {
                 placement.cancel_removal(member).await?;
-                changes.push(format!("member {} stays; its removal is cancelled", label(member)));
+                changes.push(format!("removal of member {} cancelled", label(member)));
             }
         }
     }
 
     let next = if placement.is_some() {
-        "gets its share of the groups once it runs"
+        "receives replicas once it starts"
     } else {
         "becomes a voter once it has started and caught up, if the cluster needs one"
     };

@@ -29,7 +29,7 @@ use crate::config::Listener;
 pub(super) struct Brokers {
     #[command(flatten)]
     endpoints: Endpoints,
-    /// Comma-separated Kafka addresses (host:port) of the members [default: found through --endpoints, or else
+    /// Comma-separated Kafka addresses (host:port) of the members [default: discovered through --endpoints, or
     /// 127.0.0.1:9092]
     #[arg(short, long, global = true, value_name = "ADDRESSES", value_delimiter = ',')]
     brokers: Vec<String>,
@@ -229,7 +229,7 @@ impl Client {
         self.at_replicas(vec![partition.clone()], |client, _| {
             let response = client.call(&request)?;
             let fetched = response.responses.into_iter().flat_map(|topic| topic.partitions).next();
-            let fetched = fetched.context("the response lacks a partition")?;
+            let fetched = fetched.context("the response is missing a partition")?;
             first = fetched.records.0.into_iter().flat_map(Batch::split).next();
             match fetched.error_code.into_result().with_context(|| format!("partition {index} of {topic}")) {
                 Err(error) if may_succeed_elsewhere(fetched.error_code) => Ok(vec![(partition.clone(), error)]),
@@ -305,7 +305,7 @@ impl Client {
         }
         let failures = failures.join("; ");
         bail!(
-            "no member answers ({failures}); check that --brokers names the Kafka port of a member that is ready, and \
+            "no member is reachable ({failures}); check that --brokers names the Kafka port of a member that is ready, and \
              whether it needs --cacert or --user"
         )
     }

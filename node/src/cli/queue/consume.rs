@@ -52,7 +52,7 @@ struct Layout {
     /// Begin each line with the record's headers, as NAME=VALUE,NAME=VALUE, and a tab
     #[arg(long)]
     headers: bool,
-    /// Print each record as one line of JSON, with its position, time, key, value and headers
+    /// Print each record as one line of JSON, with its position, timestamp, key, value and headers
     #[arg(long, conflicts_with_all = ["key_separator", "headers"])]
     json: bool,
 }

@@ -25,13 +25,13 @@ pub(crate) struct Options {
 enum Action {
     /// List all consumer groups. For share groups, use kafka-share-groups.sh
     List(Format),
-    /// Show a group's members, and its offset and lag in each partition
+    /// Show a consumer group's members, and its offset and lag in each partition
     Describe {
         group: String,
         #[command(flatten)]
         format: Format,
     },
-    /// Set where a group continues to read a topic. Its consumers must be stopped
+    /// Reset a consumer group's offsets for a topic. Its consumers must be stopped
     Reset(Reset),
 }
 
@@ -98,7 +98,7 @@ fn describe(client: &mut Client, id: &str, format: Format) -> anyhow::Result<Str
         for partition in topic.partitions.iter().filter(|partition| partition.committed_offset >= 0) {
             let index = partition.partition_index;
             let offset = partition.committed_offset;
-            let end = stored.get(index as usize).context("the response lacks a partition")?.end;
+            let end = stored.get(index as usize).context("the response is missing a partition")?.end;
             let lag = (end - offset).max(0);
             offsets.push([topic.name.clone().into(), index.into(), offset.into(), end.into(), lag.into()]);
         }
@@ -118,7 +118,7 @@ fn describe(client: &mut Client, id: &str, format: Format) -> anyhow::Result<Str
 
 fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run, format }: Reset) -> anyhow::Result<String> {
     let found = find(client, &group)?;
-    ensure!(dry_run || found.members.is_empty(), "the group {group} has members; stop its consumers first");
+    ensure!(dry_run || found.members.is_empty(), "the group {group} has active members; stop its consumers first");
     let is_new = found.group_state == "Dead";
     ensure!(
         !(is_new && is_share_group(client, &group)?),

@@ -21,16 +21,16 @@ use crate::progress::{self, Unit};
 pub(crate) struct Options {
     /// The topic, which is created if it does not exist
     topic: String,
-    /// Write to this partition [default: chosen by key, or in turn]
+    /// Write to this partition [default: chosen by key, or round-robin]
     #[arg(long, value_name = "NUMBER")]
     partition: Option<u16>,
     /// Split each line into key and value at the first occurrence of this text
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     key_separator: Option<String>,
-    /// Give each record this header. Without "=", its value is null. Can be repeated
+    /// Add this header to each record. Without "=", its value is null. Can be repeated
     #[arg(short = 'H', long, value_name = "NAME=VALUE", value_parser = NonEmptyStringValueParser::new())]
     header: Vec<String>,
-    /// Read each line as `triune consume --json` prints it. The record keeps its partition, time, key and headers
+    /// Parse each line in the format of `triune consume --json`, preserving partition, timestamp, key and headers
     #[arg(long, conflicts_with_all = ["partition", "key_separator", "header"])]
     json: bool,
     #[command(flatten)]
@@ -103,7 +103,7 @@ impl Producer {
             let partition = partition.unwrap_or_else(|| self.choose_partition(&record));
             ensure!(
                 self.partitions.contains(&partition),
-                "the topic has no partition {partition}; create it with more"
+                "the topic has no partition {partition}; create it with more partitions"
             );
             let bytes = encoded_bytes_max(&record);
             if self.pending_bytes + bytes > REQUEST_BYTES_MAX {

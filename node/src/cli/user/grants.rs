@@ -11,13 +11,13 @@ use triune_member::users::Permission as Kind;
 use triune_mq::check_topic_name;
 
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Rights (each option can be repeated; a final * in a NAME matches any rest)")]
+#[command(next_help_heading = "Permissions (each option can be repeated; a trailing * in a NAME matches any suffix)")]
 #[group(required = true, multiple = true)]
 pub(super) struct Grants {
-    /// All data in all stores, including the right to change and delete topics
+    /// All data in all stores, including permission to alter and delete topics
     #[arg(long)]
     all: bool,
-    /// Everything whose name begins with this text, of all the kinds below
+    /// All resources of the kinds below whose name starts with this prefix
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     prefix: Vec<String>,
     /// Keys of the key-value store
@@ -29,25 +29,26 @@ pub(super) struct Grants {
     /// Redis channels that match this pattern. As in Redis, PSUBSCRIBE needs exactly its own pattern, or *
     #[arg(long, value_name = "PATTERN")]
     channel: Vec<String>,
-    /// Topics, only to read their records
+    /// Topics, consume only
     #[arg(long, value_name = "NAME", value_parser = parse_topic)]
     consume: Vec<String>,
-    /// Topics, only to append records. A transaction across stores still creates a missing one
+    /// Topics, produce only. A cross-store transaction still creates a missing topic
     #[arg(long, value_name = "NAME", value_parser = parse_topic, conflicts_with = "read_only")]
     produce: Vec<String>,
-    /// Topics, including the right to create, change and delete them
+    /// Topics, including permission to create, alter and delete them
     #[arg(long, value_name = "NAME")]
     topic: Vec<String>,
     /// Consumer groups and share groups
     #[arg(long, value_name = "NAME")]
     consumer_group: Vec<String>,
-    /// Kafka's transactional ids
+    /// Kafka transactional IDs
     #[arg(long, value_name = "NAME")]
     transactional_id: Vec<String>,
     /// Cursors and idempotency keys of TXN.ADVANCE and TXN.ONCE
     #[arg(long, value_name = "NAME")]
     cursor: Vec<String>,
-    /// Run Redis scripts and functions on its cache keys. A long script keeps all Redis clients waiting, so --all and --prefix leave this out
+    /// Run Redis scripts and functions on the permitted cache keys. A long script blocks all Redis clients, so --all
+    /// and --prefix do not include this
     #[arg(long)]
     scripts: bool,
     /// An existing role, "monitor" for the metrics, "auditor" for the audit log, or "root" for everything
@@ -112,7 +113,7 @@ pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) ->
 /// Accepts a topic's name, or a prefix with a final `*`. The cluster would store an ACL that matches no topic.
 fn parse_topic(text: &str) -> Result<String, &'static str> {
     let example = text.strip_suffix('*').map_or(text.to_owned(), |prefix| format!("{prefix}x"));
-    check_topic_name(&example).map_err(|_| "expected the name of a topic, or its beginning and a *")?;
+    check_topic_name(&example).map_err(|_| "expected a topic name, or a prefix followed by *")?;
     Ok(text.to_owned())
 }
 

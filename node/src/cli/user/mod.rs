@@ -34,20 +34,20 @@ use super::output::print_line;
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
     /// Add a user that can log in on every port, and print its password
-    #[command(override_usage = "triune user add <NAME> <RIGHTS>... [OPTIONS]")]
+    #[command(override_usage = "triune user add <NAME> <PERMISSIONS>... [OPTIONS]")]
     #[command(after_help = "Example: triune user add shop --prefix order --cache jobs --topic 'invoices.*'")]
     Add(Box<User>),
-    /// Add a user, or give an existing one exactly these rights. It keeps its password unless an option changes that
-    #[command(override_usage = "triune user set <NAME> <RIGHTS>... [OPTIONS]")]
+    /// Create a user or replace its permissions. The password is unchanged unless an option sets it
+    #[command(override_usage = "triune user set <NAME> <PERMISSIONS>... [OPTIONS]")]
     Set(Box<User>),
-    /// List the users with their roles and rights
+    /// List the users with their roles and permissions
     List {
         #[command(flatten)]
         format: Format,
         #[command(flatten)]
         target: Target,
     },
-    /// Remove a user and the rights that `user add` gave it; its logins end
+    /// Remove a user and the permissions that `user add` granted, and invalidate its sessions
     Remove {
         /// Name of the user
         name: String,
@@ -58,16 +58,16 @@ pub(super) enum Action {
 
 #[derive(Debug, Args)]
 pub(super) struct User {
-    /// Name of the user. oidc:SUBJECT gives rights to the subject of a token, and has no password
+    /// User name. oidc:SUBJECT grants permissions to a token's subject, and has no password
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
-    /// Read its password from this file [default: generate one for a new user]
+    /// Read the password from this file [default: generate one for a new user]
     #[arg(long, value_name = "FILE")]
     new_password_file: Option<PathBuf>,
-    /// Give it no password: it logs in with a client certificate, or is the user of a SQL source
+    /// Set no password, for client certificate authentication or the user of a SQL source
     #[arg(long, conflicts_with = "new_password_file")]
     no_password: bool,
-    /// Allow only reading. Consumer groups must be named with --consumer-group. This does not restrict --role
+    /// Grant read-only access. Consumer groups must be named with --consumer-group. This does not restrict --role
     #[arg(long)]
     read_only: bool,
     #[command(flatten)]
@@ -113,7 +113,7 @@ async fn add(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
         print_line(&format!("password: {password}"));
     }
     if !is_enabled {
-        eprintln!("note: authentication is off, so clients need no login; start the members with --root-password-file");
+        eprintln!("note: authentication is disabled; to enable it, start the members with --root-password-file");
     }
     Ok(())
 }
@@ -128,7 +128,7 @@ async fn set(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
     let before = auth.held_permissions(name).await?;
     let permissions = user.grants.permissions(user.read_only);
     let grants = auth.set_grants(name, &permissions, &user.grants.roles).await;
-    grants.with_context(|| format!("cannot change the rights of user {name}"))?;
+    grants.with_context(|| format!("cannot change the permissions of user {name}"))?;
     let after = describe_permissions(&permissions, &user.grants.roles);
     print_changes(&before, &after);
     let mut has_changed = before != after;

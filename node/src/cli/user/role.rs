@@ -16,12 +16,12 @@ use crate::cli::output::print_line;
 
 #[derive(Debug, Subcommand)]
 pub(in crate::cli) enum Action {
-    /// Add a role with rights in all three stores
+    /// Add a role with permissions in all three stores
     #[command(after_help = "Example: triune role add shop --prefix order --cache jobs")]
     Add(Box<Role>),
-    /// Add a role, or give an existing one exactly these rights
+    /// Create a role or replace its permissions
     Set(Box<Role>),
-    /// List the roles with their rights
+    /// List the roles with their permissions
     List {
         #[command(flatten)]
         format: Format,
@@ -40,10 +40,10 @@ pub(in crate::cli) enum Action {
 #[derive(Debug, Args)]
 #[command(mut_group("Grants", |grants| grants.required(false)), mut_arg("roles", |roles| roles.hide(true)))]
 pub(in crate::cli) struct Role {
-    /// Name of the role. "monitor" and "auditor" need no rights
+    /// Name of the role. "monitor" and "auditor" need no permissions
     #[arg(value_parser = NonEmptyStringValueParser::new())]
     name: String,
-    /// Allow only reading. Consumer groups must be named with --consumer-group
+    /// Grant read-only access. Consumer groups must be named with --consumer-group
     #[arg(long)]
     read_only: bool,
     #[command(flatten)]
@@ -81,10 +81,7 @@ impl Role {
     async fn set(&self) -> anyhow::Result<()> {
         let permissions = self.permissions()?;
         let needs_no_permissions = matches!(self.name.as_str(), "monitor" | "auditor");
-        ensure!(
-            needs_no_permissions || !permissions.is_empty(),
-            "name all rights that it should have, such as --prefix"
-        );
+        ensure!(needs_no_permissions || !permissions.is_empty(), "specify all of its permissions, such as --prefix");
 
         let name = &self.name;
         let auth = Auth::connect(&self.target).await?;
@@ -108,7 +105,7 @@ impl Role {
     }
 
     fn permissions(&self) -> anyhow::Result<Vec<Permission>> {
-        ensure!(self.name != ROOT, "it always has all rights");
+        ensure!(self.name != ROOT, "it always has all permissions");
         ensure!(self.grants.roles.is_empty(), "a role cannot include another role");
         Ok(self.grants.permissions(self.read_only))
     }

@@ -122,7 +122,7 @@ fn a_topic_has_its_size_rate_and_consumers_and_a_consumer_group_its_assignments(
     let group = page(&cluster, "/consumer-group?id=g");
     assert_eq!([stat(&group, "State"), stat(&group, "Lag")], ["Stable", "1"]);
     assert_eq!(column(&group, "Assigned partitions"), ["t 0-1, 7"]);
-    assert_eq!(column(&group, "Read by"), ["test", "test", ""]);
+    assert_eq!(column(&group, "Consumer"), ["test", "test", ""]);
     let topic = page(&cluster, "/topic?name=t");
     assert_eq!(column(&topic, "Size"), ["0 B", "20 KiB", "0 B"]);
     assert_eq!(column(&topic, "Consumer group"), ["g"]);
@@ -149,7 +149,7 @@ fn pages_and_counts_leave_out_the_gap_of_a_restore() {
 
     let texts = |numbers: std::ops::Range<i32>| Vec::from_iter(numbers.map(|number| number.to_string()));
     let newest = page(&cluster, "/topic?name=t");
-    assert_eq!(column(&newest, "Offsets held"), ["35", "0", "0"]);
+    assert_eq!(column(&newest, "Retained offsets"), ["35", "0", "0"]);
     assert_eq!(column(&newest, "Value"), texts(15..35));
     let earlier = page(&cluster, &format!("/topic{}", link(&newest, "Earlier").unwrap()));
     assert_eq!((column(&earlier, "Value"), link(&earlier, "Earlier")), (texts(0..15), None));
@@ -174,6 +174,6 @@ fn records_need_the_right_to_read_and_members_the_right_to_describe() {
     assert_eq!(statuses("/consumer-group?id=g"), ["200", "200", "404"]);
     for (user, is_allowed) in [("anna", true), ("monitor", false)] {
         assert_eq!(page_of(&cluster, user, "/topic?name=t").contains("socks"), is_allowed);
-        assert_eq!(page_of(&cluster, user, "/consumer-group?id=g").contains("No consumer has joined"), is_allowed);
+        assert_eq!(page_of(&cluster, user, "/consumer-group?id=g").contains("No active members"), is_allowed);
     }
 }

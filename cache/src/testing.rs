@@ -23,14 +23,14 @@
 //! ```
 //!
 //! [`server::Server`] is the whole Redis server in the same style. A command on a durable database, or on a key of
-//! another member, produces an effect that the caller carries out.
+//! another member, produces an effect that the caller executes.
 //!
 //! ```
 //! use triune_cache::partition::StepResult;
 //! use triune_cache::testing::server::{Client, Clock, DurableResult, Effect, Input, Lease, Reading, Server, Settings};
 //! use triune_transport::{GroupId, Nanos};
 //!
-//! /// Time stands still, and this member's lease for term 1 never ends.
+//! /// Time is frozen, and this member's lease for term 1 never expires.
 //! struct Fixed;
 //!
 //! impl Clock for Fixed {
@@ -48,7 +48,7 @@
 //! server.step(&Fixed, Input::Leader(GroupId(0), Some(node), 1));
 //! server.step(&Fixed, Input::Begin(GroupId(0), 1));
 //!
-//! // An owner logs a registration before it serves. There is no log here, so answer that it is the first.
+//! // An owner logs a registration before it serves. There is no log here, so respond that it is the first.
 //! let mut effects = Vec::new();
 //! server.take_effects(&mut effects);
 //! for effect in effects {

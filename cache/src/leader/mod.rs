@@ -6,8 +6,8 @@
 //! | directory | contents |
 //! |---|---|
 //! | `owner/` | one group's state for one term: values, key locks, subscriptions and queued scripts |
-//! | `router/` | the way to each group's owner: a call on this member, or a link to another |
-//! | `transfer/` | values on their way from one owner to another |
+//! | `router/` | routing to each group's owner: a call on this member, or a link to another |
+//! | `transfer/` | values in transit from one owner to another |
 //!
 //! Each directory uses only those above it. `api/server/` drives them all.
 

@@ -1,23 +1,21 @@
-//! The messages that keep copies of values up to date: near-cache entries at members, and the caches of tracking
-//! clients.
+//! The coherence messages for near caches and client-side caches.
 //!
-//! The owner is the leader that holds a key in memory. A near-cache entry is the reply to a frequent read, which the
-//! owner lends to another member for a short time. The member asks with a `NearCopyRequest`, and the owner sends a
-//! `Recall` before the key changes. The owner also sends `Changes` to the members that have clients with
-//! `CLIENT TRACKING`. The protocols are in `api/clients/near.rs` and `api/clients/tracking/`.
+//! A member requests a near-cache entry with a `NearCopyRequest`, and the owner sends a `Recall` before the key
+//! changes. The owner also sends `Changes` to the members that have clients with `CLIENT TRACKING`. The protocols are
+//! in `api/clients/near.rs` and `api/clients/tracking/`.
 
 use bytes::Bytes;
 use prost::Message;
 
 use crate::{Batch, Command};
 
-/// A member's request for a near-cache entry. The owner fills in the copy and sends it back.
+/// A member's request for a near-cache entry. The owner fills in the entry and sends it back.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct NearCopyRequest {
     /// The read whose reply is wanted: one command.
     #[prost(message, required, tag = "1")]
     pub(crate) read: Batch,
-    /// When the member asked, by its own clock.
+    /// When the member sent the request, by its own clock.
     #[prost(uint64, tag = "2")]
     pub(crate) asked_at_ns: u64,
     /// The key that the command reads. The owner sets this field and the following ones.
@@ -25,7 +23,7 @@ pub(crate) struct NearCopyRequest {
     pub(crate) key: Vec<u8>,
     #[prost(bytes = "vec", tag = "4")]
     pub(crate) reply: Vec<u8>,
-    /// How long the copy is valid, counted from `asked_at_ns`.
+    /// The entry's TTL, counted from `asked_at_ns`.
     #[prost(uint64, tag = "5")]
     pub(crate) life_ns: u64,
 }
@@ -35,12 +33,13 @@ pub(crate) struct NearCopyRequest {
 pub(crate) struct Recall {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) key: Bytes,
-    /// When the copies would expire. It tells a late answer from the response to a later recall of the same key.
+    /// When the entries would expire. It distinguishes a late acknowledgement from that of a later recall of the same
+    /// key.
     #[prost(uint64, tag = "2")]
     pub(crate) until_ns: u64,
 }
 
-/// Names a client with `CLIENT TRACKING`. It is random, so that the trackers of all members differ.
+/// Identifies a client with `CLIENT TRACKING`. It is random, so that the trackers of all members differ.
 pub(crate) type TrackerId = u64;
 
 /// Keys that have changed.
@@ -81,8 +80,8 @@ pub(crate) fn lendable_key<'a>(command: &Command, args: &[&'a [u8]]) -> Option<&
     args.get(1).copied().filter(|_| is_lendable && is_short())
 }
 
-/// The largest value, and the largest reply, that is lent.
+/// The largest value, and the largest reply, that a near cache may hold.
 pub(crate) const VALUE_BYTES_MAX: usize = 64 << 10;
 
-/// The largest request whose reply is lent.
+/// The largest request whose reply a near cache may hold.
 pub(crate) const REQUEST_BYTES_MAX: usize = 512;

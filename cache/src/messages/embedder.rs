@@ -1,9 +1,5 @@
-//! What a [`Server`](crate::api::server::Server) and its shell tell each other, apart from
+//! The types that a [`Server`](crate::api::server::Server) and its shell exchange, apart from
 //! [`Input`](crate::api::server::Input) and [`Effect`](crate::api::server::Effect) themselves.
-//!
-//! The server is a state machine without I/O, and the shell is the program that runs it on sockets. A group is one
-//! replicated log. Databases of the durable class go through that log. Those of the memory class exist only at the
-//! group's leader, their owner, which serves them while it has a lease.
 
 use std::sync::Arc;
 
@@ -33,8 +29,8 @@ pub struct Reading {
     pub unix_ms: u64,
     /// The wall-clock time minus `unix_ms`.
     pub wall_offset_ms: i64,
-    /// This member's lease in each group. `None` if it does not lead or has given up its lease, or if the group is
-    /// asleep.
+    /// This member's lease in each group. `None` if it does not lead or has released its lease, or if the group is
+    /// quiescent.
     pub leases: [Option<Lease>; GROUPS_MAX],
 }
 
@@ -93,8 +89,8 @@ pub struct Client {
     /// The name in a verified client certificate. It counts as a login while
     /// [`Users::login_required`](crate::model::acl::Users::login_required) is set.
     pub user: Option<String>,
-    /// Takes the place of `user` if the shell has verified a token. Such a login has no end, so the connection must be
-    /// short.
+    /// Replaces `user` if the shell has verified a token. Such a login never expires, so the connection must be
+    /// short-lived.
     pub subject: Option<Arc<Subject>>,
     /// The client's `host:port`.
     pub remote: String,
@@ -123,7 +119,8 @@ pub(crate) enum Departure {
     Idle,
     /// Stopping now could lose values.
     Busy,
-    /// No member takes the remaining values. Keep the leaderships, stop, and [save](crate::api::server::Server::save) them.
+    /// No member accepts the remaining values. Keep the leaderships, stop, and [save](crate::api::server::Server::save)
+    /// them.
     Stranded,
 }
 
@@ -138,9 +135,9 @@ pub enum DurableRequest {
     /// connections share use this, and each is then resent alone.
     TryRead(Batch),
     /// Borrow the keyspace of this member's replica, which must lead, for scripts that have failed this often before.
-    /// The loan ends with the `Write` of their commit, with `ReleaseLoan`, or with the next `AcquireLoan`.
+    /// The keyspace is returned with the `Write` of their commit, with `ReleaseLoan`, or with the next `AcquireLoan`.
     AcquireLoan(u32),
-    /// End the loan with this number, for which no commit will be logged. The result has no meaning.
+    /// Return the borrowed keyspace with this ID, for which no commit will be logged. The result has no meaning.
     ReleaseLoan(u64),
     /// Read the function libraries from group 0.
     Catalog {
@@ -162,26 +159,26 @@ pub enum DurableRequest {
 /// The outcome of a [`DurableRequest`] or a [`CommitRequest`].
 #[derive(Debug)]
 pub enum DurableResult {
-    /// Answers `Write` and the reads of a batch. With [`End::TurnedAway`](crate::End::TurnedAway) it also answers
+    /// The response to `Write` and the reads of a batch. With [`End::TurnedAway`](crate::End::TurnedAway) also to
     /// `Versions`.
     Replies(Replies),
-    /// Answers `Versions`, with one version for each key, in order.
+    /// The response to `Versions`, with one version for each key, in order.
     Versions(Vec<u64>),
-    /// Answers `AcquireLoan`.
+    /// The response to `AcquireLoan`.
     Loan(Loan),
-    /// Answers `AcquireLoan` if the replica cannot lend its keyspace now. Retry later.
+    /// The response to `AcquireLoan` if the replica cannot lend its keyspace now. Retry later.
     LoanUnavailable,
-    /// Answers `Catalog` with the version, and with the encoded libraries unless that is the known one.
+    /// The response to `Catalog` with the version, and with the encoded libraries unless that is the known one.
     Catalog(u64, Option<Bytes>),
-    /// Answers `Stats`.
+    /// The response to `Stats`.
     Stats(Box<Stats>),
-    /// Answers `Step` and `CatchUp`.
+    /// The response to `Step` and `CatchUp`.
     Step(StepResult),
     /// The request had no effect. The client gets this error, given without the leading `-`.
     Rejected(String),
     /// Like `Rejected`, for a [`CommitRequest`] that its user may not make.
     Denied(String),
-    /// The request may have taken effect. An error would be a lie, so the connection is closed.
+    /// The request may have taken effect. An error would imply that it did not, so the connection is closed.
     Unknown,
 }
 
@@ -191,13 +188,13 @@ pub enum DurableResult {
 /// [`End::WatchFailed`](crate::End::WatchFailed) if a watch or a guard has failed.
 #[derive(Debug)]
 pub struct CommitRequest {
-    /// The client's user, if it has shown a password or a certificate.
+    /// The client's user, if it authenticated with a password or a certificate.
     pub by: Option<Arc<User>>,
     /// Whether the replies must use RESP3.
     pub resp3: bool,
     /// The watched keys. Nothing may change unless all still have their versions.
     pub watches: Vec<Watched>,
-    /// The value for [`Batch::tracker`]: it names the client if that has `CLIENT TRACKING` on.
+    /// The value for [`Batch::tracker`]: it identifies the client if that has `CLIENT TRACKING` on.
     pub tracker: Option<u64>,
     /// Data commands, scripts and the commands of other stores, each with the database that is selected for it.
     pub commands: Vec<(u8, Vec<Bytes>)>,
@@ -209,13 +206,13 @@ pub struct CommitRequest {
 #[derive(Debug)]
 #[allow(missing_docs, reason = "the variants explain their fields")]
 pub enum UserRequest {
-    /// Check a password or a token. `remote` is [`Client::remote`], for slowing down repeated failures.
+    /// Check a password or a token. `remote` is [`Client::remote`], for throttling repeated failures.
     LogIn { name: String, password: Password, remote: String },
-    /// Create or change a user. `by` is the client's user if it has shown a password or a certificate.
+    /// Create or change a user. `by` is the client's user if it authenticated with a password or a certificate.
     Update { update: Box<Update>, by: Option<Arc<User>> },
     /// Remove those of these users that exist.
     Delete { names: Vec<String>, by: Option<Arc<User>> },
-    /// Draw this many unpredictable bytes.
+    /// Generate this many secure random bytes.
     Random(usize),
 }
 
@@ -228,20 +225,20 @@ pub enum UserResult {
     WrongPassword,
     /// The password is a valid token.
     Token {
-        /// Who has logged in.
+        /// The authenticated subject.
         subject: Arc<Subject>,
-        /// How long the token holds from now.
+        /// How long the token remains valid.
         lifetime: Nanos,
         /// How long subscriptions continue after that.
         grace: Nanos,
     },
     /// The password is a token that was rejected for this reason.
     TokenRejected(String),
-    /// Answers `Update` and `Delete` with the number of users.
+    /// The response to `Update` and `Delete` with the number of users.
     Changed(usize),
     /// The user has another revision. The server computes the update again.
     Conflict,
-    /// Answers `Random`.
+    /// The response to `Random`.
     Random(Vec<u8>),
     /// The request had no effect. The client gets this error, given without the leading `-`.
     Rejected(String),
@@ -272,7 +269,7 @@ pub enum Flow {
 pub struct Counters {
     /// Connections accepted.
     pub connections: u64,
-    /// Commands answered.
+    /// Commands processed.
     pub commands: u64,
     /// The time of all commands in µs, as `INFO commandstats` has it. `CONFIG RESETSTAT` sets it to 0.
     pub command_micros: u64,
@@ -282,11 +279,11 @@ pub struct Counters {
     pub output_bytes: u64,
     /// Batches sent to an owner on another member.
     pub forwarded: u64,
-    /// Reads answered from a near-cache entry: a reply that the owner has lent to this member for a short time.
+    /// Reads served from the near cache.
     pub near_hits: u64,
-    /// Messages for tracking clients.
+    /// Invalidation messages sent to tracking clients.
     pub invalidations: u64,
-    /// Commands rejected because no owner served in time.
+    /// Commands rejected after timing out waiting for an owner.
     pub unavailable: u64,
     /// Connections closed because the outcome of a command was unknown.
     pub unknown_outcomes: u64,
@@ -298,7 +295,7 @@ pub struct Counters {
     pub evicted_clients: u64,
     /// How often this member has begun to own memory databases without the keys of the previous owner.
     pub memory_losses: u64,
-    /// Logins that failed, and commands that their user may not run.
+    /// Failed logins, and commands denied by ACLs.
     pub denied: u64,
 }
 
@@ -309,12 +306,12 @@ pub struct MemoryUsage {
     pub values: u64,
     /// Input, output, queued commands, watched keys and subscriptions of its connections.
     pub clients: u64,
-    /// Messages on their way to or from other members.
+    /// Messages in flight to or from other members.
     pub links: u64,
 }
 
 impl MemoryUsage {
-    /// The figure that `maxmemory` limits.
+    /// The total that `maxmemory` limits.
     pub fn total(&self) -> u64 {
         self.values + self.clients + self.links
     }

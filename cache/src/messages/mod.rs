@@ -1,8 +1,7 @@
 //! The types that the parts of a [`Server`](crate::api::server::Server) share. They have no state and make no decisions.
 //!
-//! `settings`, `embedder` and `source` have the types that the shell sees, the program that runs the server. The others
-//! travel between members, over a link: the ordered stream from a member to the owner, the leader that holds a group's
-//! unreplicated values. A job is a batch of one connection's commands for an owner.
+//! `settings`, `shell` and `source` contain the types that the shell sees. The others travel over the links between
+//! members.
 
 mod copies;
 mod embedder;
@@ -34,7 +33,7 @@ pub(crate) use self::wire::{
 pub(crate) use crate::model::publication::Publication;
 pub(crate) use crate::store::txn::TxnId;
 
-/// The group of the users, of transactions across stores, and of commands without keys.
+/// The global group. It handles users, transactions across stores, and commands without keys.
 pub(crate) const FIRST: GroupId = GroupId(0);
 /// The interval of housekeeping, as with Redis' default `hz`.
 pub(crate) const TICK: Nanos = Nanos::from_millis(100);

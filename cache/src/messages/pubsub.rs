@@ -33,7 +33,7 @@ pub(crate) struct Interest {
     pub(crate) count: u32,
 }
 
-/// A marker among an owner's publications, by which a member finds out whether it has missed any.
+/// A marker among an owner's publications, by which a member detects whether it has missed any.
 #[derive(Clone, Copy, PartialEq, Message)]
 pub(crate) struct Boundary {
     #[prost(enumeration = "BoundaryKind", tag = "1")]

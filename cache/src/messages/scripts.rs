@@ -1,9 +1,7 @@
-//! The messages about Lua scripts between the member that has the client and the owner, which runs the scripts. The
-//! owner is the leader of the group that has the keys.
+//! The messages about Lua scripts between the member that has the client and the owner, which runs the scripts.
 //!
-//! The client's member sends a job, a batch of one connection's commands, with a `Context`. The owner runs the waiting
-//! jobs together on another thread, as one round. Each job's reply carries a `Report`. A `ScriptNotice` goes to all
-//! members, outside any job.
+//! The client's member sends a job with a `Context`. The owner runs the waiting jobs together on another thread, as one
+//! round. Each job's reply carries a `Report`. A `ScriptNotice` goes to all members, outside any job.
 //!
 //! A job is durable if its writes go through the log. The same log entry stores a receipt, a hidden key with the job's
 //! reply. A job that is resent after an election finds its receipt, and does not run twice.
@@ -27,7 +25,8 @@ pub(crate) struct Context {
     /// Whether the client uses the port for Redis Cluster. Scripts then follow the rules of that mode.
     #[prost(bool, tag = "2")]
     pub(crate) is_cluster: bool,
-    /// Whether `sources` is filled in. The first attempt leaves it empty, and the owner asks if it lacks a script.
+    /// Whether `sources` is filled in. The first attempt leaves it empty, and the owner requests them if it is missing
+    /// a script.
     #[prost(bool, tag = "3")]
     pub(crate) has_sources: bool,
     /// The sources of the scripts that the job names, as far as the client's member knows them.
@@ -37,13 +36,13 @@ pub(crate) struct Context {
     /// no other connection ever has it.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) receipt_key: Bytes,
-    /// The number of the job: the same in all attempts, and higher for the connection's next job. A receipt with at
-    /// least this number shows that the job has committed.
+    /// The sequence number of the job: the same in all attempts, and higher for the connection's next job. A receipt
+    /// with at least this number shows that the job has committed.
     #[prost(uint64, tag = "6")]
     pub(crate) serial: u64,
     /// The time of the first attempt in Unix milliseconds, if an earlier attempt may have committed or may still do so.
-    /// The owner then stores a receipt even if the job writes nothing, which stops that attempt. If the time is so old
-    /// that a receipt may have expired, the owner answers that the outcome is unknown.
+    /// The owner then stores a receipt even if the job writes nothing, which fences that attempt. If the time is so old
+    /// that a receipt may have expired, the owner responds that the outcome is unknown.
     #[prost(uint64, optional, tag = "7")]
     pub(crate) in_doubt_since_ms: Option<u64>,
     /// The index in the batch of a command that was killed or exceeded a limit. When the job runs again, that command
@@ -67,16 +66,16 @@ pub(crate) struct Context {
     /// as on a full disk. Alone, a job that only reads or deletes can still succeed.
     #[prost(bool, tag = "12")]
     pub(crate) runs_alone: bool,
-    /// Whether the owner has made the job from a transaction across stores or groups.
+    /// Whether the owner built the job from a transaction across stores or groups.
     #[prost(bool, tag = "14")]
     pub(crate) is_transaction: bool,
 }
 
-/// What an owner tells all members. The default means that no script is busy.
+/// An owner's broadcast to all members. The default means that no script is busy.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ScriptNotice {
-    /// The `BUSY` error that members give to other commands while a script runs too long. The owner repeats the notice
-    /// every 100 ms, and a member forgets it after a second of silence.
+    /// The `BUSY` error that members return for other commands while a script runs too long. The owner repeats the
+    /// notification every 100 ms, and a member drops it after a second of silence.
     #[prost(string, optional, tag = "1")]
     pub(crate) busy: Option<String>,
     /// The member that sent the busy script's job.

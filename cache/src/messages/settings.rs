@@ -1,8 +1,6 @@
 //! The settings of a [`Server`](crate::api::server::Server), and the limits that follow from them.
 //!
-//! Each database has a class. Durable ones are replicated through the log. Memory ones exist only at the owner, the
-//! leader of their group. The shell, the program that runs the server, fills in `Settings` at the start, and
-//! `CONFIG SET` changes some of them later.
+//! The shell fills in `Settings` at startup, and `CONFIG SET` changes some of them later.
 
 use std::collections::BTreeMap;
 
@@ -15,9 +13,9 @@ use crate::{Bindings, Class, Classes, EventClasses, Fills, Policy};
 /// Local settings. They may differ between members.
 #[derive(Clone, Debug, Default)]
 pub struct Settings {
-    /// The id under which the other members know this one.
+    /// This member's ID.
     pub node: NodeId,
-    /// A random number that differs at every start. It seeds hash tables and names links.
+    /// A random number that differs at every start. It seeds hash tables and identifies links.
     pub seed: u64,
     /// The number of consensus groups. It is the same on all members.
     pub groups: u32,
@@ -39,12 +37,12 @@ pub struct Settings {
     pub tuning: Tuning,
     /// Measures the process for `INFO`.
     pub process_usage: Option<fn() -> ProcessUsage>,
-    /// How long a member may answer reads from a near-cache entry, a reply that the owner has lent to it. A new owner
-    /// waits this long before it serves. 0 turns near-cache entries off. Must be equal on all members.
+    /// The TTL of near-cache entries. A new owner waits this long before it serves. 0 disables the near cache. Must be
+    /// equal on all members.
     pub copy_life: Nanos,
-    /// How far the rate of a member's clock may be off, in parts per million.
+    /// The maximum clock drift, in parts per million.
     pub drift_ppm: u32,
-    /// The cache keys that show keys of another store (`--cache-bind`). Must be equal on all members.
+    /// The read-through prefix mappings (`--cache-bind`). Must be equal on all members.
     pub bindings: Bindings,
     /// How many keys this member remembers for tracking clients. 0 leaves only the limit in bytes.
     pub tracking_table_max_keys: u64,
@@ -122,7 +120,7 @@ impl Default for Tuning {
     }
 }
 
-/// What the whole process has taken from the operating system.
+/// The resource usage of the whole process.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ProcessUsage {
     /// CPU time outside the kernel.
@@ -131,7 +129,7 @@ pub struct ProcessUsage {
     pub system: Nanos,
     /// Physical memory.
     pub resident_bytes: u64,
-    /// The physical memory of the machine, whatever the limit of the control group.
+    /// The physical memory of the machine, regardless of the cgroup limit.
     pub machine_bytes: u64,
 }
 
@@ -148,5 +146,5 @@ pub(crate) fn reply_bytes_max(settings: &Settings) -> u64 {
 /// One sixteenth of `maxmemory` is reserved for buffers. Values may not fill it.
 pub(crate) const RESERVED_PART: u64 = 16;
 
-/// The bytes that connections may always use. Otherwise a mistaken `CONFIG SET maxmemory 1` would lock everybody out.
+/// The bytes that connections may always use. Otherwise a mistaken `CONFIG SET maxmemory 1` would lock all clients out.
 pub(crate) const CLIENT_BYTES_MIN: u64 = 8 << 20;

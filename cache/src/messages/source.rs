@@ -1,9 +1,8 @@
-//! The types of read-through, in which the cache shows the values of another store.
+//! The types of read-through caching, in which the cache serves the values of another store.
 //!
 //! That store is the source. It is replicated and has revisions, like etcd. A bound key is a cache key that
-//! `--cache-bind` maps to a key of the source. The owner, the leader that holds the cache key in memory, loads it at
-//! the first miss. A write to the source is acknowledged only when no owner shows the old value any more. That includes
-//! near-cache entries, the replies that an owner has lent to other members.
+//! `--cache-bind` maps to a key of the source. The owner loads it at the first miss. A write to the source is
+//! acknowledged only when no owner serves the old value any more. That includes near caches.
 //!
 //! ```text
 //! miss ─ waits ─ Effect::Load ─▶ a linearizable read ─ Loaded ─▶ the value is stored, and the command runs
@@ -22,11 +21,11 @@ use triune_transport::GroupId;
 /// A linearizable read of the source.
 #[derive(Clone, Debug)]
 pub struct Load {
-    /// The key to read. `None` asks only for the source's revision.
+    /// The key to read. `None` reads only the source's revision.
     pub source_key: Option<Bytes>,
-    /// The cache key that shows `source_key`. Both are `None` together.
+    /// The cache key that mirrors `source_key`. Both are `None` together.
     pub(crate) key: Option<Bytes>,
-    /// The group and the term of the owner that asks. The result may be too old for a later one.
+    /// The group and the term of the requesting owner. The result may be too old for a later one.
     pub(crate) owner: (GroupId, u64),
 }
 
@@ -46,7 +45,6 @@ pub enum SourceEvent {
     Changed(u64, Vec<(Bytes, Option<Bytes>)>),
     /// Any key may have changed.
     Reset,
-    /// Answers a [`Load`], with `None` if the read failed. It must follow the
-    /// changes up to its revision.
+    /// The response to a [`Load`], with `None` if the read failed. It must follow the changes up to its revision.
     Loaded(Load, Option<SourceValue>),
 }

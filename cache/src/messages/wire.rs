@@ -1,11 +1,9 @@
 //! The messages between the member that has a client's connection and the owner of a group's memory class.
 //!
-//! A group is one replicated log. Its memory class is the databases that are not replicated. The group's leader holds
-//! them, and is called their owner. A member sends it a job, a batch of one connection's commands, and gets a `Reply`.
-//! The number of a job at its member is its call.
+//! A member sends the owner a `Job`, and gets a `Reply` with the same call number.
 //!
-//! The messages are protobuf on a link, the ordered stream between a member and an owner. They are plain values when
-//! both ends are on the same member. `ChunkMessage` and `ChunkAck` bypass the links, and copy values to another owner.
+//! The messages are protobuf on a link. They are plain values when both ends are on the same member. `ChunkMessage` and
+//! `ChunkAck` bypass the links, and copy values to another owner.
 
 use std::ops::ControlFlow;
 
@@ -34,7 +32,7 @@ pub(crate) enum ToOwner {
     /// Commands to run. A job gets exactly one [`Reply`], unless the term ends.
     #[prost(message, tag = "1")]
     Job(Job),
-    /// Ends the job with this call number with [`Status::NotRun`], if it still waits to run or is blocked.
+    /// Cancels the job with this call number with [`Status::NotRun`], if it still waits to run or is blocked.
     #[prost(uint64, tag = "2")]
     Cancel(u64),
     /// The member's number of subscribers for a channel or a pattern.
@@ -42,7 +40,7 @@ pub(crate) enum ToOwner {
     Interest(Interest),
     #[prost(message, tag = "20")]
     Assignment(Assignment),
-    /// Requests a near-cache entry: the reply to a frequent read, which the member may reuse for a short time.
+    /// Requests a near-cache entry.
     #[prost(message, tag = "30")]
     Borrow(NearCopyRequest),
     /// Confirms that the near-cache entries of a recalled key are dropped.
@@ -51,7 +49,7 @@ pub(crate) enum ToOwner {
     /// Starts or stops [`ToClients::Changes`], which a member needs while it has clients with `CLIENT TRACKING`.
     #[prost(bool, tag = "32")]
     Follow(bool),
-    /// Requests [`ToClients::Synced`] of this revision of the source, the store that the cache reads through to.
+    /// Requests [`ToClients::Synced`] of this revision of the read-through source.
     #[prost(uint64, tag = "33")]
     Sync(u64),
     #[prost(message, tag = "34")]
@@ -75,7 +73,7 @@ pub(crate) enum ToClients {
     Recall(Recall),
     #[prost(message, tag = "37")]
     Changes(Changes),
-    /// No key that reads through to the source shows a value from before this revision any more.
+    /// No read-through key has a value from before this revision any more.
     #[prost(uint64, tag = "38")]
     Synced(u64),
     #[prost(message, tag = "39")]
@@ -87,7 +85,7 @@ pub(crate) enum ToClients {
 /// A request to an owner, with all that the owner needs to know about the connection.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Job {
-    /// The number that the reply repeats.
+    /// The correlation ID, which the reply echoes.
     #[prost(uint64, tag = "1")]
     pub(crate) call: u64,
     #[prost(enumeration = "Action", tag = "2")]
@@ -104,7 +102,7 @@ pub(crate) struct Job {
     #[prost(message, optional, boxed, tag = "40")]
     pub(crate) context: Option<Box<Context>>,
     /// The calls of earlier attempts at these commands that got no reply. If the owner's values include the effect of
-    /// one, it answers `Status::ReplyLost` and does not run the job.
+    /// one, it responds with `Status::ReplyLost` and does not run the job.
     #[prost(uint64, repeated, tag = "14")]
     pub(crate) earlier_calls: Vec<u64>,
     /// The version of the slot layout by which the client's member chose the group.
@@ -125,7 +123,7 @@ pub(crate) enum Action {
     Usage = 3,
     /// Only reply. A link keeps its order, so the reply confirms that all earlier messages have arrived.
     Barrier = 4,
-    /// Pass the command on to all other members as a [`ClientListQuery`], and join their responses.
+    /// Forward the command to all other members as a [`ClientListQuery`], and merge their responses.
     ClientList = 5,
 }
 
@@ -175,21 +173,21 @@ pub(crate) struct Reply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Enumeration)]
 pub(crate) enum Status {
     Done = 0,
-    /// Nothing ran. The client's member may send the job again. If there are `bytes`, a blocking command has rewritten
+    /// Nothing ran. The client's member may resend the job. If there are `bytes`, a blocking command has rewritten
     /// itself, and they are the request for its later attempts.
     NotRun = 1,
     /// Nothing ran, because a watched key has changed.
     WatchFailed = 2,
     /// Nothing ran, and `bytes` has the text of an error.
     Rejected = 3,
-    /// Nothing ran. The client's member must send the job again, with the sources of its scripts.
+    /// Nothing ran. The client's member must resend the job, with the sources of its scripts.
     NeedsSources = 40,
-    /// The durable scripts may have committed. The client's member can find out by sending the job again.
+    /// The durable scripts may have committed. The client's member can find out by resending the job.
     InDoubt = 41,
     /// The durable scripts may have committed, and there is no reply.
     Unknown = 42,
     /// Nothing ran, because the group does not have the slots, a database has changed its class, or a transaction has
-    /// locked a durable key. The client's member sends the commands again when one of these has changed.
+    /// locked a durable key. The client's member resends the commands when one of these has changed.
     TurnedAway = 8,
     /// An earlier attempt has run, and its reply is lost.
     ReplyLost = 9,
@@ -232,7 +230,7 @@ pub(crate) struct ChunkMessage {
     pub(crate) unserved_epochs: Vec<u64>,
 }
 
-/// Answers a [`ChunkMessage`].
+/// Acknowledges a [`ChunkMessage`].
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct ChunkAck {
     #[prost(fixed64, tag = "1")]
@@ -247,7 +245,7 @@ pub(crate) struct ChunkAck {
 pub(crate) struct ChunkProbe {
     #[prost(fixed64, tag = "1")]
     pub(crate) stream: u64,
-    /// How many chunks the stream has sent, including repeated ones.
+    /// How many chunks the stream has sent, including retransmissions.
     #[prost(uint64, tag = "2")]
     pub(crate) transmissions: u64,
     #[prost(bool, tag = "3")]

@@ -1,9 +1,8 @@
-//! Turns what a source sends to its replicas into commands that a client may send to Triune.
+//! Translates the source's replication stream into client commands for Triune.
 //!
-//! The source is the Redis or Valkey that a live import follows. It sends effects: a script becomes its writes, and
-//! `SPOP` becomes `SREM`. Most can be passed on as they are. This file maps database numbers, shifts deadlines far
-//! ahead so that no key expires during the import (`expiry_pause.rs`), and removes the options that only a replica
-//! accepts.
+//! The source replicates effects: a script becomes its writes, and `SPOP` becomes `SREM`. Most can be forwarded
+//! unchanged. This file maps database numbers, shifts deadlines far ahead so that no key expires during the import
+//! (`expiry_pause.rs`), and removes the options that only a replica accepts.
 //!
 //! `import.rs` calls `record` for the snapshot, and `command` for what follows. The results go to a `Sink`, which takes
 //! a database, a key for reports, and the command. Commands that use no database, such as `FUNCTION`, go to database 0.
@@ -71,7 +70,7 @@ impl Translator {
             (b"select", [number]) => self.selected = database_number(number),
             // When a slot of a Redis Cluster moves, its old node removes the keys. The import from the new node may
             // have sent them here already, so following that removal would lose them.
-            (b"cluster" | b"trimslots", _) => return Err(Error::Unfollowable("a move of slots".into())),
+            (b"cluster" | b"trimslots", _) => return Err(Error::Unfollowable("a slot migration".into())),
             // With `Merge`, the databases also have keys from elsewhere, which these commands would remove or move.
             (b"flushall" | b"flushdb" | b"swapdb", _) if self.databases.existing == Existing::Merge => {
                 return Err(Error::Unfollowable(format!(
@@ -142,7 +141,8 @@ impl Translator {
         Ok(self.databases.open(database_number(source_db), sink)?.map(|database| database.to_string()))
     }
 
-    /// Passes every time in the command through the expiry pause, and removes the conditions of a `SET` or its like.
+    /// Passes every time in the command through the expiry pause, and removes the conditions of a `SET` and similar
+    /// commands.
     fn shift_times(&mut self, name: &[u8], words: &mut Words) {
         let count_at = |words: &Words, at: usize| words.get(at).and_then(|it| parse_int(it)).unwrap_or(0) as usize;
         let mut shift = |words: &mut Words, at: usize, unit_ms| {
@@ -201,7 +201,7 @@ fn function(action: &[u8], args: &[&[u8]], sink: &mut dyn Sink) -> Result<(), Er
 }
 
 /// Removes the options of `XADD` and `XTRIM` that have done their work at the source. Returns false for a duplicate
-/// that Redis 8.8 has rejected and yet sends on, which is the only entry without an ID.
+/// that Redis 8.8 has rejected and yet propagates, which is the only entry without an ID.
 fn clean_stream_options(words: &mut Words) -> bool {
     let mut at = 2;
     while let Some(option) = words.get(at) {

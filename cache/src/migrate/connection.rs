@@ -41,7 +41,7 @@ impl Connection {
         let stream = endpoint.connect(TIMEOUT).map_err(|cause| Error::Connection { addr: addr.clone(), cause })?;
         let mut connection = Self { stream: BufReader::with_capacity(1 << 18, stream), addr };
         match login {
-            // Redis 5 knows no users.
+            // Redis 5 has no ACL users.
             Some((user, password)) if user == "default" => connection.call(&[b"AUTH", password.as_bytes()])?,
             Some((user, password)) => connection.call(&[b"AUTH", user.as_bytes(), password.as_bytes()])?,
             None => connection.call(&[b"PING"])?,
@@ -56,7 +56,7 @@ impl Connection {
         Ok(connection)
     }
 
-    /// Lets this connection's commands to Triune take any work. The source has run them, so they must run here too.
+    /// Exempts this connection's commands from Triune's work limit. The source has run them, so they must run here too.
     pub(super) fn lift_work_limit(&mut self) -> Result<(), Error> {
         self.call(&[b"CLIENT", b"NO-WORK-LIMIT", b"ON"])?;
         Ok(())
@@ -194,7 +194,7 @@ impl Reply {
     }
 }
 
-/// Returns a line without its end.
+/// Returns a line without its terminator.
 pub(super) fn read_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
     let mut line = Vec::new();
     if input.take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
@@ -205,7 +205,7 @@ pub(super) fn read_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
     Ok(line)
 }
 
-/// Whether a read has only ended without input, and can be repeated.
+/// Whether a read merely timed out or was interrupted, and can be retried.
 pub(super) fn is_pause(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted)
 }

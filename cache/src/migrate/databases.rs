@@ -1,5 +1,4 @@
-//! Decides which of Triune's databases gets the keys of each database of the Redis or Valkey that is imported, the
-//! source.
+//! Maps the source's databases to Triune's.
 //!
 //! A destination is opened when it is first used. That is when the import rejects it, empties it or merges into it, if
 //! it already has keys.
@@ -12,7 +11,7 @@ use crate::model::classes::{Class, Classes, DATABASES};
 /// What to do with a destination that has keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Existing {
-    /// End with [`Error::NotEmpty`].
+    /// Fail with [`Error::NotEmpty`].
     #[default]
     Reject,
     /// Empty the database first.
@@ -26,7 +25,7 @@ pub(super) struct Databases {
     /// The destination of each database of the source. If it is empty, each database keeps its number.
     pub(super) chosen: BTreeMap<u64, u8>,
     pub(super) existing: Existing,
-    /// Which of Triune's databases are durable, that is replicated, and which are only in one member's memory.
+    /// The classes of Triune's databases.
     pub(super) classes: Classes,
     /// Triune's databases that had keys at the start.
     pub(super) occupied: BTreeSet<u8>,

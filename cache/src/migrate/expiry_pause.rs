@@ -1,10 +1,10 @@
 //! Keeps imported keys from expiring while the import follows its source, and lets them expire again.
 //!
-//! The source is the Redis or Valkey that a live import replicates from. The import calls `release` when it ends.
+//! The import calls `release` when it ends.
 //!
 //! The source's commands arrive late, so a key must not expire here before they have. The pause therefore adds
-//! [`SHIFT_MS`] to every deadline, and [`ExpiryPause::release`] takes that off. A deadline counts as shifted if it lies
-//! between [`SHIFT_MS`] and twice that, so releasing a key twice does no harm.
+//! [`SHIFT_MS`] to every deadline, and [`ExpiryPause::release`] subtracts it. A deadline counts as shifted if it lies
+//! between [`SHIFT_MS`] and twice that, so releasing a key is idempotent.
 
 use super::Error;
 use super::connection::{Connection, Reply};
@@ -109,7 +109,7 @@ fn true_deadline(reply: &Reply) -> Option<Vec<u8>> {
     (SHIFT_MS..2 * SHIFT_MS).contains(at).then(|| (at - SHIFT_MS).to_string().into_bytes())
 }
 
-/// Sends all commands immediately. The second word of each is its key.
+/// Sends all commands in one pipeline. The second word of each is its key.
 fn call_all<'a>(triune: &mut Connection, requests: impl Iterator<Item = Vec<&'a [u8]>>) -> Result<Vec<Reply>, Error> {
     let mut batch = Vec::new();
     let mut keys = Vec::new();

@@ -14,7 +14,7 @@ use crate::model::resp::encode_request;
 
 /// Writes all databases of both classes to an empty `file`, and returns the number of keys.
 ///
-/// Each key is read at another moment, so the file is consistent only if no client writes meanwhile.
+/// Each key is read at a different time, so the file is consistent only if no client writes meanwhile.
 ///
 /// # Errors
 /// [`Error::Write`], [`Error::Connection`] or [`Error::Rejected`]. The file is then incomplete.

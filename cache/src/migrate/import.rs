@@ -1,8 +1,7 @@
 //! Runs an import: loads the keys, follows the source, and switches over.
 //!
-//! The source is the Redis or Valkey that the keys come from. A [`Run`] passes its records and commands through a
-//! [`Translator`] to the [`Pipeline`]. While it follows, an [`ExpiryPause`] keeps the keys from expiring, and switching
-//! over ends that pause.
+//! An [`ActiveImport`] passes the source's records and commands through a [`Translator`] to the [`Pipeline`]. While it
+//! follows, an [`ExpiryPause`] keeps the keys from expiring, and switching over ends that pause.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead, Seek, SeekFrom};
@@ -53,8 +52,8 @@ struct ActiveImport<'a> {
     evicted_keys: u64,
 }
 
-/// The pipeline as the sink of a live import. The source hears from the import, and the lag is reported, however long
-/// Triune takes.
+/// The pipeline as the sink of a live import. The source gets heartbeats, and the lag is reported, however long Triune
+/// takes.
 struct Live<'a, 'run, 'source> {
     pipeline: &'a mut Pipeline<'run>,
     replica: &'a mut Replica<'source>,
@@ -96,13 +95,13 @@ impl Import {
         run.summary(&self.triune)
     }
 
-    /// Follows a running server as its replica until `switch` is set. Then it applies all that the source has accepted so far,
-    /// lets the keys expire again, and returns. A broken connection to the source is made again.
+    /// Follows a running server as its replica until `switch` is set. Then it applies all that the source has accepted
+    /// so far, lets the keys expire again, and returns. A broken connection to the source is re-established.
     ///
     /// # Errors
-    /// If the source fails after its snapshot is loaded, Triune keeps the state of one moment of the source, with true
-    /// deadlines. After any other error, and with [`Existing::Merge`] after that one too, the keys do not expire until an
-    /// import into their database succeeds.
+    /// If the source fails after its snapshot is loaded, Triune keeps a point-in-time state of the source, with true
+    /// deadlines. After any other error, and with [`Existing::Merge`] after that one too, the keys do not expire until
+    /// an import into their database succeeds.
     pub fn follow(
         &self,
         source: &Server,
@@ -152,7 +151,7 @@ impl Import {
         let setting = triune.call(&[b"CONFIG", b"GET", b"cache-memory-databases"])?.into_items().pop();
         let classes = setting.and_then(|it| String::from_utf8(it.into_text()?).ok()?.parse().ok());
         let classes = classes.ok_or_else(|| triune.rejected(b"CONFIG", "it is not a member of Triune".into()))?;
-        // A missing right should show now, not when the first key is sent.
+        // A missing permission should fail now, not when the first key is sent.
         triune.lift_work_limit()?;
         let mut occupied = BTreeSet::new();
         for database in 0..DATABASES {
@@ -196,7 +195,7 @@ impl ActiveImport<'_> {
         self.pipeline.settle(&mut || None)
     }
 
-    /// Applies the source's commands until the switch, and connects again whenever the link breaks.
+    /// Applies the source's commands until the switch, and reconnects whenever the link breaks.
     ///
     /// The inner error is the source's, and leaves Triune with a state that the source has had.
     fn follow(&mut self, replica: &mut Replica<'_>) -> Result<Result<(), Error>, Error> {
@@ -304,8 +303,8 @@ impl Sink for DryRun {
     fn skip(&mut self, _: u8, _: &[u8], _: &str) {}
 }
 
-/// A broken link must not end a wait for Triune, because the commands that were received must be applied before the link
-/// is made again. The next heartbeat or read finds the error again.
+/// A broken link must not abort a wait for Triune, because the commands that were received must be applied before the
+/// link is re-established. The next heartbeat or read finds the error again.
 fn heartbeat_in_wait(replica: &mut Replica<'_>) -> Option<Event<'static>> {
     replica.heartbeat().ok().flatten()
 }

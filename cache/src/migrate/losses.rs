@@ -1,8 +1,8 @@
-//! Keeps track of the keys that Triune does not have as the source has them.
+//! Tracks the keys that have diverged from the source.
 //!
-//! The source is the Redis or Valkey that is imported. A key is lost if Triune rejects a command on it. The loss
-//! spreads with the source's later commands: after `RENAME`, `LMOVE` or `ZUNIONSTORE` of a lost key, the destination is
-//! wrong too, although Triune may report no error. A key stays lost whatever the source does with it later.
+//! A key is lost if Triune rejects a command on it. The loss spreads with the source's later commands: after `RENAME`,
+//! `LMOVE` or `ZUNIONSTORE` of a lost key, the destination is wrong too, although Triune may report no error. A key
+//! stays lost whatever the source does with it later.
 //!
 //! `pipeline.rs` keeps the [`Footprint`] of each command until its reply, and then calls [`Losses::record`]. Replies
 //! that concern the same database come in the source's order.
@@ -24,7 +24,8 @@ pub(super) struct Losses(BTreeMap<u8, BTreeMap<Vec<u8>, Loss>>);
 enum Loss {
     /// It stays as it is, without the change that was rejected.
     Change,
-    /// It lacks an element that is too large to be stored. It is removed at the end, so that it cannot pass for whole.
+    /// It is missing an element that is too large to be stored. It is removed at the end, so that it is not mistaken
+    /// for complete.
     Key,
 }
 
@@ -37,7 +38,7 @@ pub(super) struct Footprint {
     transfer: Option<Transfer>,
 }
 
-/// The keys of a command that makes some keys from others.
+/// The keys of a command that derives some keys from others.
 struct Transfer {
     inputs: Vec<Vec<u8>>,
     outputs: Vec<Vec<u8>>,
@@ -45,7 +46,7 @@ struct Transfer {
 }
 
 impl Losses {
-    /// Takes note of a command that Triune has answered. `error` is the reply if it is an error.
+    /// Records a completed command. `error` is the reply if it is an error.
     pub(super) fn record(&mut self, command: &Footprint, error: Option<&str>, report: &mut dyn FnMut(Event<'_>)) {
         let Footprint { database, ref name, has_keys, ref transfer } = *command;
         match error {
@@ -65,7 +66,7 @@ impl Losses {
         }
     }
 
-    /// Takes note of a key that is missing or lacks a change.
+    /// Records a key that is missing, or has missed a change.
     pub(super) fn skip(&mut self, database: u8, key: &[u8], reason: &str, report: &mut dyn FnMut(Event<'_>)) {
         self.add(database, key, Loss::Change, reason, report);
     }
@@ -124,7 +125,7 @@ impl Transfer {
         }
         let keys = || command.keys_with_permissions(args);
         let inputs: Vec<_> = keys().filter(|(_, permissions)| permissions.read).map(|(key, _)| key.to_vec()).collect();
-        // The keys of `MSET` and `DEL` have nothing to do with each other.
+        // The keys of `MSET` and `DEL` are independent.
         if inputs.is_empty() {
             return None;
         }

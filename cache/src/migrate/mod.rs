@@ -1,4 +1,5 @@
-//! Moves keys in from Redis or Valkey, and out again. Both directions are ordinary clients of a Redis port, and block.
+//! Imports keys from a Redis or Valkey server, the source, and exports them. Both are ordinary blocking clients of a
+//! Redis port.
 //!
 //! [`Import::load`] reads an RDB file. [`Import::follow`] is a replica of a running server until it is told to switch over.
 //! [`export`] writes an RDB file.
@@ -11,10 +12,10 @@
 //!
 //! # Expiry during a live import
 //!
-//! The commands of the source arrive late. If a key expired here in the meantime, the `INCR` or `PERSIST` that found it at the
-//! source would miss it, and no error would tell. So, as on a real replica, only the source's own `DEL` may remove a key. The
-//! import therefore adds 17 × 10¹² ms, about 539 years, to every deadline, and takes that off when it switches over. This needs
-//! no state in the cluster, and leaves the keys of other databases alone.
+//! The commands of the source arrive late. If a key expired here in the meantime, the `INCR` or `PERSIST` that found it
+//! at the source would silently miss it. So, as on a real replica, only the source's own `DEL` may remove a key. The
+//! import therefore adds 17 × 10¹² ms, about 539 years, to every deadline, and subtracts that when it switches over.
+//! This needs no state in the cluster, and leaves the keys of other databases alone.
 //!
 //! # Large commands
 //!
@@ -62,28 +63,28 @@ pub enum Event<'a> {
         /// The bytes from the point up to which Triune has all commands to the end of the source's replication stream.
         lag_bytes: u64,
     },
-    /// The source cannot be reached. The import keeps trying.
+    /// The source cannot be reached. The import keeps retrying.
     Disconnected(&'a Error),
     /// All commands are applied, and keys get their true deadlines.
     Switching,
     /// All keys have their true deadlines.
     Switched,
-    /// A key is missing from Triune, or lacks a change. It is reported once for each key.
+    /// A key is missing from Triune, or has missed a change. It is reported once for each key.
     Skipped {
         /// Triune's number of the database.
         database: u8,
         /// The key, or the name of a command that has none.
         key: &'a [u8],
-        /// Why Triune cannot take it.
+        /// Why Triune cannot accept it.
         reason: &'a str,
     },
 }
 
-/// Why an import or an export ended early. Once the cause is removed, an import can be repeated with [`Existing::Replace`].
+/// Why an import or an export failed. Once the cause is fixed, an import can be retried with [`Existing::Replace`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The RDB file is corrupt, cut or too new.
+    /// The RDB file is corrupt, truncated or too new.
     #[error(transparent)]
     File(#[from] FileError),
     /// The export cannot write its file.
@@ -97,8 +98,8 @@ pub enum Error {
         /// What happened.
         cause: io::Error,
     },
-    /// A server has answered with an error, such as that its memory or its disk is full.
-    #[error("{addr} refused {request}: {reply}")]
+    /// A server replied with an error, such as that its memory or its disk is full.
+    #[error("{addr} rejected {request}: {reply}")]
     Rejected {
         /// The server's host and port.
         addr: String,
@@ -111,7 +112,7 @@ pub enum Error {
     #[error("database {0} of Triune has keys; choose --replace or --merge, or another database with --database")]
     NotEmpty(u8),
     /// Name the database in [`Import::databases`].
-    #[error("Triune has no durable database {0}; say where its keys go, as in --database {0}=1")]
+    #[error("Triune has no durable database {0}; specify a destination for its keys, as in --database {0}=1")]
     NotDurable(u64),
     /// [`Import::databases`] is wrong.
     #[error("database {0} cannot be a destination: each must be from 0 to 15, and be named only once")]
@@ -126,7 +127,9 @@ pub enum Error {
     )]
     Gap(u64),
     /// Clients still write to the source.
-    #[error("the source took {0} writes after the switch began, which Triune does not have; stop its clients first")]
+    #[error(
+        "the source accepted {0} writes after the switch began, which Triune does not have; stop its clients first"
+    )]
     LateWrites(u64),
     /// A key that is evicted and then changed has a wrong value.
     #[error("Triune has evicted keys during the import, so values may be incomplete; raise --maxmemory")]
@@ -136,7 +139,7 @@ pub enum Error {
     Stopped,
 }
 
-/// Takes the commands for Triune.
+/// Receives the commands for Triune.
 trait Sink {
     /// Sends a command to a database. `key` names it in a report.
     fn send(&mut self, database: u8, key: &[u8], args: &[&[u8]]) -> Result<(), Error>;

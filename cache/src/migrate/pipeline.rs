@@ -1,15 +1,13 @@
 //! Sends commands to Triune in batches. One batch is encoded while Triune runs the one before.
 //!
-//! A lane is a connection that stays in one database, because each `SELECT` would end a log entry. The lanes run at the
-//! same time. The keys of a snapshot are spread over several lanes of their database, by slot. The later commands of
-//! the source all take the first.
+//! Each channel is a connection that stays in one database, because each `SELECT` would end a log entry. The channels
+//! run concurrently. The keys of a snapshot are spread over several channels of their database, by slot. The later
+//! commands of the source all use the first.
 //!
-//! The source is the Redis or Valkey that is imported. To settle is to send all batches and wait for all replies.
-//!
-//! 1. Commands that have a database in common run in the source's order. `MOVE` and `COPY` can use two, so lanes wait
-//!    for each other around them. In a snapshot, only the commands of one key stay in order.
-//! 2. Other commands may overtake each other, even those of one `MULTI`. They have no key in common, and no client
-//!    uses the databases before the import ends. Once the pipeline has settled, the keys are as at the source.
+//! 1. Commands that have a database in common run in the source's order. `MOVE` and `COPY` can use two, so channels
+//!    wait for each other around them. In a snapshot, only the commands of one key stay in order.
+//! 2. Other commands may overtake each other, even those of one `MULTI`. They have no key in common, and no client uses
+//!    the databases before the import ends. Once the pipeline has drained, the keys are as at the source.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -29,7 +27,7 @@ pub(super) struct Pipeline<'a> {
     pub(super) losses: Losses,
 }
 
-/// Is called again and again while the pipeline waits for Triune. The event that it returns is reported.
+/// Called repeatedly while the pipeline waits for Triune. The event that it returns is reported.
 pub(super) type OnWait<'a> = dyn FnMut() -> Option<Event<'static>> + 'a;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +43,7 @@ struct Lane {
     /// The commands without a reply. The last `unsent` ones are in `batch`.
     waiting: VecDeque<Footprint>,
     unsent: usize,
-    /// The databases that the lane's commands have used since none was waiting, with one bit for each.
+    /// The databases that the channel's commands have used since none was waiting, with one bit for each.
     databases: u16,
     used_at: Instant,
 }
@@ -65,7 +63,7 @@ impl<'a> Pipeline<'a> {
     ) -> Result<(), Error> {
         let is_named = |name: &[u8]| args.first().is_some_and(|first| first.eq_ignore_ascii_case(name));
         if is_named(b"flushdb") || is_named(b"swapdb") {
-            // These concern the keys of several lanes, so they run alone, after all earlier commands.
+            // These concern the keys of several channels, so they run alone, after all earlier commands.
             self.settle(on_wait)?;
             self.lane(LaneId { database, number: 0 }, on_wait)?.connection.call(args)?;
             if let (Some(a), Some(b)) = (number_at(args, 1), number_at(args, 2)) {
@@ -94,9 +92,9 @@ impl<'a> Pipeline<'a> {
         if unsent < BATCH_COMMANDS && lane.batch.len() < BATCH_BYTES { Ok(()) } else { self.flush(id, unsent, on_wait) }
     }
 
-    /// Returns when Triune has answered every command.
+    /// Sends all batches and waits for all replies.
     pub(super) fn settle(&mut self, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
-        // All batches go out before the first reply is awaited, so that the lanes share the log's syncs.
+        // All batches go out before the first reply is awaited, so that the channels share the log's syncs.
         for lane in self.lanes.values_mut() {
             lane.send_batch()?;
         }
@@ -107,7 +105,8 @@ impl<'a> Pipeline<'a> {
         Ok(())
     }
 
-    /// Removes the keys that lack an element because of its size. Call it after the last command that may add to them.
+    /// Removes the keys that are missing an element because of its size. Call it after the last command that may add to
+    /// them.
     pub(super) fn remove_partial_keys(&mut self) -> Result<(), Error> {
         for (database, key) in self.losses.to_remove() {
             self.send(database, &key, &[b"UNLINK", &key])?;
@@ -115,22 +114,22 @@ impl<'a> Pipeline<'a> {
         self.settle(&mut || None)
     }
 
-    /// Returns a lane, which it opens if necessary.
+    /// Returns a channel, opening it if necessary.
     fn lane(&mut self, id: LaneId, on_wait: &mut OnWait<'_>) -> Result<&mut Lane, Error> {
         if self.lanes.get(&id).is_none_or(Lane::is_stale) {
-            // A snapshot that continues to its next database must not leave batches unsent in the lanes of the last.
+            // A snapshot that continues to its next database must not leave batches unsent in the channels of the last.
             self.settle(on_wait)?;
             self.lanes.insert(id, Lane::open(self.triune, id.database)?);
         }
-        Ok(self.lanes.get_mut(&id).expect("the lane is open"))
+        Ok(self.lanes.get_mut(&id).expect("the channel is open"))
     }
 
-    /// Sends the lane's batch, and reads all outstanding replies.
+    /// Sends the channel's batch, and reads all outstanding replies.
     fn drain_lane(&mut self, id: LaneId, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
         self.flush(id, 0, on_wait)
     }
 
-    /// Sends the lane's batch, and reads replies until at most `unanswered_max` are outstanding.
+    /// Sends the channel's batch, and reads replies until at most `unanswered_max` are outstanding.
     fn flush(&mut self, id: LaneId, unanswered_max: usize, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
         let Some(lane) = self.lanes.get_mut(&id) else { return Ok(()) };
         lane.send_batch()?;
@@ -172,7 +171,8 @@ impl Lane {
         Ok(Self { connection, batch: Vec::new(), waiting, unsent: 0, databases: 0, used_at: Instant::now() })
     }
 
-    /// Whether the lane has been idle for long. Triune or a firewall may have closed it, which would end the import.
+    /// Whether the channel has been idle for long. Triune or a firewall may have closed it, which would abort the
+    /// import.
     fn is_stale(&self) -> bool {
         self.waiting.is_empty() && self.used_at.elapsed() >= IDLE_MAX
     }
@@ -218,7 +218,7 @@ fn concerns_one_key(reply: &str) -> bool {
         .any(|code| reply.starts_with(code))
 }
 
-/// The lanes of one database during a snapshot. Each has one log entry under way, so with only one the members would
+/// The channels of one database during a snapshot. Each has one log entry in flight, so with only one the members would
 /// take turns to be idle.
 const SNAPSHOT_LANES: u16 = 4;
 const BATCH_COMMANDS: usize = 2000;

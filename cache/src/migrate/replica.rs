@@ -1,11 +1,11 @@
 //! A replica's side of Redis' replication protocol: the handshake, the snapshot, the commands and their acknowledgement.
 //!
-//! After `PSYNC`, the source sends an RDB file and then every write as a command, on a connection called the link. An
-//! offset counts the bytes of those commands. After a broken link, the source continues from an offset if its backlog
-//! still has it.
+//! After `PSYNC`, the source sends an RDB file and then every write as a command, on the replication link. An offset
+//! counts the bytes of those commands. After a broken link, the source continues from an offset if its backlog still
+//! has it.
 //!
-//! The source is the Redis or Valkey that is imported. `import.rs` calls `start` and `snapshot`, then `receive` and
-//! `heartbeat` in a loop, and `resume` after a broken link.
+//! `import.rs` calls `start` and `snapshot`, then `receive` and `heartbeat` in a loop, and `resume` after a broken
+//! link.
 
 use std::io::{self, BufRead, Read as _};
 use std::mem;
@@ -19,7 +19,7 @@ use crate::model::resp::Parser;
 pub(super) struct Replica<'a> {
     source: &'a Server,
     link: Connection,
-    /// A second connection, for `INFO`, which the link does not answer.
+    /// A second connection, for `INFO`, which the link does not support.
     control: Connection,
     /// The source's replication ID.
     id: String,
@@ -39,7 +39,7 @@ impl<'a> Replica<'a> {
     /// Requests a snapshot, and waits until the source has begun one.
     pub(super) fn start(source: &'a Server, stop: &AtomicBool) -> Result<Self, Error> {
         let mut control = Connection::open(source)?;
-        // A missing right should show now, not after the snapshot.
+        // A missing permission should fail now, not after the snapshot.
         replication_offset(&mut control)?;
         let (link, answer) = handshake(source, "?", "-1", stop)?;
         let position = answer.strip_prefix("+FULLRESYNC ").and_then(|position| position.split_once(' '));
@@ -66,8 +66,8 @@ impl<'a> Replica<'a> {
         load: impl FnOnce(&mut dyn BufRead, Option<u64>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let header = next_line(&mut self.link, stop)?;
-        // A source that sends the file while it makes it does not know the length. Its header has a random marker
-        // instead, which it repeats after the file. The marker is empty if the length is known.
+        // With diskless replication, the source does not know the length. Its header has a random marker instead, which
+        // it repeats after the file. The marker is empty if the length is known.
         let eof_marker = header.strip_prefix("$EOF:").unwrap_or_default();
         let length = header.strip_prefix('$').and_then(|length| length.parse().ok());
         if eof_marker.is_empty() && length.is_none() {
@@ -79,7 +79,7 @@ impl<'a> Replica<'a> {
         if end == eof_marker.as_bytes() { self.begin_commands() } else { Err(self.link.unexpected()) }
     }
 
-    /// Continues after the last command on new connections.
+    /// Reconnects, and resumes after the last command (partial resynchronization).
     pub(super) fn resume(&mut self) -> Result<(), Error> {
         self.control = Connection::open(self.source)?;
         // A request to stop must not interrupt this, because the import still needs the commands up to the switch.
@@ -117,7 +117,7 @@ impl<'a> Replica<'a> {
         Ok(Ok(()))
     }
 
-    /// Tells the source how far the import has come. It counts this for `WAIT`, and closes a link that stays silent.
+    /// Acknowledges the import's offset. The source counts this for `WAIT`, and closes a link that stays silent.
     pub(super) fn acknowledge(&mut self) -> Result<(), Error> {
         self.link.send(&[b"REPLCONF", b"ACK", self.applied.to_string().as_bytes()])
     }
@@ -134,7 +134,7 @@ impl<'a> Replica<'a> {
         Ok(Some(Event::Following { lag_bytes: source_offset?.saturating_sub(self.applied) }))
     }
 
-    /// Asks where the source's stream ends now.
+    /// Queries the source's current replication offset.
     pub(super) fn source_offset(&mut self) -> Result<u64, Error> {
         if let Ok(offset) = replication_offset(&mut self.control) {
             return Ok(offset);

@@ -10,7 +10,7 @@ use crate::model::number::parse_int;
 /// The words of a command that treats each of its elements on its own. Every part repeats `head` and `tail`.
 struct Layout<'a> {
     head: &'a [&'a [u8]],
-    /// Whether the number of elements stands between `head` and `elements`.
+    /// Whether the number of elements appears between `head` and `elements`.
     has_count: bool,
     elements: &'a [&'a [u8]],
     /// The words of one element, such as 2 for a score and a member.
@@ -36,7 +36,7 @@ pub(super) fn send(sink: &mut dyn Sink, database: u8, key: &[u8], args: &[&[u8]]
         }
         part.extend(own);
         part.extend(tail);
-        // The elements of `MSET` and its like are keys, so each part has its own.
+        // The elements of `MSET` and similar commands are keys, so each part has its own.
         let own_key = Command::resolve(&part).ok().and_then(|command| command.keys(&part).next());
         sink.send(database, own_key.unwrap_or(key), &part)?;
         elements = later;

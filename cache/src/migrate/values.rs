@@ -141,7 +141,7 @@ impl Destination<'_> {
                 self.send("XCLAIM", &[&[&**name, &delivery.consumer], &options[..]].concat())?;
             }
         }
-        // The placeholders go before the header is set, because deleting them changes it.
+        // The placeholders are deleted before the header is set, because deleting them changes it.
         self.send_parts("XDEL", deleted.iter().map(|id| [id.to_string()]))?;
         self.send("XSETID", &header)?;
         for (name, group) in stream.groups() {

@@ -1,10 +1,10 @@
-//! Runs the commands of Lua scripts on a lent keyspace, and collects the log entry that repeats their writes.
+//! Runs the commands of Lua scripts on a borrowed keyspace, and collects the log entry that replays their writes.
 //!
 //! That entry is the scripts' commit. It has the write commands that have changed something, and a [`ReadSet`] with the
 //! time, the seed and the version of each key that was used. A [`Draft`] is a commit that is still growing.
 //!
 //! 1. A write gets the seed that it will have on a replica, so it makes the same random choices there.
-//! 2. A key's version is noted before the first command on it, so it is the replica's and not the speculation's.
+//! 2. A key's version is recorded before the first command on it, so it is the replica's and not the speculation's.
 //! 3. Only writes count towards the size limit. If the names of the keys would make the entry large, the commit depends
 //!    on the digest of the whole keyspace instead.
 //! 4. A script is not rejected for its reads, its removals or the number of its writes. A library's script often
@@ -27,7 +27,7 @@ use crate::model::number::parse_int;
 use crate::model::resp::{Writer, encode_request};
 use crate::store::durable::{Batch, Loan, ReadSet, RequestLimit, command_seeds, copy_cost, cost_of};
 
-/// A commit of scripts in the making, with the loan on which they run.
+/// A script commit under construction, with the borrowed keyspace on which the scripts run.
 #[derive(Debug)]
 pub struct Draft {
     loan: Loan,
@@ -85,7 +85,7 @@ pub enum Interruption {
     Rejected(Error),
 }
 
-/// Who issues a command during a round.
+/// The origin of a command during a round.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CallOrigin {
     /// A script, through `redis.call` or `redis.pcall`.
@@ -99,7 +99,7 @@ impl Draft {
     /// all keys, the group must have the slots with `slots_digest`.
     ///
     /// # Errors
-    /// If the loan has been recalled already.
+    /// If the keyspace has been recalled already.
     pub fn new(loan: &Loan, now_ms: u64, seed: u64, slots_digest: u64) -> Result<Self, Interruption> {
         let begin = |keyspace: &mut Keyspace| {
             keyspace.rng = Rng(seed);
@@ -139,7 +139,7 @@ impl Draft {
     /// Runs a data command at the time [`Self::now_ms`]. `SWAPDB` needs a group that has all slots.
     ///
     /// # Errors
-    /// If the loan has been recalled or a limit is exceeded. The command may have written its reply even then.
+    /// If the keyspace has been recalled or a limit is exceeded. The command may have written its reply even then.
     pub fn execute(&mut self, call: Call<'_>, origin: CallOrigin, out: &mut Writer<'_>) -> Result<(), Interruption> {
         self.with_keyspace(|draft, keyspace| {
             keyspace.in_script = origin == CallOrigin::Script;
@@ -287,7 +287,7 @@ impl Draft {
         keyspace.execute(call, out);
         let spent = spare_work - keyspace.spare_work.replace(u64::MAX);
         let cost = estimate.total().saturating_add(spent);
-        // A command that has run out of spare work has failed, and the script must not see that.
+        // A command that exhausted its work budget has failed, and the script must not see that.
         self.check_short(cost)?;
         self.speculation_bytes = keyspace.speculation_bytes();
         self.used_bytes = keyspace.used_bytes();
@@ -311,7 +311,7 @@ impl Draft {
         self.check_size().map_err(Interruption::Rejected)
     }
 
-    /// Fails if the draft must stay short, and has no space for a command with this cost.
+    /// Fails if the draft must stay short, and has no budget for a command with this cost.
     const fn check_short(&self, cost: u64) -> Result<(), Interruption> {
         let is_long = self.work.saturating_add(cost) > SHORT_WORK_MAX;
         if self.is_short && is_long { Err(Interruption::Recalled) } else { Ok(()) }

@@ -1,7 +1,6 @@
 //! `FUNCTION`. The catalog is one hidden durable key in group 0, and changes as if a script had written it.
 //!
-//! The catalog has all function libraries. A durable key is replicated through the log. The commands run in a round, a
-//! set of script batches that the group's leader runs together on another thread.
+//! The catalog contains all function libraries. The commands run in a round, like scripts.
 
 use std::sync::Arc;
 
@@ -162,7 +161,7 @@ fn remove_libraries(catalog: &mut Catalog, subcommand: &str, operands: &[&[u8]])
     Ok(added)
 }
 
-/// Answers `FUNCTION STATS` while a function runs.
+/// Replies to `FUNCTION STATS` while a function runs.
 pub(crate) fn write_stats(function: &RunningFunction, duration_ms: u64, out: &mut Writer<'_>) {
     out.map(2);
     out.bulk(b"running_script");

@@ -1,8 +1,5 @@
 //! Scripts and functions in the server.
 //!
-//! The owner is a group's leader. It holds the databases of the memory class, which are not replicated. Those of the
-//! durable class go through the log. A job is a batch of one connection's commands.
-//!
 //! ```text
 //! API  ─ job ─▶ owner ─ Effect::Scripts ─▶ a round, on another thread ─ Input::Scripts ─▶ owner ─▶ replies
 //!                         memory class: the lent keyspace                                   └─▶ log ─┘
@@ -10,7 +7,7 @@
 //! ```
 //!
 //! A batch with a script goes to the owner in both classes. Lua cannot pause, so the owner passes the waiting batches
-//! to another thread as one round, and stays free to answer `BUSY` and `SCRIPT KILL`.
+//! to another thread as one round, and stays free to handle `BUSY` and `SCRIPT KILL`.
 //!
 //! 1. An owner has one round at a time, and starts a durable one only after the last has committed or failed.
 //! 2. A durable round changes nothing and reveals nothing until its commit. If that fails, the round runs again.
@@ -57,7 +54,7 @@ use crate::model::hash::Rng;
 
 /// What a [`Round`] needs from the shell. The methods block until they have the result.
 pub trait ScriptHost: Clock {
-    /// Carries out a request as for [`Effect::Durable`](crate::api::server::Effect::Durable).
+    /// Executes a request as for [`Effect::Durable`](crate::api::server::Effect::Durable).
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult;
     /// Returns the result of [`Server::answer`](crate::api::server::Server::answer), or nothing if the server has stopped.
     fn ask(&mut self, command: ServerCommand) -> Vec<u8>;
@@ -74,7 +71,7 @@ pub(crate) struct Engine {
     pub(crate) notice: ScriptNotice,
 }
 
-/// A script's command that only the server can answer, such as `INFO`.
+/// A script's command that only the server can run, such as `INFO`.
 #[derive(Debug)]
 pub struct ServerCommand {
     pub(crate) group: GroupId,

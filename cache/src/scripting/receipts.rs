@@ -1,11 +1,10 @@
-//! Stores the receipts of durable jobs, and bounds their memory.
+//! Deduplicates retries of durable jobs with receipts, and bounds their memory.
 //!
-//! A durable job is a batch of one connection's scripts whose writes go through the log. Its receipt is a hidden key,
-//! one for each connection, that commits with those writes and holds the job's number and reply. If the job is resent
-//! after a change of the owner, the leader that runs it, the new owner returns that reply and runs nothing.
+//! A receipt is a hidden key, one per connection, that commits with a job's writes and holds its sequence number and
+//! reply. If the job is resent after a failover, the new owner returns that reply and runs nothing.
 //!
-//! A receipt counts towards `maxmemory` on every replica, and outlives its connection. It cannot be left out, but it
-//! can leave out the reply. The client's connection is then closed if the owner changes before the reply has arrived.
+//! A receipt counts towards `maxmemory` on every replica, and outlives its connection. It is always written, but may
+//! omit the reply. The client's connection is then closed if the owner changes before the reply has arrived.
 
 use std::collections::BTreeMap;
 use std::mem;
@@ -18,16 +17,17 @@ use crate::ReadSet;
 use crate::messages::{Context, Reply, Status};
 use crate::model::classes::RECEIPTS_DB;
 
-/// The receipts of a round, by key. No script can read them, so they skip the speculation and only end the commit.
+/// The receipts of a round, by key. No script can read them, so they skip the speculation and are appended to the
+/// commit.
 #[derive(Debug, Default)]
 pub(super) struct Receipts {
     encoded: BTreeMap<Bytes, Vec<u8>>,
-    /// About the memory that they will take, and that of the receipts that they replace.
+    /// Their approximate memory, and that of the receipts that they replace.
     bytes: u64,
     replaced_bytes: u64,
 }
 
-/// What a job finds of its connection's receipt.
+/// A connection's receipt, as a job finds it.
 pub(super) struct Receipt {
     pub(super) reply: Reply,
     bytes: u64,
@@ -109,7 +109,7 @@ fn replies_bytes_max(bytes_max: u64) -> u64 {
 /// A reply up to this size is always kept, because it adds little to a receipt. It covers the numbers and statuses of
 /// locks and counters.
 const SHORT_REPLY_BYTES: u64 = 64;
-/// About the memory of a receipt besides its value: its key, its deadline and its place in the table.
+/// The approximate memory of a receipt besides its value: its key, its deadline and its place in the table.
 const OVERHEAD_BYTES: u64 = 116;
 const REPLY_BYTES_MAX: u64 = 64 << 10;
 const REPLIES_BYTES_MAX: u64 = 64 << 20;

@@ -1,8 +1,7 @@
 //! What the commands of a job's scripts contribute to `INFO`, `MONITOR` and `ACL LOG` at the client's member.
 //!
-//! A job is a batch of one connection's commands. Its scripts run at the group's leader, but the statistics are kept at
-//! the member that has the connection. So a `Reporter` records each command that a script calls, and the `Report`
-//! travels back with the job's reply.
+//! Scripts run at the group's leader, but the statistics are kept at the member that has the connection. So a
+//! `Reporter` records each command that a script calls, and the `Report` travels back with the job's reply.
 
 use triune_transport::Nanos;
 

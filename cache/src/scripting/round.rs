@@ -1,9 +1,8 @@
-//! Runs the jobs of a round sequentially, away from the server's thread.
+//! Runs the jobs of a round sequentially, off the server's thread.
 //!
-//! A job is a batch of one connection's commands with scripts. The owner, the group's leader, gathers the waiting jobs
-//! into a round. In databases that are kept only in memory, the round borrows the owner's keyspace. In durable ones it
-//! runs speculatively on the replica's keyspace, and the owner logs its writes afterwards. A receipt among those writes
-//! holds a job's reply, so that a job that is resent does not run twice.
+//! The owner batches waiting script jobs into a [`Round`]. In the memory class, the round borrows the owner's keyspace.
+//! In the durable class it runs speculatively on the replica's keyspace, and the owner then logs its writes, together
+//! with receipts that deduplicate retries.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -24,7 +23,7 @@ use crate::model::error::Result;
 use crate::model::hash::Rng;
 use crate::{Batch, Command, Error, Flags, Protocol, ReadSet, Writer, parse_int};
 
-/// Batches with scripts, together with the keys and the interpreter that they need.
+/// Script jobs that run together on another thread, with the keys and the interpreter that they need.
 #[derive(Debug)]
 pub struct Round {
     pub(crate) group: GroupId,
@@ -61,7 +60,7 @@ impl Round {
         };
         let changes_before = keyspace.change_count();
         self.attempt(host, usize::MAX);
-        // A round can create more keys than the owner's slice of expiry removes. This keeps pace, off the server's
+        // A round can create more keys than the owner's active expiry cycle removes. This keeps pace, off the server's
         // thread.
         if let Store::Memory(keyspace) = &mut self.store {
             keyspace.expire(host.read().unix_ms, (keyspace.change_count() - changes_before) as usize);
@@ -69,11 +68,11 @@ impl Round {
         self
     }
 
-    /// Makes attempts at a durable round until one has a commit, or a failure that is for the owner to handle.
+    /// Retries a durable round until it produces a commit, or a failure that the owner must handle.
     fn run_on_loans(&mut self, host: &mut dyn ScriptHost) {
         let mut jobs_max = usize::MAX;
         while let Store::Durable(workspace) = &mut self.store {
-            // The owner is gone, and a loan would only disturb its successor.
+            // The owner is gone, and borrowing the keyspace would only disturb its successor.
             if self.control.is_stopped() {
                 workspace.failure = Some(Failure::NoLoan);
                 return;
@@ -127,7 +126,7 @@ impl Round {
             task.publications = publications;
             if let Some(Failure::Rejected(error)) = store.failure() {
                 context.rejection = error.as_ref().to_vec();
-                // If the job fails even without that command, trying again would never end.
+                // If the job fails even without that command, retrying would never end.
                 if context.rejected.replace(position as u64).is_some_and(|before| before <= position as u64) {
                     store.fail(Failure::Unavailable(error.clone()));
                 }
@@ -174,7 +173,7 @@ impl Engine {
         let now_ms = workspace.draft().now_ms();
         let written_bytes = workspace.draft().written_bytes();
         let receipt = workspace.receipt(context);
-        // The attempt is over, so nobody gets this reply.
+        // The attempt has failed, so this reply is discarded.
         if workspace.failure.is_some() {
             return Reply::default();
         }
@@ -197,7 +196,7 @@ impl Engine {
 
     /// Runs the durable steps of a transaction across stores. They need no receipt.
     fn run_transaction(&mut self, session: &mut Session<'_>, context: &Context) -> Reply {
-        // The functions may come from another group. If that does not answer, the attempt fails and not the script, or
+        // The functions may come from another group. If that does not respond, the attempt fails and not the script, or
         // a SQL source would reject the transaction.
         let is_function = |command: &Command| command.name.starts_with("fcall");
         let function = for_each_command(session.batch, |it, _| if is_function(it) { Break(()) } else { Continue(()) });
@@ -211,7 +210,7 @@ impl Engine {
         self.run_batch(session, context)
     }
 
-    /// Returns false if the client's member should be requested scripts that an earlier owner knew.
+    /// Returns false if script sources that an earlier owner knew should be requested from the client's member.
     fn has_sources(&mut self, batch: &Batch, context: &Context) -> bool {
         for source in &context.sources {
             let _answered_as_unknown = self.runtime.add_script(source);
@@ -286,7 +285,7 @@ impl Engine {
             _ => self.invoke(session, command, args, out),
         };
         result.unwrap_or_else(|error| out.error(error));
-        // A script that was killed must not start again, even if its loan was recalled too.
+        // A script that was killed must not restart, even if the keyspace was recalled too.
         if let (Some(reason), None | Some(Failure::Recalled)) = (session.control.end(), session.store.failure()) {
             session.store.fail(Failure::Rejected(reason));
         }
@@ -349,7 +348,7 @@ fn split_keys<T>(count: i64, operands: &[T]) -> Result<(&[T], &[T])> {
     operands.split_at_checked(count).ok_or(Error::new("ERR Number of keys can't be greater than number of args"))
 }
 
-/// The conflicts and recalls in a row after which a job is rejected.
+/// The number of consecutive conflicts and recalls after which a job is rejected.
 pub(crate) const FAILURES_MAX: u32 = 10;
 /// After this time a round starts no further command, so that others get their turn.
 const ROUND_TIME: Nanos = Nanos::from_millis(10);

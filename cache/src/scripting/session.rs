@@ -1,8 +1,7 @@
-//! Checks and runs the commands of one job: those that its scripts call, and those beside them in a `MULTI`.
+//! Checks and runs the commands of one job: those that its scripts call, and the others in the same `MULTI`.
 //!
-//! A job is a batch of one connection's commands with scripts. A round runs several jobs on a thread of its own. Its
-//! `Store` is either the leader's unreplicated keyspace, or a loan of the durable keys, whose writes go through the log
-//! afterwards.
+//! A round's `Store` is either the owner's memory-class keyspace, or the borrowed durable keyspace, whose writes go
+//! through the log afterwards.
 
 use std::sync::Arc;
 
@@ -46,7 +45,6 @@ pub(super) struct Session<'a> {
     /// No key expires during a job.
     now_ms: u64,
     script: Script,
-    /// Who has issued the running command.
     origin: CallOrigin,
 
     /// The messages that the job's scripts have published. The owner delivers them together with the reply.
@@ -240,7 +238,7 @@ impl<'a> Session<'a> {
         if let Store::Memory(keyspace) = &self.store { keyspace.bytes_max() } else { self.batch.bytes_max }
     }
 
-    /// Makes Redis' checks for a command that a script calls, in Redis' order.
+    /// Performs Redis' checks for a command that a script calls, in Redis' order.
     fn admit(&mut self, command: &Command, args: &[&[u8]]) -> Result {
         Command::resolve(args).map_err(|_| Error::new("ERR Wrong number of args calling Redis command from script"))?;
         if command.flags.contains(Flags::NOSCRIPT) {

@@ -1,8 +1,7 @@
 //! A round's access to durable keys: it borrows the keyspace of this member's replica, and prepares the commit.
 //!
-//! Durable keys are replicated through the log. A round is a set of script batches that the group's leader runs
-//! together. Its commands run in a [`Draft`], which undoes them at the end and leaves the commit: one log entry with
-//! their writes. A round may need several attempts, each with a loan of its own.
+//! The commands run in a [`Draft`], which undoes them at the end and leaves the commit: one log entry with their
+//! writes. A round may need several attempts, and borrows the keyspace for each.
 
 use triune_transport::GroupId;
 
@@ -22,7 +21,7 @@ pub(crate) struct Workspace {
     slots_digest: u64,
     pub(super) classes: Classes,
     limit: RequestLimit,
-    /// The earlier attempts of these scripts that have had a conflict or a recall.
+    /// The number of earlier attempts that ended in a conflict or a recall.
     pub(crate) failures: u32,
     /// Whether the commit is part of a transaction across stores, which is logged even if the scripts have only read.
     pub(crate) is_always_logged: bool,
@@ -113,13 +112,13 @@ impl Workspace {
             }
             self.commit = Some(DurableRequest::Read(commit));
         }
-        // The replica holds other writes back until it sees the commit, so it must learn that none will be logged.
+        // The replica blocks other writes until it sees the commit, so it must learn that none will be logged.
         host.durable(self.group, DurableRequest::ReleaseLoan(loan.number()));
     }
 
     /// The draft of the running attempt.
     pub(super) fn draft(&self) -> &Draft {
-        &self.loan.as_ref().expect("jobs run only on a loan").1
+        &self.loan.as_ref().expect("jobs run only on a borrowed keyspace").1
     }
 
     /// The size that the replica will have after the commit.
@@ -156,7 +155,7 @@ impl Workspace {
         self.with_draft(|draft| draft.read_string(db, key, read))
     }
 
-    /// Runs a command of the server's own.
+    /// Runs an internal command.
     pub(super) fn write(&mut self, db: u8, args: &[&[u8]]) {
         let command = Command::resolve(args).expect("the command is valid");
         let call = Call { command, args, db, now_ms: self.draft().now_ms(), in_multi: true };

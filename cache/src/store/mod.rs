@@ -1,8 +1,5 @@
 //! The durable class: a keyspace that is driven by a replicated log.
 //!
-//! The durable class is the Redis databases whose writes go through the log. The others form the memory class, whose
-//! values only a leader holds (`leader/`). A group is one replicated log, with a part of the hash slots.
-//!
 //! | directory | contents |
 //! |---|---|
 //! | `durable/` | the state machine: applies batches of commands, and saves and loads rows |

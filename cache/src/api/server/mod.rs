@@ -11,12 +11,7 @@
 //! | `Clients` | `api/clients/` | connections, logins, subscriptions, and the commands that wait |
 //! | `Router` | `leader/router/` | leaders, slots and links |
 //! | `Owner` | `leader/owner/` | one group's values, key locks and rounds of scripts, for one term |
-//! | `Transfers` | `leader/transfer/` | values on their way from one owner to another |
-//!
-//! A group is one replicated log. Databases of the durable class go through it. Those of the memory class exist only at
-//! the group's leader, their owner. Other members send the owner jobs, which are batches of commands, over a link. A
-//! round is a set of Lua scripts that an owner runs on another thread. The shell is the program that runs the server on
-//! sockets, and carries out its effects.
+//! | `Transfers` | `leader/transfer/` | values in transit from one owner to another |
 //!
 //! Calls follow the lines from left to right, never back. [`Server`] passes each event to the object that it concerns,
 //! and carries the owners' messages back to the clients.
@@ -45,7 +40,7 @@ use crate::{EventClasses, Splices, Stats};
 
 /// All Redis connections of one member and, while the member leads, the values of the memory class.
 ///
-/// The shell passes on bytes with [`receive`](Self::receive) and [`take_output`](Self::take_output), and all other
+/// The shell exchanges bytes with [`receive`](Self::receive) and [`take_output`](Self::take_output), and all other
 /// events with [`step`](Self::step). Whenever [`has_effects`](Self::has_effects) is true, it calls
 /// [`take_effects`](Self::take_effects) and reads [`next_deadline`](Self::next_deadline) again.
 #[derive(Debug)]
@@ -223,7 +218,7 @@ impl Server {
         self.clients.callers_of(call)
     }
 
-    /// Answers a command for [`ScriptHost::ask`]. The round has checked the user's permissions.
+    /// Runs a command for [`ScriptHost::ask`]. The round has checked the user's permissions.
     pub fn answer(&mut self, command: ServerCommand) -> Vec<u8> {
         self.clients.answer(command)
     }
@@ -259,7 +254,7 @@ impl Server {
         self.clients.router.settings.maxmemory
     }
 
-    /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
+    /// Does under a millisecond of defragmentation, if needed. Returns whether to call again soon.
     ///
     /// Defragmentation depends on memory addresses, which are not deterministic, so it changes no other state. The
     /// shell calls it between steps. [`step`](Self::step) does a slice only between two rounds of scripts, when the
@@ -275,7 +270,7 @@ impl Server {
         !self.clients.router.owners().any(Owner::has_lent_values)
     }
 
-    /// Ends all terms and passes the values to `write`, as records for [`Self::load`]. O(keys).
+    /// Stops all owners and passes the values to `write`, as records for [`Self::load`]. O(keys).
     ///
     /// The values that a script is using are left out: see [`Self::prepare_save`].
     ///
@@ -283,14 +278,14 @@ impl Server {
     /// The first error of `write`.
     pub fn save<E>(&mut self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
         for group in self.clients.router.groups() {
-            // Without a leader the owner ends, and leaves its values to `transfers`. The term is not used.
+            // Without a leader the owner stops, and passes its values to `transfers`. The term is not used.
             self.set_leader(group, None, 0);
             self.transfers.save(&self.clients.router, group, &mut write)?;
         }
         Ok(())
     }
 
-    /// Takes the next record of [`Self::save`], before any other input. Returns false if it is invalid. A group's
+    /// Loads the next record of [`Self::save`], before any other input. Returns false if it is invalid. A group's
     /// values are used only if all its records arrive.
     pub fn load(&mut self, record: Bytes) -> bool {
         self.transfers.load(&self.clients.router, record)
@@ -308,7 +303,7 @@ impl Server {
         self.transfers.check_invariants(&self.clients.router);
     }
 
-    /// Ends the waits that are due, and does the periodic work if a tick has passed.
+    /// Times out expired waits, and does the periodic work if a tick has passed.
     fn on_wake(&mut self) {
         let now = self.clients.router.time.now;
         self.clients.router.for_each_owner(Owner::wake);
@@ -331,7 +326,7 @@ impl Server {
         self.clients.close_unused();
     }
 
-    /// Lets the owners and the connections take turns until both have to wait.
+    /// Runs the owners and the connections alternately until neither can make progress.
     fn settle(&mut self, clock: &dyn Clock) {
         loop {
             self.run_owners(clock);
@@ -380,7 +375,7 @@ impl Server {
         self.clients.has_login(id)
     }
 
-    /// Takes the number of clients that the shell has rejected since the start, for `INFO`.
+    /// Sets the number of clients that the shell has rejected since the start, for `INFO`.
     pub(crate) fn set_rejected_connections(&mut self, total: u64) {
         self.clients.rejected_connections = total;
     }
@@ -390,7 +385,7 @@ impl Server {
         self.clients.capacities_used()
     }
 
-    /// Tells a member that is stopping what it still has to wait for.
+    /// Returns what a stopping member still has to wait for.
     pub(crate) fn departure(&self) -> Departure {
         self.transfers.departure(&self.clients.router)
     }

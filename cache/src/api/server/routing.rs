@@ -1,12 +1,8 @@
-//! The part of [`Server`] that follows each group's leader and slots, and passes frames and results to the object that
+//! The part of [`Server`] that tracks each group's leader and slots, and routes frames and results to the object that
 //! waits for them.
 //!
-//! A group is one replicated log. Its owner is its leader, which holds the group's unreplicated values, and runs jobs,
-//! the batches of commands from all members. A layout is a version of the map from slots to groups. `Server::handle`
-//! calls this file for each event.
-//!
 //! In each term, this member either is the group's owner or has an uplink to the owner. An owner has a downlink to each
-//! other member. A new term ends the owner and all links of the old one.
+//! other member. A new term stops the owner and closes all links of the old one.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -21,7 +17,7 @@ use crate::model::partition::Ownership;
 use crate::scripting::Round;
 
 impl Server {
-    /// Takes the group's current leader and term. If they are new, becomes the owner or opens a link to it.
+    /// Sets the group's current leader and term. If they are new, becomes the owner or opens a link to it.
     pub(super) fn set_leader(&mut self, group: GroupId, leader: Option<NodeId>, epoch: u64) {
         let me = self.clients.router.settings.node;
         let state = &mut self.clients.router.by_group[group];
@@ -42,7 +38,7 @@ impl Server {
                 let lost = state.uplink.as_ref().filter(|uplink| !uplink.connected).map(|uplink| uplink.node);
                 // Term 0 means that this is the first leader that the member has seen since its start.
                 let is_cold = state.epoch == 0;
-                self.end_term(group, "a new term has begun");
+                self.end_term(group, "a new term started");
                 self.clients.router.by_group[group].epoch = epoch;
                 debug!(
                     node = me.0,
@@ -51,7 +47,7 @@ impl Server {
                     owner = node.0,
                     previous = followed.map(|node| node.0),
                     was_unreachable = lost.is_some(),
-                    "the cache has a new owner, because the group has elected a leader"
+                    "cache owner changed after a leader election"
                 );
                 if node == me {
                     self.become_owner(group, lost, is_cold);
@@ -63,7 +59,7 @@ impl Server {
         self.clients.retry_unsent_calls();
     }
 
-    /// Takes the state of slots from this member's replica of the group.
+    /// Updates slot ownership from this member's replica of the group.
     pub(super) fn set_ownership(&mut self, group: GroupId, ownership: Ownership) {
         let router = &mut self.clients.router;
         let layout = &ownership.layout;
@@ -72,7 +68,7 @@ impl Server {
         if layout.version > router.layout.version {
             debug!(
                 node = router.settings.node.0, group = group.0, version = layout.version, phase = ?layout.phase(),
-                moving = ?layout.moving, "routing by a newer slot layout, because the group has applied it"
+                moving = ?layout.moving, "routing by a newer slot layout"
             );
             router.layout.clone_from(layout);
         }
@@ -89,7 +85,7 @@ impl Server {
     }
 
     /// Retries the durable requests that a transaction's lock has rejected. They wait for `routing_updates` to change,
-    /// like those that have met a moving slot. The owner retries its scripts.
+    /// like those that hit a moving slot. The owner retries its scripts.
     pub(super) fn on_released(&mut self, group: GroupId) {
         self.clients.router.routing_updates += 1;
         self.clients.router.with_owner(group, Owner::wake);
@@ -119,7 +115,7 @@ impl Server {
         }
 
         let group = GroupId(frame.group);
-        // A frame of another term is dropped. If its sender is ahead, it sends the frame again.
+        // A frame of another term is dropped. If its sender is ahead, it retransmits the frame.
         if !router.by_group.has(group) || frame.epoch != router.by_group[group].epoch {
             return;
         }
@@ -140,7 +136,7 @@ impl Server {
             uplink.connected = false;
         }
         self.transfers.on_successor_down(group, node);
-        // An element popped for a dead member would be lost. A living member sends its jobs again.
+        // An element popped for a dead member would be lost. A live member resends its jobs.
         router.with_owner(group, |owner, _| owner.cancel_member(node));
     }
 
@@ -159,8 +155,7 @@ impl Server {
         }
     }
 
-    /// Gives a finished round, a set of scripts that ran on another thread, back to its owner. Sends the round's writes
-    /// to the log if they are durable.
+    /// Returns a finished round to its owner, and proposes its writes if they are durable.
     pub(super) fn on_round(&mut self, round: Round) {
         let router = &mut self.clients.router;
         let group = round.group;
@@ -177,7 +172,7 @@ impl Server {
         self.announce_scripts(group, notice);
     }
 
-    /// Tells all members about scripts that have run for too long.
+    /// Notifies all members of scripts that have run for too long.
     pub(super) fn watch_rounds(&mut self) {
         for group in self.clients.router.groups() {
             let Router { by_group, time, .. } = &mut self.clients.router;
@@ -208,7 +203,7 @@ impl Server {
         self.clients.register_with_owner(group);
     }
 
-    /// Ends this member's owner or link in the group, and retries the jobs that it has left unanswered.
+    /// Stops this member's owner or link in the group, and retries its unanswered jobs.
     fn end_term(&mut self, group: GroupId, reason: &str) {
         let state = &self.clients.router.by_group[group];
         let had_owner = state.owner.is_some() || state.uplink.is_some();
@@ -263,11 +258,7 @@ impl Server {
         };
         // The owner still has its values, so the term continues with a new link.
         if frame.closed {
-            debug!(
-                node = router.settings.node.0,
-                group = group.0,
-                "reconnecting, because the cache owner has closed the link"
-            );
+            debug!(node = router.settings.node.0, group = group.0, "cache owner closed the link; reconnecting");
             self.clients.on_link_closed(group);
             self.open_uplink(group, from);
             return self.clients.retry_jobs(group);
@@ -288,5 +279,5 @@ impl Server {
     }
 }
 
-/// A member with this many bytes waiting in its link gets no notices about scripts. Correctness needs none of them.
+/// A member with this many bytes queued in its link gets no script notifications. Correctness does not depend on them.
 const BACKLOG_BYTES_MAX: usize = 64 << 20;

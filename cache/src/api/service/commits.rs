@@ -1,8 +1,7 @@
-//! Hands a transaction across stores or groups to the program that has those stores.
+//! Delegates transactions across stores or groups to the application.
 //!
-//! A group is one replicated log, and the other stores are the key-value store and the queue. The cache cannot depend
-//! on them, so the program supplies a `Commits`. The event loop runs `call` for each such transaction. A guard is a
-//! command that states a condition for the whole transaction.
+//! The cache cannot depend on the other stores, so the application supplies a `Commits`. The event loop runs `call` for
+//! each such transaction.
 
 use std::fmt;
 use std::sync::Arc;
@@ -23,20 +22,20 @@ pub trait Commits: fmt::Debug + Send + Sync {
     /// failed, and that nothing has changed.
     ///
     /// # Cancel safety
-    /// The future is dropped if the client disconnects. The transaction must still take effect whole or not at all.
+    /// The future is dropped if the client disconnects. The transaction must still be atomic.
     async fn exec(&self, exec: Exec) -> Result<Option<Vec<Bytes>>, ExecError>;
 }
 
 /// The body of a `MULTI`, or a single `KV.*`, `MQ.*`, `TXN.*` or `SOURCE.WAIT`.
 #[derive(Clone, Debug, Default)]
 pub struct Exec {
-    /// The client's user, if it has shown a password or a certificate.
+    /// The client's user, if it authenticated with a password or a certificate.
     pub principal: Option<Principal>,
     /// Whether the replies must use RESP3. Write them with [`Writer`](crate::Writer).
     pub resp3: bool,
     /// The watched keys with their versions, for [`Txn::watches`](crate::txn::Txn::watches).
     pub watches: Vec<Watched>,
-    /// Names the client if it has `CLIENT TRACKING` on, for [`Txn::tracker`](crate::txn::Txn::tracker).
+    /// Identifies the client if it has `CLIENT TRACKING` on, for [`Txn::tracker`](crate::txn::Txn::tracker).
     pub tracker: Option<u64>,
     /// The commands, each with the database that is selected for it. Empty if the transaction only has watches.
     pub commands: Vec<(u8, Vec<Bytes>)>,
@@ -53,12 +52,13 @@ pub enum ExecError {
     /// Like `Rejected`, because the user lacks a permission. The audit log records it.
     #[error("{0}")]
     Denied(String),
-    /// The transaction may have taken effect. An error would be a lie, so the connection is closed.
+    /// The transaction may have taken effect. An error would imply that it did not, so the connection is closed.
     #[error("the outcome of the transaction is unknown")]
     Unknown,
 }
 
-/// Carries out [`Effect::Commit`](crate::api::server::Effect::Commit), or rejects it if the program has no [`Commits`].
+/// Executes [`Effect::Commit`](crate::api::server::Effect::Commit), or rejects it if the application has no
+/// [`Commits`].
 pub(super) async fn call(commits: Option<Arc<dyn Commits>>, request: CommitRequest) -> DurableResult {
     let Some(commits) = commits else { return DurableResult::Rejected(ONLY_CACHE.into()) };
     let CommitRequest { by, resp3, watches, tracker, commands, scripts } = request;

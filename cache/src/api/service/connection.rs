@@ -3,9 +3,8 @@
 //! A task reads once and then yields before it writes. No client can monopolize the thread, and as in Redis, all ready
 //! clients are read before any is answered. Reading continues while a command waits, so that a disconnect is noticed.
 //!
-//! The event loop spawns `serve` for each client, on the one thread that has the server. A stall is a second or more in
-//! which that thread did not run, as in a paused process. A client's presence tells whether it has disconnected,
-//! without reading its input.
+//! The event loop spawns `serve` for each client, on the server's thread. A stall is a second or more in which that
+//! thread did not run, as in a paused process.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::HashMap;
@@ -36,7 +35,7 @@ pub(super) struct Redis {
     pub(super) has_effects: Notify,
     clock: Arc<Shared>,
     users: RefCell<UserFeed>,
-    /// The task of each connection, and the means to ask whether its client has disconnected.
+    /// The waker and the disconnect signal of each connection.
     wakers: RefCell<HashMap<ConnectionId, (Waker, DisconnectSignal)>>,
     /// When the thread last ran. The server's tick wakes it several times a second.
     ran_at: Cell<Option<Nanos>>,
@@ -73,7 +72,8 @@ impl Redis {
         }
     }
 
-    /// The presence of the clients that wait for `call`. The member stops repeating a write once one of them is gone.
+    /// The disconnect signal of the clients that wait for `call`. The member stops retrying a write once one of them
+    /// disconnects.
     pub(super) fn disconnect_signal_of(&self, call: u64) -> DisconnectSignal {
         let server = self.server.borrow();
         let wakers = self.wakers.borrow();
@@ -98,7 +98,7 @@ impl Redis {
             return false;
         }
 
-        tracing::warn!("the Redis port stood still for a second or more; dropping the commands of closed connections");
+        tracing::warn!("the Redis port stalled for a second or more; dropping the commands of closed connections");
         self.backlog_until.set(now.after(BACKLOG_TIME));
         for (id, _) in self.wakers.borrow().iter().filter(|(_, (_, disconnect))| disconnect.has_hung_up()) {
             self.drive(|server, clock| server.step(clock, Input::Closed(*id)));
@@ -180,14 +180,14 @@ struct Connection<'a, S> {
     output: Vec<u8>,
     /// The large strings that `output` leaves out.
     splices: Splices,
-    /// How much of `output` and its splices the stream has taken.
+    /// How much of `output` and its splices the stream has accepted.
     written: usize,
     input_began: bool,
     input_ended: bool,
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
-    /// Writes what there is and reads at most once. Ready when the connection has ended.
+    /// Writes pending output and reads at most once. Ready when the connection has closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // The client has disconnected during a stall, so its unread commands must not run.
         if self.redis.notice_stall() && DisconnectSignal::current().has_hung_up() {
@@ -238,7 +238,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         Poll::Ready(Ok(()))
     }
 
-    /// Offers the stream what it has not taken yet, and returns how many bytes it takes.
+    /// Writes the remaining output, and returns how many bytes the stream accepted.
     fn poll_write_some(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let stream = Pin::new(&mut self.stream);
         if self.splices.bytes() == 0 {
@@ -270,7 +270,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     }
 }
 
-/// Tells the server that the connection is gone. This is in `drop` because the task can be cancelled, as when the
+/// Notifies the server that the connection is gone. This is in `drop` because the task can be cancelled, as when the
 /// listener replaces its connection with another.
 impl<S> Drop for Connection<'_, S> {
     fn drop(&mut self) {
@@ -282,7 +282,7 @@ impl<S> Drop for Connection<'_, S> {
 }
 
 const READ_BYTES: usize = 64 << 10;
-/// A pause of the thread that counts as a stall: the shortest default election timeout. Few clients give up sooner.
+/// A pause of the thread that counts as a stall: the shortest default election timeout. Few clients time out sooner.
 const STALL_MIN: Nanos = Nanos::from_secs(1);
 /// How long after a stall each connection is checked for a disconnect before it is served.
 const BACKLOG_TIME: Nanos = Nanos::from_millis(500);

@@ -1,7 +1,7 @@
-//! Carries out [`Effect::Durable`](crate::api::server::Effect::Durable): sends a request of the durable class to the member.
+//! Executes [`Effect::Durable`](crate::api::server::Effect::Durable): sends a request of the durable class to the
+//! member.
 //!
-//! The durable class is the databases that are replicated through the log. The member runs that log, and the
-//! `MemberClient` is the way to call it. The event loop and the threads of scripts use this file.
+//! The event loop and the script threads both use it.
 
 use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
@@ -36,6 +36,6 @@ pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, reque
 pub async fn local_classes(member_client: &MemberClient) -> Result<Classes, RequestError> {
     match member_client.ask(Call::read_local::<CacheStore>(Query::Ownership)).await?.answer() {
         Some(CacheReply::Ownership(ownership)) => Ok(ownership.layout.classes()),
-        other => unreachable!("{other:?} does not answer the query"),
+        other => unreachable!("unexpected response {other:?}"),
     }
 }

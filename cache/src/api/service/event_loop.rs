@@ -1,11 +1,7 @@
-//! The main task of the service's thread: feeds events and deadlines to the server, and carries out its effects.
+//! The main task of the service's thread: feeds events and deadlines to the server, and executes its effects.
 //!
-//! Each turn waits for something to happen, handles all messages that have arrived, and then takes the effects. An
+//! Each turn waits for something to happen, handles all messages that have arrived, and then drains the effects. An
 //! effect that has to wait becomes a task, whose result is a later input. The connections have tasks of their own.
-//!
-//! The server is a state machine without I/O. The member runs the replicated logs on other threads, and the
-//! `MemberClient` is the way to call it. A call is a numbered request of the server, whose result comes back under the
-//! same number.
 
 use std::collections::HashMap;
 use std::io;
@@ -44,18 +40,18 @@ pub(super) struct EventLoop {
     logins: Logins,
     /// The store that the cache reads through to, if any keys are bound to one.
     source: Option<Arc<dyn Source>>,
-    /// Runs the transactions across stores. `None` until the program has supplied it.
+    /// Runs the transactions across stores. `None` until the application has supplied it.
     commits: Option<Arc<dyn Commits>>,
     /// `None` while no port is open.
     limit: Option<ConnectionLimit>,
-    /// A task that fails or panics ends the service, and with it the member.
+    /// A task that fails or panics terminates the service, and with it the member.
     tasks: JoinSet<io::Result<Option<Input>>>,
     /// The tasks of the server's calls, by number, so that they can be cancelled.
     calls: HashMap<u64, AbortHandle>,
-    /// The way by which scripts, on their threads, ask the server.
+    /// The channel on which script threads send commands to the server.
     ask: mpsc::UnboundedSender<Asked>,
     server_commands: mpsc::UnboundedReceiver<Asked>,
-    /// Set once the service is to save its values and end, with the time of that request.
+    /// Set once the service is to save its values and stop, with the time of that request.
     saving: Option<(Arc<dyn Disk>, Instant)>,
 }
 
@@ -172,7 +168,7 @@ impl EventLoop {
         }
     }
 
-    /// Handles a message from another thread. Breaks if the service must end immediately.
+    /// Handles a message from another thread. Breaks if the service must stop immediately.
     fn handle(&mut self, message: Message) -> ControlFlow<()> {
         match message {
             Message::Input(input) => self.step(input),
@@ -228,7 +224,7 @@ impl EventLoop {
             }
             Effect::Durable(call, group, request) => {
                 // `disconnect_signal_of` lets the member see whether the client has disconnected. It then stops
-                // repeating the write.
+                // retrying the write.
                 let result = durable::call(Arc::clone(&self.member_client), group, request);
                 let result = self.redis.disconnect_signal_of(call).scope(result);
                 let task = self.tasks.spawn_local(async move { Ok(Some(recording::timed(call, pin!(result)).await)) });
@@ -277,7 +273,7 @@ impl EventLoop {
         }
     }
 
-    /// Sends a request in the background, and repeats it while the member is busy.
+    /// Sends a request in the background, and retries it while the member is busy.
     fn tell_member(&mut self, request: impl Fn() -> Request + 'static) {
         let member_client = Arc::clone(&self.member_client);
         self.tasks.spawn_local(async move {
@@ -299,7 +295,7 @@ impl EventLoop {
     }
 }
 
-/// Accepts connections until the port closes, and then waits for the open ones to end.
+/// Accepts connections until the port closes, and then waits for the open ones to close.
 async fn accept(redis: Rc<Redis>, Port { acceptor, mode, mut closing, .. }: Port) -> io::Result<Option<Input>> {
     let mut acceptor = acceptor.move_here()?;
     let mut connections = JoinSet::new();

@@ -1,10 +1,7 @@
 //! How other threads reach the Redis service. Only the asynchronous methods wait for the service's thread.
 //!
-//! One thread runs the Redis server. The member, which runs the replicated logs, reports to it through `Observer`, and
-//! the peer transport through `Service`. Both become messages in one queue. Only the leases bypass it.
-//!
-//! The memory class is the databases that are not replicated. A group's leader holds them as their owner, and may serve
-//! them only while it has a lease, the guarantee that no later leader exists.
+//! One thread runs the Redis server. The member reports to it through `Observer`, and the peer transport through
+//! `Service`. Both become messages in one queue. Only the leases bypass it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,7 +26,7 @@ use crate::api::server::{Capacities, Clock, Counters, Departure, Input, Lease, R
 use crate::messages::{Mode, SourceEvent};
 use crate::model::partition::GROUPS_MAX;
 
-/// The way to one member's cache thread. A clone is cheap.
+/// A handle to one member's cache thread. Cloning is cheap.
 #[derive(Clone, Debug)]
 pub struct CacheService {
     /// The queue to the service's thread. It is unbounded, because its senders are limited: by the windows of the
@@ -58,7 +55,7 @@ pub(super) struct Shared {
     pub(super) txn_bytes_max: AtomicU64,
     /// The last [`Effect::Synced`](crate::api::server::Effect::Synced).
     pub(super) synced_revision: watch::Sender<u64>,
-    /// The monotonic clock by which leases end.
+    /// The monotonic clock by which leases expire.
     pub(super) now: fn() -> Nanos,
     /// The clock that all members share, by which keys expire.
     cluster: Arc<SharedClock>,
@@ -101,18 +98,22 @@ impl ServiceStats {
         let Self { counters, clients, memory, .. } = self;
         page.gauge("triune_redis_clients", "Open Redis connections", *clients);
         page.counter("triune_redis_connections", "Redis connections accepted", counters.connections);
-        page.counter("triune_redis_commands", "Redis commands answered", counters.commands);
+        page.counter("triune_redis_commands", "Redis commands processed", counters.commands);
         let seconds = counters.command_micros as f64 / 1e6;
-        page.counter("triune_redis_command_seconds", "Time to answer them, without blocking", seconds);
+        page.counter("triune_redis_command_seconds", "Time spent on Redis commands, excluding blocking", seconds);
         page.counter("triune_redis_forwarded", "Batches of commands forwarded to the owner", counters.forwarded);
-        page.counter("triune_redis_near_hits", "Reads answered from a near copy", counters.near_hits);
-        page.counter("triune_redis_invalidations", "Messages for tracking clients", counters.invalidations);
+        page.counter("triune_redis_near_hits", "Reads served from the near cache", counters.near_hits);
+        page.counter(
+            "triune_redis_invalidations",
+            "Invalidation messages sent to tracking clients",
+            counters.invalidations,
+        );
         page.counter(
             "triune_redis_unavailable",
-            "Commands refused because no owner served in time",
+            "Commands rejected after timing out waiting for an owner",
             counters.unavailable,
         );
-        page.counter("triune_redis_denied", "Failed logins and commands that their user may not run", counters.denied);
+        page.counter("triune_redis_denied", "Failed logins and commands denied by ACLs", counters.denied);
         let closed = [
             ("unknown_outcome", counters.unknown_outcomes),
             ("protocol_error", counters.protocol_errors),
@@ -124,7 +125,7 @@ impl ServiceStats {
 
         page.counter(
             "triune_cache_memory_losses",
-            "Times that this member became an owner without the keys of the memory databases",
+            "Failovers to this member that lost the keys of the memory databases",
             counters.memory_losses,
         );
         page.gauge(
@@ -139,15 +140,15 @@ impl ServiceStats {
             "Keys in the memory databases",
             stats.databases.iter().map(|db| db.keys).sum::<u64>(),
         );
-        page.counter("triune_cache_hits", "Reads in this term that found their key", stats.hits);
-        page.counter("triune_cache_misses", "Reads in this term that did not find their key", stats.misses);
+        page.counter("triune_cache_hits", "Keyspace hits in memory databases in this term", stats.hits);
+        page.counter("triune_cache_misses", "Keyspace misses in memory databases in this term", stats.misses);
         page.counter("triune_cache_expired", "Keys expired in this term", stats.expired);
         page.counter("triune_cache_evicted", "Keys evicted in this term", stats.evicted);
     }
 }
 
 impl CacheService {
-    /// Makes both ends. `now` must be the clock that drives the member, because the lease is measured by it.
+    /// Creates both ends. `now` must be the clock that drives the member, because the lease is measured by it.
     pub(crate) fn new(now: fn() -> Nanos, cluster: Arc<SharedClock>) -> (Self, Inbox) {
         let shared = Arc::new(Shared {
             leases: Mutex::default(),
@@ -176,7 +177,7 @@ impl CacheService {
 
     /// Enables transactions across stores, classes and groups. Call it before the ports are opened.
     ///
-    /// The service drops `commits` when it ends, so that may keep a clone of `self`.
+    /// The service drops `commits` when it stops, so `commits` may keep a clone of `self`.
     pub fn set_commits(&self, commits: Arc<dyn Commits>) {
         self.send(Message::Commits(commits));
     }
@@ -198,13 +199,14 @@ impl CacheService {
         self.shared.txn_bytes_max.load(Ordering::Relaxed)
     }
 
-    /// Reports a change of the [`Source`](super::Source), the store that the cache reads through to. Changes must
-    /// arrive in order, before their writes are answered.
+    /// Reports a change of the [`Source`](super::Source). Changes must arrive in order, before their writes are
+    /// acknowledged.
     pub fn source_event(&self, event: SourceEvent) {
         self.input(Input::Source(event));
     }
 
-    /// Waits until no member can return a value that the source had before `revision`. Returns false if the cache ends.
+    /// Waits until no member can return a value that the source had before `revision`. Returns false if the cache
+    /// stops.
     pub async fn sync(&self, revision: u64) -> bool {
         let mut synced = self.shared.synced_revision.subscribe();
         self.input(Input::Sync(revision));
@@ -226,7 +228,7 @@ impl CacheService {
         self.send(Message::Save(disk));
     }
 
-    /// Tells a member that is stopping whether it must still wait for its values to reach a successor.
+    /// Returns whether a stopping member must still wait for its values to reach a successor.
     pub(crate) async fn departure(&self) -> Departure {
         let (sender, departure) = oneshot::channel();
         self.send(Message::Departure(sender));
@@ -237,7 +239,7 @@ impl CacheService {
         self.send(Message::Stop);
     }
 
-    /// Completes when the service has ended, for whatever reason.
+    /// Completes when the service has stopped, for whatever reason.
     pub(crate) async fn stopped(&self) {
         self.messages.closed().await;
     }
@@ -310,9 +312,9 @@ impl Collector for CacheService {
         else {
             return;
         };
-        page.gauge("triune_cache_holds", "Votes on transactions across groups whose keys are still held", prepared);
-        page.counter("triune_cache_votes", "Votes on transactions across groups since the cluster was formed", votes);
-        page.counter("triune_cache_durable_hits", "Reads of durable databases here that found their key", hits);
-        page.counter("triune_cache_durable_misses", "Reads of durable databases here that did not", misses);
+        page.gauge("triune_cache_holds", "Prepared cross-group transactions that still hold key locks", prepared);
+        page.counter("triune_cache_votes", "Votes on cross-group transactions since cluster bootstrap", votes);
+        page.counter("triune_cache_durable_hits", "Keyspace hits in durable databases on this member", hits);
+        page.counter("triune_cache_durable_misses", "Keyspace misses in durable databases on this member", misses);
     }
 }

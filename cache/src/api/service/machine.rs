@@ -1,4 +1,4 @@
-//! What the cache reads from `/proc`: what the process has used, and the size of the machine.
+//! Reads the process's resource usage and the machine's memory size from `/proc`.
 
 use std::path::Path;
 

@@ -5,11 +5,10 @@
 //!                                                └─▶ MemberClient (durable class, transactions), peer transport
 //! ```
 //!
-//! Databases of the durable class go through the member's replicated log. Those of the memory class exist only at the
-//! leader, their owner. At the owner, a memory-class command involves no other thread. The thread runs even if the
-//! Redis ports are closed, because any member can become the owner.
+//! At the owner, a memory-class command involves no other thread. The thread runs even if the Redis ports are closed,
+//! because any member can become the owner.
 //!
-//! At its start a program calls `add_store` and then `listen`, or `serve` for both.
+//! At startup, an application calls `add_store` and then `listen`, or `serve` for both.
 
 mod commits;
 mod connection;
@@ -69,7 +68,7 @@ pub async fn serve(
     Ok(cache)
 }
 
-/// The store behind the keys that are read through. It reports its changes to [`CacheService::source_event`].
+/// The backing store of read-through keys. It reports its changes to [`CacheService::source_event`].
 pub trait Source: fmt::Debug + Send + Sync {
     /// Reads a key. `None` means that the read has failed, and the owner retries immediately.
     fn load(&self, member_client: Arc<MemberClient>, load: &Load) -> BoxFuture<'static, Option<SourceValue>>;
@@ -134,7 +133,7 @@ pub fn add_store(
     Ok(cache)
 }
 
-/// Serves Redis' protocol until the member ends. Each port has a mode, an address to bind and one to advertise.
+/// Serves Redis' protocol until the member stops. Each port has a mode, an address to bind and one to advertise.
 ///
 /// # Errors
 /// If a port cannot be bound.
@@ -174,8 +173,8 @@ fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::
         maxmemory,
         policy: settings.maxmemory_policy,
         durable_policy: settings.durable_policy,
-        // How long a member may reuse a reply that the owner has lent to it. This is part of the protocol between
-        // members: a new owner waits this long, until the copies of the last one have expired.
+        // The near-cache TTL is part of the protocol between members: a new owner waits this long for its predecessor's
+        // entries to expire.
         copy_life: Nanos::from_millis(50),
         drift_ppm: member.consensus.drift_ppm,
         bindings: settings.bind.clone(),
@@ -209,7 +208,7 @@ impl HostedService for Thread {
 
     async fn failure(&self) -> String {
         self.cache.stopped().await;
-        "the cache's thread has ended".into()
+        "the cache's thread terminated".into()
     }
 
     fn begin_stop(&self) {

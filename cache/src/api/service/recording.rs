@@ -1,4 +1,4 @@
-//! Connects the server to the member's [record of requests](triune_listener::requests).
+//! Connects the server to the member's [request recorder](triune_listener::requests).
 //!
 //! The server is a state machine, and knows only when a command began and ended. So the tasks that call the log for it
 //! measure the stages, and pass them to the server with the result.

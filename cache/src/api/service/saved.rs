@@ -1,11 +1,10 @@
-//! The file in which a member keeps the memory class if it stops and no other member takes it.
+//! The file to which a stopping member saves the memory class if no successor accepts it.
 //!
-//! The memory class is the databases that are not replicated, so only the leader has them. The event loop calls
-//! `try_save` at a shutdown, and `load` before the member starts. A running script borrows its group's values, so
-//! saving waits for it.
+//! The event loop calls `try_save` at shutdown, and `load` before the member starts. A running script borrows its
+//! group's values, so saving waits for it.
 //!
-//! Each record follows its length and its CRC-32C. The server ignores a group whose records are incomplete, and values
-//! that are stale because another member has led since. So a failure here only empties the cache.
+//! Each record is preceded by its length and its CRC-32C. The server ignores a group whose records are incomplete, and
+//! values that are stale because another member has led since. So a failure here only empties the cache.
 
 use std::time::Duration;
 
@@ -87,9 +86,9 @@ fn read(file: &dyn DiskFile, server: &mut Server) -> anyhow::Result<()> {
 
         let mut record = vec![0; length as usize];
         file.read_at(offset + HEADER_BYTES, &mut record)?;
-        ensure!(crc32c::crc32c(&record) == checksum, "the record at byte {offset} is damaged");
+        ensure!(crc32c::crc32c(&record) == checksum, "the record at byte {offset} is corrupt");
         let is_valid = server.load(record.into());
-        ensure!(is_valid, "the record at byte {offset} is damaged");
+        ensure!(is_valid, "the record at byte {offset} is corrupt");
         offset = next;
     }
     Ok(())

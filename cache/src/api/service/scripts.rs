@@ -1,8 +1,7 @@
 //! Connects a round of scripts, which has a thread of its own, to the service and the member.
 //!
-//! A round is a set of Lua scripts that a leader runs together. The event loop gives each round a `Host`. Through it
-//! the scripts borrow the replicated keys from the member, and pass on commands such as `INFO`, which only the server's
-//! thread can answer.
+//! The event loop gives each round a `Host`. Through it the scripts borrow the replicated keys from the member, and
+//! forward commands such as `INFO`, which only the server's thread can run.
 
 use std::sync::Arc;
 
@@ -15,10 +14,10 @@ use super::durable;
 use super::handle::Shared;
 use crate::api::server::{Clock, DurableRequest, DurableResult, Reading, ScriptHost, ServerCommand};
 
-/// A command with the place for its response. A round has at most one.
+/// A command and its response channel. A round has at most one in flight.
 pub(super) type Asked = (ServerCommand, oneshot::Sender<Vec<u8>>);
 
-/// What a round needs from outside its thread. Its calls block that thread, and end when the service does.
+/// What a round needs from outside its thread. Its calls block that thread, and return when the service stops.
 pub(super) struct Host {
     pub(super) clock: Arc<Shared>,
     pub(super) member_client: Arc<MemberClient>,
@@ -50,9 +49,9 @@ impl ScriptHost for Host {
 
     fn log(&mut self, level: u8, line: &str) {
         match level {
-            0 | 1 => tracing::debug!(?line, "a script logs"),
-            2 => tracing::info!(?line, "a script logs"),
-            _ => tracing::warn!(?line, "a script logs"),
+            0 | 1 => tracing::debug!(?line, "script log message"),
+            2 => tracing::info!(?line, "script log message"),
+            _ => tracing::warn!(?line, "script log message"),
         }
     }
 }

@@ -16,11 +16,11 @@ use crate::api::hosting::{error_text, is_in_doubt};
 use crate::api::server::{UserRequest, UserResult};
 use crate::model::acl::{self, PasswordChange, Secret, Subject, Subjects, Update, Users};
 
-/// Notices changes of this member's copy of the table.
+/// Watches this member's copy of the table.
 pub(super) struct UserFeed {
     logins: Logins,
     accounts: watch::Receiver<Arc<Accounts>>,
-    /// Whether this member's copy has caught up since the start. The server must hear when it has.
+    /// Whether this member's copy has caught up since the start. The server must be notified when it has.
     is_ready: bool,
 }
 
@@ -53,7 +53,7 @@ impl Subjects for Accounts {
     }
 }
 
-/// Carries out [`Effect::User`](crate::api::server::Effect::User).
+/// Executes [`Effect::User`](crate::api::server::Effect::User).
 pub(super) async fn call(logins: Logins, request: UserRequest) -> UserResult {
     let logins = &logins;
     let changed = match request {
@@ -118,7 +118,7 @@ async fn delete_users(logins: &Logins, by: &Principal, names: Vec<String>) -> Re
     if logins.accounts().is_enabled() && names.iter().any(|name| name == ROOT) {
         return Err(AuthError::InvalidChange.into());
     }
-    // The client's own user goes last, because it needs its permissions for the others.
+    // The client's own user is deleted last, because it needs its permissions for the others.
     let (own, others): (Vec<_>, Vec<_>) = names.into_iter().partition(|name| by.name == *name);
     let mut count = 0;
     for name in others.into_iter().chain(own.into_iter().take(1)) {
@@ -173,7 +173,7 @@ pub(super) fn principal(user: Option<Arc<acl::User>>) -> Principal {
     user.subject.as_deref().map_or_else(|| Principal::local(user.name.clone().into(), user.generation), principal_of)
 }
 
-/// The server has checked the token's end by its own clock, so the principal lacks it.
+/// The server has checked the token's expiry by its own clock, so the principal omits it.
 fn principal_of(Subject { name, roles, may_be_root }: &Subject) -> Principal {
     Principal::subject(name.clone().into(), Claims { roles: roles.clone(), may_be_root: *may_be_root, expires_ms: 0 })
 }

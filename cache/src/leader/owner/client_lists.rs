@@ -1,8 +1,8 @@
-//! Passes `CLIENT LIST` and `CLIENT KILL` on to the other members, and joins their responses.
+//! Fans `CLIENT LIST` and `CLIENT KILL` out to the other members, and merges their responses.
 //!
-//! Members have connections only to each group's leader, its owner, and not to each other. So the client's member sends
-//! the command to the owner of group 0. That asks all other members, and replies when all have answered or the wait has
-//! ended. It needs no lease for this, because the reply shows no key.
+//! Members have links only to owners, not to each other. So the client's member sends the command to the owner of group
+//! 0, which queries all other members, and replies when all have responded or timed out. It needs no lease, because the
+//! reply reveals no key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,13 +39,13 @@ impl Owner {
         awaited.remove(&caller.0);
         self.outbox.extend(awaited.iter().map(|node| (*node, ToClients::ClientList(query.clone()))));
         // Shortly after an election, the members in `absent` have no link to this owner yet. The query waits for them
-        // too, and `add_to_client_lists` asks each when its link opens.
+        // too, and `add_to_client_lists` queries each when its link opens.
         awaited.extend(&self.absent);
         open.insert(*last_number, OpenQuery { caller, query, awaited, lines: Vec::new(), until: now.after(WAIT) });
         self.end_client_lists(now);
     }
 
-    /// Records that `node` has a link, and asks it the queries that wait for it.
+    /// Records that `node` has a link, and sends it the queries that wait for it.
     pub(super) fn add_to_client_lists(&mut self, node: NodeId) {
         if node != self.node && self.client_lists.linked.insert(node) {
             let missed = self.client_lists.open.values().filter(|open| open.awaited.contains(&node));
@@ -67,7 +67,7 @@ impl Owner {
         }
     }
 
-    /// Replies to the queries that are complete or out of time.
+    /// Replies to the queries that are complete or have timed out.
     pub(super) fn end_client_lists(&mut self, now: Nanos) {
         let ended = self.client_lists.open.extract_if(.., |_, open| open.awaited.is_empty() || open.until <= now);
         for (_, open) in ended.collect::<Vec<_>>() {
@@ -76,5 +76,5 @@ impl Owner {
     }
 }
 
-/// How long a query waits for answers. The caller waits longer, so one silent member does not hide the others.
+/// How long a query waits for responses. The caller waits longer, so one unresponsive member does not hide the others.
 const WAIT: Nanos = Nanos::from_millis(500);

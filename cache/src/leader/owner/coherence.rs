@@ -1,9 +1,8 @@
-//! Keeps the copies of an owner's values up to date. The owner is the leader that holds a group's unreplicated keys.
+//! Keeps near caches and client-side caches coherent with an owner's values.
 //!
-//! A near-cache entry is the reply to a frequent read, which the owner lends to another member for a short time. Before
-//! a write, the owner recalls the copies of its keys, and the write waits until they are dropped or have expired. After
-//! a write, the owner sends the names of the changed keys to the tracking members, those that have clients with
-//! `CLIENT TRACKING`. A tracker identifies one such client.
+//! Before a write, the owner recalls the near-cache entries of its keys, and the write waits until they are dropped or
+//! have expired. After a write, the owner sends the names of the changed keys to the members that have
+//! `CLIENT TRACKING` clients.
 //!
 //! `Owner::run` calls this file around each command. `api/clients/near.rs` and `api/clients/tracking/` describe the
 //! members' side.
@@ -40,7 +39,7 @@ pub(super) struct Coherence {
 
 impl Coherence {
     pub(super) fn new(&Settings { copy_life, .. }: &Settings, now: Nanos) -> Self {
-        // The previous owner may have lent copies that this one cannot recall. They expire within `copy_life`.
+        // The previous owner may have granted entries that this one cannot recall. They expire within `copy_life`.
         let directory = Directory::new((copy_life > Nanos::ZERO).then(|| now.after(copy_life)));
         Self { directory, copy_life, ..Self::default() }
     }
@@ -58,7 +57,7 @@ impl Coherence {
     }
 
     /// Sends the changes to the tracking members. Call it only while the owner serves, and so has no stale near-cache
-    /// entry. A client that reads a key after its invalidation could otherwise get the old value from such a copy.
+    /// entry. A client that reads a key after its invalidation could otherwise get the old value from such an entry.
     pub(super) fn send_changes(&mut self, outbox: &mut Vec<(NodeId, ToClients)>) {
         for changes in self.changes.drain(..) {
             outbox.extend(self.tracking_members.iter().map(|node| (*node, ToClients::Changes(changes.clone()))));
@@ -67,7 +66,7 @@ impl Coherence {
 }
 
 impl Owner {
-    /// Takes the keyspace's report of changed keys. Call it after every change, before the lease is checked for its
+    /// Drains the keyspace's report of changed keys. Call it after every change, before the lease is checked for its
     /// reply. `by` is the writer's tracker, if it has one.
     #[inline]
     pub(super) fn drain_changes(&mut self, by: Option<TrackerId>) {
@@ -90,8 +89,8 @@ impl Owner {
         self.update_reporting();
     }
 
-    /// Serves the commands that wait for a fill token, another client's right to store a value after a miss. A token
-    /// can end without a command, as when it expires. If the owner does not serve now, the next tick retries.
+    /// Serves the commands that wait for another client's fill token. A token can be released without a command, as
+    /// when it expires. If the owner is not serving, the next tick retries.
     pub(super) fn serve_fill_waiters(&mut self, time: &Reading) {
         self.drain_changes(None);
         if self.serves(time) {
@@ -108,7 +107,7 @@ impl Owner {
         self.update_reporting();
     }
 
-    /// Makes the keyspace report changes only while somebody needs them.
+    /// Makes the keyspace report changes only while they are needed.
     pub(super) fn update_reporting(&mut self) {
         let is_needed = !self.coherence.tracking_members.is_empty() || !self.coherence.directory.is_empty();
         self.keyspace.report_changes(is_needed);
@@ -125,7 +124,7 @@ impl Owner {
             return false;
         }
 
-        // Every key is visited, so that all recalls and loads run at the same time.
+        // Every key is visited, so that all recalls and loads run concurrently.
         let mut waits = false;
         for key in command.keys(args) {
             if command.is_write() {
@@ -153,9 +152,9 @@ impl Owner {
         waits
     }
 
-    /// Recalls the copies of a transaction's keys, and returns whether it has to wait for that. Another member can
-    /// apply the transaction to the other stores before this owner changes its keys. A client there could then see the
-    /// new row, and afterwards the old value in a near-cache entry.
+    /// Recalls the near-cache entries of a transaction's keys, and returns whether it has to wait for that. Another
+    /// member can apply the transaction to the other stores before this owner changes its keys. A client there could
+    /// then see the new row, and afterwards the old value in a near-cache entry.
     pub(super) fn txn_awaits_recall(&mut self, time: &Reading, txn: &Txn) -> bool {
         self.drain_changes(None);
         let directory = &mut self.coherence.directory;
@@ -171,14 +170,14 @@ impl Owner {
         self.retry_deferred();
     }
 
-    /// Answers the requests for near-cache entries. One that cannot be served now is dropped: the member asks again if
-    /// the key stays hot.
+    /// Serves the requests for near-cache entries. One that cannot be served now is dropped: the member retries if the
+    /// key stays hot.
     pub(super) fn serve_borrows(&mut self, time: &Reading) {
         self.keyspace.set_wall_offset(time.unix_ms, time.wall_offset_ms);
         for (node, request) in mem::take(&mut self.coherence.borrows) {
             // Running Lua scripts take the keyspace to their thread, and leave an empty one here.
             let has_keyspace = self.scripts.lent.is_none();
-            // The request states which databases its member takes to be unreplicated. That may have changed since.
+            // The request states which databases its member considers unreplicated. That may have changed since.
             let has_same_classes = request.read.classes() == self.keyspace.classes;
             if self.serves(time) && self.coherence.directory.may_lend() && has_keyspace && has_same_classes {
                 for_each_command(&request.read, |command, args| {

@@ -1,10 +1,9 @@
-//! The owner's record of the members that may have a near-cache entry of a key. It ignores the database number, so a
+//! The coherence directory: which members may have a key in their near cache. It ignores the database number, so a
 //! change of a key also recalls the keys of that name in other databases.
 //!
-//! The owner is the leader that holds the key in memory. A near-cache entry is the reply to a frequent read, which
-//! another member may reuse for a short time. A key is lent until its copies expire. A recall asks the members to drop
-//! them earlier. If a key changes while it is lent, the owner stops serving until the copies are gone. `coherence.rs`
-//! calls this file, and `api/clients/near.rs` describes the protocol.
+//! A key stays listed until its entries expire, or the members acknowledge a recall. If a listed key changes, the owner
+//! stops serving until its entries are gone. `coherence.rs` calls this file, and `api/clients/near.rs` describes the
+//! protocol.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,20 +14,21 @@ use crate::messages::{Recall, ToClients};
 
 #[derive(Debug, Default)]
 pub(crate) struct Directory {
-    /// For each lent key, the members that have a copy, and when the latest copy ends.
+    /// For each cached key, the members that have an entry, and when the latest entry expires.
     lent: BTreeMap<Bytes, (BTreeSet<NodeId>, Nanos)>,
-    /// The keys that are being recalled, by the end of their copies.
+    /// The keys that are being recalled, by the expiry of their entries.
     recalls: BTreeSet<(Nanos, Bytes)>,
-    /// Whether a key has changed before its recall was answered.
+    /// Whether a key has changed before its recall was acknowledged.
     has_stale_copy: bool,
-    /// Until this time, copies of an earlier owner may exist.
+    /// Until this time, entries of an earlier owner may exist.
     inherited_until: Option<Nanos>,
     /// The messages to send. Each goes to the part of a member that serves its client connections.
     pub(super) outbox: Vec<(NodeId, ToClients)>,
 }
 
 impl Directory {
-    /// Until `inherited_until`, the directory counts as stale, because it does not know what earlier owners have lent.
+    /// Until `inherited_until`, the directory counts as stale, because it does not know what earlier owners have
+    /// granted.
     pub(super) fn new(inherited_until: Option<Nanos>) -> Self {
         Self { inherited_until, has_stale_copy: inherited_until.is_some(), ..Self::default() }
     }
@@ -37,27 +37,26 @@ impl Directory {
         self.lent.is_empty()
     }
 
-    /// Whether every copy equals the owner's value.
+    /// Whether every entry equals the owner's value.
     pub(super) fn is_coherent(&self) -> bool {
         !self.has_stale_copy
     }
 
-    /// Whether a further copy may be lent. Nothing is lent during a recall. Otherwise a write to several keys could
-    /// starve, because one key would be lent again while it waits for another.
+    /// Whether another entry may be granted. None is during a recall. Otherwise a write to several keys could starve,
+    /// because one key would be cached again while the write waits for another.
     pub(super) fn may_lend(&self) -> bool {
         self.recalls.is_empty() && self.lent.len() < KEYS_MAX
     }
 
-    /// Records that `node` has a copy. `until` is the current time plus the lifetime of a copy, so it is the latest
-    /// end.
+    /// Records that `node` has an entry. `until` is the current time plus the TTL, so it is the latest expiry.
     pub(super) fn lend(&mut self, key: &[u8], node: NodeId, until: Nanos) {
-        assert!(self.recalls.is_empty(), "a recalled copy is not extended");
+        assert!(self.recalls.is_empty(), "a recalled entry is not extended");
         let (holders, latest) = self.lent.entry(Bytes::copy_from_slice(key)).or_default();
         holders.insert(node);
         *latest = until;
     }
 
-    /// Starts a recall, unless one is under way. Returns whether the key may still have a copy.
+    /// Starts a recall, unless one is in progress. Returns whether the key may still be cached.
     pub(super) fn recall(&mut self, key: &[u8], now: Nanos) -> bool {
         let Some((key, (holders, until))) = self.lent.get_key_value(key).filter(|(_, (_, until))| now < *until) else {
             return false;
@@ -70,11 +69,11 @@ impl Directory {
         true
     }
 
-    /// Recalls a key that has changed already, or all keys for `None`. The owner stops serving until the copies are
+    /// Recalls a key that has changed already, or all keys for `None`. The owner stops serving until the entries are
     /// gone.
     pub(super) fn invalidate(&mut self, key: Option<&[u8]>) {
         match key {
-            // Time 0 makes every copy that is still listed count as valid, so no clock is needed here.
+            // Time 0 makes every entry that is still listed count as valid, so no clock is needed here.
             Some(key) => self.has_stale_copy |= self.recall(key, Nanos::ZERO),
             None => {
                 for key in self.lent.keys().cloned().collect::<Vec<_>>() {
@@ -84,15 +83,16 @@ impl Directory {
         }
     }
 
-    /// Records that `node` has dropped its copies of a key. A response to an earlier recall is ignored.
+    /// Records that `node` has dropped its entries of a key. A response to an earlier recall is ignored.
     pub(super) fn on_returned(&mut self, node: NodeId, Recall { key, until_ns }: Recall) {
         let Some((holders, _)) = self.lent.get_mut(&key).filter(|(_, until)| until.0 == until_ns) else { return };
         holders.remove(&node);
         if holders.is_empty() {
             self.lent.remove(&key);
             self.recalls.remove(&(Nanos(until_ns), key));
-            // The directory does not record which recalled key has changed, so the flag lasts until all are back.
-            // `inherited_until` cannot be set here: until it ends, the owner does not serve, and so lends nothing.
+            // The directory does not record which recalled key has changed, so the flag lasts until all are
+            // acknowledged. `inherited_until` cannot be set here: until it passes, the owner does not serve, and so
+            // grants nothing.
             if self.recalls.is_empty() {
                 self.has_stale_copy = false;
             }
@@ -111,16 +111,19 @@ impl Directory {
         }
     }
 
-    /// When a copy ends that the owner is waiting for. `Nanos::MAX` if it waits for none.
+    /// When the next awaited entry expires, or `Nanos::MAX` if there is none.
     pub(super) fn next_deadline(&self) -> Nanos {
         self.inherited_until.or(self.recalls.first().map(|(until, _)| *until)).unwrap_or(Nanos::MAX)
     }
 
     pub(super) fn check_invariants(&self) {
         for (until, key) in &self.recalls {
-            assert!(self.lent.get(key).is_some_and(|(_, end)| end == until), "a recall belongs to no copy");
+            assert!(self.lent.get(key).is_some_and(|(_, end)| end == until), "a recall belongs to no entry");
         }
-        assert!(self.is_coherent() || self.next_deadline() < Nanos::MAX, "the owner waits for a copy that never ends");
+        assert!(
+            self.is_coherent() || self.next_deadline() < Nanos::MAX,
+            "the owner waits for an entry that never expires"
+        );
     }
 }
 

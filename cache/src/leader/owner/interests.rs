@@ -1,7 +1,7 @@
-//! The owner's side of publish and subscribe: which member has how many subscribers for what.
+//! The owner's side of pub/sub: subscriber counts by member, channel and pattern.
 //!
-//! The owner is a group's leader. Members report each change of their counts to it. Every message passes through the
-//! owner, so all subscribers see the same order and `PUBLISH` can count them.
+//! Members report each change of their counts to the owner. Every message passes through the owner, so all subscribers
+//! see the same order and `PUBLISH` can count them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -49,7 +49,7 @@ impl Interests {
         (nodes, total)
     }
 
-    /// Answers a subcommand of `PUBSUB`.
+    /// Runs a subcommand of `PUBSUB`.
     pub(super) fn describe(&self, name: &str, operands: &[&[u8]], out: &mut Writer<'_>) {
         let kind = if name.starts_with("pubsub|shard") { Kind::Shard } else { Kind::Channel };
         let names = |kind| self.0.keys().filter(move |topic| topic.0 == kind).map(|topic| &topic.1);

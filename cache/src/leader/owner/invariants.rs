@@ -1,9 +1,4 @@
-//! What must be true of an [`Owner`] between two steps of the server. Tests and the simulator check it.
-//!
-//! The owner is the leader that holds a group's unreplicated values for one term. A job is a batch of one connection's
-//! commands. A round of scripts borrows the whole keyspace, and `scripts.lent` is set meanwhile.
-//!
-//! `blocked` has the jobs that wait for an element, like `BLPOP`, and `waiters` has their lines, one for each key.
+//! The invariants of an [`Owner`] between two steps of the server. Tests and the simulator check them.
 
 use std::collections::BTreeSet;
 
@@ -21,7 +16,7 @@ impl Owner {
         self.scripts.check_invariants();
         self.coherence.directory.check_invariants();
 
-        assert!(self.blocked.keys().copied().eq(self.waiters.all()), "the blocked jobs differ from the lines");
+        assert!(self.blocked.keys().copied().eq(self.waiters.all()), "the blocked jobs differ from the wait queues");
         let mut callers: BTreeSet<_> = self.blocked.keys().copied().collect();
         for (_, task) in self.queue.iter().chain(&self.deferred) {
             if let Task::Job(node, job) = task {

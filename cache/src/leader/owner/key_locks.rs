@@ -1,8 +1,7 @@
-//! The owner's locks on the memory-class keys of transactions that are on their way through the log.
+//! The owner's locks on the memory-class keys of transactions that are in flight in the log.
 //!
-//! The memory class is the databases that are not replicated, and the owner is the leader that holds them. It locks a
-//! transaction's keys and evaluates its compares before the entry is proposed. It unlocks them when it has applied the
-//! outcome. Commands on a locked key wait meanwhile.
+//! The owner locks a transaction's keys and evaluates its compares before the entry is proposed. It unlocks them when
+//! it has applied the outcome. Commands on a locked key wait meanwhile.
 //!
 //! A follower can apply a transaction before the owner does. Without a lock, a client could see the new row there and
 //! then read the old cache value. The lock also keeps the owner's evaluation of the compares true until the commit.

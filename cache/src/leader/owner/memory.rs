@@ -1,9 +1,7 @@
-//! The owner's part in the memory limit: it evicts for buffers, and produces replies no faster than they leave.
+//! The owner's part in the memory limit: it evicts for buffers, and produces replies no faster than they are sent.
 //!
-//! The owner is the leader that holds a group's unreplicated values. Those share `maxmemory` with the buffers of
-//! connections and of links, the streams to other members. The router calls this file with the owner's share of the
-//! limit, and with the backlog of each link. While a member's backlog is full, the owner defers its jobs, the batches
-//! of commands from its clients.
+//! Values share `maxmemory` with the buffers of connections and links. The router calls this file with the owner's
+//! share of the limit, and with the backlog of each link. While a member's backlog is full, the owner defers its jobs.
 
 use std::collections::BTreeMap;
 
@@ -39,7 +37,7 @@ impl Owner {
         self.reply_bytes_max = reply_bytes_max(settings);
     }
 
-    /// The stats of the keyspace. While scripts have borrowed it, they are those from before the loan.
+    /// The stats of the keyspace. While scripts have borrowed it, they are the last known ones.
     pub(crate) fn stats(&self) -> Stats {
         self.scripts.lent.as_ref().map_or_else(|| self.keyspace.stats(), |lent| lent.stats)
     }
@@ -65,7 +63,7 @@ impl Owner {
         has_room
     }
 
-    /// Evicts a small part of the values, if the member is short of memory and the policy allows it.
+    /// Evicts a small part of the values, if the member is under memory pressure and the policy allows it.
     pub(crate) fn evict_for_shortage(&mut self, time: &Reading) {
         if self.serves(time)
             && self.scripts.lent.is_none()
@@ -75,7 +73,7 @@ impl Owner {
         }
     }
 
-    /// Records the bytes that wait in the link to `node`. Its jobs run again once the link has space.
+    /// Records the bytes queued in the link to `node`. Its jobs run again once the link has space.
     pub(crate) fn set_backlog(&mut self, node: NodeId, bytes: usize) {
         let was_full = self.backlogs.is_full(node);
         self.backlogs.0.insert(node, bytes);

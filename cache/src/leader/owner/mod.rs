@@ -1,32 +1,28 @@
 //! The owner of one group's part of the memory class. It exists on the leader for one term.
 //!
-//! A group is one replicated log with a share of the hash slots. The memory class is the databases that bypass the log,
-//! so the owner has the only copy of their values.
-//!
 //! ```text
 //! job ─▶ queue ── lease, no key lock ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
 //!         ▲ │                            ▲ │
 //!       deferred                       blocked
 //! ```
 //!
-//! A job is a batch of commands from one connection, on any member. It is deferred if it cannot run yet, and blocked if
-//! it has run and waits for an element, like `BLPOP`. The lease is the guarantee that no later leader exists. The
-//! server calls [`Owner::run`] after every event.
+//! A job is deferred if it cannot run yet, and blocked if it has run and waits for an element, like `BLPOP`. The server
+//! calls [`Owner::run`] after every event.
 //!
 //! Three other things can delay a job. A transaction across stores or groups locks its keys here while its entry goes
 //! through the log. A round of Lua scripts borrows the keyspace, and `scripts.lent` is set meanwhile. A near-cache
-//! entry is a reply that another member may reuse, and must be recalled before its key changes. An owner is frozen once
-//! it has stopped serving, so that its successor can get the last values.
+//! entry must be recalled before its key changes. An owner is frozen once it has stopped serving, so that its successor
+//! can get the last values.
 //!
-//! Jobs from another member arrive over its link, a reliable stream. In the code, `epoch` is the term. After each
-//! change, `drain_changes` passes the changed keys on to near-cache entries and to clients with `CLIENT TRACKING`. Its
-//! argument identifies the writer if that is such a client, and is `None` otherwise.
+//! In the code, `epoch` is the term. After each change, `drain_changes` passes the changed keys on to near-cache
+//! entries and to clients with `CLIENT TRACKING`. Its argument identifies the writer if that is such a client, and is
+//! `None` otherwise.
 //!
 //! 1. A command runs only under the lease, after the leader has applied all entries of earlier terms.
-//! 2. Its reply leaves only if the lease is still valid afterwards. Leases do not overlap, so no later owner can have
+//! 2. Its reply is sent only if the lease is still valid afterwards. Leases do not overlap, so no later owner can have
 //!    acknowledged a newer value.
 //! 3. No command reads or writes a key that a transaction has locked.
-//! 4. Transactions lock in order of arrival, all keys immediately, so they cannot deadlock.
+//! 4. Transactions lock in order of arrival, all keys atomically, so they cannot deadlock.
 
 mod client_lists;
 mod coherence;
@@ -85,11 +81,11 @@ pub(crate) struct Owner {
     /// Whether the leader has applied all entries of earlier terms.
     begun: bool,
     pub(crate) transfer: TransferState,
-    /// Whether something has needed the lease since the last [`Effect::Lease`], which is sent at most once a tick.
+    /// Whether something has needed the lease since the last [`Effect::Lease`], which is sent at most once per tick.
     pub(crate) is_used: bool,
     /// Whether `Effect::Lease` may be sent in this tick.
     may_request_lease: bool,
-    /// Whether the leader was asked to keep a lease for the whole term.
+    /// Whether a lease for the whole term was requested.
     has_standing_lease: bool,
     /// The last time that there was a lease, even an expired one.
     had_lease_at: Nanos,
@@ -116,15 +112,15 @@ pub(crate) struct Owner {
     /// Members that have not registered their subscriptions in this term. `PUBLISH` waits briefly for them.
     absent: BTreeSet<NodeId>,
     elected_at: Nanos,
-    /// Whether publications pile up for a member that is alive. `PUBLISH` is deferred until it has caught up.
+    /// Whether publications are backing up for a live member. `PUBLISH` is deferred until it has caught up.
     congested: bool,
     backlogs: Backlogs,
     /// The size above which the replies of a `MULTI` are dropped, because no connection could buffer them.
     reply_bytes_max: u64,
 
-    /// Messages that may leave once the lease is seen to be still valid (invariant 2).
+    /// Messages that may be sent once the lease is revalidated (invariant 2).
     unconfirmed: Vec<(NodeId, ToClients)>,
-    /// Messages that may leave now.
+    /// Messages that may be sent now.
     outbox: Vec<(NodeId, ToClients)>,
 }
 
@@ -199,7 +195,7 @@ impl Owner {
             node = self.node.0,
             group = self.group.0,
             epoch = self.epoch,
-            "the cache owner begins, because all entries of earlier terms are applied"
+            "cache owner starting; all entries of earlier terms are applied"
         );
         self.begun = true;
         self.had_lease_at = time.now;
@@ -208,15 +204,15 @@ impl Owner {
 
     /// Ends the term. Returns the last messages, which tell the members what has not run.
     pub(crate) fn end(mut self, reason: &str) -> Vec<(NodeId, ToClients)> {
-        debug!(node = self.node.0, group = self.group.0, epoch = self.epoch, reason, "the cache owner ends");
+        debug!(node = self.node.0, group = self.group.0, epoch = self.epoch, reason, "cache owner stopped");
         self.cancel(..);
         self.end_publishing();
         self.outbox
     }
 
-    /// Whether commands may run and replies may leave. A near-cache entry that may be stale stops the owner like a
-    /// missing lease. Without a memory database it shows no such key, and so need not wait for an earlier owner's
-    /// copies.
+    /// Whether commands may run and replies may be sent. A near-cache entry that may be stale stops the owner like a
+    /// missing lease. Without a memory database it serves no cacheable key, and so need not wait for an earlier owner's
+    /// entries.
     pub(crate) fn serves(&self, time: &Reading) -> bool {
         self.transfer.stage == Stage::Serving && self.may_reply(time)
     }
@@ -271,13 +267,13 @@ impl Owner {
         true
     }
 
-    /// Sends the reply as soon as the lease is seen to be still valid.
+    /// Sends the reply as soon as the lease is revalidated.
     pub(crate) fn reply(&mut self, (node, call): Caller, reply: Reply) {
         self.backlogs.add(node, reply.bytes.len());
         self.unconfirmed.push((node, ToClients::Reply(Reply { call, ..reply })));
     }
 
-    /// Takes a message from a member, which may be this one.
+    /// Handles a message from a member, which may be this one.
     pub(crate) fn receive(&mut self, time: &Reading, from: NodeId, message: ToOwner) {
         match message {
             ToOwner::Job(job) => match job.action() {
@@ -310,7 +306,7 @@ impl Owner {
         self.cancel((node, 0)..=(node, u64::MAX));
     }
 
-    /// Hands back the callers' jobs that are queued, deferred or blocked, with [`Status::NotRun`].
+    /// Cancels the callers' jobs that are queued, deferred or blocked, with [`Status::NotRun`].
     fn cancel(&mut self, callers: impl RangeBounds<Caller> + Clone) {
         let mut cancelled: Vec<Caller> = self.blocked.range(callers.clone()).map(|(caller, _)| *caller).collect();
         let cancelled_caller = |(_, task): &(Nanos, Task)| match task {
@@ -344,9 +340,9 @@ impl Owner {
         self.outbox.retain(|(to, _)| *to != node);
     }
 
-    /// Ends the waits that are due, removes expired keys and copies, and retries the deferred tasks.
+    /// Times out expired waits, removes expired keys and near-cache entries, and retries the deferred tasks.
     pub(crate) fn wake(&mut self, time: &Reading) {
-        // A sleeping group has no lease either. Unless work waits, that time must not count towards `RESIGN_WAIT`.
+        // A quiescent group has no lease either. Unless work waits, that time must not count towards `RESIGN_WAIT`.
         let may_be_asleep = self.group != FIRST && !self.needs_lease();
         if self.keeps_lease(time) || may_be_asleep {
             self.had_lease_at = time.now;
@@ -381,7 +377,7 @@ impl Owner {
         }
     }
 
-    /// Runs what can run, and returns the messages that may leave.
+    /// Runs what can run, and returns the messages that may be sent.
     pub(crate) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToClients)> {
         self.drain_changes(None);
         self.start_publishing();
@@ -425,11 +421,11 @@ impl Owner {
         mem::take(&mut self.outbox)
     }
 
-    /// Asks the leader for the lease that this owner needs.
+    /// Requests the lease that this owner needs.
     ///
-    /// After a crash, the next election waits for the lease. So an owner without memory databases asks only for a brief
+    /// After a crash, the next election waits for the lease. So an owner without memory databases requests only a brief
     /// one, while `PUBLISH`, scripts or tracking clients use it. Memory databases get a longer one, which a short stall
-    /// of the followers does not interrupt. Group 0 never sleeps, so it requests that without waiting for a use.
+    /// of the followers does not interrupt. Group 0 never quiesces, so it requests that without waiting for a use.
     fn request_lease(&mut self, effects: &mut Vec<Effect>) {
         // A starting owner does not know the classes of the databases yet.
         if self.transfer.stage == Stage::Starting {
@@ -453,7 +449,7 @@ impl Owner {
             Task::Prepare(..) => true,
             Task::Scripts(..) => false,
             Task::Job(node, job) => {
-                // Holding transactions back does not help a job that waits for a round, its link or the lease.
+                // Delaying transactions does not help a job that waits for a round, its link or the lease.
                 let waits_elsewhere = self.scripts.delays(job) || self.backlogs.is_full(*node) || !self.serves(time);
                 !waits_elsewhere && time.now.since(arrived) >= STARVATION_WAIT
             }
@@ -569,7 +565,7 @@ impl Owner {
             if self.batch_awaits_keys(time, batch) {
                 return Attempt::Deferred;
             }
-            // The versions that an earlier owner has given out cannot be compared with those of this one.
+            // The versions that an earlier owner issued cannot be compared with those of this one.
             let is_from_other_term = job.watch_epoch.is_some_and(|epoch| epoch != self.epoch);
             if is_from_other_term || batch.watches.iter().any(|watch| self.version(time, watch) != watch.version) {
                 return Attempt::Done(Reply::with_status(Status::WatchFailed));
@@ -611,7 +607,7 @@ impl Owner {
             }
             self.drain_changes(batch.tracker);
 
-            // A `MULTI` must run to its end, even if no connection can take its replies.
+            // A `MULTI` must run to completion, even if no connection can buffer its replies.
             is_too_large |= batch.multi && bytes.len() as u64 > self.reply_bytes_max;
             if is_too_large {
                 bytes.clear();
@@ -625,12 +621,12 @@ impl Owner {
         match stopped {
             _ if is_too_large => Attempt::Done(Reply::with_status(Status::ReplyLost)),
             // A command that blocks writes no reply, so `bytes` has a new request for its later attempts. The client's
-            // member must keep that, in case the owner changes. It then sends the job again.
+            // member must keep that, in case the owner changes. It then resends the job.
             Some(Attempt::Blocked { .. }) if ends.is_empty() && !bytes.is_empty() => {
                 Attempt::Done(Reply { bytes: bytes.into(), ..Reply::with_status(Status::NotRun) })
             }
-            // Only a job of which nothing has run can wait here. Otherwise the member gets the replies so far, and
-            // sends the remaining commands again.
+            // Only a job that has not started can wait here. Otherwise the member gets the replies so far, and resends
+            // the remaining commands.
             Some(attempt) if ends.is_empty() => attempt,
             _ => Attempt::Done(Reply { bytes: bytes.into(), ends, ..Reply::default() }),
         }
@@ -683,7 +679,7 @@ impl Owner {
         }
     }
 
-    /// Serves the commands that are blocked at one key, until nobody waits or nothing is left.
+    /// Serves the commands that are blocked on one key, until no waiter or no element is left.
     fn serve_waiters_of(&mut self, time: &Reading, queue: &WaitQueue) {
         while let Some(caller) = self.waiters.first(queue)
             && let Some((arrived, job)) = self.blocked.get(&caller).cloned()
@@ -719,7 +715,7 @@ impl Owner {
         !self.deferred.is_empty() || self.transfer.stage == Stage::Frozen
     }
 
-    /// Requests a new term if work waits for a lease that this leader has given up.
+    /// Requests a new term if work waits for a lease that this leader has released.
     fn resign_if_stuck(&mut self, time: &Reading, effects: &mut Vec<Effect>) {
         let is_stuck = self.begun && self.needs_lease() && !self.keeps_lease(time);
         if is_stuck && time.now.since(self.had_lease_at) >= RESIGN_WAIT {
@@ -728,13 +724,13 @@ impl Owner {
                 node = self.node.0,
                 group = self.group.0,
                 epoch = self.epoch,
-                "the cache owner resigns, because it has given up its lease and still leads"
+                "cache owner released its lease but is still leader; resigning"
             );
             effects.push(Effect::Resign(self.group));
         }
     }
 
-    /// Whether this member has not given up its lease. Even an expired one counts. A frozen owner has given it up.
+    /// Whether this member has not released its lease. Even an expired one counts. A frozen owner has released it.
     fn keeps_lease(&self, time: &Reading) -> bool {
         time.lease(self.group).is_some() && self.transfer.stage != Stage::Frozen
     }
@@ -763,6 +759,6 @@ fn database(index: i64) -> u8 {
 const REGISTRATION_WAIT: Nanos = Nanos::from_millis(250);
 /// After a command has waited for key locks this long, new transactions wait behind it.
 const STARVATION_WAIT: Nanos = Nanos::from_millis(10);
-/// How long a leader without a lease waits before it requests a new term. It gives up the lease for a leadership
+/// How long a leader without a lease waits before it requests a new term. It releases the lease for a leadership
 /// transfer, and a transfer that has not ended the term by then has probably failed.
 const RESIGN_WAIT: Nanos = Nanos::from_millis(2500);

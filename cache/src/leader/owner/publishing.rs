@@ -11,7 +11,7 @@
 //!    for the members that have not registered yet.
 //! 2. No command whose publications would follow `End` takes effect.
 //!
-//! A planned handover waits for `End` to arrive, so it disconnects nobody. An owner that crashes sends none.
+//! A planned handover waits for `End` to arrive, so it disconnects no subscriber. An owner that crashes sends none.
 
 use std::collections::BTreeSet;
 use std::mem;
@@ -69,7 +69,7 @@ impl Publishing {
 }
 
 impl Owner {
-    /// Whether `End` has left this owner.
+    /// Whether `End` has been sent.
     pub(crate) fn has_sent_all_publications(&self) -> bool {
         self.publishing.has_ended && self.outbox.is_empty()
     }

@@ -1,13 +1,12 @@
-//! The owner's side of read-through. The owner is the leader that holds a group's unreplicated keys. A bound key is a
-//! cache key that shows a key of another store, the source.
+//! The owner's side of read-through caching.
 //!
 //! A read of a bound key that is not loaded waits, and all such reads share one `Effect::Load`. When this member
 //! applies a change of the source, the owner drops the key. The writer's member requests a sync of that revision, which
 //! the owner confirms once it has seen the revision. `messages/source.rs` has the protocol.
 //!
 //! `Owner::run` calls `run_read_through`, and the server passes each event of the source to `on_source`. While Lua
-//! scripts have taken the keyspace to their thread, loads go into a stand-in. `note_bound_key` records those keys, so
-//! that they are copied when the keyspace returns.
+//! scripts have taken the keyspace to their thread, loads go into a placeholder keyspace. `note_bound_key` records
+//! those keys, so that they are copied when the keyspace returns.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -88,7 +87,8 @@ impl Owner {
     }
 
     pub(crate) fn on_source(&mut self, time: &Reading, event: &SourceEvent) {
-        // Loading and unloading do not change what a key shows. Clients must hear only of the source's changes.
+        // Loading and unloading do not change a key's visible value. Clients must be notified only of the source's
+        // changes.
         self.keyspace.report_changes(false);
         match event {
             SourceEvent::Changed(revision, changes) => {
@@ -103,8 +103,8 @@ impl Owner {
                 for race in self.read_through.loads.values_mut() {
                     *race = Race::Reset;
                 }
-                // This recalls the replies lent to other members, and invalidates the caches of tracking clients. The
-                // first `None` represents all keys, and the second says that no client made the change.
+                // This recalls near-cache entries, and invalidates the caches of tracking clients. The first `None`
+                // represents all keys, and the second says that no client made the change.
                 self.coherence.on_change(None, None);
             }
             SourceEvent::Loaded(load, result) if load.owner == (self.group, self.epoch) => {

@@ -1,9 +1,7 @@
 //! The owner's side of scripts: it gathers jobs into rounds, watches the running one, and commits durable ones.
 //!
-//! The owner is a group's leader. A job is a batch of one connection's commands, and a round is the jobs with scripts
-//! that run together on another thread. Databases of the memory class exist only at the owner. In those of the durable
-//! class, a round runs speculatively on the replica's keyspace, and its writes are then logged. The commit has a
-//! conflict if a key that the round has read has changed meanwhile, which the leader normally prevents.
+//! In the durable class, a round runs speculatively on the replica's keyspace, and its writes are then logged. The
+//! commit conflicts if a key that the round has read has changed meanwhile, which the leader normally prevents.
 //!
 //! The owner calls `gather` and `begin_round`. The server calls `watch_round` at each wake-up, `end_round` when the
 //! thread returns the round, and `end_commit` with the result from the log.
@@ -48,9 +46,9 @@ pub(super) struct Scripts {
     pub(super) lent: Option<Box<Lent>>,
     /// The durable round whose commit is in the log: the number of the request and the jobs.
     committing: Option<(u64, Vec<Task>)>,
-    /// While a transaction across stores has the place of a durable round.
+    /// Set while a transaction across stores runs in place of a durable round.
     pub(super) txn: Option<ScriptedTxn>,
-    /// The durable rounds that have had a conflict in a row. After several, a round has only one job.
+    /// The number of consecutive durable rounds that conflicted. After several, a round has only one job.
     conflicts: u32,
     must_flush: bool,
     /// The values are about to be saved, so no round may begin.
@@ -62,7 +60,7 @@ pub(super) struct Scripts {
 pub(super) struct Lent {
     pub(super) stats: Stats,
     /// The read-through keys that were loaded or unloaded meanwhile, or `None` for all. Writes to their source do not
-    /// wait for the round, so `take_keyspace_back` repeats these changes in the real keyspace.
+    /// wait for the round, so `take_keyspace_back` replays these changes in the real keyspace.
     bound_keys: Option<BTreeSet<Bytes>>,
 }
 
@@ -71,7 +69,7 @@ pub(super) struct Lent {
 struct Watched {
     control: Arc<Control>,
     callers: Vec<Caller>,
-    /// Set if further jobs may join the round: the way to it, and the tracker that they must have.
+    /// Set if further jobs may join the round: its queue, and the tracker that they must have.
     open_to: Option<(Latecomers, Option<u64>)>,
     /// A round keeps the slots that the group had when it began. It would reject the keys of those that came later.
     has_old_slots: bool,
@@ -94,7 +92,7 @@ impl Watched {
             && may_interrupt() == Some(false)
     }
 
-    /// Takes back the jobs that have joined, and that the round has not taken up.
+    /// Takes back the jobs that have joined, and that the round has not started.
     fn take_latecomers(&mut self) -> Vec<Task> {
         let Some((latecomers, _)) = self.open_to.take() else { return Vec::new() };
         let mut tasks = mem::take(&mut *latecomers.lock());
@@ -293,8 +291,8 @@ impl Owner {
         self.scripts.running.as_ref().is_some_and(|watched| Arc::ptr_eq(&watched.control, &round.control))
     }
 
-    /// Returns a notice for the members, and the effect that takes a durable round to the log. The result of a commit
-    /// is expected under the number `call`.
+    /// Returns a notification for the members, and the effect that proposes a durable round. The result of a commit is
+    /// expected under the number `call`.
     pub(crate) fn end_round(
         &mut self,
         time: &Reading,
@@ -318,7 +316,8 @@ impl Owner {
                 return (notice, Some(self.end_txn_scripts(*workspace, tasks)));
             }
             Store::Durable(workspace) => match (workspace.commit, workspace.failure) {
-                // Nobody would deliver the messages. The round has changed nothing, so the next owner runs it again.
+                // The messages could no longer be delivered. The round has changed nothing, so the next owner runs it
+                // again.
                 (Some(commit), _) if self.publishing.has_ended && has_publications(&tasks) => {
                     self.defer_tasks(tasks);
                     if let DurableRequest::Write(Batch { read_set: Some(read_set), .. }) = commit {
@@ -370,7 +369,7 @@ impl Owner {
         }
     }
 
-    /// Enforces the time limits. Returns a notice if a script is busy.
+    /// Enforces the time limits. Returns a notification if a script is busy.
     pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<ScriptNotice> {
         let round = self.scripts.running.as_mut()?;
         if self.scripts.lent.is_none() && time.now.since(round.began) > DURABLE_TIME_MAX {
@@ -390,7 +389,7 @@ impl Owner {
         let script = round.control.current()?;
         let &(node, call) = round.callers.get(script.job)?;
         round.is_busy = true;
-        // A script is busy, so all waiting jobs go back to their members, which answer `BUSY`.
+        // A script is busy, so all waiting jobs go back to their members, which reply with `BUSY`.
         let latecomers = round.take_latecomers();
         self.defer_tasks(latecomers);
         self.retry_deferred();
@@ -421,7 +420,7 @@ impl Owner {
         committing.filter(|task| task.node == node).for_each(|task| task.job.call = 0);
     }
 
-    /// Answers a script's `PUBLISH` or `PUBSUB`. For `PUBLISH` it only counts the receivers. `finish_tasks` sends the
+    /// Runs a script's `PUBLISH` or `PUBSUB`. For `PUBLISH` it only counts the receivers. `finish_tasks` sends the
     /// message after the round.
     pub(crate) fn answer_script(&mut self, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
         match (command.name, args) {
@@ -437,7 +436,7 @@ impl Owner {
         }
     }
 
-    /// Answers `SCRIPT KILL`, `FUNCTION KILL` and `FUNCTION STATS` if they should not wait for the running script.
+    /// Runs `SCRIPT KILL`, `FUNCTION KILL` and `FUNCTION STATS` if they should not wait for the running script.
     fn interrupt(&self, time: &Reading, job: &Job) -> Option<Reply> {
         let round = self.scripts.running.as_ref().filter(|round| round.is_killable(time))?;
         let command = for_each_command(&job.batch, |command, _| Break(command))?;
@@ -493,19 +492,19 @@ impl Owner {
                 self.publish(publication);
             }
             match reply {
-                // The link of the job's member has closed, so nobody waits for the reply.
+                // The link of the job's member has closed, so the reply is dropped.
                 _ if job.call == 0 => {}
                 Some(reply) => self.reply((node, job.call), reply),
                 None => unfinished.push((arrived, super::Task::Job(node, job))),
             }
         }
-        // Older commands that the round has held up go first.
+        // Older commands that the round delayed go first.
         self.queue.extend(unfinished);
         self.queue.make_contiguous().sort_by_key(|(arrived, _)| *arrived);
     }
 
     /// Handles a round that was rejected as a whole. That may be one job's fault, as when it adds data while the disk
-    /// is full. Only the lack of a leader is true for all.
+    /// is full. Only a missing leader affects all jobs.
     fn reject_round(&mut self, tasks: Vec<Task>, error: &Reply) {
         if tasks.len() == 1 || error.bytes == LOADING {
             self.fail_tasks(tasks, error);
@@ -571,7 +570,7 @@ fn busy_error(is_function: bool) -> String {
 
 const BOUND_KEYS_MAX: usize = 4096;
 const ROUND_JOBS_MAX: usize = 256;
-/// How long after its start a durable round takes further jobs.
+/// How long after its start a durable round accepts further jobs.
 const JOINABLE_FOR: Nanos = Nanos::from_millis(10);
 /// How long a round runs before `SCRIPT KILL` can stop it. This is earlier than Redis' threshold for `BUSY`, because a
 /// `SCRIPT KILL` that waited so long would time out at its own member.

@@ -1,8 +1,7 @@
 //! The owner's side of a transaction across stores or groups: its memory-class keys are locked from before its log
 //! entry until after its outcome.
 //!
-//! The memory class is the databases that are not replicated, and the owner is the leader that holds them. Only the
-//! owner can evaluate a compare on such a key, so it does that first, and the result travels in the log entry.
+//! Only the owner can evaluate a compare on such a key, so it does that first, and the result travels in the log entry.
 //!
 //! `prepare` queues it, `Owner::start_txn` locks and evaluates it, and `conclude` commits and unlocks. If it has
 //! scripts, they run after the evaluation (`txn_scripts.rs`).
@@ -16,7 +15,7 @@ impl Owner {
     /// Queues a transaction whose keys are to be locked, or whose scripts are to run.
     pub(crate) fn prepare(&mut self, time: &Reading, id: TxnId, txn: Txn) {
         // `begun` is set once the leader has applied all entries of earlier terms. A request that arrives before that
-        // is left over from an earlier term. Nobody would release its locks.
+        // is left over from an earlier term. Its locks would never be released.
         if !self.begun {
             return;
         }
@@ -38,7 +37,7 @@ impl Owner {
                 self.drain_changes(txn.tracker);
                 // Commands may wait for another client to store one of these keys after a miss.
                 self.serve_fill_waiters(time);
-                // The previous owner's values may still replace this keyspace. `inherit` then repeats the commit.
+                // The previous owner's values may still replace this keyspace. `inherit` then replays the commit.
                 if self.transfer.stage == Stage::Starting {
                     self.transfer.early_commits.push((txn, succeeded, time.unix_ms));
                 }

@@ -1,13 +1,10 @@
 //! How values reach an owner and leave it. `leader/transfer/` decides when.
 //!
-//! An owner is a group's leader in one term, and has the only copy of the group's unreplicated values. They change
-//! their owner in two ways: all of them with the leadership, or those of some slots in a move to another group.
+//! Values change owner in two ways: all of them with the leadership, or those of some slots in a move to another group.
 //!
 //! With the leadership, the old owner calls `freeze` and `retain_values`, and the new one `inherit`. In a move, both
-//! groups adopt each new layout, the slot map together with the phase of the move. The target calls `import` in the
-//! phase `Importing`, and the source stops serving the slots at `Released`. A stray is a key of a slot that this group
-//! no longer has, and a sweep deletes some strays. A job is a batch of one connection's commands, and a call is its
-//! number.
+//! groups adopt each new layout. The target calls `import` in the phase `Importing`, and the source stops serving the
+//! slots at `Released`. The keys left behind are orphans, and are garbage-collected.
 
 use std::collections::BTreeMap;
 
@@ -29,7 +26,7 @@ pub(crate) struct TransferState {
     pub(crate) owner_number: Option<u64>,
     /// The last layout of slots in this group's log.
     pub(crate) layout: Layout,
-    /// Whether this owner has the newest values of the released slots, and has not given them away.
+    /// Whether this owner has the newest values of the released slots, and has not transferred them.
     pub(crate) owes_values: bool,
     /// Whether the values of the incoming slots are complete and in use, although the log does not say so yet.
     pub(crate) has_received: bool,
@@ -37,7 +34,7 @@ pub(crate) struct TransferState {
     /// The transactions of earlier owners that have committed in [`Stage::Starting`], each with its branch and its
     /// time.
     pub(crate) early_commits: Vec<(Txn, bool, u64)>,
-    /// Set while strays are being deleted.
+    /// Set while orphan keys are being deleted.
     pub(crate) next_sweep: Option<Nanos>,
 }
 
@@ -116,7 +113,7 @@ impl Owner {
         self.transfer.layout = layout.clone();
         self.transfer.has_received = false;
         self.scripts.note_new_layout();
-        // A new layout ends the import that is in progress, if there is one.
+        // A new layout cancels the import that is in progress, if there is one.
         self.keyspace.share.intake = None;
         self.keyspace.classes = layout.classes();
 
@@ -136,10 +133,10 @@ impl Owner {
                 group = self.group.0,
                 epoch = self.epoch,
                 version = layout.version,
-                "the cache owner stops serving slots, because its group has released them"
+                "cache owner stopped serving released slots"
             );
-            // Other members may have near-cache entries, which are cached replies, of the lost keys. This recalls them.
-            // The owner does not serve until they are gone, and so does not send the last chunk either.
+            // Other members may have near-cache entries of the lost keys. This recalls them. The owner does not serve
+            // until they are gone, and so does not send the last chunk either.
             self.keyspace.invalidate_all();
             self.drain_changes(None);
             self.release_waiters();
@@ -155,7 +152,7 @@ impl Owner {
             epoch = self.epoch,
             owner_number = self.transfer.owner_number,
             inherits = retained.is_some(),
-            "the cache owner starts to serve, because it waits for no further values"
+            "cache owner started serving"
         );
         let early_commits = std::mem::take(&mut self.transfer.early_commits);
         if let Some(RetainedValues { keyspace, unanswered, .. }) = retained {
@@ -183,7 +180,7 @@ impl Owner {
                     node = self.node.0,
                     group = self.group.0,
                     epoch = self.epoch,
-                    "the cache owner stops serving, because its successor has caught up"
+                    "cache owner stopped serving; its successor caught up"
                 );
             }
             self.transfer.stage = Stage::Frozen;
@@ -209,7 +206,7 @@ impl Owner {
         })
     }
 
-    /// Stores a chunk of the incoming slots. Returns `None` if it must come again later.
+    /// Stores a chunk of the incoming slots. Returns `None` if it must be retried later.
     pub(crate) fn import(&mut self, move_number: u64, chunk: &Chunk) -> Option<StepResult> {
         self.values()?;
         let TransferState { layout, has_received, stage, .. } = &mut self.transfer;
@@ -220,7 +217,7 @@ impl Owner {
         if !layout.is_at(move_number, Phase::Importing) || *stage != Stage::Serving || has_old_lock {
             return None;
         }
-        // The sender repeats the last chunk if the acknowledgement is lost.
+        // The sender retransmits the last chunk if the acknowledgement is lost.
         if *has_received {
             return Some(StepResult::Done);
         }
@@ -234,7 +231,7 @@ impl Owner {
                 group = self.group.0,
                 epoch = self.epoch,
                 move_number,
-                "the cache owner serves the incoming slots, because their last chunk has arrived"
+                "cache owner received the last chunk; serving the imported slots"
             );
             *has_received = true;
             self.keyspace.acquire(layout.next().map.slots_of(self.group));
@@ -259,7 +256,7 @@ impl Owner {
         self.transfer.unanswered.add(time, waiting.chain(sent));
     }
 
-    /// Returns what becomes of a job that must not run here now: it has run before, or its slots are elsewhere.
+    /// Returns the outcome for a job that must not run here now: it has run before, or its slots are elsewhere.
     pub(super) fn divert(&self, node: NodeId, job: &Job) -> Option<Attempt> {
         let TransferState { layout, has_received, unanswered, .. } = &self.transfer;
         let status = if job.earlier_calls.iter().any(|call| unanswered.0.contains_key(&(node, *call))) {
@@ -275,8 +272,7 @@ impl Owner {
         Some(Attempt::Done(Reply { layout_version: layout.version, ..Reply::with_status(status) }))
     }
 
-    /// Deletes and frees a limited number of expired keys and strays. It also ends the expired fill tokens, each of
-    /// which is one client's right to store a value after a miss.
+    /// Deletes and frees a limited number of expired keys and orphan keys, and releases expired fill tokens.
     pub(super) fn remove_outdated(&mut self, time: &Reading) {
         self.keyspace.set_wall_offset(time.unix_ms, time.wall_offset_ms);
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
@@ -291,7 +287,7 @@ impl Owner {
         self.expiry_due = self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
     }
 
-    /// Whether strays may be deleted now. They must stay until the target has their values.
+    /// Whether orphan keys may be deleted now. They must stay until the target has their values.
     fn needs_sweep(&self) -> bool {
         self.keyspace.needs_sweep() && !self.transfer.owes_values
     }
@@ -319,8 +315,8 @@ pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupI
     );
 }
 
-/// How long an unanswered call is remembered: far longer than a member repeats a write whose outcome it does not know.
+/// How long an unanswered call is remembered: far longer than a member retries a write whose outcome it does not know.
 const UNANSWERED_KEPT_MS: u64 = 120_000;
 const EXPIRY_SLICE_KEYS: usize = 2000;
-/// The pause between two slices of deleting strays. It leaves most of the time after a move to the clients.
+/// The pause between two time slices of garbage collection. It leaves most of the time after a move to the clients.
 const SWEEP_PAUSE: Nanos = Nanos::from_millis(4);

@@ -8,7 +8,7 @@
 //! Task::Scripts ─ no round is in the way ─▶ running ─ Effect::Prepared ─▶ returned ─ Input::Proposed ─▶ done
 //! ```
 //! No other durable round begins until the store has the transaction back. Otherwise that round could get the keyspace
-//! first, and its writes would outdate the outcome.
+//! first, and its writes would invalidate the outcome.
 
 use triune_transport::Nanos;
 
@@ -38,8 +38,8 @@ pub(super) struct Stopwatch {
 impl Stopwatch {
     /// Counts the time since the last call if a script is running, and stops one that is over the limit.
     pub(super) fn enforce_limit(&mut self, now: Nanos, control: &Control) {
-        // The owner examines least once a tick. A longer gap is a pause of the process, for which a SQL source must not
-        // reject a transaction.
+        // The owner checks at least once per tick. A longer gap is a pause of the process, for which a SQL source must
+        // not reject a transaction.
         let elapsed = now.since(self.read_at).min(TICK);
         self.read_at = now;
         if control.current().is_some() {
@@ -52,7 +52,7 @@ impl Stopwatch {
 }
 
 impl Owner {
-    /// Creates a transaction with scripts the next round. Returns it if it has to be deferred.
+    /// Starts a round for a transaction with scripts. Returns the transaction if it has to be deferred.
     pub(super) fn start_txn_scripts(
         &mut self,
         time: &Reading,
@@ -73,7 +73,7 @@ impl Owner {
         let serves_all = txn.keys(Class::Durable).all(|(_, key)| self.keyspace.serves_key(key));
         let Some(scripts) = txn.scripts.as_deref().filter(|_| serves_all) else {
             // A key's slot is in another group, and a script would fail for that. Without an outcome, the log rejects
-            // the transaction, and its coordinator looks for the slot again.
+            // the transaction, and its coordinator looks the slot up again.
             effects.push(Effect::Prepared(id, txn));
             return None;
         };
@@ -96,7 +96,7 @@ impl Owner {
         None
     }
 
-    /// Takes the finished round of a transaction, and returns the effect that passes the transaction on.
+    /// Handles the finished round of a transaction, and returns the effect that passes the transaction on.
     pub(super) fn end_txn_scripts(&mut self, workspace: Workspace, mut tasks: Vec<Task>) -> Effect {
         let Some(ScriptedTxn::Running { id, txn, .. }) = self.scripts.txn.take() else {
             unreachable!("no other durable round runs while there is a transaction");
@@ -106,7 +106,8 @@ impl Owner {
         let (Some(DurableRequest::Write(writes)), Some(Task { reply: Some(reply), publications, .. })) =
             (workspace.commit, tasks.pop())
         else {
-            // The round could not get the keyspace, or not keep it. The log rejects the transaction for the moment.
+            // The round could not get the keyspace, or not keep it. The log rejects the transaction with a retryable
+            // error.
             return Effect::Prepared(id, *txn);
         };
         let replies = match reply.status() {
@@ -127,6 +128,6 @@ impl Owner {
     }
 }
 
-/// The coordinator must get the rejection before it gives up on an attempt, or it would repeat an endless script.
+/// The coordinator must get the rejection before its attempt times out, or it would retry an endless script.
 const TIME_MAX: Nanos = Nanos::from_secs(1);
 const TOO_SLOW: Error = Error::new("LIMIT the scripts of a transaction across stores or groups may run for 1 s");

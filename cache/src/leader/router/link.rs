@@ -1,11 +1,10 @@
-//! A reliable, ordered stream of messages over frames that may be lost, repeated or reordered (go-back-N).
+//! A reliable, ordered stream of messages over frames that may be lost, duplicated or reordered (go-back-N).
 //!
-//! A link connects a member to an owner, the leader that holds a group's unreplicated values. It carries jobs, which
-//! are batches of commands, in one direction, and replies and publications in the other. The router calls `send` and
-//! `next_frame` to write, `receive` for each frame, and `tick` every 100 ms.
+//! A link connects a member to an owner. It carries jobs in one direction, and replies and publications in the other.
+//! The router calls `send` and `next_frame` to write, `receive` for each frame, and `tick` every 100 ms.
 //!
 //! The peer transport drops frames when a connection breaks or a queue is full. The owner may survive that, so a member
-//! cannot just send a job again: `INCR` would count twice.
+//! cannot just resend a job: `INCR` would count twice.
 //!
 //! 1. Each message is delivered at most once and in order.
 //! 2. At most [`WINDOW_BYTES`] are in flight, so a large value cannot crowd out the consensus protocol.
@@ -43,7 +42,7 @@ pub(crate) struct Frame {
     /// The owner has closed this link.
     #[prost(bool, tag = "7")]
     pub(crate) closed: bool,
-    /// How often the sender has gone back in its stream.
+    /// How often the sender has rewound its stream.
     #[prost(uint64, tag = "8")]
     pass: u64,
     /// The `pass` of a received frame that followed a gap.
@@ -93,7 +92,7 @@ pub(crate) struct Link {
     outgoing: BytesMut,
     acknowledged: u64,
     in_flight: usize,
-    /// How often this end has gone back. All frames behind a gap report it, but only the first report counts.
+    /// How often this end has rewound. All frames behind a gap report it, but only the first report counts.
     pass: u64,
     /// Ticks with bytes in flight and no acknowledgement.
     stalled_ticks: u32,
@@ -202,14 +201,15 @@ impl Link {
             self.gap_in_pass = Some(frame.pass);
         }
 
-        // Only the part that continues the stream is taken. What follows a gap is dropped, and will come again.
+        // Only the part that continues the stream is accepted. What follows a gap is dropped, and will be
+        // retransmitted.
         let known = self.received.checked_sub(frame.offset);
         let fresh = known.and_then(|known| frame.bytes.get(known as usize..)).unwrap_or_default();
         self.incoming.extend_from_slice(fresh);
         self.received += fresh.len() as u64;
 
-        // An acknowledgement normally travels with the next message or tick. It gets a frame immediately after a probe,
-        // after a gap or a repetition, and when much is unacknowledged.
+        // An acknowledgement is normally piggybacked on the next message or tick. It gets a frame immediately after a
+        // probe, after a gap or a duplicate, and when much is unacknowledged.
         let has_dropped_bytes = fresh.len() < frame.bytes.len();
         let has_much_unreported = self.received - self.reported >= FRAME_BYTES_MAX as u64;
         self.owes_frame |= frame.probe || has_dropped_bytes || has_much_unreported;
@@ -228,7 +228,7 @@ impl Link {
             self.stalled_ticks += 1;
             self.probe |= self.is_stalled();
         }
-        // Give back the memory that a large value needed.
+        // Release the memory that a large value needed.
         for buffer in [&mut self.outgoing, &mut self.incoming].into_iter().filter(|buffer| buffer.is_empty()) {
             *buffer = BytesMut::new();
         }

@@ -1,8 +1,7 @@
 //! The members as Cluster and Sentinel clients see them: the masters and their groups.
 //!
-//! A group is one replicated log with a share of the slots, and its owner is its leader. Redis clients know no groups.
-//! So a member that owns slots appears as a master, and one that owns none as a replica of the master of slot 0. The
-//! handlers of `CLUSTER`, `SENTINEL`, `ROLE` and `INFO` call this file.
+//! Redis clients are unaware of groups. So a member that owns slots appears as a master, and one that owns none as a
+//! replica of the master of slot 0. The handlers of `CLUSTER`, `SENTINEL`, `ROLE` and `INFO` call this file.
 
 use std::collections::BTreeSet;
 

@@ -1,8 +1,7 @@
 //! Divides `maxmemory` among the groups by their share of the slots, and measures the memory of the links.
 //!
-//! A group is one replicated log. Every member stores its durable class, so that limit is divided among all groups.
-//! Only the group's leader, the owner, stores its unreplicated values, so that limit is divided among the groups that
-//! this member leads. A link is the buffered stream between a member and an owner.
+//! Every member stores the durable class, so that limit is divided among all groups. Only an owner stores the memory
+//! class, so that limit is divided among the groups that this member leads.
 
 use triune_transport::GroupId;
 
@@ -74,7 +73,7 @@ impl Router {
         has_room
     }
 
-    /// Makes each owner give up some values while this member is short of memory. Call it once in each tick.
+    /// Makes each owner evict some values under memory pressure. Call it once per tick.
     pub(crate) fn evict_for_shortage(&mut self) {
         if self.is_short_of_memory {
             for group in self.groups() {

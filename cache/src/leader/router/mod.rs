@@ -1,19 +1,15 @@
-//! The way from this member to each group's owner, and from its own owners to the other members.
-//!
-//! A group is one replicated log with a share of the hash slots. Its owner is its leader, which holds the group's
-//! unreplicated values for one term. A link is a reliable stream of messages between a member and an owner. A layout is
-//! a version of the map from slots to groups, with the phase of the slot move that is in progress.
+//! Routes messages from this member to each group's owner, and from its own owners to the other members.
 //!
 //! ```text
 //! Clients ─▶ Router ─┬─ Owner          this member leads the group: a direct call
 //!                    └─ Link ─▶ frames  another member leads it
 //! ```
 //!
-//! The router knows no client connection. It also has what all parts of a server need while they handle an event: the
-//! settings, the time, and the effects, which are the requests for I/O in the order in which they were made.
+//! The router is unaware of client connections. It also holds what all parts of a server need while they handle an
+//! event: the settings, the time, and the effects, which are the requests for I/O in the order in which they were made.
 //!
-//! The cache can show keys of another store by read-through. A write to that store waits for a sync: every owner
-//! confirms that it has dropped the values from before the write's revision.
+//! A write to the read-through source waits for a sync: every owner confirms that it has dropped the values from before
+//! the write's revision.
 //!
 //! 1. A group has a local owner or a link to a remote one, never both.
 //! 2. Each other member opens one link to each owner in each term. A link never outlives its term.
@@ -45,7 +41,7 @@ pub(crate) struct Router {
     /// The last reading of the clock.
     pub(crate) time: Reading,
     pub(crate) effects: Vec<Effect>,
-    /// Whether the server must take the effects soon, because a link has something to send or a deadline has moved.
+    /// Whether the server must drain the effects soon, because a link has something to send or a deadline has moved.
     pub(crate) needs_flush: bool,
     /// The last number given to a call, a link or a stream.
     pub(crate) sequence: u64,
@@ -72,7 +68,7 @@ pub(crate) struct Router {
 #[derive(Debug, Default)]
 pub(crate) struct GroupState {
     pub(crate) leader: Option<NodeId>,
-    /// The last term that had a known leader. 0 until this member has heard of one.
+    /// The last term that had a known leader. 0 until this member learns of one.
     pub(crate) epoch: u64,
     /// Whether this member has stopped following the group's log.
     pub(crate) is_log_interrupted: bool,
@@ -96,7 +92,7 @@ pub(crate) struct GroupState {
 pub(crate) struct Uplink {
     pub(crate) node: NodeId,
     pub(crate) link: Link,
-    /// Whether the owner has answered since the link opened or the connection last broke.
+    /// Whether the owner has responded since the link opened or the connection last broke.
     pub(crate) connected: bool,
 }
 
@@ -129,7 +125,7 @@ impl Router {
         self.sequence
     }
 
-    /// Creates a request that no connection waits for, and returns its number.
+    /// Sends a request that no connection waits for, and returns its number.
     pub(crate) fn request(&mut self, group: GroupId, request: DurableRequest) -> u64 {
         let call = self.next_number();
         self.effects.push(Effect::Durable(call, group, request));
@@ -163,7 +159,7 @@ impl Router {
         }
     }
 
-    /// Takes the layout `version` from an owner's reply. If it shows that the owner's group has released the moving
+    /// Handles the layout `version` from an owner's reply. If it shows that the owner's group has released the moving
     /// slots, commands go to the target immediately. They need not wait until this member has applied the release too.
     pub(crate) fn infer_release(&mut self, version: u64) {
         // In the phase `Importing` the keys are being copied to the target. The next version is always the release.
@@ -181,7 +177,7 @@ impl Router {
         self.by_group[FIRST].ownership.owner_number == 0
     }
 
-    /// Asks all owners to confirm that their read-through keys are at least as new as this revision.
+    /// Requests confirmation from all owners that their read-through keys are at least as new as this revision.
     pub(crate) fn sync(&mut self, revision: u64) {
         if revision > self.sync_revision {
             self.sync_revision = revision;
@@ -191,7 +187,7 @@ impl Router {
         }
     }
 
-    /// Asks one owner for the sync, unless it is confirmed already. A new owner or link must be asked again.
+    /// Requests the sync from one owner, unless it is already confirmed. A new owner or link needs a new request.
     pub(crate) fn request_sync(&mut self, group: GroupId) {
         if self.by_group[group].synced_revision < self.sync_revision {
             self.send_to_owner(group, ToOwner::Sync(self.sync_revision));
@@ -211,7 +207,7 @@ impl Router {
         for group in self.groups() {
             let GroupState { leader, epoch, uplink, owner, downlinks, closed_links, ownership, .. } =
                 &self.by_group[group];
-            assert!(ownership.layout.version <= self.layout.version, "commands are routed by an outdated layout");
+            assert!(ownership.layout.version <= self.layout.version, "commands are routed by a stale layout");
             let Some(owner) = owner else {
                 assert!(downlinks.is_empty() && closed_links.is_empty(), "a link has outlived its owner");
                 continue;

@@ -1,11 +1,9 @@
-//! Sends messages to owners and members, and watches the links that carry them.
+//! Sends messages to owners and members, and monitors the links that carry them.
 //!
-//! An owner is a group's leader, which holds the group's unreplicated values. Members send it jobs, which are batches
-//! of commands, over reliable streams called links. An uplink leads from this member to an owner elsewhere, and a
-//! downlink from an owner here to another member.
+//! An uplink leads from this member to an owner elsewhere, and a downlink from an owner here to another member.
 //!
-//! Sending only fills a link's buffer. The server calls `flush_links` when it takes its effects, and `tick_links` every
-//! 100 ms.
+//! Sending only fills a link's buffer. The server calls `flush_links` when it drains its effects, and `tick_links`
+//! every 100 ms.
 
 use prost::Message as _;
 use tracing::debug;
@@ -66,7 +64,7 @@ impl Router {
         // Nothing limits the number of publications and invalidations. Dropping one would go unnoticed, so the link is
         // closed instead. The member then disconnects its subscribers.
         if message.can_pile_up() && link.publication_bytes > BACKLOG_BYTES_MAX {
-            self.close_downlink(group, node, "too many messages wait for it");
+            self.close_downlink(group, node, "its backlog is full");
         } else {
             // A handover waits for the acknowledgement.
             if matches!(message, ToClients::Boundary(_)) {
@@ -88,9 +86,9 @@ impl Router {
             self.effects.push(Effect::Send(from, frame.rejection().encode_to_vec().into()));
             return None;
         }
-        // The member has restarted, or has given up its old link.
+        // The member has restarted, or has abandoned its old link.
         if self.by_group[group].downlinks.get(&from).is_some_and(|link| link.id != frame.link) {
-            self.close_downlink(group, from, "it has opened another");
+            self.close_downlink(group, from, "the member opened a new link");
         }
 
         let downlinks = &mut self.by_group[group].downlinks;
@@ -120,7 +118,7 @@ impl Router {
         self.needs_flush = true;
         if let Some(Uplink { link, connected, .. }) = &mut self.by_group[group].uplink {
             link.tick();
-            // Even an idle link is probed now and then. The owner may have closed it, and could then not pass another
+            // Even an idle link is probed periodically. The owner may have closed it, and could then not pass another
             // member's `CLIENT KILL` on to this one.
             if !*connected || is_listening || self.time.now.since(link.heard_at) >= IDLE_PROBE_AFTER {
                 link.probe();
@@ -132,7 +130,7 @@ impl Router {
         for (node, link) in downlinks {
             link.tick();
             let silence = self.time.now.since(link.heard_at);
-            // An element that is popped for a dead member would be lost. A living member sends its jobs again.
+            // An element that is popped for a dead member would be lost. A live member resends its jobs.
             if silence >= SUSPECT_AFTER {
                 owner.cancel_member(*node);
             }
@@ -143,7 +141,7 @@ impl Router {
             }
         }
         for node in dead {
-            self.close_downlink(group, node, "it has been silent for too long");
+            self.close_downlink(group, node, "it timed out");
         }
         self.pace_owner(group);
     }
@@ -159,8 +157,8 @@ impl Router {
         }
     }
 
-    /// Tells the owner how full its links are. Neither replies nor publishers may outrun the link to a living member. A
-    /// dead member must not stop a publisher.
+    /// Reports the backlog of its links to the owner. Neither replies nor publishers may outrun the link to a live
+    /// member. A dead member must not stop a publisher.
     pub(crate) fn pace_owner(&mut self, group: GroupId) {
         let mut living =
             self.by_group[group].downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
@@ -186,7 +184,7 @@ impl Router {
             group = group.0,
             member = node.0,
             reason,
-            "the cache owner closes a member's link"
+            "cache owner closed a member's link"
         );
         self.note_unanswered(group);
         if let Some(link) = self.by_group[group].downlinks.remove(&node) {

@@ -1,17 +1,17 @@
-//! Copies an owner's values to the member that is about to get the leadership.
+//! Copies an owner's values to the member that is about to become leader.
 //!
-//! An owner is a group's leader, and has the only copy of the group's unreplicated values. It copies them in chunks
-//! while it continues serving. When the copy has caught up, the owner freezes: it stops serving. The last chunk follows
-//! once no transaction has keys locked. `Transfers::advance` takes these steps after each event.
+//! The owner copies them in chunks while it continues serving. When the copy has caught up, the owner freezes: it stops
+//! serving. The last chunk follows once no transaction has keys locked. `Transfers::advance` takes these steps after
+//! each event.
 //!
 //! ```text
 //! Input::HandOver ─ copy, while serving ─ freeze ─ keys unlocked ─ the rest ─ ack ─ drain ─ Effect::HandedOver
 //! ```
-//! To drain is to wait until the members have the owner's last publications and replies, so that their clients stay
+//! Draining waits until the members have the owner's last publications and replies, so that their clients stay
 //! connected.
 //!
 //! The successor keeps the values, as retained values, until it leads. A frozen owner never serves again: if the
-//! transfer of the leadership fails, it requests another.
+//! leadership transfer fails, it requests another.
 
 use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -23,10 +23,10 @@ use crate::leader::router::Router;
 use crate::messages::{ChunkMessage, Departure};
 use crate::model::partition::Phase;
 
-/// A handover in progress, at the owner that gives its values away.
+/// A handover in progress, on the outgoing owner.
 #[derive(Debug)]
 pub(super) struct Handover {
-    /// The members that may take the values. The first is being tried.
+    /// The members that may receive the values. The first is being tried.
     candidates: Vec<NodeId>,
     requested_at: Nanos,
     /// When the successor had all values.
@@ -34,19 +34,19 @@ pub(super) struct Handover {
     pub(super) sender: Option<Sender>,
 }
 
-/// How far the copy to a successor has come.
+/// The progress of the copy to a successor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Copying {
     GoesOn,
     Complete,
     /// The owner never had values.
     NoValues,
-    /// This member is stopping, and a script that does not end has the values.
+    /// This member is stopping, and a busy script holds the values.
     BusyScript,
 }
 
 impl Handover {
-    /// Starts the copy again, because the owner's slots have changed.
+    /// Restarts the copy, because the owner's slots have changed.
     pub(super) fn restart(&mut self) {
         self.sender = None;
     }
@@ -99,7 +99,7 @@ impl Transfers {
                 group = group.0,
                 epoch,
                 ?candidates,
-                "copying the cache to a successor, because the leadership is to be transferred"
+                "copying the cache to a successor before a leadership transfer"
             );
             self.successions[group].handover =
                 Some(Handover { candidates, requested_at: router.time.now, copied_at: None, sender: None });
@@ -119,7 +119,7 @@ impl Transfers {
                 node = router.settings.node.0,
                 group = group.0,
                 candidate,
-                "giving up on a successor, because it has refused the values or is silent"
+                "skipping a successor that rejected the values or timed out"
             );
             if let Some(values) = router.by_group[group].owner.as_mut().and_then(Owner::values) {
                 values.end_export();
@@ -153,14 +153,14 @@ impl Transfers {
             group = group.0,
             successor = successor.map(|node| node.0),
             reason,
-            "the handover of the cache has ended"
+            "cache handover finished"
         );
         self.successions[group].handed_over = Some(HandoverEnd { at: now, has_successor: successor.is_some() });
         router.effects.push(Effect::HandedOver(group, router.by_group[group].epoch, successor));
     }
 
-    /// Whether the handover must not begin yet, because values are on their way to or from this owner: in a move of
-    /// slots between groups, or from the previous owner. After `TIMEOUT` it begins anyway.
+    /// Whether the handover must not begin yet, because values are in transit to or from this owner: in a slot
+    /// migration, or from the previous owner. After `TIMEOUT` it begins anyway.
     fn must_wait(&self, router: &Router, group: GroupId, waited: Nanos) -> bool {
         let Some(owner) = &router.by_group[group].owner else { return false };
         let transfer = &owner.transfer;
@@ -219,5 +219,5 @@ impl Transfers {
 
 /// How long a handover waits for a move or an inheritance.
 const TIMEOUT: Nanos = Nanos::from_secs(20);
-/// The longest wait for the last publications. The owner serves nobody meanwhile.
+/// The longest wait for the last publications. The owner serves no commands meanwhile.
 const DRAIN_TIMEOUT: Nanos = Nanos::from_secs(1);

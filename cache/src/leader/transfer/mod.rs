@@ -1,14 +1,12 @@
-//! Copies unreplicated values from one owner to another. A group is one replicated log with a share of the hash slots.
-//! Its owner is the object on its leader that holds the group's unreplicated values for one term. A member has one
-//! owner for each group that it leads.
+//! Copies memory-class values from one owner to another.
 //!
-//! Values change their owner in two ways. In a move (`mover`), some slots pass to another group. The operator sets the
-//! goal, the wanted map of slots, in the log of group 0. A move towards it has five phases, and each is logged as a
-//! layout: a version of the slot map with the slots that are moving.
+//! Values change owner in two ways. In a slot migration (`mover`), some slots move to another group. The operator sets
+//! the desired slot map, the goal, in the log of group 0. Each move towards it has five phases, and each phase is
+//! logged as a `Layout`.
 //!
-//! In a succession, all values pass to the group's next leader. Before a planned transfer of the leadership, the owner
-//! copies them to its successor (`handover`). A member whose term has ended retains them, and offers them to the next
-//! leader (`retained`). Both ways send chunks of keys, and each chunk is answered by a `ChunkAck` (`stream`).
+//! In a succession, all values pass to the group's next leader. Before a planned leadership transfer, the owner copies
+//! them to its successor (`handover`). A member whose term has ended retains them, and offers them to the next leader
+//! (`retained`). Both send chunks of keys, and each chunk is acknowledged by a `ChunkAck` (`stream`).
 //!
 //! The server calls `Transfers::advance` after each event. All work is derived from the current state, so a lost
 //! message or a crash needs no path of its own.
@@ -29,7 +27,7 @@ use crate::leader::router::{GroupState, PerGroup, Router};
 use crate::messages::{ChunkAck, ChunkMessage, DurableResult};
 use crate::model::partition::{Layout, Ownership, StepResult};
 
-/// The values that are on their way to or from this member's owners.
+/// The values in transit to or from this member's owners.
 #[derive(Debug)]
 pub(crate) struct Transfers {
     successions: PerGroup<Succession>,
@@ -45,7 +43,7 @@ pub(crate) struct Transfers {
     mover: Option<Mover>,
     /// The response to a chunk for this member itself. It waits for the next wake-up, so that clients get their turn.
     local_ack: Option<ChunkAck>,
-    /// A chunk of moving slots that the owner could not take yet, with its sender.
+    /// A chunk of moving slots that the owner could not accept yet, with its sender.
     postponed: Option<(Address, ChunkMessage)>,
 }
 
@@ -64,14 +62,14 @@ struct Succession {
     offer: Option<Sender>,
     /// Values that another member is sending here.
     arrival: Option<Arrival>,
-    /// When the owner last took a chunk of moving slots.
+    /// When the owner last accepted a chunk of moving slots.
     imported_at: Option<Nanos>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct HandoverEnd {
     at: Nanos,
-    /// False if no candidate has taken the values.
+    /// False if no candidate accepted the values.
     has_successor: bool,
 }
 
@@ -138,11 +136,10 @@ impl Transfers {
         }
     }
 
-    /// Takes the result of a request that a transfer has made: a step of a move or of an owner's start, or a
+    /// Handles the result of a request that a transfer has made: a step of a move or of an owner's start, or a
     /// successor's read to catch up. Each part ignores a `call` that is not its own.
     pub(crate) fn on_result(&mut self, router: &mut Router, call: u64, result: DurableResult) {
-        // Any other result is an error or an unknown outcome. Both count as a rejection, because a step is safe to
-        // repeat.
+        // Any other result is an error or an unknown outcome. Both count as a rejection, because a step is idempotent.
         let result = if let DurableResult::Step(result) = result { result } else { StepResult::Rejected };
         for group in router.groups() {
             self.on_succession_result(router, group, call, &result);
@@ -194,5 +191,5 @@ impl Transfers {
     }
 }
 
-/// The silence after which the other end of a stream is presumed gone.
+/// The timeout after which the other end of a stream is presumed dead.
 const STALL_TIMEOUT: Nanos = Nanos::from_secs(3);

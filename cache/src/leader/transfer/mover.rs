@@ -1,13 +1,12 @@
-//! Takes the steps of a move, in which slots pass from one group, the source, to another, the target.
+//! Drives slot migration from a source group to a target group.
 //!
-//! A group is one replicated log. Keys of the durable class are copied from log to log. Keys of the memory class exist
-//! only at the group's leader, its owner, and go directly to the target's owner. Both copies run in chunks while the
-//! source still serves, and send the rest, the keys that changed meanwhile, after it has stopped. A sweep then deletes
-//! the source's durable keys. `Transfers::advance` calls this file after each event. A handover, which copies all
-//! values to the group's next leader, can run at the same time.
+//! Keys of the durable class are copied from log to log. Keys of the memory class go directly to the target's owner.
+//! Both copies run in chunks while the source still serves, and send the rest, the keys that changed meanwhile, after
+//! it has stopped. Garbage collection then deletes the source's durable keys. `Transfers::advance` calls this file
+//! after each event. A handover can run concurrently.
 //!
 //! The owner of group 0 plans the move, and the owner of the source does the rest. Each step is a new [`Layout`] in a
-//! log, whose phase goes from `Planned` over `Importing`, `Released` and `Acquired` back to `Settled`.
+//! log, whose phase goes from `Planned` through `Importing`, `Released` and `Acquired` back to `Settled`.
 //!
 //! ```text
 //! durable class   copy ───────────────┬─ Released ─┬─ the rest ──────────┬─ last chunk: Acquired ─ sweep ─ Settled
@@ -15,9 +14,9 @@
 //! ```
 //! 1. The source's owner serves the memory class until it applies `Released`, and the target's owner from the last
 //!    chunk on. The pause is one message, with no write to a log.
-//! 2. The last chunk leaves under the source's lease, and `Acquired` follows its ack. So no owner of the source
-//!    still serves the slots when any owner of the target begins to.
-//! 3. The values are given away once. The target may have changed them and crashed, so a further stream is empty.
+//! 2. The last chunk is sent under the source's lease, and `Acquired` follows its ack. So no owner of the source still
+//!    serves the slots when any owner of the target begins to.
+//! 3. The values are transferred once. The target may have changed them and crashed, so a further stream is empty.
 //! 4. Before the release, the copy of the memory class pauses after each chunk, unless the clients' writes outrun it.
 
 use tracing::debug;
@@ -34,13 +33,13 @@ use crate::model::partition::{Chunk, Export, Import, Layout, Phase, Span, Step, 
 #[derive(Debug, Default)]
 pub(super) struct Mover {
     id: MoveId,
-    /// The step that is on its way through a log, with the number of its call.
+    /// The step in flight, with the number of its call.
     call: Option<(u64, PendingStep)>,
     /// When the next step may be taken after a failure.
     resume_at: Nanos,
-    /// The newest layout that this mover has written. The server may not have heard of it yet.
+    /// The newest layout that this mover has written. The server may not have seen it yet.
     written_version: u64,
-    /// Whether the source has deleted the durable keys that it gave away.
+    /// Whether the source has deleted the durable keys that it transferred.
     is_swept: bool,
 
     /// The ID of the stream of the durable class. `None` makes the next export start a new one.
@@ -52,11 +51,11 @@ pub(super) struct Mover {
     copied_at: Nanos,
     /// The stream of the memory class.
     pub(super) sender: Option<Sender>,
-    /// The end of the pause that `sender` makes after a chunk, to leave the processor to the clients (invariant 4).
+    /// The end of the pause that `sender` takes after a chunk, to leave the CPU to the clients (invariant 4).
     pub(super) paused_until: Option<Nanos>,
 }
 
-/// Names one owner's attempt at one move.
+/// Identifies one owner's attempt at one move.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct MoveId {
     number: u64,
@@ -87,7 +86,7 @@ impl PendingStep {
     /// Why this step follows in a phase.
     fn reason(self, phase: Phase) -> &'static str {
         match (self, phase) {
-            (Self::Sweep, _) => "the source must delete the keys that it has given away",
+            (Self::Sweep, _) => "the source must delete the migrated keys",
             (_, Phase::Settled) => "the slots differ from the goal",
             (_, Phase::Planned) => "the target must accept keys before they are copied",
             (_, Phase::Importing) => "the copies have caught up, so the source can release the slots",
@@ -106,7 +105,7 @@ impl Mover {
         self.id.group == group && (is_writing || self.sender.as_ref().is_some_and(is_ending))
     }
 
-    /// Takes the result of a call, which may be another one than this mover's.
+    /// Handles the result of a call, which may not be this mover's.
     pub(super) fn on_result(&mut self, now: Nanos, call: u64, result: StepResult) {
         let Some((_, pending)) = self.call.take_if(|(id, _)| *id == call) else { return };
         match (pending, result) {
@@ -123,7 +122,7 @@ impl Mover {
                 debug!(
                     move_number = self.id.number,
                     ?pending,
-                    "a step of a slot move has failed; the durable copy starts again"
+                    "slot migration step failed; restarting the durable copy"
                 );
                 self.stream = None;
                 self.chunk = None;
@@ -149,7 +148,12 @@ impl Transfers {
         if let Some(old) = self.mover.take_if(|mover| mover.id != id || !is_needed) {
             let is_complete = old.id.number != id.number || (is_serving && !is_needed);
             let reason = if is_complete { "it is complete" } else { "another owner takes its next step" };
-            debug!(node = router.settings.node.0, move_number = old.id.number, reason, "no longer driving a slot move");
+            debug!(
+                node = router.settings.node.0,
+                move_number = old.id.number,
+                reason,
+                "no longer driving a slot migration"
+            );
             if let Some((call, _)) = old.call {
                 router.effects.push(Effect::Cancel(call));
             }
@@ -164,7 +168,7 @@ impl Transfers {
             self.copy_memory(router, &mut mover, span);
         }
 
-        // The next step follows from the layout, so the server must first have heard of the last one.
+        // The next step follows from the layout, so the server must first have seen the last one.
         let is_due = mover.call.is_none()
             && mover.resume_at <= router.time.now
             && mover.written_version <= router.layout.version;
@@ -179,7 +183,7 @@ impl Transfers {
                     group = group.0,
                     ?phase,
                     reason,
-                    "taking the next step of a slot move"
+                    "taking the next step of a slot migration"
                 );
             }
             mover.call = Some((router.request(group, DurableRequest::Step(step)), pending));
@@ -187,7 +191,7 @@ impl Transfers {
         self.mover = Some(mover);
     }
 
-    /// Takes a chunk of memory-class keys at the target. Returns `None` if it must come again later.
+    /// Imports a chunk of memory-class keys at the target. Returns `None` if it must be retried later.
     pub(super) fn import_slots(
         &mut self,
         router: &mut Router,
@@ -195,7 +199,8 @@ impl Transfers {
         move_number: u64,
         message: &ChunkMessage,
     ) -> Option<StepResult> {
-        // The source still serves the slots, so the move can wait for memory. After the release nobody would serve them.
+        // The source still serves the slots, so the move can wait for memory. After the release they would be
+        // unavailable.
         if router.is_short_of_memory && router.layout.is_at(move_number, Phase::Importing) {
             return None;
         }
@@ -244,7 +249,7 @@ impl Transfers {
             Phase::Importing if mover.has_caught_up && mover.sender.as_ref().is_some_and(is_copied) => {
                 Some(advance(layout.next()))
             }
-            // The durable copy is ahead of that of the memory class, and only looks for changes now and then.
+            // The durable copy is ahead of that of the memory class, and only polls for changes.
             Phase::Importing if mover.has_caught_up && router.time.now.since(mover.copied_at) < CATCH_UP_PAUSE => None,
             Phase::Importing | Phase::Released => self.copy_durable(router, mover),
         }
@@ -255,19 +260,15 @@ impl Transfers {
         let layout = &router.layout;
         let MoveId { number: move_number, group: source, .. } = mover.id;
         let span = layout.moving?;
-        // After the release nobody serves the slots, so the log must take the chunks even if its disks are nearly full.
+        // After the release the slots are unavailable, so the log must accept the chunks even if its disks are nearly
+        // full.
         let is_urgent = layout.phase() == Phase::Released;
         let version = layout.version;
         let Some(chunk) = mover.chunk.clone() else {
             // Only the first export of a stream names the slots. `None` continues the stream.
             let slots = mover.stream.is_none().then_some(span);
             if slots.is_some() {
-                debug!(
-                    node = router.settings.node.0,
-                    move_number,
-                    ?span,
-                    "copying the durable keys, because the target accepts them"
-                );
+                debug!(node = router.settings.node.0, move_number, ?span, "copying durable keys to the target");
             }
             let stream = *mover.stream.get_or_insert_with(|| new_stream(router));
             let step = Step::Export(Export { stream, slots, move_number });
@@ -298,10 +299,10 @@ impl Transfers {
             mover.sender = None;
             return;
         }
-        // An idle group sleeps and has no lease, but the last chunk needs one. This keeps the group awake.
+        // An idle group is quiescent and has no lease, but the last chunk needs one. This keeps the group active.
         owner.is_used = true;
 
-        // An unfinished stream starts again if the target has a new owner.
+        // An unfinished stream restarts if the target has a new owner.
         let is_broken =
             |sender: &Sender| sender.state == State::Failed || (sender.state != State::Complete && sender.to != to);
         if mover.sender.as_ref().is_some_and(is_broken) {
@@ -319,7 +320,7 @@ impl Transfers {
                 move_number,
                 to = to.node.0,
                 is_released,
-                "copying the memory keys, because the target's owner has no open stream"
+                "starting a stream of memory keys to the target's owner"
             );
             let message = ChunkMessage { chunk, move_number: Some(move_number), ..ChunkMessage::default() };
             mover.sender = Some(Sender::new(router.time.now, to, message));

@@ -1,9 +1,8 @@
 //! The values of an owner whose term has ended or is about to, and how the next owner inherits them.
 //!
-//! An owner is a group's leader in one term. It has the only copy of the memory class, the databases that bypass the
-//! log. A member retains these values after its own term, after a handover from a leader that is about to step down, or
-//! from the file of its last shutdown. It offers them by streaming them to a later leader. `Transfers::advance` calls
-//! `advance_start` for a new owner, and `advance_offer` for a member with retained values.
+//! A member retains memory-class values after its own term, after a handover from a leader that is about to step down,
+//! or from the file of its last shutdown. It offers them by streaming them to a later leader. `Transfers::advance`
+//! calls `advance_start` for a new owner, and `advance_offer` for a member with retained values.
 //!
 //! ```text
 //! end of a term ─┐            ┌─ this member is the next owner: it inherits
@@ -30,7 +29,7 @@ use crate::model::keyspace::ExportPhase;
 use crate::model::partition::{OwnerRegistration, Reclassify, Step, StepResult};
 use crate::{Class, Classes, Keyspace};
 
-/// Retained values on their way to this member.
+/// Retained values in transit to this member.
 #[derive(Debug)]
 pub(super) struct Arrival {
     from: NodeId,
@@ -46,12 +45,11 @@ pub(super) struct Arrival {
 #[derive(Debug)]
 pub(super) struct Start {
     task: Task,
-    /// The step that is on its way through the log.
+    /// The step in flight in the log.
     call: Option<u64>,
     /// Set if that step has failed.
     pub(super) retry_at: Option<Nanos>,
-    /// The members that may have retained values. Each begins its offer before the first frame of its link, the stream
-    /// that carries its commands to the owner.
+    /// The members that may have retained values. Each begins its offer before the first frame of its link.
     awaited: Vec<NodeId>,
     /// Until when the owner waits for an offer to begin.
     offer_by: Nanos,
@@ -92,7 +90,7 @@ impl Transfers {
         Ok(())
     }
 
-    /// Takes a record of [`Self::save`]. Returns false if it is invalid.
+    /// Loads a record of [`Self::save`]. Returns false if it is invalid.
     pub(crate) fn load(&mut self, router: &Router, record: Bytes) -> bool {
         let Ok(Frame { group, chunk: Some(message), .. }) = Frame::decode(record) else { return false };
         router.by_group.has(GroupId(group))
@@ -100,9 +98,9 @@ impl Transfers {
     }
 
     /// Makes a new owner wait for the values of the previous one. `lost` is the previous leader if its connection
-    /// broke. It may be alive all the same, so it is awaited if the group has a memory class. `is_cold` is true in the
-    /// first term since this member's start. The other members may then still be loading their files, so the owner
-    /// waits longer.
+    /// broke. It may still be alive, so it is awaited if the group has a memory class. `is_cold` is true in the first
+    /// term since this member's start. The other members may then still be loading their files, so the owner waits
+    /// longer.
     pub(crate) fn begin_succession(
         &mut self,
         router: &mut Router,
@@ -168,12 +166,7 @@ impl Transfers {
             // The first registration in group 0 decides which databases of a new cluster are in the memory class.
             let memory_databases = classes.to_field().filter(|_| group == FIRST);
             let registration = OwnerRegistration { epoch: *epoch, memory_databases };
-            debug!(
-                node = router.settings.node.0,
-                group = group.0,
-                epoch,
-                "logging a registration, because a new cache owner needs its number"
-            );
+            debug!(node = router.settings.node.0, group = group.0, epoch, "registering a new cache owner");
             return self.take_start_step(router, group, Step::RegisterOwner(registration));
         };
 
@@ -198,13 +191,13 @@ impl Transfers {
             start.task = Task::Reclassify;
             succession.arrival = None;
             if succession.retained.is_none() && owner_number > 1 {
-                let reason = if is_arriving { "they have not arrived in time" } else { "no member has offered them" };
+                let reason = if is_arriving { "they did not arrive in time" } else { "no member offered them" };
                 debug!(
                     node = router.settings.node.0,
                     group = group.0,
                     owner_number,
                     reason,
-                    "the cache owner starts without the previous values"
+                    "cache owner starting without the previous values"
                 );
                 self.report_loss(router, group);
             }
@@ -277,11 +270,8 @@ impl Transfers {
         offer.fill(&router.time, &mut retained.keyspace, Some(&retained.unanswered));
 
         if matches!(offer.state, State::Complete | State::Failed) {
-            let reason = if offer.state == State::Complete {
-                "the new owner has them"
-            } else {
-                "the new owner has refused them"
-            };
+            let reason =
+                if offer.state == State::Complete { "the new owner has them" } else { "the new owner rejected them" };
             debug!(
                 node = router.settings.node.0,
                 group = group.0,
@@ -296,8 +286,7 @@ impl Transfers {
         }
     }
 
-    /// Takes a chunk of a handover at a follower, or of an offer at the leader. Returns `None` if it gets no ack
-    /// now.
+    /// Imports a chunk of a handover at a follower, or of an offer at the leader. Returns `None` if it gets no ack now.
     pub(super) fn import_retained(
         &mut self,
         router: &mut Router,
@@ -309,7 +298,8 @@ impl Transfers {
         let Succession { start, arrival, retained, .. } = &self.successions[group];
         let is_offer = owner.is_some();
         let is_new = arrival.as_ref().is_none_or(|arrival| arrival.stream != message.chunk.stream);
-        // Only the current leader may hand over. If this member has not heard of it yet, the chunk comes again.
+        // Only the current leader may hand over. If this member does not know that leader yet, the chunk is
+        // retransmitted.
         if !is_offer && *leader != Some(from) {
             return None;
         }
@@ -327,8 +317,8 @@ impl Transfers {
             return None;
         }
 
-        // A member that is short of memory has no space for another member's values. A few are still taken, so that an
-        // empty cache does not delay a transfer of the leadership.
+        // A member under memory pressure has no space for another member's values. A few are still accepted, so that an
+        // empty cache does not delay a leadership transfer.
         let mut arrived = arrival.iter().flat_map(|arrival| &arrival.retained);
         if router.is_short_of_memory
             && !is_new
@@ -351,7 +341,7 @@ impl Transfers {
         self.successions[group].arrival.as_ref()?.catch_up_call.is_none().then_some(result)
     }
 
-    /// Takes the result of a starting owner's step, or of a successor's catching up.
+    /// Handles the result of a starting owner's step, or of a successor's catch-up read.
     pub(super) fn on_succession_result(&mut self, router: &mut Router, group: GroupId, call: u64, result: &StepResult) {
         let owner = &mut router.by_group[group].owner;
         let succession = &mut self.successions[group];
@@ -404,13 +394,13 @@ impl Transfers {
         };
 
         arrival.heard_at = router.time.now;
-        // The stream is complete, and the sender repeats its last chunk because the ack was lost.
+        // The stream is complete, and the sender retransmits its last chunk because the ack was lost.
         let Some(retained) = &mut arrival.retained else { return StepResult::Done };
         retained.keyspace.make_room();
         retained.unanswered.merge(&message.unanswered);
         let result = retained.keyspace.import(&message.chunk);
         if result == StepResult::Done && message.chunk.is_last {
-            // Until now the imported keys have counted as foreign to the keyspace, and a cleanup would delete them.
+            // Until now the imported keys have counted as orphans, and garbage collection would delete them.
             retained.keyspace.acquire(retained.keyspace.slots());
             succession.retained = arrival.retained.take();
             succession.offer = None;
@@ -448,7 +438,7 @@ fn report_kept_classes(router: &mut Router, group: GroupId) {
     }
 }
 
-/// A member that is short of memory rejects a handover or an offer once more than this has arrived.
+/// A member under memory pressure rejects a handover or an offer once more than this has arrived.
 const SHORTAGE_ARRIVAL_BYTES_MAX: u64 = 1 << 20;
 /// How long a new owner waits for an offer, and for its end. Clients wait meanwhile.
 const WARM_WAITS: [Nanos; 2] = [Nanos::from_millis(100), Nanos::from_secs(1)];

@@ -1,11 +1,10 @@
 //! Carries a stream of memory-class keys to another member, one chunk at a time.
 //!
-//! The memory class is the databases that exist only at a group's leader, their owner. Its keys are streamed when slots
-//! move to another group, and when the leadership changes. The user of a `Sender` calls `fill` and `transmit` after
-//! each event. The receiver's `on_chunk` responds with a `ChunkAck`, which names the chunk to send next.
+//! Keys are streamed when slots move to another group, and when the leadership changes. The user of a `Sender` calls
+//! `fill` and `transmit` after each event. The receiver's `on_chunk` responds with a `ChunkAck`, which names the chunk
+//! to send next.
 //!
-//! Chunks bypass the links, the ordered streams that carry commands, so that commands do not queue behind them. A
-//! stream is addressed to one term of one group.
+//! Chunks bypass the links, so that commands do not queue behind them. A stream is addressed to one term of one group.
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -25,7 +24,8 @@ pub(super) struct Address {
     pub(super) epoch: u64,
 }
 
-/// The sending end of a stream. It has one chunk in flight, and repeats it if a [`ChunkProbe`] returns before its ack.
+/// The sending end of a stream. It has one chunk in flight, and retransmits it if a [`ChunkProbe`] returns before its
+/// ack.
 #[derive(Debug)]
 pub(super) struct Sender {
     pub(super) to: Address,
@@ -48,7 +48,7 @@ pub(super) enum State {
     Confirmed,
     /// The last chunk has its ack.
     Complete,
-    /// The receiver has rejected the stream or is down, or the keyspace has ended the export.
+    /// The receiver has rejected the stream or is down, or the keyspace has cancelled the export.
     Failed,
 }
 
@@ -96,7 +96,7 @@ impl Sender {
             Some(next) if next > chunk.number => {
                 self.state = if chunk.is_last { State::Complete } else { State::Confirmed }
             }
-            // A late ack for an earlier chunk, or a request to repeat this one, which the next probe causes anyway.
+            // A late ack for an earlier chunk, or a request to retransmit this one, which the next probe causes anyway.
             Some(_) => {}
         }
     }
@@ -104,7 +104,7 @@ impl Sender {
     /// Fills the next chunk, if it is due. `ending` is set once no command uses the keys any more, and allows the last
     /// chunk. It has the calls whose replies may be lost, which the receiver must not run again.
     pub(super) fn fill(&mut self, time: &Reading, keyspace: &mut Keyspace, ending: Option<&Unanswered>) {
-        // While no key has changed, one empty chunk a tick is enough to keep the stream alive.
+        // While no key has changed, one empty chunk per tick is enough to keep the stream alive.
         let is_idle = ending.is_none() && keyspace.is_exported() && !self.is_due(time.now);
         if self.state != State::Confirmed || is_idle {
             return;
@@ -160,7 +160,7 @@ impl Transfers {
         router.effects.push(Effect::Send(node, Frame::with_chunk(group, epoch, sender.message.clone())));
     }
 
-    /// Echoes a peer's probe, or takes the echo of one from here.
+    /// Echoes a peer's probe, or handles the echo of a local one.
     pub(crate) fn on_probe(&mut self, router: &mut Router, from: NodeId, probe: ChunkProbe) {
         let echo_of = |probe| ChunkProbe { is_echo: true, ..probe };
         if !probe.is_echo {
@@ -173,7 +173,7 @@ impl Transfers {
         });
     }
 
-    /// Takes a chunk from `from`, and responds with an ack. Without an ack, the chunk comes again.
+    /// Handles a chunk from `from`, and responds with an ack. Without an ack, the chunk is retransmitted.
     pub(crate) fn on_chunk(&mut self, router: &mut Router, group: GroupId, from: NodeId, message: &ChunkMessage) {
         let result = match message.move_number {
             Some(move_number) => {
@@ -183,7 +183,7 @@ impl Transfers {
             None => self.import_retained(router, group, from, message),
         };
         let next = match result {
-            // The owner cannot take the chunk yet. It is retried after each event, which is sooner than a resend.
+            // The owner cannot accept the chunk yet. It is retried after each event, which is sooner than a resend.
             None if message.move_number.is_some() => {
                 self.postponed =
                     Some((Address { node: from, group, epoch: router.by_group[group].epoch }, message.clone()));
@@ -212,7 +212,7 @@ pub(super) fn leader_address(router: &Router, group: GroupId) -> Option<Address>
     Some(Address { node: router.by_group[group].leader?, group, epoch: router.by_group[group].epoch })
 }
 
-/// A number that no other stream in the cluster has.
+/// Returns a stream ID that is unique in the cluster.
 pub(super) fn new_stream(router: &mut Router) -> u64 {
     router.settings.seed.wrapping_add(router.next_number()) ^ router.settings.node.0.rotate_left(32)
 }

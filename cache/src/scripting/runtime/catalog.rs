@@ -1,7 +1,6 @@
 //! The libraries of functions, as they are stored, listed and dumped. `docs/internals/formats-cache.md` describes the encoding.
 //!
-//! A library is Lua code that registers functions for `FCALL`. The whole [`Catalog`] is one value in a hidden durable
-//! database, so it is replicated like a key.
+//! The whole [`Catalog`] is one value in a hidden durable database, so it is replicated like a key.
 
 use std::collections::BTreeSet;
 

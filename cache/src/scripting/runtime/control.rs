@@ -14,7 +14,7 @@ use crate::Error;
 pub(crate) struct Control {
     /// Whether the running script has a reason to stop. The interpreter reads it often.
     stopped: AtomicBool,
-    /// Set once nobody waits for the results of this or any later script.
+    /// Set once the results of this and all later scripts are no longer needed.
     abandoned: AtomicBool,
     running: Mutex<Option<Running>>,
 }
@@ -22,7 +22,7 @@ pub(crate) struct Control {
 /// The script that is running.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Running {
-    /// Which request the script belongs to, as its position among those that the thread was given to run together.
+    /// The position of the script's job in its round.
     pub(crate) job: usize,
     /// `None` for a script that is not a function.
     pub(crate) function: Option<RunningFunction>,
@@ -72,13 +72,14 @@ impl Control {
         true
     }
 
-    /// Ends the running script so that it can start again. It leaves no reason, so [`Self::end`] still reports a kill.
+    /// Interrupts the running script so that it can restart. It leaves no reason, so [`Self::end`] still reports a
+    /// kill.
     pub(crate) fn interrupt(&self) {
         self.stopped.store(true, Relaxed);
     }
 
-    /// Ends the running script with an error that it cannot catch, even if it has written. It is for a command such as
-    /// `SELECT`, which never fails in Redis, so that a script would ignore the error and continue in the wrong
+    /// Aborts the running script with an error that it cannot catch, even if it has written. It is for a command such
+    /// as `SELECT`, which never fails in Redis, so that a script would ignore the error and continue in the wrong
     /// database.
     pub(crate) fn fail(&self, text: &'static str) {
         if let Some(script) = self.running().as_mut().filter(|script| script.stop.is_none()) {

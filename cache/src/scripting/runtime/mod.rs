@@ -1,7 +1,7 @@
 //! Compiles and runs Lua scripts and functions. Their commands go to a [`Host`], which `scripting/` provides.
 //!
-//! A script comes with `EVAL` and is known by the SHA-1 of its source. A function belongs to a library, which
-//! `FUNCTION LOAD` stores in the [`Catalog`]. `lua/` has the interpreter.
+//! A script is identified by the SHA-1 of its source. Function libraries are stored in the [`Catalog`]. `lua/` contains
+//! the interpreter.
 
 pub(crate) mod catalog;
 mod control;
@@ -71,7 +71,7 @@ impl Runtime {
         Ok(sha)
     }
 
-    /// Creates a known script ready for [`Self::call`]. Returns its flags if it has a shebang line.
+    /// Prepares a cached script for [`Self::call`]. Returns its flags if it has a shebang line.
     pub(crate) fn find_script(&mut self, sha: &str) -> Result<Option<ScriptFlags>> {
         let source = self.sources.get(sha).ok_or(NO_SCRIPT)?;
         self.compile(sha, &source)?;

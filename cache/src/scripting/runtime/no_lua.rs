@@ -1,4 +1,4 @@
-//! Takes the place of the interpreter if the crate is built without the feature `lua`. No script compiles then.
+//! A stub interpreter for when the crate is built without the feature `lua`. No script compiles then.
 
 use super::{Host, Invocation, Signature};
 use crate::model::error::Result;

@@ -1,4 +1,4 @@
-//! The sources of scripts by SHA-1. Above a limit, the half that was used least recently is dropped.
+//! The script cache: sources by SHA-1. Above a limit, the least recently used half is evicted.
 //!
 //! `EVALSHA` names a script only by its hash. A client whose script was dropped gets `NOSCRIPT` and sends it again.
 
@@ -16,7 +16,7 @@ pub(crate) struct Sources {
 }
 
 impl Sources {
-    /// Turns a client's argument into a key of this table. One that is no SHA-1 becomes the empty string, which is
+    /// Turns a client's argument into a key of this table. One that is not a SHA-1 becomes the empty string, which is
     /// never found.
     pub(crate) fn name(sha: &[u8]) -> String {
         if sha.len() == 40 { String::from_utf8_lossy(sha).to_ascii_lowercase() } else { String::new() }
@@ -37,7 +37,7 @@ impl Sources {
         Some(source.clone())
     }
 
-    /// Adds a script, and returns the hashes of those that had to make space.
+    /// Adds a script, and returns the hashes of those that were evicted.
     pub(crate) fn insert(&mut self, sha: &str, source: &[u8], bytes_max: usize) -> Vec<String> {
         let mut evicted = Vec::new();
         if self.get(sha).is_some() {

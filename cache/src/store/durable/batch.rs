@@ -1,10 +1,7 @@
 //! What a connection sends to the durable class, and what it gets back.
 //!
 //! A [`Batch`] is the body of a log entry or of a read, and [`Replies`] is its result. The memory class uses the same
-//! two types on the way to an owner. The field numbers are part of the log's format.
-//!
-//! The durable class is the databases that are replicated through the log. The others form the memory class, whose
-//! values only one member holds, the owner. A group is one log, with a part of the hash slots.
+//! two types for requests to an owner. The field numbers are part of the log's format.
 
 use bytes::Bytes;
 
@@ -16,7 +13,7 @@ use crate::model::keyspace::{Keyspace, Watch};
 use crate::model::number::parse_int;
 use crate::model::resp::{Parser, Splices};
 
-/// Commands that run without anything in between: a transaction, or the pipelines of one or more connections.
+/// Commands that run atomically: a transaction, or the pipelines of one or more connections.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Batch {
     /// The database selected at the start.
@@ -41,7 +38,7 @@ pub struct Batch {
     #[prost(uint32, tag = "7")]
     pub revision: u32,
     /// Whether any command writes or adds data, as two bits of [`Flags`](crate::Flags). A sender that has parsed the
-    /// commands sets it, so that the replicas parse them only to run them. `None` makes them look for themselves.
+    /// commands sets it, so that the replicas parse them only to run them. `None` makes them compute it.
     #[prost(uint32, optional, tag = "8")]
     pub flags: Option<u32>,
     /// The unit in which `~` trims a stream. 0 represents Redis' default of 100 entries.
@@ -56,23 +53,23 @@ pub struct Batch {
     /// Whether the client has `CLIENT NO-WORK-LIMIT` on. No command of a pipeline is then rejected for its work.
     #[prost(bool, tag = "29")]
     pub no_work_limit: bool,
-    /// Whether the sender accepts [`Replies::splices`]. Only a read that skips the log makes any.
+    /// Whether the sender accepts [`Replies::splices`]. Only a read that skips the log produces any.
     #[prost(bool, tag = "31")]
     pub accepts_splices: bool,
-    /// Whether the leader has held the batch for so long that its client may have given up. It is then rejected.
+    /// Whether the leader has held the batch for so long that its client may have timed out. It is then rejected.
     #[prost(bool, tag = "32")]
     pub is_stale: bool,
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "30")]
     pub tracker: Option<u64>,
-    /// Set if scripts have made the batch.
+    /// Set if scripts produced the batch.
     #[prost(message, optional, boxed, tag = "40")]
     pub read_set: Option<Box<ReadSet>>,
     /// For commands on all keys: a hash of the slots that the sender expects this group to have. 0 represents all
     /// slots.
     #[prost(fixed64, tag = "15")]
     pub slots_digest: u64,
-    /// If set, the [`Classes`] by which the sender has routed the batch. It runs only if they are still in force.
+    /// If set, the [`Classes`] by which the sender has routed the batch. It runs only if they are still current.
     #[prost(uint32, optional, tag = "14")]
     pub memory_databases: Option<u32>,
     /// If not empty, the commands are divided into these parts, which run like separate batches. Only a log entry can
@@ -101,7 +98,7 @@ impl Batch {
         }
     }
 
-    /// Whether the batch has come to the right class and group. It has not if its sender's routes were out of date.
+    /// Whether the batch reached the right class and group. False if its sender's routes were stale.
     pub(crate) fn belongs_to(&self, keyspace: &Keyspace) -> bool {
         if self.memory_databases.is_some() && self.classes() != keyspace.classes {
             return false;
@@ -147,7 +144,7 @@ impl Batch {
 pub struct RequestLimit(pub usize);
 
 impl RequestLimit {
-    /// How the error for a request above the limit begins.
+    /// The prefix of the error for a request above the limit.
     pub(crate) const EXCEEDED: &str = "LIMIT request is too large";
 
     pub(crate) fn check(self, bytes: usize) -> Result {
@@ -173,7 +170,7 @@ pub struct ReadSet {
     /// The time at which the scripts see the keys, on the log's clock of elapsed time.
     #[prost(uint64, tag = "1")]
     pub now_ms: u64,
-    /// Takes the place of the entry's seed.
+    /// Replaces the entry's seed.
     #[prost(fixed64, tag = "2")]
     pub seed: u64,
     /// The keys that must be unchanged, each with its [version](Keyspace::version), or 0 if it was missing.
@@ -185,8 +182,7 @@ pub struct ReadSet {
     /// If set, the replica's hash seed must still have this value. It changes with the first entry.
     #[prost(fixed64, optional, tag = "5")]
     pub hash_seed: Option<u64>,
-    /// The number of the [`Loan`](crate::Loan) on which the scripts ran. It has a meaning only at the replica that
-    /// lent.
+    /// The ID of the [`Loan`](crate::Loan) on which the scripts ran. It is meaningful only on the replica that lent.
     #[prost(uint64, tag = "6")]
     pub loan: u64,
     /// If set, the digest of the slots that the group must have. A list of keys is complete only for those.
@@ -229,7 +225,7 @@ pub struct Replies {
     pub splices: Splices,
     /// Why no further command ran.
     pub end: End,
-    /// For a batch with [sections](Batch::sections), their results. Send the sections without one again.
+    /// For a batch with [sections](Batch::sections), their results. Resend the sections without one.
     pub sections: Vec<Self>,
 }
 
@@ -243,11 +239,11 @@ impl Replies {
 /// How a [`Batch`] ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum End {
-    /// No command has to wait. A pipeline with large replies may have ended early: send the rest again.
+    /// No command has to wait. A pipeline with large replies may have ended early: resend the rest.
     #[default]
     Complete,
-    /// The next command would block. Send it and the rest again when one of its keys is ready. Bytes after the last
-    /// reply are the request to send in its place.
+    /// The next command would block. Resend it and the rest when one of its keys is ready. Bytes after the last reply
+    /// are the request to send in its place.
     Blocked {
         /// How long the client wants to wait. 0 means no limit.
         timeout_ms: u64,
@@ -259,6 +255,6 @@ pub enum End {
     /// The estimate of the transaction is above the limit on work. Nothing ran.
     TooMuchWork,
     /// The group does not have the slots, a database has changed its class, or a key is locked by a transaction.
-    /// Nothing ran. Send it again when one of these has changed. A [stale](Batch::is_stale) batch also ends this way.
+    /// Nothing ran. Retry when one of these has changed. A [stale](Batch::is_stale) batch also ends this way.
     TurnedAway,
 }

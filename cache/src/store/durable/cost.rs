@@ -1,13 +1,12 @@
 //! Estimates how long work on a keyspace will take, before it starts.
 //!
 //! Replicas apply commands sequentially, so a long one delays the log. `execution.rs` requests an estimate before each
-//! command, to pause, to move it to another thread, or to reject it above the limit `cache.work_max`. A row is the
-//! saved form of a key or an element, and a flush writes the changed rows to disk. The first change in place splits a
-//! long string into many small rows (`model/keyspace/fragments.rs`).
+//! command, to pause, to move it to another thread, or to reject it above the limit `cache.work_max`. The first change
+//! in place splits a long string into many small rows (`model/keyspace/fragments.rs`).
 //!
 //! The unit is about one nanosecond of an optimized build. An estimate decides whether a write is rejected and where a
 //! pipeline ends, so it is part of the log's format: it reads only replicated state, and a change needs a new
-//! [`Batch::REVISION`](super::Batch::REVISION). If in doubt, it is too high.
+//! [`Batch::REVISION`](super::Batch::REVISION). It errs on the high side.
 //!
 //! An [`Estimate`] examines one command and the [`Size`]s of its keys, and multiplies the elements that it will touch
 //! by one of the constants at the end of this file. In a transaction the earlier commands have not run yet, so a
@@ -103,10 +102,10 @@ struct Estimate<'a> {
 }
 
 impl Budget {
-    /// A budget that pays for everything. With it, no estimate is computed.
+    /// An unlimited budget. With it, no estimate is computed.
     pub const UNLIMITED: Self = Self(u64::MAX);
 
-    /// Takes the cost from the budget. Returns false, and spends nothing, if the cost is too high.
+    /// Deducts the cost from the budget. Returns false, and spends nothing, if the cost is too high.
     pub(crate) fn spend(&mut self, cost: impl FnOnce() -> u64) -> bool {
         if *self == Self::UNLIMITED {
             return true;
@@ -128,7 +127,7 @@ impl Forecast {
         Self { revision, keys: BTreeMap::new(), total: Size::default(), has_swapped: false }
     }
 
-    /// Estimates the next command, and notes what it may add.
+    /// Estimates the next command, and records what it may add.
     pub(super) fn advance(&mut self, keyspace: &Keyspace, call: Call<'_>) -> Cost {
         let Call { command, args, .. } = call;
         let estimate = Estimate { keyspace, forecast: self, call };
@@ -190,7 +189,7 @@ impl<'a> Estimate<'a> {
             (true, "stream") if command.name == "xadd" => ELEMENT,
             (true, _) => ROW,
         };
-        // Many elements make a large table, in which every step misses the processor's caches.
+        // Many elements make a large table, in which every step misses the CPU caches.
         let is_bulk = args.len() > 256 && matches!(command.group(), "set" | "hash" | "sorted-set" | "geo");
         let per_arg = if is_bulk { 3 * per_arg } else { per_arg };
         let keys = if command.is_write() { KEY * command.keys(args).count() as u64 } else { LOOKUP };
@@ -224,7 +223,7 @@ impl<'a> Estimate<'a> {
             }
             "cluster|countkeysinslot" | "cluster|getkeysinslot" => self.own_keys().cost(ELEMENT),
             "cluster|slot-stats" => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
-            // During a move of slots the database also has keys of other groups, which these commands must skip.
+            // During a slot migration the database also has keys of other groups, which these commands must skip.
             "dbsize" | "randomkey" if self.keyspace.share.strays_from.is_some() => self.own_keys().cost(ELEMENT),
             // `RANDOMKEY` skips expired keys individually.
             "randomkey" => match self.keyspace.expired(self.call.now_ms).take(COUNTED_MAX).count() {
@@ -452,7 +451,7 @@ impl<'a> Estimate<'a> {
                 up_to(fields.map(end).max().unwrap_or(0))
             }
             "pfadd" => up_to(1 << 14),
-            // With elements added, later estimates would not take the key for a string.
+            // With elements added, later estimates would not treat the key as a string.
             "expire" | "pexpire" | "expireat" | "pexpireat" | "persist" => Size::default(),
             "lmove" | "blmove" | "rpoplpush" | "brpoplpush" => self.first().size.part(1),
             "xreadgroup" => self.read_from_streams().fold(Size::default(), Size::max),
@@ -465,7 +464,7 @@ impl<'a> Estimate<'a> {
         }
     }
 
-    /// The elements of a collection that the command reads, copies or removes. They are taken to be of average size.
+    /// The elements of a collection that the command reads, copies or removes. They are assumed to be of average size.
     fn touched(&self, operand: Operand<'_>) -> Size {
         if let Some(count) = self.searched(operand) {
             return operand.size.part(count);
@@ -503,7 +502,7 @@ impl<'a> Estimate<'a> {
 
     /// Estimates the elements that the command touches in all its keys.
     fn all_touched(&self, per_element: u64) -> u64 {
-        // Only the first collection gives up elements, and `touched` reads all arguments.
+        // Only the first collection loses elements, and `touched` reads all arguments.
         let count = if self.call.command.name.contains("pop") { 1 } else { usize::MAX };
         let collections = self.operands().filter(|operand| operand.size.len > 0).take(count);
         collections.map(|operand| self.touched(operand).cost(per_element)).fold(0, u64::saturating_add)
@@ -717,11 +716,11 @@ fn magnitude(arg: Option<&&[u8]>) -> u64 {
     arg.and_then(|arg| parse_int(arg)).map_or(0, i64::unsigned_abs)
 }
 
-/// The first revision in which a walk over the keys pays only for their names, and not for their values.
+/// The first revision in which a scan over the keys pays only for their names, and not for their values.
 const NAMES_REVISION: u32 = 8;
 /// Visiting an element and copying it into a reply.
 pub(super) const ELEMENT: u64 = 40;
-/// Finding a key or an element that is not in the processor's caches.
+/// Finding a key or an element that is not in the CPU caches.
 pub(super) const LOOKUP: u64 = 200;
 /// An element's part in a sort.
 const SORTED: u64 = 400;

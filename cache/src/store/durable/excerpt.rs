@@ -1,8 +1,7 @@
 //! Runs a long read on the saved rows, so that the replica can continue applying the log.
 //!
-//! A long read is a batch of commands that would delay the log. Rows are the saved form of the keys, and a flush writes
-//! the changed ones to disk. `engine/long_read.rs` calls this file on another thread. It loads only the keys that the
-//! batch needs into a temporary replica, and runs the batch there.
+//! A long read is a batch of commands that would delay the log. `engine/long_read.rs` calls this file on another
+//! thread. It loads only the keys that the batch needs into a temporary replica, and runs the batch there.
 //!
 //! ```text
 //! logged read ─ too long ─▶ BatchExecution::finish ─ the next flush ─▶ Checkpoint::read: load the keys, run ─▶ replies
@@ -30,16 +29,16 @@ pub struct Checkpoint {
 /// Calls its second argument with each row in the range of keys, until that returns false.
 pub type Scan<'a> = dyn FnMut(Range<&[u8]>, &mut dyn FnMut(&[u8], &[u8]) -> bool) + 'a;
 
-/// The rows that a batch needs. An outline is a key with its type, version and deadline, but without its value.
+/// The rows that a batch needs. A stub is a key with its type, version and deadline, but without its value.
 #[derive(Default)]
 struct Needs {
     /// The row keys of the keys that are needed whole.
     values: BTreeSet<Vec<u8>>,
-    /// The row keys of the keys that are needed as outlines.
+    /// The row keys of the keys that are needed as stubs.
     outlines: BTreeSet<Vec<u8>>,
     /// The databases whose keys are all needed whole, for the patterns of `SORT`.
     all_values: BTreeSet<u8>,
-    /// The databases whose keys are all needed at least as outlines. It includes `all_values`.
+    /// The databases whose keys are all needed at least as stubs. It includes `all_values`.
     all_outlines: BTreeSet<u8>,
 }
 

@@ -1,26 +1,21 @@
 //! Runs the commands of a batch, and pauses between two of them if the budget is used up.
 //!
-//! A batch is the Redis commands of one log entry or one read: a `MULTI`, a pipeline, or the commit of Lua scripts,
-//! which has the writes that they made speculatively. Work is estimated in `cost.rs`, and has two bounds. The budget is
-//! local, and says how much fits into one turn of the member's loop. The limit on work is replicated, and says how long
-//! one entry may delay the log.
+//! Work is estimated in `cost.rs`, and has two bounds. The budget is local, and says how much fits into one turn of the
+//! member's loop. The limit on work is replicated, and says how long one entry may delay the log.
 //!
 //! [`Durable`](super::Durable) calls [`BatchExecution::begin`] once, and then [`BatchExecution::proceed`] until it
-//! returns true. Where a run pauses depends on the caller. What it does to the keyspace does not.
+//! returns true. Where an execution pauses depends on the caller. What it does to the keyspace does not.
 //!
 //! Every replica runs the writes. Only the replica whose member waits for the replies also runs the reads.
 //!
 //! A batch that writes is subject to the limit on work, in the same way on every replica:
 //!
 //! - A transaction is estimated as a whole, and rejected before it changes anything.
-//! - A pipeline ends once it has used a small part of the limit, and the client's member sends the rest again. A longer
-//!   command is therefore alone in its entry. It is rejected if it is above the limit, unless it only removes or reads,
-//!   or its client is exempt.
-//! - The sections of a batch, one for each connection, share the part of one pipeline: see `sections.rs`.
+//! - A pipeline ends once it has used a small fraction of the limit, and the client's member sends the rest again. A
+//!   longer command is therefore alone in its entry. It is rejected if it is above the limit, unless it only removes or
+//!   reads, or its client is exempt.
+//! - The sections of a batch, one for each connection, share the allowance of one pipeline: see `sections.rs`.
 //! - The commit of scripts was checked in their speculation: see `scripting/draft.rs`.
-//!
-//! The part of a batch that scripts have added is its `read_set`. A long read is a batch that only reads, and takes too
-//! long for a turn.
 
 use std::mem;
 
@@ -38,7 +33,7 @@ use crate::model::keyspace::{Keyspace, Policy, STREAM_NODE_ENTRIES};
 use crate::model::number::parse_int;
 use crate::model::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 
-/// A logged batch on its way through [`Durable::resume`](super::Durable::resume).
+/// A logged batch that [`Durable::resume`](super::Durable::resume) is applying.
 #[derive(Debug)]
 pub struct BatchExecution {
     /// The batch, with only the commands that have not run yet.
@@ -80,7 +75,7 @@ pub enum BatchOutcome {
 pub enum ReplyPolicy {
     /// A client waits at this member.
     Collect,
-    /// Nobody waits here, so reads are skipped and the replies are empty.
+    /// No client waits here, so reads are skipped and the replies are empty.
     Discard,
 }
 
@@ -105,7 +100,7 @@ enum Verdict {
     Run,
     /// The command is a write above the limit, and gets an error.
     Reject,
-    /// The pipeline has used its part of the limit. The client's member sends the rest again.
+    /// The pipeline has used its share of the limit. The client's member sends the rest again.
     EndEarly,
     /// The command is a long read, which runs on another thread.
     Defer,
@@ -156,7 +151,7 @@ impl BatchExecution {
         }
     }
 
-    /// Prepares to run a `MULTI` that has passed [`Durable::check`](super::Durable::check). It runs to its end.
+    /// Prepares to run a `MULTI` that has passed [`Durable::check`](super::Durable::check). It runs to completion.
     pub(crate) fn checked(batch: Batch, stamp: Stamp, reply_policy: ReplyPolicy) -> Self {
         Self { kind: Kind::Checked, ..Self::new(batch, stamp, reply_policy) }
     }
@@ -200,7 +195,7 @@ impl BatchExecution {
             0 => 0,
             stated => stated.saturating_add(keyspace.headroom()),
         };
-        // A replica never evicts by itself. The leader logs which keys go.
+        // A replica never evicts by itself. The leader logs which keys to evict.
         keyspace.set_limit(bytes_max, Policy::default());
         self.has_begun = true;
 
@@ -274,7 +269,7 @@ impl BatchExecution {
             return self.end_with(sections.results);
         }
 
-        // Each section gets new spare work. A pipeline has already added what it has spent to the entry's work.
+        // Each section gets a new work reserve. A pipeline has already added what it has spent to the entry's work.
         if self.batch.multi {
             self.work = self.work.saturating_add(keyspace.work_max.saturating_sub(self.spare_work.for_writes));
         }
@@ -438,8 +433,8 @@ impl BatchExecution {
         is_read && self.replies.total_bytes() > READ_REPLY_BYTES && self.replies.ends.len() >= SHORT_PIPELINE_COMMANDS
     }
 
-    /// Whether the command that has just run is a pop that had blocked at this member, and now has its reply. The
-    /// member must then learn what is left for its other waiters: a list or a sorted set is ready only when it is new.
+    /// Whether the command that just ran is a pop that had blocked at this member, and now has its reply. The member
+    /// must then learn what is left for its other waiters: a list or a sorted set is ready only when it is new.
     fn has_answered_woken_pop(&self, command: &Command) -> bool {
         let is_answered = self.replies_wanted && self.replies.end == End::Complete;
         self.batch.has_blocked && is_answered && matches!(command.group(), "list" | "sorted-set")
@@ -479,8 +474,8 @@ impl BatchExecution {
         keyspace.spare_work.set(if is_write { for_writes } else { for_reads });
 
         let command = match command {
-            // An estimate takes elements to be of average size, but these commands can return the largest again and
-            // again. Their replies use up the spare work, and after that they are rejected.
+            // An estimate assumes that elements are of average size, but these commands can return the largest
+            // repeatedly. Their replies use up the work reserve, and after that they are rejected.
             Ok(command) if for_writes == 0 && returns_and_keeps(command) => Err(Error::TOO_MUCH_WORK),
             command => command,
         };
@@ -496,7 +491,7 @@ impl BatchExecution {
         for_writes - left
     }
 
-    /// Runs one command, or answers it with an error, and appends the reply.
+    /// Runs one command, or rejects it with an error, and appends the reply.
     fn execute(&mut self, keyspace: &mut Keyspace, command: Result<&'static Command, Error>, args: &[&[u8]]) {
         let call = command.as_ref().ok().and_then(|command| self.call(command, args));
         let call = call.filter(|call| keyspace.classes.of(call.db) == Class::Durable);
@@ -533,7 +528,7 @@ impl BatchExecution {
         }
     }
 
-    /// Whether every replica must run the command, even if nobody waits for its reply there.
+    /// Whether every replica must run the command, even if no client waits for its reply there.
     ///
     /// That includes a read that may block, because it ends the batch. If a replica skipped it, only that replica would
     /// run the writes after it.
@@ -541,7 +536,7 @@ impl BatchExecution {
         command.is_write() || (command.flags.contains(Flags::BLOCKING) && !self.batch.multi)
     }
 
-    /// Records the reply that begins at the offset `start`, or drops it if nobody needs it.
+    /// Records the reply that begins at the offset `start`, or drops it if it is not needed.
     fn end_reply(&mut self, start: usize, ran_everywhere: bool) {
         if ran_everywhere {
             self.write_reply_bytes += self.replies.bytes.len() - start;
@@ -566,7 +561,7 @@ impl BatchExecution {
         self.batch.read_set.as_ref().map_or(self.stamp.now_ms, |read_set| read_set.now_ms)
     }
 
-    /// Whether the batch is a pipeline that has answered a command. Its sender then sends the rest again.
+    /// Whether the batch is a pipeline that has completed a command. Its sender then sends the rest again.
     pub(super) fn may_end_early(&self) -> bool {
         !self.batch.multi && !self.replies.ends.is_empty()
     }
@@ -577,7 +572,7 @@ pub(crate) fn command_seeds(seed: u64) -> Rng {
     Rng(Hasher(seed).long(b"commands"))
 }
 
-/// Whether the command can take more memory. That includes those of stream consumers, whose pending entries grow
+/// Whether the command can allocate memory. That includes those of stream consumers, whose pending entries grow
 /// although Redis allows them when memory is full.
 pub(crate) fn can_grow(command: &Command) -> bool {
     command.flags.contains(Flags::DENYOOM) || matches!(command.name, "xreadgroup" | "xclaim" | "xautoclaim")

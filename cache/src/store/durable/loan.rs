@@ -7,11 +7,11 @@
 //! replica ─ lend ─▶ speculating ─ end_speculation ─▶ undone ─ reclaim ─▶ replica
 //!                      └────────────── reclaim: a *recall* ──────────────────▲
 //! ```
-//! The keyspace lies in a slot that both threads share, and the borrower locks it for one command at a time.
+//! The keyspace is in a slot that both threads share, and the borrower locks it for one command at a time.
 //!
 //! 1. The replica can take the keyspace back at any time. It waits for at most one command, and for the undo. If that
 //!    may take long, `Durable::recall` lets another thread do the waiting.
-//! 2. The keyspace always comes back as it was lent. The replica never sees a write of the speculation.
+//! 2. The keyspace always comes back unchanged. The replica never sees a write of the speculation.
 //! 3. After a recall, the borrower can run no further command.
 //!
 //! `engine/gate.rs` decides when to lend, and keeps recalls rare.
@@ -24,7 +24,7 @@ use std::{fmt, mem};
 use super::{Batch, Durable, LockedKeys};
 use crate::model::keyspace::{Keyspace, Speculation, Stats};
 
-/// The permission to run commands on a replica's keyspace, until the replica takes it back. Clones are the same loan.
+/// A replica's keyspace, borrowed until the replica takes it back. Clones share the same borrow.
 #[derive(Clone)]
 pub struct Loan(Arc<Shared>);
 
@@ -35,8 +35,8 @@ struct Shared {
     /// The digest of the keyspace, which has none during the speculation.
     digest: u64,
     locked_keys: LockedKeys,
-    /// Set before the replica requests the lock. A borrower that runs one command after the other would otherwise win
-    /// the lock again and again.
+    /// Set before the replica requests the lock. A borrower that runs commands back to back would otherwise keep
+    /// winning the lock.
     is_recalled: AtomicBool,
     /// `None` once the replica has the keyspace again.
     slot: Mutex<Option<Slot>>,
@@ -48,7 +48,7 @@ struct Slot {
     speculation: Option<Speculation>,
 }
 
-/// What a replica keeps while its keyspace is lent: the loan, and the stats that it must still be able to report.
+/// What a replica keeps while its keyspace is lent: its handle, and the stats that it must still be able to report.
 #[derive(Debug)]
 pub(super) struct Lent {
     pub(super) loan: Loan,
@@ -57,10 +57,11 @@ pub(super) struct Lent {
 }
 
 impl Durable {
-    /// Lends the keyspace, and ends any earlier loan. The borrower's commit will carry `number`. Takes constant time.
+    /// Lends the keyspace, and revokes any earlier borrow. The borrower's commit will carry `number`. Takes constant
+    /// time.
     ///
-    /// Applying an entry, reading and taking new rows end the loan. Call [`Self::reclaim`] before any other method that
-    /// needs the keys.
+    /// Applying an entry, reading and taking new rows take the keyspace back. Call [`Self::reclaim`] before any other
+    /// method that needs the keys.
     pub fn lend(&mut self, number: u64) -> Loan {
         self.reclaim();
         let digest = self.keyspace.digest();
@@ -95,7 +96,7 @@ impl Durable {
         self.stand_in = Some(slot.keyspace);
     }
 
-    /// Stops the borrower at its next command, without waiting. Returns the loan if [`Self::reclaim`] could take long
+    /// Stops the borrower at its next command, without waiting. Returns the handle if [`Self::reclaim`] could take long
     /// now. It is quick once [`Loan::end_speculation`] has returned.
     pub(crate) fn recall(&self) -> Option<Loan> {
         let loan = &self.lent.as_ref()?.loan;
@@ -106,7 +107,7 @@ impl Durable {
         (!is_quick).then(|| loan.clone())
     }
 
-    /// Whether anybody still has the loan. A borrower drops it when its scripts end.
+    /// Whether a borrower still holds the handle. It drops that when its scripts finish.
     pub(crate) fn has_borrower(&self) -> bool {
         self.lent.as_ref().is_some_and(|lent| Arc::strong_count(&lent.loan.0) > 1)
     }

@@ -1,9 +1,7 @@
 //! The keys that transactions across groups lock between their vote and their outcome. `engine/prepared.rs` has the
 //! transactions themselves.
 //!
-//! A group is one replicated log, with a part of the hash slots. A transaction with keys in several uses two-phase
-//! commit, and is prepared between a group's vote and the outcome. `Durable` checks these locks before it runs a batch
-//! of Redis commands, removes keys, or adopts a layout, which is a slot map with a version.
+//! `Durable` checks these locks before it runs a batch of Redis commands, removes keys, or adopts a slot layout.
 //!
 //! 1. A batch that could read or change a locked key does not run. It ends with `End::TurnedAway`.
 //! 2. A locked key is not evicted, and its slot does not move.

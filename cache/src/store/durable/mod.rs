@@ -1,11 +1,9 @@
 //! The durable class: a keyspace as a replicated state machine.
 //!
-//! The durable class is the Redis databases whose writes go through the log. A batch is the Redis commands of one entry
-//! or one read, and a `Budget` is the estimated work that may be done before the caller pauses.
-//!
 //! The log holds commands, not their effects. Effects would need a leader that runs commands ahead of the log and
 //! undoes its work after a lost election. Commands need none: any member proposes them, the log's sessions make them
-//! exactly-once, and an election only delays them. In return, a command must do the same on every replica:
+//! exactly-once, and an election only delays them. In return, a command must be deterministic, and have the same effect
+//! on every replica:
 //!
 //! 1. Time and random numbers come from the log entry's [`Stamp`], and the memory limit from the [`Batch`].
 //! 2. The hash seed is replicated, and order and sizes do not depend on history (see `table.rs` and `value/`).
@@ -15,11 +13,11 @@
 //! 5. An entry takes little time. A write whose estimate (`cost.rs`) is above the limit is rejected, a deletion leaves
 //!    its work to the background (`keyspace/garbage.rs`), and a long read runs on the saved rows (`excerpt.rs`).
 //!
-//! Scripts cannot keep these rules, so only the commands that they call are logged: see `loan.rs` and
+//! Scripts cannot follow these rules, so only the commands that they call are logged: see `loan.rs` and
 //! `scripting/draft.rs`.
 //!
-//! [`Durable`] is one replica. `engine/` feeds it the entries of a member's log, and saves the rows that it hands out:
-//! pairs of a key and a value from which a [`Loader`] rebuilds it after a restart.
+//! [`Durable`] is one replica. `engine/` feeds it the entries of a member's log, and flushes its rows: the key-value
+//! pairs from which a [`Loader`] rebuilds it after a restart.
 
 mod batch;
 mod cost;
@@ -69,7 +67,7 @@ pub struct Durable {
     locked_keys: LockedKeys,
     /// Set while scripts have the keyspace. `keyspace` is an empty stand-in meanwhile.
     lent: Option<Box<Lent>>,
-    /// The stand-in between two loans.
+    /// The placeholder, kept for reuse while the keyspace is not lent.
     stand_in: Option<Box<Keyspace>>,
 }
 
@@ -83,7 +81,7 @@ pub struct Stamp {
     pub seed: u64,
 }
 
-/// A key at which a blocked command may continue.
+/// A key on which a blocked command may continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadyKey {
     /// The database of the key.
@@ -146,7 +144,7 @@ impl Durable {
             return None;
         }
         // A command on all keys needs a moment without locks, which might never come. If it goes through the log, the
-        // leader sees it and holds back new locks.
+        // leader sees it and delays new locks.
         if !self.locked_keys.is_empty() && batch.reaches_any_key() {
             return None;
         }
@@ -198,8 +196,8 @@ impl Durable {
         keys.sum::<u64>().saturating_add(fields.saturating_mul(KEY))
     }
 
-    /// Sets the most work that a write may take, in the unit of [`Budget`]. All replicas must set the same limit at the
-    /// same entry. By default there is none.
+    /// Sets the maximum work that a write may take, in the unit of [`Budget`]. All replicas must set the same limit at
+    /// the same entry. By default there is none.
     pub fn set_work_max(&mut self, work_max: u64) {
         self.reclaim();
         self.keyspace.work_max = work_max;
@@ -330,13 +328,13 @@ impl Durable {
 
     /// Begins to apply an entry, and returns the keyspace for it to change.
     ///
-    /// The clock never goes back, although the commit of a prepared transaction brings the earlier time of its vote.
+    /// The clock never goes back, although the commit of a prepared transaction carries the earlier time of its vote.
     pub(crate) fn advance(&mut self, stamp: Stamp) -> &mut Keyspace {
         self.reclaim();
         let is_first_entry = self.clock_ms.is_none();
         self.clock_ms = Some(self.clock_ms().max(stamp.now_ms));
 
-        // The first entry brings the hash seed that all replicas share. The keyspace is still empty then.
+        // The first entry carries the hash seed that all replicas share. The keyspace is still empty then.
         if is_first_entry {
             let mut seeded = Keyspace::with_journal(stamp.seed, 0);
             seeded.work_max = self.keyspace.work_max;
@@ -380,7 +378,7 @@ impl Loader {
     /// Returns the replica, which is empty if there were no rows.
     ///
     /// # Errors
-    /// If a collection has no elements, or a long string lacks a fragment.
+    /// If a collection has no elements, or a long string is missing a fragment.
     pub fn finish(self) -> Result<Durable, FormatError> {
         let Some((keyspace, clock_ms)) = self.keys.finish()? else { return Ok(Durable::default()) };
         Ok(Durable { keyspace, clock_ms: Some(clock_ms), ..Durable::default() }.with_slot_rows(self.slots))
@@ -388,7 +386,7 @@ impl Loader {
 }
 
 impl Batch {
-    /// The version of what commands do. A member must not apply a batch of a later revision.
+    /// The version of the commands' semantics. A member must not apply a batch of a later revision.
     pub const REVISION: u32 = 8;
 
     /// Returns what one command contributes to [`Self::flags`].
@@ -396,7 +394,7 @@ impl Batch {
         command.flags.0 & (Flags::WRITE.0 | Flags::DENYOOM.0)
     }
 
-    /// Whether one of the commands has these flags. O(commands), unless [`Self::flags`] has the response.
+    /// Whether one of the commands has these flags. O(commands), unless [`Self::flags`] is set.
     pub(crate) fn has(&self, flags: Flags) -> bool {
         match (self.flags, flags) {
             (Some(stated), Flags::WRITE | Flags::DENYOOM) => Flags(stated).contains(flags),
@@ -404,8 +402,8 @@ impl Batch {
         }
     }
 
-    /// Whether a full disk is a reason to reject the batch. Receipts, which record the outcome of each connection's
-    /// last script, are bounded and do not count. O(commands), unless [`Self::flags`] is set.
+    /// Whether a full disk is a reason to reject the batch. Receipts are bounded and do not count. O(commands), unless
+    /// [`Self::flags`] is set.
     pub fn adds_data(&self) -> bool {
         if self.read_set.is_none() || self.flags.is_some() {
             return self.has(Flags::DENYOOM);

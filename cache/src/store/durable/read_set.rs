@@ -8,8 +8,8 @@
 //! 2. They run with the scripts' time and seed, so they do to the replica exactly what they did in the speculation.
 //! 3. The scripts' time is not the log's. If one of the keys expires between the two, it counts as changed.
 //!
-//! The leader logs nothing between the loan and the commit, so the check rarely fails. Safety rests on it all the same:
-//! a leader can be replaced at any time.
+//! The leader logs nothing between lending the keyspace and the commit, so the check rarely fails. Safety still depends
+//! on it: a leader can be replaced at any time.
 
 use super::ReadSet;
 use super::cost::LOOKUP;

@@ -1,8 +1,8 @@
 //! Lets one log entry carry the transactions, blocking commands and pipelines of several connections.
 //!
-//! A batch is the Redis commands of one entry. Without sections it has one database and one protocol, and a failed
-//! `WATCH` or a command that blocks ends all of it. With sections, each of them runs like a batch of its own,
-//! sequentially, and has its own result. `execution.rs` runs them.
+//! Without sections, a batch has one database and one protocol, and a failed `WATCH` or a command that blocks ends all
+//! of it. With sections, each of them runs like a batch of its own, sequentially, and has its own result.
+//! `execution.rs` runs them.
 //!
 //! ```text
 //! commands  │ LPUSH q x │ BRPOP q 0   │ INCR a  INCR b │ SET c 1     │
@@ -10,7 +10,7 @@
 //! results   │ :1        │ q, x        │ WatchFailed    │ +OK         │
 //! ```
 //! 1. Slots and locked keys are checked for the whole entry. If it is rejected, no section has a result.
-//! 2. All sections together get the part of the limit on work that one pipeline gets. The entry ends before the first
+//! 2. All sections together get the share of the limit on work that one pipeline gets. The entry ends before the first
 //!    transaction or other command that does not fit. No section is therefore rejected for its work, or is a long read.
 //! 3. A section without a result has not run. Neither has any section after it.
 
@@ -21,7 +21,7 @@ use bytes::Bytes;
 use super::{Batch, Replies};
 use crate::model::keyspace::Watch;
 
-/// One connection's part of a [`Batch`]. The fields other than the first take the place of those of the batch.
+/// One connection's part of a [`Batch`]. The fields other than the first override those of the batch.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Section {
     /// How many bytes of [`Batch::commands`] belong to this section.

@@ -1,20 +1,16 @@
 //! Applies the logged [`Step`]s that move slots, number the owners and change the classes.
 //!
-//! A group is one replicated log, with a part of the hash slots. The class of a database says whether its keys are
-//! replicated, or only in the memory of the group's leader, their owner. A layout is a slot map with a version, and the
-//! goal is the map that the operator wants.
-//!
 //! In a move, the source group exports its keys as a stream of chunks, and the target imports them. The source then
-//! releases the slots, the last chunk lets the target acquire them, and the source sweeps: it deletes its copies.
+//! releases the slots, the last chunk lets the target acquire them, and the source garbage-collects its copies.
 //! [`partition`](crate::partition) has the phases.
 //!
 //! The state of the steps is saved in two kinds of rows: one [`State`], and one row for each part of a large element
-//! that is being imported. Strays are keys in slots that the group does not serve: they have arrived early, or are not
+//! that is being imported. Orphans are keys in slots that the group does not serve: they have arrived early, or are not
 //! deleted yet.
 //!
-//! The keyspace has the progress of a move in its `share`: the position of the sweep, and the `intake`, which is the
-//! stream being imported. A new owner logs a registration, which gives it the next number. A layout's `home` is the
-//! group whose log has it.
+//! The keyspace has the progress of a move in its `share`: the position of garbage collection, and the `intake`, which
+//! is the stream being imported. A new owner logs a registration, which gives it the next number. A layout's `home` is
+//! the group whose log has it.
 
 use bytes::Bytes;
 use prost::Message;
@@ -32,11 +28,11 @@ use crate::model::partition::{
 #[derive(Debug, Default)]
 pub(super) struct SlotRows {
     state: State,
-    /// The chunks of an element that has not arrived whole.
+    /// The parts of an element that has not arrived completely.
     parts: Vec<Bytes>,
 }
 
-/// The saved slots and owners, with the position of the sweep for strays and that of the stream being imported.
+/// The saved slots and owners, with the position of garbage collection and that of the stream being imported.
 #[derive(Clone, PartialEq, Message)]
 struct State {
     #[prost(message, required, tag = "1")]
@@ -107,7 +103,7 @@ impl Durable {
             Step::Import(Import { chunk, .. }) if chunk.number > 0 => {
                 64 * self.parts().iter().chain([&chunk.bytes]).map(|part| part.len() as u64).sum::<u64>()
             }
-            // Opening a stream deletes strays, as a sweep does.
+            // Opening a stream also deletes orphan keys.
             Step::Import(_) | Step::Sweep(_) => {
                 self.keyspace.next_strays().map_or(0, |page| page.entries.into_iter().map(removal_cost).sum())
             }
@@ -193,7 +189,7 @@ impl Durable {
     }
 
     fn sweep(&mut self, move_number: u64) -> StepResult {
-        // A late sweep of an earlier move would delete keys that have not been copied yet.
+        // A late garbage collection step of an earlier move would delete keys that have not been copied yet.
         if !self.ownership.layout.is_at(move_number, Phase::Released) {
             return StepResult::Rejected;
         }

@@ -1,15 +1,12 @@
-//! Work that runs beside the log: long reads, and freeing what was deleted.
-//!
-//! A long read would delay the member's loop if it ran there. Garbage is deleted values that still take memory. A job
-//! is work on another thread, and rows are the saved form of the keys.
+//! Background work that runs concurrently with the log: long reads, and freeing deleted values.
 //!
 //! ```text
 //! long read ─▶ waiting ─ take_rows ─▶ covered ─ the rows are durable ─▶ job on a view of them ─▶ answer
 //! deletion ──▶ garbage ─ job ─▶ dead rows ─ a slice in each flush ─▶ gone
 //! ```
 //! A long read runs on another thread, on the saved rows. It must see all entries up to its own, so it waits for the
-//! next flush, in which the member writes the changed rows to disk. Dead rows belong to deleted values: loading ignores
-//! them, so deleting them can take many flushes. `CacheStore` calls this file from the hooks of the same names.
+//! next flush. Dead rows belong to deleted values: loading ignores them, so deleting them can take many flushes.
+//! `CacheStore` calls this file from the hooks of the same names.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -79,7 +76,7 @@ impl Background {
         cx.request_flush(FlushPriority::Background);
     }
 
-    /// Answers a long read. Without replies it has failed, and its client may repeat it.
+    /// Completes a long read. Without replies it has failed, and its client may retry it.
     pub(super) fn on_read(&mut self, cx: &mut Context<CacheStore>, ticket: Ticket, replies: Option<Replies>) {
         self.running -= 1;
         cx.answer(ticket, replies.map(CacheReply::Replies).ok_or(RequestError::Busy));
@@ -114,8 +111,8 @@ impl Background {
         self.request_flush(cx);
     }
 
-    /// Switches to the rows of a snapshot. The flush in flight is void, so its reads wait again. Dead rows stay dead in
-    /// the new state, which is a later one.
+    /// Switches to the rows of a snapshot. The flush in flight is discarded, so its reads wait again. Dead rows stay
+    /// dead in the new state, which is a later one.
     pub(super) fn install(&mut self, rows: Arc<dyn OrderedStore>) {
         self.rows = rows;
         self.is_deleting = false;
@@ -139,6 +136,6 @@ impl Background {
     }
 }
 
-/// The maximum number of long reads that run immediately. Each takes a thread and a copy of its keys. With only one, a
-/// very long read would stop all others.
+/// The maximum number of concurrent long reads. Each takes a thread and a copy of its keys. With only one, a very long
+/// read would block all others.
 const READS_MAX: usize = 4;

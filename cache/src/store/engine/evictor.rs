@@ -3,8 +3,7 @@
 //! Replicas never evict by themselves, because they would choose different keys. The leader picks the keys and proposes
 //! an [`Op::Evict`], one at a time, while its replica is above the limit or has another policy than this member's.
 //!
-//! Durable keys are those of the replicated databases. `leader.rs` calls `tick`, and the store passes every applied
-//! operation to `applied`.
+//! `leader.rs` calls `tick`, and the store passes every applied operation to `applied`.
 
 use triune_transport::Nanos;
 
@@ -20,7 +19,7 @@ pub(super) struct Evictor {
     pub(super) bytes_max: u64,
     /// Set while a proposal is in flight, or after one that found no key. No other is made before this time.
     pub(super) retry_at: Option<Nanos>,
-    /// Whether the last proposal neither named a key nor changed the policy. Repeating it immediately would only fill
+    /// Whether the last proposal neither named a key nor changed the policy. Retrying it immediately would only fill
     /// the log.
     is_fruitless: bool,
 }

@@ -1,7 +1,7 @@
-//! Decides when the leader lends its keyspace to Lua scripts, and keeps other entries out of their way.
+//! Decides when the leader lends its keyspace to Lua scripts, and holds back other entries meanwhile.
 //!
-//! Scripts run on a loan of the replica's keyspace (`durable/loan.rs`), and their commit is the log entry with their
-//! writes. Every operation of the cache passes the gate as the last step before it is proposed.
+//! Scripts run on the replica's borrowed keyspace (`durable/loan.rs`). Every operation of the cache passes the gate as
+//! the last step before it is proposed.
 //!
 //! ```text
 //! open ─ scripts ask ─▶ draining ─ all that has passed is applied ─▶ lent ─ the commit passes ─▶ open
@@ -11,11 +11,10 @@
 //! Unless the gate is open, operations are held. They follow the commit in the log, so they cannot make it fail.
 //!
 //! 1. The gate affects only the progress of writes: each commit checks what its scripts have read.
-//! 2. A held operation, or a read, waits for a first attempt only for the loan's patience. Then the store recalls the
-//!    loan, and the scripts start again. A long undo runs on another thread first. A later attempt keeps its loan for
-//!    as long as it runs, so other clients cannot starve it. Its patience only bounds the wait for a commit that is
-//!    lost.
-//! 3. A loan stays until somebody needs the keyspace. Expiry and eviction wait for it.
+//! 2. A held operation, or a read, waits for a first attempt only until the idle timeout. Then the store recalls the
+//!    keyspace, and the scripts restart. A long undo runs on another thread first. A later attempt keeps the keyspace
+//!    for as long as it runs, so other clients cannot starve it. Its timeout only bounds the wait for a lost commit.
+//! 3. The keyspace stays lent until it is needed. Expiry and eviction wait for it.
 //! 4. Scripts that have only read need no entry: see [`Gate::vouches_for`].
 
 use std::collections::BTreeSet;
@@ -34,9 +33,9 @@ pub(super) struct Gate {
     held: Vec<Held>,
     /// The operations that have passed, until they are applied or dropped.
     in_flight: BTreeSet<CommandId>,
-    /// The number of the latest loan. The first is 1.
+    /// The ID of the latest borrow. The first is 1.
     last_loan: u64,
-    /// The latest loan after which the state has changed by something that has not passed this gate.
+    /// The latest borrow after which the state has changed by something that has not passed this gate.
     last_bypassed_loan: u64,
 }
 
@@ -54,7 +53,7 @@ enum State {
     #[default]
     Unused,
     Open,
-    /// The receiver of `ticket` waits for a loan. `failures` counts the earlier attempts of its scripts.
+    /// The receiver of `ticket` waits for the keyspace. `failures` counts the earlier attempts of its scripts.
     Draining {
         ticket: Ticket,
         failures: u32,
@@ -64,7 +63,8 @@ enum State {
     Lent {
         idle_timeout: Nanos,
         ends_at: Nanos,
-        /// Until then the patience starts again when it ends. `None` for a first attempt, and once the scripts have ended.
+        /// Until then the timeout is renewed when it expires. `None` for a first attempt, and once the scripts have
+        /// ended.
         renews_until: Option<Nanos>,
     },
 }
@@ -86,7 +86,7 @@ impl Gate {
         }
     }
 
-    /// Records that somebody waits for the loan to end, which starts its patience.
+    /// Records that a request waits for the keyspace, which starts the idle timeout.
     pub(super) fn note_waiter(&mut self, now: Nanos) {
         if let State::Lent { idle_timeout, ends_at, .. } = &mut self.state {
             *ends_at = now.after(*idle_timeout).min(*ends_at);
@@ -112,16 +112,16 @@ impl Gate {
         }
     }
 
-    /// Whether scripts that have only read on this loan may answer, however their keys have changed since.
+    /// Whether scripts that have only read during this borrow may reply, however their keys have changed since.
     ///
-    /// Ask in a linearizable read that began after the scripts. The replica then has every write that was acknowledged
-    /// before them. If all entries since the loan have passed this gate, they were proposed only after its end. So the
-    /// scripts have seen the latest state.
+    /// Call it in a linearizable read that began after the scripts. The replica then has every write that was
+    /// acknowledged before them. If all entries since the borrow have passed this gate, they were proposed only after
+    /// its end. So the scripts have seen the latest state.
     pub(super) const fn vouches_for(&self, loan: u64) -> bool {
         self.last_bypassed_loan < loan && loan <= self.last_loan
     }
 
-    /// Holds the operation that ends the loan, so that it passes before those that have waited for the loan.
+    /// Holds the operation that ends the borrow, so that it passes before those that have waited for the keyspace.
     pub(super) fn hold_first(&mut self, now: Nanos, command: CommandId, op: Op) {
         self.held.insert(0, Held { command, op, since: now });
     }
@@ -147,12 +147,13 @@ impl CacheStore {
         None
     }
 
-    /// Takes a request for a loan. The response follows from [`Self::lend_if_drained`], or is a rejection.
+    /// Handles a request to borrow the keyspace. The response follows from [`Self::lend_if_drained`], or is a
+    /// rejection.
     pub(super) fn ask_for_loan(&mut self, cx: &mut Context<Self>, ticket: Ticket, failures: u32) -> Option<CacheReply> {
         if matches!(self.gate.state, State::Unused) {
             return Some(CacheReply::LoanUnavailable);
         }
-        // One round of scripts runs at a time, so an earlier loan is not needed any more.
+        // One round of scripts runs at a time, so an earlier borrow is not needed any more.
         self.open_gate(cx);
         self.gate.state = State::Draining { ticket, failures, ends_at: cx.now.after(IDLE_TIMEOUT_MAX) };
         None
@@ -168,8 +169,8 @@ impl CacheStore {
         if !self.can_lend() {
             return;
         }
-        // A flush recalls the loan if there are new rows, and might do so in every attempt of a long script. Taking them
-        // before every loan would encode a long string once for each change.
+        // A flush recalls the keyspace if there are new rows, and might do so in every attempt of a long script. Taking
+        // them before every borrow would encode a long string once for each change.
         if failures > 0 {
             job::take_rows(&mut self.durable, &mut self.rows);
         }
@@ -183,20 +184,20 @@ impl CacheStore {
         cx.answer(ticket, Ok(CacheReply::Loan(self.durable.lend(self.gate.last_loan))));
     }
 
-    /// Opens the gate, if it is closed for this loan.
+    /// Opens the gate, if it is closed for this borrow.
     pub(super) fn end_loan(&mut self, cx: &mut Context<Self>, loan: u64) {
         if self.gate.is_lent_as(loan) {
             self.open_gate(cx);
         }
     }
 
-    /// Handles the end of the patience: renews it, opens the gate, or starts the job after which it opens.
+    /// Handles the idle timeout: renews it, opens the gate, or starts the job after which it opens.
     pub(super) fn time_out_gate(&mut self, cx: &mut Context<Self>) {
         if let State::Lent { idle_timeout, ends_at, renews_until } = &mut self.gate.state
             && renews_until.is_some_and(|until| cx.now < until)
         {
             *ends_at = cx.now.after(*idle_timeout);
-            // The scripts may have ended just now, so their commit gets this whole patience to arrive.
+            // The scripts may have ended just now, so their commit gets a full timeout to arrive.
             if !self.durable.has_borrower() {
                 *renews_until = None;
             }
@@ -208,14 +209,14 @@ impl CacheStore {
         Job::Undo(loan).offload(cx);
     }
 
-    /// Takes the keyspace back or rejects the loan, and proposes what was held.
+    /// Takes the keyspace back or rejects the request for it, and proposes what was held.
     fn open_gate(&mut self, cx: &mut Context<Self>) {
         if let State::Draining { ticket, .. } = mem::replace(&mut self.gate.state, State::Open) {
             cx.answer(ticket, Ok(CacheReply::LoanUnavailable));
         }
         self.durable.reclaim();
         for Held { command, mut op, since } in self.gate.held.drain(..) {
-            // The client may have given up and written to another store or group, which this must not follow. If it
+            // The client may have timed out and written to another store or group, which this must not follow. If it
             // still waits, its member sends the operation again.
             if cx.now.since(since) > IDLE_TIMEOUT_MAX {
                 match &mut op {
@@ -229,7 +230,7 @@ impl CacheStore {
         }
     }
 
-    /// Ends the leader's term. The senders of the held operations repeat them at the next leader.
+    /// Ends the leader's term. The senders of the held operations retry them at the next leader.
     pub(super) fn retire_gate(&mut self, cx: &mut Context<Self>) {
         self.gate.held.clear();
         self.open_gate(cx);
@@ -239,9 +240,9 @@ impl CacheStore {
     }
 }
 
-/// The patience of a first attempt: several times what a round of short scripts takes.
+/// The idle timeout of a first attempt: several times what a round of short scripts takes.
 const IDLE_TIMEOUT_MIN: Nanos = Nanos::from_millis(50);
-/// It is well below the time after which a write is given up. It also limits the draining.
+/// It is well below the write timeout. It also limits the draining.
 const IDLE_TIMEOUT_MAX: Nanos = Nanos::from_secs(2);
-/// Ends a loan whose borrower is gone. No script may run this long.
+/// Reclaims a keyspace whose borrower is gone. No script may run this long.
 const LOAN_MAX: Nanos = Nanos::from_secs(35);

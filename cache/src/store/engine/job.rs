@@ -1,8 +1,7 @@
 //! Keeps long operations out of the member's turn.
 //!
-//! A turn is one run of the member's loop, and has a budget of estimated work. `CacheStore` turns each log entry into
-//! `Work` and calls `advance`. What no budget covers becomes a job on another thread. Rows are the saved form of the
-//! keys, and a flush writes the changed ones to disk.
+//! Each turn has a budget of estimated work. `CacheStore` turns each log entry into `Work` and calls `advance`. What no
+//! budget covers becomes a job on another thread.
 //!
 //! ```text
 //! execute ─ over this turn's budget ─▶ paused ─ over a whole budget ─▶ offload ─ other thread ─▶ Input::Finished
@@ -24,7 +23,7 @@ use crate::{Budget, Eviction, Loan, Replies};
 
 /// An operation that has passed its check and has not finished.
 ///
-/// `Expire` has the most keys to remove, and a `Step` changes slots or their owners.
+/// `Expire` has the maximum number of keys to remove, and a `Step` changes slots or their owners.
 #[derive(Debug)]
 pub(super) enum Work {
     Batch(Box<BatchExecution>),
@@ -40,7 +39,7 @@ pub(super) enum Job {
     Apply(Box<OffloadedKeyspace>, Work),
     Read(Reading),
     Free(Garbage),
-    /// Undoes the writes of scripts whose loan was recalled (`gate.rs`).
+    /// Undoes the writes of scripts whose keyspace was recalled (`gate.rs`).
     Undo(Loan),
 }
 
@@ -54,7 +53,7 @@ pub(super) enum JobResult {
     /// The replies are missing if the read has failed.
     Read(Ticket, Option<Replies>),
     Freed(DeadRows),
-    /// Has the number of the loan.
+    /// Contains the borrow's ID.
     Undone(u64),
 }
 
@@ -105,7 +104,7 @@ impl Job {
 
 /// Does as much of the work as the budget covers. If that is all of it, takes the work and returns its result.
 pub(super) fn advance(work: &mut Option<Work>, durable: &mut Durable, budget: &mut Budget) -> Option<Applied> {
-    // Batches and transactions run here, in chunks. The others cannot pause, so they pay first and run below.
+    // Batches and transactions run here, incrementally. The others cannot pause, so they pay first and run below.
     let is_covered = match work.as_mut()? {
         Work::Batch(execution) => durable.resume(execution, budget),
         Work::Txn(commit) => durable.resume_commit(commit, budget),

@@ -1,14 +1,11 @@
-//! What only the leader does for the cache: it expires and evicts durable keys, and prepares operations for the log.
-//!
-//! Durable keys are replicated through the log. The values of memory-class keys exist only in the leader's Redis
-//! service, the thread with the client connections, which is called their owner.
+//! The leader's duties for the cache: it expires and evicts durable keys, and prepares operations for the log.
 //!
 //! The member calls `prepare` before it proposes an operation, and `conclude` once that is applied or dropped. This is
 //! not the prepare of two-phase commit, which is called a vote here.
 //!
 //! An operation may first wait for keys that a vote has locked (`lock_queue.rs`). A transaction with memory-class keys
-//! or scripts then visits the service. Last, every operation waits at the gate while Lua scripts have the keyspace
-//! (`gate.rs`).
+//! or scripts then goes to the Redis service. Last, every operation waits at the gate while Lua scripts have the
+//! keyspace (`gate.rs`).
 //!
 //! ```text
 //! prepare ─ Event::Prepare ─▶ service: lock the keys, evaluate ─ Input::Prepared ─▶ log ─▶ execute
@@ -56,7 +53,7 @@ impl Preparations {
         self.voted.remove(&global_id)
     }
 
-    /// Returns the command that waits for this evaluation, unless it was given up meanwhile.
+    /// Returns the command that waits for this evaluation, unless it was abandoned meanwhile.
     fn evaluated(&mut self, id: TxnId) -> Option<CommandId> {
         self.evaluating.remove(&id)
     }
@@ -148,7 +145,7 @@ impl LeaderState for CacheStore {
 }
 
 impl CacheStore {
-    /// Takes a transaction back from the service. If it has scripts, this ends their loan.
+    /// Takes a transaction back from the service. If it has scripts, this returns their keyspace.
     pub(super) fn on_evaluated(&mut self, cx: &mut Context<Self>, id: TxnId, txn: Txn) {
         if txn.scripts.is_some() {
             cx.emit(Event::Proposed(id));

@@ -6,8 +6,8 @@ triune_member::limits! {
     CONNECTIONS [] "redis.connections_max" flag "redis-connections-max" 10_000,
         "Maximum number of client connections across both Redis ports";
     SCRIPT_BYTES [] "cache.script_bytes_max" 32 MiB,
-        "Maximum size of the scripts that a member remembers for EVALSHA";
+        "Maximum size of a member's script cache for EVALSHA";
     TRACKING_BYTES [] "cache.tracking_bytes_max" 256 MiB,
-        "Maximum size of the table of keys that tracking clients have read";
+        "Maximum size of the invalidation table for client-side caching";
     FILL_BYTES [] "cache.fill_bytes_max" 16 MiB, "Maximum size of a group's live fill tokens";
 }

@@ -1,8 +1,8 @@
 //! Lets transactions and batches wait at the leader for locked keys, oldest first, so that the log does not fill with
 //! rejections. `leader.rs` passes each of them through the queue before it is proposed.
 //!
-//! A batch is a list of Redis commands. A transaction with keys in several groups locks them with a prepare entry, and
-//! releases them with its commit or abort. Any other entry that needs a locked key is rejected.
+//! A transaction with keys in several groups locks them with a prepare entry, and releases them with its commit or
+//! abort. Any other entry that needs a locked key is rejected.
 //!
 //! The queue affects only progress. Every entry checks the locks again, and an operation that has waited for long is
 //! logged as it is. Its sender then decides whether to continue.
@@ -10,7 +10,7 @@
 //! A command on all keys, or the move of a slot, needs a moment without locks, which a busy group might never have.
 //! When one has to wait, the queue closes: no further transaction is prepared until that moment has come.
 //!
-//! A prepare may wait unless its coordinator prepares several groups immediately, where waiting could deadlock. One
+//! A prepare may wait unless its coordinator prepares several groups concurrently, where waiting could deadlock. One
 //! that may not wait ignores locked keys here and is rejected by the log, but a closed queue delays it too.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -33,7 +33,7 @@ pub(super) struct LockQueue {
     claims: BTreeMap<Bytes, CommandId>,
     /// Set while the queue is closed.
     opens_at: Option<Nanos>,
-    /// Set if keys have become free since the waiters last looked.
+    /// Set if keys have become free since the waiters last checked.
     freed_at: Option<Nanos>,
 }
 
@@ -89,7 +89,7 @@ impl LockQueue {
         }
     }
 
-    /// Drops a command that has been applied or dropped, together with its claims.
+    /// Drops a command that has been applied or dropped, together with its reserved keys.
     pub(super) fn concluded(&mut self, now: Nanos, command: CommandId) {
         self.waiting.retain(|waiter| waiter.command != command);
         let claims_before = self.claims.len();
@@ -138,7 +138,7 @@ impl LockQueue {
     }
 }
 
-/// The longest wait in the queue. It is well below the time after which a write is given up.
+/// The longest wait in the queue. It is well below the write timeout.
 const WAIT_MAX: Nanos = Nanos::from_millis(500);
 /// How long the queue stays closed at most. The locks of a dead coordinator last longer, and the other transactions
 /// should not wait for them.

@@ -1,7 +1,7 @@
 //! A read that would delay the member's loop. It runs on another thread, on a view of the state file.
 //!
-//! The read is logged first. `background.rs` starts it once the state file has the rows, the saved form of the keys, up
-//! to that entry. A `Checkpoint` has the rest of the replica's state at that moment, and runs the commands.
+//! The read is logged first. `background.rs` starts it once the state file has the rows up to that entry. A
+//! `Checkpoint` has the rest of the replica's state at that moment, and runs the commands.
 
 use std::ops::Bound::{Excluded, Included};
 use std::ops::Range;
@@ -30,7 +30,7 @@ pub(super) struct Reading {
 
 impl Reading {
     /// Returns the replies, or `None` if a snapshot has replaced the rows or they cannot be read. The client may then
-    /// repeat the read.
+    /// retry the read.
     pub(super) fn run(self) -> Option<Replies> {
         let Self { view, checkpoint, read: LongRead { batch, seed, .. } } = self;
         // A scan cannot return an error to the checkpoint, so the first one is kept here and ends all further scans.
@@ -48,7 +48,7 @@ impl Reading {
             (Some(error), _) => error.to_string(),
             (None, Err(error)) => error.to_string(),
         };
-        tracing::warn!(error, "a long read of the cache has failed");
+        tracing::warn!(error, "long cache read failed");
         None
     }
 }

@@ -1,11 +1,7 @@
-//! What the cache's store is asked, and what it answers.
+//! The requests and responses of the cache's store.
 //!
 //! Reads are [`Query`]s, and writes are in `op.rs`. [`Input`] and [`Event`] travel between the store and the Redis
 //! service of the same member.
-//!
-//! The store has the durable databases, which are replicated through the log of a group. The service is the thread with
-//! the client connections. At the group's leader it is also the owner of the other databases, the memory class, which
-//! are not replicated.
 
 use bytes::Bytes;
 use triune_txn::global::Vote;
@@ -16,7 +12,7 @@ use crate::store::txn::TxnId;
 use crate::store::txn::{self, Copies, Txn};
 use crate::{Batch, Budget, ChangedKeys, Classes, Loan, Policy, Publication, ReadyKey, Replies, Stats, Watch};
 
-/// A request that a replica answers without a log entry.
+/// A request that a replica serves without a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "the variants explain their fields")]
 pub enum Query {
@@ -34,19 +30,19 @@ pub enum Query {
     Copies(Vec<Watch>),
     /// In group 0, returns the function libraries unless they have the version `known`.
     Catalog { known: u64 },
-    /// Starts or ends a [`Loan`]. It changes only the leader's local state, so it bypasses the log like a read.
+    /// Acquires or releases the [`Loan`]. It changes only the leader's local state, so it bypasses the log like a read.
     Loan(LoanControl),
 }
 
-/// A change of the leader's [`Loan`] of its keyspace to scripts.
+/// A request by scripts to acquire or release the leader's keyspace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LoanControl {
-    /// Requests a loan. Other writes are held back until it ends.
+    /// Borrows the keyspace. Other writes are blocked until it is returned.
     Acquire {
         /// The number of earlier attempts of the same scripts.
         failures: u32,
     },
-    /// Ends the loan with this number, for which no commit will be logged.
+    /// Ends the borrow with this ID, for which no commit will be logged.
     Release(u64),
 }
 
@@ -110,13 +106,13 @@ pub enum Event {
     /// Lock the transaction's memory-class keys, and evaluate its compares and steps on them. Run its scripts. The
     /// leader proposes the transaction after the response.
     Prepare(TxnId, Txn),
-    /// Follows [`Input::Prepared`] for a transaction with scripts. No later loan of the keyspace can overtake it.
+    /// Follows [`Input::Prepared`] for a transaction with scripts. No later borrow of the keyspace can overtake it.
     Proposed(TxnId),
     /// A transaction has published these messages. Deliver them to this member's subscribers.
     Published(Vec<Publication>),
     /// Precedes `Begin` of this term. Lock the memory-class keys of a transaction that has voted earlier.
     RestoreLocks(u64, TxnId, Txn),
-    /// A transaction has released its keys. Repeat the requests that were rejected because of a locked key.
+    /// A transaction has released its keys. Retry the requests that were rejected because of a locked key.
     Released,
     /// Unlock the memory-class keys. If the transaction was executed, the flag says whether its compares held, and so
     /// which branch to write. `None` means that nothing is written.
@@ -128,19 +124,19 @@ pub enum Event {
 pub struct Report {
     /// The votes whose keys are still locked. A transaction has one in each of its groups, except group 0.
     pub prepared: u64,
-    /// The votes since the cluster was formed.
+    /// The votes since bootstrap.
     pub votes: u64,
-    /// The reads on this member's replicas that have found their key.
+    /// Keyspace hits on this member's replicas.
     pub hits: u64,
-    /// The reads that have not.
+    /// Keyspace misses on this member's replicas.
     pub misses: u64,
 }
 
 /// This member's settings.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The work of one run of the member's loop. An operation or a read above it goes to another thread. By default
-    /// there is no limit.
+    /// The work budget of one turn. An operation or a read above it goes to another thread. By default there is no
+    /// limit.
     pub turn_budget: Budget,
     /// The class of each database in a new cluster. The first owner logs that choice, unless a transaction comes before
     /// it and logs this value.
@@ -164,7 +160,7 @@ impl Default for Limits {
     }
 }
 
-/// The cache asks its leader nothing through the member.
+/// The cache sends no leader requests through the member.
 pub(crate) type Request = ();
 
 impl From<()> for CacheReply {

@@ -1,22 +1,17 @@
 //! [`CacheStore`]: the durable class as a store of `triune-member`. There is one for each replica of a group.
 //!
-//! A group is one replicated log, with a part of the hash slots. The durable class is the Redis databases whose writes
-//! go through that log. The other databases form the memory class. Their values exist only at the group's leader,
-//! called their owner, in its Redis service: the thread that has the client connections.
-//!
 //! The member calls the store with the entries of the log ([`Op`]) and with reads ([`Query`]). The store passes them to
-//! a [`Durable`], which has the rules, and tells this member's service what has changed ([`Event`]). An entry passes
-//! `compares_hold`, `check` and `execute`, and then `resume` while it is paused. From time to time the member flushes:
-//! it takes the changed rows, the saved form of the state, and writes them to disk. Values of the memory class are in
-//! neither rows nor digests.
+//! a [`Durable`], which has the rules, and notifies this member's Redis service of changes ([`Event`]). An entry passes
+//! `compares_hold`, `check` and `execute`, and then `resume` while it is paused. The member periodically flushes the
+//! changed rows to disk. Values of the memory class are in neither rows nor digests.
 //!
-//! A turn is one run of the member over its waiting inputs, and gives the store a [`Budget`] of work. An entry that
-//! needs more pauses, and continues in the next turn or as a job on another thread. A long read needs more than a whole
-//! budget. It is logged, and then runs as a job on the rows of the next flush.
+//! Each turn gives the store a [`Budget`] of work. An entry that needs more pauses, and continues in the next turn or
+//! as a job on another thread. A long read needs more than a whole budget. It is logged, and then runs as a job on the
+//! rows of the next flush.
 //!
 //! A transaction with keys in several groups uses two-phase commit. From this group's vote until the outcome it is
-//! prepared, and its keys are locked. A request that meets such a lock ends with `End::TurnedAway`, like one for a slot
-//! of another group, and the service repeats it after `Event::Released`.
+//! prepared, and its keys are locked. A request that hits such a lock ends with `End::TurnedAway`, like one for a slot
+//! of another group, and the service retries it after `Event::Released`.
 //!
 //! `preparations` and `Input::Prepared` mean something else. Before the leader proposes a transaction, it has the
 //! service lock and evaluate the memory-class keys, and run the scripts.
@@ -91,13 +86,13 @@ pub struct CacheStore {
     prepared: PreparedLocks,
     /// At the leader: the operations that wait for locked keys before they are proposed.
     lock_queue: LockQueue,
-    /// Whether a request at this member has met a locked key since the last release.
+    /// Whether a request at this member has hit a locked key since the last release.
     has_turned_away: bool,
     /// Set while a commit runs whose results the coordinator will request later.
     keeps_results: Option<Uncollected>,
-    /// In group 0: the newest layout, a slot map with a version, in this member's other replicas.
+    /// In group 0: the newest slot layout in this member's other replicas.
     other_layout: Layout,
-    /// The slots and owners as this member's service last heard them.
+    /// The slots and owners as last reported to this member's service.
     announced: Ownership,
     /// At the leader: decides when to log the removal of expired keys.
     sweeper: Sweeper,
@@ -120,7 +115,7 @@ pub struct CacheStore {
     applied: Option<Applied>,
     /// The caller of the running operation, if it waits at this member.
     ticket: Option<Ticket>,
-    /// The random number that the leader has put into the running operation's entry. A long read takes it along.
+    /// The random number that the leader has put into the running operation's entry. A long read keeps it.
     seed: u64,
     /// The limit `cache.work_max`, in the unit of the setting.
     work_max: u64,
@@ -278,7 +273,7 @@ impl Engine for CacheStore {
             _ => None,
         };
         // Some operations, such as `FLUSHDB`, run only while no key is locked, so this one will be rejected. Under
-        // steady load its retry would meet new locks. Closing the queue makes the leader hold back further votes for a
+        // steady load its retry would hit new locks. Closing the queue makes the leader hold back further votes for a
         // short time, so that the locks drain.
         if !self.durable.locked_keys().is_empty() && self.needs_all_released(&op) {
             self.lock_queue.close(cx.now);
@@ -364,7 +359,7 @@ impl Engine for CacheStore {
                     self.has_job = false;
                 }
                 JobResult::Read(ticket, replies) => {
-                    // The lock that the read has met may be gone already, and then no release would wake its client.
+                    // The lock that the read hit may be gone already, and then no release would wake its client.
                     if replies.as_ref().is_some_and(|replies| replies.end == End::TurnedAway) {
                         cx.emit(Event::Released);
                     }
@@ -382,7 +377,7 @@ impl Engine for CacheStore {
             Notice::DayOffset(time) => {
                 self.durable.set_wall_offset(time.log_ms, time.wall_offset_ms);
                 // When the system's clock is set back, the keys that had expired by the old time are removed. Tracking
-                // clients must hear of that.
+                // clients must be notified.
                 if let Some(keys) = self.durable.take_changes(None) {
                     cx.emit(Event::Changed(keys));
                 }
@@ -405,7 +400,7 @@ impl Engine for CacheStore {
                 cx.answer(ticket, result);
             }
         }
-        // This comes last, so that reads and background work get the keyspace between any two loans.
+        // This comes last, so that reads and background work get the keyspace between any two borrows.
         self.lend_if_drained(cx);
         Ok(())
     }
@@ -480,7 +475,8 @@ impl Engine for CacheStore {
 }
 
 impl CacheStore {
-    /// Continues the running operation within the turn's budget. Once it has finished, tells the service what changed.
+    /// Continues the running operation within the turn's budget. Once it has finished, notifies the service of the
+    /// changes.
     fn advance(&mut self, cx: &mut Context<Self>) -> Step<CacheReply> {
         let applied = match self.applied.take() {
             Some(applied) => Some(applied),
@@ -520,7 +516,7 @@ impl CacheStore {
         answer.map_or(Step::Reading, Step::Done)
     }
 
-    /// Returns the response to a batch, or `None` for a long read, which is answered later.
+    /// Returns the response to a batch, or `None` for a long read, which completes later.
     fn finish_batch(&mut self, cx: &mut Context<Self>, execution: BatchExecution) -> Option<CacheReply> {
         self.note_work(cx.now, execution.work());
         match execution.finish() {
@@ -542,7 +538,7 @@ impl CacheStore {
         }
     }
 
-    /// Tells the service about the group's slots and owners, if they have changed.
+    /// Notifies the service of the group's slots and owners, if they have changed.
     fn announce(&mut self, cx: &mut Context<Self>) {
         if self.announced != *self.durable.ownership() {
             self.announced.clone_from(self.durable.ownership());
@@ -550,7 +546,7 @@ impl CacheStore {
         }
     }
 
-    /// Answers a query that need not wait for the keyspace. Only a request for a loan is answered later.
+    /// Serves a query that need not wait for the keyspace. Only a request to borrow it completes later.
     fn answer(
         &mut self,
         cx: &mut Context<Self>,
@@ -589,7 +585,7 @@ impl CacheStore {
         }))
     }
 
-    /// Whether the batch confirms the reads of scripts, and needs no examine their keys.
+    /// Whether the batch confirms the reads of scripts, and need not examine their keys.
     fn is_vouched_for(&self, batch: &Batch) -> bool {
         batch.commands.is_empty()
             && batch.read_set.as_ref().is_some_and(|read_set| self.gate.vouches_for(read_set.loan))
@@ -606,7 +602,7 @@ impl CacheStore {
         replies.map_or(CacheReply::NeedsLog(batch), |replies| self.answer_with(replies))
     }
 
-    /// Wraps the replies, and notes if a lock has turned the request away.
+    /// Wraps the replies, and records whether a lock caused a rejection.
     fn answer_with(&mut self, replies: Replies) -> CacheReply {
         if replies.end == End::TurnedAway && !self.durable.locked_keys().is_empty() {
             self.has_turned_away = true;
@@ -619,7 +615,7 @@ impl CacheStore {
 pub fn rejection(error: TxnError) -> RequestError {
     match error {
         TxnError::OutOfMemory => RequestError::Exhausted(error.to_string().into()),
-        // The entry lacks valid results of the leader for its memory-class keys. Nothing ran, so a retry is safe.
+        // The entry has no valid results from the leader for its memory-class keys. Nothing ran, so a retry is safe.
         TxnError::NotEvaluated => RequestError::NoLeader,
         TxnError::OtherGroup => RetryReason::Moved.into(),
         TxnError::Stale => RetryReason::Stale.into(),

@@ -2,9 +2,6 @@
 //!
 //! The member stores each as a number, a protobuf field and perhaps one section of raw bytes.
 //! `docs/internals/formats-cache.md` lists them.
-//!
-//! The log replicates the durable databases. The values of the others, the memory class, exist only at the leader,
-//! their owner. Lua scripts run there too, and their commit is a batch with their writes.
 
 use std::ops::RangeInclusive;
 
@@ -104,7 +101,8 @@ impl Operation for Op {
         })
     }
 
-    /// Long reads and reads across groups are logged. A move of slots that has begun must end, or nobody serves them.
+    /// Long reads and reads across groups are logged. A slot migration in progress must complete, or its slots stay
+    /// unavailable.
     fn passes_read_only(&self) -> bool {
         match self {
             Self::Batch(batch) => !batch.has(Flags::WRITE),
@@ -125,7 +123,7 @@ impl Operation for Op {
         match self {
             Self::Batch(batch) if batch.adds_data() => Weight::Growing,
             Self::Txn(txn) if txn.adds_data() => Weight::Growing,
-            // An import is urgent once the old group has released the slots. Nobody serves them until it is complete.
+            // An import is urgent once the old group has released the slots. They are unavailable until it is complete.
             Self::Step(Step::Import(import)) if !import.is_urgent => Weight::Growing,
             // An owner needs these steps before it serves. The memory class takes no disk space, so an alarm such as a
             // full disk must not reject them.
@@ -138,7 +136,7 @@ impl Operation for Op {
 }
 
 impl Op {
-    /// For a commit of scripts, the number of the loan on which they ran.
+    /// For a commit of scripts, the ID of the borrow during which they ran.
     pub(super) fn loan(&self) -> Option<u64> {
         let Self::Batch(batch) = self else { return None };
         batch.read_set.as_ref().map(|read_set| read_set.loan)

@@ -1,11 +1,8 @@
 //! This store's part in a transaction across stores, and how it is divided among the groups.
 //!
-//! A group is one replicated log, with a part of the hash slots. The coordinator is the member that the client called.
-//! A transaction has a success and a failure branch, each a list of steps, and its compares select one.
-//!
 //! The coordinator in `triune_txn::global` calls this file. It reads the slot map, has the transaction split into one
 //! share for each group that has a key of it, prepares and commits the shares, and has their results merged. A step can
-//! split into several chunks, such as an `MGET` into one for each key. A step that cannot, such as a `RENAME`, runs on
+//! split into several parts, such as an `MGET` into one for each key. A step that cannot, such as a `RENAME`, runs on
 //! copies of its keys: see [`Optimistic`].
 
 use std::collections::BTreeMap;
@@ -54,7 +51,7 @@ struct BySlot;
 struct SlotShares {
     shares: BTreeMap<GroupId, Txn>,
     optimistic: Optimistic,
-    /// Each step of the whole transaction, with the groups that run its chunks. There are none if it runs on copies.
+    /// Each step of the whole transaction, with the groups that run its parts. There are none if it runs on copies.
     success: Vec<(Step, Vec<GroupId>)>,
     failure: Vec<(Step, Vec<GroupId>)>,
 }
@@ -67,7 +64,7 @@ impl Splitter for BySlot {
 
     fn split(&self, op: &store::Op, located: Reply) -> Result<Box<dyn Shares>, RequestError> {
         let (Some(Op::Txn(txn)), Some(CacheReply::Slots(map, classes))) = (op.get(), located.answer()) else {
-            unreachable!("the coordinator passes this store's operation and answer");
+            unreachable!("the coordinator passes this store's operation and response");
         };
         Ok(Box::new(SlotShares::new(txn.clone(), &map, classes).map_err(rejection)?))
     }
@@ -102,7 +99,7 @@ impl SlotShares {
             let scripts = share.scripts.take();
             share.allow_scripts(scripts);
         }
-        // A transaction without keys still needs one group to answer it.
+        // A transaction without keys still needs one group to execute it.
         if all.shares.is_empty() {
             all.shares.insert(FIRST_GROUP, blank());
         }
@@ -117,7 +114,7 @@ impl SlotShares {
         Ok(all)
     }
 
-    /// Adds the chunks of a branch's steps to the shares. Returns each step with the groups of its chunks.
+    /// Adds the parts of a branch's steps to the shares. Returns each step with the groups of its parts.
     fn distribute(
         &mut self,
         branch: Branch,
@@ -130,7 +127,7 @@ impl SlotShares {
         if blank.scripts.is_some() && pieces.iter().any(Vec::is_empty) {
             return Err(TxnError::ScriptAcrossGroups);
         }
-        // A step without chunks could not be split. It runs on copies, and so do the steps that share a key with it.
+        // A step without parts could not be split. It runs on copies, and so do the steps that share a key with it.
         let spanning = pieces.iter().enumerate().filter(|(_, pieces)| pieces.is_empty()).map(|(at, _)| at);
         let on_copies = self.optimistic.take(branch == Branch::Success, &steps, spanning.collect())?;
 
@@ -165,7 +162,7 @@ impl Shares for SlotShares {
     fn run_on_copies(&mut self, replies: Vec<Reply>, now_ms: u64, seed: u64) {
         let copies = |reply: Reply| match reply.answer() {
             Some(CacheReply::Copies(copies)) => *copies,
-            other => unreachable!("{other:?} does not answer the query"),
+            other => unreachable!("unexpected response {other:?}"),
         };
         self.optimistic.run(&Vec::from_iter(replies.into_iter().map(copies)), Stamp { now_ms, seed });
     }
@@ -191,7 +188,7 @@ impl Shares for SlotShares {
         let mut from_copies = self.optimistic.results(branch == Branch::Success).iter();
         let steps = if branch == Branch::Success { &self.success } else { &self.failure };
 
-        // Each group's results are in the order in which its chunks were added.
+        // Each group's results are in the order in which its parts were added.
         let mut merged = Vec::new();
         for (step, groups) in steps {
             if groups.is_empty() {

@@ -9,10 +9,7 @@
 //! 2. The transactions are replicated, with the leader's results for memory-class keys. So any later leader can finish
 //!    them.
 //!
-//! The coordinator is the member that the client called. Recovery finishes a transaction whose coordinator is late.
-//!
-//! The transaction has a success and a failure branch, and its commit selects one. Memory-class keys are not
-//! replicated: only the leader has their values. A row is a key and a value in the member's state file.
+//! Recovery finishes a transaction whose coordinator is late.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -124,7 +121,7 @@ impl PreparedLocks {
         if is_own {
             self.own.insert(id);
         }
-        // Forget results that no coordinator will request any more.
+        // Drop results that no coordinator will request any more.
         self.uncollected.retain(|_, (voted_at_ms, _)| now_ms.saturating_sub(*voted_at_ms) < UNCOLLECTED_MS_MAX);
         self.last_serial
     }
@@ -212,5 +209,5 @@ pub(super) const TABLE: Table = Table(9);
 // These two limits decide the result of an entry, so they are part of the log's format.
 const TRANSACTIONS_MAX: usize = 4_096;
 const BYTES_MAX: usize = 64 << 20;
-/// How long results wait for their coordinator. It is longer than a coordinator repeats its commit.
+/// How long results wait for their coordinator. It is longer than a coordinator retries its commit.
 const UNCOLLECTED_MS_MAX: u64 = 30_000;

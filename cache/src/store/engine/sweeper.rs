@@ -1,8 +1,7 @@
-//! Decides when the leader logs the removal of expired keys.
+//! Active expiry: decides when the leader logs the removal of expired keys.
 //!
-//! Deadlines are in the *log's time*: the timestamps that leaders put into entries. It advances only with an entry, so
-//! the sweeper adds the local time since the last one. An error only changes when memory is freed: an expired key is
-//! invisible either way.
+//! Deadlines are in log time, which advances only with an entry, so this timer adds the local time since the last one.
+//! An error only changes when memory is freed: an expired key is invisible either way.
 //!
 //! `leader.rs` calls `tick`, and the store passes every applied operation to `applied`.
 
@@ -11,22 +10,22 @@ use triune_transport::Nanos;
 use super::op::Op;
 use crate::store::durable::Durable;
 
-/// The timer for sweeps, which are log entries that remove expired keys. It starts blank in every term.
+/// The timer for expiry cycles, which are log entries that remove expired keys. It is reset in every term.
 #[derive(Debug, Default)]
 pub(super) struct Sweeper {
     /// When the last entry was applied.
     applied_at: Option<Nanos>,
-    /// When the last sweep was proposed.
+    /// When the last cycle was proposed.
     proposed_at: Option<Nanos>,
-    /// Whether that sweep has not been applied yet.
+    /// Whether that cycle has not been applied yet.
     in_flight: bool,
 }
 
 impl Sweeper {
-    /// Returns when the next sweep is due, or `None` if no key can be removed.
+    /// Returns when the next cycle is due, or `None` if no key can be removed.
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
         // A transaction across groups commits at the time of its vote, so a key that has expired since must stay until
-        // then. While such a transaction waits for its outcome, a sweep would remove nothing.
+        // then. While such a transaction waits for its outcome, a cycle would remove nothing.
         let expiry_ms = durable.keyspace().next_expiry()?;
         if durable.locked_keys().expiry_limit(expiry_ms) != expiry_ms {
             return None;
@@ -63,7 +62,7 @@ impl Sweeper {
 }
 
 const KEYS_PER_SWEEP: u32 = 2_000;
-/// The least time between two sweeps, unless expired keys are left over.
+/// The minimum time between two cycles, unless expired keys are left over.
 const PAUSE: Nanos = Nanos::from_millis(100);
 const PAUSE_WITH_BACKLOG: Nanos = Nanos::from_millis(10);
 const RETRY_AFTER: Nanos = Nanos::from_secs(1);

@@ -1,4 +1,4 @@
-//! The cache's plug: conformance, and the leader's sweep. The commands are tested in the cache's crate.
+//! Tests the store's conformance, its prepared transactions and active expiry. `tests/keyspace/` tests the commands.
 
 use bytes::Bytes;
 use triune_member::api::CommandId;
@@ -192,7 +192,7 @@ fn a_new_leader_learns_the_time_with_one_sweep_and_then_waits_for_the_deadline()
     durable.apply(&batch("SET a 1 PXAT 9999\n".into()), Stamp { now_ms: 1_000, seed: 1 }, ReplyPolicy::Discard);
 
     let op = sweeper.tick(at(50), &durable).unwrap();
-    assert_eq!(sweeper.next_tick(&durable), Some(at(1_050)), "a lost proposal is repeated");
+    assert_eq!(sweeper.next_tick(&durable), Some(at(1_050)), "a lost proposal is retried");
     durable.expire(Stamp { now_ms: 7_000, seed: 2 }, 1);
     sweeper.applied(at(60), &op);
     assert_eq!(sweeper.tick(at(3_059), &durable), None);

@@ -1,15 +1,11 @@
 //! The store as a participant of two-phase commit: it applies prepares, commits and aborts.
 //!
-//! A transaction has compares, which select its success or its failure branch. A prepare locks the transaction's keys
-//! (`prepared.rs`) and returns a vote. The vote says whether this group's compares hold, and vetoes each branch that
-//! could not run here. After that the group must be able to commit any branch that it has not vetoed.
+//! A prepare locks the transaction's keys (`prepared.rs`) and returns a vote. The vote says whether this group's
+//! compares hold, and vetoes each branch that could not run here. After that the group must be able to commit any
+//! branch that it has not vetoed.
 //!
 //! `CacheStore` calls `check_txn` and `vote` for a prepare, and `finish_prepared` for a commit or an abort. Those come
-//! from the coordinator, the member that the client called. If it is late, the group's leader looks up the outcome and
-//! logs it, which is called recovery.
-//!
-//! The service is this member's thread with the Redis connections. At the leader it is the owner of the keys that are
-//! not replicated, and has its own locks on them.
+//! from the coordinator. If it is late, the group's leader looks up the outcome and logs it, which is called recovery.
 
 use triune_member::api::RequestError;
 use triune_member::store::{Context, Origin, Step};
@@ -54,7 +50,7 @@ impl CacheStore {
         self.prepared.check(prepare, now_ms)?;
         // The errors below concern both branches, so checking one finds them. Any other error only vetoes its branch.
         match self.durable.check(txn, Branch::Failure.is_success(), now_ms) {
-            // The owner does not evaluate a transaction that meets a key lock and is not allowed to wait.
+            // The owner does not evaluate a transaction that hits a key lock and is not allowed to wait.
             Err(TxnError::NotEvaluated) if !prepare.waits => Err(RetryReason::Locked.into()),
             Err(TxnError::NotEvaluated | TxnError::OtherGroup) => Err(RetryReason::Moved.into()),
             Err(TxnError::Stale) => Err(RetryReason::Stale.into()),
@@ -130,7 +126,7 @@ impl CacheStore {
         }
     }
 
-    /// Tells the service to repeat the requests that locked keys have rejected. Without any, it is left alone.
+    /// Notifies the service to retry the requests that were rejected for locked keys, if there were any.
     pub(super) fn wake_turned_away(&mut self, cx: &mut Context<Self>) {
         if std::mem::take(&mut self.has_turned_away) {
             cx.emit(Event::Released);

@@ -1,12 +1,7 @@
 //! Steps that are Redis commands: their keys, where they may run, and how they are divided among groups.
 //!
-//! A step is one action in a branch of a transaction: a plain read, write or deletion of one key, or a Redis command. A
-//! group is one replicated log, with a part of the hash slots. Durable databases are replicated through it, and memory
-//! databases exist only at its leader.
-//!
-//! The coordinator of a transaction, which is the member that the client called, uses [`Step::split`] and
-//! [`Step::merge`]. A replica turns the durable steps of a branch into a [`Batch`] of commands, and reads their results
-//! from its replies.
+//! The coordinator of a transaction uses [`Step::split`] and [`Step::merge`]. A replica turns the durable steps of a
+//! branch into a [`Batch`] of commands, and reads their results from its replies.
 
 use std::collections::BTreeSet;
 
@@ -26,8 +21,9 @@ use crate::store::durable::Batch;
 impl Step {
     /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block, and an error is only its reply.
     ///
-    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`. Beside
-    /// a durable command, a [read](Self::get) of a durable key that is not a string is not an error, and has no value.
+    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`. In a
+    /// branch with a durable command, a [read](Self::get) of a durable key that is not a string is not an error, and
+    /// has no value.
     ///
     /// # Errors
     /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.

@@ -1,11 +1,10 @@
 //! What every replica does with a transaction: it compares, checks the branch, and runs it.
 //!
-//! The compares select the success or the failure branch, a list of steps. The store calls `compares_hold`, `check` and
-//! then `resume_commit`. A replica runs only the steps on durable databases. The others, the memory class, exist only
-//! at the leader, which has put their results into the entry.
+//! The store calls `compares_hold`, `check` and then `resume_commit`. A replica runs only the steps on durable
+//! databases. The leader has put the results for the memory class into the entry.
 //!
 //! A writeback has the values from commands with keys in several groups, which the client's member has run on copies.
-//! If a branch has scripts, the leader has run its durable steps, and a replica repeats only their writes.
+//! If a branch has scripts, the leader has run its durable steps, and a replica replays only their writes.
 //!
 //! All rejections come from [`Durable::check`], before any store has changed. A [`Commit`] cannot fail.
 
@@ -18,7 +17,7 @@ use crate::model::command::Flags;
 use crate::model::publication::Publication;
 use crate::store::durable::{BatchExecution, Budget, Durable, KEY, Replies, ReplyPolicy, Stamp, removal_cost};
 
-/// A checked branch on its way through [`Durable::resume_commit`].
+/// A checked branch that [`Durable::resume_commit`] is applying.
 #[derive(Debug)]
 pub struct Commit {
     txn: Txn,
@@ -116,7 +115,7 @@ impl Durable {
             && Part { txn, class: Class::Durable, now_ms }.compares_hold(self.keyspace(), group, None)
     }
 
-    /// Finds out whether a branch can run, without running it.
+    /// Checks whether a branch can run, without running it.
     ///
     /// # Errors
     /// Returns the reason why the branch cannot run.
@@ -231,5 +230,5 @@ fn replies_at(Replies { bytes, ends, .. }: Replies, positions: &[usize]) -> Vec<
     positions.iter().map(|at| reply(*at).unwrap_or_default()).collect()
 }
 
-/// The cost of storing one byte of a writeback, in the unit of [`Budget`]. It is the same in the move of a slot.
+/// The cost of storing one byte of a writeback, in the unit of [`Budget`]. It is the same in a slot migration.
 const UNPACKING_PER_BYTE: u64 = 64;

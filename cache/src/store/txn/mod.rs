@@ -1,8 +1,6 @@
 //! The cache's part of a transaction over several stores.
 //!
-//! A transaction has compares, which select its success or its failure branch, a list of steps. Each Redis database has
-//! a class. Durable databases are replicated through the log of a group, which has a part of the hash slots. The values
-//! of the memory class exist only at that group's leader, their owner.
+//! As in etcd, a transaction's compares select its success or its failure branch. Each branch is a list of steps.
 //!
 //! Every member evaluates durable keys when it applies the entry. For the memory class, the leader evaluates both
 //! branches beforehand and logs the results:
@@ -38,7 +36,7 @@ use crate::model::command::Flags;
 use crate::model::error::Error;
 use crate::model::keyspace::{Entry, Keyspace};
 
-/// Identifies a transaction. The shell never reuses one.
+/// Identifies a transaction. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct TxnId(pub u64);
 
@@ -107,7 +105,7 @@ pub struct Prepare {
     /// The last log time at which the transaction can be decided.
     #[prost(uint64, tag = "2")]
     pub deadline_ms: u64,
-    /// Whether the prepare may wait for locked keys. If several groups prepare immediately, that could deadlock.
+    /// Whether the prepare may wait for locked keys. If several groups prepare concurrently, that could deadlock.
     #[prost(bool, tag = "3")]
     pub waits: bool,
 }
@@ -331,8 +329,8 @@ impl Txn {
         self.all_keys().map(|(_, key)| key)
     }
 
-    /// Whether the transaction may wait for the locks of another. A prepare that runs in several groups immediately may
-    /// not, because that could deadlock.
+    /// Whether the transaction may wait for the locks of another. A prepare that runs in several groups concurrently
+    /// may not, because that could deadlock.
     pub(crate) fn may_wait(&self) -> bool {
         self.prepare.is_none_or(|prepare| prepare.waits)
     }
@@ -455,7 +453,7 @@ impl Step {
         Self { db: db.into(), key, writes: true, ..Self::default() }
     }
 
-    /// Creates a write return the string that it replaces.
+    /// Makes a write return the string that it replaces.
     #[must_use]
     pub fn with_previous(self, wanted: bool) -> Self {
         Self { reads: self.reads || wanted, ..self }

@@ -1,8 +1,7 @@
 //! Runs the commands of a transaction whose own keys lie in several groups, such as a `RENAME` or a `SUNIONSTORE`.
 //!
-//! A group is one replicated log, with a part of the hash slots. The coordinator is the member that the client called.
-//! It sends each group its share of the transaction, and calls this file from `engine/participant.rs`. Both branches,
-//! success and failure, run on the copies, because the compares select one only later.
+//! The coordinator sends each group its share of the transaction, and calls this file from `engine/participant.rs`.
+//! Both branches, success and failure, run on the copies, because the compares select one only later.
 //!
 //! No group can run such a command, so the coordinator runs it on copies of the keys, and the groups store the values
 //! that result. This is optimistic concurrency control (Kung and Robinson, 1981). The commit protocol does not change:
@@ -76,7 +75,7 @@ pub struct Writeback {
 /// What one branch does in one group.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(super) struct Writes {
-    /// The new values and the deletions, encoded as in the move of a slot.
+    /// The new values and the deletions, encoded as in a slot migration.
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) packed: Bytes,
     #[prost(message, repeated, tag = "2")]
@@ -313,7 +312,7 @@ impl Writeback {
 }
 
 impl Writes {
-    /// Stores the new values. Blocked clients, watches and tracking notice them like any other write.
+    /// Stores the new values. Blocked clients, watches and tracking see them like any other write.
     pub(super) fn apply(&self, keyspace: &mut Keyspace) {
         // Every replica would stop at the same malformed byte, and the vote allows no rejection.
         let _ = keyspace.unpack(&self.packed);

@@ -1,11 +1,9 @@
-//! Works out what the steps of a transaction will return without changing a key, and later makes their changes.
+//! Computes what the steps of a transaction will return without changing a key, and later applies their changes.
 //!
-//! A transaction's compares select one of two branches. A step of a branch is either plain (a read, write or deletion
-//! of one key) or a Redis command. Each database has a class. Durable ones are replicated through the log. The values
-//! of the memory class exist only at the leader, their owner. A `Part` covers one class.
+//! A step is either plain (a read, write or deletion of one key) or a Redis command. A `Part` covers one class.
 //!
-//! A transaction must know that a branch can run before any store changes. So [`Part::preview`] plays the steps on an
-//! [`Overlay`], and [`Part::write`] repeats only their writes on the keyspace.
+//! A transaction must know that a branch can run before any store changes. So [`Part::preview`] simulates the steps on
+//! an [`Overlay`], and [`Part::write`] replays only their writes on the keyspace.
 //!
 //! The owner calls this file for all memory-class steps, and puts the results into the log entry, because no other
 //! member could compute them. Every replica calls it for the durable steps if all of them are plain. Otherwise they run
@@ -94,7 +92,7 @@ impl Part<'_> {
         Ok(Preview { results, error: None, sets: overlay.sets })
     }
 
-    /// Makes the changes of a branch.
+    /// Applies the changes of a branch.
     ///
     /// `sets` comes from the preview, and decides what each `SET` does. A key may have expired or been evicted since,
     /// but the replies have been decided.
@@ -130,7 +128,7 @@ impl Part<'_> {
 }
 
 impl<'a> Overlay<'a> {
-    /// Plays a step that is not a Redis command.
+    /// Simulates a step that is not a Redis command.
     fn step(&mut self, db: u8, step: &'a Step) -> Result<StepResult, TxnError> {
         let found = self.find(db, &step.key);
         let value = found.filter(|_| step.reads).map(|found| found.string.ok_or(TxnError::WrongType)).transpose()?;
@@ -143,7 +141,7 @@ impl<'a> Overlay<'a> {
         Ok(StepResult { existed: found.is_some(), value: value.map(Bytes::copy_from_slice), reply: Bytes::new() })
     }
 
-    /// Plays one of the commands that a memory database allows. An error of the command is only its reply.
+    /// Simulates one of the commands that a memory database allows. An error of the command is only its reply.
     fn command(&mut self, db: u8, step: &'a Step, protocol: Protocol) -> Result<StepResult, TxnError> {
         let (command, args) = step.request().ok_or(TxnError::MemoryCommand)?;
         let call = Call { command, args: &args, db, now_ms: self.now_ms, in_multi: true };
@@ -180,7 +178,7 @@ impl<'a> Overlay<'a> {
         Ok(StepResult { reply: reply.into(), ..StepResult::default() })
     }
 
-    /// Plays a `SET`. It must decide and reply like [`strings::set`](crate::model::families::strings::set).
+    /// Simulates a `SET`. It must decide and reply like [`strings::set`](crate::model::families::strings::set).
     fn set(
         &mut self,
         db: u8,
@@ -204,7 +202,7 @@ impl<'a> Overlay<'a> {
         Ok(SetOutcome { is_stored, deadline })
     }
 
-    /// Plays a deletion, and returns whether the key existed.
+    /// Simulates a deletion, and returns whether the key existed.
     fn delete(&mut self, db: u8, key: &'a [u8]) -> bool {
         let existed = self.find(db, key).is_some();
         self.written.insert((db, key), None);
@@ -231,7 +229,7 @@ fn string_of(found: Option<Found<'_>>) -> Result<Option<&[u8]>, Error> {
     found.map(|found| found.string.ok_or(Error::WRONG_TYPE)).transpose()
 }
 
-/// The limit on the values read from the memory class. They travel in the log entry, because the member that answers
+/// The limit on the values read from the memory class. They travel in the log entry, because the member that replies to
 /// the client may not be the owner.
 const MEMORY_READ_BYTES_MAX: usize = 1 << 20;
 /// The limit on the values read from the durable class, which every member copies.

@@ -1,8 +1,8 @@
 //! Lua scripts among the steps of a transaction, and the messages that a transaction publishes.
 //!
-//! No replica runs Lua. So before the group's leader proposes such a transaction, it runs all its durable steps, those
-//! on replicated databases, speculatively: on its own keyspace, with an undo log (`durable/loan.rs`). The entry then
-//! has the [`ScriptOutcome`], and the replicas repeat its writes in place of these steps.
+//! No replica runs Lua. So before the group's leader proposes such a transaction, it runs all its durable steps
+//! speculatively: on its own keyspace, with an undo log (`durable/loan.rs`). The entry then has the [`ScriptOutcome`],
+//! and the replicas replay its writes in place of these steps.
 //!
 //! ```text
 //! leader:        Txn::speculative_batch ─ the scripts run ─ Txn::with_outcome ─▶ log
@@ -42,8 +42,7 @@ pub struct Scripts {
     /// `None` until the speculation. It stays so if the leader could not make one.
     #[prost(message, optional, tag = "5")]
     pub(crate) outcome: Option<ScriptOutcome>,
-    /// The number of the [`Loan`](crate::Loan) for the speculation, or 0. It has a meaning only at the replica that
-    /// lent.
+    /// The ID of the [`Loan`](crate::Loan) for the speculation, or 0. It is meaningful only on the replica that lent.
     #[prost(uint64, tag = "6")]
     pub(crate) loan: u64,
 }
@@ -65,7 +64,7 @@ pub(crate) struct ScriptOutcome {
     failure: Option<String>,
 }
 
-/// What the commands of a [`Txn::speculative_batch`] have left.
+/// The result of a [`Txn::speculative_batch`].
 #[derive(Debug)]
 pub(crate) struct SpeculativeResult<'a> {
     pub(crate) writes: Batch,
@@ -75,7 +74,7 @@ pub(crate) struct SpeculativeResult<'a> {
 }
 
 impl Scripts {
-    /// For a transaction whose replies nobody reads. A script that ends with an error then makes the whole transaction
+    /// For a transaction whose replies are not read. A script that ends with an error then makes the whole transaction
     /// fail, and replies other than errors are dropped.
     ///
     /// `rules` limits the commands that the scripts call. `None` allows all.
@@ -94,7 +93,8 @@ impl Txn {
     /// Returns the commands for the leader's speculation, as the body of a `MULTI`.
     pub(crate) fn speculative_batch(&self) -> Batch {
         let (batch, _) = self.batch_of(self.speculative_steps());
-        // The memory limit applies to the outcome. If a script met it, a passing lack of memory would be its failure.
+        // The memory limit applies to the outcome. If a script hit it, a transient memory shortage would count as a
+        // script failure.
         Batch { bytes_max: 0, tracker: self.tracker, memory_databases: self.memory_databases, ..batch }
     }
 
@@ -114,22 +114,22 @@ impl Txn {
         self.scripts = Some(Box::default());
     }
 
-    /// The loan of the keyspace that the speculation has left open, if there was a speculation.
+    /// The borrow of the keyspace that the speculation has left open, if there was a speculation.
     pub(crate) fn loan(&self) -> Option<u64> {
         self.scripts.as_ref().filter(|scripts| scripts.outcome.is_some()).map(|scripts| scripts.loan)
     }
 
-    /// The outcome that takes the place of a branch's durable steps, if it has scripts.
+    /// The outcome that replaces a branch's durable steps, if it has scripts.
     pub(super) fn script_outcome(&self, succeeded: bool) -> Option<&ScriptOutcome> {
         self.scripts.as_ref().filter(|_| succeeded)?.outcome.as_ref()
     }
 
-    /// The error that stands behind [`TxnError::ScriptFailed`].
+    /// The cause of [`TxnError::ScriptFailed`].
     pub(crate) fn script_failure(&self) -> Option<&str> {
         self.script_outcome(true)?.failure.as_deref()
     }
 
-    /// Whether the scripts add data. Before their speculation, they are taken to.
+    /// Whether the scripts add data. Before their speculation, they are assumed to.
     pub(super) fn scripts_add_data(&self) -> bool {
         self.scripts.is_some() && self.script_outcome(true).is_none_or(|outcome| outcome.writes.adds_data())
     }
@@ -193,7 +193,7 @@ impl Txn {
 }
 
 impl Step {
-    /// Leaves of a script only what decides the user's right to it: the command, its name or SHA-1, and its keys.
+    /// Strips a script down to what the permission check needs: the command, its name or SHA-1, and its keys.
     fn strip_script(&mut self) {
         let Some((command, args)) = self.request().filter(|(command, _)| command.runs_script()) else { return };
         let key_count = command.keys(&args).count();
@@ -211,7 +211,7 @@ impl Step {
 }
 
 impl Durable {
-    /// Finds out whether the outcome of a transaction's scripts may be used by the entry with the time `now_ms`.
+    /// Checks whether the outcome of a transaction's scripts may be used by the entry with the time `now_ms`.
     pub(super) fn check_scripts(&self, txn: &Txn, succeeded: bool, now_ms: u64) -> Result<(), TxnError> {
         let Some(scripts) = &txn.scripts else { return Ok(()) };
         let is_vote = txn.prepare.is_some();

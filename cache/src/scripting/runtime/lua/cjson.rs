@@ -1,4 +1,5 @@
-//! The library `cjson`: JSON as in Lua CJSON 2.1.0. Unlike in Redis, a setting ends with the script that made it.
+//! The library `cjson`: JSON as in Lua CJSON 2.1.0. Unlike in Redis, a setting lasts only for the script that changed
+//! it.
 //!
 //! A table whose keys are all positive integers becomes an array, and any other an object. An array is sparse if its
 //! highest index is far above its number of elements. The texts of errors are those of CJSON, because scripts can see

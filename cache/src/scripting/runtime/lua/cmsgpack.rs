@@ -176,5 +176,5 @@ impl<'a> Decoder<'a> {
     }
 }
 
-/// A deeper table is encoded as nil, which ends cycles.
+/// A deeper table is encoded as nil, which breaks cycles.
 const ENCODED_DEPTH_MAX: usize = 16;

@@ -1,6 +1,6 @@
 //! Lua 5.1 with the libraries that Redis gives to scripts.
 //!
-//! Redis patches its copy of Lua. This is the stock one, so the guards are here and in `sandbox.lua`:
+//! Redis patches its copy of Lua. This one is unmodified, so the guards are here and in `sandbox.lua`:
 //!
 //! 1. Only source text is compiled, of limited size and with the collector stopped.
 //! 2. A script cannot change what another one sees: all shared tables are read-only, and `getfenv` and `setfenv` do not
@@ -11,7 +11,8 @@
 //! 5. An interpreter is not used again after the hook has stopped a script, or one has run out of memory.
 //!
 //! The hook is a function that Lua calls every 1000 instructions, to check whether the script must stop. The host runs
-//! the script's Redis commands. A proxy is an empty table that shows another through its metatable, and rejects writes.
+//! the script's Redis commands. A proxy is an empty table that exposes another through its metatable, and rejects
+//! writes.
 
 mod args;
 mod bit;
@@ -42,7 +43,7 @@ pub(super) struct Interpreter {
     environment: Table,
     /// The sandbox's function that calls a script and catches its errors.
     run: Function,
-    /// What the environment shows to a script, and to a library while it loads.
+    /// What the environment exposes to a script, and to a library while it loads.
     globals: Table,
     library_globals: Table,
 }
@@ -51,7 +52,7 @@ pub(super) struct Interpreter {
 #[derive(Debug)]
 pub(super) struct Compiled(RegistryKey);
 
-/// What the functions that are written in Rust share. It starts afresh for each script.
+/// What the functions that are written in Rust share. It is reset for each script.
 #[derive(Default)]
 struct State {
     control: Arc<Control>,
@@ -67,7 +68,7 @@ struct State {
     loading: Option<register::Loading>,
 }
 
-/// Wraps an error reply for its way through Lua. Scripts see it as a table with the field `err`.
+/// Wraps an error reply to propagate it through Lua. Scripts see it as a table with the field `err`.
 fn raise(text: impl AsRef<[u8]>) -> mlua::Error {
     mlua::Error::external(Error::join(&[text.as_ref()]))
 }
@@ -130,7 +131,7 @@ impl Interpreter {
         }
     }
 
-    /// Frees garbage if there is much. Returns false if the interpreter must be replaced.
+    /// Collects garbage if there is a lot. Returns false if the interpreter must be replaced.
     pub(super) fn tidy(&self) -> bool {
         let is_corrupt = state(&self.lua).is_corrupt;
         self.lua.expire_registry_values();

@@ -1,7 +1,7 @@
 //! The library `redis`, `os.clock`, and Redis' replacement for `math.random`.
 //!
-//! These functions live as long as the interpreter, but the [`Host`] is borrowed for one script only. So they find it in
-//! a variable of the thread, which [`lend_host`] sets while the script runs.
+//! These functions live as long as the interpreter, but the [`Host`] is borrowed for one script only. So they find it
+//! in a thread-local, which [`lend_host`] sets while the script runs.
 
 use mlua::{Lua, MultiValue, Result, Value};
 use scoped_tls_hkt::scoped_thread_local;
@@ -29,7 +29,7 @@ pub(super) const MATH: &[Native] = &[("random", random), ("randomseed", seed_ran
 /// Replicas get the commands of a script and never run it, so it may read a clock.
 pub(super) const OS: &[Native] = &[("clock", |args| ask_host(args, Request::Clock))];
 
-/// What a script wants from its [`Host`].
+/// A script's request to its [`Host`].
 #[derive(Clone, Copy, PartialEq)]
 enum Request {
     Call,

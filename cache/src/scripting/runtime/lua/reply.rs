@@ -10,7 +10,7 @@ use super::{NESTING_MAX, check_buffer, raise, state, string};
 use crate::model::number::{parse_int, parse_lenient_float};
 use crate::{Protocol, Writer};
 
-/// Takes one reply that a [`Writer`] has written.
+/// Parses one reply that a [`Writer`] has written.
 pub(super) fn read(lua: &Lua, input: &mut &[u8]) -> Result<Value> {
     let malformed = || raise("ERR the command has given no valid reply");
     let line = input.iter().position(|byte| *byte == b'\n').and_then(|end| input.split_off(..=end));
@@ -71,8 +71,8 @@ fn split_strings(mut input: &[u8], count: i64) -> Option<(Vec<&[u8]>, &[u8])> {
 /// Creates an array, and creates its strings in the order of their hashes.
 ///
 /// Lua compares each new string with all that have the same hash, and the jobs of a queue often share a few dozen
-/// hashes. In this order, the compared strings stay in the processor's caches. For 50,000 jobs of Laravel, that is ten
-/// times as fast.
+/// hashes. In this order, the compared strings stay in the CPU caches. For 50,000 jobs of Laravel, that is ten times as
+/// fast.
 fn long_array(lua: &Lua, strings: Vec<&[u8]>) -> Result<Table> {
     let table = lua.create_table_with_capacity(strings.len(), 0)?;
     let mut elements: Vec<_> = strings.into_iter().enumerate().collect();

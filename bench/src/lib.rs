@@ -122,7 +122,7 @@ impl Options {
 /// Runs the benchmark and prints the report. The run fails if all requests failed, or if events or keys are missing.
 ///
 /// # Errors
-/// If a server cannot be reached, or refuses the login.
+/// If a server cannot be reached, or rejects the login.
 pub fn run(options: Options, access: Access<'_>) -> anyhow::Result<ExitCode> {
     let json = options.json;
     let report = measure(options, access)?;

@@ -18,13 +18,13 @@ func (s *shop) consume(ctx context.Context, events *kgo.Client) {
 		fetches := events.PollFetches(ctx)
 		fetches.EachError(func(_ string, _ int32, err error) { log.Print(err) })
 		for record := range fetches.RecordsAll() {
-			// Never go on after an error: the next event would move the cursor past this one.
+			// Never continue after an error: the next event would move the cursor past this one.
 			retry(func() error { return s.bill(ctx, record) })
 		}
 	}
 }
 
-// bill adds a paid order to the revenue. It is safe to repeat, also after a lost reply.
+// bill adds a paid order to the revenue. It is safe to retry, even after a lost reply.
 func (s *shop) bill(ctx context.Context, record *kgo.Record) error {
 	var event orderPaid
 	if err := json.Unmarshal(record.Value, &event); err != nil {

@@ -36,7 +36,7 @@ func (s *shop) pay(ctx context.Context, id int64) (string, error) {
 		}
 
 		if event.Amount > cardLimit {
-			return errDeclined // This undoes all four.
+			return errDeclined // This rolls back all four.
 		}
 		return nil
 	})
@@ -65,7 +65,7 @@ func (s *shop) show(ctx context.Context, id int64) (string, error) {
 		s.cache.Do(ctx, "FILL.CANCEL", cacheKey(id), token) // The next reader need not wait.
 		return "", err
 	}
-	// An invalidation ends the token, so a slow reader cannot store an old state.
+	// An invalidation revokes the token, so a slow reader cannot store a stale value.
 	return state, s.cache.Do(ctx, "FILL.SET", cacheKey(id), token, state, "EX", 600).Err()
 }
 

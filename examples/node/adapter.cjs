@@ -28,7 +28,7 @@ end)`;
 const bytesOf = (value) => Buffer.from(value instanceof Uint8Array ? value : String(value ?? ""));
 
 class SqlQueue extends Queue {
-  // Installs the functions. They are replicated, so once for each deployment is enough, and more often does no harm.
+  // Installs the functions. They are replicated, so once per deployment is enough. It is idempotent.
   async install() {
     const redis = await this.backend.connection.client;
     await redis.call("FUNCTION", "LOAD", "REPLACE", `#!lua name=${LIBRARY}\n${ADDING.map(functionOf).join("\n")}`);
@@ -52,7 +52,7 @@ class SqlQueue extends Queue {
     const backend = Object.create(this.backend);
     backend.addJob = async (job, jobId, parentOptions) => {
       await backend.addJobToTransaction({ runCommand }, job, jobId, parentOptions);
-      // The script runs after the commit, so an id that it would draw is not known yet.
+      // The script runs after the commit, so an id that it would generate is not known yet.
       return jobId;
     };
     backend.addJobs = async (entries) => {

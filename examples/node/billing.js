@@ -24,7 +24,7 @@ async function bill({ topic, partition, message }) {
 }
 
 const consumer = new Kafka({ brokers, sasl }).consumer({ groupId: GROUP, sessionTimeout: 10_000 });
-// KafkaJS repeats an event after most errors. After the others it stops consuming, but leaves the process running.
+// KafkaJS retries an event after most errors. After the others it stops consuming, but leaves the process running.
 consumer.on(consumer.events.CRASH, ({ payload }) => {
   if (!payload.restart) process.exit(1);
 });

@@ -2,7 +2,7 @@ import { drizzle } from "drizzle-orm/node-postgres";
 
 // pg finds the server in PGHOST, PGPORT, PGUSER and PGPASSWORD.
 export const db = drizzle("postgres:///shop");
-// Without a listener, the loss of an idle connection ends the process.
+// Without a listener, the loss of an idle connection crashes the process.
 db.$client.on("error", console.error);
 
 export const redisUrl = process.env.REDIS_URL ?? "redis://127.0.0.1:6379";

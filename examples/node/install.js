@@ -1,4 +1,4 @@
-// Installs BullMQ's scripts in Triune. Like a migration, it runs once for each deployment, and with more rights than the application.
+// Installs BullMQ's scripts in Triune. Like a migration, it runs once per deployment, and with more permissions than the application.
 import { SqlQueue } from "./adapter.cjs";
 import { redisUrl } from "./connections.js";
 

@@ -9,7 +9,7 @@ const CARD_LIMIT = 1000;
 const CACHE = 8; // With `triune dev`, database 8 is in memory and 0 is durable.
 const cache = new Redis(redisUrl, { db: CACHE });
 
-// By default, BullMQ gives up a job after one error.
+// By default, BullMQ does not retry a failed job.
 const defaultJobOptions = { attempts: 15, backoff: { type: "exponential", delay: 1000 } };
 const queue = new SqlQueue("shipping", { connection: { url: redisUrl }, defaultJobOptions });
 
@@ -27,7 +27,7 @@ app.get("/orders/:id", async (request, response) => {
     throw httpError(404, "no such order");
   }
   const state = order.paid ? "paid" : "new";
-  // An invalidation ends the token, so a slow reader cannot store an old state.
+  // An invalidation revokes the token, so a slow reader cannot store a stale value.
   if (token) await cache.call("FILL.SET", `order:${id}`, token, state, "EX", 600);
   response.send(state);
 });
@@ -42,7 +42,7 @@ app.post("/orders/:id/pay", async (request, response) => {
     await queue.within(tx).add("ship", { id });
     await tx.execute(sql`SELECT triune.publish('orders', ${id}, ${JSON.stringify({ amount: order.amount })})`);
 
-    if (order.amount > CARD_LIMIT) throw httpError(402, "declined"); // This undoes all four.
+    if (order.amount > CARD_LIMIT) throw httpError(402, "declined"); // This rolls back all four.
   });
   response.send("paid");
 });

@@ -23,7 +23,7 @@ DOWN_SECONDS = 3
 
 
 class Shop:
-    """Does what the buttons say, and reads each store with its own client."""
+    """Handles the buttons, and reads each store with its own client."""
 
     def __init__(self, servers):
         self.servers = servers
@@ -185,7 +185,7 @@ def main():
                 threading.Event().wait()
         finally:
             page.shutdown()
-            # A button that is still at work would start a process after the cleanup.
+            # A handler that is still running would start a process after the cleanup.
             page.shop.acting.acquire()
 
 

@@ -25,7 +25,7 @@ HTTP = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 class Servers:
-    """A context manager that ends its processes and deletes their data on exit. It exports PGHOST and the like."""
+    """A context manager that stops its processes and deletes their data on exit. It exports PGHOST and the like."""
 
     def __init__(self, port_offset):
         self.offset = port_offset
@@ -45,7 +45,7 @@ class Servers:
             for log in sorted(self.dir.glob("*.log")):
                 print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n", file=sys.stderr)
         for name in reversed(list(self.processes)):
-            # SIGQUIT makes PostgreSQL end its children and free its shared memory.
+            # SIGQUIT makes PostgreSQL stop its children and free its shared memory.
             self.kill(name, signal.SIGQUIT if name == "postgres" else signal.SIGKILL)
         shutil.rmtree(self.dir)
 
@@ -66,7 +66,7 @@ class Servers:
         self.spawn(name, [self.binary, "start", *flags, source, "--cache-memory-databases=8-15"])
 
     def spawn(self, name, command, **options):
-        """Starts a process in its own session, so that Ctrl-C does not reach it and `kill` also ends its children."""
+        """Starts a process in its own session, so that Ctrl-C does not reach it and `kill` also stops its children."""
         with open(self.dir / f"{name}.log", "a") as log:
             options = {"cwd": self.dir, "stdin": subprocess.DEVNULL, "stdout": log, "stderr": log, **options}
             self.processes[name] = subprocess.Popen(command, start_new_session=True, **options)
@@ -88,7 +88,7 @@ class Servers:
         return ",".join(f"{HOST}:{port}" for port in self.ports("kafka"))
 
     def redis(self, database=0):
-        """A client of the first member that runs."""
+        """A client of the first running member."""
         port = next(filter(is_listening, self.ports("redis")), self.ports("redis")[0])
         return redis.Redis(HOST, port, database, decode_responses=True, socket_timeout=30, retry=None)
 
@@ -133,14 +133,14 @@ def connect_to_postgres():
 
 
 def find_postgres():
-    """The folder of PostgreSQL's server programs. Debian and Red Hat keep them outside PATH."""
+    """The directory of PostgreSQL's server programs. Debian and Red Hat keep them outside PATH."""
     packaged = sorted([*Path("/usr/lib/postgresql").glob("*/bin"), *Path("/usr").glob("pgsql-*/bin")], reverse=True)
     folders = [os.environ.get("TRIUNE_POSTGRES_DIR"), *os.get_exec_path(), *packaged]
     if initdb := shutil.which("initdb", path=os.pathsep.join(str(folder) for folder in folders if folder)):
         return Path(initdb).resolve().parent
     sys.exit(
         "cannot find PostgreSQL's initdb; install version 14 or later, such as with `apt install postgresql`, "
-        "or set TRIUNE_POSTGRES_DIR to the folder of its programs"
+        "or set TRIUNE_POSTGRES_DIR to the directory of its programs"
     )
 
 

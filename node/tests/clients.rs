@@ -1,5 +1,5 @@
-//! Runs the same session of stock clients against Debian's etcd and Triune. The output must match after masking ids,
-//! addresses, times and sizes.
+//! Runs the same session of unmodified clients against Debian's etcd and Triune. The output must match after masking
+//! ids, addresses, times and sizes.
 //!
 //! It needs `etcd`, `etcdctl` and `bash`, so `cargo test` leaves it out. Each session starts on a fresh cluster, so that
 //! revisions are compared as they are.

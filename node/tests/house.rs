@@ -255,7 +255,7 @@ fn imports(module: &[String], text: &str) -> Vec<Vec<String>> {
 
 /// The imports between the modules of a crate, outside tests.
 ///
-/// A folder counts as one module among its siblings. Its files may use its `mod.rs`, whose types they implement.
+/// A directory counts as one module among its siblings. Its files may use its `mod.rs`, whose types they implement.
 fn edges(name: &str) -> BTreeSet<(String, String)> {
     let (modules, mut edges) = (modules(name), BTreeSet::new());
     // A re-export in `lib.rs` counts as an import of the module that defines the item.

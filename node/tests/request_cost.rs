@@ -1,5 +1,5 @@
-//! What the record of a request costs, in counts that do not depend on the machine: no allocation, no system call and
-//! no wake-up.
+//! What recording a request costs, in counts that do not depend on the machine: no allocation, no system call and no
+//! wake-up.
 
 #![allow(unsafe_code, reason = "a counting allocator and a filter of system calls need it")]
 #![allow(clippy::unwrap_used, reason = "a test")]
@@ -28,10 +28,10 @@ fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
     let requests = Requests::new(Nanos::MAX.into(), Default::default(), Some(Traces::new(Default::default())));
     let recorder = requests.add_port("etcd");
     let plain = || cost_of(async { member_client.ask(Call::Health).await.unwrap() });
-    // The first call makes the member client's table.
+    // The first call allocates the member client's table.
     plain();
 
-    // More users, clients and keys than any table has room for.
+    // More users, clients and keys than any table has space for.
     for number in 0..2000 {
         let recorded = cost_of(async {
             let mut open = recorder.open("Put", caller(number));
@@ -58,7 +58,7 @@ fn a_redis_pipeline_is_one_record_and_allocates_no_more_for_it() {
         let pipeline = b"*3\r\n$3\r\nSET\r\n$3\r\nkey\r\n$5\r\nvalue\r\n".repeat(16);
         let mut before = 0;
         for round in 0..100 {
-            // The first round makes the buffers.
+            // The first round allocates the buffers.
             if round == 1 {
                 before = ALLOCATIONS.get();
             }
@@ -87,12 +87,12 @@ fn recording_makes_no_system_call() {
         open.record.outcome = Outcome::Ok;
     };
     thread::spawn(move || {
-        // The first reading of the clock looks for the kernel's code for it.
+        // The first clock read looks up the vDSO function.
         record(0);
         forbid_system_calls();
         (1..2000).for_each(&record);
         HAS_ENDED.store(true, Ordering::Release);
-        // SAFETY: the thread holds no lock, and nobody joins it. Its usual end would make forbidden calls.
+        // SAFETY: the thread holds no lock, and is never joined. A normal thread exit would make forbidden calls.
         unsafe { libc::syscall(libc::SYS_exit, 0) };
     });
     let has_ended = (0..60_000).any(|_| {
@@ -178,7 +178,7 @@ fn owner() -> Server {
     server
 }
 
-/// Time stands still, and the lease never ends.
+/// Time is frozen, and the lease never expires.
 struct Fixed;
 
 impl Clock for Fixed {

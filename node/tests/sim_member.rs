@@ -1,9 +1,9 @@
-//! Whole members in the seeded world: their machines interleaved at random, over a network, disks, clocks and
-//! processes with faults; operators who add, promote, remove, move and restart members meanwhile; clients at the APIs
-//! of random members, judged by WGL per key and by the order that the watches gave. `SEED` names the first
-//! seed, `SEEDS` how many, `TRIUNE_SIM_PROTOCOL` what replicates the logs, `TRIUNE_SIM_STEPS` the steps of each; a
-//! failure prints the one command that replays it. Every fourth seed has data groups that move; with
-//! `TRIUNE_SIM_PLACED=1` all have.
+//! Deterministic simulation of whole members. Their machines are interleaved at random, under network, disk, clock and
+//! process faults. Operators add, promote, remove, move and restart members meanwhile. Clients call random members, and
+//! their history is checked per key with WGL and as a whole against the order of watch events. `SEED` sets the first
+//! seed, `SEEDS` their number, `TRIUNE_SIM_PROTOCOL` the consensus protocol, and `TRIUNE_SIM_STEPS` the steps per seed.
+//! A failure prints the command that replays it. Every fourth seed moves data groups; with `TRIUNE_SIM_PLACED=1` all
+//! do.
 #![allow(
     clippy::unwrap_used,
     clippy::expect_used,
@@ -149,7 +149,7 @@ fn a_standby_keeps_the_founding_voters_across_a_restart() {
     world::run(20_261_231_910_036, 4_000, Workload::Restore).unwrap();
 }
 
-/// Proves that the world reaches the requests that only the stamp stops.
+/// Proves that the simulation reaches the requests that only the stamp stops.
 #[test]
 #[ignore = "seconds: .ci/long has it, optimised"]
 fn a_seed_fails_without_the_stamp_against_late_kafka_requests() {

@@ -29,6 +29,6 @@ def pay(request, order_id):
     triune.publish("orders", order.id, {"amount": order.amount})
 
     if order.amount > CARD_LIMIT:
-        transaction.set_rollback(True)  # This undoes all four.
+        transaction.set_rollback(True)  # This rolls back all four.
         return HttpResponse("declined", status=402)
     return HttpResponse("paid")

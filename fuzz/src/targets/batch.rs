@@ -22,7 +22,7 @@ pub(super) fn produce(input: &[u8]) -> bool {
     let cap = if Batch::is_slow_to_parse(input) { Cap::INFLATED } else { Cap::BINARY };
     let Ok(batch) = cap.check(input.len(), || Batch::parse(bytes.into())) else { return false };
     let fetched = match append_and_fetch(batch.clone()) {
-        // The queue has no open transaction, so it must refuse a batch that claims to belong to one.
+        // The queue has no open transaction, so it must reject a batch that claims to belong to one.
         Err(QueueError::Transaction(_)) if input[22] & TRANSACTIONAL != 0 => return true,
         result => result.unwrap(),
     };

@@ -20,7 +20,7 @@ impl Cap {
     /// Recovery, which decodes records and also builds the maps and indexes of a running machine.
     pub(crate) const RECOVERY: Self = Self { factor: 64, constant: 32 << 10 };
     /// Protobuf with repeated fields. An empty element takes 2 bytes on the wire. A transaction's operation takes 128
-    /// bytes in memory, and a vector starts with room for four.
+    /// bytes in memory, and a vector starts with space for four.
     pub(crate) const REPEATED: Self = Self { factor: 256, constant: 4 << 10 };
     /// A compressed record batch: the limit of its records in a vector that doubles, and the codec's buffers.
     pub(crate) const INFLATED: Self = Self { factor: 16, constant: 4 * triune_mq::testing::INFLATED_BYTES_MAX };

@@ -79,7 +79,7 @@ pub(super) fn weighted() -> Configuration {
     Configuration::of((1..=4).map(NodeId)).with_quorums(QuorumSystem { weights, zones, ..QuorumSystem::default() })
 }
 
-/// Selector 0 pairs the hard state with an intact log, 1 with a damaged one. The state's own tag selects the protocol.
+/// Selector 0 pairs the hard state with an intact log, 1 with a corrupt one. The state's own tag selects the protocol.
 pub(super) fn hard_state(input: &[u8]) -> bool {
     let (selector, state) = select(input);
     let (runs, holes) = match selector {

@@ -30,7 +30,7 @@ pub(super) fn requests(input: &[u8]) -> bool {
         let len = frame.len();
         let Ok((header, request)) = Cap::BINARY.check(len, || Request::decode(frame)) else { return false };
         // The decoder's own allocation limit grows with the frame. Encoding drops tags and trailing bytes, so the
-        // shorter frame may be refused.
+        // shorter frame may be rejected.
         if let Ok((_, again)) = Request::decode(encode(&request, header.version)) {
             assert_eq!(again, request);
         }

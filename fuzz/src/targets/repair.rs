@@ -1,4 +1,4 @@
-//! A message about damaged records, from another member. It may repair the chunk, but never change what it holds.
+//! A message about corrupt records, from another member. It may repair the chunk, but never change what it holds.
 
 use std::sync::Arc;
 

@@ -24,7 +24,7 @@ pub(super) fn stream(input: &[u8]) -> bool {
     error.is_none()
 }
 
-/// Parses `input` in pieces and encodes the requests again.
+/// Parses `input` in chunks and encodes the requests again.
 fn normalize(input: &[u8], piece: usize) -> (Vec<u8>, Option<ProtocolError>) {
     let mut parser = Parser::default();
     let mut start = 0;

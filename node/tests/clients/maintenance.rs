@@ -1,4 +1,4 @@
-//! The maintenance commands of etcdctl 3.7, from the folder `$TRIUNE_ETCD_DIR`.
+//! The maintenance commands of etcdctl 3.7, from the directory `$TRIUNE_ETCD_DIR`.
 
 use std::path::Path;
 use std::process::Command;

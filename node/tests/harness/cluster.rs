@@ -243,7 +243,7 @@ impl Cluster {
         }
     }
 
-    /// Whether every group has a leader, and no founder leads two groups more than another.
+    /// Whether every group has a leader, and no initial member leads two groups more than another.
     fn has_balanced_leaders(&self) -> bool {
         let groups_led = |at| {
             let metrics = self.metrics(at)?;

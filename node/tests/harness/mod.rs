@@ -1,6 +1,6 @@
 //! The harness for tests with real processes: clusters, port reservation and polling.
 //!
-//! The test programs `process`, `operate` and `clients` each include this folder.
+//! The test binaries `process`, `operate` and `clients` each include this directory.
 
 #![allow(dead_code, unused_imports, reason = "each test program uses a part")]
 

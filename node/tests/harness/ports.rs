@@ -19,7 +19,7 @@ pub fn free_ports_offset() -> u16 {
     candidates().find(|offset| claim(&ports(*offset))).expect("a free range of ports")
 }
 
-/// Every port of [`PORTS`]. Each process begins elsewhere, so that a port is seldom reused soon after its test ends.
+/// Every port of [`PORTS`]. Each process begins elsewhere, so that a port is rarely reused soon after its test ends.
 fn candidates() -> impl Iterator<Item = u16> {
     let first = std::process::id() as usize * 127 % PORTS.len();
     PORTS.cycle().skip(first).take(PORTS.len())

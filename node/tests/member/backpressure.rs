@@ -67,7 +67,7 @@ fn an_installed_snapshot_is_followed_by_a_flush() {
     c.stop(follower);
     (0..20).for_each(|_| drop(c.call(leader, put("k", "v")).unwrap()));
     c.run_for(Nanos::from_secs(5));
-    // Without a later entry, only the install itself can request the flush that shows that the disk has room.
+    // Without a later entry, only the install itself can request the flush that shows that the disk has space.
     c.mute = Some(Channel::Forward);
     c.hold_flushes = true;
     c.start(follower);
@@ -84,7 +84,7 @@ fn compact(revision: i64) -> Call {
 
 #[test]
 fn commands_with_deferred_answers_leave_the_window_and_are_not_resent() {
-    // Room for any one of the commands below, but not for all the compactions.
+    // Space for any one of the commands below, but not for all the compactions.
     let mut c = Cluster::with(3, MemberLimits { waiting_bytes_max: 128, ..MemberLimits::default() }, 10_000);
     c.settle();
     let n = c.a_follower();

@@ -37,7 +37,7 @@ fn distant(protocols: Protocols) -> Cluster {
     c
 }
 
-/// Sends `input` to a Redis server at member `n`, in pieces as from a socket. Returns the output, and the number of
+/// Sends `input` to a Redis server at member `n`, in chunks as from a socket. Returns the output, and the number of
 /// round trips until it was complete.
 fn run_pipeline(c: &mut Cluster, n: usize, input: &str) -> (String, u64) {
     // The server only needs to know of some leader. Its requests go to member `n`, whatever that member's role is.
@@ -133,7 +133,7 @@ fn put_after(previous: RequestId, value: &str) -> Call {
     Call::WriteAfter { previous, group, ops }
 }
 
-/// Makes two writes at a follower, and loses the first on its way to the leader.
+/// Makes two writes at a follower, and loses the first in transit to the leader.
 fn lose_the_first_of_two(c: &mut Cluster) -> (usize, [RequestId; 2]) {
     let n = c.a_follower();
     c.mute = Some(Channel::Forward);

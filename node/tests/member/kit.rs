@@ -1,4 +1,4 @@
-//! A cluster of members for testing one behaviour at a time. Writes are durable at once, each frame takes a
+//! A cluster of members for testing one behaviour at a time. Writes are durable immediately, each frame takes a
 //! millisecond, and nothing is random. `tests/sim_member.rs` adds random faults.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -103,7 +103,7 @@ pub(super) struct Cluster {
     pub(super) hold_credit: bool,
     /// Flushes do not complete.
     pub(super) hold_flushes: bool,
-    /// If set, collects the failed results of the handovers in groups other than 0, for the test to deliver.
+    /// If set, collects the failed results of the leadership transfers in groups other than 0, for the test to deliver.
     pub(super) held_handovers: Option<Vec<Request>>,
     /// If set, members unload their state for a snapshot, and this collects the new states for the test to deliver.
     pub(super) held_installs: Option<Vec<Request>>,
@@ -130,7 +130,7 @@ pub(super) struct Cluster {
     pub(super) version_max: ClusterVersion,
     /// Members that are started from now on are assigned to this many zones round-robin.
     pub(super) zones: usize,
-    /// The time of day at the start of members that are started from now on.
+    /// The wall-clock time at the start of members that are started from now on.
     pub(super) wall_ms: u64,
     /// The [`Config::batch_after`] of members that are started from now on.
     pub(super) batch_after: u32,

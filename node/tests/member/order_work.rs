@@ -30,7 +30,7 @@ fn the_values_of_an_order_are_seldom_copied() {
     assert!(leader <= 27 && follower <= 7, "three values take {leader} copies at the leader and {follower} elsewhere");
 }
 
-/// Returns what the leader and a follower do for [`ORDERS`] orders, which go to the leader one after the other.
+/// Returns what the leader and a follower do for [`ORDERS`] orders, which go to the leader sequentially.
 fn work_of_orders(value_bytes: usize) -> [Work; 2] {
     let mut cluster = Cluster::ready(3);
     let leader = cluster.leader().unwrap();

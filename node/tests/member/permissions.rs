@@ -1,4 +1,4 @@
-//! The rights that a call needs, and the moment at which they are checked.
+//! The permissions that a call needs, and the moment at which they are checked.
 
 use triune_cache::store as cache;
 use triune_cache::txn::{Step, Txn};

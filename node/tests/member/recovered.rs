@@ -1,4 +1,4 @@
-//! A data group that has lost its majority, while group 0 goes on.
+//! A data group that has lost its majority, while group 0 continues.
 
 use triune_member::ProtocolKind;
 use triune_member::api::{Call, Consistency, RequestError};

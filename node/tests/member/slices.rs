@@ -1,4 +1,4 @@
-//! Long reads, large writes and watches that catch up do not hold up a member. These tests count turns, not time.
+//! Long reads, large writes and watches that catch up do not block a member. These tests count turns, not time.
 
 use triune_consensus::{Machine as _, MachineInput};
 use triune_kv::mvcc::{self, RangeOp, SortOrder, SortTarget};
@@ -155,7 +155,7 @@ fn a_large_deletion_is_atomic_and_does_not_block_heartbeats() {
         c.step(leader, MachineInput::Timeout);
         assert!(c.sent(leader, Channel::Heartbeat) > heartbeats);
         assert!(c.member(leader).is_mid_entry());
-        // The liveness probe passes while the member takes turns. This one has ended, and the next is due at once.
+        // The liveness probe passes while the member takes turns. This one has ended, and the next is due immediately.
         assert!(c.member(leader).has_backlog());
         assert!(c.member(leader).next_deadline().is_some_and(|due| due <= c.now));
 

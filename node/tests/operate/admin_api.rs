@@ -1,4 +1,5 @@
-//! The admin API: its errors, its rights, and how the commands find it. `tls/ports.rs` adds TLS and client certificates.
+//! The admin API: its errors, its permissions, and how the commands find it. `tls/ports.rs` adds TLS and client
+//! certificates.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -174,7 +175,7 @@ fn a_member_is_removed_through_its_own_port() {
     assert_eq!((status, &answer["is_outcome_unknown"]), (503, &json!(false)), "{answer}");
 }
 
-/// Makes a membership change. Like etcd, a member refuses one until the voters have been connected for some seconds,
+/// Makes a membership change. Like etcd, a member rejects one until the voters have been connected for some seconds,
 /// and nothing shows when that is. Any other failure is returned.
 pub fn once_voters_are_stable<T>(mut change: impl FnMut() -> Result<T, String>) -> Result<T, String> {
     until("the voters are stable", || match change() {

@@ -152,7 +152,7 @@ fn a_repair_does_not_wait_for_its_entry_and_a_client_cannot_avoid_one() {
         runtime().block_on(call).unwrap();
     };
 
-    // The alarm refuses all new data, and so the entries.
+    // The alarm rejects all new data, and so the entries.
     alarm(AlarmAction::Activate);
     command(&cluster, 0, "topic delete orders").unwrap();
     assert_eq!(find(&json(&cluster, 0, "audit")["entries"], &[("operation", "DeleteTopics")]), None);

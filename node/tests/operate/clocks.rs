@@ -45,7 +45,8 @@ fn a_step_of_all_clocks_moves_only_absolute_expiries_and_downtime_counts() {
             let time_s = || call(&addr, "TIME").split(' ').nth(2).unwrap().parse::<i64>().unwrap();
             until("the members follow", || ((time_s() - now_s() - ahead_s).abs() < 60).then_some(()));
         }
-        // Reads take the time of day from the log, where the step may not be committed yet. A write brings it there.
+        // Reads take the wall-clock time from the log, where the step may not be committed yet. A write brings it
+        // there.
         assert_eq!(call(&addr, "SELECT 8;SET stamp x"), "+OK +OK");
         // The key that expired with the first step does not return with the second.
         assert_eq!(call(&addr, "SELECT 8;EXISTS relative;EXISTS absolute"), "+OK :1 :0");
@@ -59,7 +60,7 @@ fn a_step_of_all_clocks_moves_only_absolute_expiries_and_downtime_counts() {
     assert_eq!(call(&addr, "SELECT 8;EXISTS relative absolute;EXISTS long"), "+OK :0 :1");
 }
 
-/// Leaves two keys that expire in an hour. The cluster's time of day must be `ahead_s` from the true one.
+/// Leaves two keys that expire in an hour. The cluster's wall-clock time must be `ahead_s` from the true one.
 fn check_expiry(addr: &str, ahead_s: i64) {
     for db in [0, 8] {
         let at_s = now_s() + ahead_s + 3_600;

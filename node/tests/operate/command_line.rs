@@ -126,7 +126,7 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     let mut anna = log_in("anna", "secret");
     assert!(anna.call("KV.PUT other 1").starts_with(':') && anna.call("KV.GET order/42").starts_with("-NOPERM"));
 
-    // With the same password, the open connection stays, and gets the new rights.
+    // With the same password, the open connection stays, and gets the new permissions.
     root("user set anna --kv other --kv order/42 --cache jobs --read-only --new-password-file password").unwrap();
     assert_eq!(anna.call("KV.GET order/42"), "$4 paid");
     assert!(anna.call("KV.PUT other 2").starts_with("-NOPERM") && anna.call("GET other").starts_with("-NOPERM"));

@@ -22,14 +22,14 @@ fn a_backup_has_all_data_groups_and_each_founder_restores_its_share() {
     let is_full = std::env::var_os("TRIUNE_FULL").is_some();
     let (members, groups, founders, restored) = if is_full { (9, 24, 5, 6) } else { (4, 4, 4, 4) };
     let mut old = Placed::start(members, groups);
-    // Several of these make one piece of a transfer, and several pieces one group.
+    // Several of these fill one chunk of a transfer, and several chunks one group.
     let value = |partition: usize, n: usize| Bytes::from(vec![(partition * 8 + n) as u8; 100_000]);
     for (n, partition) in (0..8).flat_map(|n| (0..groups).map(move |partition| (n, partition))) {
         old.produce(partition, value(partition, n));
     }
     let file = old.cluster.dir().join("backup");
     let save = |old: &Placed, via: usize| triune(&[&"backup", &file, &"--endpoints", &old.cluster.endpoints()[via]]);
-    // Any voter of a group can lend it.
+    // Any voter of a group can supply its data for the backup.
     let stopped = old.voters()[0].clone();
     let via = (0..members).find(|n| !stopped.contains(n)).unwrap();
     old.kill(stopped[0]);
@@ -172,7 +172,7 @@ impl Placed {
         });
     }
 
-    /// Those of each data group.
+    /// The voters of each data group.
     fn voters(&self) -> Vec<Vec<usize>> {
         let number = |name: &Value| name.as_str()?.strip_prefix('m')?.parse().ok();
         let voters = |group: &Value| group["voters"].as_array().unwrap().iter().filter_map(number).collect();
@@ -185,7 +185,7 @@ impl Placed {
             .collect()
     }
 
-    /// Counts the data groups that have files of records on this member.
+    /// Counts the data groups that have segment files on this member.
     fn stored(&self, at: usize) -> usize {
         let dirs = fs::read_dir(self.cluster.data(at).join("mq")).unwrap().flatten();
         dirs.filter(|dir| fs::read_dir(dir.path()).is_ok_and(|mut files| files.next().is_some())).count()

@@ -75,7 +75,7 @@ fn a_wiped_member_comes_back_by_itself_and_votes_again() {
         })
         .await;
         good.saw_no_failure().await;
-        // Its vote counts: with another member gone the two that are left serve.
+        // Its vote counts: with another member down, the remaining two still serve.
         cluster.kill(1);
         until_async("the cluster serves with its vote", || async { put(&wiped, "after", b"1").await.ok() }).await;
 
@@ -107,7 +107,7 @@ fn corrupt_log(data: &Path, prefix: &str, before_newest: usize) {
 
 const DIGITS: usize = 8;
 
-/// Entries after the last flush are still needed, so damaged ones are fetched from the leader.
+/// Entries after the last flush are still needed, so corrupt ones are fetched from the leader.
 #[test]
 fn a_corrupt_log_is_repaired_from_the_leader_and_the_member_votes_again() {
     runtime().block_on(async {
@@ -121,12 +121,12 @@ fn a_corrupt_log_is_repaired_from_the_leader_and_the_member_votes_again() {
             writers.spawn(async move {
                 while !stop.load(Ordering::Relaxed) {
                     let n = number.fetch_add(1, Ordering::Relaxed);
-                    // An election may end one of them without an answer.
+                    // An election may interrupt one of them without a response.
                     let _ = put(&client, "damaged", format!("value {n:0DIGITS$}").as_bytes()).await;
                 }
             });
         }
-        // The state may just have been flushed when the member is killed: then it needs nothing of the damaged entry.
+        // If the state was flushed just before the kill, the member does not need the corrupt entry.
         for _ in 0..20 {
             let before = number.load(Ordering::Relaxed);
             until_async("enough is written", || async {
@@ -154,7 +154,7 @@ fn a_corrupt_log_is_repaired_from_the_leader_and_the_member_votes_again() {
         let revision = put(&channel(&endpoints[0]), "after", b"1").await.unwrap();
         let hash = |at: usize| hash_kv_at(&endpoints[at], revision);
         assert_eq!(hash(0).await, hash(2).await);
-        // Its vote counts: with another member gone the two that are left serve.
+        // Its vote counts: with another member down, the remaining two still serve.
         cluster.kill(1);
         let mended = channel(&endpoints[2]);
         until_async("the cluster serves with its vote", || async { put(&mended, "vote", b"1").await.ok() }).await;
@@ -176,7 +176,7 @@ fn a_corrupt_log_that_cannot_be_repaired_is_left_in_place() {
             None
         })
         .await;
-        // The state may just have been flushed when the member is killed: then it needs nothing of the damaged entry.
+        // If the state was flushed just before the kill, the member does not need the corrupt entry.
         let mut ended = None;
         for round in 0..20 {
             for n in 0..300 {
@@ -207,14 +207,15 @@ fn a_corrupt_log_that_cannot_be_repaired_is_left_in_place() {
 #[test]
 fn a_follower_far_behind_catches_up_while_writes_go_on() {
     runtime().block_on(async {
-        // 8 MiB of state at 2 MiB/s: the snapshot takes some seconds, whatever the machine can do.
+        // 8 MiB of state at 2 MiB/s: the snapshot takes several seconds on any machine.
         let flags = ["--consensus-snapshot-entries", "500", "--consensus-snapshot-rate", "2MiB"];
         let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
         let endpoints = cluster.endpoints();
         cluster.kill(2);
         fill(&endpoints[0], "behind", 4_000, 2_048).await;
         let good = GoodClient::start(&endpoints[0]);
-        // Only a flush releases the log. One may be running, the next covers the fill, and a third follows its release.
+        // The log is compacted only after a flush. One may be running, the next covers these writes, and a third
+        // follows the compaction.
         for endpoint in &endpoints[..2] {
             let flushes = || crate::monitoring::metric(endpoint, "etcd_disk_backend_commit_duration_seconds_count");
             let enough = flushes().await.unwrap() + 3.0;
@@ -392,7 +393,7 @@ fn a_member_of_dev_whose_disk_fails_leaves_the_others_serving_and_comes_back() {
     runtime().block_on(async {
         let (dev, _) = Dev::start(&["--disk", "fail-sync=60"]);
         let (first, second) = (channel(&dev.endpoint(1)), channel(&dev.endpoint(2)));
-        // Drives the first member's disk to its failing sync; a call there may fail when it comes.
+        // Writes until the first member's disk reaches its failing sync. The call that hits it may fail.
         until_async("the first member's disk fails", || async {
             let _ = put(&second, "drive", b"1").await;
             dev.log().contains("storage failed, and the member stopped writing").then_some(())

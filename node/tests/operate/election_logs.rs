@@ -1,4 +1,4 @@
-//! What the protocols log at `debug`, in the seeded world, where elections fail in every way and always the same way.
+//! What the protocols log at `debug`. The simulation makes elections fail in every way, deterministically.
 
 use std::fs::{self, File};
 use std::sync::mpsc;

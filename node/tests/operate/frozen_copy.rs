@@ -64,7 +64,7 @@ impl Drop for FrozenCopy {
 fn a_backup_that_is_older_than_its_deadlines_can_be_read_but_not_changed() {
     let mut old = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
     old.flag("--groups=3");
-    // The record is from 1970, so any round of retention would remove it.
+    // The record is from 1970, so any retention pass would remove it.
     old.flag("--mq-cleanup-interval=1h");
     old.start_founders();
     crate::slots::run(&old, 0, "slots rebalance").unwrap();
@@ -114,7 +114,7 @@ fn a_backup_that_is_older_than_its_deadlines_can_be_read_but_not_changed() {
     assert_eq!(of_normal_run.read_dir().unwrap().count(), 0);
 }
 
-/// Grants a lease whose id is its time to live, and returns the revision of its key.
+/// Grants a lease whose id is its TTL, and returns the revision of its key.
 async fn put_with_lease(channel: &Channel, ttl_s: i64) -> i64 {
     LeaseClient::new(channel.clone()).lease_grant(LeaseGrantRequest { id: ttl_s, ttl: ttl_s }).await.unwrap();
     let request = PutRequest { key: "leased".into(), lease: ttl_s, ..PutRequest::default() };

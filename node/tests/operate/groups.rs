@@ -30,7 +30,7 @@ fn a_cluster_grows_to_six_members_and_drains_them_again() {
     let mut cluster = Cluster::start(Server::Triune { disk: "real" });
     let added = [(); 3].map(|()| cluster.reserve());
     let set_six = format!("member set {}", members(&cluster, 6));
-    // Members that have only just connected refuse any addition.
+    // Members that have only just connected reject any addition.
     until("the members are added", || run(&cluster, 0, &set_six).ok());
 
     assert!(run(&cluster, 0, "group add --dry-run").unwrap().contains("from 0 to 24 data groups"));

@@ -31,7 +31,7 @@ fn a_member_follows_a_leader_that_has_joined_while_it_was_down() {
 #[test]
 fn a_member_forms_a_quorum_with_one_that_has_moved_while_it_was_down() {
     let mut cluster = Cluster::start(SERVER);
-    // Its command line must not tell it the new address.
+    // Its command line must not contain the new address.
     let founders = Vec::from_iter(cluster.peer_addrs().iter().enumerate().map(|(at, addr)| format!("m{at}={addr}")));
     cluster.start_by(ABSENT, &[("--initial-cluster", founders.join(","))]);
     cluster.kill(ABSENT);
@@ -67,7 +67,7 @@ async fn status(cluster: &Cluster, at: usize) -> StatusResponse {
     until_async("the member answers", async || client.status(StatusRequest::default()).await.ok()).await.into_inner()
 }
 
-/// Asks the members in turn to hand over to `target`, until one does.
+/// Requests a leadership transfer to `target` from each member until one succeeds.
 async fn make_leader(cluster: &Cluster, target: usize) {
     let endpoints = cluster.endpoints();
     let mut turns = endpoints.iter().cycle();

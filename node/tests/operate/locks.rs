@@ -1,4 +1,4 @@
-//! Locks and elections under faults. `clients/gateway.rs` compares their ordinary answers with etcd's.
+//! Locks and elections under faults. `clients/gateway.rs` compares their ordinary responses with etcd's.
 
 use std::cell::Cell;
 

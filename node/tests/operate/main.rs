@@ -94,7 +94,7 @@ async fn serving(channel: &Channel) {
     until_async("the member serves", || async { get(channel, "?", false).await.ok() }).await;
 }
 
-/// A client that writes and reads back all the time and counts what fails.
+/// A client that writes and reads back continuously, and counts failures.
 struct GoodClient {
     stop: Arc<AtomicBool>,
     done: Arc<AtomicU64>,

@@ -1,5 +1,4 @@
-//! A real member that reaches its budget for memory.
-//! `tests/scale/test_memory_budget.py` measures its peak under full load.
+//! A real member that reaches its memory budget. `tests/scale/test_memory_budget.py` measures its peak under full load.
 
 use tonic::Code;
 
@@ -20,7 +19,7 @@ fn near_its_budget_a_member_rejects_new_data_on_all_ports_until_some_is_deleted(
     producer.create("t");
     let record = kafka::client::produce("t", kafka::client::batch("v"));
 
-    // That is five eighths of the budget. The last of them may be refused already.
+    // That is five eighths of the budget. The last of them may be rejected already.
     let mut memory = Redis::connect(&addr);
     assert_eq!(memory.call("SELECT 8"), "+OK");
     for key in 0..80 {

@@ -17,7 +17,7 @@ use crate::harness::{Cluster, Server, until_async};
 const HEALTHY: &str = r#"{"health":"true","reason":""}"#;
 const KUBEADM_PROBE: &str = "/health?exclude=NOSPACE&serializable=true";
 
-/// The expected answers are those of etcd 3.7.4.
+/// The expected responses are those of etcd 3.7.4.
 #[test]
 fn health_checks_and_the_log_follow_the_alarms() {
     runtime().block_on(async {

@@ -60,7 +60,7 @@ fn run(start: impl Fn(Host, SocketAddr) -> Running) {
     });
     for (writer, reader) in [(0, 1), (1, 2), (2, 0)] {
         let name = setting(writer, "node.name");
-        // Database 8 is in memory, so its commands travel beside the log.
+        // Database 8 is in memory, so its commands bypass the log.
         for database in [0, 8] {
             let [mut to, mut from] = [writer, reader].map(|n| Redis::connect(setting(n, "redis.addr")));
             for redis in [&mut to, &mut from] {

@@ -1,5 +1,5 @@
-//! A member keeps one command line for life, as the pods of a StatefulSet do. It forms the cluster, joins it, or joins
-//! it again, and never forms a second one.
+//! A member keeps one command line for life, as the pods of a StatefulSet do. It bootstraps, joins or rejoins the
+//! cluster, and never bootstraps a second one.
 
 use std::process::ExitStatus;
 

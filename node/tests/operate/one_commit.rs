@@ -288,7 +288,7 @@ fn txn_exec_takes_keys_of_any_group_on_the_cluster_port_of_every_member() {
         let call = |request: &str| Redis::open(addr).map(|mut redis| redis.call(request));
         let order =
             format!("TXN.EXEC 3 TXN.ONCE id{member} 600 2 INCR a 2 INCR b 2 INCR c 3 KV.PUT row v 4 MQ.PRODUCE t k v");
-        // An election can refuse an attempt or hide its result. The guard makes it safe to repeat.
+        // An election can reject an attempt or hide its result. The guard makes it safe to retry.
         until("the guard fails", || call(&order).filter(|reply| reply == "*-1"));
         let read = until("the keys are read", || call("TXN.EXEC 4 MGET a b c").filter(|reply| reply.starts_with('*')));
         assert_eq!(read, format!("*1 *3{}", format!(" $1 {}", member + 1).repeat(3)));
@@ -382,7 +382,7 @@ fn a_new_offset_for_a_full_group_is_rejected_before_anything_has_changed() {
     kafka(&cluster).create("t");
     let body = |at| format!("INCR count;MQ.COMMIT group{at} t 0 7");
     redis.call("SELECT 8");
-    // Each of the three groups has room for one offset.
+    // Each of the three groups has space for one offset.
     let (stored, rejected): (Vec<_>, Vec<_>) = (0..12).partition(|at| exec(&mut redis, &body(*at)).starts_with('*'));
     assert_eq!((stored.len(), redis.call("GET count")), (3, "$1 3".into()));
     stored.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).starts_with('*')));

@@ -1,4 +1,4 @@
-//! Idle connections cannot take the files that storage and other clients need.
+//! Idle connections cannot exhaust the file descriptors that storage and other clients need.
 
 use std::net::TcpStream;
 
@@ -30,7 +30,7 @@ fn idle_connections_on_every_port_harm_neither_storage_nor_other_clients() {
     let ports = [cluster.redis_addrs(), cluster.kafka_addrs(), cluster.endpoints(), cluster.peer_addrs()];
     let _idle: Vec<_> = ports.iter().flat_map(|addrs| [(); 300].map(|()| TcpStream::connect(&addrs[0]))).collect();
 
-    // These writes need new log segments and a new file of records.
+    // These writes need new log segments and a new segment file of the queue.
     runtime().block_on(async {
         let etcd = channel(&cluster.endpoints()[0]);
         serving(&etcd).await;

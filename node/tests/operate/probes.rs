@@ -1,4 +1,4 @@
-//! A member whose surroundings misbehave keeps serving, and its probes say what is true.
+//! A member keeps serving in a faulty environment, and its health probes stay accurate.
 
 use std::fs::{self, File};
 use std::io::{BufRead as _, BufReader, Write as _};

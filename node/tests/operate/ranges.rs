@@ -1,4 +1,4 @@
-//! Answers of several MiB arrive whole, on every path that encodes them.
+//! Responses of several MiB arrive intact, on every path that encodes them.
 
 use futures_util::TryStreamExt as _;
 use prost::Message as _;

@@ -1,4 +1,4 @@
-//! The records of requests, as `triune slow`, `triune top` and the metrics show them.
+//! Request statistics, as `triune slow`, `triune top` and the metrics show them.
 
 use std::ffi::OsStr;
 use std::io::Write as _;
@@ -178,7 +178,7 @@ fn commits_and_durable_cache_hits_are_counted() {
     });
 }
 
-/// Twice the time from which a request is slow.
+/// Twice the threshold for slow requests.
 const DELAY_MS: u64 = 200;
 
 #[test]

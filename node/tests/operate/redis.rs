@@ -158,7 +158,8 @@ fn bad_input_gets_the_error_of_redis_and_harms_nobody_else() {
     let mut good = Redis::connect(&addr);
     good.call("SETRANGE big 999999 x");
     for addr in [&addr, &cluster.redis_cluster_addrs()[0]] {
-        // These stay open: two announce much and send little, and one never reads its 100 GB of replies.
+        // These stay open: two announce a large request and send little of it, and one never reads its 100 GB of
+        // replies.
         let _stalled = ["*2147483647\r\n", "*1\r\n$536870912\r\nx", &"GET big\r\n".repeat(100_000)].map(|input| {
             let mut redis = Redis::connect(addr);
             redis.send(input);
@@ -403,7 +404,7 @@ fn a_long_write_is_rejected_and_a_long_read_lets_writes_through() {
     assert_eq!(redis.call("EVAL \"return redis.call('rpush', 'long', 'x')\" 0;DEL long"), ":4 :1");
     assert!(redis.call("MULTI;LCS text text LEN;LCS text text LEN;EXEC").ends_with("*2 :2000 :2000"));
 
-    // This takes minutes. The writes that follow it in the log are answered all the same.
+    // This takes minutes. The writes that follow it in the log still complete.
     redis.call(&format!("SETRANGE text 4999 x;MULTI{}", ";LCS text text LEN".repeat(2_000)));
     redis.send("EXEC\r\n");
     (1..=50).for_each(|count| assert_eq!(other.call("INCR count"), format!(":{count}")));

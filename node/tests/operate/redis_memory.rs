@@ -28,7 +28,7 @@ fn greedy_clients_do_not_grow_the_process_and_a_small_client_is_served() {
         ("", format!("*2\r\n$5\r\nWATCH\r\n$1000000\r\n{block}\r\n")),
         ("MGET big big big big big big big big\r\n", block.clone()),
     ];
-    // Together they ask for 640 MB.
+    // Together they request 640 MB.
     let mut greedy = Vec::new();
     for (opening, more) in habits.iter().cycle().take(64) {
         let mut redis = Redis::connect(&addr);

@@ -66,7 +66,7 @@ fn a_user_made_with_acl_setuser_has_the_same_permissions_on_the_etcd_port_and_af
     assert!(!cluster.log_text(0).contains("secret"));
 }
 
-/// If each repeat counted, the last would wait for five minutes, and the test would run out of patience.
+/// If each retry counted, the last would wait for five minutes, and the test would time out.
 #[test]
 fn clients_with_an_old_password_do_not_lock_out_the_new_one() {
     let (_cluster, addr) = one_member(&[]);

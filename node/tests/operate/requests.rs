@@ -1,4 +1,4 @@
-//! Compressed, oversized and deeply nested requests. `clients/go_client.rs` compares such answers with etcd's.
+//! Compressed, oversized and deeply nested requests. `clients/go_client.rs` compares such responses with etcd's.
 
 use tonic::Code;
 use tonic::codec::CompressionEncoding;

@@ -11,7 +11,7 @@ use crate::{channel, put, runtime, serving};
 /// Every revision and offset after a jump is above this.
 pub const JUMP_MIN: i64 = 1 << 40;
 
-/// A client process with one file for all that it prints. It is killed when dropped.
+/// A client process with one file for all its output. It is killed when dropped.
 pub struct Running {
     child: Child,
     output: PathBuf,
@@ -27,7 +27,7 @@ fn clients_that_run_across_restores_miss_no_write_in_silence() {
     let revision = write(&cluster, "kept", 5);
     triune(&[&"backup", &file, &"--endpoints", &etcd]).unwrap();
 
-    // With -E, kcat outlives the time without a broker. `latest` would skip records after an offset out of range.
+    // With -E, kcat keeps running while all brokers are down. `latest` would skip records after an offset out of range.
     let kcat = |name, mode| Running::start(&cluster, name, &format!("kcat -b {kafka} -E -u {mode}"));
     let consumers = [
         kcat("alone", "-C -t t -o beginning -X auto.offset.reset=latest"),
@@ -48,7 +48,8 @@ fn clients_that_run_across_restores_miss_no_write_in_silence() {
         assert!(revision - count > last_revision.max(JUMP_MIN));
         consumers.iter().for_each(|consumer| consumer.await_all(round, count));
 
-        // A watch that reconnects before the election ends for lack of a leader. Its client then tries to continue it.
+        // A watch that reconnects before the election is cancelled because there is no leader. Its client then tries to
+        // resume it.
         until("the watch ends with an error", || watch.printed().find("watch was canceled"));
         assert!(!watch.printed().contains(round));
         let again = format!("etcdctl --endpoints {etcd} watch k --rev {}", last_revision + 1);
@@ -101,7 +102,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // It may have exited already.
         _ = self.child.kill();
         _ = self.child.wait();
     }

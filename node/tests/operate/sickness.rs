@@ -1,4 +1,4 @@
-//! A leader that runs, but whose disk or links are bad. The clients of the other members must be served again.
+//! A degraded leader: it runs, but its disk or links are faulty. The clients of the other members must be served again.
 //!
 //! `TRIUNE_FULL=1` also checks that this takes at most 3 s, which needs an optimised build and a quiet machine.
 //! `.ci/long sick_members` runs that.
@@ -186,7 +186,7 @@ fn run(protocol: &'static str, sickness: Sickness) {
         scope.spawn(|| clients.write_cache(&cluster, other, "memory class", 0));
         scope.spawn(|| clients.write_cache(&cluster, other, "durable class", 8));
         scope.spawn(|| clients.produce(&cluster, other));
-        // A member whose disk is sick still passes renewals on.
+        // A member whose disk is degraded still forwards renewals.
         let has_sick_disk = matches!(sickness, Sickness::HangingDisk | Sickness::SlowDisk);
         let via = if has_sick_disk { sick } else { other };
         let cluster = &cluster;

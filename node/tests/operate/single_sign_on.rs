@@ -1,4 +1,4 @@
-//! Tokens of an OpenID Connect issuer on every port. `tests/clients/sso` adds stock clients, TLS and Kubernetes.
+//! Tokens of an OpenID Connect issuer on every port. `tests/clients/sso` adds unmodified clients, TLS and Kubernetes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -67,7 +67,7 @@ fn a_token_gives_its_roles_on_every_port_and_nothing_else() {
     assert!(site.page("/metrics", &token).starts_with("HTTP/1.0 403"));
     assert!(site.command(&token, "user list").unwrap_err().contains("permission denied"));
 
-    // A subject's own entry adds rights, and its removal reaches open connections.
+    // A subject's own entry adds permissions, and its removal reaches open connections.
     let pod = site.issuer.token(json!({ "sub": "system:serviceaccount:shop:web", "groups": [] }));
     assert!(site.put(&pod, "pod").unwrap_err().message().contains("has no role, or is disabled"));
     site.as_root("user add oidc:system:serviceaccount:shop:web --prefix pod");
@@ -248,7 +248,7 @@ fn after_its_token_a_client_is_answered_stays_connected_and_must_log_in_again() 
     let [mut idle, mut blocked, mut subscriber] = [(); 3].map(|()| site.redis(&lasting));
     let [mut idle_kafka, mut fetching, mut careless] = [(); 3].map(|()| site.kafka(&lasting));
 
-    // Only local calls happen while this token holds.
+    // Only local calls happen while this token is valid.
     let ends_ms = wall_ms() + 4_000;
     let brief = site.issuer.token(json!({ "exp": ends_ms as f64 / 1e3 }));
     for redis in [&mut blocked, &mut subscriber, &mut idle] {
@@ -345,8 +345,8 @@ impl Site {
         serde_json::from_str::<Value>(&text).unwrap()["entries"].take()
     }
 
-    /// Waits until the entries of one kind stand for as many requests as `expected`, and compares them. Each text has the
-    /// port, the operation, the user and the count.
+    /// Waits until the entries of one kind represent as many requests as `expected`, and compares them. Each text has
+    /// the port, the operation, the user and the count.
     fn await_audit(&self, kind: &str, expected: &[&str]) {
         let total: u64 = expected.iter().map(|text| text.rsplit_once(' ').unwrap().1.parse::<u64>().unwrap()).sum();
         let counts = until("all requests have their entries", || {

@@ -1,4 +1,4 @@
-//! From a real PostgreSQL server into the three stores. `txn/src/source/tests` has the round under random faults.
+//! From a real PostgreSQL server into the three stores. `txn/src/source/tests` tests the reader under random faults.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -245,7 +245,7 @@ fn nothing_is_lost_or_repeated_when_the_leader_is_killed_under_load() {
     std::thread::scope(|scope| {
         let writers = [(); 2].map(|()| {
             scope.spawn(|| {
-                // The bound ends the writers if the test fails.
+                // The bound stops the writers if the test fails.
                 (0..200)
                     .take_while(|_| !is_done.load(Ordering::Relaxed))
                     .for_each(|_| _ = postgres.sql(&step.repeat(50)));
@@ -358,7 +358,8 @@ fn promote_with_source(fate: OldPrimary) {
         old.kill(0);
     }
 
-    // The transactions go on during the promotion, so an old primary keeps moving the database's mark.
+    // The transactions continue during the promotion, so an old primary keeps advancing the outbox position in the
+    // database.
     let is_promoted = AtomicBool::new(false);
     let pushes = std::thread::scope(|scope| {
         let pushed = (0..10_000).take_while(|n| *n < 3 || !is_promoted.load(Ordering::Relaxed));

@@ -1,4 +1,4 @@
-//! Traces: the context on its way from a transaction to its records, and the spans that reach a collector.
+//! Traces: context propagation from a transaction to its records, and the spans that reach a collector.
 //! `tests/clients/traces` does the same with instrumented clients and a real collector.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -40,7 +40,7 @@ impl Collector {
         Self { url, received }
     }
 
-    /// Protobuf has ids and texts as they are.
+    /// Protobuf encodes IDs and strings verbatim.
     fn has(&self, bytes: &[u8]) -> bool {
         self.received.lock().windows(bytes.len()).any(|window| window == bytes)
     }
@@ -119,7 +119,7 @@ fn a_sampled_context_reaches_the_records_and_the_collector_from_each_port() {
     }
     assert_eq!(records.lines().count(), 8);
 
-    // A member that stops sends what still waits.
+    // A member flushes its pending spans on shutdown.
     cluster.terminate(0);
     until("the member stops", || cluster.exited(0));
     for name in ["etcd Txn", "redis exec", "kafka Produce", "sync", "apply", "m0"] {
@@ -131,7 +131,7 @@ fn a_sampled_context_reaches_the_records_and_the_collector_from_each_port() {
 
 #[test]
 fn a_silent_collector_delays_no_request_and_its_spans_are_counted() {
-    // The kernel accepts the connections, and nobody reads them.
+    // The kernel accepts the connections, but they are never read.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", silent.local_addr().unwrap());
     let cluster = member_with(&[

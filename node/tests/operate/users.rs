@@ -1,4 +1,4 @@
-//! Logins and rights on the etcd port and on the pages.
+//! Authentication and permissions on the etcd port and on the pages.
 
 use bytes::Bytes;
 use prost::Message;
@@ -193,7 +193,7 @@ impl Client {
     }
 }
 
-/// Returns the status code, or an empty text if nothing listens.
+/// Returns the status code, or an empty string if nothing listens.
 async fn page_status(at: &str, request: &str, authorization: &str) -> String {
     let Ok(mut socket) = tokio::net::TcpStream::connect(at).await else { return String::new() };
     let request = format!("{request} HTTP/1.1\r\nHost: test\r\nAuthorization: {authorization}\r\n\r\n");

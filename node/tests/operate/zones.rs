@@ -5,7 +5,7 @@ use crate::slots::run;
 use crate::{channel, put, runtime};
 
 fn await_status(cluster: &Cluster, at: usize, text: &str) {
-    // The command fails while a member is down, and prints the status all the same.
+    // The command fails while a member is down, but still prints the status.
     until(text, || {
         let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_triune"));
         let output = command.args(["status", "--endpoints", &cluster.endpoints()[at]]).output().unwrap();
@@ -42,7 +42,7 @@ fn a_cluster_survives_the_loss_of_a_zone_and_heals() {
         cluster.launch(at);
     }
     await_status(&cluster, 2, survives_all);
-    // The spare in zone a does not take over the vote of zone c, because zone a would then have the majority.
+    // The spare learner in zone a does not take over the vote of zone c, because zone a would then have the majority.
     cluster.kill(3);
     await_status(&cluster, 2, "No member of zone c is running");
     await_write(&cluster, 0);

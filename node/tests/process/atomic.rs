@@ -1,10 +1,10 @@
-//! The history checker for transactions across stores. The process tests and the seeded world share it.
+//! The history checker for transactions across stores. The process tests and the simulation share it.
 //!
-//! An *order* is a transaction that writes a row, a cache entry and an event, if the row does not exist yet. It may be
+//! Each order is a transaction that writes a row, a cache entry and an event, if the row does not exist yet. It may be
 //! sent any number of times. A history is correct if, for every order:
 //!
 //! 1. At the end it is in all three stores or in none, and its event exists once.
-//! 2. It is there at the end if anybody was told or shown that it is.
+//! 2. It is there at the end if it was acknowledged to any client, or read by one.
 //! 3. It appears everywhere at one instant: no read of any store misses it after any client has seen it in any store.
 //! 4. At most one of its attempts reports success.
 
@@ -36,7 +36,7 @@ impl<T: Copy + Ord + std::fmt::Debug> History<T> {
         Self { orders: BTreeMap::new() }
     }
 
-    /// Records the answer to an attempt. A failed compare also proves that the order exists.
+    /// Records the response to an attempt. A failed compare also proves that the order exists.
     pub fn answered(&mut self, order: u64, end: T, succeeded: bool) {
         self.evidence(order).successes += u32::from(succeeded);
         self.read(order, "its answer", end..end, true);

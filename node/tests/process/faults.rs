@@ -18,7 +18,7 @@ pub enum Fault {
     PauseAny,
 }
 
-/// Returns `count` faults, in which the kinds take turns.
+/// Returns `count` faults, cycling through the kinds.
 pub fn mixed(count: usize) -> Vec<Fault> {
     let kinds = [Fault::KillLeader, Fault::PauseLeader, Fault::KillAll, Fault::KillAny, Fault::PauseAny];
     kinds.into_iter().cycle().take(count).collect()
@@ -62,7 +62,7 @@ async fn strike(cluster: &mut Cluster, fault: Fault, victim: usize, random: &mut
     }
 }
 
-/// The member that calls itself leader.
+/// The member that reports itself as leader.
 async fn leader(shared: &Shared) -> Option<usize> {
     for (at, channel) in shared.channels.iter().enumerate() {
         let mut client = MaintenanceClient::new(channel.clone());

@@ -135,7 +135,7 @@ impl Groups {
         until_async(what, async || done(self).await.then_some(())).await;
     }
 
-    /// Every group as a member knows it; empty while it does not answer.
+    /// Every group as a member knows it; empty while it does not respond.
     async fn list(&self, at: usize) -> Vec<Value> {
         let body = http(&self.admin[at], "GET", "/groups").await;
         body.map(|body| serde_json::from_str(&body).expect("a list of groups")).unwrap_or_default()
@@ -152,7 +152,7 @@ impl Groups {
         self.stats(at).await["triune_log_syncs_total"]
     }
 
-    /// The groups whose replica at this member sleeps.
+    /// The groups whose replica at this member is quiescent.
     async fn sleeping(&self, at: usize) -> BTreeSet<u64> {
         self.list(at).await.iter().filter(|group| group["asleep"] == true).map(id).collect()
     }
@@ -186,7 +186,7 @@ impl Groups {
         }
     }
 
-    /// Waits until all groups except 0 sleep on these members.
+    /// Waits until all groups except 0 are quiescent on these members.
     async fn await_rest(&self, members: &[usize]) {
         self.wait("all groups but 0 sleep", async |groups| {
             for at in members {
@@ -205,7 +205,7 @@ impl Groups {
     }
 
     async fn check_idle_rates(&self) {
-        // The last commands are still flushed and released from the log after their groups fall asleep.
+        // The last commands are still flushed and compacted out of the log after their groups quiesce.
         tokio::time::sleep(2 * REST).await;
         let mut before = Vec::new();
         for at in 0..MEMBERS {
@@ -266,7 +266,7 @@ fn resources(pid: u32) -> Resources {
     Resources { threads, sockets, files: targets.iter().filter(|target| target.is_absolute()).count() }
 }
 
-/// The body of an answer with 200; `None` for any other, or none.
+/// The response body, or `None` unless the status is 200.
 async fn http(addr: &str, method: &str, path: &str) -> Option<String> {
     let exchange = async {
         let mut stream = TcpStream::connect(addr).await.ok()?;

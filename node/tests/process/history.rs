@@ -33,7 +33,7 @@ pub enum Response {
 pub struct Record {
     /// Number of the client; a client has one request at a time, but an unknown one may take effect later.
     pub client: usize,
-    /// The member that was asked.
+    /// The member that the request was sent to.
     pub member: usize,
     /// Since the beginning of the run.
     pub invoked: Duration,
@@ -44,11 +44,11 @@ pub struct Record {
 
 #[derive(Debug, Clone, PartialEq)]
 pub enum Outcome {
-    /// Answered, at this revision of the store.
+    /// Acknowledged at this revision of the store.
     Answered { revision: i64, response: Response },
     /// It may have happened, may happen later, or never.
     Unknown,
-    /// The server refused it, or never got it: it did not and will not happen.
+    /// The server rejected it, or never got it: it did not and will not happen.
     Failed,
 }
 

@@ -118,7 +118,8 @@ impl Model for Key {
     }
 }
 
-/// Searches an order for each key. Fails with the shortest prefix that has none, or if the search is cut short.
+/// Searches for a linearization of each key. Fails with the shortest prefix that has none, or if the search reaches its
+/// limit.
 pub fn check(records: &[Record], summary: &Report, events: &[Event]) -> Result<String, String> {
     let projection = Projection::of(records, summary, events);
     let report = wgl::check_by_key(&Key, &projection.operations, |(key, _)| key.clone(), Limits::default());
@@ -134,7 +135,7 @@ struct Projection {
     operations: Vec<Operation<(Bytes, Ask), Observation>>,
     /// Values that the watch shows.
     present: BTreeSet<Bytes>,
-    /// What revokes removed, as the watch shows, and which revoke: their answers do not say.
+    /// The keys that each revoke removed, according to the watch. The responses do not list them.
     deletes: BTreeMap<(i64, Bytes), usize>,
     /// Contended keys by slot prefix, for deletes of whole slots.
     keys: BTreeSet<Bytes>,
@@ -204,7 +205,7 @@ impl Projection {
             }
             (Request::Revoke { lease }, _) => {
                 for key in self.leased.get(lease).cloned().unwrap_or_default() {
-                    // One that found nothing answers with the revision it saw, which may be that of another.
+                    // A revoke that removed nothing returns the current revision, which may be that of another revoke.
                     let found = self.deletes.get(&(revision, key.clone())) == Some(&place);
                     self.push(
                         record,
@@ -219,7 +220,7 @@ impl Projection {
         }
     }
 
-    /// A swap by value keeps its compare; of the others the taken branch says what happened.
+    /// A compare-and-swap by value keeps its compare. For other transactions, the executed branch shows what happened.
     fn answered_txn(&mut self, record: &Record, revision: i64, txn: &TxnRequest, response: &TxnResponse) {
         let succeeded = response.succeeded;
         if let Some((key, expected, value)) = swap(txn) {
@@ -295,7 +296,7 @@ fn puts<'a>(branch: impl Iterator<Item = &'a RequestOp>) -> impl Iterator<Item =
     })
 }
 
-/// What a read of one key inside a transaction got.
+/// The result of a single-key read inside a transaction.
 fn got(op: &ResponseOp) -> Option<Option<Bytes>> {
     match op.response.as_ref()? {
         response_op::Response::ResponseRange(range) => Some(range.kvs.first().map(|kv| kv.value.clone())),

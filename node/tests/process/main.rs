@@ -1,9 +1,9 @@
 //! Three real processes under `kill -9`, SIGSTOP and simultaneous crashes, with 32 writing clients. No acknowledged
 //! write may be lost, and the history must be linearizable.
 //!
-//! `cargo test --test process` runs the short form on Raft; `TRIUNE_FULL=1` runs 55,000 requests and 20 faults.
-//! With `TRIUNE_PROCESS_SERVER=etcd` the same runs against Debian's etcd, which proves the test on a server
-//! known to be good. `SEED` repeats the choice of requests and faults, but not their interleaving.
+//! `cargo test --test process` runs the short form on Raft; `TRIUNE_FULL=1` runs 55,000 requests and 20 faults. With
+//! `TRIUNE_PROCESS_SERVER=etcd` the same runs against Debian's etcd, which validates the test on a server known to be
+//! good. `SEED` repeats the choice of requests and faults, but not their interleaving.
 
 #![allow(
     clippy::unwrap_used,
@@ -143,7 +143,7 @@ fn a_disk_that_does_not_sync_is_caught() {
     }
 }
 
-/// Runs a scenario with the seed and the size that the environment asks for.
+/// Runs a scenario with the seed and the size from the environment.
 fn scenario<F: Future<Output = Result<(), Violation>>>(
     protocol: &'static str,
     play: impl FnOnce(&'static str, u64, bool) -> F,

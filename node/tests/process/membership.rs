@@ -39,7 +39,7 @@ impl World {
         for _ in 0..COMING {
             cluster.reserve();
         }
-        // Half of the seeds read by the leader's lease.
+        // Half of the seeds use lease reads.
         if seed % 2 == 1 {
             cluster.flag("--consensus-read");
             cluster.flag("lease");
@@ -212,7 +212,6 @@ impl World {
         assert!(self.cluster.log_text(at).contains("triune member add"), "{}", self.cluster.log_tail(at));
     }
 
-    /// The member that leads.
     async fn leader(&self) -> usize {
         until_async("there is a leader", async || {
             for at in self.active() {
@@ -248,7 +247,7 @@ impl World {
     }
 }
 
-/// Everything an operator does to a healthy cluster, one after the other.
+/// Runs every maintenance operation on a healthy cluster, in sequence.
 pub async fn grow_shrink_heal_upgrade(protocol: &'static str, seed: u64, full: bool) -> Result<(), Violation> {
     let mut world = World::start(protocol, seed, full).await;
     let some = if full { 3_000 } else { 300 };
@@ -432,7 +431,7 @@ async fn follower_survives(world: &mut World, some: usize) -> usize {
     survivor
 }
 
-/// All but the leader are lost. It is sure to hold all that was acknowledged.
+/// All but the leader are lost. It is guaranteed to have every acknowledged write.
 async fn leader_survives(world: &mut World) -> usize {
     loop {
         let leader = world.leader().await;
@@ -482,7 +481,7 @@ async fn recover_and_start(world: &mut World, survivor: usize, options: &[&str])
     assert_eq!(members.len(), 1, "{members:?}");
 }
 
-/// The recovered cluster grows to three under load, and then does without the survivor.
+/// The recovered cluster grows to three under load, and then runs without the survivor.
 async fn grow_again(mut world: World, survivor: usize, some: usize) -> Result<(), Violation> {
     world.shared.held.set(false);
     world.load(some / 3).await;
@@ -492,7 +491,7 @@ async fn grow_again(mut world: World, survivor: usize, some: usize) -> Result<()
         world.await_voter(at).await;
         world.load(some / 3).await;
     }
-    // Each of the three votes: one may go.
+    // All three are voters, so one may fail.
     world.cluster.kill(survivor);
     world.shared.active.borrow_mut().retain(|at| *at != survivor);
     world.load(some / 3).await;
@@ -524,6 +523,6 @@ async fn triune(args: Vec<String>) -> Output {
     tokio::task::spawn_blocking(run).await.unwrap()
 }
 
-/// Members that are added in a run, at most.
+/// The maximum number of members added in a run.
 const COMING: usize = 2;
 const ANSWER_MAX: Duration = Duration::from_secs(3);

@@ -53,7 +53,8 @@ impl Violation {
     }
 }
 
-/// Checks everything. `expiring` are the leases that may run out. The report numbers requests by their place in `records`.
+/// Checks everything. `expiring` are the leases that may expire. The report numbers requests by their index in
+/// `records`.
 pub fn check(records: &[Record], events: &[Event], expiring: &BTreeSet<i64>) -> Result<Report, Violation> {
     let mut places = Vec::new();
     let mut history = Vec::new();

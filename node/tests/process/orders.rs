@@ -61,12 +61,12 @@ impl Run {
         Rc::new(Self { shared, redis, kafka, memory, history })
     }
 
-    /// Places orders. Each is repeated at one member after the other until it is answered.
+    /// Places orders. Each is retried on successive members until one responds.
     pub async fn write(self: Rc<Self>, mut member: usize) {
         let mut cache = Redis::new(&self.redis[member % MEMBERS], 0);
         while !self.shared.is_over() {
             let order = self.shared.count_request() as u64;
-            // A SET without an answer could still run after the transaction, so that order's entry is not judged.
+            // A SET without a response could still run after the transaction, so that order's entry is not checked.
             let judged = self.memory && cache.command(&format!("SET {order} old")).await.is_some();
             let attempt = async || {
                 member += 1;
@@ -194,7 +194,7 @@ impl Redis {
 async fn fetch(addr: &str, offset: i64) -> Option<Vec<Batch>> {
     const TOPIC: &[u8] = b"\0\0\0\x01\0\x06orders\0\0\0\x01\0\0\0\0";
     let mut request = b"\0\x01\0\x04\0\0\0\x01\xff\xff".to_vec();
-    // The replica id, the wait, the least and the most bytes, and the isolation level.
+    // The replica id, the wait, the minimum and maximum bytes, and the isolation level.
     [-1, 20, 1, 1 << 20].into_iter().for_each(|field| request.put_i32(field));
     request.put_u8(0);
     request.put_slice(TOPIC);

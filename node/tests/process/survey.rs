@@ -25,7 +25,7 @@ pub struct Survey {
 /// Events, keys and hash of one member.
 type Held = (Vec<Event>, Vec<KeyValue>, u32);
 
-/// Waits until every member answers a linearizable read; fails if one does not in time, or has exited.
+/// Waits until every member serves a linearizable read; fails if one does not in time, or has exited.
 pub async fn await_service(cluster: &mut Cluster, channels: &[Channel]) {
     for channel in channels {
         until_async("every member serves", async || {
@@ -36,7 +36,7 @@ pub async fn await_service(cluster: &mut Cluster, channels: &[Channel]) {
     }
 }
 
-/// Waits for the short leases to run out, then reads everything from every member and compares.
+/// Waits for the short leases to expire, then reads everything from every member and compares.
 pub async fn take(cluster: &Cluster, channels: &[Channel]) -> Result<Survey, String> {
     take_from(cluster, channels, 1).await
 }
@@ -150,6 +150,6 @@ pub fn mod_revision(event: &Event) -> i64 {
 
 const POLL: Duration = Duration::from_millis(50);
 const READ_MAX: Duration = Duration::from_secs(3);
-/// The time to live, two elections, and a machine that is busy.
+/// Covers the TTL and two elections on a busy machine.
 const EXPIRY_MAX: Duration = Duration::from_secs(90);
 const SURVEY_MAX: Duration = Duration::from_secs(60);

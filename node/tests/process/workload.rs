@@ -1,7 +1,7 @@
 //! Clients that put, compare-and-swap, delete, read and lease a few contended keys through all three members.
 //!
 //! No request is retried unchanged. An unknown outcome is recorded, and the client sends a new request to another
-//! member. A client that no member serves is reported. Values are unique, so that each change names its request. A
+//! member. A client that no member serves is reported. Values are unique, so that each change identifies its request. A
 //! contended key is replaced by a fresh one after [`KEY_OPS_MAX`] requests, so that the search per key stays small.
 
 use std::cell::{Cell, RefCell};
@@ -27,16 +27,16 @@ use crate::harness::MEMBERS;
 pub struct Shared {
     pub channels: Vec<Channel>,
     began: Instant,
-    /// Requests in all, refused ones not counted.
+    /// The total number of requests, excluding rejected ones.
     pub goal: usize,
     sent: Cell<usize>,
-    /// Set when all faults are over: from then on the goal ends the run.
+    /// Set after the last fault. The run then ends when it reaches its goal.
     pub released: Cell<bool>,
     /// The members that clients currently use.
     pub active: RefCell<Vec<usize>>,
     /// How long a client pauses between two requests.
     pub pace: Duration,
-    /// No new request is begun.
+    /// Blocks new requests.
     pub held: Cell<bool>,
     /// Requests in progress.
     under_way: Cell<usize>,
@@ -44,9 +44,9 @@ pub struct Shared {
     pub stuck: RefCell<Vec<String>>,
     slots: Vec<Slot>,
     pub records: RefCell<Vec<Record>>,
-    /// Leases that may run out.
+    /// Leases that may expire.
     pub expiring: RefCell<BTreeSet<i64>>,
-    /// Leases that were acknowledged, are long, and are gone.
+    /// Long leases that were acknowledged and then lost.
     pub lost_leases: RefCell<Vec<String>>,
 }
 
@@ -63,7 +63,7 @@ impl Shared {
         Self::paced(endpoints, goal, Duration::ZERO)
     }
 
-    /// The same with pauses between requests. Only the first three endpoints are asked at the beginning.
+    /// The same with pauses between requests. Only the first three endpoints are used initially.
     pub fn paced(endpoints: &[String], goal: usize, pace: Duration) -> Rc<Self> {
         let slot = |_| Slot { generation: Cell::new(0), ops: Cell::new(0), seen: RefCell::new((Bytes::new(), 0)) };
         Rc::new(Self {
@@ -84,12 +84,12 @@ impl Shared {
         })
     }
 
-    /// Requests until now, refused ones not counted.
+    /// The number of requests so far, excluding rejected ones.
     pub fn sent(&self) -> usize {
         self.sent.get()
     }
 
-    /// Lets no new request begin, and waits until those in progress have ended.
+    /// Blocks new requests, and waits for those in flight.
     pub async fn hold(&self) {
         self.held.set(true);
         while self.under_way.get() > 0 {
@@ -97,7 +97,7 @@ impl Shared {
         }
     }
 
-    /// Clients of every member that is asked now.
+    /// The members that clients currently use.
     pub fn asked(&self) -> Vec<Channel> {
         self.active.borrow().iter().map(|at| self.channels[*at].clone()).collect()
     }
@@ -211,7 +211,7 @@ impl Client {
         Request::Txn(TxnRequest { compare: vec![compare], success: vec![op(put)], failure: vec![op(get)] })
     }
 
-    /// If this key is there, put it and the one of the next slot, else the other alone; read both.
+    /// If this key exists, puts it and the next slot's key, and otherwise only the latter. Reads both.
     fn two_keys(&mut self, slot: usize, key: &Bytes) -> Request {
         let other = self.key((slot + 1) % SLOTS);
         let there = Compare {
@@ -239,7 +239,7 @@ impl Client {
         self.send(Request::Put(put), None).await;
     }
 
-    /// A put on a key of its own with a short lease that nobody keeps alive.
+    /// A put on a key of its own with a short lease that is never renewed.
     async fn fleeting_put(&mut self) {
         let Some(lease) = self.grant(SHORT_TTL_S).await else { return };
         self.shared.expiring.borrow_mut().insert(lease);
@@ -377,7 +377,7 @@ async fn call(channel: Channel, request: &Request) -> Result<(Option<ResponseHea
     })
 }
 
-/// Headers inside a transaction's answer repeat the one outside.
+/// The headers inside a transaction's response duplicate the outer one.
 fn without_headers(mut response: triune_kv::pb::etcdserverpb::TxnResponse) -> triune_kv::pb::etcdserverpb::TxnResponse {
     use triune_kv::pb::etcdserverpb::response_op::Response as Out;
     for op in &mut response.responses {
@@ -391,7 +391,7 @@ fn without_headers(mut response: triune_kv::pb::etcdserverpb::TxnResponse) -> tr
     response
 }
 
-/// Whether a rule refused the request.
+/// Whether a rule rejected the request.
 fn is_rejection(status: &Status) -> bool {
     matches!(
         status.code(),
@@ -404,7 +404,7 @@ fn is_rejection(status: &Status) -> bool {
     )
 }
 
-/// Whether the request certainly did not happen: refused by rule, or never delivered.
+/// Whether the request certainly did not happen: rejected by rule, or never delivered.
 fn is_definite(status: &Status) -> bool {
     let rejected = is_rejection(status) || status.code() == Code::ResourceExhausted;
     let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
@@ -416,7 +416,7 @@ async fn within<T>(call: impl Future<Output = Result<T, Status>>) -> Result<T, S
     answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer in time")))
 }
 
-/// A connection that is made when it is needed, and again when it broke.
+/// A channel that connects lazily, and reconnects after a failure.
 pub fn channel(endpoint: &str) -> Channel {
     let endpoint = Endpoint::from_shared(format!("http://{endpoint}")).expect("a loopback address");
     endpoint.connect_timeout(Duration::from_secs(1)).tcp_nodelay(true).connect_lazy()

@@ -1,6 +1,6 @@
 //! Flips bits in segment files, and runs each member's repairer over a network that loses, delays and reorders.
 //!
-//! 1. No client gets a wrong record. The clients' own checkers see to that.
+//! 1. No client gets a wrong record. The clients' own checkers verify that.
 //! 2. When the faults end, every chunk of every member is readable again.
 //!
 //! A flip must leave a copy even if disks are lost. So there is one at a time, in bytes that enough members have.
@@ -20,7 +20,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use crate::files::Store;
 use crate::node::Node;
 
-/// What many seeds together must have seen.
+/// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 2] = ["bit flipped", "chunk repaired"];
 
 pub struct BitRot {
@@ -28,9 +28,9 @@ pub struct BitRot {
     is_enabled: bool,
     has_begun: bool,
     planned: Option<Flip>,
-    /// The last flip, until its group is readable on its node. A snapshot may keep the damaged file.
+    /// The last flip, until its group is readable on its node. A snapshot may keep the corrupt file.
     done: Option<Flip>,
-    /// By node, with the life that it belongs to.
+    /// By node, with the incarnation that it belongs to.
     repairers: BTreeMap<usize, (u64, Repairer)>,
     /// Each with its sender and receiver.
     in_flight: Vec<(NodeId, NodeId, RepairMessage)>,
@@ -51,7 +51,7 @@ struct Flip {
 impl BitRot {
     pub const STEP: Nanos = Nanos::from_millis(50);
 
-    /// Seeds that remove members must not enable it: the last member may be the damaged one.
+    /// Seeds that remove members must not enable it: the last member may be the corrupt one.
     pub fn new(rng: &Rng, is_enabled: bool) -> Self {
         let (rng, repairers) = (rng.fork("damage"), BTreeMap::new());
         Self { rng, is_enabled, has_begun: false, planned: None, done: None, repairers, in_flight: Vec::new() }
@@ -122,7 +122,7 @@ impl BitRot {
 }
 
 impl Flip {
-    /// Topics can share a file. The flip is undone if it hits another one, whose clients do not expect damage.
+    /// Topics can share a file. The flip is undone if it hits another one, whose clients do not expect corruption.
     fn apply(&self, mask: u8) -> bool {
         let [own, next] = [self.topic, self.topic + 1].map(u64::to_be_bytes);
         let others = [(Unbounded, Excluded(&own[..])), (Included(&next[..]), Unbounded)];
@@ -136,7 +136,7 @@ impl Flip {
 
     fn has_enough_copies(&self, nodes: &[Node]) -> bool {
         let copies = nodes.iter().filter(|node| flushed(&node.files.store(self.group).0) >= self.position).count();
-        // The damaged one, those of a minority, and one that remains.
+        // The corrupt one, those of a minority, and one that remains.
         copies >= 3.max(2 + (nodes.len() - 1) / 2)
     }
 }
@@ -157,7 +157,7 @@ fn topic_number(store: &Store, name: &str) -> Option<u64> {
     number
 }
 
-/// Reads through a second store, so that the member's own must find the damage without help.
+/// Reads through a second store, so that the member's own must find the corruption without help.
 fn is_readable(store: &Store, disk: &MemDisk, ranges: &[KeyRange<'_>]) -> bool {
     let disk = Arc::new(disk.power_loss(&mut |_| Fate::Kept));
     let twin = SegmentStore::open(Arc::clone(store.inner()), disk, "mq").unwrap();

@@ -3,15 +3,17 @@
 //! A write increments a counter and appends a unique token to a list, in one transaction. The checker requires:
 //!
 //! 1. The counter equals the list's length, and a position has one token.
-//! 2. A token has one position, so no command runs twice. A refused command does not run.
+//! 2. A token has one position, so no command runs twice. A rejected command does not run.
 //! 3. Every call sees what any call had seen before it began, so nothing acknowledged is lost.
-//! 4. A write guarded by `WATCH` directly follows what its client read, although each step may use another member.
-//!    So does a commit of scripts. These clients build it by hand, without a loan, so that it often has a conflict.
+//! 4. A write guarded by `WATCH` directly follows what its client read, although each step may use another member. So
+//!    does a commit of scripts. These clients build it by hand, without borrowing the keyspace, so that it often has a
+//!    conflict.
 //! 5. A key that was seen as expired does not return, whatever the members' clocks say.
-//! 6. A key with a time to live expires after that time, neither early nor late. Half of the keys have a time of day.
-//! 7. A batch is turned away only after a long wait for the log, and then does not run.
+//! 6. A key with a TTL expires after that time, neither early nor late. Half of the keys have an absolute expiry time.
+//! 7. A batch is rejected only after a long wait for the log, and then does not run.
 //!
-//! Writes also count in two distant places of a long string, whose rows are saved separately. They pop random members of a set. The world compares the digests.
+//! Writes also count in two distant places of a long string, whose rows are saved separately. They pop random members
+//! of a set. The simulation compares the digests.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -84,15 +86,15 @@ enum Step {
 #[derive(Default)]
 struct History {
     tokens: BTreeMap<u64, u64>,
-    /// `None` for a token that was refused.
+    /// `None` for a token that was rejected.
     positions: BTreeMap<u64, Option<u64>>,
     expired: BTreeSet<u64>,
-    /// Bounds on the deadlines in log time, for the acknowledged tokens with a time to live.
+    /// Bounds on the deadlines in log time, for the acknowledged tokens with a TTL.
     deadlines: BTreeMap<u64, (u64, u64)>,
 }
 
 impl CacheClients {
-    /// Uses group 0 and one random group. The other groups can still fall asleep.
+    /// Uses group 0 and one random group. The other groups can still quiesce.
     pub fn new(rng: &Rng, groups: u32) -> Self {
         let mut rng = rng.fork("cache");
         let other = rng.below(groups.into()) as u32;
@@ -246,7 +248,7 @@ impl History {
         }
     }
 
-    /// Checks a batch that was turned away. Nothing locks or moves these keys, so it must have waited behind a script.
+    /// Checks a batch that was rejected. Nothing locks or moves these keys, so it must have waited behind a script.
     fn check_stale(&mut self, client: &Client, replies: &Replies, clocks: &Clocks) -> Result<(), &'static str> {
         require(clocks.true_ms() >= client.sent_ms + STALE_MS_MIN, "turned away without a long wait")?;
         require(replies.bytes.is_empty(), "turned away with replies")?;

@@ -1,6 +1,7 @@
-//! A client whose writes each name the one before, as the runs of a Kafka connection do, and the checker of their order.
+//! A client whose writes each refer to their predecessor, as pipelined Kafka produce requests do, and the checker of
+//! their order.
 //!
-//! A *chain* grows at one member for as long as its last write has no answer. Each write increments one counter.
+//! A chain grows at one member for as long as its last write has no response. Each write increments one counter.
 //!
 //! 1. The results of a chain ascend.
 //! 2. No write succeeds behind one that was never applied, or whose outcome is unknown.

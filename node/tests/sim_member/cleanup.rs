@@ -27,7 +27,7 @@ use triune_transport::GroupId;
 use crate::typed::Reply;
 use crate::worker::{Stop, Worker, op_in};
 
-/// What many seeds together must have seen.
+/// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 4] = ["partition trimmed", "partition compacted", "cleanup outdated", "records deleted"];
 
 pub const TOPIC: &str = "table";
@@ -42,7 +42,7 @@ pub struct CleanupClients {
     open: BTreeMap<RequestId, (usize, Role)>,
     has_topic: bool,
     producer_id: Option<i64>,
-    /// The writer repeats those from `acknowledged` on.
+    /// The writer retries those from `acknowledged` on.
     written: Vec<Record>,
     acknowledged: usize,
     /// From the highest confirmed to the highest requested start offset.

@@ -1,7 +1,7 @@
 //! Simulated clients, and their history for the two checkers.
 //!
-//! Keys `s…` see operations on themselves alone and are judged by WGL too; keys `t…` see transactions, ranges and
-//! leases as well, and are judged by the order alone.
+//! Keys `s…` get only single-key operations, and are also checked with WGL. Keys `t…` also get transactions, ranges and
+//! leases, and are checked only against the watch order.
 
 use std::collections::BTreeMap;
 
@@ -96,7 +96,7 @@ impl Clients {
         format!("{kind}{}-{generation}", self.rng.below(4)).into()
     }
 
-    /// Draws what to ask next.
+    /// Picks the next request at random.
     pub fn draw(&mut self, compact_to: i64) -> (Call, Asked) {
         self.asked += 1;
         match self.rng.below(125) {
@@ -125,7 +125,7 @@ impl Clients {
 
     fn delete_single(&mut self) -> (Call, Asked) {
         let key = self.key("s");
-        // With small slices, the pair is read and the answer given after later entries.
+        // With small slices, the pair is read and the response sent after later entries.
         let op = mvcc::DeleteRangeOp { key: key.clone(), prev_kv: true, ..Default::default() };
         let call = Call::write(kv::Op::DeleteRange(op));
         kv(call, Op::delete(key.clone()), Some((key, RegisterOp::Delete)))
@@ -276,7 +276,7 @@ impl Clients {
             Err(RequestError::TimedOut | RequestError::Unknown | RequestError::Ended) => {
                 histories.lost(client, at, asked)
             }
-            // Never carried out.
+            // Never executed.
             Err(
                 RequestError::NoLeader
                 | RequestError::NeverProposed

@@ -2,11 +2,11 @@
 //!
 //! 1. Log time follows the true time, whatever is done to the system clocks. Only a start of most voters takes it from
 //!    those clocks.
-//! 2. One wrong system clock among three or more moves nobody's time of day.
-//! 3. In the end, every member has the time of day of a majority.
+//! 2. One wrong system clock among three or more does not affect any member's wall-clock time.
+//! 3. In the end, every member has the wall-clock time of a majority.
 //!
-//! A client does not see the log time of its entry. The entry is stamped between the call and the answer, and the errors
-//! seen here give a checker bounds for it.
+//! A client does not see the log time of its entry. The entry is stamped between the call and the response, and the
+//! errors seen here give a checker bounds for it.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub struct Clocks<'a> {
     pub error: ClockError,
 }
 
-/// The least and the greatest difference so far between any member's log time and the true time, in ms.
+/// The minimum and maximum difference so far between any member's log time and the true time, in ms.
 #[derive(Clone, Copy, Default)]
 pub struct ClockError(i64, i64);
 
@@ -35,7 +35,7 @@ pub struct ClockChecker {
     steps_ms: u64,
     /// The error that the last start of most voters may have left.
     excused_ms: u64,
-    /// A wrong clock may have decided the time of day.
+    /// A wrong clock may have decided the wall-clock time.
     was_misled: bool,
 }
 
@@ -49,7 +49,7 @@ impl Clocks<'_> {
         self.nodes[member].time(self.now)
     }
 
-    /// Returns a lower bound on the log time of an entry that was asked for at the true time `sent_ms`.
+    /// Returns a lower bound on the log time of an entry that was requested at the true time `sent_ms`.
     pub const fn log_ms_min(&self, sent_ms: u64) -> u64 {
         sent_ms.saturating_add_signed(self.error.0 - MARGIN_MS)
     }
@@ -77,7 +77,7 @@ impl ClockChecker {
         let knows = |other: &&Node| other.id != node.id && voters.contains(&other.id) && other.time(now).is_some();
         let may_be_cold = is_first && nodes.iter().filter(knows).count() <= voters.len() / 2;
         if may_be_cold && self.steps_ms > 0 {
-            // A wrong clock looks like downtime, and does so again if the time of day was corrected in between.
+            // A wrong clock looks like downtime, and does so again if the wall-clock time was corrected in between.
             self.excused_ms = self.error.1.unsigned_abs() + self.steps_ms;
         }
         self.was_misled |= self.steps_ms > 0 && (may_be_cold || voters.len() < 3);

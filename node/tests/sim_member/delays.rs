@@ -5,8 +5,8 @@
 //! 2. No record is visible before a scheduler's clock has shown its time, and its timestamp is not earlier either.
 //! 3. All members store the same target, with every record that the consumer has seen.
 //!
-//! As in a real member, a scheduler notices late that its member has lost the leadership, and repeats a release until it
-//! gets an answer.
+//! As in a real member, a scheduler notices late that its member has lost the leadership, and retries a release until
+//! it gets a response.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ use crate::pipeline::{
 use crate::typed::{Reply, read_call};
 use crate::worker::{Stop, Worker, op_in};
 
-/// What many seeds together must have seen.
+/// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 5] = [
     "delayed record moved",
     "delayed record through the outbox",
@@ -39,20 +39,20 @@ const DELAY_MS_MAX: u64 = 600;
 pub struct DelayClients {
     /// No more records are produced, and the schedulers get the true time.
     pub is_finishing: bool,
-    /// Whether the member that answers may fail to read its records.
+    /// Whether the member that responds may fail to read its records.
     pub expects_corruption: bool,
     rng: Rng,
     pipeline: Pipeline,
     /// By member and group.
     schedulers: BTreeMap<(usize, GroupId), Leader>,
-    /// The consumer's unanswered call, with its member and the partition.
+    /// The consumer's pending call, with its member and the partition.
     fetching: Option<(RequestId, usize, i32)>,
     /// What the consumer has read from the target.
     seen: BTreeMap<Place, Record>,
     seen_values: BTreeSet<Option<Bytes>>,
     /// The latest time that any scheduler was given.
     latest_ms: u64,
-    /// How far any producer's time of day was ahead of the true time.
+    /// How far any producer's wall-clock time was ahead of the true time.
     ahead_ms: u64,
     /// The records that were acknowledged and not yet due when their group elected a leader.
     waited: BTreeSet<Place>,

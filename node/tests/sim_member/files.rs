@@ -28,7 +28,7 @@ pub(crate) struct Files {
     stores: RefCell<BTreeMap<GroupId, (Arc<Store>, MemDisk)>>,
     taken: BTreeMap<(GroupId, Position), Outgoing>,
     pub(crate) receiving: BTreeMap<GroupId, Receiving>,
-    /// What the snapshots have met, for the simulation's counters.
+    /// Snapshot events, for the simulation's counters.
     pub(crate) seen: Vec<&'static str>,
 }
 
@@ -70,7 +70,7 @@ impl Files {
             let staged = store.stage(batch).unwrap();
             store.inner().commit(staged.rows).unwrap();
             (staged.finish)(&Ok(()));
-            // Other faults damage the chunks that a purge moves.
+            // Other faults corrupt the chunks that a purge moves.
             assert!(matches!(store.reclaim(), Ok(_) | Err(StoreError::Corrupt { .. })));
         }
         Request::Flushed(flush.file)
@@ -252,7 +252,7 @@ impl Files {
         Ok(())
     }
 
-    /// No fault damages a stream, so every other error is a bug.
+    /// No fault corrupts a stream, so every other error is a bug.
     fn fail(&mut self, group: GroupId, position: Position, error: &ReceiveError) -> SnapshotEvent {
         self.seen.push(match error {
             ReceiveError::Gap => "snapshot with a gap",

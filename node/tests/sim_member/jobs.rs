@@ -1,7 +1,7 @@
 //! The checker of a share group: what its workers have learnt about each job, and what must follow from that.
 //!
-//! 1. A job has at most one live lock. Each delivery has its own count, and begins after the earlier lock was given up or
-//!    can have run out.
+//! 1. A job has at most one live lock. Each delivery has its own count, and begins after the earlier lock was released
+//!    or may have expired.
 //! 2. Only the holder of the last delivery accepts or rejects a job, and only once.
 //! 3. Each acknowledged job ends accepted or as exactly one dead letter, and never as both.
 //! 4. A dead letter has a cause, and the delivery count and the copy that belong to its job.
@@ -26,7 +26,7 @@ pub struct Job {
     locks: BTreeMap<i16, Lock>,
     /// The confirmed acknowledgement that has ended the job, with its delivery count.
     end: Option<(i16, Verdict)>,
-    /// Acceptances that were sent and have no answer.
+    /// Acceptances that were sent and have no response.
     accepts_in_doubt: u32,
     may_be_rejected: bool,
 }
@@ -35,7 +35,7 @@ pub struct Job {
 #[derive(Clone, Copy, Debug)]
 pub struct Lock {
     pub from_ms_max: u64,
-    /// It is 0 once the holder has asked for a release.
+    /// It is 0 once the holder has requested a release.
     pub until_ms_min: u64,
 }
 
@@ -120,7 +120,7 @@ impl Job {
         }
     }
 
-    /// An acknowledgement was answered, and has had no effect.
+    /// An acknowledgement was rejected, and had no effect.
     pub fn rejected(&mut self, verdict: Verdict) {
         self.accepts_in_doubt -= u32::from(verdict == Verdict::Accept);
     }

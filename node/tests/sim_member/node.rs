@@ -1,7 +1,8 @@
-//! One process of the world: a member, its write-ahead log on a simulated disk, and a store whose commits are atomic.
+//! One process of the simulation: a member, its write-ahead log on a simulated disk, and a store whose commits are
+//! atomic.
 //!
-//! What survives a crash: the disk's durable image, and every batch whose commit ended; the batch in progress survives
-//! or not, whole.
+//! A crash preserves the disk's durable image and every committed batch. The batch in progress is kept or lost
+//! atomically.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,18 +25,18 @@ use crate::typed::{StoreLimits, WithKv as _};
 
 pub const GROUP: GroupId = GroupId(0);
 
-/// What replicates the logs: `TRIUNE_SIM_PROTOCOL`, or Raft.
+/// The consensus protocol: `TRIUNE_SIM_PROTOCOL`, or Raft.
 pub fn protocols() -> Protocols {
     let chosen = std::env::var("TRIUNE_SIM_PROTOCOL");
     chosen.map_or_else(|_| Protocols::default(), |text| text.parse().expect("protocols as in the settings"))
 }
 
-/// Whether this hard state is what a member leaves of a replica that it has erased.
+/// Whether this hard state is the tombstone of an erased replica.
 pub fn is_tombstone(state: Option<&[u8]>) -> bool {
     state == Some(&[0])
 }
 
-/// What the store's thread has to do, in order.
+/// A job in the store thread's queue.
 pub enum Job {
     Flush(Flush),
     Snapshot(GroupId, SnapshotOp),
@@ -53,11 +54,11 @@ pub struct Node {
     pub drawn_as: NodeId,
     /// Its disk is blank, and must be admitted before it starts.
     pub blank: bool,
-    /// The formation knows nothing of its disk.
+    /// Its disk was not part of the bootstrap.
     pub late: bool,
-    /// It was added to the running cluster, and has not been let in yet.
+    /// It was added to the running cluster, and has not been admitted yet.
     pub added: bool,
-    /// Its member was removed: the process ended, and starts no more.
+    /// Its member was removed, so the process has exited permanently.
     pub gone: bool,
     /// Its advertised peer address.
     pub addr: String,
@@ -65,7 +66,7 @@ pub struct Node {
     pub bucket: Option<Arc<dyn triune_mq::Bucket>>,
     /// The term and the end of the lease under which its cache would serve.
     pub leases: BTreeMap<GroupId, Option<(u64, Nanos)>>,
-    /// Voters the table named when it was looked at last, and whether it named any.
+    /// The voters in the member table at the last check, if it had any.
     pub voting: usize,
     pub voting_known: bool,
     pub name: String,
@@ -78,23 +79,23 @@ pub struct Node {
     pub older_files: Files,
     /// A fault has replaced a state file, and the member has not repaired all groups since.
     pub is_state_corrupt: bool,
-    /// A fault has harmed the log on this disk.
+    /// A fault has corrupted the log on this disk.
     pub is_log_corrupt: bool,
     pub groups: u32,
     /// The data groups that had only a tombstone in the log at the last start.
     pub erased_logs: Vec<GroupId>,
-    /// Groups that slept when it was last looked at.
+    /// The groups that were quiescent at the last check.
     pub asleep: usize,
-    /// Counts starts: what belongs to an earlier life is void.
+    /// The incarnation, which each start increments. Events of earlier incarnations are ignored.
     pub life: u64,
     pub member: Option<Member>,
     pub wal: Option<Wal>,
     pub paused: bool,
     /// Inputs that arrived while it was paused.
     pub held: Vec<MachineInput<Request>>,
-    /// Writes asked for and not begun.
+    /// Writes that are queued.
     pub writes: Vec<StreamBatch>,
-    /// Writes of which the sync is in progress.
+    /// Writes whose sync is in progress.
     pub syncing: Vec<StreamBatch>,
     /// The log writes into its reserve.
     pub in_reserve: bool,
@@ -108,16 +109,17 @@ pub struct Node {
     pub timer_at: Option<Nanos>,
     pub turn_planned: bool,
     pub last_position: Position,
-    /// The stream of this life's watch.
+    /// The watch stream of this incarnation.
     pub stream: StreamId,
-    /// How many inputs it had taken when a snapshot last replaced the rows of a group other than 0, and how many now.
+    /// How many inputs it had received when a snapshot last replaced the rows of a group other than 0, and how many
+    /// now.
     pub inputs: (Option<u64>, u64),
     /// The number of its zone, if it has one.
     pub zone: Option<usize>,
-    /// When it takes a voter for dead. 0 means never.
+    /// The time after which it considers a voter dead. 0 means never.
     pub replace_after: Nanos,
     pub archive: ArchiveMode,
-    /// When it answered an operation on keys last.
+    /// When it last responded to a key-value operation.
     pub answered_at: Option<Nanos>,
 }
 
@@ -277,7 +279,7 @@ impl Node {
         Ok(())
     }
 
-    /// The disk is gone; a blank one with an id of its own takes its place.
+    /// Replaces the disk with a blank one that has a new ID.
     pub fn lose_disk(&mut self, id: NodeId, rng: &Rng) {
         self.former.push(std::mem::replace(&mut self.id, id));
         self.disk = SimDisk::new(&rng.fork("disk").fork(&id.to_string()));
@@ -290,7 +292,7 @@ impl Node {
         (self.blank, self.late) = (true, true);
     }
 
-    /// A read that was planned before the member knew of the snapshot then fails, and its client repeats it.
+    /// A read that was planned before the member knew of the snapshot then fails, and its client retries it.
     pub fn has_just_replaced_rows(&self) -> bool {
         self.inputs.0.is_some_and(|then| self.inputs.1 - then < 50)
     }
@@ -392,6 +394,6 @@ impl Node {
 
 #[cfg(feature = "mutants")]
 thread_local! {
-    /// The bug of all replicas that start on this thread.
+    /// The mutant for all replicas that start on this thread.
     pub static PLANTED: std::cell::Cell<Option<triune_consensus::Mutant>> = const { std::cell::Cell::new(None) };
 }

@@ -10,29 +10,29 @@ use crate::typed::Reply;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Task {
-    /// A new member: the address it will have, its name, whether the name is said at once, whether it waits for a
-    /// promotion by hand.
+    /// Add a member: its address and name, whether the request includes the name, and whether it waits for manual
+    /// promotion.
     Add { addr: String, name: String, named: bool, learner: bool },
     /// Promote a learner.
     Promote { member: u64 },
     /// Remove a member. `led` is whether it was the leader when the task began.
     Remove { member: u64, led: bool },
-    /// A member has another address from now on.
+    /// Change a member's address.
     Update { member: u64, addr: String },
     /// Transfer the leadership to this member, which may be paused.
     Move { member: u64, paused: bool },
-    /// Every process is restarted, one after the other, each after it gave its leadership away.
+    /// A rolling restart, in which each process first transfers its leadership.
     Restart { left: Vec<usize>, step: RestartStep },
 }
 
-/// Where a rolling restart is.
+/// The state of a rolling restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RestartStep {
-    /// The next process is told to drain.
+    /// The next process starts draining.
     Begin,
     /// It is draining, and is stopped at this deadline at the latest.
     Drains { n: usize, until: Nanos },
-    /// It is back and must answer before the next one goes.
+    /// It has restarted, and must respond before the next one stops.
     Returns { n: usize, since: Nanos },
 }
 
@@ -42,7 +42,7 @@ pub enum TaskResult {
     Done,
     /// Rejected for a valid reason.
     GivenUp,
-    /// Ask again.
+    /// Retry the call.
     Again,
     /// Rejected for an impossible reason.
     Wrong,
@@ -51,9 +51,9 @@ pub enum TaskResult {
 #[derive(Debug, Default)]
 pub struct Operator {
     pub task: Option<Task>,
-    /// A call of it is in progress.
+    /// Whether a call is in flight.
     pub asked: bool,
-    /// How often it was asked.
+    /// The number of attempts.
     pub tries: u32,
 }
 
@@ -72,7 +72,7 @@ impl Task {
         })
     }
 
-    /// What an answer means for it.
+    /// Interprets a response to the task's call.
     pub fn judge(&self, result: &Result<Reply, RequestError>) -> TaskResult {
         match (self, result) {
             (_, Ok(_)) => TaskResult::Done,
@@ -92,7 +92,7 @@ impl Task {
             ) => TaskResult::Again,
             // The first table is not written yet.
             (Self::Add { .. }, Err(RequestError::Unhealthy)) => TaskResult::Again,
-            // An earlier try of the same was carried out after all.
+            // An earlier attempt succeeded after all.
             (Self::Add { .. }, Err(RequestError::PeerUrlExists | RequestError::MemberExists)) => TaskResult::Done,
             (Self::Remove { .. }, Err(RequestError::MemberNotFound)) => TaskResult::Done,
             (Self::Promote { .. }, Err(RequestError::NotLearner)) => TaskResult::Done,
@@ -113,7 +113,7 @@ impl Task {
         }
     }
 
-    /// Counts that it was done.
+    /// Counts the task's completion.
     pub fn count(&self, counters: &mut Counters) {
         counters.hit(match self {
             Self::Add { learner: false, .. } => "member added",
@@ -132,10 +132,10 @@ impl Task {
 /// The operations allowed in a seed.
 #[derive(Clone, Copy, Debug)]
 pub struct AllowedTasks {
-    /// Members change at all.
+    /// Whether the membership may change.
     pub changes: bool,
-    /// Members are removed. Then no disk is lost: a removal in force and a lost disk together may be more than the
-    /// voters left can survive, in any cluster.
+    /// Whether members may be removed. If so, no disk is lost: no cluster is guaranteed to survive a removal and a disk
+    /// loss together.
     pub removes: bool,
 }
 
@@ -184,5 +184,5 @@ pub fn draw(rng: &mut Rng, allowed_tasks: AllowedTasks, sight: &ClusterView<'_>)
     }
 }
 
-/// Members an operator lets a cluster grow to.
+/// The maximum size to which operators grow a cluster.
 const MEMBERS_MAX: usize = 6;

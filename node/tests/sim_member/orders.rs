@@ -66,7 +66,7 @@ impl Orders {
         }
     }
 
-    /// Places a new order, repeats the newest one, or looks for it in one store.
+    /// Places a new order, retries the newest one, or looks for it in one store.
     pub fn draw(&mut self, rng: &mut Rng) -> (Call, Asked) {
         let choice = rng.below(6) as usize;
         self.newest += u64::from(choice > 3);
@@ -115,7 +115,7 @@ impl Orders {
         }
     }
 
-    /// Returns the next call of `triune_mq::store::delivered`. Any member can answer it.
+    /// Returns the next call of `triune_mq::store::delivered`. Any member can serve it.
     pub fn ask_arrival(&mut self, id: RequestId) -> Option<Call> {
         let (order, decided, remote) = self.undelivered.pop()?;
         let (group, position) = decided.awaited()?;
@@ -330,7 +330,7 @@ fn shows(order: u64, reply: Reply) -> Option<(&'static str, bool)> {
     }
 }
 
-/// Reads the local state of a member that has the group. Its other effects are dropped, so the world must not run
+/// Reads the local state of a member that has the group. Its other effects are dropped, so the simulation must not run
 /// afterwards.
 fn read(nodes: &mut [Node], now: Nanos, group: GroupId, query: Query) -> Reply {
     let hosts = |node: &&mut Node| node.member.iter().flat_map(Member::views).any(|(other, _)| other == group);

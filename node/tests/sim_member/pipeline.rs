@@ -1,4 +1,4 @@
-//! Two topics and a producer, for the features that move records from a *source* topic to a *sink* topic.
+//! Two topics and a producer, for the features that move records from a source topic to a sink topic.
 //!
 //! The producer creates both, and then sends each batch once. Every record has a value of its own. With several groups,
 //! the number of the sink's partitions decides which moves go through an outbox.
@@ -26,7 +26,7 @@ pub type Place = (i32, i64);
 pub type RowsByGroup = BTreeMap<u32, Arc<dyn OrderedStore>>;
 
 pub struct Pipeline {
-    /// The unanswered call and its member.
+    /// The pending call and its member.
     pub open: Option<(RequestId, usize)>,
     /// The source's records that the producer knows to be stored.
     pub acknowledged: BTreeMap<Place, Record>,
@@ -64,7 +64,7 @@ impl Pipeline {
         &self.topics[0]
     }
 
-    /// Returns the producer's next call, unless it waits for an answer. `edit` completes each new record.
+    /// Returns the producer's next call, unless it waits for a response. `edit` completes each new record.
     pub fn call(
         &mut self,
         id: RequestId,
@@ -145,7 +145,7 @@ pub fn group_of(topic: &TopicDescription, partition: i32) -> GroupId {
     GroupId(topic.placement.group_of(partition))
 }
 
-/// Returns `None` after a refusal that faults can cause. The call may have taken effect then.
+/// Returns `None` after a rejection that faults can cause. The call may have taken effect then.
 pub fn answer_in(result: Result<Reply, RequestError>) -> Result<Option<QueueReply>, String> {
     match result {
         Ok(Reply::Mq(answer)) => Ok(Some(answer)),
@@ -166,7 +166,7 @@ pub fn load(group_rows: &RowsByGroup, topic: &TopicDescription, partition: i32) 
     Queue::load(group_rows[&group_of(topic, partition).0].clone()).unwrap()
 }
 
-/// Asks for all records from this place on, without waiting.
+/// Fetches all records from this position on, without waiting.
 pub fn fetch(topic: &TopicDescription, (partition, offset): Place) -> Fetch {
     let partitions = vec![FetchPartition { topic: topic.name.clone(), partition, offset, bytes_max: usize::MAX }];
     Fetch { partitions, bytes_max: usize::MAX, ..Fetch::default() }

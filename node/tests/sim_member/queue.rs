@@ -1,7 +1,7 @@
 //! Producers and consumers of one topic at random members, and the checker of what they saw.
 //!
 //! 1. An offset has one value: in every acknowledgement, in every fetch and finally in every member's store.
-//! 2. No value is stored twice, although idempotent producers repeat their batches.
+//! 2. No value is stored twice, although idempotent producers resend their batches.
 //! 3. An append or a linearizable fetch comes after every record that was seen before it began.
 //! 4. A fetch starts at its offset, has no gap, and is empty only at the end of the partition.
 
@@ -56,7 +56,7 @@ struct Client {
     partition: i32,
     /// What it is appending.
     values: Vec<Bytes>,
-    /// The end of the partition as far as anybody had seen it when the append or the linearizable fetch began.
+    /// The end of the partition as far as any client had seen it when the append or the linearizable fetch began.
     end_min: Option<i64>,
 }
 

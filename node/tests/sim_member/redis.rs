@@ -1,17 +1,17 @@
 //! Redis clients of the memory class and the durable class, and the checker of what they saw.
 //!
-//! A write appends a unique token to a string and reads it back, in a transaction or a pipeline. A read is a plain `GET`,
-//! which a member may answer from a near copy. The memory class may lose the string, and its first token tells which
-//! *generation* a client has seen. The checker requires:
+//! A write appends a unique token to a string and reads it back, in a transaction or a pipeline. A read is a plain
+//! `GET`, which a member may serve from its near cache. The memory class may lose the string, and its first token
+//! identifies which generation of it a client has seen. The checker requires:
 //!
-//! 1. Of two values of one generation, one begins with the other. No token appears twice in it, and no refused one at
-//!    all. A write whose owner is lost with its values runs again, so it may appear in two generations. It may
-//!    even be the first in both, if another call saw it before it was answered.
-//! 2. Every call sees what any call had seen before it began, or a later generation. So no former owner answers.
+//! 1. Of two values of one generation, one begins with the other. No token appears twice in it, and no rejected one at
+//!    all. A write whose owner is lost with its values runs again, so it may appear in two generations. It may even be
+//!    the first in both, if another call saw it before it was answered.
+//! 2. Every call sees what any call had seen before it began, or a later generation. So no former owner replies.
 //! 3. The durable class has only one generation.
 //! 4. When the faults end, both classes take writes.
-//! 5. A *series* is a pipeline of transactions and single commands that append letters to a durable key of its own. The
-//!    key then has the letters that were not refused, once each and in order.
+//! 5. A series is a pipeline of transactions and single commands that append letters to a durable key of its own. The
+//!    key then has the letters that were not rejected, once each and in order.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -139,7 +139,7 @@ impl RedisClients {
         let (history, lines) = (&mut self.keys[usize::from(call.in_memory)], Vec::from_iter(call.received.lines()));
         let checked = match lines[..] {
             _ if !call.letters.is_empty() => check_series(&call.letters, &lines, counters),
-            // Only the read after the write was refused.
+            // Only the read after the write was rejected.
             ["+OK", length, error, _] if length.starts_with(':') && error.starts_with('-') => Ok(()),
             ["+OK", error, .., _] | ["+OK", .., error, _] if error.starts_with('-') => {
                 counters.hit("Redis command refused");

@@ -7,8 +7,8 @@
 //!       ├─▶ Acquire ─▶ Settle ◀─▶ Copy, while dead letters lack their copies
 //!       └─▶ Settle without acknowledgements, for exhausted records
 //! ```
-//! Each poll is a new member with a new session, so a delayed acknowledgement belongs to exactly one delivery. A worker may
-//! vanish with its locks. They run out, or another worker ends that session later.
+//! Each poll is a new member with a new session, so a delayed acknowledgement belongs to exactly one delivery. A worker
+//! may vanish with its locks. They expire, or another worker closes that session later.
 //!
 //! 1. An acknowledgement succeeds while its lock is certainly live, whichever member leads by then.
 //! 2. After the faults, every acknowledged job becomes done, and all members store the same progress.
@@ -33,7 +33,7 @@ use crate::jobs::{Jobs, Lock};
 use crate::pipeline::{Pipeline, RowsByGroup, SOURCE_PARTITIONS, agreed, answer_in, group_of, load};
 use crate::typed::{Reply, read_call};
 
-/// What many seeds together must have seen.
+/// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 10] = [
     "job accepted",
     "job's lock ran out",
@@ -49,13 +49,13 @@ pub const SOMETIMES: [&str; 10] = [
 
 const GROUP: &str = "workers";
 const WORKERS: usize = 4;
-/// The first often runs out before the acknowledgement. The last outlasts every jump of a clock.
+/// The first often expires before the acknowledgement. The last outlasts every jump of a clock.
 const LOCKS_MS: [i32; 4] = [20, 400, i32::MAX, i32::MAX];
 
 pub struct ShareClients {
     /// No more jobs are produced, and the workers get the true time and stay until their jobs are settled.
     pub is_finishing: bool,
-    /// Whether the member that answers may fail to read its records.
+    /// Whether the member that responds may fail to read its records.
     pub expects_corruption: bool,
     rng: Rng,
     rules: Rules,
@@ -83,7 +83,7 @@ struct Worker {
     /// They get another verdict when `acks` are settled.
     renewed: BTreeSet<i64>,
     ends_session: bool,
-    /// Its acquisition has no answer, so it can take effect even after the end of the session.
+    /// Its acquisition has no response, so it can take effect even after the end of the session.
     may_acquire: bool,
     /// `acks` may have taken effect already.
     is_repeating: bool,
@@ -269,7 +269,7 @@ impl ShareClients {
         Call::write(mq::Op::from(op))
     }
 
-    /// Tells the checker what the worker's settlement may change.
+    /// Reports to the checker what the worker's settlement may change.
     fn note_settlement(&mut self, worker: &mut Worker) {
         let mut until_ms = if worker.is_repeating { 0 } else { u64::MAX };
         for (offset, verdict) in verdicts(&worker.acks) {
@@ -381,7 +381,7 @@ impl ShareClients {
             counters.add("job's lock outlived an election", worker.has_seen_election.into());
         }
         counters.add("share session ended", worker.ends_session.into());
-        // The answer is lost on its way to the consumer.
+        // The response is lost in transit to the consumer.
         if self.rng.below(10) == 0 {
             return Ok(worker.after_lost_answer());
         }
@@ -414,7 +414,7 @@ impl ShareClients {
 }
 
 impl Worker {
-    /// Any call is repeated, except an acquisition.
+    /// Any call is retried, except an acquisition.
     fn after_lost_answer(&mut self) -> Step {
         self.is_repeating |= matches!(self.step, Step::Settle(_));
         if matches!(self.step, Step::Acquire(_)) { Step::Vanish } else { std::mem::take(&mut self.step) }

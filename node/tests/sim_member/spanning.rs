@@ -1,16 +1,16 @@
 //! Clients of transactions across groups, and the checker of what they saw. They run the server's own coordinator.
 //!
 //! Three hash tags move from group to group. Each has a counter, the token of its last writer, and in some seeds that
-//! token again in the memory class. A write changes them for all tags at once. Other clients read some tags in a
+//! token again in the memory class. A write changes them for all tags atomically. Other clients read some tags in a
 //! transaction, or one key with a `GET`, which may come from a script. Some coordinators stop between two phases, and
-//! some clients hang up. The checker requires:
+//! some clients disconnect. The checker requires:
 //!
 //! 1. A transaction sees the same counter and token at all tags. The memory class has that token or none.
-//! 2. A value of the counter has one token, and a token one value. A refused transaction has none.
+//! 2. A value of the counter has one token, and a token one value. A rejected transaction has none.
 //! 3. Every call sees what any call had seen before it began, at whichever tag. So no read sees half a transaction.
 //! 4. A compare at one tag selects the branch at all tags.
-//! 5. Each write adds one element to the lists and one to the sets of the tags. Some also move elements, or the counter,
-//!    from tag to tag, with commands that run on copies. No element is lost or doubled.
+//! 5. Each write adds one element to the lists and one to the sets of the tags. Some also move elements, or the
+//!    counter, from tag to tag, with commands that run on copies. No element is lost or duplicated.
 //! 6. When the faults end, a transaction commits. At the end, no hold and no decision remains.
 
 use std::collections::BTreeMap;
@@ -59,7 +59,7 @@ pub struct SpanningClients {
     /// When the last acknowledged write began.
     pub written_at: Nanos,
     pub has_read_last: bool,
-    /// Whether slots keep moving, coordinators stop or are slow, and clients hang up.
+    /// Whether slots keep moving, coordinators stop or are slow, and clients disconnect.
     pub has_faults: bool,
 }
 
@@ -90,7 +90,7 @@ struct History {
     /// The highest counter that any call has seen.
     count: u64,
     tokens: BTreeMap<u64, u64>,
-    /// `None` for a token that was refused.
+    /// `None` for a token that was rejected.
     counts: BTreeMap<u64, Option<u64>>,
     /// The tokens that `GET` has found in memory, each with the highest counter that was known before.
     found: BTreeMap<u64, u64>,
@@ -122,14 +122,14 @@ impl SpanningClients {
         self.history.count
     }
 
-    /// Goes on in a cluster that is restored from a cut, before which the counter had reached `count`.
+    /// Continues in a cluster that is restored from a cut, before which the counter had reached `count`.
     pub fn after_restore(self, count: u64) -> Self {
         let history = History { count, ..self.history };
         let (drivers, calls, gets) = Default::default();
         Self { history, drivers, calls, gets, has_faults: false, ..self }
     }
 
-    /// The first moves spread the tags, and the later ones are seldom.
+    /// The first moves spread the tags, and the later ones are rare.
     pub fn move_slot(&mut self) -> Option<Call> {
         let (tag, group) = match self.moves {
             first @ ..3 => (first, (first as u32 + 1) % self.groups),
@@ -262,7 +262,7 @@ impl SpanningClients {
         format!("SELECT {db}\r\n{size}{get}\r\nPING\r\n")
     }
 
-    /// Returns whether the connection has had its answer.
+    /// Returns whether the connection has had its response.
     pub fn receive(&mut self, socket: Socket, bytes: &[u8], counters: &mut Counters) -> Result<bool, String> {
         let Some(get) = self.gets.get_mut(&socket) else { return Ok(false) };
         get.received += str::from_utf8(bytes).unwrap();
@@ -270,7 +270,7 @@ impl SpanningClients {
             return Ok(false);
         }
         let Get { in_memory, count_min, received } = self.gets.remove(&socket).unwrap();
-        // Without its `SELECT`, the `GET` has looked into another database.
+        // Without its `SELECT`, the `GET` read another database.
         let (true, Some(value)) = (received.starts_with("+OK"), received.lines().nth_back(1).and_then(number)) else {
             return Ok(true);
         };

@@ -1,16 +1,16 @@
 //! A tiered topic: a writer, a reader, and two of the server's visits at a time.
 //! Each call goes to a random member, and the bucket fails requests before or after they take effect.
 //!
-//! A visit acts for one of three *hosts*, whatever members it calls. Some worlds have one of these faults too:
-//! the bucket acknowledges puts and damages their objects; a host has an empty folder in place of the bucket for a
-//! while; a host's directory is moved; or a *twin*, which is a snapshot of the cluster, starts on the same bucket.
+//! A visit acts for one of three hosts, whatever members it calls. Some seeds have one of these faults too: the bucket
+//! acknowledges uploads and corrupts their objects; a host has an empty directory in place of the bucket for a while; a
+//! host's directory is moved; or a twin, which is a snapshot of the cluster, starts on the same bucket.
 //!
 //! 1. Every fetch returns the records that were written at its offsets, wherever the member finds them.
 //! 2. In the end each member has all acknowledged records, and none of them has a local copy.
-//! 3. No key of an object with records is put twice.
+//! 3. No key of an object with records is uploaded twice.
 //! 4. No visit that begins after the twin deletes an object that the twin knows.
 //!
-//! The visits delete retired objects without a delay, so an object that is retired too early is missed at once.
+//! The visits delete retired objects without a delay, so an object that is retired too early is missed immediately.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -33,18 +33,18 @@ use triune_transport::GroupId;
 use crate::typed::{Reply, read_call};
 use crate::worker::{Stop, Worker, op_in};
 
-/// What many seeds together must have seen.
+/// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 6] =
     ["bucket read", "upload outdated", "object deleted", "lost object found", "wrong bucket found", "copy found"];
 
 const TOPIC: &str = "tiered";
-/// The writer goes on for this many visits, so that a world has several uploads.
+/// The writer continues for this many visits, so that a simulation has several uploads.
 const VISITS_MIN: u64 = 30;
 const TWINS_TOKEN: Bytes = Bytes::from_static(b"the twin's token");
 
 pub struct TierClients {
     pub bucket: Arc<MemBucket>,
-    /// Whether the world's other clients have stopped.
+    /// Whether the simulation's other clients have stopped.
     pub may_finish: bool,
     /// Whether the writer has stopped, and all its records are only in the bucket.
     pub has_finished: bool,
@@ -66,7 +66,7 @@ pub struct TierClients {
     mount_point: MemBucket,
     /// The objects that the twin knows, and the number of visits that had begun before it.
     shared: Option<(BTreeSet<String>, u64)>,
-    /// What has happened since the last answer, which brings the counters.
+    /// The events since the last response. The counters are available only while a response is handled.
     events: Vec<&'static str>,
 }
 

@@ -1,13 +1,14 @@
 //! A Kafka producer that writes each number to two partitions and as a group's offset in one transaction, and the
 //! checker of the result. With several groups, each of these may be in another one than the coordinator.
 //!
-//! It repeats a request until it gets an answer, and often changes members. Its timeout is short, so leaders abort some
-//! of its transactions. Both partitions must finally show exactly the numbers whose commits were acknowledged.
+//! It retries a request until it gets a response, and often changes members. Its timeout is short, so leaders abort
+//! some of its transactions. Both partitions must finally show exactly the numbers whose commits were acknowledged.
 //!
-//! Some requests get stuck, as in the socket of a paused member. The producer repeats them or aborts, and they arrive
-//! during a later transaction. In version 1 of the protocol, only their stamps tell them from that transaction's own.
+//! Some requests get stuck, as in the socket of a paused member. The producer retries them or aborts, and they arrive
+//! during a later transaction. In version 1 of the protocol, only their stamps distinguish them from that transaction's
+//! own.
 //!
-//! The Kafka API's own cores route the requests, join the branches and make the stamps.
+//! The Kafka API's own cores route the requests, join the branches and create the stamps.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::Unbounded;
@@ -33,7 +34,7 @@ use triune_transport::GroupId;
 use crate::pipeline::RowsByGroup;
 use crate::typed::{Reply, read_call};
 
-/// What many seeds together must have seen.
+/// Events that must occur over many seeds.
 pub const SOMETIMES: [&str; 6] = [
     "Kafka transaction committed",
     "Kafka transaction aborted",
@@ -51,7 +52,7 @@ const NOT_JOINED: QueueError = QueueError::Transaction(routing::NOT_JOINED);
 
 #[derive(Default)]
 pub struct TransactionalClient {
-    /// The unanswered call and its member.
+    /// The pending call and its member.
     pub open: Option<(RequestId, usize)>,
     step: Step,
     placement: Placement,
@@ -70,7 +71,7 @@ pub struct TransactionalClient {
     join: Option<(Join, JoinStep)>,
     /// Requests that their member has not read yet, with the number of their transaction.
     stuck: Vec<(i64, (usize, Connection), Call)>,
-    /// The calls that they have become. Nobody waits for these.
+    /// The calls that they have become. No client waits for these.
     pub late: BTreeSet<RequestId>,
     /// By member.
     progress: BTreeMap<usize, Progress>,
@@ -109,8 +110,8 @@ impl TransactionalClient {
         if self.stuck.first().is_some_and(|(number, ..)| *number < self.number) && rng.below(4) == 0 {
             let (_, (member, connection), call) = self.stuck.remove(0);
             self.late.insert(id);
-            // Behind a partition, the member may not know that the client has gone. A broker is then no safer, except
-            // for the requests to the coordinator.
+            // Behind a partition, the member may not know that the client has disconnected. A broker is then no safer,
+            // except for the requests to the coordinator.
             let has_hung_up = rng.coin() || !op_of(&call).is_some_and(Op::has_one_connection);
             return Some((member, self.stamped(member, &connection, call, has_hung_up)));
         }
@@ -301,7 +302,7 @@ fn join_before(write: &Call, layout: GroupLayout) -> Option<Join> {
     }
 }
 
-/// Whether no message is on its way and no transaction holds back a last stable offset.
+/// Whether no message is in transit and no transaction holds back a last stable offset.
 pub fn have_ended(group_rows: &[Arc<dyn OrderedStore>]) -> bool {
     group_rows.iter().all(|rows| {
         let mut is_open = false;

@@ -1,4 +1,4 @@
-//! The three stores in their own types, so that tests can match on the answers of all of them.
+//! The three stores in their own types, so that tests can match on the responses of all of them.
 
 #![allow(dead_code, reason = "two test programs share this file")]
 

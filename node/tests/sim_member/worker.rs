@@ -30,7 +30,7 @@ impl Worker {
 
     /// Runs the task up to its next call, use of the bucket, or end. Returns `None` if it has to wait for another turn.
     pub fn advance(&mut self, time: Option<Time>, rng: &mut Rng) -> Option<Stop> {
-        // A task that knows no time does nothing but sleep.
+        // A task that does not know the time yet does nothing but sleep.
         for _ in 0..STEPS_PER_TURN_MAX {
             let Some(request) = self.delayed.take().or_else(|| self.task.resume(time)) else {
                 return Some(Stop::Ended);

@@ -1,4 +1,4 @@
-//! The browser of the cache.
+//! The console's cache browser.
 
 use std::collections::BTreeSet;
 

@@ -15,18 +15,18 @@ use crate::admin_api::{etcd_call_as, page_as};
 use crate::harness::{Cluster, Server, triune, until};
 use crate::redis::{Redis, one_member};
 
-/// Stored text that must never reach a page as it is.
+/// Stored text that must never reach a page unescaped.
 const MARKUP: &str = "<b>";
 const ESCAPED: &str = "&lt;b&gt;";
 
-/// Returns the response with its head, for a user whose password is `hunter2`.
+/// Returns the response with its headers, for a user whose password is `hunter2`.
 fn page_of(cluster: &Cluster, user: &str, path: &str) -> String {
     let page = page_as(&cluster.admin_addrs()[0], path, &format!("{user}:hunter2"));
     assert!(!page.contains(MARKUP), "{page}");
     page
 }
 
-/// Returns the response with its head, while authentication is off.
+/// Returns the response with its headers, while authentication is off.
 fn page(cluster: &Cluster, path: &str) -> String {
     let mut stream = TcpStream::connect(&cluster.admin_addrs()[0]).unwrap();
     write!(stream, "GET {path} HTTP/1.0\r\nHost: localhost\r\n\r\n").unwrap();
@@ -46,7 +46,7 @@ fn column(page: &str, heading: &str) -> Vec<String> {
     page.split(&start).skip(1).map(|rest| text_of(rest.split_once("</td>").unwrap().0).trim().to_owned()).collect()
 }
 
-/// Returns one of the figures at the top of a page.
+/// Returns one of the metrics at the top of a page.
 fn stat<'a>(page: &'a str, label: &str) -> &'a str {
     let (_, rest) = page.split_once(&format!("<dt>{label}</dt><dd>")).unwrap_or_else(|| panic!("{page}"));
     rest.split_once('<').unwrap().0

@@ -1,4 +1,4 @@
-//! Flipped bytes in the files of real processes.
+//! Bit rot in the files of real processes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -23,7 +23,7 @@ fn start(groups: u32, flags: &[&'static str]) -> (Cluster, Vec<Bytes>) {
     }
     let bytes = values.len() * batch(values[0].clone()).len();
     until("all have flushed", || (0..3).all(|member| segment_bytes(&cluster, member) == bytes).then_some(()));
-    // Bytes in a segment file count only after the commit that follows them. A later flush shows that it has ended.
+    // Bytes in a segment file count only after the commit that follows them. A later flush shows that it has completed.
     command(&cluster, &format!("topic create later --set triune.group={}", groups - 1), "").unwrap();
     command(&cluster, "produce later", "x").unwrap();
     until("all flush again", || (0..3).all(|member| segment_bytes(&cluster, member) > bytes).then_some(()));
@@ -93,7 +93,7 @@ fn consumers_backups_and_snapshots_get_past_corruption_that_they_find() {
     until("a backup succeeds", || triune(&[&"backup", &file, &"--endpoints", endpoint]).ok());
     await_metric(&cluster, 0, "triune_mq_chunks_repaired_total", 1.0);
 
-    // Member 2 finds its state file damaged, and needs a snapshot from a leader whose records are damaged too.
+    // Member 2 finds its state file corrupt, and needs a snapshot from a leader whose records are corrupt too.
     cluster.kill(2);
     assert!(flip(&cluster.data(2).join("groups/0/state"), b"t21", 2) > 0, "the name of the records' table");
     (0..2).for_each(|member| flip_record(&cluster, member, "value 11", 100 + member));

@@ -1,4 +1,4 @@
-//! A member that was away gets a snapshot with only the records that it lacks.
+//! A member that was down receives a snapshot with only its missing records.
 
 use bytes::Bytes;
 
@@ -43,7 +43,7 @@ fn only_missing_records_are_sent(protocol: &'static str) {
         create(&cluster, topic, group);
     }
     write(&cluster, &mut written, [20, 20, 1], 3);
-    // A second flush shows that the first has been committed and has released its part of the log.
+    // A second flush shows that the first has been committed and has compacted its part of the log.
     write(&cluster, &mut written, [1, 1, 0], 3);
     cluster.kill(2);
     let old_files = segments(&cluster, 2);
@@ -69,7 +69,7 @@ fn only_missing_records_are_sent(protocol: &'static str) {
     check_records(&cluster);
     let (endpoint, series) = (&cluster.endpoints()[2], "etcd_network_peer_received_bytes_total");
     let received = crate::runtime().block_on(crate::monitoring::metric(endpoint, series)).unwrap() as usize;
-    // It has 40 records for certain, and lacks 10 to 12. Some of these may come from the log as well.
+    // It certainly has 40 records, and is missing 10 to 12. Some of these may come from the log as well.
     assert!(received < 24 * VALUE_BYTES, "{received} bytes were received");
     assert_eq!(old_files.iter().filter(|file| file.exists()).count(), 2, "only the deleted topic's file is gone");
 

@@ -1,4 +1,4 @@
-//! A Kafka connection that sends exactly what a test says, and builders for the usual requests.
+//! A Kafka connection that sends exactly what a test specifies, and builders for the usual requests.
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;

@@ -1,6 +1,6 @@
-//! Harms the files of one member, while another lags and the only intact copy of the last writes is down.
+//! Corrupts the files of one member, while another lags and the only intact copy of the last writes is down.
 //!
-//! Beside two healthy members, a member that forgets writes does no harm, so such a test would prove nothing.
+//! With two healthy peers, a member that loses writes does no harm, so such a test would prove nothing.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,7 +28,7 @@ const FIRST_MISSED: usize = 60;
 enum Harm {
     Delete,
     Empty,
-    /// Cuts off the second half of the written bytes.
+    /// Truncates the second half of the written bytes.
     Truncate,
     Zero,
     /// Zeroes the second half of the written bytes.
@@ -37,7 +37,7 @@ enum Harm {
     Flip,
     OlderCopy,
     OtherMembersCopy,
-    /// Exchanges two files.
+    /// Swaps two files.
     Swap,
 }
 
@@ -79,7 +79,7 @@ impl Scenario {
             }
             write(&cluster, INTACT, &n.to_string(), &value(n));
             until("a record is accepted", || connect(&cluster, INTACT).produce(&produce("t", batch(value(n)))).ok());
-            // The last of these flushes shows that the one before it has released the start of the log.
+            // The last of these flushes shows that the one before it has compacted the start of the log.
             if [0, FIRST_MISSED - 2, FIRST_MISSED - 1].contains(&n) {
                 let bytes = (n + 1) * batch(value(n)).len();
                 until("it is flushed", || (segment_bytes(&cluster, HARMED) >= bytes).then_some(()));
@@ -92,7 +92,7 @@ impl Scenario {
         Self { cluster }
     }
 
-    /// Lists the harmed member's files whose names end with `suffix`.
+    /// Lists the faulty member's files whose names end with `suffix`.
     fn files(&self, suffix: &str) -> Vec<String> {
         let mut find = Command::new("find");
         find.arg(self.cluster.data(HARMED).with_extension("saved")).args(["-type", "f", "-printf", "%P\n"]);
@@ -102,7 +102,7 @@ impl Scenario {
         files
     }
 
-    /// Resets all directories, harms the files, and starts the harmed member.
+    /// Resets all directories, corrupts the files, and starts the faulty member.
     fn harm(&mut self, files: &[&str], harm: Harm) {
         eprintln!("{harm:?} {files:?}");
         let cluster = &mut self.cluster;
@@ -137,14 +137,14 @@ impl Scenario {
         cluster.launch(HARMED);
     }
 
-    /// The harmed member has its log, so it and the lagging one recover without the intact one.
+    /// The faulty member has its log, so it and the lagging one recover without the intact one.
     fn expect_repair(&mut self) {
         self.cluster.launch(LAGGING);
         self.expect_all_writes(LAGGING);
         self.expect_all_writes(HARMED);
     }
 
-    /// The harmed member says what is wrong, and nothing is lost once the intact one is back.
+    /// The faulty member reports the problem, and nothing is lost once the intact one is back.
     fn expect_wait(&mut self) {
         let cluster = &mut self.cluster;
         cluster.launch(LAGGING);

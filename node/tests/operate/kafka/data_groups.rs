@@ -1,4 +1,4 @@
-//! Five members with five data groups, seen from a member that lacks some of them.
+//! Five members with five data groups, seen from a member that hosts only some of them.
 //! `tests/faults/test_placement.py` moves groups.
 
 use std::io::{Read as _, Write as _};
@@ -113,7 +113,7 @@ fn a_fetch_treats_each_group_alone(cluster: &Cluster, here: usize, away: usize, 
         request.topics[0].partitions = partitions.map(wanted).into();
         client.call(&FetchRequest { rack_id, ..request.clone() }).responses.remove(0).partitions
     };
-    // The partition that is here has nothing new, and must not delay the error.
+    // The local partition has nothing new, and must not delay the error.
     assert!(ask([here, away], 1, String::new()).iter().map(|it| it.error_code).eq([ErrorCode::NONE, ELSEWHERE]));
     assert!(ask([away, here], 0, String::new()).iter().map(|it| it.records.0.len()).eq([0, 1]));
 
@@ -152,7 +152,7 @@ fn page(cluster: &Cluster, member: usize, path: &str) -> String {
 }
 
 fn corruption_is_repaired_from_a_voter(cluster: &mut Cluster, voter: usize) {
-    // Bytes in a segment file count only after the commit that follows them. A later flush shows that it has ended.
+    // Bytes in a segment file count only after the commit that follows them. A later flush shows that it has completed.
     for value in ["to be damaged", "flushed later"] {
         command(cluster, "produce t", value).unwrap();
         let has_it = |path| std::fs::read(path).is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains(value));
@@ -194,7 +194,7 @@ fn a_group_without_a_quorum_stops_only_its_partitions(cluster: &mut Cluster, awa
     assert_eq!(client.fetch("new", 1, 0), Ok(vec![]));
     assert!(page(cluster, 0, "/topic?name=t").contains("<code>first</code>"));
 
-    // A transaction for the stopped group is refused before its decision. Other transactions do not queue behind it.
+    // A transaction for the stopped group is rejected before its decision. Other transactions do not queue behind it.
     crate::runtime().block_on(async {
         let channel = crate::channel(&cluster.endpoints()[survivor]);
         let rejected = crate::put(&channel, ".triune/mq/t//k", b"refused").await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Deleted data leaves the disk: the records of a group that has moved, and what each store has deleted.
+//! Deleted data is removed from disk: the records of a group that has moved, and what each store has deleted.
 
 use std::fs;
 

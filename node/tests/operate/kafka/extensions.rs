@@ -1,4 +1,4 @@
-//! What Kafka lacks: delayed messages and a total order.
+//! Extensions to Kafka: delayed messages and a total order.
 
 use std::time::UNIX_EPOCH;
 

@@ -31,7 +31,7 @@ fn a_crash_during_a_snapshot_loses_no_topic_and_revives_none() {
             delete(&mut client, &deleted);
             (!topic_names(&mut client).contains(&deleted)).then_some(())
         });
-        // The second flush shows that the first has released its part of the log.
+        // The second flush shows that the first has compacted its part of the log.
         for topic in ["a", "b"].map(|name| format!("{round}{name}")) {
             client.create(&topic);
             assert_eq!(client.produce(&produce(&topic, batch(value.clone()))), Ok(0));
@@ -135,7 +135,7 @@ fn a_processor_that_has_missed_a_rebalance_cannot_commit_its_offsets() {
 fn the_last_member_standing_does_not_spread_the_loss_of_its_log() {
     let (mut cluster, leader) = start_with(LOSSY, &[]);
     let followers = [1, 2].map(|step| (leader + step) % 3);
-    // Going back to an intact copy loses records without leaving a trace of them.
+    // Rolling back to an intact copy loses records without leaving a trace of them.
     let copy = cluster.dir().join("copy");
     cluster.pause(leader);
     assert!(Command::new("cp").arg("-a").arg(cluster.data(leader)).arg(&copy).status().unwrap().success());

@@ -1,4 +1,4 @@
-//! The largest batch on each path that records take.
+//! The maximum batch size, on every code path that handles records.
 
 use bytes::Bytes;
 use triune_mq::wire::*;
@@ -50,7 +50,7 @@ fn a_batch_of_32_mib_is_stored_repaired_compacted_and_delayed() {
     only_one_unread_response_fits_the_budget(&cluster, &value);
     a_busy_partition_in_another_group_does_not_starve_it(&mut client, &cluster);
 
-    // Bytes in a segment file count only after the commit that follows them. A later flush shows that it has ended.
+    // Bytes in a segment file count only after the commit that follows them. A later flush shows that it has completed.
     let await_flush = |bytes| until("it is flushed", || (segment_bytes(&cluster, 2) >= bytes).then_some(()));
     await_flush(BATCH_BYTES_MAX + batch("x").len());
     client.produce(&produce("t", batch("x"))).unwrap();

@@ -1,4 +1,5 @@
-//! Requests that a member reads or forwards after their client has gone on elsewhere, and aborts that come too early.
+//! Requests that a member reads or forwards after their client has moved to another member, and aborts that come too
+//! early.
 
 use std::io::Write as _;
 
@@ -81,7 +82,7 @@ fn call<A: Api>(client: &mut Client, request: &A) -> A::Response {
     receive::<A>(client)
 }
 
-/// Repeats a request as long as a client would.
+/// Retries a request as long as a client would.
 fn succeed(mut request: impl FnMut() -> ErrorCode) {
     use ErrorCode as Code;
     let retried = [Code::NOT_COORDINATOR, Code::NOT_LEADER_OR_FOLLOWER, Code::NOT_CONTROLLER, Code::REQUEST_TIMED_OUT];
@@ -108,7 +109,7 @@ fn committed_values(client: &mut Client) -> Vec<bytes::Bytes> {
     batches.flat_map(|batch| batch.records().unwrap()).map(|record| record.value.unwrap()).collect()
 }
 
-/// The connection stays open, so the member cannot know that its client has given up.
+/// The connection stays open, so the member cannot know that its client has abandoned the request.
 #[test]
 fn an_abort_that_waited_at_a_paused_coordinator_does_not_end_the_next_transaction() {
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3"]);
@@ -173,12 +174,12 @@ fn offsets_batches_and_deletions_that_waited_at_a_paused_leader_are_rejected() {
     assert_eq!(client.metadata("old", false).topics[0].error_code, ErrorCode::NONE);
 }
 
-/// Java's admin client (4.4) picks a broker for each change of a quota, and does not repeat one after `NOT_CONTROLLER`.
+/// Java's admin client (4.4) picks a broker for each change of a quota, and does not retry one after `NOT_CONTROLLER`.
 #[test]
 fn an_administrators_next_change_is_not_late_at_another_member() {
     let (cluster, _) = super::start_with(Server::Triune { disk: "real" }, &["--groups=2"]);
     let mut clients = [0, 1, 2].map(|member| greeted(&cluster, member));
-    // A member is behind only for a moment, so it takes many changes to meet one that is.
+    // A member is behind only for a moment, so it takes many changes to hit that window.
     let mut change_at_each = |what: &str, change: fn(&mut Client, usize) -> ErrorCode| {
         for round in 0..30 {
             assert_eq!(change(&mut clients[round % 3], round), ErrorCode::NONE, "{what}, round {round}");
@@ -196,7 +197,7 @@ fn an_administrators_next_change_is_not_late_at_another_member() {
     });
 }
 
-/// Nothing in these writes names their client, so the member must notice that it has gone.
+/// Nothing in these writes identifies their client, so the member must notice that it has disconnected.
 #[test]
 fn the_writes_of_clients_that_left_a_paused_member_are_dropped_in_all_protocols() {
     let (cluster, leader) = super::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
@@ -315,7 +316,7 @@ fn librdkafka_finds_a_removed_broker_at_the_address_of_a_living_one() {
     let brokers_only = MetadataRequest { topics: Some(Vec::new()), ..Default::default() };
     assert!(client.call(&brokers_only).brokers.iter().any(|it| it.node_id == id));
 
-    // Releases before 2.10 would take the two brokers at that address for one.
+    // Releases before 2.10 would mistake the two brokers at that address for one.
     let (client_software_name, client_software_version) = ("librdkafka".into(), "2.9.0".into());
     client.call(&ApiVersionsRequest { client_software_name, client_software_version, ..Default::default() });
     assert_eq!(client.metadata("t", false).brokers.len(), 2);

@@ -1,4 +1,4 @@
-//! Clients that ask for too much or do not read, and the metrics that show it.
+//! Clients that request too much or do not read, and the metrics that show it.
 
 use std::io::{Read as _, Write as _};
 
@@ -115,9 +115,9 @@ fn a_consumer_that_does_not_read_holds_one_response(member: &Member, client: &mu
         client.0.peek(&mut [0]).unwrap();
         client
     });
-    // The connections take turns, so the others have had the chance to run all their requests.
+    // The connections are served round-robin, so the others have had the chance to run all their requests.
     (0..100).for_each(|_| assert_eq!(values(client.call(&request)).unwrap().len(), 1));
-    // The sockets' buffers take a few responses each. Responses from memory share their bytes, so count them too.
+    // The sockets' buffers hold a few responses each. Responses from memory share their bytes, so count them too.
     assert!(answered() - answered_before < 100 + 32 * 50, "requests are served although nobody reads");
     let grown_mib = resident_mib().saturating_sub(before_mib);
     assert!(grown_mib < 4 * 32, "3,200 unread responses of 1 MB take {grown_mib} MiB");

@@ -1,5 +1,5 @@
-//! Edge cases and bad input. To check the expected answers against Apache Kafka, set `KAFKA_REFERENCE` to the address of
-//! a new broker.
+//! Edge cases and bad input. To check the expected responses against Apache Kafka, set `KAFKA_REFERENCE` to the address
+//! of a new broker.
 
 use std::io::Write as _;
 use std::time::Instant;

@@ -1,5 +1,5 @@
-//! Logins and rights on the Kafka port.
-//! `tests/clients/kafka/test_authentication.py` adds stock clients and certificates.
+//! Authentication and permissions on the Kafka port. `tests/clients/kafka/test_authentication.py` adds unmodified
+//! clients and certificates.
 
 use std::io::Write as _;
 
@@ -71,7 +71,7 @@ impl Operator {
         if let Some(token) = &self.token {
             request.metadata_mut().insert("token", token.parse().unwrap());
         }
-        // The runtime stands still between calls, so a kept connection would not answer the server's pings.
+        // The runtime is not polled between calls, so a persistent connection would not respond to the server's pings.
         let call = async { method(&mut AuthClient::new(crate::channel(&self.endpoint)), request).await };
         self.runtime.block_on(call).unwrap().into_inner()
     }
@@ -126,7 +126,7 @@ fn the_offsets_topic_shows_what_the_reader_may_describe(
     let seen = until("the right applies", || commits(alice, 0, end).ok());
     let seen: Vec<_> = seen.iter().map(|batch| (batch.base_offset(), batch.records().unwrap().len())).collect();
     assert_eq!(seen, [(end + 1, 1), (end + 2, 0)]);
-    // A search for a time, or for the newest record, would tell when a hidden commit was made.
+    // A search for a time, or for the newest record, would reveal when a hidden commit was made.
     assert_eq!([0, -3, -1].map(|time| find_commit(alice, 0, time)), [Err(DENIED), Err(DENIED), Ok(end + 3)]);
     assert!(find_commit(root, 0, 0).unwrap() >= 0);
 }

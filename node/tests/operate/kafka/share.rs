@@ -123,7 +123,7 @@ fn locks_and_dead_letters_survive_the_death_of_the_partitions_leader() {
     a.epoch = 0;
     assert_eq!((a.fetch(9, 0), a.acknowledge(0..=2, &[ACCEPT, REJECT, RELEASE])), (Ok(vec![]), ErrorCode::NONE));
     assert_eq!((b.next(9), b.acknowledge(2..=2, &[RELEASE])), (vec![(2, 2)], ErrorCode::NONE));
-    // Its locks end with its connection.
+    // Its locks are released when its connection closes.
     drop(b);
     assert_eq!((a.next(9), a.acknowledge(3..=4, &[ACCEPT])), (vec![(3, 2), (4, 2)], ErrorCode::NONE));
     let dead = until("both letters arrive", || admin.fetch("dead", 0, 100).ok().filter(|all| all.len() > 1));

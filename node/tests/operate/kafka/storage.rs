@@ -60,7 +60,7 @@ fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
     write(&cluster, &[2]);
     write(&cluster, &[2]);
     cluster.kill(2);
-    // The second flush shows that the first has ended and released its part of the log.
+    // The second flush shows that the first has completed and compacted its part of the log.
     write(&cluster, &[0, 1]);
     write(&cluster, &[0, 1]);
     cluster.launch(2);
@@ -75,7 +75,7 @@ fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
     cluster.kill_all();
     segments(&cluster, 0).iter().for_each(|file| fs::remove_file(file).unwrap());
     (0..3).for_each(|member| cluster.launch(member));
-    // When member 0 finds its files missing, it closes all connections and starts again.
+    // When member 0 finds its files missing, it closes all connections and restarts.
     crate::runtime().block_on(async { crate::serving(&crate::channel(&cluster.endpoints()[0])).await });
     for member in [2, 1, 0] {
         assert!(read(&mut connect(&cluster, member), "t", written.len()) == written, "member {member}");

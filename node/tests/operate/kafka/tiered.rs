@@ -1,4 +1,4 @@
-//! Tiered storage with a folder as the bucket. `tests/faults/test_tiered_storage.py` uses servers that speak S3.
+//! Tiered storage with a directory as the bucket. `tests/faults/test_tiered_storage.py` uses S3-compatible servers.
 
 use std::fs;
 use std::io::{Read as _, Write as _};
@@ -137,7 +137,7 @@ fn a_frozen_copy_only_reads_the_bucket(file: &Path, bucket: &Path) {
 fn records_stay_local_while_the_leader_has_a_bucket_of_its_own() {
     let mut cluster = Cluster::prepare(SERVER);
     let bucket = cluster.dir().join("bucket");
-    // The same path leads each member to a folder of its own, as a mount point without its volume does.
+    // The same path leads each member to a directory of its own, as a mount point without its volume does.
     let mount_points = [0, 1, 2].map(|member| cluster.dir().join(format!("mount-{member}")));
     fs::create_dir(&bucket).unwrap();
     cluster.flag("--mq-bucket=/proc/self/cwd/bucket");
@@ -195,7 +195,7 @@ fn a_copy_of_the_data_directory_deletes_no_object_of_the_original() {
     assert_eq!(objects(&bucket), before);
     await_problem(&cluster, "The cluster's disks were copied");
 
-    // The original has kept its claim.
+    // The original still owns its prefix in the bucket.
     cluster.kill(0);
     fs::remove_dir_all(cluster.data(0)).unwrap();
     fs::rename(&original, cluster.data(0)).unwrap();
@@ -253,7 +253,7 @@ fn the_status_shows_a_bucket_that_fails_its_probe_before_any_topic_needs_it() {
 fn the_status_shows_a_bucket_that_hangs() {
     let (cluster, bucket) = start_with_objects();
     let token = files(&bucket).into_iter().find(|file| file.extension() == Some("token".as_ref())).unwrap();
-    // Opening a named pipe blocks, as a request to a file server does that is gone.
+    // Opening a named pipe blocks, like a request to an unreachable file server.
     let pipe = cluster.dir().join("pipe");
     output(Command::new("mkfifo").arg(&pipe)).unwrap();
     fs::rename(pipe, token).unwrap();

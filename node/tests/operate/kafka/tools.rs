@@ -11,7 +11,7 @@ use super::{connect, start, start_with};
 use crate::harness::{Cluster, Server, triune, until};
 use crate::redis::Redis;
 
-/// The time with which ListOffsets asks for the newest record.
+/// The ListOffsets timestamp that selects the newest record.
 const MAX_TIMESTAMP: i64 = -3;
 const OK: ErrorCode = ErrorCode::NONE;
 const BAD_ASSIGNMENT: ErrorCode = ErrorCode::INVALID_REPLICA_ASSIGNMENT;

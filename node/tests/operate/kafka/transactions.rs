@@ -114,7 +114,7 @@ fn a_consumer_that_skips_the_start_of_a_response_still_gets_the_committed_record
         producer.sequence.epoch = producer.end(commits).unwrap();
         producer.sequence.first = 0;
     }
-    // This abort's marker is behind the last stable offset, so the consumer has to be told of it.
+    // This abort's marker is behind the last stable offset, so the response must list the transaction as aborted.
     assert_eq!([producer.send("aborted later"), other.send("open")], [Ok(4), Ok(5)]);
     producer.end(false).unwrap();
     let fetched = until("it is stable", || Some(read_committed(client)).filter(|it| it.last_stable_offset == 5));
@@ -128,7 +128,7 @@ fn a_consumer_that_skips_the_start_of_a_response_still_gets_the_committed_record
     }
 }
 
-/// Kills the member `leader` on the way.
+/// Kills the member `leader` partway through.
 pub(super) fn commit_abort_fence_and_time_out(cluster: &mut Cluster, leader: usize) {
     let addr = &std::env::var("KAFKA_REFERENCE").unwrap_or_else(|_| cluster.kafka_addrs().remove((leader + 1) % 3));
     let client = &mut Client::connect(addr);
@@ -158,7 +158,7 @@ pub(super) fn commit_abort_fence_and_time_out(cluster: &mut Cluster, leader: usi
     let fetched = read_committed(client);
     assert_eq!((fetched.last_stable_offset, fetched.high_watermark), (6, 6));
     if std::env::var_os("KAFKA_REFERENCE").is_none() {
-        // Both aborts have ended, so only the committed record and the last marker are sent.
+        // Both aborts have completed, so only the committed record and the last marker are sent.
         assert_eq!(fetched.aborted_transactions.unwrap(), []);
         assert!(fetched.records.0.into_iter().flat_map(Batch::split).map(|batch| batch.base_offset()).eq([0, 5]));
     }

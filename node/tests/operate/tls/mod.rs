@@ -55,7 +55,8 @@ impl Secured {
         until_async(&what, || async { self.cluster.log_text(at).contains(text).then_some(()) }).await;
     }
 
-    /// Runs a client command beside the certificates. Returns its output, or all that it printed if it fails.
+    /// Runs a client command in the directory of the certificates. Returns its output, or all that it printed if it
+    /// fails.
     fn triune(&self, line: &str, input: &str) -> Result<String, String> {
         self.write("input", input);
         let (dir, mut command) = (self.cluster.dir(), Command::new(env!("CARGO_BIN_EXE_triune")));

@@ -1,7 +1,7 @@
 //! Redis clients that use the same durable keys from Lua scripts and with plain commands. `model` checks what they saw.
 //!
-//! They call any member, alone or in pipelines and transactions, and sometimes hang up. Some scripts pause between two
-//! writes. In some seeds a few pause for longer than an election takes, and `SCRIPT KILL` may end them.
+//! They call any member, alone or in pipelines and transactions, and sometimes disconnect. Some scripts pause between
+//! two writes. In some seeds a few pause for longer than an election takes, and `SCRIPT KILL` may end them.
 //!
 //! All keys have one hash tag. If the seed has `spanning` clients, their moves take these keys from group to group.
 
@@ -26,12 +26,12 @@ pub const SOMETIMES: [&str; 6] = [
     "plain write beside scripts",
 ];
 
-/// What some thousand seeds together must have seen as well.
+/// Rare events that must occur over thousands of seeds.
 pub const RARELY: [&str; 2] = ["script refused", "script killed"];
 
 pub struct ScriptClients {
     pub rng: Rng,
-    /// Long scripts hold up the other writes of their group. So only some seeds have them, and only beside the faults.
+    /// Long scripts block the other writes of their group. So only some seeds have them, and only during the faults.
     pub has_long_scripts: bool,
     connections: BTreeMap<Socket, Connection>,
     history: History,
@@ -45,7 +45,7 @@ pub struct ScriptClients {
 
 #[derive(Default)]
 struct Connection {
-    /// What each outstanding reply answers.
+    /// The request that each outstanding reply belongs to.
     awaited: VecDeque<Awaited>,
     received: String,
 }
@@ -96,13 +96,14 @@ impl ScriptClients {
         format!("SELECT {DB}\r\n")
     }
 
-    /// Now and then returns a connection to close, whether or not it has a call.
+    /// Occasionally returns a connection to close, whether or not it has a call.
     pub fn hang_up(&mut self) -> Option<Socket> {
         let socket = *self.rng.pick(&Vec::from_iter(self.connections.keys().copied()))?;
         (self.rng.below(10) == 0).then_some(socket)
     }
 
-    /// Lets up to three idle connections call at once, so that their scripts can share a round. Returns what they send.
+    /// Lets up to three idle connections call concurrently, so that their scripts can share a round. Returns what they
+    /// send.
     pub fn call(&mut self, now: Nanos) -> Vec<(Socket, String)> {
         let mut idle = self.idle();
         idle.truncate(self.rng.range(1, 3) as usize);
@@ -260,7 +261,7 @@ impl ScriptClients {
         }
     }
 
-    /// Takes the replies to the commands of one call, or its refusal.
+    /// Handles the replies to the commands of one call, or its rejection.
     fn call_answered(&mut self, token: u64, replies: &[Reply], counters: &mut Counters) -> Result<(), String> {
         let call = self.history.call(token);
         let shown = match replies {
@@ -268,7 +269,7 @@ impl ScriptClients {
                 counters.hit("script failed after a write");
                 &[][..]
             }
-            // An error that comes from the script's code names it, and is no refusal.
+            // An error that comes from the script's code names it, and is not a rejection.
             [Reply::Error(error)] if error.contains("killed") || !error.contains("user_script") => {
                 counters.add("script killed", error.contains("killed").into());
                 counters.add("script refused", call.is_script.into());

@@ -1,10 +1,10 @@
 //! What the actions do to the keys, and the checker that replays them.
 //!
-//! Every action that writes also appends its token to a list, the *log*. The final log is therefore the order of all
+//! Every action that writes also appends its token to a list, the log. The final log is therefore the order of all
 //! writes, and replaying it gives every state that was ever committed. The checker requires:
 //!
-//! 1. A token is in the log at most once. That of an acknowledged write is there, and that of a refused one is not.
-//! 2. A write sees exactly the state at its place in the log. So it is atomic, and has run on the latest state.
+//! 1. A token is in the log at most once. That of an acknowledged write is there, and that of a rejected one is not.
+//! 2. A write sees exactly the state at its position in the log. So it is atomic, and has run on the latest state.
 //! 3. Any other call sees a committed state. So none sees half a script, or one that was undone.
 //! 4. Every call comes after all that any call had seen before it was sent.
 
@@ -38,7 +38,7 @@ pub enum Action {
 pub struct History {
     /// By token.
     calls: BTreeMap<u64, Call>,
-    /// The tokens of the acknowledged calls, in the order of their answers.
+    /// The tokens of the acknowledged calls, in the order of their replies.
     acknowledged: Vec<u64>,
 }
 
@@ -61,7 +61,7 @@ enum Outcome {
     Saw(Vec<String>),
 }
 
-/// The keys at one place in the log.
+/// The keys at one position in the log.
 #[derive(Clone, Default)]
 struct Keys {
     log_len: usize,
@@ -75,7 +75,7 @@ struct Keys {
 }
 
 impl History {
-    /// Notes a call that is being sent, and returns its token.
+    /// Records a call that is being sent, and returns its token.
     pub fn begin(&mut self, action: Action, is_script: bool, shows: Range<usize>, sent_at: Nanos) -> u64 {
         let token = self.calls.len() as u64 + 1;
         let follows = self.acknowledged.len();
@@ -99,7 +99,7 @@ impl History {
     /// Checks all calls against the final log.
     pub fn judge(&self, log: &[u64], counters: &mut Counters) -> Result<(), String> {
         let (states, places) = self.replay(log)?;
-        // For each number of acknowledged calls, the latest place that they have seen.
+        // For each number of acknowledged calls, the latest position that they have seen.
         let mut latest = vec![0];
         for &token in &self.acknowledged {
             let call = self.call(token);
@@ -118,7 +118,8 @@ impl History {
         Ok(())
     }
 
-    /// Returns the keys at each place in the log, and the place of each token. Place 0 is before the first write.
+    /// Returns the keys at each position in the log, and the position of each token. Position 0 is before the first
+    /// write.
     fn replay(&self, log: &[u64]) -> Result<(Vec<Keys>, BTreeMap<u64, usize>), String> {
         let mut states = vec![Keys::default()];
         let mut places = BTreeMap::new();
@@ -135,7 +136,7 @@ impl History {
 }
 
 impl Call {
-    /// Returns the place of an acknowledged call: `logged` if it has written, or else the first that explains it.
+    /// Returns the position of an acknowledged call: `logged` if it has written, or else the first that explains it.
     fn find_place(&self, token: u64, logged: Option<usize>, earliest: usize, states: &[Keys]) -> Result<usize, String> {
         let Outcome::Saw(seen) = &self.outcome else { unreachable!("the call was acknowledged") };
         let has_seen = |keys: &Keys| keys.view()[self.shows.clone()] == seen[..];

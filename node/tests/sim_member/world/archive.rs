@@ -1,9 +1,9 @@
-//! Half of the worlds archive their logs, as a member's host does, and restore their cuts at the end.
+//! Half of the seeds archive their logs, as a member's host does, and restore their cuts at the end.
 //!
 //! 1. A cut is one instant: no entry after it, in any group, was applied before an entry in it was written. So it has a
 //!    prefix of each client's writes, and of each transaction's steps.
 //! 2. Each cut that claims to be restorable is, from its bases and by following the archive, with the digests that the
-//!    leaders had. The bucket fails at times, answers are lost, and a deposed leader's manifest arrives late.
+//!    leaders had. The bucket fails at times, responses are lost, and a deposed leader's manifest arrives late.
 //! 3. After the faults, the archive catches up.
 
 use std::collections::BTreeMap;
@@ -50,20 +50,20 @@ pub(super) struct Archiver {
     pub(super) archive: Archive,
     /// The chain, and the term that writes it.
     chain: Option<(Term, Chain)>,
-    /// The call for a cut that has no answer yet.
+    /// The call for a cut that has no response yet.
     call: Option<RequestId>,
     /// What the clients knew when the last call began.
     at_call: Acknowledged,
     /// The same for each manifest.
     acknowledged: BTreeMap<CutKey, Acknowledged>,
-    /// A manifest on its way to the bucket, from a leader whose term has ended.
+    /// A manifest in transit to the bucket, from a leader whose term has ended.
     late: Option<Manifest>,
     cuts: Vec<Cut>,
     /// When an entry was first written anywhere, and its log time if it is a command, by its group, index and epoch.
     written: BTreeMap<(GroupId, u64, u64), (Nanos, Option<u64>)>,
     /// When a group's log was first seen applied up to an index.
     applied: BTreeMap<(GroupId, u64), Nanos>,
-    /// Plants the mistake of cutting all logs at one log time.
+    /// Injects the bug of cutting all logs at one log time.
     pub(super) cuts_by_log_time: bool,
 }
 
@@ -167,7 +167,7 @@ impl Archiver {
         Ok(is_continued)
     }
 
-    /// Lets the leaders, and then the others, put the entries of a cut. Returns `None` if a leader has died.
+    /// Lets the leaders, and then the others, upload the entries of a cut. Returns `None` if a leader has died.
     fn upload(&mut self, nodes: &[Node], cut: &Cut, log_ms: u64, wanted: &[EntryRange]) -> Option<Vec<EntriesObject>> {
         let leads = |node: &Node, range: &EntryRange| cut.points[&GroupId(range.group)].leader == node.id.0;
         if !wanted.iter().all(|range| nodes.iter().any(|node| node.member.is_some() && leads(node, range))) {
@@ -189,7 +189,8 @@ impl Archiver {
         Some(objects)
     }
 
-    /// Puts the base that is due from any member whose rows are recent enough. Returns whether there was one.
+    /// Uploads the base snapshot that is due from any member whose rows are recent enough. Returns whether there was
+    /// one.
     fn put_due_base(&mut self, nodes: &[Node]) -> bool {
         let Some((_, chain)) = &mut self.chain else { return false };
         let Some(order) = chain.due_base() else { return false };
@@ -203,7 +204,7 @@ impl Archiver {
             return false;
         }
         let job = self.rng.below(u64::MAX);
-        // Other faults damage the chunks that a base reads.
+        // Other faults corrupt the chunks that a base reads.
         let base = put_base(&self.archive, &*view, node.files.list.state_tables(), order, Upload::new(job));
         base.map(|base| chain.on_base(group, base)).is_ok()
     }
@@ -303,7 +304,7 @@ impl World {
             let manifest = chain.manifest(&cut, objects);
             archiver.acknowledged.entry(manifest.key).or_insert(archiver.at_call);
             if !self.quiet && archiver.rng.below(10) == 0 {
-                // The put times out, and arrives when other cuts have followed.
+                // The upload times out, and arrives when other cuts have followed.
                 archiver.late = Some(manifest);
             } else if archiver.archive.put_manifest(&manifest).is_ok() {
                 self.counters.hit("cut archived");

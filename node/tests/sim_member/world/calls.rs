@@ -1,4 +1,4 @@
-//! Decides when each kind of client calls, and passes the call to a member. The clients choose what they ask.
+//! Decides when each kind of client calls, and passes the call to a member. The clients choose their requests.
 
 use triune_consensus::MachineInput;
 use triune_member::api::{Call, Request, RequestError, RequestId};
@@ -34,7 +34,7 @@ impl World {
             self.next_call(client);
             return self.input(n, MachineInput::Request(Request::call(id, call)));
         }
-        // What every member's watch has passed may be forgotten.
+        // Revisions that every member's watch has passed may be compacted.
         let watching = self.orders.iter().zip(&self.nodes).filter(|(_, node)| !node.gone);
         let told =
             watching.map(|(order, _)| order).map(|order| order.last().map_or(1, |r| r.revision)).min().unwrap_or(1);
@@ -66,7 +66,7 @@ impl World {
             self.next_request += 1;
             let id = RequestId(self.next_request);
             let Some((n, call)) = self.chain.call(id, any_member) else { break };
-            // The world delivers nothing to a member that has stopped, so the write would never be answered.
+            // The simulation delivers nothing to a member that has stopped, so the write would never be answered.
             if self.nodes[n].member.is_none() {
                 self.chain.member_stopped(n);
                 break;
@@ -93,7 +93,7 @@ impl World {
         self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 
-    /// These clients go on after the others have stopped, until all their records are only in the bucket.
+    /// These clients continue after the others have stopped, until all their records are only in the bucket.
     pub(super) fn ask_tier(&mut self) -> Result<(), String> {
         if self.tier.has_finished {
             return Ok(());
@@ -110,7 +110,7 @@ impl World {
         self.input(n, MachineInput::Request(Request::call(id, call)))
     }
 
-    /// These clients go on after the others have stopped, until all their records have moved.
+    /// These clients continue after the others have stopped, until all their records have moved.
     pub(super) fn ask_pipeline(&mut self) -> Result<(), String> {
         if self.shares.has_finished() && self.delays.has_finished() {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Runs the coordinators of transactions across groups, as their shell does, and the clients that read beside them.
+//! Runs the coordinators of transactions across groups, as their shell does, and the clients that read concurrently.
 
 use triune_member::api::{Header, Reply, Request, RequestError, RequestId, WaitPolicy};
 use triune_transport::Nanos;
@@ -7,7 +7,7 @@ use triune_txn::global::Next;
 use super::{Ev, World};
 
 impl World {
-    /// After the other clients have stopped, this one goes on until it has read the final state.
+    /// After the other clients have stopped, this one continues until it has read the final state.
     pub(super) fn ask_spanning(&mut self) -> Result<(), String> {
         let Some(clients) = self.spanning.as_mut().filter(|clients| !clients.has_read_last) else { return Ok(()) };
         self.events
@@ -54,7 +54,7 @@ impl World {
     pub(super) fn coordinator_answered(&mut self, id: RequestId, answer: Result<(Header, Reply), RequestError>) {
         let Some(clients) = &mut self.spanning else { return };
         if let Some(token) = clients.answered(id, answer, &mut self.counters) {
-            // Now and then it is so slow that recovery overtakes it, or its deadline passes.
+            // Occasionally it is so slow that recovery overtakes it, or its deadline passes.
             let is_slow = clients.has_faults && clients.rng.below(60) == 0;
             let slowest = if is_slow { Nanos::from_millis(1_500) } else { Nanos::from_micros(200) };
             self.events.push(self.now.after(clients.rng.span(Nanos::ZERO, slowest)), Ev::Coordinator(token));

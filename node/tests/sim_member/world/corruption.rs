@@ -12,13 +12,13 @@ use super::World;
 use crate::files::Files;
 use crate::node::Node;
 
-/// What many seeds together must have seen.
+/// Events that must occur over many seeds.
 pub const OF_CORRUPTION: [&str; 5] =
     ["state file lost", "state file rolled back", "state repaired", "corrupt log retired", "corrupt log kept"];
 
 impl World {
-    /// Lets a bare majority acknowledge writes, and stops it. One of its members then starts with a corrupt file beside
-    /// the lagging ones, and the intact ones follow only after the time for an election.
+    /// Lets a bare majority acknowledge writes, and stops it. One of its members then starts with a corrupt file
+    /// together with the lagging ones, and the intact ones follow only after the time for an election.
     pub(super) fn corrupt_one_file(&mut self, all: &[usize]) -> Result<(), String> {
         self.await_repairs()?;
         let mut voters = self.voters();
@@ -72,7 +72,7 @@ impl World {
         node.is_state_corrupt = true;
     }
 
-    /// Notes the repairs that have ended, and now and then copies a member's files.
+    /// Records completed repairs, and occasionally copies a member's files.
     pub(super) fn review_state_files(&mut self) {
         for node in &mut self.nodes {
             if node.is_state_corrupt && has_all_state(node) {
@@ -96,7 +96,7 @@ impl World {
         })
     }
 
-    /// Harms a segment, most often the newest. Like the host, it gives the disk up if the log may have lost a vote.
+    /// Corrupts a segment, most often the newest. Like the host, it abandons the disk if the log may have lost a vote.
     fn corrupt_log(&mut self, n: usize, older: &SimDisk, foreign: &SimDisk) -> Result<(), String> {
         let disk = self.nodes[n].disk.clone();
         let paths = segments(&disk);
@@ -111,7 +111,7 @@ impl World {
             4 => bytes = read(foreign, path),
             _ => bytes.clear(),
         }
-        // A failure that an earlier fault has armed must not strike these writes.
+        // A failure that an earlier fault has armed must not hit these writes.
         let disk = SimDisk::from_image(disk.snapshot(), &self.rng);
         disk.remove(path).unwrap();
         if !bytes.is_empty() {

@@ -382,7 +382,7 @@ impl World {
         self.write(n)
     }
 
-    /// A write failed: the process ends, and comes back by itself.
+    /// A write failed: the process exits and is restarted.
     fn poisoned(&mut self, n: usize) -> Result<(), String> {
         self.stop(n, false);
         self.events.push(self.now.after(Nanos::from_secs(1)), Ev::Restart(n));
@@ -412,7 +412,7 @@ impl World {
         let arrival = self.net.arrive(self.now, delivery, &mut out);
         self.deliveries(out);
         let Some(arrival) = arrival else { return Ok(()) };
-        // A disk that is gone hears nothing more.
+        // Frames addressed to a lost disk are dropped.
         let Some(n) = self.nodes.iter().position(|node| node.id == arrival.to) else { return Ok(()) };
         let peer = arrival.from;
         let input = match arrival.event {

@@ -1,6 +1,6 @@
 //! Makes a leader seem to have crashed while it serves under its lease.
 //!
-//! The network's own false hints seldom test a lease. They need a partition around the leader, and arrive up to 200 ms
+//! The network's own false hints rarely test a lease. They need a partition around the leader, and arrive up to 200 ms
 //! after it, when most of a lease has passed. The check of the lease itself runs at every election (see `effects`).
 
 use triune_consensus::MachineInput;
@@ -11,7 +11,7 @@ use super::{Ev, World};
 use crate::node::GROUP;
 
 impl World {
-    /// Clogs all links of the leader of group 0, and gives the other members of `all` a crash hint at once.
+    /// Clogs all links of the leader of group 0, and gives the other members of `all` a crash hint simultaneously.
     pub(super) fn feign_crash_of_leader(&mut self, all: &[usize]) -> Result<(), String> {
         let Some(leader) = all.iter().copied().find(|n| self.groups_led_by(*n).contains(&GROUP.0)) else {
             return Ok(());

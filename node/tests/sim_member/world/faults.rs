@@ -1,4 +1,4 @@
-//! Starts and stops processes, and carries out the faults that the injector draws.
+//! Starts and stops processes, and executes the faults that the injector draws.
 //!
 //! A fault that the cluster could not survive, such as the loss of a disk among two voters, is skipped.
 
@@ -34,7 +34,7 @@ impl World {
         }
     }
 
-    /// Stops drawing faults, repairs all that have struck, and starts every member.
+    /// Stops drawing faults, repairs the active ones, and starts every member.
     pub(super) fn end_faults(&mut self) -> Result<(), String> {
         self.set_members();
         for fault in self.chaos.finish(None) {
@@ -57,7 +57,7 @@ impl World {
         self.nodes[n].bucket = Some(self.tier.bucket.clone());
         let (now, boot) = (self.now, self.boots);
         let formed = self.formed.clone();
-        // A fault that was armed before may hit the start itself; in the quiet it hits once at most.
+        // A fault that was armed before may hit the start itself; after the fault phase, at most once.
         let mut tries = if self.quiet { 4 } else { 1 };
         while let Err(error) = self.nodes[n].start(now, &formed, boot) {
             self.counters.hit("start failed");
@@ -103,7 +103,7 @@ impl World {
         let is_listed = |id: NodeId| tables().any(|m| m.members().any(|r| r.disk == id.0));
         // It starts only after it has received the acceptance.
         if is_listed(id) && !self.nodes[n].blank {
-            // A disk not yet replaced goes on counting as damaged, under the id it was drawn for.
+            // Until it is replaced, the disk counts as faulty under the ID that the injector knows.
             self.nodes[n].drawn_as = id;
             let added = std::mem::take(&mut self.nodes[n].added);
             self.counters.hit(if added { "member let in" } else { "disk replaced" });
@@ -136,14 +136,14 @@ impl World {
         self.chaos.set_members(&ids);
     }
 
-    /// Its member was removed: the process ends for good.
+    /// Its member was removed: the process exits permanently.
     pub(super) fn retire(&mut self, n: usize) {
         self.stop(n, false);
         self.nodes[n].gone = true;
         self.set_members();
     }
 
-    /// The process is gone: what its clients asked is in doubt.
+    /// Stops the process. The outcome of its clients' pending calls is unknown.
     pub(super) fn stop(&mut self, n: usize, power: bool) {
         if self.nodes[n].member.is_none() {
             return;
@@ -219,7 +219,7 @@ impl World {
             Fault::LoseDisk(id) => {
                 let n = find(self, id);
                 self.stop(n, true);
-                // The atlas counts the disk as damaged under the id it was drawn for, until it is replaced.
+                // The atlas counts the disk as faulty under its old ID, until it is replaced.
                 self.replace_disk(n);
             }
             Fault::Start(id) => {
@@ -297,8 +297,8 @@ impl World {
         self.nodes[n].lose_disk(new, &rng);
     }
 
-    /// Whether the cluster survives the loss of this disk: nobody is removed in this seed, no other disk is missing, and
-    /// the voters are at least three under every configuration any member knows of.
+    /// Whether the cluster survives the loss of this disk: no member is removed in this seed, no other disk is missing,
+    /// and the voters are at least three under every configuration any member knows of.
     fn may_lose(&self, n: usize) -> bool {
         if !self.allowed_tasks.changes {
             return true;

@@ -3,8 +3,8 @@
 //! 1. A subscriber gets each message that was sent after its confirmation and was acknowledged, or is disconnected.
 //! 2. It gets no later message of the same group first.
 //! 3. A planned change of leader disconnects no subscriber and no publisher.
-//! 4. A member that is cut off, or whose disk hangs, ends subscriptions, client-side caches, blocking commands and
-//!    watches that require a leader.
+//! 4. A member that is partitioned, or whose disk hangs, terminates subscriptions, client-side caches, blocking
+//!    commands and watches that require a leader.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -142,7 +142,7 @@ impl World {
         }
     }
 
-    /// Checks promises 3 and 4, without other faults. `all` are the members that run.
+    /// Checks invariants 3 and 4, without other faults. `all` are the members that run.
     pub(super) fn check_listeners(&mut self, all: &[usize]) -> Result<(), String> {
         let sync_mean = std::mem::replace(&mut self.sync_mean, Nanos::from_micros(200));
         let network = self.net.config().clone();

@@ -1,19 +1,19 @@
-//! The world of one seed: members, network, disks, clocks, faults, clients, and what must hold.
+//! The simulation of one seed: members, network, disks, clocks, faults, clients, and these invariants.
 //!
-//! 1. Members at one position hold one state.
-//! 2. Every answered operation is explained by WGL (per key) and by the order the watches gave (everything).
-//! 3. The watches of all members, resumed over restarts, give one order, without gap.
-//! 4. When the faults end, every member answers, and all come to one state.
+//! 1. Members at the same log position have the same state.
+//! 2. Every completed operation passes WGL (per key), and is consistent with the order of watch events (across keys).
+//! 3. The watches of all members, resumed across restarts, report the same order without gaps.
+//! 4. After the faults end, every member responds, and all converge.
 //! 5. On every member, each voter of the applied configuration is a disk in the member table.
 //! 6. After the faults end, all operator tasks finish, the table matches the configuration, and removed members know
 //!    it.
-//! 7. While one disk of three or more is full, writes continue. Nobody has to act when it has room again.
-//! 8. While one member of three or more has a sick disk or sick links, the others serve again within 3 s.
+//! 7. While one disk of three or more is full, writes continue. It recovers automatically when space is freed.
+//! 8. While one member of three or more has a degraded disk or degraded links, the others serve again within 3 s.
 //! 9. With three zones, writes continue while one is down, and the groups replace their dead voters.
 //! 10. No leader is elected while the lease of an earlier one lasts, even after false crash hints.
 //! 11. Each cut of the archive is one instant, and can be restored.
 //! 12. A cluster that starts from a cut has whole transactions.
-//! 13. A client that may have missed a change is told.
+//! 13. A client that may have missed a change is notified.
 //! 14. A corrupt file loses no write that another disk has.
 
 mod archive;
@@ -127,10 +127,10 @@ pub const SOMETIMES: [&str; 47] = [
     "zone lost",
 ];
 
-/// Additional events for protocols whose idle groups sleep (only Raft).
+/// Additional events for protocols whose idle groups quiesce (only Raft).
 pub const OF_SLEEP: [&str; 2] = ["group fell asleep", "group woken"];
 
-/// What some thousand seeds together must have seen as well.
+/// Rare events that must occur over thousands of seeds.
 pub const RARELY: [&str; 7] = [
     "snapshot lost in a crash",
     "outcome unknown",
@@ -163,7 +163,7 @@ const FAULTS: [FaultClass; 17] = [
 
 const CLIENTS: u64 = 6;
 const OPERATORS: usize = 2;
-/// How often an operator looks.
+/// The polling interval of an operator.
 const LOOK_EVERY: Nanos = Nanos::from_millis(100);
 
 /// How the clients call the members.
@@ -266,7 +266,7 @@ struct World {
     /// The same for groups other than 0.
     other_digests: BTreeMap<(GroupId, Position), u64>,
     groups: u32,
-    /// Probes on their way, and the groups that answered one in this phase.
+    /// Probes in flight, and the groups that responded to one in this phase.
     probes: BTreeMap<RequestId, GroupId>,
     probed: BTreeSet<GroupId>,
     checkups: Checkups,
@@ -340,7 +340,8 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
 }
 
 impl World {
-    /// Makes a world whose members have not started. It begins at the start of `calm`, and its faults at the end.
+    /// Creates a simulation whose members have not started. It begins at the start of `calm`, and its faults at the
+    /// end.
     fn new(seed: u64, mut rng: Rng, shape: Shape, swarm: Swarm, calm: Range<Nanos>) -> Self {
         let Shape { members, groups, data_groups, awaits_data, allowed_tasks, zones } = shape;
         let Range { start: now, end: faults_from } = calm;
@@ -349,7 +350,7 @@ impl World {
             .collect();
         let ids: Vec<NodeId> = formed.iter().map(|member| member.disk).collect();
         let spanning = SpanningClients::new(&rng, groups);
-        // Whatever ends a link may look like a crash, so partitions and lost frames cause false hints.
+        // Any link failure may look like a crash, so partitions and lost frames cause false hints.
         let crash_hints = [Ppm::NEVER, Ppm(500_000), Ppm::ALWAYS][rng.fork("hints").below(3) as usize];
         Self {
             now,
@@ -465,7 +466,7 @@ impl World {
         match event {
             Ev::Net(delivery) => self.deliver(delivery)?,
             Ev::Timer { n, life } => {
-                // A timer that an earlier one has replaced must end here, or it would plan its own successor.
+                // A timer that an earlier one has replaced must end here, or it would schedule its own successor.
                 if self.nodes[n].life == life && self.nodes[n].timer_at == Some(at) {
                     self.nodes[n].timer_at = None;
                     self.on_timer(n)?;
@@ -485,13 +486,14 @@ impl World {
             }
             Ev::Job { n, life } => {
                 if self.nodes[n].life == life {
-                    // A snapshot may not fit on a disk that has room for flushes.
+                    // A snapshot may not fit on a disk that has space for flushes.
                     let is_snapshot = matches!(self.nodes[n].jobs.front(), Some(Job::Snapshot(..)));
                     let is_too_large = is_snapshot && !self.quiet && self.rng.below(12) == 0;
                     let node = &self.nodes[n];
                     let has_room = !is_too_large && !node.stores_full && (!node.full || self.rng.below(2) == 0);
                     let mut request = self.nodes[n].do_job(has_room);
-                    // A member with little memory frees its old state, and goes on serving while it reads the new one.
+                    // A member with little memory frees its old state, and continues serving while it reads the new
+                    // one.
                     if let Some(Request::Snapshot { group, state: Some(_), .. }) = request
                         && is_snapshot
                         && self.rng.coin()

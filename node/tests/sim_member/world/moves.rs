@@ -107,7 +107,7 @@ impl World {
         }
     }
 
-    /// Takes any frame that member `n` sends.
+    /// Checks each frame that member `n` sends.
     pub(super) fn check_sender(&mut self, n: usize, frame: &[u8]) -> Result<(), String> {
         let is_replica = frame.get(2..4) == Some(&[0, 0]);
         let Some(group) = triune_consensus::frame_group(frame).ok().filter(|it| is_replica && is_data_group(*it))
@@ -123,7 +123,7 @@ impl World {
         Ok(())
     }
 
-    /// Takes any write that member `n` makes.
+    /// Checks each write that member `n` makes.
     pub(super) fn check_erasure(&mut self, n: usize, write: &StreamBatch) -> Result<(), String> {
         let place = (GroupId(write.stream.0), self.nodes[n].id);
         if !is_tombstone(write.state.as_deref()) {

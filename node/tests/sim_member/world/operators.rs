@@ -1,4 +1,4 @@
-//! Runs the operators' tasks against the members. `crate::operator` draws the tasks and judges their answers.
+//! Runs the operators' tasks against the members. `crate::operator` draws the tasks and checks the responses.
 
 use triune_consensus::{MachineInput, Role};
 use triune_member::api::{Request, RequestError, RequestId};
@@ -104,7 +104,7 @@ impl World {
         Ok(())
     }
 
-    /// The process of an added member is set up, somewhere, some time later.
+    /// Sets up the process of an added member after a delay.
     fn arrive(&mut self, name: String, addr: String) {
         let id = NodeId(1_000 + self.rng.below(1 << 30));
         let mut node = Node::new(id, name, self.groups, &mut self.rng);

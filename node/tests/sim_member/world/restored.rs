@@ -3,7 +3,7 @@
 //!
 //! 1. Each transaction is whole or absent: across the stores, across the cache's groups, and Kafka's.
 //! 2. Each that was acknowledged before the cut began is there.
-//! 3. The revision has jumped, and so has the end of each partition, also of a topic that was on its way to its group.
+//! 3. The revision has jumped, and so has the end of each partition, also of a topic that was in transit to its group.
 
 use triune_consensus::Configuration;
 use triune_member::format::restore::{Rewind, detach};
@@ -71,7 +71,7 @@ impl World {
         self.judge_replay()
     }
 
-    /// Makes the world of the new cluster. Its only client reads what the transactions across groups have left.
+    /// Creates the simulation of the new cluster. Its only client reads what the transactions across groups have left.
     fn successor(&mut self, cut: &Manifest, acknowledged: Acknowledged) -> Self {
         let mut rng = self.rng.fork("successor");
         let shape = Shape {
@@ -86,13 +86,13 @@ impl World {
         let mut new = Self::new(rng.next_u64() >> 32, rng, shape, swarm, self.now..self.now);
         new.is_restored = true;
         new.stopped = true;
-        // The log time goes on from the old cluster's, with the error that wrong clocks have left in it.
+        // The log time continues from the old cluster's, with the error that wrong clocks have left in it.
         new.clocks = std::mem::take(&mut self.clocks);
         new.spanning = self.spanning.take().map(|clients| clients.after_restore(acknowledged.count));
         new
     }
 
-    /// Fills each founder's files.
+    /// Fills each initial member's files.
     fn restore(&mut self, archive: &Archive, cut: &Manifest) -> Result<(), String> {
         let founders = Vec::from_iter(self.formed.iter().map(|member| member.disk));
         for node in &self.nodes {
@@ -139,7 +139,7 @@ impl World {
     }
 }
 
-/// Detaches a founder's rows from the old cluster, and attaches them to the new one.
+/// Detaches an initial member's rows from the old cluster, and attaches them to the new one.
 fn found(files: &Files, cut: &Manifest, share: Share, founders: &[NodeId]) {
     let global = (0..cut.global_groups()).map(GroupId);
     for group in global.clone().chain(cut.data_groups().filter(|group| share.has(*group))) {

@@ -1,7 +1,7 @@
 //! Runs the servers' rounds of Lua scripts, and the clients that send scripts.
 //!
-//! Lua cannot pause, so a round has a thread, as in the real server. The world and that thread take turns, and the
-//! world decides when: while one runs, the other waits. So a seed replays exactly, and anything can happen while a
+//! Lua cannot pause, so a round has a thread, as in the real server. The simulation and that thread take turns, and the
+//! simulation decides when: while one runs, the other waits. So a seed replays exactly, and anything can happen while a
 //! script is between two commands. A script lets simulated time pass by logging a number of milliseconds.
 
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ use super::{Ev, World};
 /// Events that must occur over many seeds.
 pub const OF_ROUNDS: [&str; 3] = ["flush during a round", "election during a round", "slots moved during a round"];
 
-/// What some thousand seeds together must have seen as well.
+/// Rare events that must occur over thousands of seeds.
 pub const RARELY_OF_ROUNDS: [&str; 3] = ["crash during a round", "pause during a round", "snapshot during a round"];
 
 /// The rounds that are running, on all members.
@@ -33,7 +33,7 @@ pub(super) struct Rounds {
     calls: BTreeMap<RequestId, (u64, DurableCall)>,
 }
 
-/// The world's end of a round's thread.
+/// The simulation's end of a round's thread.
 struct RoundThread {
     member: usize,
     turns: Sender<Turn>,
@@ -43,14 +43,14 @@ struct RoundThread {
     result: Option<DurableResult>,
 }
 
-/// The thread's end. If the world's end is gone, the process has died, and the round ends without further waits.
+/// The thread's end. If the simulation's end is gone, the process has died, and the round ends without further waits.
 struct Host {
     turns: Receiver<Turn>,
     waits: Sender<Wait>,
     time: Reading,
 }
 
-/// Lets a round run until it has to wait again. Its clock stands still meanwhile.
+/// Lets a round run until it has to wait again. Its clock is frozen meanwhile.
 struct Turn {
     time: Reading,
     result: Option<DurableResult>,
@@ -74,7 +74,7 @@ impl Rounds {
 }
 
 impl World {
-    /// After the other clients have stopped, these go on until they have read the final state.
+    /// After the other clients have stopped, these continue until they have read the final state.
     pub(super) fn ask_scripts(&mut self) {
         if self.scripts.has_read_last() {
             return;
@@ -172,7 +172,7 @@ impl World {
         self.counters.add(event, self.rounds.run_at(n).into());
     }
 
-    /// Plans the next turn. Now and then the thread waits long for a processor.
+    /// Schedules the next turn. Occasionally the thread waits long for a processor.
     fn plan_round(&mut self, number: u64) {
         let rng = &mut self.scripts.rng;
         let mean = if rng.below(20) == 0 { Nanos::from_millis(20) } else { Nanos::from_micros(300) };
@@ -200,7 +200,7 @@ impl RoundThread {
         self.waits.recv().ok()
     }
 
-    /// Returns when the thread has ended, so that nothing runs beside the world.
+    /// Returns when the thread has exited, so that nothing runs concurrently with the simulation.
     fn end(self) {
         drop((self.turns, self.waits));
         self.thread.join().expect("a round of scripts has panicked");
@@ -228,7 +228,7 @@ impl ScriptHost for Host {
         self.wait(Wait::Durable(group, Box::new(request))).unwrap_or(DurableResult::Unknown)
     }
 
-    /// Only `PUBLISH` asks, and no script uses its number of receivers.
+    /// Only `PUBLISH` calls this, and no script uses its number of receivers.
     fn ask(&mut self, _: ServerCommand) -> Vec<u8> {
         b":0\r\n".to_vec()
     }

@@ -66,7 +66,7 @@ impl World {
         self.spanning.iter_mut().for_each(|clients| clients.member_stopped(n));
     }
 
-    /// Takes the frames of other servers, and returns whether `input` was one.
+    /// Intercepts the frames of other servers, and returns whether `input` was one.
     pub(super) fn divert(&mut self, n: usize, input: &MachineInput<Request>) -> bool {
         match input {
             MachineInput::Frame { from, channel, frame, .. } => {
@@ -80,7 +80,7 @@ impl World {
         }
     }
 
-    /// Takes what concerns only the server, and returns any other output.
+    /// Consumes the outputs that concern only the server, and returns any other output.
     pub(super) fn observe(&mut self, n: usize, output: Output) -> Option<Output> {
         self.count_during_round(n, &output);
         match output {

@@ -1,10 +1,10 @@
-//! Makes one member sick after all other faults have ended, and checks that the others serve again within 3 s.
+//! Degrades one member after all other faults have ended, and checks that the others serve again within 3 s.
 //!
-//! The world's clients also call the sick member, and wait for it. So this phase has calls of its own.
+//! The simulation's clients also call the degraded member, and wait for it. So this phase has calls of its own.
 //!
-//! One time does not count towards the 3 s: that in which a member receives a snapshot of the group that it is asked
-//! to write to. This world keeps 40 entries and sends 128 KiB of snapshots a second, so a link to the leader that
-//! returns 200 ms after the others can cost a healthy member a second. At most 3 s more are excused in this way.
+//! The 3 s exclude the time in which a member receives a snapshot of the group that it is asked to write to. This
+//! simulation keeps 40 entries and sends 128 KiB of snapshots a second, so a link to the leader that returns 200 ms
+//! after the others can cost a healthy member a second. At most 3 s more are excused in this way.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,12 +26,12 @@ enum Sickness {
     FlappingLinks,
 }
 
-/// What a healthy member is asked for.
+/// What a healthy member must serve.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Service {
     /// An entry in this group.
     Write(u32),
-    /// The renewal of a lease, which the leader answers from its own state.
+    /// The renewal of a lease, which the leader serves from its own state.
     Renewal,
 }
 
@@ -39,7 +39,7 @@ enum Service {
 #[derive(Default)]
 pub(super) struct Checkups {
     open: BTreeMap<RequestId, (usize, Service)>,
-    /// When each healthy member last gave each service, plus the rounds since then that a snapshot has taken.
+    /// When each healthy member last provided each service, plus the rounds since then that a snapshot has taken.
     served_at: BTreeMap<(usize, Service), Nanos>,
     /// The services for which a part of a snapshot has arrived in this round.
     catching_up: BTreeSet<(usize, Service)>,
@@ -66,8 +66,8 @@ impl Checkups {
         }
     }
 
-    /// Takes the round that ends now out of the outages of those that have received a part of a snapshot in it.
-    /// That at most doubles the allowed outage, so snapshots without end still fail.
+    /// Subtracts the current round from the outages of those that have received a part of a snapshot in it. That at
+    /// most doubles the allowed outage, so snapshots without end still fail.
     fn end_round(&mut self, now: Nanos) {
         for call in std::mem::take(&mut self.catching_up) {
             let excused = self.excused.entry(call).or_default();
@@ -80,11 +80,11 @@ impl Checkups {
 }
 
 impl World {
-    /// `all` are the members that run. The sick one leads group 0, if any member does.
+    /// `all` are the members that run. The degraded one leads group 0, if any member does.
     pub(super) fn sicken_one_member(&mut self, all: &[usize]) -> Result<(), String> {
-        // Until a lost disk is replaced, it counts as a voter, and a quorum may need the sick member.
+        // Until a lost disk is replaced, it counts as a voter, and a quorum may need the degraded member.
         self.expect("every lost disk is replaced", Nanos::from_secs(60), |w| Ok(w.hosts_all_voters(all)))?;
-        // The promise holds if the others are healthy. After a time of general loss, all members have high delays.
+        // The guarantee holds if the others are healthy. After a time of general loss, all members have high delays.
         let network = self.net.config().clone();
         self.net.set_config(NetConfig { loss: Ppm::NEVER, ..network.clone() });
         if network.loss != Ppm::NEVER {
@@ -147,7 +147,8 @@ impl World {
         members.flat_map(|n| services.clone().map(move |service| (n, service))).collect()
     }
 
-    /// Waits until each member has caught up in each group. One that still needs a snapshot would be a second sick member.
+    /// Waits until each member has caught up in each group. One that still needs a snapshot would be a second degraded
+    /// member.
     pub(super) fn await_all_services(&mut self, all: &[usize]) -> Result<(), String> {
         let calls = self.services_of(all.iter().copied());
         let end = self.now.after(CATCH_UP_MAX);
@@ -160,7 +161,7 @@ impl World {
         Ok(())
     }
 
-    /// Fails if a service has been out for too long. Otherwise asks for each again.
+    /// Fails if a service has been unavailable for too long. Otherwise requests each again.
     fn check_up(&mut self, calls: &[(usize, Service)]) -> Result<(), String> {
         match calls.iter().find(|call| self.now.since(self.checkups.served_at[call]) > OUTAGE_MAX) {
             Some((n, service)) => Err(format!("{} has not served {service:?} for {OUTAGE_MAX:?}", self.nodes[*n].name)),

@@ -41,7 +41,7 @@ impl World {
         let core = if self.allowed_tasks.changes {
             let mut voters = voters;
             self.rng.shuffle(&mut voters);
-            // The faults know each by the id it was drawn for.
+            // The fault injector knows each node by the ID of its last admitted disk.
             let drawn_as = |id: NodeId| self.nodes.iter().find(|node| node.id == id).map_or(id, |node| node.drawn_as);
             voters.into_iter().take(quorum).map(drawn_as).collect()
         } else {
@@ -106,10 +106,11 @@ impl World {
         })?;
         self.await_balance()?;
         self.expect("all come to one state", Nanos::from_secs(60), |w| Ok(w.have_one_state(&all)))?;
-        // A new leader restarts the time of each lease and Kafka transaction, so they end only under one that outlasts
-        // them. Lost frames break links, and can unseat every leader within seconds. So that fault ends here too.
+        // A new leader restarts the timer of each lease and Kafka transaction, so they expire only under one that
+        // outlasts them. Lost frames break links, and can depose every leader within seconds. So that fault ends here
+        // too.
         self.net.set_config(NetConfig { loss: Ppm::NEVER, ..self.net.config().clone() });
-        // Leases that still run would go on changing revisions.
+        // Unexpired leases would keep changing the revision.
         self.expect("every lease ends, and all come to one state", Nanos::from_secs(60), |w| {
             Ok(w.have_one_state(&all) && w.newest().is_some_and(|member| member.kv().leases().is_empty()))
         })?;
@@ -153,7 +154,8 @@ impl World {
         Ok(())
     }
 
-    /// The disk of a random voter stays full until its log is stuck and the others have released what it lacks.
+    /// The disk of a random voter stays full until its log is stuck and the others have compacted the entries that it
+    /// is missing.
     fn fill_one_disk(&mut self, all: &[usize]) -> Result<(), String> {
         let voters = self.voters();
         let id = *self.rng.pick(&voters).expect("there are voters");
@@ -220,7 +222,7 @@ impl World {
         self.nodes.iter().all(|node| node.gone || member.members().any(|r| r.node() == node.id))
     }
 
-    /// Asks each of `nodes` something until all have answered. State between calls lives in the counters.
+    /// Calls each of `nodes` until all have responded. State between calls lives in the counters.
     pub(super) fn each_answers(&mut self, nodes: &[usize]) -> Result<bool, String> {
         Ok(nodes
             .iter()

@@ -1,4 +1,4 @@
-//! Puts the members into zones, and takes whole zones away. It checks that:
+//! Assigns the members to zones, and injects zone outages. It checks that:
 //!
 //! 1. With three zones, no zone has half the voters of any group once the cluster is at rest.
 //! 2. All global groups then commit while a zone is down.
@@ -17,7 +17,7 @@ use crate::node::Node;
 /// What a seed has drawn for the choice of voters.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Zones {
-    /// The members are in this many zones, in turn. With 0 they have none.
+    /// The members are assigned to this many zones round-robin. With 0 they have none.
     count: usize,
     /// When a voter counts as dead. 0 means never.
     replace_after: Nanos,
@@ -39,7 +39,7 @@ impl Zones {
 }
 
 impl World {
-    /// Now and then, a process that was killed takes the rest of its zone with it for a few seconds.
+    /// Occasionally, a process that was killed takes the rest of its zone with it for a few seconds.
     pub(super) fn spread_to_zone(&mut self, killed: usize) {
         let Some(zone) = self.nodes[killed].zone else { return };
         if self.rng.below(3) > 0 {
@@ -65,7 +65,8 @@ impl World {
         let slowdown = std::mem::replace(&mut self.slowdown, 30);
         self.await_balance()?;
         self.slowdown = slowdown;
-        // The way between three voters and five leads through four, of which one zone has half. So it must not lie ahead.
+        // The transition between three voters and five leads through four, of which one zone has half. So it must not
+        // be pending.
         self.expect("the voters are final, and no zone has half of a group's", Nanos::from_secs(30), |w| {
             Ok(w.has_final_voters() && zones.iter().all(|zone| w.each_group_keeps(|node| node.zone != Some(*zone))))
         })?;

@@ -30,7 +30,7 @@ class Command(BaseCommand):
             if event.error():
                 self.stderr.write(str(event.error()))
                 continue
-            # An exception ends the process. Never go on after one: the next event would move the cursor past this one.
+            # An exception must stop the process: the next event would move the cursor past this one.
             bill(redis, event)
 
 
@@ -47,5 +47,5 @@ def bill(redis, event):
     multi.execute_command("MQ.COMMIT", GROUP, topic, partition, offset + 1)
     try:
         multi.execute()
-    except WatchError:  # The guard has failed.
+    except WatchError:  # The guard failed.
         logging.warning("skipped event %d, because the cursor %s is past it", offset, cursor)

@@ -46,7 +46,7 @@ class Orders {
                 .param("id", id).param("event", json.writeValueAsString(event)).update();
 
         if (event.amount() > CARD_LIMIT) {
-            throw new ResponseStatusException(HttpStatus.PAYMENT_REQUIRED); // This undoes all four.
+            throw new ResponseStatusException(HttpStatus.PAYMENT_REQUIRED); // This rolls back all four.
         }
         return "paid";
     }

@@ -19,13 +19,13 @@ public class Shop {
         SpringApplication.run(Shop.class, args);
     }
 
-    /** Repeats a record until its listener succeeds. By default, Spring skips it after ten attempts. */
+    /** Retries a record until its listener succeeds. By default, Spring skips it after ten attempts. */
     @Bean
     DefaultErrorHandler errorHandler() {
         var handler = new DefaultErrorHandler(new FixedBackOff(1000, FixedBackOff.UNLIMITED_ATTEMPTS));
         // Otherwise Spring still skips the record after some exceptions, such as those of a conversion.
         handler.setClassifications(Map.of(), true);
-        // Spring itself does not log the exception while it repeats.
+        // Spring itself does not log the exception while it retries.
         handler.setRetryListeners((record, error, attempt) ->
                 LOG.error("record {} of {}-{} failed", record.offset(), record.topic(), record.partition(), error));
         return handler;

@@ -1,25 +1,25 @@
-//! How far the archive and its standbys are, for operators.
+//! The lag of the archive and its standbys, as shown to operators.
 
 use serde::{Deserialize, Serialize};
 use triune_member::recovery::ArchiveStatus;
 
 use crate::text::{duration, utc};
 
-/// The cluster's archive. Times of day are in ms since 1970.
+/// The state of continuous archiving. Timestamps are Unix time in ms.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Archive {
-    /// A restore would lack the writes of this many ms.
+    /// The archive lag: the window of writes that a restore would lose.
     pub age_ms: u64,
-    /// The time of day of the last cut, if that can be restored. An idle cluster takes no cuts.
+    /// The time of the latest consistent cut, if it is a restore point. An idle cluster takes no cuts.
     ///
-    /// It is `None` while a group waits for its base, as after a restore, a promotion or a gap.
+    /// It is `None` while a group waits for its base snapshot, as after a restore, a promotion or a gap.
     pub last_cut_ms: Option<u64>,
-    /// Why the last attempt has failed, unless one has succeeded since.
+    /// Why the last attempt failed, unless one has succeeded since.
     pub error: Option<String>,
     /// How many gaps the archive has had. `triune archive list` shows those that have not expired.
     pub gaps: u64,
-    /// The beginning of the last gap, and its end if it has one.
+    /// The start of the last gap, and its end unless it is still open.
     pub last_gap: Option<(u64, Option<u64>)>,
     /// The members of all standbys.
     pub standbys: Vec<StandbyMember>,
@@ -33,7 +33,7 @@ pub struct StandbyMember {
     pub standby: String,
     /// The member's name.
     pub name: String,
-    /// How far it is behind the last cut. `None` while it imports the bases.
+    /// The lag behind the last cut. `None` while the member imports base snapshots.
     pub lag_ms: Option<u64>,
 }
 

@@ -17,12 +17,12 @@ use crate::text::utc;
 pub struct AuditEntries {
     /// Latest first.
     pub entries: Vec<AuditEntry>,
-    /// The time from which no entry was evicted, in ms since 1970. `None` if the searched kinds have lost none.
+    /// The time from which no entry was evicted, as Unix time in ms. `None` if the searched kinds have lost none.
     pub complete_since_ms: Option<u64>,
 }
 
 impl AuditEntries {
-    /// Says how far back the log is complete, if it has lost entries.
+    /// Describes how far back the log is complete, if it has lost entries.
     pub fn eviction_notice(&self) -> Option<String> {
         let since = utc(self.complete_since_ms?);
         Some(format!("Before {since} UTC, entries of the busiest users were evicted."))
@@ -32,9 +32,9 @@ impl AuditEntries {
 /// An entry as it is stored. `docs/operating/audit.md` describes the fields.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct AuditEntry {
-    /// When the request began, in ms since 1970.
+    /// When the request began, as Unix time in ms.
     pub time_ms: u64,
-    /// `administration`, `deletion` or `refusal`.
+    /// `administration`, `deletion` or `denial`.
     pub kind: String,
     /// The member that served the request.
     pub member: String,
@@ -42,19 +42,19 @@ pub struct AuditEntry {
     pub port: Option<String>,
     /// The protocol's name for the request.
     pub operation: String,
-    /// What was changed or refused.
+    /// What was changed or denied.
     pub target: Option<String>,
     /// `ok`, `denied`, `failed` or `unanswered`.
     pub outcome: String,
-    /// How many requests it stands for.
+    /// The number of requests aggregated in this entry.
     pub count: u64,
-    /// `None` without a login.
+    /// `None` for an anonymous client.
     pub user: Option<String>,
     /// The client's IP address.
     pub host: Option<String>,
-    /// The client's end of the connection.
+    /// The client's source port.
     pub tcp_port: Option<u16>,
-    /// What the client calls itself.
+    /// The client's self-reported name.
     pub client_name: Option<String>,
 }
 
@@ -63,9 +63,9 @@ pub struct AuditEntry {
 pub struct AuditFilter {
     /// `None` for all kinds.
     pub kind: Option<AuditKind>,
-    /// A part of the operation, the target, the user, the host or the client's name, in any case.
+    /// A case-insensitive substring of the operation, target, user, host or client name.
     pub text: String,
-    /// The most entries.
+    /// The maximum number of entries.
     pub limit: usize,
 }
 
@@ -87,7 +87,7 @@ impl AuditFilter {
         Ok(AuditEntries { entries, complete_since_ms })
     }
 
-    /// Reads in pages, so that the member is never held up for long.
+    /// Reads in pages, so that the member is never blocked for long.
     async fn read_kind(&self, member_client: &MemberClient, kind: AuditKind) -> Result<AuditEntries, RequestError> {
         let mut matches = VecDeque::new();
         let mut offset = 0;
@@ -111,7 +111,7 @@ impl AuditFilter {
     }
 }
 
-/// Decodes the entries that have `text`, which is in lower case.
+/// Decodes the entries that contain `text`, which is in lower case.
 fn entries_with(page: &AuditPage, text: &str) -> Vec<AuditEntry> {
     let has_text = |entry: &AuditEntry| {
         let fields = [&entry.target, &entry.user, &entry.host, &entry.client_name].into_iter().flatten();

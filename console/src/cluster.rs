@@ -2,8 +2,6 @@
 //! all show that type.
 //!
 //! Several members usually notice the same problem or event, so each is listed once, with the names of all of them.
-//!
-//! A *group* is one replicated log. Group 0 has the member table, and its leader counts as the cluster's.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -19,7 +17,7 @@ use crate::problems;
 use crate::report::{Event, LOG, Point, Problem, Report, Role};
 use crate::text::{count, size};
 
-/// The whole cluster, as one member has found it. Its JSON form is the answer to `GET /api/status`.
+/// The whole cluster, as seen by one member. Its JSON form is the response to `GET /api/status`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Cluster {
@@ -27,34 +25,34 @@ pub struct Cluster {
     pub id: String,
     /// What `triune cluster-name` has set, or empty.
     pub name: String,
-    /// The name of the member that asked the others.
+    /// The name of the member that polled the others.
     pub seen_from: String,
-    /// When the members were asked, in ms since 1970.
+    /// When the members were polled, as Unix time in ms.
     pub at_ms: u64,
     /// The name of the leader of group 0, as far as `seen_from` knows.
     pub leader: Option<String>,
     /// The members, in the order in which they were added.
     pub members: Vec<Member>,
-    /// Which further losses the cluster survives. `None` until `seen_from` knows its voters.
+    /// The further failures that the cluster tolerates. `None` until `seen_from` knows its voters.
     pub fault_tolerance: Option<FaultTolerance>,
-    /// How far the archive is. `None` if the cluster has none.
+    /// The archive's state. `None` if archiving is disabled.
     pub archive: Option<Archive>,
-    /// What needs attention now. Empty if all is well.
+    /// What needs attention now. Empty if the cluster is healthy.
     pub problems: Vec<Problem>,
-    /// What has happened, newest first. A member remembers its last hundred until it stops.
+    /// Recent events, newest first. Each member keeps its last hundred in memory.
     pub events: Vec<Event>,
-    /// The transactions across stores, since the members that have answered were started. The JSON form leaves them out.
+    /// The cross-store transactions since each reachable member started. Omitted from the JSON form.
     #[serde(skip)]
     pub commits: Vec<CommitCounts>,
-    /// The reads of the cache that have found their key, likewise.
+    /// Cache hits over the same period.
     #[serde(skip)]
     pub cache_hits: u64,
-    /// The reads of the cache that have not.
+    /// Cache misses over the same period.
     #[serde(skip)]
     pub cache_misses: u64,
 }
 
-/// One member of a [`Cluster`]. Its figures are `None` if it has not answered.
+/// One member of a [`Cluster`]. Its stats are `None` if it is unreachable.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Member {
@@ -68,17 +66,17 @@ pub struct Member {
     pub role: Role,
     /// How many groups it leads.
     pub groups_led: Option<u64>,
-    /// The committed entries of its groups that it has not applied. Under load, a few always show.
+    /// The committed entries of its groups that it has not applied. Under load, this is rarely 0.
     pub lag: Option<u64>,
-    /// How long it took to answer the member that asked.
+    /// Its response time to the status poll.
     pub response_ms: Option<u64>,
-    /// The mean time of a sync of its log over the last minute. Also `None` if there was none.
+    /// The mean log sync latency over the last minute. Also `None` if there was none.
     pub sync_ms: Option<f32>,
-    /// The space that the member's data directory takes, as `du` counts it.
+    /// The disk usage of the data directory, as `du` counts it.
     pub disk_used_bytes: Option<u64>,
     /// The free space in the file system of the member's data directory.
     pub disk_free_bytes: Option<u64>,
-    /// The last hour of each port, of `commit` and of `log`, oldest first. The JSON form leaves them out.
+    /// The last hour of each port, of `commit` and of `log`, oldest first. Omitted from the JSON form.
     #[serde(skip)]
     pub series: BTreeMap<String, VecDeque<Point>>,
 }
@@ -86,25 +84,26 @@ pub struct Member {
 /// A member's latest report.
 pub(crate) struct PolledReport {
     pub(crate) report: Report,
-    /// How long the answer took. `None` if the member was silent: the report is then an earlier one, and only its history
-    /// counts.
+    /// The response time. `None` if the member did not respond: the report is then stale, and only its history is used.
     pub(crate) took: Option<Duration>,
 }
 
 impl Cluster {
-    /// Combines the answers that the member `own_name` has collected. They are in the order of the topology's members.
+    /// Combines the responses that the member `own_name` has collected. They are in the order of the topology's
+    /// members.
     pub(crate) fn new(own_name: &str, at_ms: u64, topology: &Topology, answers: &[PolledReport]) -> Self {
         let current = || answers.iter().filter(|answer| answer.took.is_some()).map(|answer| &answer.report);
         let members = topology.members.iter().zip(answers).map(|(record, it)| Member::new(record, it, answers, at_ms));
         let members = Vec::from_iter(members);
         // Members report a peer as unreachable only if its connection is down. A process that hangs keeps its
-        // connections, so the missing answer is the only sign.
+        // connections, so the missing response is the only indication.
         let silent = members.iter().filter(|member| member.role == Role::Unreachable);
         let silent = silent.map(|member| problems::unreachable(own_name, &member.name));
         let slow = members.iter().filter(|member| member.response_ms.is_some_and(|ms| ms >= SLOW_MS));
         let slow = slow.map(|member| problems::slow(own_name, &member.name));
         let reported = current().flat_map(|report| report.problems.clone());
-        // A member helps a majority only if its replicas answer, on the disk that votes, and that disk takes writes.
+        // A member counts towards a quorum only if its replicas respond, its current disk is the voter, and that disk
+        // is writable.
         let running = topology.members.iter().zip(&members).filter(|(record, member)| {
             let answers = !matches!(member.role, Role::Unreachable | Role::Unstarted | Role::Unknown);
             answers && record.joining_disk == 0 && !topology.stuck.contains(&record.node())
@@ -130,8 +129,7 @@ impl Cluster {
         }
     }
 
-    /// Returns a few sentences that name the cluster and its leader, and say which losses it survives and how far its
-    /// archive is.
+    /// Summarizes the cluster's name, leader, fault tolerance and archive lag.
     pub fn summary(&self) -> String {
         let leader = self.leader.as_ref().map_or("has no leader".into(), |name| format!("is led by {name}"));
         let name = if self.name.is_empty() { &self.id } else { &self.name };
@@ -157,10 +155,10 @@ impl Member {
     ];
 
     fn new(record: &MemberRecord, answer: &PolledReport, all: &[PolledReport], now_ms: u64) -> Self {
-        // The report of a silent member is an old one, so none of its figures are shown.
+        // The report of an unreachable member is stale, so its stats are not shown.
         let report = answer.took.map(|_| &answer.report);
-        // Compare only with members that answered at about the same time or earlier. A later answer has higher indexes,
-        // and would make this member look behind.
+        // Compare only with members that responded at about the same time or earlier. A later response has higher
+        // indexes, and would make this member look behind.
         let peers = all.iter().filter(|peer| match (peer.took, answer.took) {
             (Some(peer_took), Some(own_took)) => peer_took <= own_took + SAME_MOMENT,
             _ => false,
@@ -189,7 +187,7 @@ impl Member {
         }
     }
 
-    /// Returns the member's row in a table for people.
+    /// Returns the member's table row.
     pub fn cells(&self) -> [String; 10] {
         let text = |text: &String| Some(text.clone()).filter(|text| !text.is_empty());
         let cells = [
@@ -257,11 +255,11 @@ fn add_names(names: &mut Vec<String>, more: Vec<String>) {
     names.dedup();
 }
 
-/// Equal texts of different members are one event if they are less than this far apart.
+/// Equal texts from different members are one event if they are less than this far apart.
 const SAME_EVENT_MS: u64 = 10_000;
-/// How much later another answer may arrive and still count for the lag of a member.
+/// How much later another response may arrive and still count for the lag of a member.
 const SAME_MOMENT: Duration = Duration::from_millis(50);
-/// A member whose answer takes this long is reported as slow.
+/// The response time at which a member is reported as slow.
 const SLOW_MS: u64 = 250;
 
 #[cfg(test)]
@@ -295,7 +293,7 @@ mod tests {
 
         let found =
             cluster(&[answer([(5, 5); 2], Some(0)), answer([(9, 9); 2], Some(600)), answer([(5, 5); 2], Some(1))]);
-        assert!(found.members.iter().all(|member| member.lag == Some(0)), "a late answer makes nobody lag");
+        assert!(found.members.iter().all(|member| member.lag == Some(0)), "a late response must not show as lag");
         assert_eq!(found.problems, [problems::slow("m1", "m2")]);
     }
 

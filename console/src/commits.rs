@@ -1,33 +1,33 @@
-//! The figures of *one commit*: the transactions that change several stores at once.
+//! Statistics of cross-store transactions.
 
 use std::fmt::Debug;
 
 use serde::{Deserialize, Serialize};
 use triune_member::host::Timings;
 
-/// What a member knows about the transactions across stores that it has coordinated since its start.
+/// The cross-store transactions that a member has coordinated since startup.
 pub trait CommitStats: Debug + Send + Sync {
-    /// Returns how they have ended, for each origin.
+    /// Returns the outcome counts per origin.
     fn counts(&self) -> Vec<CommitCounts>;
 
-    /// Returns how long they have taken.
+    /// Returns the latency distribution.
     fn timings(&self) -> Timings;
 }
 
-/// How the transactions of one origin have ended.
+/// The transaction outcomes of one origin.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct CommitCounts {
     /// `etcd`, `redis` or `source`. A batch of SQL transactions counts as one.
     pub origin: String,
-    /// They have taken effect in all their stores.
+    /// Committed in all participating stores.
     pub committed: u64,
     /// A compare, a guard or a `WATCH` was false.
     pub guard_failed: u64,
-    /// They have changed nothing.
+    /// Rejected without any effect.
     #[serde(rename = "refused")]
     pub rejected: u64,
-    /// They may have taken effect.
+    /// The outcome is unknown: they may have committed.
     pub unknown: u64,
 }
 

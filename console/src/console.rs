@@ -1,7 +1,5 @@
-//! Adds the console to a member. The *console* is a set of read-only web pages about the cluster. [`Console`] is the
-//! crate's entry: it has the pages, and the descriptions that the admin API and the metrics use too. `Cluster`
-//! describes the members, and `Groups` says which of them store each *group* (a replicated log). The others are about
-//! requests.
+//! The crate's entry point. [`Console`] serves the read-only web pages, and provides the cluster views that the admin
+//! API and the metrics share with them.
 
 use std::sync::Arc;
 
@@ -54,38 +52,39 @@ impl Console {
         host.spawn(Arc::clone(&self.0.status_poll.recorder).watch_sources(self.0.sources.clone()));
     }
 
-    /// Asks all members, and waits up to a second for them. Concurrent calls share the work. The caller checks the rights.
+    /// Polls all members, and waits up to a second for them. Concurrent calls share the work. The caller checks
+    /// permissions.
     pub async fn cluster(&self) -> Arc<Cluster> {
         self.0.status_poll.current().await
     }
 
-    /// Returns where the groups are. This member answers alone, so it needs no leader. The caller checks the rights.
+    /// Returns the group placement from local state, so it needs no leader. The caller checks permissions.
     ///
     /// # Errors
-    /// If the member has not joined a cluster, is stopping, or does not answer within two seconds.
+    /// If the member has not joined a cluster, is stopping, or does not respond within two seconds.
     pub async fn groups(&self) -> Result<Groups, RequestError> {
         self.0.status_poll.recorder.groups().await
     }
 
-    /// Asks all members for their latest slow requests, and waits up to two seconds. The caller checks the rights.
+    /// Polls all members for their latest slow requests, and waits up to two seconds. The caller checks permissions.
     pub async fn slow_requests(&self) -> SlowRequests {
         self.0.requests.slow().await
     }
 
-    /// Asks all members for their hottest clients, keys and topics, likewise.
+    /// Polls all members for their hottest clients, keys and topics, likewise.
     pub async fn hottest(&self) -> Hottest {
         self.0.requests.hottest().await
     }
 
-    /// Returns the latest entries of the audit log that match. It needs no leader. The caller checks the rights.
+    /// Returns the latest entries of the audit log that match. It needs no leader. The caller checks permissions.
     ///
     /// # Errors
-    /// If the member refuses a read.
+    /// If the member rejects a read.
     pub async fn audit(&self, filter: &AuditFilter) -> Result<AuditEntries, RequestError> {
         filter.read(&self.0.logins).await
     }
 
-    /// Returns the pages, for [`triune_listener::http::serve`]. They ask for a login while authentication is enabled.
+    /// Returns the pages, for [`triune_listener::http::serve`]. They require a login while authentication is enabled.
     pub fn routes(&self) -> Router {
         pages::routes(self.0.clone())
     }

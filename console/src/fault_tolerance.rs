@@ -1,7 +1,6 @@
-//! Works out which further losses a cluster survives, from the voters of each group and the members that answer now.
+//! Computes a cluster's fault tolerance from the voters of each group and the members that are reachable.
 //!
-//! A *group* is one replicated log, and goes on while a majority of its voters runs. The cluster survives a loss if all
-//! its groups do. A *zone* is a set of members that may fail together. A voter is named by the ID of its *disk*.
+//! The cluster tolerates the loss of a member or a zone if every group keeps a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,16 +15,16 @@ use triune_transport::NodeId;
 pub struct FaultTolerance {
     /// The groups that have no majority now. The other fields leave them out.
     pub stopped_groups: Vec<u32>,
-    /// How many members may fail at once, whichever they are.
+    /// How many arbitrary members may fail simultaneously.
     pub members: usize,
     /// The names of the members whose loss alone would stop a group.
     pub needed_members: Vec<String>,
-    /// For each zone of a member that answers, whether the cluster survives its loss.
+    /// For each zone with a reachable member, whether the cluster tolerates its loss.
     pub zones: BTreeMap<String, bool>,
 }
 
 impl FaultTolerance {
-    /// Judges the cluster in which the members `running` answer. `None` if it has no voters yet.
+    /// Evaluates a cluster whose reachable members are `running`. Returns `None` if it has no voters yet.
     pub(crate) fn new(topology: &Topology, running: &[&MemberRecord]) -> Option<Self> {
         let first = topology.members.iter().filter(|record| record.is_started() && !record.learner);
         let first = Vec::from_iter(first.map(MemberRecord::node));
@@ -65,7 +64,7 @@ impl FaultTolerance {
         })
     }
 
-    /// Returns a sentence or two on the losses that the cluster survives.
+    /// Summarizes the failures that the cluster tolerates.
     pub fn summary(&self) -> String {
         if !self.stopped_groups.is_empty() {
             let groups = Vec::from_iter(self.stopped_groups.iter().map(u32::to_string)).join(", ");
@@ -107,7 +106,8 @@ mod tests {
 
     use super::*;
 
-    /// Each letter is a member in that zone, and a capital one votes. The members at the positions `down` are silent.
+    /// Each letter is a member in that zone, and a capital one votes. The members at the positions `down` are
+    /// unreachable.
     fn summary(members: &str, down: &[u64]) -> String {
         let mut topology = Topology::default();
         for (disk, letter) in (1..).zip(members.chars()) {

@@ -1,9 +1,7 @@
-//! Describes where the groups are and how they move, for the console, the admin API, `triune group` and the metrics.
+//! Describes group placement and replica moves, for the console, the admin API, `triune group` and the metrics.
 //!
-//! A *group* is one replicated log. Every member stores the *global* groups, while a *data group* holds only partitions
-//! and is stored on its voters. A *move* changes a group's voters. A voter is identified by the ID of its data
-//! directory (its *disk*), so a member that loses its data returns as another voter. This module shows each disk under
-//! the name of its member.
+//! A voter is identified by its disk ID, so a member that loses its data returns as a different voter. This module
+//! shows each disk under the name of its member.
 
 use serde::{Deserialize, Serialize};
 use triune_member::placement::{GroupPlacement, PlacementStatus, Wait, is_data_group};
@@ -12,17 +10,17 @@ use triune_transport::NodeId;
 
 use crate::text::{count, size};
 
-/// The places of all groups, as one member sees them. Its JSON form is the answer to `GET /api/groups`.
+/// The placement of all groups, as one member sees them. Its JSON form is the response to `GET /api/groups`.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct Groups {
-    /// All groups, in the order of their numbers.
+    /// All groups, ordered by ID.
     pub groups: Vec<Group>,
     /// What each member stores, in the order in which the members were added.
     pub members: Vec<MemberLoad>,
-    /// How many data groups get new topics. It rises moments after groups are added.
+    /// The number of data groups available to new topics. It increases shortly after groups are added.
     pub data_groups_in_use: u32,
-    /// The highest rate at which a move copies a group to a new voter.
+    /// The rate limit for copying a group to a new voter.
     pub bytes_per_s: u64,
     /// Whether balancing is paused. Groups then move only away from members that are being removed, and from lost disks.
     pub is_paused: bool,
@@ -36,7 +34,7 @@ pub struct Groups {
 pub struct Group {
     /// The group's number. Data groups are numbered from 2000.
     pub group: u32,
-    /// Whether it has only partitions, and only its voters store it.
+    /// Whether it is a data group.
     pub is_data: bool,
     /// The group's leader, or `None` if the member knows of none.
     pub leader: Option<String>,
@@ -46,9 +44,9 @@ pub struct Group {
     pub target: Option<Vec<String>>,
     /// The size of one replica of a data group.
     pub bytes: Option<u64>,
-    /// What is left of the copy that the leader sends for the move.
+    /// The remaining bytes of the move's snapshot transfer.
     pub bytes_left: Option<u64>,
-    /// Why its move has not begun or cannot go on.
+    /// What its move is waiting for.
     pub waits_for: Option<String>,
     /// Whether its move waits for something other than earlier moves, so that an operator may have to act.
     pub is_blocked: bool,
@@ -56,7 +54,7 @@ pub struct Group {
     pub has_lost_disk: bool,
 }
 
-/// What one member holds of the [`Groups`].
+/// The replicas of the [`Groups`] that one member hosts.
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct MemberLoad {
@@ -93,7 +91,7 @@ impl Groups {
         self.groups.iter().filter(|group| group.is_data)
     }
 
-    /// Lists the groups that move or are to move.
+    /// Lists the groups with a running or pending move.
     pub fn moves(&self) -> impl Iterator<Item = &Group> {
         self.groups.iter().filter(|group| group.target.is_some() || group.waits_for.is_some())
     }
@@ -103,13 +101,13 @@ impl Groups {
         self.moves().filter_map(|group| group.bytes_left.or(group.bytes)).fold(0, u64::saturating_add)
     }
 
-    /// Says why the first blocked move waits.
+    /// Describes why the first blocked move cannot proceed.
     pub fn blocked_reason(&self) -> Option<String> {
         let Group { group, waits_for, .. } = self.groups.iter().find(|group| group.is_blocked)?;
         Some(format!("group {group} is waiting for {}", waits_for.as_ref()?))
     }
 
-    /// Returns a few sentences on the moves and their pace.
+    /// Summarizes the moves and their throttle.
     pub fn summary(&self) -> String {
         if self.data().next().is_none() {
             return "There are no data groups, so every member stores every record. To change that, see `triune group \
@@ -155,7 +153,7 @@ impl Group {
         }
     }
 
-    /// Returns its row in a table for people.
+    /// Returns the group's table row.
     pub fn cells(&self) -> [String; 6] {
         let kind = if self.is_data { "data" } else { "global" };
         let [leader, bytes, motion] = [self.leader.clone(), self.bytes.map(size), self.describe_move()].map(or_dash);
@@ -198,7 +196,7 @@ impl MemberLoad {
         }
     }
 
-    /// Returns its row in a table for people.
+    /// Returns the member's table row.
     pub fn cells(&self) -> [String; 5] {
         let name = if self.name.is_empty() { &self.id } else { &self.name };
         let state = if self.is_leaving {

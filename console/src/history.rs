@@ -1,7 +1,7 @@
-//! Turns the readings of one member's timers into the points of the last hour.
+//! Aggregates one member's timer samples into time series that cover the last hour.
 //!
-//! Time is divided into *slots* of 20 seconds, and each has one point. The point of the current slot is replaced with
-//! every reading, so a plot shows a change at once.
+//! Time is divided into slots of 20 seconds, and each has one point. The point of the current slot is replaced with
+//! every reading, so a plot shows a change immediately.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,9 +17,9 @@ pub(crate) struct History(BTreeMap<&'static str, Track>);
 /// A timer at one moment.
 #[derive(Clone, Debug)]
 pub(crate) struct Reading {
-    /// The cluster's time in ms since 1970, so that the slots of all members line up. It can jump.
+    /// The cluster's Unix time in ms, so that the slots of all members line up. It can jump.
     pub(crate) at_ms: u64,
-    /// The member's own time, which cannot.
+    /// The member's monotonic time.
     pub(crate) uptime: Duration,
     pub(crate) timings: Timings,
 }
@@ -33,7 +33,7 @@ struct Track {
 }
 
 impl History {
-    /// Takes the next reading of a timer. The first one makes no point.
+    /// Records a sample of a timer. The first sample only sets the baseline.
     pub(crate) fn add(&mut self, name: &'static str, reading: Reading) {
         match self.0.get_mut(name) {
             Some(track) => track.add(reading),

@@ -1,4 +1,4 @@
-//! Formats JSON for people. It changes only the white space, so names keep their order and numbers all their digits.
+//! Pretty-prints JSON. It changes only the white space, so names keep their order and numbers all their digits.
 
 use serde::de::IgnoredAny;
 
@@ -67,7 +67,7 @@ fn begin_line(depth: usize, text: &mut String) {
     text.extend(std::iter::repeat_n("  ", depth));
 }
 
-/// The most bytes of the input, and of the result.
+/// The maximum size of the input and of the output.
 const BYTES_MAX: usize = 64 << 10;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Web pages that show a whole cluster from any member. They only read.
+//! A read-only web console that shows the whole cluster from any member.
 //!
 //! ```text
 //! each member:       its status, every 2 s ─▶ Recorder: an hour of rates and percentiles, and events ─▶ Report
@@ -7,9 +7,8 @@
 //!                    its own replicas ─▶ Groups, topics, consumer groups, keys, audit log
 //! ```
 //! 1. Nothing here uses the log, so the pages work without a leader. Only cache keys and sources need one.
-//! 2. While nobody looks, the members send each other nothing for the console. Only SQL sources are checked all the
-//!    time, by the leader.
-//! 3. Each store checks a visitor's rights as it does on its own port.
+//! 2. The console causes no peer traffic unless it is in use. Only SQL sources are checked continuously, by the leader.
+//! 3. Each store checks a user's permissions as it does on its own port.
 //! 4. Stored bytes reach a page only as escaped text, and the content security policy forbids inline scripts.
 //! 5. A request for a page does a bounded amount of work. A longer search is a series of requests.
 //!

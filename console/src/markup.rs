@@ -1,4 +1,4 @@
-//! The parts that many pages have: tables, figures, and stored keys and values. `console.css` has their looks.
+//! Shared page components: tables, stats, and stored keys and values. `console.css` styles them.
 
 use maud::{Markup, Render, html};
 
@@ -10,7 +10,7 @@ use crate::text::{excerpt, preview};
 pub(crate) enum Column<'a> {
     /// A name, a time or a word. It is never broken across lines.
     Name(&'a str),
-    /// It is aligned to the right.
+    /// Right-aligned.
     Number(&'a str),
     /// It takes the remaining width, and may have several lines.
     Text(&'a str),
@@ -19,7 +19,7 @@ pub(crate) enum Column<'a> {
 /// A row of a [`table`].
 pub(crate) struct Row<const N: usize> {
     pub(crate) cells: [Markup; N],
-    /// Whether it shows something that is wrong.
+    /// Whether the row is highlighted as a problem.
     pub(crate) is_bad: bool,
 }
 
@@ -65,7 +65,7 @@ pub(crate) fn table<const N: usize>(
     }
 }
 
-/// Renders the main figures of a page side by side, each with its label.
+/// Renders the key stats of a page side by side, each with its label.
 pub(crate) fn stats<'a>(stats: impl IntoIterator<Item = (&'a str, String)>) -> Markup {
     html! { dl.figures { @for (label, stat) in stats { div { dt { (label) } dd { (stat) } } } } }
 }
@@ -92,7 +92,7 @@ pub(crate) enum Details {
     Expanded,
 }
 
-/// Renders a stored value. JSON or a long value shows its beginning, and opens to the formatted whole.
+/// Renders a stored value. JSON or a long value shows a preview that expands to the formatted value.
 pub(crate) fn value(bytes: &[u8], details: Details) -> Markup {
     let whole = match json::pretty(bytes) {
         Some(json) => Some(html! { pre { (json) } }),

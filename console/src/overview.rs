@@ -1,4 +1,5 @@
-//! Renders the console's first page from a [`Cluster`]: problems, members, one commit, plots and events.
+//! Renders the console's overview page from a [`Cluster`]: problems, members, cross-store transactions, plots and
+//! events.
 
 use maud::{Markup, Render as _, html};
 
@@ -10,7 +11,7 @@ use crate::plot::{Plotter, Quantity, swatch};
 use crate::report::{COMMIT, Event, LOG, Role};
 use crate::text::{count, utc};
 
-/// Renders the content of the first page. It takes some milliseconds, so keep it off the member's runtime.
+/// Renders the content of the overview page. It takes some milliseconds, so keep it off the member's runtime.
 pub fn overview_html(cluster: &Cluster) -> String {
     let plotter = Plotter::new(cluster);
     let page = html! {

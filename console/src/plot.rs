@@ -32,7 +32,7 @@ pub(crate) struct Plotter<'a> {
 struct Line {
     colour: RGBColor,
     width: u32,
-    /// Each time in ms since 1970, with the value.
+    /// Pairs of Unix time in ms and value.
     values: Vec<(u64, f32)>,
 }
 
@@ -77,7 +77,7 @@ impl<'a> Plotter<'a> {
         html! {
             figure {
                 figcaption { (caption) }
-                // The drawing has only numbers, and no text from outside.
+                // The SVG contains only numbers, and no untrusted text.
                 div.plot role="img" aria-label={ "Latest: " (latest) } data-tips=(self.tips(&texts, &area)) { (PreEscaped(svg)) }
             }
         }
@@ -101,7 +101,7 @@ impl<'a> Plotter<'a> {
         member.series.get(series).into_iter().flatten().filter(is_recent).collect()
     }
 
-    /// Returns JSON with a pair for each slot: its place in the drawing, from 0 to 1, and its text.
+    /// Returns JSON with a pair for each slot: its position in the drawing, from 0 to 1, and its text.
     fn tips(&self, texts: &BTreeMap<u64, Vec<String>>, area: &Range<i32>) -> String {
         let tip = |(slot, texts): (&u64, &Vec<String>)| {
             let end_ms = self.cluster.at_ms.min((slot + 1) * SLOT_MS);
@@ -165,7 +165,7 @@ impl Quantity {
     }
 }
 
-/// Shows the colour of the member at this place in the table.
+/// Shows the colour of the member at this index in the table.
 pub(crate) fn swatch(member: usize) -> Markup {
     let RGBColor(red, green, blue) = colour(member);
     html! { svg.swatch viewBox="0 0 2 2" aria-hidden="true" { circle cx="1" cy="1" r="1" fill=(format!("rgb({red},{green},{blue})")) {} } }

@@ -1,10 +1,7 @@
 //! Turns a member's status into problems, each with what to do about it. The console and `triune status` show them.
 //!
 //! A problem's text is its identity: equal texts of several members are merged, and a text that appears or disappears
-//! becomes an event. So changing figures belong in the advice.
-//!
-//! A *group* is one replicated log. A *data group* holds only partitions, and a *move* gives it other voters. A
-//! *source* is a SQL database whose transactions take effect in Triune.
+//! becomes an event. So changing numbers belong in the advice.
 
 use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, MemoryLevel, Status};
 use triune_member::limits::{Level, Usage};
@@ -16,8 +13,8 @@ use crate::groups::{Group, Groups};
 use crate::report::Problem;
 use crate::text::{count, duration, size};
 
-/// Lists the problems of the member `name`. `status` is `None` if the member does not answer, and `groups` in
-/// a cluster without data groups.
+/// Lists the problems of the member `name`. `status` is `None` if the member does not respond, and `groups` in a
+/// cluster without data groups.
 pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Groups>, usage: &Usage) -> Vec<Problem> {
     let mut problems = Vec::new();
     let mut add = |text: &str, advice: &str| problems.push(problem(name, text, advice));
@@ -67,14 +64,14 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         }
     }
 
-    // `own` is the level of this member's disk. At `Low` and `Tight` the log still has room. At `Full` it uses its
+    // `own` is the level of this member's disk. At `Low` and `Tight` the log still has space. At `Full` it uses its
     // reserve, and at `Stuck` it cannot be written.
     match status.room.own {
         DiskLevel::Ample => {}
         DiskLevel::Low | DiskLevel::Tight => add("The disk is nearly full", "Delete data, or enlarge the disk."),
         DiskLevel::Full | DiskLevel::Stuck => add("The disk is full", "The member falls behind until you free space."),
     }
-    // `quorum` is the level that a quorum of the voters reaches. It decides which writes the cluster refuses.
+    // `quorum` is the level that a quorum of the voters reaches. It decides which writes the cluster rejects.
     match status.room.quorum {
         DiskLevel::Ample => {}
         DiskLevel::Low | DiskLevel::Tight => {
@@ -151,7 +148,7 @@ fn of_placement(groups: &Groups, add: &mut impl FnMut(&str, &str)) {
         let advice = "Do not restart its other voters until the new replica has caught up.";
         add("A group has lost a disk", &format!("{advice} Groups: {list}."));
     }
-    // `blocked_reason` reads like "group 2001 waits for a leader".
+    // `blocked_reason` reads like "group 2001 is waiting for a leader".
     if let Some(blocked_reason) = groups.blocked_reason() {
         add(
             "A replica move is blocked",
@@ -231,7 +228,7 @@ pub(crate) fn slow(name: &str, peer: &str) -> Problem {
     problem(name, &format!("{peer} is responding slowly"), "Check its CPU, memory and network.")
 }
 
-/// Makes a problem of an entry of `MemberClient::recent_failures`, which sets the two minutes.
+/// Converts an entry of `MemberClient::recent_failures`, which defines the two-minute window.
 pub(crate) fn failure(name: &str, what: &str) -> Problem {
     problem(name, what, "This happened in the last two minutes. See the member's log for details.")
 }
@@ -245,9 +242,9 @@ const ARCHIVE_AGE_MS_MAX: u64 = 15_000;
 const STANDBY_LAG_MS_MAX: u64 = 60_000;
 /// The largest harmless difference from the majority's clock. Above it, the member logs a warning too.
 const CLOCK_SKEW_MS_MAX: u64 = 1_000;
-/// A disk hangs if a log write has waited this long.
+/// A disk is stalled if a log write has waited this long.
 const LOG_WAIT_MS_MAX: u64 = 2_000;
-/// A source is late if its oldest transaction has waited longer.
+/// A source is lagging if its oldest transaction has waited longer.
 const SOURCE_DELAY_MS_MAX: u64 = 60_000;
 /// The name of the key-value store's quota among the limits.
 pub(crate) const QUOTA: &str = "etcd.quota";

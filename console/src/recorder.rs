@@ -1,11 +1,7 @@
 //! Samples one member every two seconds, and keeps its recent rates, latencies and events in memory.
 //!
-//! Every member has a [`Recorder`]. When `status_poll.rs` asks, it makes a [`Report`] of that history and of its present
-//! state. *Events* are the differences between two samples, such as a new leader or a problem that has ended.
-//!
-//! A *group* is one replicated log. Every member has the *global* groups, which are numbered from 0. Group 0 has the
-//! member table, and its leader counts as the cluster's. A *data group* holds only partitions of the queue, on some of
-//! the members. A *source* is a SQL database whose transactions take effect in Triune.
+//! Every member has a [`Recorder`]. For each status poll, it builds a [`Report`] of that history and of its current
+//! state. Events are the differences between two samples, such as a new leader or a resolved problem.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -34,7 +30,6 @@ use crate::report::{COMMIT, Event, LOG, Problem, Report, Role, SAMPLE_INTERVAL};
 #[derive(Debug)]
 pub(crate) struct Recorder {
     pub(crate) name: String,
-    /// The handle through which tasks call the member's state machine.
     pub(crate) member_client: Arc<MemberClient>,
     disk: Arc<Metrics>,
     requests: Requests,
@@ -90,9 +85,9 @@ impl Recorder {
         }
     }
 
-    /// Asks for the state of the sources while this member leads group 0. It runs until it is dropped.
+    /// Polls the state of the sources while this member leads group 0. It runs until it is dropped.
     ///
-    /// This is a task of its own, because a silent database delays the answer by seconds.
+    /// This is a separate task, because an unresponsive database blocks it for seconds.
     pub(crate) async fn watch_sources(self: Arc<Self>, sources: Sources) {
         loop {
             tokio::time::sleep(SOURCES_INTERVAL).await;
@@ -105,8 +100,8 @@ impl Recorder {
     }
 
     pub(crate) async fn report(&self) -> Report {
-        // The member's own loop times out its calls, so a stalled member never answers them. The report then goes out
-        // without their results, before the poll gives up after a second.
+        // The member's own loop times out its calls, so a stalled member never completes them. The report is then sent
+        // without their results, before the poll times out after a second.
         let calls = join3(self.member_client.status(), self.member_client.ask(calls::groups()), self.placed_groups());
         let (status, hosted, groups) = match tokio::time::timeout(RESPONSE_TIMEOUT, calls).await {
             Ok((Some((_, status)), Ok(hosted), groups)) => (Some(status), hosted, groups),
@@ -168,7 +163,7 @@ impl Recorder {
         if has_data_groups { self.groups().await.ok() } else { None }
     }
 
-    /// The cluster's time in ms since 1970, so that the points of all members line up.
+    /// The cluster's Unix time in ms, so that the points of all members line up.
     pub(crate) fn now_ms(&self) -> u64 {
         self.member_client.clock.now().wall_time_ms()
     }
@@ -208,7 +203,7 @@ impl Recorder {
 
     fn keep_source_reports(&self, mut reports: Vec<source::Report>) {
         let mut kept = self.source_reports.lock();
-        // A database that has not answered keeps its last backlog. Otherwise its problems would count as resolved.
+        // A database that has not responded keeps its last backlog. Otherwise its problems would count as resolved.
         for report in reports.iter_mut().filter(|report| report.backlog.is_none()) {
             report.backlog = kept.iter().find(|old| old.name == report.name).and_then(|old| old.backlog.clone());
         }
@@ -261,7 +256,7 @@ impl Observation {
 }
 
 const GROUPS_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two questions about the sources, each of which costs a query in every database.
+/// The polling interval for sources. Each poll costs a query in every database.
 const SOURCES_INTERVAL: Duration = Duration::from_secs(5);
 const EVENTS_MAX: usize = 100;
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(700);

@@ -1,6 +1,4 @@
-//! What one member says about itself. It travels as JSON, so that members of different versions understand each other.
-//!
-//! A *group* is one replicated log. Every member has the *global* groups, numbered from 0, but only some *data groups*.
+//! A member's status report. It is sent as JSON for compatibility between versions.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
@@ -60,19 +58,19 @@ pub enum Role {
     Follower,
     /// Asks for votes.
     Candidate,
-    /// Gets the log, but does not vote.
+    /// Replicates the log, but does not vote.
     Learner,
     /// The member was added, but its process has never joined.
     Unstarted,
-    /// The member has not answered within a second.
+    /// The member has not responded within a second.
     Unreachable,
-    /// The member's process answers, but its replicas do not.
+    /// The member's process responds, but its replicas do not.
     #[default]
     #[serde(other)]
     Unknown,
 }
 
-/// Something that an operator should look at now.
+/// A condition that needs an operator's attention.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Problem {
     /// What is wrong. It stays the same as long as the problem lasts.
@@ -86,7 +84,7 @@ pub struct Problem {
 /// An election, a change of members, or the beginning or end of a [`Problem`].
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
 pub struct Event {
-    /// When it was noticed, in ms since 1970. That may be two seconds late.
+    /// When it was noticed, as Unix time in ms. That may be two seconds late.
     pub at_ms: u64,
     /// One sentence, without a full stop.
     pub text: String,
@@ -97,15 +95,15 @@ pub struct Event {
 /// The operations of up to 20 seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Deserialize, Serialize)]
 pub struct Point {
-    /// The end of the interval, in ms since 1970.
+    /// The end of the interval, as Unix time in ms.
     pub at_ms: u64,
     /// Operations per second.
     pub rate: f32,
     /// The mean duration of an operation. `None` if there were none.
     pub mean_ms: Option<f32>,
-    /// The duration that half of them have not exceeded.
+    /// The median latency.
     pub p50_ms: Option<f32>,
-    /// The duration that 99 % of them have not exceeded.
+    /// The 99th percentile latency.
     pub p99_ms: Option<f32>,
 }
 
@@ -117,9 +115,9 @@ impl fmt::Display for Role {
 
 /// The name of the series of syncs.
 pub(crate) const LOG: &str = "log";
-/// The name of the series of transactions across stores.
+/// The name of the series of cross-store transactions.
 pub(crate) const COMMIT: &str = "commit";
-/// How far back the points reach.
+/// The retention of the time series.
 pub(crate) const HISTORY_MS: u64 = 3_600_000;
 /// The time between two points.
 pub(crate) const SLOT_MS: u64 = 20_000;

@@ -1,7 +1,7 @@
-//! Asks all members for their [`Report`]s over the peer network, and combines them into a [`Cluster`].
+//! Polls all members for their [`Report`]s over the peer network, and combines them into a [`Cluster`].
 //!
-//! A poll happens only when someone looks, through the console or the admin API. It does not use the log, so it works
-//! without a leader. A member that does not answer within a second is shown as unreachable, with its earlier history.
+//! A poll happens only on demand, through the console or the admin API. It does not use the log, so it works without a
+//! leader. A member that does not respond within a second is shown as unreachable, with its earlier history.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,14 +25,14 @@ pub(crate) struct StatusPoll {
     pub(crate) recorder: Arc<Recorder>,
     /// Carries requests and responses between members, outside the log.
     relay: Arc<Relay>,
-    /// The lock lets concurrent visitors share one poll.
+    /// The lock lets concurrent requests share one poll.
     last: Mutex<Last>,
 }
 
 #[derive(Debug, Default)]
 struct Last {
     poll: Option<Poll>,
-    /// Each member's latest report, by name. The past of a member that has died is what an operator wants to see.
+    /// Each member's latest report, by name. It preserves the history of a failed member.
     reports: BTreeMap<String, Report>,
 }
 
@@ -44,7 +44,7 @@ struct Poll {
 }
 
 impl StatusPoll {
-    /// Makes the member record, and answer the polls of others.
+    /// Starts the recorder, and registers the service that peers poll.
     pub(crate) fn add(host: &mut Host, recorder: Recorder) -> Self {
         let recorder = Arc::new(recorder);
         let relay = host.add_relay(SERVICE);
@@ -110,7 +110,7 @@ impl StatusPoll {
         topology.borrow().clone()
     }
 
-    /// Returns `None` if the member is not connected, or does not answer in time.
+    /// Returns `None` if the member is not connected, or does not respond in time.
     async fn ask(&self, member: &MemberRecord) -> Option<Report> {
         if member.name == self.recorder.name {
             return Some(self.recorder.report().await);

@@ -1,4 +1,4 @@
-//! Writes numbers, times and stored bytes for people. The results are plain text, which the templates escape.
+//! Formats numbers, times and stored bytes for display. The results are plain text, which the templates escape.
 
 use std::fmt::Write as _;
 
@@ -14,7 +14,7 @@ pub(crate) fn count(number: impl Into<i128>) -> String {
     text
 }
 
-/// Writes a number of bytes for people, as in `20 KiB`.
+/// Formats a byte count, as in `20 KiB`.
 pub fn size(bytes: u64) -> String {
     match bytes.checked_ilog2().unwrap_or(0) / 10 {
         0 => format!("{bytes} B"),
@@ -24,7 +24,7 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Writes a rate or a time with about three digits, as in `0.25`, `12.5` and `1,250`.
+/// Formats a rate or a time with about three digits, as in `0.25`, `12.5` and `1,250`.
 pub(crate) fn decimal(number: impl Into<f64>) -> String {
     let number = number.into();
     let decimals = match number {
@@ -45,7 +45,8 @@ pub(crate) fn duration(ms: u64) -> String {
     }
 }
 
-/// Writes a time in ms since 1970 as a date. A producer may send any number, and one that is no date is shown as it is.
+/// Formats Unix time in ms as a date. A producer may send any timestamp, so one that is out of range is shown as a
+/// number.
 pub fn utc(ms: impl Into<i128>) -> String {
     let ms = ms.into();
     match OffsetDateTime::from_unix_timestamp_nanos(ms * 1_000_000) {
@@ -54,7 +55,7 @@ pub fn utc(ms: impl Into<i128>) -> String {
     }
 }
 
-/// Reads a time such as `2026-12-31T16:23` or `2026-12-31 16:23:24`, and returns it in ms since 1970.
+/// Parses a time such as `2026-12-31T16:23` or `2026-12-31 16:23:24`, and returns it as Unix time in ms.
 pub(crate) fn parse_utc(text: &str) -> Option<i64> {
     let (year, rest) = text.split_once('-')?;
     let numbers: Vec<u8> =

@@ -1,4 +1,5 @@
-//! One commit from Rust: a row, a cache key and a record change together, on three members in one process.
+//! A cross-store transaction from Rust: a row, a cache key and a record change together, on three members in one
+//! process.
 //!
 //! ```text
 //! cargo run -p triune-node --features examples --example one_commit

@@ -1,9 +1,5 @@
 //! Wires up what needs all three stores: transactions across them, read-through, SQL sources, backups, the console and
 //! the admin API. `run::assembly` calls [`connect`] once for each member, after it has added the stores.
-//!
-//! With *read-through* (`cache.bind`), a *bound* cache key shows a key of the key-value store. A write to that key is
-//! answered only after `sync`, when no stale copy can be read. A *source* is a SQL database whose transactions take
-//! effect in Triune.
 
 use std::sync::Arc;
 
@@ -72,7 +68,7 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
     AllStores { etcd_extension: Arc::new(EtcdExtension { commits, backups }), admin }
 }
 
-/// Makes the audit entry for `triune restore`, `promote` or `recover`, if this is the first start after one. Those
+/// Records the audit entry for `triune restore`, `promote` or `recover`, if this is the first start after one. Those
 /// commands run while there is no cluster to write to.
 pub(crate) fn audit_first_start(host: &mut Host, listeners: &Listeners) -> Result<(), End> {
     // A read-only copy could never write the entry.

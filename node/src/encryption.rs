@@ -1,6 +1,6 @@
 //! Encryption of backups and of the archive, in the [age](https://age-encryption.org/v1) format.
 //!
-//! A *recipient* is a public key, and an *identity* is the secret key that belongs to it. `age-keygen` makes both. A file
+//! A recipient is a public key, and an identity is the private key that belongs to it. `age-keygen` makes both. A file
 //! can have several recipients, and the identity of any one decrypts it. Passphrases, SSH keys and plugins are not
 //! supported.
 //!
@@ -15,7 +15,7 @@ use anyhow::Context as _;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Recipients(Vec<String>);
 
-/// The secret keys of one file. There is at least one.
+/// The private keys of one file. There is at least one.
 pub(crate) struct Identities(keys::Secrets);
 
 impl Recipients {
@@ -42,7 +42,7 @@ impl Recipients {
 
     /// Encrypts what `write` writes, and passes it to `out`. It fails if there is no recipient.
     ///
-    /// If `write` fails, the file does not get its last chunk, so no reader takes it for complete.
+    /// If `write` fails, the file does not get its last chunk, so no reader mistakes it for complete.
     pub(crate) fn encrypt_into<T, E: From<io::Error>>(
         &self,
         out: &mut dyn Write,
@@ -65,8 +65,8 @@ impl Identities {
         Ok(plain)
     }
 
-    /// Reads the header of an encrypted file, and returns a reader of its contents. A read or a seek fails if it meets
-    /// damage: see [`is_corruption`].
+    /// Reads the header of an encrypted file, and returns a reader of its contents. A read or a seek fails if it
+    /// detects corruption: see [`is_corruption`].
     pub(crate) fn open<R: Read + Seek>(&self, file: R) -> Result<impl Read + Seek + use<R>, String> {
         keys::decrypt(&self.0, file)
     }

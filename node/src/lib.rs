@@ -6,8 +6,8 @@
 //! | `stores`, `run` | which stores a member has; assembling and running it |
 //! | `all_stores` | wires up the next four, which need all three stores |
 //! | `commit` | one transaction across the stores, from etcd clients, Redis clients and SQL sources |
-//! | `read_through` | cache keys that show keys of the key-value store |
-//! | `sources` | SQL databases whose transactions take effect here |
+//! | `read_through` | cache keys that mirror keys of the key-value store |
+//! | `sources` | change data capture from SQL databases |
 //! | `backup` | the formats of backups, serving them and restoring them |
 //! | `encryption` | keys and files in the age format |
 //! | `admin` | the admin API, the health checks and the metrics |

@@ -15,7 +15,7 @@ pub(crate) struct LogLevel {
 }
 
 impl LogLevel {
-    /// Makes the filter for the subscriber of this process. Only that of the first call can be changed later.
+    /// Creates the filter for the subscriber of this process. Only that of the first call can be changed later.
     pub(crate) fn install(level: &str) -> anyhow::Result<reload::Layer<Targets, Registry>> {
         let (layer, filter) = reload::Layer::new(level.parse::<Targets>()?);
         INSTALLED.get_or_init(|| Self { configured: level.into(), current: Mutex::new(level.into()), filter });

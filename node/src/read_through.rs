@@ -1,8 +1,8 @@
-//! Connects read-through to the key-value store. With `cache.bind`, a cache key is *bound*: it shows a key of the
-//! key-value store, and the cache keeps a copy of the value.
+//! Connects read-through to the key-value store. With `cache.bind`, a cache key is bound to a key of the key-value
+//! store, and the cache keeps a copy of the value.
 //!
 //! - [`KvSource`] loads a value when the cache has no copy.
-//! - [`SourceChanges`] tells the cache which values have changed.
+//! - [`SourceChanges`] notifies the cache which values have changed.
 //! - [`BoundKeys`] delays the acknowledgement of a write until no stale copy can be read.
 
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use triune_member::store::Op;
 use triune_member::{MemberClient, Observer};
 use triune_txn::global::Transaction;
 
-/// Finds the writes that change a key which the cache shows. A port calls `sync` before it answers such a write.
+/// Finds the writes to the source keys of bound cache keys. A port calls `sync` before it acknowledges such a write.
 #[derive(Debug)]
 pub(crate) struct BoundKeys {
     pub(crate) bindings: Bindings,
@@ -27,7 +27,7 @@ pub(crate) struct BoundKeys {
 }
 
 impl BoundKeys {
-    /// Whether the call may change a key that the cache shows.
+    /// Whether the call may change a source key.
     pub(crate) fn are_written_by(&self, call: &Call) -> bool {
         let Call::Write { ops, .. } = call else { return false };
         let writes = |op: &Op| match op.get() {
@@ -41,7 +41,7 @@ impl BoundKeys {
         !self.bindings.is_empty() && ops.as_slice().iter().any(writes)
     }
 
-    /// Whether a transaction across stores may change a key that the cache shows. Fails if it addresses the cache's copy.
+    /// Whether a cross-store transaction may change a source key. Fails if it addresses the cache's copy.
     pub(crate) fn are_written_in(&self, transaction: &Transaction) -> Result<bool, RequestError> {
         if self.bindings.is_empty() {
             return Ok(false);
@@ -90,7 +90,7 @@ impl Source for KvSource {
                 }
                 failure => {
                     tracing::debug!(error = ?failure.err(), "cannot load a bound cache key");
-                    // The cache tries again at once, so this pause prevents a busy loop.
+                    // The cache retries immediately, so this pause prevents a busy loop.
                     sleep(RETRY_PAUSE).await;
                     None
                 }
@@ -99,7 +99,7 @@ impl Source for KvSource {
     }
 }
 
-/// Tells the cache about changes of the keys that bound keys show. The key-value store reports them as events.
+/// Notifies the cache of changes to source keys. The key-value store reports them as events.
 pub(crate) struct SourceChanges(pub(crate) CacheService);
 
 impl Observer for SourceChanges {
@@ -119,6 +119,6 @@ impl Observer for SourceChanges {
     }
 }
 
-/// Long enough for an election. The client then gets a timeout, which leaves the outcome open.
+/// Long enough for an election. The client then gets a timeout, which leaves the outcome unknown.
 const SYNC_WAIT_MAX: Duration = Duration::from_secs(7);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);

@@ -1,8 +1,8 @@
-//! Standard error for a process that serves. A thread of its own writes it, so that no other thread waits for it.
+//! Non-blocking standard error for a server process. A dedicated thread does the writes.
 //!
-//! A write blocks for as long as nobody reads the pipe, the terminal is paused, or the file's disk hangs. Meanwhile
-//! lines wait in a bounded queue. When it is full, the oldest give way, because the last lines explain a panic or an
-//! exit. They are counted as dropped, as are lines that cannot be written.
+//! A write blocks for as long as the pipe is full, the terminal is paused, or the file's disk hangs. Meanwhile lines
+//! wait in a bounded queue. When it is full, the oldest are evicted, because the last lines explain a panic or an exit.
+//! They are counted as dropped, as are lines that cannot be written.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::VecDeque;
@@ -32,7 +32,7 @@ pub(crate) fn start() -> io::Result<()> {
     Ok(())
 }
 
-/// Queues `line`, which includes its line break. Before [`start`], writes it at once.
+/// Queues `line`, which includes its line break. Before [`start`], writes it immediately.
 pub(crate) fn print(line: String) {
     let mut queue = QUEUE.lock();
     if !queue.has_writer {
@@ -87,8 +87,8 @@ fn write_forever() {
         if queue.bytes == 0 {
             IS_WRITTEN.notify_all();
         }
-        // The report is a line too. It waits until the output works and the queue has room, or it would displace
-        // a line and cause the next report.
+        // The report is a line too. It waits until the output works and the queue has capacity, or it would displace a
+        // line and cause the next report.
         let can_report = is_written && queue.bytes < QUEUE_BYTES_MAX / 2;
         let dropped = queue.dropped;
         drop(queue);

@@ -44,8 +44,7 @@ pub async fn assemble(settings: &[(&str, String)]) -> anyhow::Result<Host> {
     Ok(host)
 }
 
-/// Backup files in memory. *Rows* are the keys and values of a member's state file, and *group 0* is the replicated log
-/// that has the key-value store. A *body* is a file without its trailer, the final checksum.
+/// Backup files in memory. A body is a file without its trailer, the final checksum.
 pub mod backup {
     use std::io::{Cursor, Write as _};
     use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The page that shows which clients make the load, and on which keys and topics.
+//! The page of the busiest clients, keys and topics.
 
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
@@ -64,7 +64,7 @@ fn name_row(HotName { port, database, name, rate }: &HotName) -> [Markup; 4] {
     [subject(port, *database, name), port.render(), decimal(rate.requests_per_s).render(), bytes_cell(*rate)]
 }
 
-/// The bytes of a key of the cache are not measured.
+/// Traffic is not measured for cache keys.
 fn bytes_cell(rate: Rate) -> Markup {
     optional((rate.bytes_per_s > 0.0).then(|| size(rate.bytes_per_s.ceil() as u64)))
 }
@@ -73,7 +73,7 @@ fn bytes_cell(rate: Rate) -> Markup {
 pub(super) fn subject(port: &str, database: Option<u8>, name: &str) -> Markup {
     let bytes = name.as_bytes();
     let url = match (port, database) {
-        // The name was escaped or cut, so it is not the real one.
+        // The name was escaped or truncated, so it is not the real one.
         _ if name.contains('\\') => None,
         (_, Some(database)) => Some(link("cache", [("database", database.to_string().as_bytes()), ("key", bytes)])),
         ("etcd", None) => Some(link("keys", [("prefix", bytes)])),

@@ -93,7 +93,7 @@ fn members(members: &[RosterEntry]) -> Markup {
     }
 }
 
-/// Writes partitions as in `0-3, 7`.
+/// Formats partitions as in `0-3, 7`.
 fn runs(partitions: &[i32]) -> String {
     let mut sorted = partitions.to_vec();
     sorted.sort_unstable();

@@ -1,5 +1,4 @@
-//! The page that shows which members store each *group* (a replicated log), and the progress of each *move* of a group
-//! to other members.
+//! The page that shows group placement and the progress of replica moves.
 
 use axum::response::Response;
 use maud::{Markup, Render as _, html};

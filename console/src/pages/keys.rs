@@ -1,5 +1,5 @@
 //! The page that lists the keys of the key-value store that have a prefix. It reads this member's replica, with the
-//! visitor's rights.
+//! user's permissions.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -32,7 +32,7 @@ async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     let (pairs, total) = match visit.member_client().ask(call).await.map(|reply| reply.answer()) {
         Ok(Some(KvReply::Range(found))) => (found.kvs, Some(found.count)),
         Ok(Some(KvReply::RangeChunk { kvs, .. })) => (kvs, None),
-        Ok(_) => unreachable!("the store answers a range with a range"),
+        Ok(_) => unreachable!("the store returns a range result for a range query"),
         Err(RequestError::Auth(_) | RequestError::Denied { .. }) => return denied(visit),
         Err(error) => return Err(Failure::unavailable(format!("Cannot read the keys: {error}."))),
     };
@@ -42,7 +42,7 @@ async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     Ok(html! {
         (table)
         p.pager {
-            @if let Some(total) = total { span.dim { (shown) " of " (count(total)) " remaining keys" } }
+            @if let Some(total) = total { span.dim { (shown) " of " (count(total)) " keys from here on" } }
             @if let Some(next) = next { a href=(visit.link_with("from", next)) { "Next" } }
         }
     })
@@ -63,7 +63,7 @@ fn pairs_table(pairs: &[KeyValue]) -> Markup {
     table("keys", columns, pairs.iter().map(row))
 }
 
-/// Explains a refusal. Without a prefix, a user with few rights gets the prefixes that it may read.
+/// Explains a denial. Without a prefix, a user with limited permissions gets the prefixes that it may read.
 fn denied(visit: &PageRequest) -> Result<Markup, Failure> {
     if !visit.bytes("prefix").is_empty() {
         return Err(Failure(
@@ -74,7 +74,7 @@ fn denied(visit: &PageRequest) -> Result<Markup, Failure> {
     let accounts = visit.site.logins.accounts();
     let roles =
         visit.visitor.account.iter().flat_map(|account| &account.user.roles).filter_map(|name| accounts.role(name));
-    // Only permissions on a whole prefix can become links. Those under `.triune/` are rights in the other stores.
+    // Only permissions on a whole prefix can become links. Those under `.triune/` are permissions in the other stores.
     let readable = roles.flat_map(|role| &role.permissions).filter(|Permission { kind, key, range_end }| {
         *kind != Permission::WRITE && !key.starts_with(b".triune/") && *range_end == prefix_end(key)
     });

@@ -1,5 +1,5 @@
-//! The console's routes. Each page takes a [`PageRequest`], checks the rights that it needs, and renders its content on the
-//! server. All links are relative, so a proxy may add a prefix.
+//! The console's routes. Each page takes a [`PageRequest`], checks the permissions that it needs, and renders its
+//! content on the server. All links are relative, so a proxy may add a prefix.
 
 mod audit;
 mod cache;

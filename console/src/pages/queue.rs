@@ -1,6 +1,6 @@
-//! What the queue's pages share: the way to its [`Inspector`], links, and the table of records.
+//! Shared parts of the queue's pages: access to the [`Inspector`], links, and the table of records.
 //!
-//! The inspector supplies the data, and checks the visitor's rights as the Kafka port does.
+//! The inspector supplies the data, and checks the user's permissions as the Kafka port does.
 
 use axum::http::StatusCode;
 use maud::{Markup, Render as _, html};

@@ -1,4 +1,4 @@
-//! One request for a page: who sent it, what it asks for, and the frame around the answer.
+//! A page request with its user and parameters, and the layout around the response.
 
 use std::collections::BTreeMap;
 use std::str::FromStr;
@@ -17,7 +17,7 @@ use triune_member::MemberClient;
 use super::Site;
 use crate::text::count;
 
-/// The extractor of every page. It admits any user, and each page checks the rights that it needs.
+/// The extractor of every page. It admits any user, and each page checks the permissions that it needs.
 pub(super) struct PageRequest {
     pub(super) site: Site,
     pub(super) visitor: Visitor,
@@ -101,7 +101,7 @@ impl PageRequest {
         link("", parameters)
     }
 
-    /// Returns the part of a long table that was asked for, and the links to its other parts.
+    /// Returns the requested page of a long table, and the links to its other pages.
     pub(super) fn paginate<'a, T>(&self, rows: &'a [T]) -> (&'a [T], Markup) {
         let first = self.number("skip").filter(|skip| *skip < rows.len()).unwrap_or(0);
         let end = rows.len().min(first + ROWS_MAX);
@@ -134,9 +134,10 @@ impl PageRequest {
         if self.is_root() { Ok(()) } else { Err(Failure(StatusCode::FORBIDDEN, text.into())) }
     }
 
-    /// Fails unless the rights were checked against a current user table. Pages that show stored data need this.
+    /// Fails unless the permissions were checked against a current user table. Pages that show stored data need this.
     ///
-    /// A member that has had no leader since its start may not know that authentication is on, or that a right is gone.
+    /// A member that has had no leader since its start may not know that authentication is on, or that a permission was
+    /// revoked.
     pub(super) fn require_current_users(&self) -> Result<(), Failure> {
         let text =
             "This member cannot check permissions until it has reached a leader. Open the console of another member.";
@@ -225,7 +226,7 @@ pub(super) fn link<'a>(path: &str, parameters: impl IntoIterator<Item = (&'a str
     format!("{path}?{}", Vec::from_iter(pairs).join("&"))
 }
 
-/// Renders a field of a form that keeps what the visitor has entered.
+/// Renders a form field that retains its submitted value.
 pub(super) fn text_field(visit: &PageRequest, label: &str, name: &str) -> Markup {
     html! { label { span { (label) } input type="search" name=(name) value=(visit.text(name)); } }
 }

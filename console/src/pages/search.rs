@@ -1,7 +1,7 @@
 //! The page that finds records in all partitions of a topic.
 //!
 //! Each request runs one bounded step of the search, and ends with a link to the next. `search.js` follows those links
-//! until it has enough, or until the visitor stops it. The link has the whole state, so the member keeps none.
+//! until it has enough, or until the user stops it. The link carries all state, so the member keeps none.
 
 use axum::http::StatusCode;
 use axum::response::Response;
@@ -58,7 +58,7 @@ fn parse(visit: &PageRequest) -> Result<Search, Failure> {
     Ok(Search { key: bytes("key"), text: bytes("text"), from_ms: time_ms("from")?, until_ms })
 }
 
-/// Says what all steps so far have done, and links to the next.
+/// Summarizes the steps so far, and links to the next.
 fn progress(visit: &PageRequest, name: &str, findings: &Findings) -> Markup {
     let so_far = |name, more: u64| visit.number::<u64>(name).unwrap_or(0).saturating_add(more);
     let found = so_far("found", findings.matches.len() as u64);

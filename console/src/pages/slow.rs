@@ -1,4 +1,4 @@
-//! The page that lists the slow requests of all members, and shows where the time of each has gone.
+//! The page that lists the slow requests of all members, with a latency breakdown.
 
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
@@ -10,7 +10,7 @@ use crate::markup::{Row, escaped_key, optional, table};
 use crate::requests::{SlowRequest, SlowRequests};
 use crate::text::{decimal, utc};
 
-/// A part of a request's time.
+/// A component of a request's latency.
 struct Stage {
     /// Also the class that gives it its colour.
     name: &'static str,
@@ -81,7 +81,7 @@ fn row(request: &SlowRequest) -> Row<7> {
     Row { cells, is_bad }
 }
 
-/// Draws the stages as one bar, and names those that have taken a twentieth of the time. The longest comes first.
+/// Draws the stages as one bar, and names those that took at least 5 % of the time. The longest comes first.
 fn stages(request: &SlowRequest) -> Markup {
     let mut bars = Vec::new();
     let mut total = 0_u64;

@@ -1,5 +1,4 @@
-//! The page that lists the SQL databases whose transactions take effect in the cluster. Each is called a *source*, and
-//! its *backlog* is the committed transactions that Triune has not applied yet.
+//! The page that lists the SQL sources with their state and backlog.
 
 use axum::response::Response;
 use maud::{Markup, Render as _, html};

@@ -1,6 +1,6 @@
 //! The page of one topic: its size, rate and consumers, the records of one partition, its partitions and its settings.
 //!
-//! Only the *activity* at its top is live, so that records do not move while somebody reads them.
+//! Only the activity at its top is live, so that records do not move while they are being read.
 
 use std::ops::Range;
 

@@ -20,7 +20,7 @@ async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
     let filter = visit.text("filter");
     report.topics.retain(|(name, _)| name.contains(&filter));
     let (topics, pager) = visit.paginate(&report.topics);
-    // The list is of use without the sizes too.
+    // The list is useful even without sizes.
     let names = topics.iter().map(|(name, _)| name.clone()).collect();
     let sizes = inspector.sizes(&visit.visitor, names).await.unwrap_or_default();
 

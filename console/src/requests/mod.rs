@@ -1,6 +1,6 @@
-//! The records of requests in the whole cluster, for the console and the admin API.
+//! Cluster-wide request statistics, for the console and the admin API.
 //!
-//! They have the names of users and keys, which only the role `root` may see.
+//! They contain the names of users and keys, which only the role `root` may see.
 
 mod poll;
 mod types;

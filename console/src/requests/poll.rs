@@ -1,7 +1,7 @@
 //! Gathers the slow requests, and the hottest keys, topics and clients, from all members.
 //!
-//! Each member keeps these for its own ports, in memory. The member that is asked gets those of the others over the
-//! peer network, and combines them. That needs no leader. While nobody asks, the members send each other nothing.
+//! Each member keeps these for its own ports, in memory. The serving member fetches those of the others over the peer
+//! network, and combines them. That needs no leader. There is no background traffic.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use triune_transport::{Channel, Nanos, NodeId, ServiceId};
 
 use super::types::{HotClient, HotName, Hottest, Rate, SlowRequest, SlowRequests};
 
-/// This member's records of requests, and the way to those of the others.
+/// Collects request statistics from this member and its peers.
 #[derive(Debug)]
 pub(crate) struct RequestPoll {
     name: String,
@@ -32,7 +32,7 @@ pub(crate) struct RequestPoll {
 }
 
 impl RequestPoll {
-    /// Makes the member answer the others. Every member needs this, even one without an admin port.
+    /// Registers the service that peers query. Every member needs this, even one without an admin port.
     pub(crate) fn add(host: &mut Host, listeners: &Listeners) -> Arc<Self> {
         let relay = host.add_relay(SERVICE);
         let poll = Arc::new(Self {
@@ -59,7 +59,7 @@ impl RequestPoll {
         Hottest { unreachable, ..combine(answers) }
     }
 
-    /// Returns the answers of the other members, and the names of those that have given none in time.
+    /// Returns the peers' responses, and the names of those that timed out.
     async fn query_peers<A: DeserializeOwned>(&self, question: &'static [u8]) -> (Vec<A>, Vec<String>) {
         let mut members = self.member_client.topology().borrow().members.clone();
         members.retain(|member| member.name != self.name);
@@ -88,13 +88,13 @@ impl RequestPoll {
         match question {
             SLOW => to_json(&self.own_slow()),
             TOP => to_json(&self.own_hottest()),
-            // A later release asks for something else, and lists this member as unreachable.
+            // An unknown request from a newer release, which then lists this member as unreachable.
             _ => Bytes::new(),
         }
     }
 
     fn own_slow(&self) -> Vec<SlowRequest> {
-        // The cluster's time of day, so that the requests of all members are in order.
+        // The cluster's wall-clock time, so that the requests of all members are in order.
         let wall_time_ms_at_boot =
             self.member_client.clock.now().wall_time_ms().saturating_sub(boot_time().as_millis());
         let describe = |port: &str, record: &Record| SlowRequest {
@@ -223,7 +223,7 @@ fn to_json(answer: &impl Serialize) -> Bytes {
 }
 
 const SERVICE: ServiceId = ServiceId { number: 0x113, channel: Channel::Service };
-// The questions between members.
+// The request payloads.
 const SLOW: &[u8] = b"slow";
 const TOP: &[u8] = b"top";
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,5 +1,5 @@
 //! The slow requests and the hottest clients, keys and topics. Their JSON forms travel between members, and are the
-//! answers of the admin API.
+//! responses of the admin API.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +10,14 @@ use serde::{Deserialize, Serialize};
 pub struct SlowRequests {
     /// Latest first.
     pub requests: Vec<SlowRequest>,
-    /// The members that did not answer, and whose requests are missing.
+    /// The members that did not respond, and whose requests are missing.
     pub unreachable: Vec<String>,
 }
 
 /// One slow request, or several of one connection that were served together. The four stages add up to its duration.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct SlowRequest {
-    /// In ms since 1970.
+    /// The start of the request, as Unix time in ms.
     pub began_ms: u64,
     /// The member that the client was connected to.
     pub member: String,
@@ -25,17 +25,17 @@ pub struct SlowRequest {
     pub port: String,
     /// The protocol's name for the request.
     pub operation: String,
-    /// How many requests it stands for.
+    /// The number of requests in the batch.
     pub count: u64,
     /// `ok`, `denied`, `failed` or `unanswered`.
     pub outcome: String,
-    /// `None` without a login.
+    /// `None` for an anonymous client.
     pub user: Option<String>,
     /// The client's `host:port`.
     pub client: String,
-    /// What the client calls itself.
+    /// The client's self-reported name.
     pub client_name: Option<String>,
-    /// The database of a key of the cache.
+    /// The database of a cache key.
     pub database: Option<u8>,
     /// The first key or topic.
     pub name: Option<String>,
@@ -43,7 +43,7 @@ pub struct SlowRequest {
     pub bytes: u64,
     /// The time until the response was ready.
     pub duration_us: u64,
-    /// The wait for a leader, a login, a lock or a processor.
+    /// Time spent waiting for a leader, authentication, a lock or CPU.
     pub waiting_us: u64,
     /// The wait for the network, and for the disks of the other members.
     pub replicating_us: u64,
@@ -53,7 +53,7 @@ pub struct SlowRequest {
     pub applying_us: u64,
 }
 
-/// What has had the most requests in the last 10 to 20 seconds.
+/// The busiest clients, keys and topics of the last 10 to 20 seconds.
 #[derive(Debug, Default, Deserialize, Serialize)]
 pub struct Hottest {
     /// Most requests first.
@@ -62,7 +62,7 @@ pub struct Hottest {
     pub keys: Vec<HotName>,
     /// Most bytes first.
     pub topics: Vec<HotName>,
-    /// The members that did not answer, and whose requests are missing.
+    /// The members that did not respond, and whose requests are missing.
     pub unreachable: Vec<String>,
 }
 
@@ -71,13 +71,13 @@ pub struct Hottest {
 pub struct HotClient {
     /// `etcd`, `redis` or `kafka`.
     pub port: String,
-    /// `None` without a login.
+    /// `None` for an anonymous client.
     pub user: Option<String>,
     /// The client's IP address.
     pub host: String,
-    /// What the client calls itself.
+    /// The client's self-reported name.
     pub client_name: Option<String>,
-    /// The client's end of a connection that it has used lately. It leads to the process on `host`.
+    /// The source port of a recently used connection. It identifies the process on `host`.
     pub last_tcp_port: u16,
     /// The members that it has sent requests to.
     pub members: Vec<String>,
@@ -91,7 +91,7 @@ pub struct HotClient {
 pub struct HotName {
     /// `etcd`, `redis` or `kafka`.
     pub port: String,
-    /// The database of a key of the cache.
+    /// The database of a cache key.
     pub database: Option<u8>,
     /// Its first 126 bytes, escaped.
     pub name: String,
@@ -105,7 +105,7 @@ pub struct HotName {
 pub struct Rate {
     /// Each command of a pipeline counts.
     pub requests_per_s: f64,
-    /// In both directions. It is 0 for a key of the cache.
+    /// In both directions. It is 0 for a cache key.
     pub bytes_per_s: f64,
 }
 

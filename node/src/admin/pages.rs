@@ -1,13 +1,11 @@
 //! The admin port's pages about this one member. The admin API, in contrast, covers the whole cluster.
 //!
-//! | path | answers | login |
+//! | path | reports | login |
 //! |---|---|---|
-//! | `GET /healthz` | whether the process can do without a restart | none, because probes cannot log in |
+//! | `GET /healthz` | whether the process is live | none, because probes cannot log in |
 //! | `GET /readyz` | whether the member serves, or why not | none |
 //! | `GET /groups` | the state of each replica here | the role `monitor` or `root` |
 //! | `POST /groups/N/probe` | whether a group's log commits | the role `root` |
-//!
-//! A *group* is one replicated log. A *probe* is an entry without effect.
 
 use std::time::Duration;
 
@@ -63,7 +61,7 @@ async fn groups(_: Authorized, State(logins): State<Logins>) -> Response {
     }
 }
 
-/// Sends a command that changes nothing through a group's log; answers when it is applied here.
+/// Replicates a no-op through a group's log, and responds once it is applied locally.
 async fn probe(_: Authorized, State(logins): State<Logins>, Path(group): Path<u32>) -> Response {
     match logins.member_client().call(calls::probe(group)).timeout(PROBE_TIMEOUT).await {
         Ok((_, index)) => {

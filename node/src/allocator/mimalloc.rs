@@ -1,11 +1,12 @@
 //! mimalloc, with three changes that keep the resident memory close to the allocated memory.
 //!
 //! 1. A block gets the smallest size class that fits. The `mimalloc` crate passes an alignment with every request, and
-//!    mimalloc then adds room to align the block unless its class is a power of two. A box of 48 bytes would take 64.
-//! 2. An idle member returns its free memory to the system. mimalloc looks for free pages only in a thread that allocates
-//!    much, and only among that thread's own pages. So a timer starts *rounds*, in each of which every thread that
-//!    allocates at all looks once.
-//! 3. In a round, a thread also returns the *tail* of each of its pages: the part that has not been cut into blocks yet.
+//!    mimalloc then adds padding to align the block unless its class is a power of two. A box of 48 bytes would
+//!    take 64.
+//! 2. An idle member returns its free memory to the system. mimalloc looks for free pages only in a thread that
+//!    allocates heavily, and only among that thread's own pages. So a timer starts rounds, in each of which every
+//!    thread that allocates at all collects once.
+//! 3. In a round, a thread also returns the tail of each of its pages: the part that has not been cut into blocks yet.
 //!    mimalloc builds a page from memory that was freed a moment ago, so the tail is often resident. Without this, a
 //!    single lasting block of 100 KiB can hold a whole page of 4 MiB.
 
@@ -70,8 +71,8 @@ pub(crate) fn purge_regularly() {
     let _only_saves_memory = thread::Builder::new().name("purge".into()).spawn(purge);
 }
 
-/// Gives up this thread's empty pages and the tails of its other pages. Also returns the empty pages of any thread to the
-/// system, if they are unused for a second.
+/// Releases this thread's empty pages and the tails of its other pages. Also returns the empty pages of any thread to
+/// the system, if they are unused for a second.
 #[cold]
 fn collect() {
     COLLECTED_ROUND.set(ROUND.load(Ordering::Relaxed));
@@ -103,7 +104,7 @@ unsafe extern "C" fn release_tail(_: *const c_void, page: &Page, _: *mut c_void,
 #[repr(C)]
 struct Page {
     blocks: *mut c_void,
-    /// The room for blocks. mimalloc calls it `reserved`.
+    /// The space for blocks. mimalloc calls it `reserved`.
     bytes: usize,
     /// The part that has been cut into blocks, used or free. mimalloc calls it `committed`.
     cut_bytes: usize,

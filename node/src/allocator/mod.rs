@@ -1,4 +1,4 @@
-//! The binary's allocator. It counts the allocated bytes, by which a member sees that deletions have made room.
+//! The binary's allocator. It counts the allocated bytes, by which a member detects that deletions have freed memory.
 
 #![expect(unsafe_code, reason = "a global allocator is an unsafe trait; this one counts and forwards")]
 

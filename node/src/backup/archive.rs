@@ -84,7 +84,7 @@ impl Source {
         advanced.map_err(|error| self.explain(error))
     }
 
-    /// Adds to an error what the operator can still do.
+    /// Adds recovery advice to an error.
     pub(crate) fn explain(&self, error: ArchiveError) -> anyhow::Error {
         if matches!(error, ArchiveError::Encrypted { .. }) {
             return anyhow!("{error}; pass the private key with --identity");
@@ -107,7 +107,7 @@ pub(crate) fn choose(url: &ArchiveUrl, at: Option<WallTime>) -> anyhow::Result<A
     archive.with_context(|| format!("cannot use {url}"))
 }
 
-/// Reads the secret keys in a file.
+/// Reads the private keys in a file.
 pub(crate) fn decryption(identity: &Path) -> anyhow::Result<Codec> {
     let identities = Identities::read(identity)?;
     Ok(Arc::new(move |bytes| identities.decrypt(bytes)))
@@ -123,7 +123,7 @@ pub(crate) fn origin(cluster: ClusterId, cut: &Manifest) -> Origin {
     }
 }
 
-/// One bar for the bases, and then one for the cuts.
+/// One bar for the base snapshots, and then one for the cuts.
 #[derive(Default)]
 struct Bars {
     bases: Option<ProgressBar>,

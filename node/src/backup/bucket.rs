@@ -1,4 +1,4 @@
-//! A backup in a bucket. The file is stored in *parts*, because it can be larger than memory and than the largest object.
+//! A backup in a bucket. The file is stored in parts, because it can be larger than memory and than the largest object.
 //!
 //! ```text
 //! KEY                     the manifest: "TRIUNEP1 <id> <number of parts>"
@@ -6,11 +6,11 @@
 //! KEY.parts/<id>/00000001 …
 //! ```
 //! 1. Each upload has a random id, so it never writes to the parts of another.
-//! 2. The manifest is put last. Until then, the key has the older backup.
+//! 2. The manifest is uploaded last. Until then, the key has the older backup.
 //! 3. The older backup's parts are deleted only after that.
 //!
-//! The parts need no checksums, because the file has one. A download also takes a whole file that another tool has put
-//! at the key. Every call blocks its thread.
+//! The parts need no checksums, because the file has one. A download also accepts a whole file that another tool has
+//! uploaded to the key. Every call blocks its thread.
 
 use std::fmt;
 use std::hash::{BuildHasher as _, RandomState};
@@ -22,7 +22,7 @@ use triune_storage::bucket::{ObjectError, ObjectStore};
 use super::native;
 use crate::encryption;
 
-/// A backup on its way into a bucket. Dropping it before [`Self::finish`] deletes its parts.
+/// A multipart upload of a backup. Dropping it before [`Self::finish`] deletes its parts.
 pub(crate) struct Upload {
     bucket: Box<dyn ObjectStore>,
     key: String,
@@ -62,7 +62,7 @@ struct Manifest {
 }
 
 impl Upload {
-    /// Begins an upload. It fails if the bucket does not answer, or the key has something other than a backup.
+    /// Begins an upload. It fails if the bucket does not respond, or the key has something other than a backup.
     pub(crate) fn begin(bucket: Box<dyn ObjectStore>, key: &str) -> io::Result<Self> {
         if let Some(Object::Whole { start, .. }) = Object::find(&*bucket, key)?
             && !(start.is_empty() || start.starts_with(native::MAGIC) || encryption::is_encrypted(&start))
@@ -91,13 +91,13 @@ impl Upload {
 
     fn put_part(&mut self) -> io::Result<()> {
         let key = self.manifest.part_key(&self.key, self.manifest.parts);
-        // It counts before the put, because a failed put may leave a piece of it.
+        // It counts before the upload, because a failed upload may leave a partial object.
         self.manifest.parts += 1;
         let part = std::mem::take(&mut self.buffer);
         self.bucket.put(&key, part.into()).map_err(|error| io::Error::other(format!("cannot upload {key}: {error}")))
     }
 
-    /// Gives up at the first failure, because each request to a bucket that is down takes long.
+    /// Stops at the first failure, because each request to a bucket that is down takes long.
     fn delete_parts(&self, manifest: Manifest) {
         for number in 0..manifest.parts {
             match self.bucket.delete(&manifest.part_key(&self.key, number)) {
@@ -179,7 +179,7 @@ impl Object {
             Err(ObjectError::Missing) => return Ok(None),
             Err(error) => return Err(io::Error::other(error)),
         };
-        // Servers refuse an empty range.
+        // Servers reject an empty range.
         let start = match bytes.min(MANIFEST_BYTES_MAX) {
             0 => Bytes::new(),
             end => bucket.get_range(key, 0..end).map_err(io::Error::other)?,
@@ -211,7 +211,7 @@ impl fmt::Display for Manifest {
 
 const MAGIC: &str = "TRIUNEP1 ";
 const MANIFEST_BYTES_MAX: u64 = 64;
-/// The download from the member waits while a part is put, and the member ends a backup that stands still for 30 s. A
+/// The download from the member waits while a part is uploaded, and the member cancels a backup that stalls for 30 s. A
 /// part of this size takes that long at about 2 Mbit/s.
 const PART_BYTES: usize = if cfg!(test) { 100 } else { 8 << 20 };
 
@@ -224,7 +224,7 @@ mod tests {
 
     use super::*;
 
-    /// A bucket in a folder, which is deleted on drop.
+    /// A bucket in a directory, which is deleted on drop.
     struct Directory(PathBuf);
 
     impl Directory {

@@ -22,7 +22,7 @@ pub(crate) struct ChecksumWriter<'a> {
     hash: Context,
 }
 
-/// Checks the trailer of a file that is written to it in pieces of any size.
+/// Checks the trailer of a file that is written to it in chunks of any size.
 pub(crate) struct Verifier {
     hash: Context,
     /// The last bytes, which are the trailer unless more follow.

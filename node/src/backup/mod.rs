@@ -4,10 +4,7 @@
 //! makes a data directory from one. [`bucket`] keeps a file in a bucket, and [`tiered`] checks the queue's objects
 //! that a file refers to. `docs/internals/formats-backup.md` describes the bytes.
 //!
-//! A *group* is one replicated log with its rows. Every member has the *global* groups, and group 0 has the key-value
-//! store and the users. A *data group* has only partitions of the queue, and is stored on some members.
-//!
-//! 1. Both kinds end with a *trailer*, the SHA-256 of all earlier bytes. No row is imported before that has been checked.
+//! 1. Both kinds end with a trailer, the SHA-256 of all earlier bytes. No row is imported before that has been checked.
 //! 2. Memory use depends on the largest row and on the user table, not on the size of the file.
 
 pub(crate) mod archive;
@@ -39,7 +36,7 @@ pub(crate) use checksum::{Checksum, ChecksumWriter, TRAILER_BYTES, Verifier};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum Error {
-    /// The file or the connection failed. Remove the cause and try again.
+    /// The file or the connection failed. Remove the cause and retry.
     #[error(transparent)]
     Io(#[from] io::Error),
     /// The rows cannot be read or written. Use another member or another disk.
@@ -87,7 +84,7 @@ impl Verified {
         file.take(native::HEADER_BYTES as u64).read_to_end(&mut start)?;
         let header = Self::recognize(&start)?;
 
-        // A cut download would fail the checksum too, but the lengths tell the operator what happened.
+        // A truncated download would fail the checksum too, but the lengths tell the operator what happened.
         let expected = match header {
             Some(header) => header.file_bytes,
             None => bbolt::stated_len(file)?.saturating_add(TRAILER_BYTES as u64),

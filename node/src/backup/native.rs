@@ -1,7 +1,6 @@
 //! Triune's own backup file, which holds every store.
 //!
-//! A *group* is one replicated log with its rows. The *global* groups are on every member, and are written from
-//! *views*: unchanging reads of those rows. A *data group* has only queue partitions, and may come from another member.
+//! The global groups are written from local read views. A data group may come from another member.
 //!
 //! ```text
 //! │ header │ snapshot of group 0 │ its length │ … other global groups … │ … data groups … │ SHA-256 │
@@ -39,7 +38,7 @@ pub(crate) struct Header {
     pub(crate) groups: u32,
     /// The number of data groups, at most [`DATA_GROUPS_MAX`].
     pub(crate) data_groups: u32,
-    /// The cluster's time of day when the views had been taken, in ms since 1970.
+    /// The cluster's wall-clock time after the views were taken, as Unix time in ms.
     pub(crate) taken_ms: u64,
 }
 
@@ -203,6 +202,6 @@ fn locate(header: &Header, file: &mut dyn ReadSeek, group: GroupId) -> Result<Ra
 
 pub(crate) const HEADER_BYTES: usize = 56;
 pub(crate) const MAGIC: &[u8] = b"TRIUNEB";
-/// The character after [`MAGIC`]. A file with a lower digit is refused.
+/// The character after [`MAGIC`]. A file with a lower digit is rejected.
 const VERSION: u8 = b'5';
 const LENGTH_BYTES: usize = 8;

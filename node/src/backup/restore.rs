@@ -1,10 +1,9 @@
 //! Fills an empty data directory from a backup, for `triune restore`.
 //!
-//! Each group's rows are imported, and then *detached* from their old cluster. [`triune_member::recovery::restore`] says how
-//! the directories of several members then form a new one.
+//! Each group's rows are imported, and then detached from their old cluster. [`triune_member::recovery::restore`] says
+//! how the directories of several members then form a new one.
 //!
-//! A *group* is one replicated log with its rows. A *data group* has only queue partitions, and only its voters store
-//! it. A *founder* is a member of the new cluster, and its *share* is the data groups that it will vote in.
+//! Each initial member of the new cluster needs only the data groups that it will vote in.
 
 use std::path::Path;
 
@@ -67,13 +66,13 @@ pub(crate) struct Origin {
     pub(crate) cluster: Option<ClusterId>,
     /// The number of global groups.
     pub(crate) groups: u32,
-    /// All data groups, also those that this founder does not get.
+    /// All data groups, also those that this initial member does not get.
     pub(crate) data_groups: Vec<GroupId>,
 }
 
 impl Origin {
-    /// Returns the line that the directory keeps until its first start, where [`check_groups`] reads it. Only founders
-    /// with equal lines form a cluster, so it has all that their results depend on.
+    /// Returns the line that the directory keeps until its first start, where [`check_groups`] reads it. Only initial
+    /// members with equal lines form a cluster, so it has all that their results depend on.
     pub(crate) fn describe(&self, revision: i64, rewind: Rewind) -> String {
         let Self { name, groups, data_groups, .. } = self;
         let exact = if rewind.is_exact { " exact" } else { "" };
@@ -99,7 +98,7 @@ pub(crate) fn detach_all(files: &StateFiles, origin: &Origin, rewind: Rewind) ->
     Ok(revision)
 }
 
-/// Removes what ties imported rows to their old cluster, and notes how the new one continues from them.
+/// Removes what ties imported rows to their old cluster, and records how the new one continues from them.
 pub(crate) fn detach(group: GroupId, rows: &dyn OrderedStore, rewind: Rewind) -> Result<(), StateError> {
     let view = rows.view()?;
     // A group has a row of metadata with the last log index that its rows include. An etcd snapshot lacks that row, so

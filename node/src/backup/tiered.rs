@@ -1,7 +1,7 @@
 //! Checks that the queue's bucket still has the objects that restored rows refer to.
 //!
-//! A tiered topic keeps its older records only in *objects* of a bucket. A backup has their list, but not their
-//! contents. The check asks for each object's size. Its bytes are verified when a consumer reads them.
+//! A tiered topic keeps its older records only in objects of a bucket. A backup has their list, but not their contents.
+//! The check requests each object's size. Its bytes are verified when a consumer reads them.
 
 use std::fmt;
 use std::panic::resume_unwind;
@@ -15,7 +15,7 @@ use triune_storage::{MemStore, OrderedStore as _, StoreView};
 use super::{Importer, ReadSeek, Verified, native};
 use crate::progress::{self, Unit};
 
-/// The check of one backup, which goes through its groups. Its text says what has been found so far.
+/// The check of one backup, which goes through its groups. `Display` reports what has been found so far.
 pub(crate) struct TieredCheck {
     /// Without a bucket, the objects are only counted.
     bucket: Option<Box<dyn ObjectStore>>,

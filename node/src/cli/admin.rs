@@ -1,6 +1,6 @@
 //! The commands' client of the admin API.
 //!
-//! `--endpoints` may name etcd ports or admin ports, so that one address serves all commands. Both answer `GET /api`:
+//! `--endpoints` may name etcd ports or admin ports, so that one address serves all commands. Both serve `GET /api`:
 //!
 //! ```text
 //! endpoint ─ GET /api ─┬─ "this is the admin port" ──────────────────────────────┬─ requests, with the login
@@ -8,7 +8,7 @@
 //! ```
 //! 1. The password goes only to a port that has passed these steps. With TLS, that port's certificate must name the
 //!    endpoint's host.
-//! 2. A change is sent once. If its answer is lost, the error says that the outcome is unknown.
+//! 2. A change is sent once. If its response is lost, the error says that the outcome is unknown.
 
 use std::io;
 use std::net::SocketAddr;
@@ -31,7 +31,7 @@ use crate::admin::api::types::{ErrorBody, Location, path};
 /// Sends requests to the admin port of the first endpoint that has one. After a failure, it searches again.
 pub(super) struct AdminClient {
     target: Target,
-    /// The port that answered the last request.
+    /// The port that served the last request.
     port: Option<HttpPort>,
 }
 
@@ -45,7 +45,7 @@ impl AdminClient {
         self.send(path, None).await
     }
 
-    /// Asks for a change.
+    /// Requests a change.
     pub(super) async fn post<A: DeserializeOwned>(&mut self, path: &str, body: &impl Serialize) -> anyhow::Result<A> {
         self.send(path, Some(&serde_json::to_string(body)?)).await
     }
@@ -92,7 +92,7 @@ impl AdminClient {
     }
 }
 
-/// Asks an endpoint about its cluster and its admin port. Returns `None` if the server has no admin API.
+/// Queries an endpoint for its cluster and its admin port. Returns `None` if the server has no admin API.
 pub(super) async fn locate(target: &Target, endpoint: &str) -> anyhow::Result<Option<Location>> {
     HttpPort::of(target, endpoint)?.connect().await?.locate().await
 }
@@ -151,7 +151,7 @@ impl HttpPort {
         if own.cluster_id == of_etcd.cluster_id {
             return Ok(());
         }
-        // The member may have joined its cluster between the two answers.
+        // The member may have joined its cluster between the two responses.
         let again = etcd.connect().await?.locate().await?;
         ensure!(again.is_some_and(|it| it.cluster_id == own.cluster_id), "{} belongs to another cluster", self.addr);
         Ok(())

@@ -112,7 +112,7 @@ impl Target {
         Ok(Channel::new(channel, token))
     }
 
-    /// Connects to the first endpoint that answers, and returns it too.
+    /// Connects to the first reachable endpoint, and returns it too.
     pub(super) async fn connect_any(&self) -> anyhow::Result<(&str, Channel)> {
         let mut failure = anyhow::anyhow!("--endpoints is empty");
         for endpoint in &self.endpoints {

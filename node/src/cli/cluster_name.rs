@@ -1,4 +1,4 @@
-//! `triune cluster-name`: prints or sets the name that tells a cluster from others.
+//! `triune cluster-name`: prints or sets the cluster's name.
 
 use std::process::ExitCode;
 

@@ -35,7 +35,7 @@ pub(super) struct Credentials {
 impl Credentials {
     /// Returns the user's name and password, if there is a user. As in etcdctl, a name may contain a colon if the password is given separately.
     ///
-    /// Every port takes a token in place of a password. Its file is read for each call, so that a new one is used.
+    /// Every port accepts a token in place of a password. Its file is read for each call, so that a new one is used.
     pub(super) fn login(&self) -> anyhow::Result<Option<(String, String)>> {
         if let Some(file) = &self.token_file {
             ensure!(self.user.is_none(), "pass either --user or --token-file; check TRIUNE_USER and TRIUNE_TOKEN_FILE");

@@ -1,7 +1,7 @@
-//! `triune dev --from`: a *frozen copy* of a backup or of one time in an archive, to look at.
+//! `triune dev --from`: serves a read-only copy of a backup or of a restore point in an archive.
 //!
 //! The copy is a restored cluster whose members are [read-only](triune_member::host::Host::is_read_only). It lives in
-//! the folder `copy` under the data directory of `triune dev`, and each run replaces the last one.
+//! the directory `copy` under the data directory of `triune dev`, and each run replaces the last one.
 
 use std::path::{Path, PathBuf};
 
@@ -58,7 +58,7 @@ pub(super) fn adjust(layers: &mut Layers) {
 pub(super) fn open(from: &Path, options: &Options, dev: &Dev) -> anyhow::Result<Contents> {
     let location = Location::of_input(from, options.at)?;
     let identities = options.identity.as_deref().map(Identities::read).transpose()?;
-    // Without this setting, `triune dev` has an empty folder as its bucket.
+    // Without this setting, `triune dev` has an empty directory as its bucket.
     let has_bucket = |member: &&Resolved| member.is_set("mq.bucket");
     let bucket = dev.members.first().filter(has_bucket).and_then(|member| member.mq.bucket.as_ref());
     let backup = Backup::open(&location, identities.as_ref(), Path::new(&dev.root))?;
@@ -91,7 +91,7 @@ fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck)
     Ok(Contents { groups, fill: Box::new(fill) })
 }
 
-/// An old backup may have lost objects, and all its other data is still worth a look.
+/// An old backup may have lost objects, and all its other data is still useful.
 fn warn_of_tiered(check: Result<&TieredCheck, &anyhow::Error>) {
     match check {
         Ok(check) if check.has_objects() && !check.has_bucket() => {
@@ -113,10 +113,10 @@ const OVERRIDES: [(&str, &str); 8] = [
     ("archive.recipients", ""),
     // A source would write to its database, and take transactions from the original cluster.
     ("source.urls", ""),
-    // Writes to a memory database bypass the log, and so the member's refusal. A backup has none of their keys.
+    // Writes to a memory database bypass the log, and so the member's read-only check. A backup has none of their keys.
     ("cache.memory_databases", "none"),
     ("cache.bind", ""),
-    // These would only be refused again and again.
+    // These would only be rejected repeatedly.
     ("mq.auto_create_topics", "false"),
     ("etcd.auto_compaction_retention", "0"),
 ];

@@ -23,7 +23,7 @@ pub(super) struct Options {
     target: Target,
 }
 
-/// Goes on after a member that fails, because the others may be needed to explain just that.
+/// Continues after a member fails, because the others' logs may be needed to diagnose that failure.
 pub(super) async fn run(Options { level, reset, target }: Options) -> anyhow::Result<ExitCode> {
     let change = (reset || level.is_some()).then_some(NewLevel { level });
     let mut code = ExitCode::SUCCESS;

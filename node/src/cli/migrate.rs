@@ -1,9 +1,9 @@
 //! `triune import redis` and `triune export redis`: their options, signals and progress. [`triune_cache::migrate`] does
 //! the work, through a Redis port.
 //!
-//! An import loads an RDB file, or *follows* a running server as its replica. A signal then makes it *switch over*: it
-//! applies the last changes, and gives the keys their true deadlines. Until then it keeps them from expiring, because
-//! the source may still change those deadlines.
+//! An import loads an RDB file, or replicates from a running server. A signal then makes it switch over: it applies the
+//! last changes, and restores the keys' TTLs. Until then it keeps them from expiring, because the source may still
+//! change those TTLs.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter};
@@ -113,7 +113,7 @@ struct SourceLogin {
     source_key: Option<PathBuf>,
 }
 
-/// Shows the state on stderr: as a bar on a terminal, and in a log when it changes or now and then.
+/// Shows the state on stderr: as a bar on a terminal, and in a log when it changes or periodically.
 #[derive(Default)]
 struct Status {
     bar: Option<ProgressBar>,
@@ -121,7 +121,7 @@ struct Status {
     shown: Option<(&'static str, Instant)>,
     /// Whether the import has begun to copy keys.
     has_copied: bool,
-    /// Whether the import has given the keys their true deadlines.
+    /// Whether the import has restored the keys' TTLs.
     has_switched: bool,
 }
 
@@ -167,7 +167,7 @@ pub(super) async fn import(ImportAction::Redis(options): ImportAction) -> anyhow
     Ok(ExitCode::SUCCESS)
 }
 
-/// The first signal switches over. A later Ctrl-C gives up.
+/// The first signal switches over. A later Ctrl-C aborts.
 async fn handle_signals(mut interrupt: Signal, mut terminate: Signal, switch: Arc<AtomicBool>) {
     tokio::select! {
         _ = interrupt.recv() => {}
@@ -276,7 +276,7 @@ impl Status {
         bar.set_message(message);
     }
 
-    /// Says in which state an error has left Triune.
+    /// Describes in which state an error has left Triune.
     fn advice(&self, error: &Error, existing: Existing) -> &'static str {
         // After an eviction, keys are missing although the import has switched over.
         let has_whole_state = self.has_switched && !matches!(error, Error::Evicted);

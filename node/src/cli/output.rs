@@ -2,7 +2,7 @@
 
 use std::io::{self, Write as _};
 
-/// Prints a line. A reader that has seen enough, such as `head`, does not stop the command. Any other failure ends the process.
+/// Prints a line. A broken pipe, as with `head`, does not stop the command. Any other failure ends the process.
 pub(super) fn print_line(text: &str) {
     if let Err(error) = writeln!(io::stdout(), "{text}")
         && error.kind() != io::ErrorKind::BrokenPipe

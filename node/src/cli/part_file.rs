@@ -1,5 +1,5 @@
-//! A file that gets its name only when it is complete and synced. `triune backup` and `triune export` write through it,
-//! so that a failure never leaves half a file, and never destroys the previous one.
+//! A temporary file that is renamed into place only when it is complete and synced. `triune backup` and `triune export`
+//! write through it, so that a failure never leaves half a file, and never destroys the previous one.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -33,7 +33,7 @@ impl PartFile {
         Ok(Self { file: File::options().write(true).create_new(true).mode(0o600).open(&path)?, path })
     }
 
-    /// Gives the file its name, durably.
+    /// Renames the file into place, durably.
     pub(super) fn rename(self, destination: &Path) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.path, destination)?;

@@ -41,7 +41,7 @@ impl Endpoints {
     }
 }
 
-/// Asks one endpoint for its other port. It lists its ports in the metadata of its answer to `MemberList`.
+/// Queries one endpoint for its other port. It lists its ports in the metadata of its response to `MemberList`.
 async fn ask(target: &Target, endpoint: &str, port: Listener) -> anyhow::Result<HostPort> {
     let name = port.name();
     let mut client = ClusterClient::new(target.connect(endpoint).await?);

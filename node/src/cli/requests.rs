@@ -147,7 +147,7 @@ fn requests_cell(per_s: f64) -> Value {
     format!("{per_s:.0$}", usize::from(per_s < 10.0)).into()
 }
 
-/// The bytes of a key of the cache are not measured.
+/// Traffic is not measured for cache keys.
 fn bytes_cell(per_s: f64) -> Value {
     (per_s > 0.0).then(|| size(per_s.ceil() as u64)).into()
 }

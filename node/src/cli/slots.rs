@@ -1,7 +1,7 @@
 //! `triune slots`: shows and changes the slot map, which assigns each of the cache's 16,384 slots to a group.
 //!
-//! A *group* is one replicated log, and its leader is the *owner* of its slots. A change only sets the *goal*, the map
-//! to reach. The cluster moves the keys, and the command only follows that. So it may be interrupted.
+//! A change only sets the target map. The cluster migrates the keys in the background, so the command may be
+//! interrupted.
 
 use std::ops::RangeInclusive;
 use std::process::ExitCode;
@@ -67,7 +67,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Changes the slot map's goal, and waits until all keys have moved unless the options say otherwise.
+/// Changes the target map, and waits until all keys have moved unless the options say otherwise.
 async fn change(path: &str, request: &impl serde::Serialize, options: &Options) -> anyhow::Result<Slots> {
     let mut admin = AdminClient::new(&options.target);
     let mut slots: Slots = admin.post(path, request).await?;

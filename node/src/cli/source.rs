@@ -1,7 +1,4 @@
 //! `triune source`: prints the migration for a SQL database, and lists, resumes, retries and forgets sources.
-//!
-//! A *source* is a SQL database whose transactions take effect in Triune. They write their commands to *outbox* tables,
-//! which the migration creates.
 
 use std::process::ExitCode;
 

@@ -1,4 +1,5 @@
-//! `triune status`: the whole cluster, as one member finds it. That member asks all others, so the command needs no leader.
+//! `triune status`: the whole cluster, as one member sees it. That member polls all others, so the command needs no
+//! leader.
 
 use std::io::{ErrorKind, IsTerminal as _, Write as _, stdout};
 use std::process::ExitCode;

@@ -1,6 +1,4 @@
-//! `triune upgrade`: shows how far a rolling upgrade is, and raises the cluster version at its end.
-//!
-//! The *cluster version* is a replicated number that decides which formats the members may use.
+//! `triune upgrade`: shows the progress of a rolling upgrade, and raises the cluster version at its end.
 
 use std::process::ExitCode;
 

@@ -1,8 +1,8 @@
 //! Translates an etcd transaction with reserved keys to a [`Transaction`], and its results to etcd's responses.
 //!
-//! A *reserved key*, such as `.triune/mq/orders//`, addresses the cache or the queue; `keys.rs` decides what each means.
-//! [`split`] gives each store its steps, and notes their order in a [`Layout`]. After the commit, [`Layout::merge`] puts
-//! the stores' results back into that order.
+//! A reserved key, such as `.triune/mq/orders//`, addresses the cache or the queue; `keys.rs` decides what each means.
+//! [`split`] gives each store its steps, and records their order in a [`Layout`]. After the commit, [`Layout::merge`]
+//! puts the stores' results back into that order.
 
 use std::collections::BTreeMap;
 
@@ -44,7 +44,7 @@ pub(super) struct Layout {
     failure: Vec<ResponseFrom>,
 }
 
-/// The store that answers one step, and what its response needs from the request.
+/// The store that serves one step, and what its response needs from the request.
 #[derive(Debug)]
 enum ResponseFrom {
     Kv,
@@ -98,7 +98,8 @@ pub(super) fn split(txn: TxnOp, ttls: &TtlsMs) -> Result<(Transaction, Layout), 
     Ok((transaction, layout))
 }
 
-/// Refuses a compare of a range, at any depth. The compares of a commit are evaluated in one piece, so one over a large range would stall the member.
+/// Rejects a compare of a range, at any depth. The compares of a commit are evaluated without yielding, so one over a
+/// large range would stall the member.
 fn check_compares(txn: &TxnOp) -> Result<(), RequestError> {
     if let Some(compare) = txn.compares.iter().find(|compare| !compare.range_end.is_empty()) {
         return Err(invalid(&compare.key, "a transaction over several stores compares single keys, not ranges"));

@@ -1,4 +1,4 @@
-//! The syntax of *reserved keys*, with which an etcd transaction addresses the cache and the queue. `etcd.rs` parses each
+//! The syntax of reserved keys, with which an etcd transaction addresses the cache and the queue. `etcd.rs` parses each
 //! key here, and has its compare or step translated for that store.
 //!
 //! ```text
@@ -6,9 +6,8 @@
 //! .triune/mq/<topic>/<partition>[;<header>=<value>]…/<key>
 //! .triune/group/<consumer group>/<topic>/<partition>
 //! ```
-//! Parameters are percent-encoded, as in a URL (RFC 3986, section 3.3).
-//! A *step* is one operation of a branch of the transaction. An option that has no meaning for the cache or the queue
-//! is refused, never ignored.
+//! Parameters are percent-encoded, as in a URL (RFC 3986, section 3.3). A step is one operation of a branch of the
+//! transaction. An option that has no meaning for the cache or the queue is rejected, never ignored.
 
 use std::str::FromStr;
 
@@ -234,5 +233,6 @@ const QUEUE_SYNTAX: &str = "expected .triune/mq/<topic>/<partition>/<key>; parti
 const OFFSET_SYNTAX: &str = "expected .triune/group/<consumer group>/<topic>/<partition>";
 const ONLY_PUTS: &str = "only a put can have a parameter after the database";
 const NO_RANGES: &str = "the cache is addressed one key at a time; use SCAN with a Redis client";
-/// The most bytes of a key that an error repeats. The error travels in an HTTP/2 header, whose size clients limit.
+/// The maximum number of bytes of a key that an error repeats. The error travels in an HTTP/2 header, whose size
+/// clients limit.
 const SHOWN_BYTES_MAX: usize = 200;

@@ -1,4 +1,4 @@
-//! The metrics of one commit: how many transactions across stores end in which way, and how long they take.
+//! Outcome and latency metrics of cross-store transactions.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -32,7 +32,6 @@ pub(super) struct Series {
     timer: Arc<Timer>,
 }
 
-/// How a transaction has ended.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Outcome {
     Committed,
@@ -44,16 +43,16 @@ pub(super) enum Outcome {
     Unknown,
 }
 
-/// A transaction that has begun. It is counted when this is dropped, so also if its client hangs up.
+/// An in-flight transaction. It is counted on drop, so also if the client disconnects.
 pub(super) struct Attempt<'a> {
     series: &'a Series,
     began: Instant,
-    /// What is true if the transaction ends now.
+    /// The outcome to record if the attempt is dropped now.
     pub(super) outcome: Outcome,
 }
 
 impl Series {
-    /// Begins a transaction. It counts as refused until it is sent.
+    /// Begins a transaction. It counts as rejected until it is sent.
     pub(super) fn begin(&self) -> Attempt<'_> {
         Attempt { series: self, began: Instant::now(), outcome: Outcome::Rejected }
     }

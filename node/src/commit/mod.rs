@@ -1,15 +1,12 @@
-//! One commit across the three stores, from any kind of client.
+//! Cross-store transactions, from any kind of client.
 //!
 //! ```text
 //! etcd Txn with reserved keys ── etcd.rs, keys.rs ──┐
 //! MULTI … EXEC ──────────────────┬─ redis.rs ───────┴─▶ Transaction ─▶ Commits::commit ─▶ each grammar's replies
 //! the calls of a SQL source ─────┘
 //! ```
-//! A *reserved key*, such as `.triune/cache/0/a`, lets an etcd client address another store. [`triune_txn::global`]
-//! makes the transaction atomic; this module only translates, and waits until the result is visible everywhere.
-//!
-//! A *source* is a SQL database whose transactions take effect in Triune. A *bound* cache key shows a key of the
-//! key-value store (`cache.bind`), and must not be stale once the commit is answered.
+//! A reserved key, such as `.triune/cache/0/a`, lets an etcd client address another store. [`triune_txn::global`] makes
+//! the transaction atomic; this module only translates, and waits until the result is visible everywhere.
 
 mod etcd;
 mod keys;
@@ -46,14 +43,14 @@ use crate::read_through::BoundKeys;
 pub(crate) struct Commits {
     pub(crate) member_client: Arc<MemberClient>,
     pub(crate) bound_keys: BoundKeys,
-    /// The most compares, and steps of a branch, in a transaction of an etcd client.
+    /// The maximum number of compares, and of operations per branch, in an etcd transaction.
     pub(crate) txn_ops_max: usize,
     /// The SQL sources, for the command `SOURCE.WAIT`.
     pub(crate) sources: Sources,
     pub(crate) metrics: Arc<CommitMetrics>,
 }
 
-/// Who has sent the Redis commands of a transaction.
+/// The sender of the Redis commands of a transaction.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Origin {
     Client,
@@ -124,7 +121,7 @@ impl Commits {
             let error = format!("LIMIT a transaction across stores, classes or groups may have {ARGS_MAX} arguments");
             return Err(CommitError::Rejected(error));
         }
-        // A client without a login is anonymous. `None` would give it all rights.
+        // A client without a login is anonymous. `None` would give it all permissions.
         let options = Options { principal: Some(exec.principal.clone().unwrap_or_default()), ..Options::default() };
         let layout = redis::translate(&mut transaction, exec).map_err(CommitError::Rejected)?;
         let position = Position::find(&transaction);
@@ -140,14 +137,14 @@ impl Commits {
         Ok(None)
     }
 
-    /// Returns once every client can see the whole transaction, with the place of each record that it appended.
+    /// Returns once every client can see the whole transaction, with the position of each record that it appended.
     async fn commit(
         &self,
         mut transaction: Transaction,
         options: Options,
         mut attempt: Attempt<'_>,
     ) -> Result<(Committed, Vec<Published>), Error> {
-        // The client must not be answered while the cache can still return the old value of a bound key.
+        // The commit must not be acknowledged while the cache can still return the old value of a bound key.
         let needs_sync = self.bound_keys.are_written_in(&transaction)?;
         if transaction.get::<cache_txn::Txn>().is_some() {
             transaction.part::<cache_txn::Txn>().bytes_max = self.bound_keys.cache.txn_bytes_max();
@@ -155,7 +152,7 @@ impl Commits {
         if transaction.get::<triune_mq::Txn>().is_some() {
             let queue = transaction.part::<triune_mq::Txn>();
             queue.replication_factor = triune_mq::store::default_replication_factor(&self.member_client);
-            // The partitions may be in other replicated logs, which cannot refuse a transaction once it is decided. So
+            // The partitions may be in other replicated logs, which cannot reject a transaction once it is decided. So
             // their limits are checked first.
             triune_mq::store::check_room(&self.member_client, queue).await.map_err(Error::Rejected)?;
         }
@@ -169,8 +166,8 @@ impl Commits {
             Err(_) => Outcome::Unknown,
         };
         let mut committed = result?;
-        // The transaction is committed, so whatever fails from here on must not look like a refusal. `delivered` waits
-        // until the logs of its partitions have appended the records.
+        // The transaction is committed, so whatever fails from here on must not look like a rejection. `delivered`
+        // waits until the logs of its partitions have appended the records.
         let decided = committed.take::<triune_mq::Txn>().unwrap_or_default();
         let records = triune_mq::store::delivered(&self.member_client, decided).await.map_err(Error::Unknown)?;
         if needs_sync {
@@ -210,10 +207,10 @@ impl From<Error> for CommitError {
             RequestError::Invalid(_) | RequestError::Own(_) | RequestError::Reserved { .. } => {
                 Self::Rejected(format!("REJECTED {rejection}"))
             }
-            // A missing or disabled user is a mistake in the setup. If that were final, a SQL source would give up every
-            // transaction that it has, instead of waiting for the fix.
+            // A missing or disabled user is a configuration error. If that were final, a SQL source would reject its
+            // whole backlog, instead of waiting for the fix.
             RequestError::Auth(_) => Self::Unauthenticated(format!("NOPERM {rejection}")),
-            // The text of this refusal already begins with a Redis error code.
+            // The text of this rejection already begins with a Redis error code.
             _ if rejection == cache_store::rejection(cache_txn::TxnError::OutOfMemory) => {
                 Self::Transient(rejection.to_string())
             }
@@ -232,5 +229,6 @@ fn exceeds_limit(rejection: &RequestError) -> bool {
         || [TooLarge, TooMuchWork, CopiesTooLarge].map(cache_store::rejection).contains(rejection)
 }
 
-/// Every member decodes and checks a transaction without a pause, so millions of short commands could cause an election.
+/// Every member decodes and checks a transaction without yielding, so millions of short commands could cause an
+/// election.
 const ARGS_MAX: usize = 500_000;

@@ -1,14 +1,14 @@
 //! Translates the body of a `MULTI` to a [`Transaction`], and its results to RESP. A SQL source uses the same commands.
 //!
-//! `KV.*`, `MQ.*` and `TXN.*` are parsed here. Any other command is the cache's. A *guard* is a condition of the
+//! `KV.*`, `MQ.*` and `TXN.*` are parsed here. Any other command is the cache's. A guard is a condition of the
 //! transaction: `WATCH`, `KV.CHECK`, `TXN.ONCE` or `TXN.ADVANCE`. There is no failure branch: if a guard fails, nothing
 //! changes.
 //!
-//! `Commits::run_commands` calls `translate`, commits, and then calls `Layout::replies`. A *cursor* is a named number
-//! that makes a transaction idempotent. A missing one is 0, and setting it to 0 deletes it.
+//! `Commits::run_commands` calls `translate`, commits, and then calls `Layout::replies`. A missing cursor is 0, and
+//! setting it to 0 deletes it.
 //!
-//! Each store has a *part* of the transaction, which is selected by its type: `Sequence` for the key-value store,
-//! `CursorTxn` for the cursors, and a `Txn` each for the cache and the queue. A *step* is one operation in a part.
+//! Each store has a part of the transaction, which is selected by its type: `Sequence` for the key-value store,
+//! `CursorTxn` for the cursors, and a `Txn` each for the cache and the queue.
 
 use std::str::FromStr;
 use std::time::Duration;
@@ -80,7 +80,7 @@ pub(super) async fn wait(sources: &Sources, args: &[Bytes]) -> Result<Bytes, Str
     let mut args = Args(args);
     let name = args.text("name").map_err(invalid)?;
     let timeout_ms = args.number("timeout").map_err(invalid)?;
-    // The leader keeps a wait until its time is over, even if the client has gone.
+    // The leader keeps a wait until it times out, even if the client has disconnected.
     if !(1..=WAIT_MS_MAX).contains(&timeout_ms) {
         return Err(invalid(format!("the timeout must be from 1 to {WAIT_MS_MAX} ms")));
     }
@@ -170,7 +170,7 @@ fn produce(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     let value = args.bytes("value")?;
     let mut record = Publish { topic, key: Some(key), value: Some(value), ..Publish::default() };
     // RESP has no null in a request, so a client sends an empty placeholder and adds NOKEY or NOVALUE. A placeholder
-    // that is not empty is refused, because its data would be dropped.
+    // that is not empty is rejected, because its data would be dropped.
     let clear = |field: &mut Option<Bytes>| match field.take() {
         Some(bytes) if !bytes.is_empty() => Err("NOKEY needs an empty key, and NOVALUE an empty value"),
         _ => Ok(()),
@@ -221,7 +221,7 @@ fn advance(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     let name = args.text("name")?;
     let at_most = args.number("bound")?;
     let next = args.number::<u64>("new value")?;
-    // If a cursor could fall, a transaction that has already committed would pass its guard again. The upper limit
+    // If a cursor could decrease, a transaction that has already committed would pass its guard again. The upper limit
     // exists because RESP's integers are signed.
     if !(at_most..=i64::MAX.cast_unsigned()).contains(&next) {
         return Err("the new value must be at least the bound, and below 2^63".into());

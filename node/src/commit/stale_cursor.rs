@@ -1,4 +1,4 @@
-//! Notices a consumer's cursor that has outlived its topic.
+//! Detects a consumer's cursor that has outlived its topic.
 //!
 //! A consumer guards its work with `TXN.ADVANCE`, and takes a failed guard to mean that the record is done. If the topic
 //! is deleted and created again, its offsets start over, but the cursor stays. The consumer would then skip each new
@@ -42,7 +42,7 @@ impl Position {
         let query = CursorQuery { name: cursor.clone(), now_ms };
         let values = Handle::<Cursors>::new(Arc::clone(member_client)).read(query).await.ok()?;
         let value = values.first()?.cast_signed();
-        // Another guard has failed, or the last transaction was repeated.
+        // Another guard has failed, or the last transaction was retried.
         if value <= *offset {
             return None;
         }

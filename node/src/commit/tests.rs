@@ -1,4 +1,4 @@
-//! Both grammars: splitting a transaction by store, and merging the answers.
+//! Both grammars: splitting a transaction by store, and merging the responses.
 
 use triune_cache::store as cache;
 use triune_cache::txn::{Step, StepResult, Test};

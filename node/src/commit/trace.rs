@@ -1,4 +1,4 @@
-//! Carries a caller's trace context to the records of its transaction, so that a consumer continues the same trace.
+//! Propagates a caller's trace context to the records of its transaction, so that a consumer continues the same trace.
 //!
 //! A record gets the caller's own context, not that of a span of Triune. So the trace is whole even if this member
 //! exports nothing.

@@ -53,7 +53,8 @@ impl ArchiveSection {
     }
 }
 
-/// Where an archive is read from: the URL that the members have as `--archive`, perhaps with one cluster's folder added.
+/// Where an archive is read from: the URL that the members have as `--archive`, perhaps with one cluster's directory
+/// added.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ArchiveUrl {
     pub(crate) bucket: BucketUrl,
@@ -70,7 +71,7 @@ impl ArchiveUrl {
 impl FromStr for ArchiveUrl {
     type Err = &'static str;
 
-    /// A folder may be relative.
+    /// A directory may be relative.
     fn from_str(text: &str) -> Parsed<Self> {
         let absolute = std::path::absolute(text).ok().filter(|_| !text.contains("://"));
         let text = absolute.as_ref().and_then(|path| path.to_str()).unwrap_or(text);

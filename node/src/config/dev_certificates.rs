@@ -25,7 +25,7 @@ impl DevCertificates {
     /// Writes the certificates. Keeps an existing directory, so that running clients can reconnect after a restart.
     pub(crate) fn create(&self) -> anyhow::Result<()> {
         if !Path::new(&self.0).exists() {
-            // The rename makes all files appear at once, so an interrupted run leaves no incomplete set.
+            // The rename makes all files appear atomically, so an interrupted run leaves no incomplete set.
             let partial = Self(format!("{}.{}", self.0, std::process::id()));
             DirBuilder::new().recursive(true).mode(0o700).create(&partial.0)?;
             partial.write()?;

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use super::listener::Listener;
 use super::origin::Origin;
 
-/// Why a configuration is refused. The caller prints it and exits 64: nothing was started or written.
+/// Why a configuration is rejected. The caller prints it and exits 64: nothing was started or written.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum ConfigError {
@@ -66,7 +66,7 @@ pub(crate) enum ConfigError {
     /// The list of members and this member disagree.
     #[error("--initial-cluster {problem}")]
     InitialCluster { problem: InitialClusterProblem },
-    /// Try again: the name of a new machine or pod may not be in DNS yet.
+    /// Retry: the name of a new machine or pod may not be in DNS yet.
     #[error("cannot listen on {value} ({key}), because the name does not resolve")]
     Unresolved { key: &'static str, value: String },
     /// A member cannot join itself.

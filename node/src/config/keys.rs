@@ -1,5 +1,4 @@
-//! The list of all settings of this binary. A *key* describes one setting, and its *path* is its name in the
-//! configuration file, such as `etcd.addr`.
+//! The list of all settings of this binary. A key's path is its name in the configuration file, such as `etcd.addr`.
 //!
 //! Flags, environment variables, TOML keys, `--help` and "did you mean" are all derived from this list.
 
@@ -78,7 +77,7 @@ pub(crate) fn heading(key: &Key) -> &'static str {
     }
 }
 
-/// The path most similar to `written`, if it only lacks its section or is close enough to be a typing mistake.
+/// The path most similar to `written`, if it only lacks its section or is close enough to be a typo.
 pub(crate) fn nearest(written: &str) -> Option<&'static str> {
     if let Some(key) = KEYS.iter().find(|key| key.name() == written) {
         return Some(key.path);

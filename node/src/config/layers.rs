@@ -15,7 +15,7 @@ use super::origin::Origin;
 pub(crate) struct Written {
     /// The value. A TOML list becomes comma-separated text.
     pub(crate) text: String,
-    /// The strongest layer that sets the key.
+    /// The highest-precedence layer that sets the key.
     pub(crate) origin: Origin,
 }
 
@@ -153,7 +153,7 @@ mod tests {
 
     fn rejected(name: &str, text: &str) -> String {
         let file = Temporary::new(name, text);
-        Layers::read(Some(file.0.clone()), environment(&[]), []).expect_err("refused").to_string()
+        Layers::read(Some(file.0.clone()), environment(&[]), []).unwrap_err().to_string()
     }
 
     #[test]
@@ -193,14 +193,14 @@ mod tests {
         assert!(error.ends_with("use storage.scrub_interval"), "{error}");
 
         let variables = environment(&[("TRIUNE_MQ_SCRUB_INTERVAL_MS", "0")]);
-        let error = Layers::read(None, variables, []).expect_err("refused").to_string();
+        let error = Layers::read(None, variables, []).unwrap_err().to_string();
         assert!(error.ends_with("use TRIUNE_STORAGE_SCRUB_INTERVAL"), "{error}");
     }
 
     #[test]
     fn a_syntax_error_shows_no_password() {
         let file = Temporary::new("secret", "[source.urls]\nshop = 'postgres://me:hunter2@db/shop\n");
-        let error = Layers::read(Some(file.0.clone()), environment(&[]), []).expect_err("refused");
+        let error = Layers::read(Some(file.0.clone()), environment(&[]), []).unwrap_err();
         let text = format!("{:#}", anyhow::Error::new(error));
         assert!(text.contains("shop = 'postgres://*") && !text.contains("hunter2"), "{text}");
     }

@@ -1,7 +1,7 @@
 //! The defaults and internal limits that are derived from the memory budget, `node.memory_budget`.
 //!
-//! Each has its full value from some budget on, and proportionally less below. They keep one store
-//! or one kind of client from taking the whole budget. Together they exceed it, so the member also measures its memory.
+//! Each reaches its full value at a certain budget, and scales down proportionally below it. They keep one store or one
+//! kind of client from exhausting the budget. Their sum exceeds it, so the member also measures its memory usage.
 
 use triune_member::host::available_memory;
 use triune_member::limits::Limit;

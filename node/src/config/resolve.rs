@@ -43,7 +43,7 @@ pub(crate) struct Resolved {
     pub(crate) auth: Auth,
     pub(crate) oidc: Oidc,
     pub(crate) limits: LimitValues,
-    /// Whether the member belongs to a frozen copy. It is no setting: only `triune dev --from` sets it.
+    /// Whether the member belongs to a read-only copy. It is not a setting: only `triune dev --from` sets it.
     pub(crate) is_read_only: bool,
     /// All ports, also those that `--listeners` leaves closed.
     ports: BTreeMap<Listener, Port>,
@@ -95,8 +95,8 @@ impl Resolved {
     /// What `triune member add` needs to know, each as `key=value`: the [shared](Key::is_shared) settings that were set
     /// explicitly, and `exposed=NAME` for each port that is advertised to other machines.
     pub(crate) fn shared_settings(&self) -> Vec<String> {
-        // `triune dev` gives its members default folders. A member that joins them with `triune start` has no such
-        // defaults, so the values are passed on although nobody has set them.
+        // `triune dev` gives its members default directories. A member that joins them with `triune start` has no such
+        // defaults, so the values are passed on although the operator has not set them.
         let is_dev_dir = |it: &Setting| Dev::DIRS.iter().any(|(key, _)| *key == it.key) && !it.value.is_empty();
         let is_set = |it: &Setting| it.origin != Origin::Default || is_dev_dir(it);
         let is_shared = |it: &&Setting| is_set(it) && keys::find(it.key).is_some_and(|key| key.is_shared);
@@ -124,7 +124,7 @@ impl Resolved {
         Listener::ALL.into_iter().filter_map(|listener| Some((listener, self.port(listener)?.addr)))
     }
 
-    /// Whether the admin port is exposed without TLS and users, which `--insecure` allows.
+    /// Whether the admin port is exposed without TLS and authentication, which `--insecure` allows.
     pub(crate) fn is_admin_port_unprotected(&self) -> bool {
         self.missing_protection(Listener::Admin).is_some()
     }
@@ -158,13 +158,14 @@ impl Resolved {
             settings: KEYS.iter().map(|key| texts.setting(key.path)).collect(),
         };
 
-        // `consensus.protocol` can name a protocol for single groups (replicated logs), which must exist.
+        // `consensus.protocol` can name a protocol for individual groups, which must exist.
         if resolved.consensus.protocols.group_max().is_some_and(|group| group.0 >= resolved.node.groups) {
             return Err(texts.reject(Invalid { path: "consensus.protocol", expected: "only groups below node.groups" }));
         }
         resolved.check_archive().map_err(|invalid| texts.reject(invalid))?;
         let own = &resolved.peer_port().advertise;
-        // With `--initial-cluster`, the member may form a cluster instead of joining one, so it can list only itself.
+        // With `--initial-cluster`, the member may bootstrap a cluster instead of joining one, so it can list only
+        // itself.
         if !resolved.is_set("node.initial_cluster") && resolved.node.join == [own.clone()] {
             return Err(ConfigError::JoinSelf { own: own.to_string() });
         }
@@ -224,7 +225,8 @@ impl Resolved {
 impl Dev {
     /// All members of `dev` vote, and a cluster has at most five voters.
     pub(crate) const MEMBERS_MAX: u16 = 5;
-    /// The settings for which a folder under the root stands in for object storage by default, and the folders' names.
+    /// The settings for which a directory under the root stands in for object storage by default, and the directories'
+    /// names.
     pub(crate) const DIRS: [(&str, &str); 2] = [("mq.bucket", "bucket"), ("archive.url", "archive")];
 
     /// Resolves `count` members on loopback. Member n adds n-1 to the Redis and Kafka ports and 100·(n-1) to the rest.

@@ -224,7 +224,7 @@ pub(crate) fn log_level(text: &str) -> Parsed<String> {
     }
 }
 
-/// The smallest budget for memory. With less, the buffers of a snapshot do not fit above the level of a shortage.
+/// The minimum memory budget. With less, snapshot buffers do not fit above the low-memory threshold.
 pub(super) const BUDGET_MIN: MemoryBudget = MemoryBudget(256 << 20);
 
 pub(super) fn memory_budget(text: &str) -> Parsed<MemoryBudget> {

@@ -54,7 +54,7 @@ settings! {
 
 /// Parses comma-separated `name=url` pairs.
 pub(super) fn parse(text: &str) -> Result<SourceUrls, String> {
-    // A URL has commas of its own, between its hosts. A piece that begins no new pair continues the previous URL.
+    // A URL has commas of its own, between its hosts. A fragment that begins no new pair continues the previous URL.
     let mut pairs: Vec<(&str, String)> = Vec::new();
     for piece in text.split(',').filter(|_| !text.is_empty()) {
         match (piece.split_once('=').filter(|(_, url)| is_url(url)), pairs.last_mut()) {

@@ -22,7 +22,7 @@ fn start(written: &[(&str, &str)]) -> Result<Resolved, ConfigError> {
 
 /// The message must say what is wrong and how to fix it.
 fn rejected(written: &[(&str, &str)], what: &str, fix: &str) {
-    let message = start(written).expect_err("refused").to_string();
+    let message = start(written).unwrap_err().to_string();
     assert!(message.contains(what) && message.contains(fix), "{written:?}: {message}");
 }
 

@@ -56,7 +56,8 @@ fn similar_setting(name: &str) -> Option<String> {
     by_path.map(keys::variable).or_else(|| nearest(name, of_members()))
 }
 
-/// Returns the known variable that `name` most resembles. Accepts a typing mistake in every six letters, and a name whose end is missing or too long.
+/// Returns the known variable that `name` most resembles. Accepts a typo in every six letters, and a name whose end is
+/// missing or too long.
 fn nearest(name: &str, known: impl IntoIterator<Item = String>) -> Option<String> {
     let written = name.strip_prefix(PREFIX)?.to_uppercase();
     // The common start must have at least two words, because one word says too little.

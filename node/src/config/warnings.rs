@@ -1,4 +1,4 @@
-//! Settings that are valid, but with which the budget for memory cannot hold. A member logs them when it starts.
+//! Settings that are valid, but may exceed the memory budget. A member logs them when it starts.
 
 use triune_member::memory::MemoryBudget;
 
@@ -18,7 +18,7 @@ pub(crate) fn memory_warnings(config: &Resolved, available: MemoryBudget) -> Vec
              so this member can be OOM-killed before it rejects writes; {advice}"
         ));
     }
-    // This is no error, because large values of the key-value store count for its quota and stay on disk.
+    // This is not an error, because large values of the key-value store count for its quota and stay on disk.
     let stores_bytes = config.kv.quota_bytes.saturating_add(config.cache.bytes_max(config.node.memory));
     if stores_bytes > budget_bytes {
         let stores_mib = stores_bytes >> 20;

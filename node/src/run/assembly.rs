@@ -1,4 +1,4 @@
-//! Puts a member together: its stores, the ports that `--listeners` selects, and the network between members.
+//! Assembles a member: its stores, the ports that `--listeners` selects, and the network between members.
 //!
 //! `triune start` and `triune dev` call `run_member`. It opens the data directory as a `Host`, which is what runs a
 //! member on threads, files and a network. It then adds the stores, binds the ports, and runs the host.
@@ -98,7 +98,7 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     let etcd = add_kv(host, listeners, config)?;
     add_queue(host, listeners, config).await?;
     let cache = add_cache(host, listeners, config).await?;
-    // `etcd_extension` adds transactions across stores and backups to the etcd port.
+    // `etcd_extension` adds cross-store transactions and backups to the etcd port.
     let all_stores::AllStores { etcd_extension, admin } = all_stores::connect(host, listeners, config, cache);
     all_stores::audit_first_start(host, listeners)?;
 
@@ -156,5 +156,6 @@ async fn add_cache(
 }
 
 pub(super) const ADMIN: Protocol = Protocol::http("admin", &["http/1.1"]);
-/// The most connections on the admin port. A metrics scraper or a command needs one, and a browser up to six.
+/// The maximum number of connections on the admin port. A metrics scraper or a command needs one, and a browser up to
+/// six.
 pub(super) const ADMIN_CONNECTIONS_MAX: usize = 64;

@@ -24,10 +24,10 @@ use super::{dev_dirs, dev_examples, logs, settings};
 use crate::config::{Dev, DevCertificates, Resolved};
 use crate::stderr;
 
-/// The delay before a failed member is restarted. It doubles with each failure.
+/// The backoff before a failed member is restarted. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A member that ran this long restarts with the shortest pause again.
+/// A member that ran this long has its backoff reset.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 /// How long a dead member's tasks may take to be dropped.
 const DROP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -116,8 +116,8 @@ pub(crate) fn run(dev: Dev, fill: Option<Fill>) -> ExitCode {
     code
 }
 
-/// Returns when the terminal that shows the log has been closed. A trial cluster that outlived it would keep its ports
-/// unnoticed. Without a terminal, it never returns.
+/// Returns when the terminal that shows the log has been closed. A development cluster that outlived it would keep its
+/// ports unnoticed. Without a terminal, it never returns.
 async fn terminal_closed() {
     let has_terminal = || io::stderr().is_terminal();
     if has_terminal()
@@ -213,12 +213,12 @@ fn supervise(
                 break;
             }
             // A member that cannot start at all has a bad setting or a busy port, and stops the cluster. On a restart,
-            // it tries again.
+            // it retries.
             End::Rejected(error) if is_first_run => {
                 let _gone = reporter.send(Report::Rejected(member.node.name.clone(), anyhow::Error::from_boxed(error)));
                 break;
             }
-            // The data is damaged, or the member was removed and added again. `retire` moves the data aside, so that it
+            // The data is corrupt, or the member was removed and added again. `retire` moves the data aside, so that it
             // restarts with an empty directory.
             End::Corrupt(_) | End::AddedAgain => {
                 tracing::error!("{end}");
@@ -230,7 +230,7 @@ fn supervise(
         }
 
         is_first_run = false;
-        // The injected fault must not strike the restarted member again.
+        // The injected fault must not affect the restarted member again.
         member.storage.disk.fail_sync = None;
         if began.elapsed() >= STABLE_AFTER {
             pause = PAUSE_MIN;

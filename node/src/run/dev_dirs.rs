@@ -19,7 +19,7 @@ use crate::config::{Dev, Origin, Resolved, Setting};
 
 /// Creates and marks the members' directories, and the default bucket and archive. With `--fresh`, empties them first.
 pub(super) async fn prepare(dev: &Dev, stop: &watch::Receiver<bool>) -> Result<(), End> {
-    // Only a member's own data directory has this folder. The root of `dev` has one directory for each member.
+    // Only a member's own data directory has this directory. The root of `dev` has one directory for each member.
     if Path::new(&dev.root).join(GROUPS).is_dir() {
         return Err(End::rejected(format!("{} holds the data of one member; run it with `triune start`", dev.root)));
     }

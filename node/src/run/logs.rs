@@ -57,8 +57,7 @@ impl Write for Stderr {
     }
 }
 
-/// Replaces disk IDs with member names. A *disk ID* identifies a member's data directory, and is its address in
-/// consensus and in the transport. The code that logs these IDs knows no names, and many IDs are inside lists and
+/// Replaces disk IDs with member names. The code that logs these IDs knows no names, and many IDs are inside lists and
 /// errors, so this works on the finished text. An ID stays after the word "disk" and in the name of a file.
 fn with_names(mut rest: &str, name_of: impl Fn(NodeId) -> Option<String>) -> String {
     let mut named = String::with_capacity(rest.len());

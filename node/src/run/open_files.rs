@@ -1,4 +1,4 @@
-//! Divides the process's limit on open files between client connections and what a member cannot do without.
+//! Divides the process's limit on open files between client connections and a member's essential files.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -18,7 +18,7 @@ impl OpenFiles {
         Self(getrlimit(Resource::Nofile).current.unwrap_or(u32::MAX.into()) / members as u64)
     }
 
-    /// The most connections on all client ports together.
+    /// The maximum number of connections on all client ports together.
     pub(super) fn for_clients(self, config: &Resolved) -> usize {
         // Each log segment is open, and the log grows to four times its usual size while a member catches up.
         let segments = match config.consensus.log_bytes_max {
@@ -29,7 +29,7 @@ impl OpenFiles {
         (self.0 - segments.saturating_add(RESERVED).min(self.0 / 2)) as usize
     }
 
-    /// The most connections on the peer port.
+    /// The maximum number of connections on the peer port.
     pub(super) fn for_peers(self) -> usize {
         (self.0 / 8).clamp(16, 256) as usize
     }

@@ -1,5 +1,5 @@
-//! The progress bars of `triune start` on a terminal: *joining* until the member is ready, and *draining* while a
-//! stopping member hands over the leadership of its groups (replicated logs).
+//! The progress bars of `triune start` on a terminal: joining until the member is ready, and draining while a stopping
+//! member transfers the leadership of its groups.
 
 use std::convert::Infallible;
 use std::future::pending;
@@ -82,7 +82,7 @@ async fn joining(member_client: &MemberClient, metrics: &Metrics) {
     }
 }
 
-/// Counts the groups whose leadership the member has handed over.
+/// Counts the groups whose leadership the member has transferred.
 async fn draining(member_client: &MemberClient) -> Infallible {
     let groups_led = async || member_client.status().await.map_or(0, |(_, status)| status.groups_led);
     let total = groups_led().await;

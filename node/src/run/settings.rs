@@ -20,7 +20,7 @@ pub(super) fn member(config: &Resolved) -> host::Settings {
         peer_addr: config.peer_port().advertise.to_string(),
         initial_cluster: node.initial_cluster.iter().map(|it| (it.name.clone(), it.peer.to_string())).collect(),
         join: node.join.iter().map(ToString::to_string).collect(),
-        // With both `--join` and an explicit `--initial-cluster`, the member forms a new cluster if no address in
+        // With both `--join` and an explicit `--initial-cluster`, the member bootstraps a new cluster if no address in
         // `--join` has one.
         join_or_form: config.is_set("node.initial_cluster"),
         groups: node.groups,

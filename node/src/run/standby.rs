@@ -1,9 +1,9 @@
 //! `triune start --standby`: follows an archive until a promotion, with only the admin port open.
 //!
-//! | path | answers |
+//! | path | response |
 //! |---|---|
 //! | `GET /healthz` | always 200 |
-//! | `GET /readyz` | 503, with how far the standby is |
+//! | `GET /readyz` | 503, with the replay position |
 //! | `GET /readyz?standby` | the same, but 200 while it follows the archive. After the promotion it is the usual `/readyz` |
 //! | `GET /metrics` | the lag. It needs no login, because a standby does not serve the users that it restores |
 
@@ -34,7 +34,7 @@ use crate::stores;
 
 type SharedStatus = Arc<Mutex<StandbyStatus>>;
 
-/// Returns at once unless the member is a standby, and else when that has been promoted.
+/// Waits until a standby is promoted. Returns immediately for any other member.
 pub(super) async fn follow_until_promoted(config: &Resolved, stop: &watch::Receiver<bool>) -> Result<(), End> {
     let Some(url) = config.standby.url.clone() else { return Ok(()) };
     let disk: Arc<dyn Disk> = Arc::new(lock(&config.node.data_dir, stop).await?);
@@ -139,7 +139,7 @@ async fn metrics(State(status): State<SharedStatus>) -> impl IntoResponse {
     page.gauge("triune_standby", "Whether this member is a standby", 1_u64);
     page.gauge("triune_standby_failing", "Whether the last replay attempt failed", u64::from(status.error.is_some()));
     if let (Some(reached), Some(newest), Some(listed_at)) = (status.reached, status.newest, status.listed_at) {
-        // What the archive has got since the last listing is unknown, so that time counts too.
+        // What the archive has received since the last listing is unknown, so that time counts too.
         let lag_s = newest.log_ms.saturating_sub(reached.log_ms) as f64 / 1e3 + listed_at.elapsed().as_secs_f64();
         page.gauge("triune_standby_lag_seconds", "Lag of this member behind the archive", lag_s);
     }

@@ -106,7 +106,7 @@ fn workers() -> usize {
     std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)).min(WORKERS_MAX)
 }
 
-/// Returns a flag that turns true at the first Ctrl-C or SIGTERM; a second Ctrl-C ends the process at once.
+/// Returns a flag that turns true at the first Ctrl-C or SIGTERM; a second Ctrl-C terminates the process immediately.
 ///
 /// # Errors
 /// If a signal handler cannot be installed.

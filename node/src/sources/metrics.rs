@@ -1,5 +1,5 @@
-//! The metrics of the *sources*, the SQL databases whose transactions take effect in Triune. Only the leader of group 0
-//! (the main log) has them, so that a database is asked once for each scrape.
+//! The metrics of the SQL sources. Only the leader of group 0 exports them, so that each database is queried once per
+//! scrape.
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -12,7 +12,7 @@ pub(super) struct SourceMetrics(pub(super) Sources);
 #[tonic::async_trait]
 impl Collector for SourceMetrics {
     async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
-        // If the reports fail, as when no leader answers in time, this scrape has no metrics of sources.
+        // If the reports fail, as when no leader responds in time, this scrape has no metrics of sources.
         if member.is_some_and(|member| member.status.role == Role::Leader)
             && let Ok(reports) = self.0.reports().await
         {

@@ -1,7 +1,7 @@
 //! Connects the SQL databases of `--source` to the three stores.
 //!
-//! A *source* is a database whose transactions write calls for Triune into outbox tables. [`triune_txn::source`] reads
-//! them, and decides what is applied and when. This module gives it the connections, and a sink that commits the calls.
+//! [`triune_txn::source`] reads their outboxes, and decides what is applied and when. This module gives it the
+//! connections, and a sink that commits the calls.
 
 mod metrics;
 mod sink;
@@ -18,7 +18,7 @@ use self::sink::StoreSink;
 use crate::commit::Commits;
 use crate::config::{SourceHistory, SourceUrl, SourceUrls};
 
-/// Adds the store of the sources' *cursors*, which record how far each is applied. Every member needs it, also one
+/// Adds the store of the sources' cursors, which record their applied positions. Every member needs it, also one
 /// without sources of its own.
 pub(crate) fn add_store(host: &mut Host, urls: &SourceUrls) -> Sources {
     Sources::add_store(host, urls.iter().map(|(name, url)| (name.clone(), connector(url.clone()))))

@@ -1,11 +1,10 @@
-//! Where the transactions of a SQL source take effect. [`triune_txn::source`] reads a batch of *calls* from the database's
-//! outbox; each is a Redis command. This sink commits them as the body of a `MULTI`, with the rights of the user that has
+//! Applies the transactions of a SQL source. [`triune_txn::source`] reads a batch of calls from the database's outbox;
+//! each is a Redis command. This sink commits them as the body of a `MULTI`, with the permissions of the user that has
 //! the source's name.
 //!
-//! The reader passes each batch to `commit` in a transaction that already has a *guard*: a condition on the source's
+//! The reader passes each batch to `commit` in a transaction that already has a guard: a condition on the source's
 //! position, which fails if another member has applied the batch (`Outcome::Overtaken`). For a rejected SQL
-//! transaction, it asks `invalidations` which cache keys to delete instead. A *bound* cache key shows a key of the
-//! key-value store. A *group* is one replicated log.
+//! transaction, it asks `invalidations` which cache keys to delete instead.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -45,8 +44,8 @@ impl Sink for StoreSink {
     async fn commit(&self, source: &str, transaction: Transaction, calls: Vec<Call>) -> Outcome {
         self.logins.ready().await;
         let accounts = self.logins.accounts();
-        // Without rights, every transaction would be rejected for good, although the mistake is in the setup. `Failed`
-        // makes the source wait instead.
+        // Without permissions, every transaction would be rejected permanently, although this is a configuration error.
+        // `Failed` makes the source wait instead.
         let principal = match log_in(&accounts, source) {
             Ok(principal) => principal,
             Err(reason) => return Outcome::Failed(reason),
@@ -72,7 +71,7 @@ impl Sink for StoreSink {
             Err(CommitError::Unknown) => requests::Outcome::Unanswered,
             Ok(None) | Err(_) => requests::Outcome::Failed,
         };
-        // A batch that has certainly failed is sent again, or else is kept in the database as rejected.
+        // A batch that has certainly failed is retried, or else is kept in the database as rejected.
         for subject in flushes.into_iter().filter(|_| request.record.outcome != requests::Outcome::Failed) {
             self.recorder.audit(AuditKind::Deletion, &Record { subject: Some(subject), ..request.record });
         }
@@ -99,7 +98,7 @@ impl Sink for StoreSink {
             let args = Vec::from_iter(call.args.iter().map(|arg| &arg[..]));
             let Ok(command) = Command::resolve(&args) else { continue };
             for key in command.keys(&args).filter(|_| command.is_data()) {
-                // A bound key shows the key-value store, and cannot be stale.
+                // A bound key mirrors the key-value store, and cannot be stale.
                 if self.commits.bound_keys.bindings.binds(call.db, key) {
                     continue;
                 }
@@ -120,7 +119,7 @@ impl Sink for StoreSink {
     async fn flush(&self) -> Result<(), String> {
         let Commits { member_client, bound_keys, .. } = &*self.commits;
         let flush = async {
-            // The queue answers this read once the other groups have applied all records that group 0 has sent them.
+            // The queue completes this read once the other groups have applied all records that group 0 has sent them.
             let read = member_client.call(MemberCall::read::<MqStore>(mq::Query::AwaitDeliveries));
             let (header, _) =
                 timeout(FLUSH_TIMEOUT, read).await.or(Err(RequestError::TimedOut))?.map_err(|it| it.rejection)?;
@@ -130,7 +129,7 @@ impl Sink for StoreSink {
     }
 }
 
-/// Returns the source's user, unless that has no rights at all. One that has just been added has no role yet.
+/// Returns the source's user, unless that has no permissions at all. One that has just been added has no role yet.
 fn log_in(accounts: &Accounts, source: &str) -> Result<Principal, String> {
     // A source has no password. It acts as the user of its name, like a client with a verified certificate.
     let principal = Principal::of_certificate(source);
@@ -141,7 +140,7 @@ fn log_in(accounts: &Accounts, source: &str) -> Result<Principal, String> {
     Ok(principal)
 }
 
-/// The rights in the cache of the source's user, which must exist. `None` if the source may do everything.
+/// The permissions in the cache of the source's user, which must exist. `None` if the source may do everything.
 fn rules_of_source<'a>(accounts: &'a Accounts, source: &str) -> Option<&'a Rules> {
     accounts.user(source).filter(|user| accounts.is_enabled() && !user.is_root()).map(|user| rules_of(user))
 }

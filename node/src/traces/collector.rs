@@ -50,7 +50,7 @@ pub(super) fn connect(variables: &Variables, member: &str) -> anyhow::Result<Spa
     Ok(exporter)
 }
 
-/// Describes this member. What `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` say comes first.
+/// Describes this member. What `OTEL_SERVICE_NAME` and `OTEL_RESOURCE_ATTRIBUTES` say takes precedence.
 fn resource(member: &str) -> Resource {
     let defaults = [
         KeyValue::new("service.name", "triune"),
@@ -103,7 +103,7 @@ impl<'a> TlsFiles<'a> {
 #[derive(Debug)]
 struct Http {
     tls: Option<Arc<ClientConfig>>,
-    /// The library leaves the time limit of one attempt to its client.
+    /// The library leaves the timeout of one attempt to its client.
     timeout: Duration,
 }
 

@@ -4,7 +4,7 @@
 //! ports ─▶ Traces (a bounded queue) ─ batch ─▶ spans.rs ─▶ collector.rs ─ gRPC or HTTP ─▶ the collector
 //! ```
 //! The ports measure each request anyway, so its spans are made afterwards from its record, and not by a tracer. The
-//! SDK's batch processor is not used either: it wakes an idle process, and does not tell how much it has dropped.
+//! SDK's batch processor is not used either: it wakes an idle process, and does not report how much it has dropped.
 
 mod collector;
 mod spans;
@@ -30,7 +30,7 @@ pub(crate) struct TraceExporter {
 }
 
 impl TraceExporter {
-    /// Reads the variables of this process. Returns `None` if they do not ask for traces. It does not connect yet.
+    /// Reads the variables of this process. Returns `None` if they do not enable tracing. It does not connect yet.
     ///
     /// # Errors
     /// If a variable is invalid, or names a file that cannot be read.
@@ -49,7 +49,7 @@ impl TraceExporter {
         self.traces.clone()
     }
 
-    /// Exports until `closing`, and then for a moment what still waits.
+    /// Exports until `closing`, and then briefly flushes the queue.
     pub(crate) async fn run(mut self, mut closing: watch::Receiver<bool>) {
         let mut exporting = std::pin::pin!(self.export_until(closing.clone()));
         tokio::select! {
@@ -72,7 +72,7 @@ impl TraceExporter {
         }
     }
 
-    /// The library repeats a failed attempt within the time limit of the variables. After that, the batch is lost.
+    /// The library retries a failed attempt within the configured timeout. After that, the batch is lost.
     async fn export(&mut self, batch: &[TracedRequest]) {
         let result = self.collector.export(spans::of_requests(batch)).await;
         match &result {

@@ -1,4 +1,4 @@
-//! Makes the spans of a request: one for the whole, and below it one for each stage that has taken time.
+//! Builds the spans of a request: one for the whole, and below it one for each stage that has taken time.
 //!
 //! ```text
 //! the caller's span  ████████████████████████

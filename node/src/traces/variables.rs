@@ -1,7 +1,7 @@
 //! The `OTEL_` variables that this program reads itself (OpenTelemetry, "Environment Variable Specification"). The
 //! library reads the endpoint, the headers, the compression and the resource.
 //!
-//! Two things differ from the specification. Nothing is exported unless a variable asks for it. And the default sampler
+//! Two things differ from the specification. Nothing is exported unless a variable enables it. And the default sampler
 //! is `parentbased_always_off`, because a span for every `GET` would cost more than the `GET`.
 
 use std::collections::BTreeMap;

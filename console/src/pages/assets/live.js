@@ -3,7 +3,7 @@
 
 const [live, stale] = ["live", "stale"].map((id) => document.getElementById(id));
 const content = document.querySelector("[data-live]") ?? document.getElementById("content");
-// The address of the page may have a password, which `fetch` refuses.
+// The address of the page may have a password, which `fetch` rejects.
 const address = new URL(content.dataset.live ?? "", location.origin + location.pathname + location.search);
 let updated = new Date();
 

@@ -1,5 +1,5 @@
 // Follows the link "Continue" of a search by itself, and adds what each step finds. It pauses after 50 matches, and when
-// the visitor presses "Stop". Without this script, the link shows the next step as a page of its own.
+// the user presses "Stop". Without this script, the link shows the next step as a page of its own.
 
 const MATCHES_MAX = 50;
 const [found, stale] = ["found", "stale"].map((id) => document.getElementById(id));
@@ -7,7 +7,7 @@ const matches = () => found.querySelectorAll("tbody tr").length;
 const nextLink = () => document.getElementById("continue");
 
 async function step(signal) {
-  // The address of the page may have a password, which `fetch` refuses.
+  // The address of the page may have a password, which `fetch` rejects.
   const response = await fetch(location.origin + location.pathname + nextLink().search, { signal });
   const page = new DOMParser().parseFromString(await response.text(), "text/html");
   if (!response.ok) throw new Error((page.getElementById("content") ?? page.body).textContent);

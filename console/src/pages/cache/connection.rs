@@ -1,4 +1,4 @@
-//! A Redis connection within this process, which runs commands as the visitor.
+//! An in-process Redis connection that runs commands as the console user.
 
 use axum::http::StatusCode;
 use futures_util::future::try_join;
@@ -34,7 +34,7 @@ pub(super) enum Reply {
 
 impl Connection {
     pub(super) async fn open(visit: &PageRequest, database: u8) -> Result<Self, Failure> {
-        // The visitor has already logged in. `User::Certificate` passes that name to the cache without a password.
+        // The user has already logged in. `User::Certificate` passes that name to the cache without a password.
         let user = match &visit.visitor.account {
             None => User::Anonymous,
             Some(_) if visit.visitor.principal.claims.is_some() => User::Subject(visit.visitor.principal.clone()),
@@ -45,11 +45,12 @@ impl Connection {
         let replies = Replies { stream: BufReader::new(replies), remaining_bytes: REPLY_BYTES_MAX };
         let mut connection = Self { requests, replies };
 
-        // The name tells the console's load from that of real clients. Another user may lack the right to set it.
+        // The name distinguishes the console's load from that of real clients. Another user may lack permission to set
+        // it.
         if visit.is_root() {
             connection.call(&[b"CLIENT", b"SETNAME", b"triune-console"]).await?;
         }
-        // A connection begins in database 0, and a user of only that database may lack the right to `SELECT`.
+        // A connection begins in database 0, and a user of only that database may lack permission to `SELECT`.
         if database != 0 {
             connection.call(&[b"SELECT", database.to_string().as_bytes()]).await?;
         }
@@ -65,7 +66,7 @@ impl Connection {
         }
     }
 
-    /// Runs a command for each key, all in one pipeline. It has the words `before`, the key, and the words `after`.
+    /// Runs a command for each key, all in one pipeline. Each command consists of `before`, the key, and `after`.
     pub(super) async fn for_each_key(
         &mut self,
         before: &[&[u8]],
@@ -81,7 +82,7 @@ impl Connection {
         for command in commands {
             encode_request(command, &mut requests);
         }
-        // The cache may stop reading while its replies are not read, so both happen at once.
+        // The cache may stop reading while its replies are not read, so both run concurrently.
         let exchange = try_join(self.requests.write_all(&requests), self.replies.read_many(commands.len()));
         let ((), replies) =
             exchange.await.map_err(|error| Failure::unavailable(format!("Cannot read the cache: {error}.")))?;

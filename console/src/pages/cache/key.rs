@@ -1,4 +1,4 @@
-//! Shows one key of the cache: its type, memory and expiry, and its value or a page of its elements.
+//! Shows one cache key: its type, memory and expiry, and its value or a page of its elements.
 
 use maud::{Markup, Render as _, html};
 
@@ -24,7 +24,7 @@ struct Part {
     kind: Kind,
     /// An index, or the cursor of a hash or a set. A stream always shows its newest entries.
     from: u64,
-    /// How many elements to ask for.
+    /// The number of elements to fetch.
     count: u64,
 }
 
@@ -58,7 +58,7 @@ pub(super) async fn show(visit: &PageRequest, cache: &mut Connection) -> Result<
     })
 }
 
-/// Writes the reply of `PTTL`.
+/// Formats the reply of `PTTL`.
 pub(super) fn expiry(ttl_ms: &Reply) -> String {
     match ttl_ms.number() {
         Some(ms @ 0..) => format!("in {}", duration(ms.cast_unsigned())),
@@ -67,13 +67,13 @@ pub(super) fn expiry(ttl_ms: &Reply) -> String {
     }
 }
 
-/// Writes the reply of `MEMORY USAGE`.
+/// Formats the reply of `MEMORY USAGE`.
 pub(super) fn memory(bytes: &Reply) -> String {
     bytes.number().map(|bytes| size(bytes.cast_unsigned())).unwrap_or_default()
 }
 
 impl Kind {
-    /// Reads the reply of `TYPE`.
+    /// Parses the reply of `TYPE`.
     fn named(name: &str) -> Option<Self> {
         match name {
             "string" => Some(Self::String),
@@ -160,5 +160,5 @@ fn pairs(items: &[Reply]) -> impl Iterator<Item = &[Reply; 2]> {
     items.as_chunks().0.iter()
 }
 
-/// About this much of a collection is asked for at once.
+/// The approximate size of one page of a collection.
 const PAGE_BYTES: u64 = 256 << 10;

@@ -68,5 +68,5 @@ fn is_string(kind: &Reply) -> bool {
 
 /// A page ends once it has this many keys.
 const KEYS_MIN: usize = 50;
-/// So a page looks at about 10,000 keys at most.
+/// Limits a page to scanning about 10,000 keys.
 const SCANS_MAX: usize = 100;

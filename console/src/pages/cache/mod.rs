@@ -1,6 +1,6 @@
 //! The cache's page: its memory and hit rate with a list of keys, or one key with its value.
 //!
-//! The page is a Redis client, so routing and rights are those of the port.
+//! The page is a Redis client, so routing and permissions are those of the port.
 
 mod connection;
 mod key;
@@ -40,12 +40,12 @@ async fn content(visit: &PageRequest, database: u8) -> Result<Markup, Failure> {
         return key::show(visit, &mut cache).await;
     }
 
-    // A user with only ACL rules may lack the right to `INFO`.
+    // A user with only ACL rules may lack permission to `INFO`.
     let info = cache.call(&[b"INFO", b"memory", b"stats", b"keyspace"]).await;
     let cluster = visit.site.status_poll.current().await;
     let summary =
         info.map_or_else(|failure| failure.markup(), |info| summary(&String::from_utf8_lossy(info.bytes()), &cluster));
-    // A role does not allow `SCAN`. Merely opening the page must not put a refusal into the audit log.
+    // A role does not allow `SCAN`. Merely opening the page must not put a denial into the audit log.
     let keys = if visit.is_root() || visit.has("pattern") {
         listing::show(visit, &mut cache, database).await?
     } else {
@@ -54,7 +54,7 @@ async fn content(visit: &PageRequest, database: u8) -> Result<Markup, Failure> {
     Ok(html! { (summary) h2 { "Keys in database " (database) } (keys) })
 }
 
-/// Shows the main figures of a reply to `INFO`, and links to the databases that have keys.
+/// Shows the main stats of a reply to `INFO`, and links to the databases that have keys.
 fn summary(info: &str, cluster: &Cluster) -> Markup {
     let fields = BTreeMap::from_iter(info.lines().filter_map(|line| line.split_once(':')));
     let number = |name| fields.get(name).and_then(|text| text.parse::<u64>().ok()).unwrap_or(0);

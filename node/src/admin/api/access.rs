@@ -1,5 +1,5 @@
-//! Admits requests to the admin API. A handler takes a [`Root`], and a change also a [`Body`]; these extractors make
-//! all checks, so a handler cannot forget one.
+//! Authorizes requests to the admin API. A handler takes a [`Root`], and a change also a [`Body`]; these extractors
+//! make all checks, so a handler cannot forget one.
 //!
 //! 1. While authentication is on, the client needs the role `root`. It logs in as for the console: with HTTP basic
 //!    authentication, a token of the etcd port or of the issuer, or a client certificate.
@@ -48,7 +48,7 @@ impl FromRequestParts<AdminApi> for Root {
         }
 
         let visitor = Visitor::identify(&api.logins, request).await?;
-        // Another site's page can point its own host name at this port (DNS rebinding), and then read the answers.
+        // Another site's page can point its own host name at this port (DNS rebinding), and then read the responses.
         if visitor.may_be_rebound(request) {
             return Err(forbidden("with authentication disabled, address the admin API as localhost or by IP address"));
         }
@@ -60,7 +60,6 @@ impl FromRequestParts<AdminApi> for Root {
 }
 
 impl Root {
-    /// Returns the handle through which calls reach the member's state machine.
     pub(super) fn member_client(&self) -> &MemberClient {
         self.api.logins.member_client()
     }
@@ -78,8 +77,8 @@ impl Root {
         self.check_permissions()
     }
 
-    /// Waits until the member table has the addresses and zones of all founding members. The choice of voters for new
-    /// groups (replicated logs) depends on them. Only a member that has just started has to wait.
+    /// Waits until the member table has the addresses and zones of all initial members. The choice of voters for new
+    /// groups depends on them. Only a member that has just started has to wait.
     pub(super) async fn await_member_table(&self) -> Result<(), ApiError> {
         let is_complete = async || self.member_client().status().await.is_some_and(|(_, status)| status.is_announced);
         let completion = async {
@@ -101,7 +100,7 @@ impl Root {
         self.call(call).await.map_err(ApiError::of_change)
     }
 
-    /// Makes any call, and leaves the meaning of a refusal to the caller.
+    /// Makes any call, and leaves the meaning of a failure to the caller.
     pub(super) async fn call<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, RequestError> {
         self.member_client().ask(call.into().by(self.principal.clone())).await
     }
@@ -135,8 +134,8 @@ impl<T: DeserializeOwned> FromRequest<AdminApi> for Body<T> {
 }
 
 fn reject_web_pages(headers: &HeaderMap) -> Result<(), ApiError> {
-    // Browsers send this header with every POST. Even the port's own origin is refused: the console changes nothing, and
-    // a page that has pointed its name at this port (DNS rebinding) would pass a comparison with the host.
+    // Browsers send this header with every POST. Even the port's own origin is rejected: the console changes nothing,
+    // and a page that has pointed its name at this port (DNS rebinding) would pass a comparison with the host.
     if headers.contains_key(header::ORIGIN) {
         return Err(forbidden("the admin API does not accept changes from a browser"));
     }
@@ -149,7 +148,7 @@ fn reject_web_pages(headers: &HeaderMap) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Whether an admin port without TLS and users serves a client at `remote` that has connected to `local`.
+/// Whether an admin port without TLS and authentication serves a client at `remote` that has connected to `local`.
 ///
 /// An operator may expose that port alone, for probes and metrics, and that must not let others change the cluster.
 /// A client that reaches the address of the etcd port can change it there anyway.
@@ -157,7 +156,7 @@ fn is_admitted_unprotected(remote: IpAddr, local: IpAddr, etcd: Option<IpAddr>) 
     let is_on_this_machine = remote.to_canonical().is_loopback() || remote == local;
     let local = local.to_canonical();
     let reaches_etcd_port = match etcd {
-        // `0.0.0.0` takes no IPv6 clients.
+        // `0.0.0.0` accepts no IPv6 clients.
         Some(etcd) if etcd.is_unspecified() => etcd.is_ipv6() || local.is_ipv4(),
         Some(etcd) => etcd.to_canonical() == local,
         None => false,
@@ -173,7 +172,7 @@ fn forbidden(message: &str) -> ApiError {
 const BODY_BYTES_MAX: usize = 16 << 10;
 const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 const MEMBER_TABLE_POLL: Duration = Duration::from_millis(20);
-/// Longer than a member of a new cluster waits for the addresses of another founding member that does not run.
+/// Longer than a member of a new cluster waits for the addresses of another initial member that does not run.
 const MEMBER_TABLE_TIMEOUT: Duration = Duration::from_secs(6);
 
 #[cfg(test)]

@@ -40,7 +40,7 @@ fn parse_filter(query: &str) -> Result<AuditFilter, ApiError> {
     Ok(filter)
 }
 
-/// Runs around each handler, and makes an entry for a change or a refusal.
+/// Middleware that records an audit entry for each change and each denial.
 pub(super) async fn record(State(api): State<AdminApi>, mut request: Request, next: Next) -> Response {
     let mut open = OpenRequest::new(api.logins.audit_log().clone(), request.method(), request.uri());
     open.begin(request.extensions_mut());
@@ -54,7 +54,7 @@ pub(super) async fn record(State(api): State<AdminApi>, mut request: Request, ne
     response
 }
 
-/// A request that is being served. Its entry is made when this is dropped, so also if its client hangs up.
+/// An in-flight request. Its entry is recorded on drop, so also if the client disconnects.
 struct OpenRequest {
     log: AuditLog,
     record: Record,
@@ -92,7 +92,7 @@ impl Drop for OpenRequest {
     }
 }
 
-/// Writes JSON without its white space, which could push all that matters beyond the end of an entry.
+/// Minifies JSON, so that padding cannot push its content beyond the size limit of an entry.
 fn compact(body: &[u8]) -> String {
     serde_json::from_slice::<serde_json::Value>(body).map(|json| json.to_string()).unwrap_or_default()
 }

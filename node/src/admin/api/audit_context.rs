@@ -6,17 +6,17 @@ use axum::http::Extensions;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-/// The notes about one request. They are shared through its extensions.
+/// The audit details of one request, shared through its extensions.
 #[derive(Debug, Default)]
 pub(super) struct AuditContext {
     /// Empty without a login.
     pub(super) user: Bytes,
-    /// The JSON of a change. No change of this API has a secret.
+    /// The JSON of a change. No change of this API contains a secret.
     pub(super) body: Option<Bytes>,
 }
 
 impl AuditContext {
-    /// Returns the notes of a request. A request that is not audited gets notes that nobody reads.
+    /// Returns the context of a request. A request that is not audited gets an unused one.
     pub(super) fn of(extensions: &Extensions) -> Arc<Mutex<Self>> {
         extensions.get().cloned().unwrap_or_default()
     }

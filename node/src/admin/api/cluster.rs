@@ -1,7 +1,6 @@
 //! The admin API's handlers for the cluster as a whole: its status, its name and its version.
 //!
-//! The *cluster version* is a replicated number that decides which formats the members may use. Finishing an upgrade
-//! raises it to the newest one that the members understand.
+//! Finishing an upgrade raises the cluster version to the newest one that all members support.
 
 use triune_console::Cluster;
 use triune_member::api::Call;
@@ -12,7 +11,7 @@ use super::access::{Body, Root};
 use super::error::{ApiError, ApiResult, Json};
 use super::types::{Empty, MemberRelease, Name, Upgrade};
 
-/// Asks all members for their state. This needs no leader.
+/// Polls all members for their state. This needs no leader.
 pub(super) async fn status(root: Root) -> Json<Cluster> {
     let cluster = root.api.console.cluster().await;
     Json(Cluster::clone(&cluster))

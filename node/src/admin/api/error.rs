@@ -42,12 +42,12 @@ impl ApiError {
         Self::new(StatusCode::BAD_REQUEST, message)
     }
 
-    /// The request does not fit the present state of the cluster.
+    /// The request conflicts with the current state of the cluster.
     pub(super) fn conflict(message: impl Into<String>) -> Self {
         Self::new(StatusCode::CONFLICT, message)
     }
 
-    /// The member cannot answer now. A retry is safe.
+    /// The member is temporarily unavailable. A retry is safe.
     pub(super) fn unavailable(message: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, message)
     }
@@ -62,7 +62,7 @@ impl ApiError {
         Self::new(StatusCode::INTERNAL_SERVER_ERROR, "unexpected reply from the member")
     }
 
-    /// Reports the refusal of a call that changes nothing.
+    /// Converts the error of a read.
     pub(super) fn of_read(error: RequestError) -> Self {
         if error.is_outcome_unknown() {
             return Self::unavailable("the member did not respond in time; the cluster may have no leader");
@@ -70,7 +70,7 @@ impl ApiError {
         Self::of_change(error)
     }
 
-    /// Reports the refusal of a call that changes the cluster.
+    /// Converts the error of a change.
     pub(super) fn of_change(rejection: RequestError) -> Self {
         let message = rejection.to_string();
         match rejection {
@@ -90,7 +90,7 @@ impl ApiError {
         }
     }
 
-    /// Restates the failure of a step that follows a successful change. The client must not take it for a refusal.
+    /// Restates the failure of a step that follows a successful change. The client must not mistake it for a rejection.
     pub(super) fn after_change(self) -> Self {
         Self::outcome_unknown(format!("the change was made, but its result cannot be read: {}", self.message))
     }

@@ -1,10 +1,7 @@
-//! The admin API's handlers for placement: where the groups are, and how they move.
+//! The admin API's handlers for group placement and replica moves.
 //!
-//! A *group* is one replicated log. A *data group* has only queue partitions, on some of the members. The *placement
-//! table* has the voters of each group, and a *move* changes them. The *pace* limits the rate of moves. A *recovery*
-//! continues a group that has lost its majority, on one *survivor*.
-//!
-//! A change only writes a goal to the placement table, and the cluster does the work. Clients poll the list to follow it.
+//! A change only writes the desired state to the placement table, and the cluster does the work. Clients poll the list
+//! to follow it.
 
 use std::time::Duration;
 
@@ -20,7 +17,7 @@ use super::access::{Body, Root};
 use super::error::{ApiError, ApiResult, Json};
 use super::types::{GrowGroups, MoveGroup, RecoverGroup, Recovered, SetThrottle};
 
-/// Answers from this member's own state, so that it works without a leader, unless the query asks for more.
+/// Reads local state, which works without a leader, unless the query requests a linearizable read.
 pub(super) async fn list(root: Root, uri: Uri) -> ApiResult<Groups> {
     match uri.query() {
         None | Some("linearizable=false") => {}
@@ -78,7 +75,7 @@ pub(super) async fn recover(root: Root, Body(request): Body<RecoverGroup>) -> Ap
     Ok(Json(Recovered { survivor, former_voters: names_of(&after, &former_voters) }))
 }
 
-/// Makes the call, and answers with the groups after it.
+/// Makes the call, and returns the resulting placement.
 pub(super) async fn change_placement(root: &Root, call: Call) -> ApiResult<Groups> {
     tracing::info!(?call, "changing the placement");
     root.change(call).await?;
@@ -89,7 +86,7 @@ async fn local_groups(root: &Root) -> ApiResult<Groups> {
     root.api.console.groups().await.map(Json).map_err(ApiError::of_read)
 }
 
-/// Returns the ID of the named member's data directory (its *disk*). The placement table lists voters by that ID.
+/// Returns the disk ID of the named member. The placement table lists voters by that ID.
 fn disk_of(topology: &Topology, name: &str) -> Result<NodeId, ApiError> {
     match topology.members.iter().find(|member| member.name == name) {
         Some(member) => Ok(member.node()),

@@ -1,4 +1,5 @@
-//! The admin API's handlers for the log level. Unlike the others, they concern only the member that is asked.
+//! The admin API's handlers for the log level. Unlike the others, they concern only the member that receives the
+//! request.
 //!
 //! They need no leader, because an operator raises the level to learn why there is none.
 

@@ -1,8 +1,8 @@
-//! The admin API's handlers that begin and cancel the removal of a member. Other changes of members use etcd's API.
+//! The admin API's handlers that begin and cancel the removal of a member. Other membership changes use etcd's API.
 //!
-//! A removal can last for hours, because the member's groups (replicated logs) first move to others. The removed member
-//! may also be the one that answers. So the response is sent as soon as the member table marks the member as leaving,
-//! and the client then polls.
+//! A removal can last for hours, because the member's groups first move to others. The removed member may also be the
+//! one that serves the request. So the response is sent as soon as the member table marks the member as leaving, and
+//! the client then polls.
 
 use axum::http::StatusCode;
 use triune_console::Groups;
@@ -27,8 +27,8 @@ pub(super) async fn remove(
 
     let mut topology = root.member_client().topology();
     let is_leaving = |now: &Topology| now.members.iter().any(|member| member.member_id == id && member.is_leaving());
-    // The call is answered only at the end of the removal, so the handler also watches the member table. Once the
-    // member is listed as leaving, the removal is in the log, and dropping the call does not stop it.
+    // The call completes only at the end of the removal, so the handler also watches the member table. Once the member
+    // is listed as leaving, the removal is in the log, and dropping the call does not stop it.
     let is_removed = tokio::select! {
         true = async { topology.wait_for(is_leaving).await.is_ok() } => false,
         result = root.call(Call::MemberRemove { member: id }) => match result {

@@ -9,7 +9,7 @@
 //! 2. Every request needs the role `root`, except `GET /api`, which says where the API is.
 //! 3. Every failure is an [`ErrorBody`](types::ErrorBody). If anything may have changed, it says that the outcome is
 //!    unknown.
-//! 4. Every change and every refused client has an entry in the audit log.
+//! 4. Every change and every denied request has an entry in the audit log.
 
 mod access;
 mod audit;
@@ -49,7 +49,8 @@ pub(crate) struct AdminApi {
     pub(crate) addr: Option<SocketAddr>,
     /// The address of the etcd port, or `None` if `--listeners` leaves it out.
     pub(crate) etcd_addr: Option<SocketAddr>,
-    /// Whether the admin port is exposed without TLS and users. `access.rs` then limits where clients may come from.
+    /// Whether the admin port is exposed without TLS and authentication. `access.rs` then limits where clients may come
+    /// from.
     pub(crate) is_unprotected: bool,
 }
 

@@ -1,9 +1,7 @@
 //! The admin API's handlers for the cache's slot map, which assigns each slot to a group.
 //!
-//! A *group* is one replicated log, and its leader is the *owner* of its slots. The *goal* is the map that the cluster
-//! works towards. The *layout* is the map in force, with the move in progress.
-//!
-//! A change only sets the map's goal. The cluster then moves one range of slots after another, and clients poll the list.
+//! A change only sets the target map. The cluster then migrates the slot ranges sequentially, and clients poll the
+//! list.
 
 use triune_cache::partition::{GROUPS_MAX, Ownership, Span, Step};
 use triune_cache::store::{CacheReply, CacheStore, Op, Query};
@@ -36,7 +34,7 @@ pub(super) async fn rebalance(root: Root, _: Body<Empty>) -> ApiResult<Slots> {
     change_goal(&root, Step::Rebalance(owners.len() as u32), &owners).await
 }
 
-/// Logs `step`, the command that changes the goal, and answers with the slots after it.
+/// Proposes `step`, which changes the target map, and returns the resulting state.
 async fn change_goal(root: &Root, step: Step, owners: &[Option<String>]) -> ApiResult<Slots> {
     tracing::info!(?step, "changing the slot map");
     root.change(Call::write(Op::Step(step))).await?;
@@ -49,8 +47,8 @@ async fn owners(root: &Root) -> Result<Vec<Option<String>>, ApiError> {
     root.catch_up().await?;
     let groups = root.read(calls::groups()).await?;
     let members = root.topology().members;
-    // A leader is identified by the ID of its data directory, its *disk*. A group without a leader has 0 there, and so
-    // has a member that has not started. The two must not match.
+    // A leader is identified by its disk ID. A group without a leader has 0 there, and so has a member that has not
+    // started. The two must not match.
     let name_of = |disk| members.iter().find(|member| disk != 0 && member.disk == disk).map(|it| it.name.clone());
     // The groups are in the order of their numbers, and only the first `GROUPS_MAX` can have slots.
     let with_slots = groups.iter().take_while(|status| (status.group as usize) < GROUPS_MAX);

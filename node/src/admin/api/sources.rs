@@ -1,8 +1,5 @@
-//! The admin API's handlers for SQL sources: their states, resuming a stopped one, repeating rejected transactions, and
+//! The admin API's handlers for SQL sources: their states, resuming a stopped one, retrying rejected transactions, and
 //! forgetting a removed one.
-//!
-//! A *source* is a SQL database whose transactions take effect in Triune. Its *cursor* is the replicated record of how
-//! far it is applied, and of whether it has stopped.
 
 use std::time::Duration;
 
@@ -28,7 +25,7 @@ pub(super) async fn resume(
         return Err(ApiError::conflict(format!("no source named {name} is stopped")));
     }
     tracing::warn!(source = name, skip, "source resumed by an operator");
-    // The leader reads the sources. Asking it to wait for this one makes it notice the change at once. The result of
+    // The leader reads the sources. Waiting for this one makes the leader notice the change immediately. The result of
     // the wait is dropped, because the statuses below show the outcome.
     let _ = root.api.sources.wait(&name, RESUME_WAIT).await;
     statuses(&root).await.map_err(ApiError::after_change)

@@ -1,11 +1,9 @@
 //! The paths and JSON bodies of the admin API. The handlers and the commands both use them, and a command's `--json`
 //! prints the response as it is.
 //!
-//! The responses of `status`, `groups`, `slow`, `top` and `audit` are types of [`triune_console`], whose pages show them
-//! too. A request with an unknown field is refused, so a misspelt option is never ignored. A response may gain fields.
-//!
-//! A *group* is one replicated log. A *data group* has only queue partitions, on some of the members. To *drain* a
-//! member is to move its groups to others. A *source* is a SQL database whose transactions take effect in Triune.
+//! The responses of `status`, `groups`, `slow`, `top` and `audit` are types of [`triune_console`], whose pages show
+//! them too. A request with an unknown field is rejected, so a misspelt option is never ignored. A response may gain
+//! fields.
 
 use std::net::IpAddr;
 
@@ -43,18 +41,18 @@ pub(crate) mod path {
 /// The body of every response whose status is 400 or above.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct ErrorBody {
-    /// What went wrong, for people.
+    /// A human-readable message.
     pub(crate) error: String,
     /// Whether the change may have taken effect, or still may. If false, nothing was changed.
     pub(crate) is_outcome_unknown: bool,
 }
 
-/// The log level of the member that answers.
+/// The log level of the serving member.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Levels {
-    /// What it logs now.
+    /// The effective level.
     pub(crate) level: String,
-    /// What its settings say. A restart returns to it.
+    /// The configured level, which a restart restores.
     pub(crate) configured: String,
 }
 
@@ -66,14 +64,14 @@ pub(crate) struct NewLevel {
     pub(crate) level: Option<String>,
 }
 
-/// Where a member's admin API is. The etcd port and the admin port both answer with it, without a login.
+/// Where a member's admin API is. The etcd port and the admin port both serve it without authentication.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Location {
     /// Lets a command check that it has found the admin port of the same cluster. All zeros until the member has joined.
     pub(crate) cluster_id: String,
-    /// Whether removing a member takes a drain, which a command can only follow through the admin API.
+    /// Whether removing a member requires a drain, which a command can only follow through the admin API.
     pub(crate) has_data_groups: bool,
-    /// Whether the port that answered is the admin port.
+    /// Whether the responding port is the admin port.
     pub(crate) is_admin_port: bool,
     /// `None` if the admin port is off.
     pub(crate) admin_port: Option<u16>,
@@ -93,25 +91,25 @@ pub(crate) struct Name {
     pub(crate) name: String,
 }
 
-/// A request to continue a stopped source.
+/// A request to resume a stopped source.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct ResumeSource {
     pub(crate) name: String,
-    /// Leave out the calls that another cluster has applied and this one lacks.
+    /// Skip the calls that another cluster applied and this one is missing.
     #[serde(default)]
     pub(crate) skip: bool,
 }
 
-/// How far a rolling upgrade is.
+/// The progress of a rolling upgrade.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Upgrade {
     pub(crate) cluster_version: u32,
     /// The members that have started.
     pub(crate) members: Vec<MemberRelease>,
-    /// The names of the members that do not understand the newest version of any member.
+    /// The names of the members that do not support the newest version of any member.
     pub(crate) behind: Vec<String>,
-    /// The names of the members that the answering member is not connected to.
+    /// The names of the members that the serving member is not connected to.
     pub(crate) unreachable: Vec<String>,
 }
 
@@ -120,7 +118,7 @@ pub(crate) struct Upgrade {
 pub(crate) struct MemberRelease {
     pub(crate) name: String,
     pub(crate) release: String,
-    /// The newest cluster version that the release understands.
+    /// The newest cluster version that the release supports.
     pub(crate) cluster_version_max: u32,
 }
 
@@ -131,14 +129,14 @@ impl Upgrade {
     }
 }
 
-/// Adds data groups until there are `data_groups`. It is safe to repeat.
+/// Adds data groups until there are `data_groups`. It is idempotent.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct GrowGroups {
     pub(crate) data_groups: u32,
 }
 
-/// Changes how groups move. A missing field keeps its value.
+/// Changes the throttle of replica moves. A missing field keeps its value.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SetThrottle {
@@ -151,11 +149,11 @@ pub(crate) struct SetThrottle {
 #[serde(deny_unknown_fields)]
 pub(crate) struct MoveGroup {
     pub(crate) group: u32,
-    /// The names of all its voters after the move. The first should lead.
+    /// The names of all its voters after the move. The first is the preferred leader.
     pub(crate) to: Vec<String>,
 }
 
-/// Continues a data group whose majority is permanently lost.
+/// Recovers a data group after a permanent loss of quorum.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct RecoverGroup {
@@ -179,7 +177,7 @@ pub(crate) struct Recovered {
     pub(crate) former_voters: Vec<String>,
 }
 
-/// Selects the member to remove or to keep.
+/// Selects the member whose removal starts or is cancelled.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct SelectMember {
@@ -192,7 +190,8 @@ pub(crate) struct SelectMember {
 pub(crate) struct Removal {
     /// The member's ID, as in the list of groups.
     pub(crate) id: String,
-    /// Whether the removal has already ended. If not, it has when the list of groups lacks the member.
+    /// Whether the removal is already complete. Otherwise it completes when the member disappears from the list of
+    /// groups.
     pub(crate) is_removed: bool,
 }
 
@@ -200,7 +199,7 @@ pub(crate) struct Removal {
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Slots {
     pub(crate) ranges: Vec<SlotRange>,
-    /// The move in progress, then the moves that wait.
+    /// The move in progress, then the pending moves.
     pub(crate) moves: Vec<SlotMove>,
     /// Whether more than one group has slots once all moves have ended.
     pub(crate) is_spread: bool,
@@ -217,7 +216,7 @@ pub(crate) struct SlotRange {
     pub(crate) owner: Option<String>,
 }
 
-/// Consecutive slots on their way to `group`.
+/// Consecutive slots migrating to `group`.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct SlotMove {
     /// `moving` or `waiting`.
@@ -237,7 +236,7 @@ pub(crate) struct MoveSlots {
     pub(crate) to: u32,
 }
 
-/// The state of one SQL source. The last four fields are `None` if its database does not answer.
+/// The state of one SQL source. The last four fields are `None` if its database does not respond.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct SourceStatus {
     pub(crate) name: String,
@@ -247,9 +246,9 @@ pub(crate) struct SourceStatus {
     pub(crate) reason: Option<String>,
     /// The number of SQL transactions that have taken effect.
     pub(crate) applied: u64,
-    /// The number of committed SQL transactions that wait.
+    /// The number of committed SQL transactions not yet applied.
     pub(crate) backlog: Option<u64>,
-    /// The age of the oldest transaction that waits.
+    /// The age of the oldest pending transaction.
     pub(crate) oldest_ms: Option<u64>,
     /// The number of transactions in the database's table of rejections.
     pub(crate) rejected: Option<u64>,
@@ -257,9 +256,9 @@ pub(crate) struct SourceStatus {
     pub(crate) tracking_failure: Option<String>,
 }
 
-/// The result of repeating what a source has rejected.
+/// The result of retrying a source's rejected transactions.
 #[derive(Debug, Deserialize, Serialize)]
 pub(crate) struct Retried {
-    /// The number of transactions that wait again.
+    /// The number of requeued transactions.
     pub(crate) transactions: u64,
 }

@@ -15,7 +15,7 @@ use crate::config::keys;
 
 /// Logs each limit when its use reaches 80 %, and again when it has fallen below 70 %. Never returns.
 pub(super) async fn watch(member_client: Arc<MemberClient>) {
-    // The limits that were warned of. The gap between the two levels keeps a limit from being logged again and again.
+    // The limits with an active warning. The two thresholds provide hysteresis.
     let mut near = BTreeSet::new();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;

@@ -65,7 +65,7 @@ impl Exporter {
         Router::new().route("/metrics", get(scrape)).with_state(self.clone())
     }
 
-    /// Adds the member's own metrics to those of the collectors. `member` is `None` if the member does not answer.
+    /// Adds the member's own metrics to those of the collectors. `member` is `None` if the member does not respond.
     fn render(&self, mut page: Page, member: Option<&(Header, Box<Status>)>) -> String {
         let member_client = self.logins.member_client();
         // Always present: the alert for a missing leader must also fire while a cluster fails to form.
@@ -219,7 +219,7 @@ fn export_archive(page: &mut Page, archive: &ArchiveStatus) {
         "Archive lag: the window of writes that a restore would lose",
         seconds(archive.age_ms),
     );
-    // A gauge, because it belongs to the cluster and does not start again with the process.
+    // A gauge, because it belongs to the cluster and does not reset with the process.
     page.gauge("triune_archive_gaps", "Total number of gaps in the archive", archive.gaps);
     let lags = archive.standbys.iter().filter_map(|record| {
         let labels = [("standby", format!("{:016x}", record.standby)), ("member", record.member.clone())];

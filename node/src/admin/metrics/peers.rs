@@ -1,6 +1,6 @@
 //! Metrics of the network between members, and the probe that measures round trips.
 //!
-//! The transport identifies a peer by its *disk id*, which changes when the member starts with an empty data directory.
+//! The transport identifies a peer by its disk ID, which changes when the member starts with an empty data directory.
 //! As in etcd, the label `To` holds the member id.
 
 use std::collections::BTreeMap;
@@ -92,5 +92,5 @@ impl Observer for PeerMetrics {
 }
 
 const PROBE_EVERY: Duration = Duration::from_secs(5);
-/// A peer that does not answer in time is recorded with this value, which is above the last bucket.
+/// A peer that does not respond in time is recorded with this value, which is above the last bucket.
 const PROBE_WITHIN: Duration = Duration::from_secs(4);

@@ -1,7 +1,6 @@
 //! The metrics of placement, from the same [`Groups`](triune_console::Groups) that the admin API and the console show.
 //!
-//! *Placement* is which members vote in which *group* (a replicated log), and a *move* changes that. A *data group* has
-//! only queue partitions. Every member reports on the whole cluster, also on the groups that it does not host.
+//! Every member reports on the whole cluster, also on the groups that it does not host.
 
 use triune_console::{Console, Group};
 use triune_listener::metrics::{Collector, MemberStatus, Page};
@@ -11,7 +10,7 @@ pub(crate) struct PlacementMetrics(pub(crate) Console);
 #[tonic::async_trait]
 impl Collector for PlacementMetrics {
     async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
-        // The member has just failed to answer, so a second question would only delay the scrape.
+        // The member has just failed to respond, so a second request would only delay the scrape.
         if member.is_none() {
             return;
         }

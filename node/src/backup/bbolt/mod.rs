@@ -9,7 +9,7 @@
 //!                 │ free list page u64 │ pages u64 │ transaction u64 │ FNV-1a u64 │
 //! bucket          │ root page u64 │ sequence u64 │ if the root page is 0: a leaf node │
 //! ```
-//! Numbers are little-endian, and an offset counts from its element. A *bucket* is a B+ tree. The meta page names the
+//! Numbers are little-endian, and an offset counts from its element. A bucket is a B+ tree. The meta page names the
 //! root bucket, whose values are the other buckets.
 //!
 //! Source: `internal/common` of go.etcd.io/bbolt 1.5.

@@ -57,7 +57,7 @@ pub(super) fn write_buckets(accounts: &Accounts, file: &mut Writer<'_>) -> std::
 }
 
 impl Import {
-    /// Takes in one pair of the snapshot. Ignores the pairs of other buckets.
+    /// Imports one pair of the snapshot. Ignores the pairs of other buckets.
     pub(super) fn add(&mut self, bucket: &str, key: &[u8], value: &[u8]) -> Result<(), Error> {
         match (bucket, key) {
             (AUTH, ENABLED) => self.enabled = value == [1],

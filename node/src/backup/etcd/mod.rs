@@ -1,8 +1,7 @@
 //! etcd's snapshot: a [bbolt] file with the key-value store, its leases, and the users and roles.
 //!
-//! A *row* is a key with its value in Triune's state file, and a *view* is an unchanging read of the rows. The bucket
-//! `key` has the same rows as Triune's table of revisions, except that deletions share none.
-//! Members and alarms are not converted in either direction.
+//! The bucket `key` has the same rows as Triune's table of revisions, except that deletions share none. Members and
+//! alarms are not converted in either direction.
 //!
 //! Source: `server/storage/schema` of etcd 3.7. These buckets are the same in 3.4.
 
@@ -84,8 +83,7 @@ fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Err
     Ok(file.finish()?)
 }
 
-/// Writes the snapshot's keys, leases and users to `store`, as the rows of group 0, the replicated log that has the
-/// key-value store.
+/// Writes the snapshot's keys, leases and users to `store`, as the rows of group 0.
 pub(super) fn import(file: &mut dyn ReadSeek, store: &dyn OrderedStore) -> Result<(), Error> {
     let (mut reader, buckets) = bbolt::Reader::open(file)?;
     if ![KEY, META].iter().all(|required| buckets.iter().any(|(name, _)| name == required)) {

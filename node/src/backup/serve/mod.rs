@@ -1,18 +1,15 @@
 //! Serves etcd's call `Maintenance.Snapshot`: streams etcd's snapshot, or Triune's backup if the request has
-//! [`BACKUP_HEADER`]. The file is encoded from *views*, which are unchanging reads of each group's rows.
-//!
-//! A *group* is one replicated log with its rows. Every member has the *global* groups. A *data group* has only queue
-//! partitions, and only its voters store it. Applied changes reach the rows on disk with a periodic *flush*.
+//! [`BACKUP_HEADER`]. The file is encoded from read views of each group's rows.
 //!
 //! ```text
 //! linearizable read ─ wait for the flush of that index ─ view ─► encoding thread ─► this task ─► client
 //! ```
 //! 1. A backup makes no copy on the member, and neither the member nor its store thread ever waits for one. With several
 //!    groups, `pause.rs` stops some of the queue's calls until it has the views.
-//! 2. The store cannot reuse space while the view exists. So the backup ends if its client stops reading, or if half of
-//!    the disk's free space is gone.
+//! 2. The store cannot reuse space while the view exists. So the backup is cancelled if its client stops reading, or if
+//!    half of the disk's free space is gone.
 //! 3. The data groups follow the global groups in the file. `parts.rs` fetches each from one of its voters, where
-//!    `source.rs` answers.
+//!    `source.rs` serves it.
 
 mod parts;
 mod pause;
@@ -43,7 +40,7 @@ use crate::backup::{self, ChecksumWriter, TRAILER_BYTES, etcd, native};
 /// Request metadata that asks for a backup of all stores. The value is `linearizable` or `allow-stale`.
 pub(crate) const BACKUP_HEADER: &str = "triune-backup";
 
-/// Backups that one member sends at the same time.
+/// The maximum number of concurrent backups per member.
 const BACKUPS_MAX: usize = 4;
 
 /// What the backups of one member share.
@@ -193,14 +190,14 @@ impl Backup {
         if self.allow_stale {
             return Err(failed("with several groups, a backup needs a quorum in each; see `triune recover`"));
         }
-        // A user without the right to a backup must not pause the queue.
+        // A user without permission to take a backup must not pause the queue.
         self.check_permissions()?;
-        // `consistent` repeats its attempt while cache slots move between groups, so only this timeout ends it.
+        // `consistent` retries while cache slots move between groups, so only this timeout ends it.
         let views = timeout(FLUSH_TIMEOUT, pause::consistent(member_client, &self.shared.relay, &global)).await;
         views.map_err(|_| failed("cache slots keep moving, or a disk is too slow; try again later"))?
     }
 
-    /// Returns only when the backup must end, because the disk fills up or the client has lost its rights.
+    /// Returns only when the backup must end, because the disk fills up or the client has lost its permissions.
     async fn supervise(&self, disk: &dyn Disk) -> Result<(), Status> {
         let free = || free_bytes(disk);
         let free_min = free().unwrap_or(0) / 2;
@@ -279,7 +276,7 @@ fn encode(
                     out.write_all(&piece)?;
                     found += piece.len() as u64;
                 }
-                // A file that lacks anything must not get a valid checksum.
+                // An incomplete file must not get a valid checksum.
                 if found == expected { Ok(()) } else { Err(backup::Error::Incomplete { found, expected }) }
             })
         }

@@ -1,8 +1,7 @@
 //! The data groups of a backup, on the member that writes the file.
 //!
-//! A *data group* is a replicated log with only queue partitions, and is stored only on its voters. This module chooses
-//! one voter for each group, and sends it the steps that `source.rs` answers. A *part* is all the groups that come from
-//! one member, and its *source* serves them there.
+//! A data group is stored only on its voters. This module chooses one voter for each group, and sends it the requests
+//! that `source.rs` serves.
 //!
 //! The order is `choose`, then `step` to freeze the groups (they then accept only appends), to take a view of their
 //! rows and to release them, then `measure` and `fetch`.
@@ -95,7 +94,7 @@ impl Parts {
 
     /// Returns the length of each group's snapshot, in the order of the groups.
     pub(super) async fn measure(&self) -> Result<Vec<u64>, Status> {
-        // Measuring visits every row, so it has no time limit. `keep_alive` notices a source that has ended.
+        // Measuring visits every row, so it has no timeout. `keep_alive` notices a source that has ended.
         let answers = try_join_all(self.0.iter().map(|part| part.ask(Step::Measure, Duration::MAX))).await?;
         let lengths = self.0.iter().zip(answers).flat_map(|(part, answer)| part.groups.iter().zip(answer.lengths));
         Ok(BTreeMap::from_iter(lengths).into_values().collect())
@@ -148,8 +147,8 @@ impl Part {
             match &self.source {
                 Source::Here(source) => Some(source.serve(request).await),
                 Source::Peer(relay, disk) => {
-                    // The relay repeats a request that has no response after this pause. A step without a time limit
-                    // needs that too, or one lost frame would stall the backup while the keep-alives succeed.
+                    // The relay retransmits a request that has no response after this interval. A step without a
+                    // timeout needs that too, or one lost frame would stall the backup while the keep-alives succeed.
                     let pause = limit.min(STALL_TIMEOUT) / 8;
                     Response::decode(relay.ask_patiently(*disk, request.encode_to_vec().into(), pause).await).ok()
                 }
@@ -168,8 +167,8 @@ impl Part {
 
 /// Chooses the member from which to read a group, or `None` if the group has no leader or no usable voter.
 ///
-/// The best voter stays in the cluster, and keeps the group after any move that is under way (the *target* in the
-/// group's row of the placement table). Among those it is this member, which needs no network, and then the leader.
+/// The best voter stays in the cluster, and keeps the group after any move that is under way (the target in the group's
+/// row of the placement table). Among those it is this member, which needs no network, and then the leader.
 fn best_voter<'a>(member_client: &MemberClient, topology: &'a Topology, group: GroupId) -> Option<&'a MemberRecord> {
     let row = topology.placement.rows.get(&group)?;
     let leader = topology.leader_of(group)?;
@@ -178,7 +177,7 @@ fn best_voter<'a>(member_client: &MemberClient, topology: &'a Topology, group: G
             return topology.hosts(group);
         }
         let has_replica = disk == leader || row.voters().any(|voter| voter == disk);
-        // A member that is stuck has a full disk, and drops behind.
+        // A member that is stuck has a full disk, and falls behind.
         let keeps_up = !topology.stuck.contains(&disk);
         has_replica && keeps_up && member_client.transport().is_some_and(|transport| transport.is_connected(disk))
     };

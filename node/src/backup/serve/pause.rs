@@ -1,10 +1,7 @@
-//! Takes views of several groups that fit together, although their logs have no common position. A backup of a cluster
-//! with more than one group needs this. A *view* is an unchanging read of a group's rows.
+//! Takes mutually consistent read views of several groups, although their logs have no common position. A backup of a
+//! cluster with more than one group needs this.
 //!
-//! A *group* is one replicated log. Every member has the *global* groups, while a *data group* has only partitions and
-//! is on some members. Groups send each other *messages*, and group 0 logs the *decision* of each transaction across
-//! groups. A *flush* writes applied changes to the rows. Cache *slots* can move between groups. A *freeze* makes a
-//! group's queue hold back the changes that could refer to another group. `mod.rs` calls `consistent` for each backup.
+//! A freeze makes a group's queue defer the changes that could refer to another group.
 //!
 //! ```text
 //! slots at rest ─ freeze each group ─ read index of each ─ flushes ─ views ─ release ─ slots still at rest
@@ -13,8 +10,9 @@
 //!    that a decision or an offset in any other view refers to, and no view has a message that its sender's lacks.
 //! 2. Group 0 decides and forgets no transaction across groups meanwhile. So each one that it has decided is prepared
 //!    or finished in every view, and no other has committed in any. After a restore, recovery finishes them.
-//! 3. The views are used only if every freeze has lasted, and no cache slot has moved. Otherwise the attempt is repeated.
-//! 4. A freeze ends by itself, so a member that dies here pauses the consumers only briefly.
+//! 3. The views are used only if every freeze has lasted, and no cache slot has moved. Otherwise the attempt is
+//!    retried.
+//! 4. A freeze expires automatically, so a member that dies here pauses the consumers only briefly.
 //! 5. A data group is frozen and viewed by one of its voters, in step with the others. Its bytes travel after the release.
 
 use std::sync::Arc;
@@ -50,7 +48,7 @@ pub(super) async fn consistent(
         let count = data_groups(member_client).await?;
         let parts = Parts::choose(member_client, relay, freeze.id, count).await?;
 
-        // Group 0 is frozen first and released last. A second backup fails to freeze it and tries again, so they take
+        // Group 0 is frozen first and released last. A second backup fails to freeze it and retries, so they take
         // turns.
         if slots.phase() == Phase::Settled && freeze.begin(&[FIRST_GROUP]).await? {
             // While group 0 has all cache slots, no transaction spans groups, so there are no decisions to pause.
@@ -66,7 +64,7 @@ pub(super) async fn consistent(
                         return Ok((view, parts));
                     }
                 }
-                // Another backup holds a freeze, or one has run out. The caller's timeout bounds these retries.
+                // Another backup holds a freeze, or one has expired. The caller's timeout bounds these retries.
                 Ok(None) => {}
                 // A data group may have moved, or its member may have stopped. The next attempt chooses again.
                 Err(_) if count > 0 && failures < RETRIES_MAX => failures += 1,
@@ -102,7 +100,7 @@ async fn while_frozen(
     Ok(has_lasted?.then_some(view))
 }
 
-/// Combines the answers of the global groups and of the data groups.
+/// Combines the responses of the global groups and of the data groups.
 fn both((global, data): (Result<bool, Status>, Result<bool, Status>)) -> Result<bool, Status> {
     let is_global_frozen = global?;
     let is_data_frozen = data?;
@@ -124,7 +122,7 @@ async fn without_decisions(
         return Ok(None);
     }
     let view = views.await;
-    // 0 ends the pause. The answer is false if it had already run out.
+    // 0 ends the pause. The response is false if it had already expired.
     let has_lasted = pause(0).await;
     Ok(has_lasted?.then_some(view?))
 }
@@ -138,5 +136,5 @@ async fn slot_layout(member_client: &MemberClient) -> Result<Layout, Status> {
     }
 }
 
-/// How often a failed attempt is repeated. The number is small, because each attempt pauses the consumers.
+/// The maximum number of retries. The number is small, because each attempt pauses the consumers.
 const RETRIES_MAX: u32 = 2;

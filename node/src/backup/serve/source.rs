@@ -1,17 +1,15 @@
 //! What a voter does for one backup: it freezes some data groups, takes their views, and serves their bytes.
 //!
-//! A *data group* is a replicated log with only queue partitions. While *frozen*, it accepts only appended records, so
-//! that the views of all groups fit together. A *view* is an unchanging read of its rows.
-//!
 //! A data group is stored only on its voters, so the member that writes a backup may not have it. `parts.rs` on that
-//! member sends these steps to a [`BackupSource`], through the *relay* between members or, for its own groups, directly:
+//! member sends these steps to a [`BackupSource`], through the relay between members or, for its own groups, directly:
 //!
 //! ```text
 //! freeze ─ view ─ release ─ measure ─ read … read ─ close
 //! ```
-//! 1. The relay repeats requests, so each step up to `measure` runs once and keeps its answer. A repeated freeze would
-//!    hide that the first one had run out.
-//! 2. A source for another member ends when its backup falls silent, or when half of the disk's free space is gone.
+//! 1. The relay retransmits requests, so each step up to `measure` runs once and caches its response. A second freeze
+//!    would hide that the first had expired.
+//! 2. A source for another member is closed when its backup falls silent, or when half of the disk's free space is
+//!    gone.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -48,7 +46,7 @@ pub(super) struct Request {
     pub(super) offset: u64,
 }
 
-/// What a request asks of a source. A backup sends them in this order, and `KeepAlive` in between.
+/// The request types. A backup sends them in this order, and `KeepAlive` in between.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, prost::Enumeration)]
 pub(super) enum Step {
     /// Does nothing, but keeps the source from expiring.
@@ -58,7 +56,7 @@ pub(super) enum Step {
     View = 2,
     /// Ends the freeze. The views stay.
     Release = 3,
-    /// Computes the length of each view's encoding, its *snapshot*.
+    /// Computes the length of each view's encoding, its snapshot.
     Measure = 4,
     Read = 5,
     /// Drops the views.
@@ -89,7 +87,7 @@ pub(super) struct BackupSource {
     reader: Arc<Mutex<Option<Reader>>>,
 }
 
-/// The first answer to each step, kept because the relay may repeat a request.
+/// The first response to each step, cached because the relay may retransmit a request.
 #[derive(Default)]
 struct CachedResponses {
     freeze: OnceCell<Response>,
@@ -129,13 +127,13 @@ impl BackupSource {
             }
             Step::View => answers.view.get_or_init(|| async { response(self.view().await) }).await.clone(),
             Step::Release => {
-                // A request to freeze may still be on its way. It must not begin a freeze that nobody ends.
+                // A freeze request may still be in flight. It must not start a freeze that is never released.
                 answers.freeze.get_or_init(|| async { Response::default() }).await;
                 answers.release.get_or_init(|| async { report(freeze.end(&self.groups).await) }).await.clone()
             }
             Step::Measure => answers.measure.get_or_init(|| self.with_reader(Reader::measure)).await.clone(),
             Step::Read => {
-                // The reader refuses the position of an unknown group.
+                // The reader rejects the position of an unknown group.
                 let position = self.groups.iter().position(|group| request.groups == [group.0]).unwrap_or(usize::MAX);
                 self.with_reader(move |reader| reader.read(position, request.offset)).await
             }
@@ -213,7 +211,7 @@ struct OpenSource {
     free_bytes_min: u64,
 }
 
-/// Makes the member serve the backups of others. Returns the relay through which its own backups ask them.
+/// Makes the member serve the backups of others. Returns the relay through which its own backups reach them.
 pub(super) fn add(host: &mut Host) -> Arc<Relay> {
     let relay = host.add_relay(SERVICE);
     let sources = Arc::new(OpenSources {
@@ -240,7 +238,7 @@ impl OpenSources {
     fn source_for(&self, request: &Request) -> Option<Arc<BackupSource>> {
         let mut by_id = self.by_id.lock();
         let now = Instant::now();
-        // A release opens a source too, because it can arrive before its freeze. It then stores an answer for the
+        // A release opens a source too, because it can arrive before its freeze. It then stores a response for the
         // freeze, so that the late request freezes nothing.
         if matches!(request.step(), Step::Freeze | Step::Release) {
             by_id.entry(request.id).or_insert_with(|| OpenSource {

@@ -1,14 +1,12 @@
 //! The calls that a backup makes to the groups of its own member: taking their views, and freezing them.
 //!
-//! A *group* is one replicated log, and a *view* is an unchanging read of its rows in the state file. That file lags
-//! behind the log, so a view first waits for a *flush*, which writes the applied changes and a *mark* with their last
-//! index. Every member has the *global* groups. A *data group* has only queue partitions, is stored on some members,
-//! and can *move* to others. `mod.rs`, `pause.rs` and `source.rs` call this file, and the `MemberClient` leads to the member.
+//! A read view shows a group's rows in the state file. That file lags behind the log, so taking a view first waits for
+//! a flush.
 //!
 //! The views of several groups are taken at different moments. So one view could have a committed consumer offset, and
-//! an earlier view of another group lack the records below it. A *freeze* prevents that: the group's queue holds back
-//! offset commits, changes of topics and messages from other groups. Producers go on, because an extra record in a view
-//! contradicts no other view. Plain writes to the key-value store and the cache go on too.
+//! an earlier view of another group lack the records below it. A freeze prevents that: the group's queue defers offset
+//! commits, changes of topics and messages from other groups. Producers continue, because an extra record in a view
+//! contradicts no other view. Plain writes to the key-value store and the cache continue too.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +33,6 @@ pub(super) async fn global_groups(member_client: &MemberClient) -> Result<Vec<Gr
 
 /// Returns how many data groups the queue uses, according to this member. The number never falls.
 pub(super) async fn data_groups(member_client: &MemberClient) -> Result<u32, Status> {
-    // `false`: the read is local, not linearizable.
     let layout = mq::requests::layout().local().send(member_client).await.map_err(|error| status_of(&error))?;
     Ok(layout.map_or(0, |layout| layout.data_count))
 }
@@ -50,7 +47,7 @@ pub(super) async fn flushed(member_client: &MemberClient, indexes: &BTreeMap<Gro
             .map_err(|_| status_of(&RequestError::Stopped))?
             .map_err(failed)?;
         let marks: Result<Vec<_>, _> = view.groups.iter().map(|rows| applied_mark(&**rows)).collect();
-        // A group without a mark has never been flushed, and counts as index 0.
+        // A group without an applied index has never been flushed, and counts as index 0.
         let reached = marks.map_err(failed)?.into_iter().map(|mark| mark.map_or(0, |mark| mark.position.index.0));
         if reached.zip(indexes.values()).all(|(reached, index)| reached >= *index) {
             return Ok(view);
@@ -65,9 +62,8 @@ pub(super) async fn flushed(member_client: &MemberClient, indexes: &BTreeMap<Gro
 ///
 /// The views are sorted by group number. Pass `groups` in that order, so that the positions in both lists match.
 pub(super) async fn current(member_client: &MemberClient, groups: &[GroupId]) -> Result<View, Status> {
-    // `true`: the reads are linearizable.
     let reads = groups.iter().map(|group| call(member_client, *group, Call::read::<mq::MqStore>(mq::Query::Layout)));
-    // The answers do not matter. After a linearizable read, this member has applied all that was committed before.
+    // The responses do not matter. After a linearizable read, this member has applied all that was committed before.
     for reply in join_all(reads).await {
         reply?;
     }
@@ -86,7 +82,7 @@ async fn applied_indexes(member_client: &MemberClient) -> Result<BTreeMap<GroupI
 #[derive(Clone, Copy)]
 pub(super) struct Freeze<'a> {
     pub(super) member_client: &'a MemberClient,
-    /// A random number that tells this attempt from all others.
+    /// A random ID for this attempt.
     pub(super) id: u64,
 }
 
@@ -123,5 +119,5 @@ pub(super) async fn call(member_client: &MemberClient, group: GroupId, call: Cal
     member_client.ask(call.in_group(group)).await.map_err(|error| status_of(&error))
 }
 
-/// How long a freeze lasts at most. The Kafka port repeats a refused call for longer, so its clients see no error.
+/// How long a freeze lasts at most. The Kafka port retries a rejected call for longer, so its clients see no error.
 pub(super) const FREEZE_MS: u64 = 8_000;

@@ -113,8 +113,8 @@ fn list_successors(archive: &Archive, newest_ms: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Verifies every cluster at the URL. It goes on after one that cannot be restored, because the others do not need it.
-/// It stops if the bucket cannot be listed.
+/// Verifies every cluster at the URL. It continues after one that cannot be restored, because the others do not need
+/// it. It stops if the bucket cannot be listed.
 fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> anyhow::Result<()> {
     let timelines = timelines(url)?;
     let newest_ms = timelines.iter().map(|timeline| timeline.newest.wall_time_ms).max();
@@ -137,7 +137,7 @@ fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> any
 /// Verifies one cluster. `has_successor` says that another one at the URL has a later cut.
 fn verify(source: &Source, has_successor: bool, work_dir: &Path) -> anyhow::Result<()> {
     let spans = source.catalog.spans();
-    // An abandoned restore leaves such a folder, and nothing removes it.
+    // An abandoned restore leaves such a directory, and nothing removes it.
     if spans.is_empty() && has_successor {
         print_line("  it ended before its first base snapshots were complete");
         return Ok(());

@@ -1,6 +1,7 @@
-//! `triune promote`: fences the cluster that writes an archive, and lets its standby take over.
+//! `triune promote`: fences the primary, and fails over to its standby.
 //!
-//! `triune_member::recovery::archive` explains the objects. Each step can be repeated, so a failed command is simply run again.
+//! `triune_member::recovery::archive` explains the objects. Each step is idempotent, so a failed command is simply run
+//! again.
 
 use std::collections::BTreeSet;
 use std::process::ExitCode;
@@ -67,7 +68,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
 
 /// Returns the end, which may be that of another promotion.
 fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
-    // The fence stops the old cluster for good, so everything that can fail is checked before.
+    // The fence stops the old cluster permanently, so everything that can fail is checked before.
     let standby = choose_standby(archive, options.standby)?;
     if !options.force && !archive.is_fenced()? {
         await_ready(archive, standby)?;
@@ -86,7 +87,7 @@ fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
             options.timeout
         );
     } else if last.lag_ms_max > 0 {
-        // A cluster that cannot reach the bucket takes writes for this long. Its clocks may drift by 2 %.
+        // A cluster that cannot reach the bucket accepts writes for this long. Its clocks may drift by 2 %.
         let lag_max = Duration::from_millis(last.lag_ms_max + last.lag_ms_max / 50);
         await_final_cut(archive, lag_max + COMMIT_MAX)?;
     }
@@ -99,12 +100,12 @@ fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
         }
         if has_claim {
             let end = End { cut: last_manifest(archive)?.key, standby };
-            // Another promotion ignores a claim that has run out, so the put must not be close to that.
+            // Another promotion ignores an expired claim, so the upload must finish well before the expiry.
             ensure!(began.elapsed() < CLAIM_USE_MAX, "the bucket is too slow; run this command again");
             archive.put_end(&end)?;
             return Ok(end);
         }
-        // Two that have met must not meet again.
+        // Jitter keeps two concurrent promotions from colliding again.
         sleep(Duration::from_millis(u64::from_le_bytes(random()) % 1_000));
     }
     bail!("another promotion is in progress; if it crashed, run this command again in {} s", CLAIM_MS / 1_000)
@@ -121,7 +122,7 @@ fn choose_standby(archive: &Archive, wanted: Option<u64>) -> anyhow::Result<u64>
     Ok(first)
 }
 
-/// Fails unless all members of the standby follow the archive. One that has just started gets a moment.
+/// Fails unless all members of the standby follow the archive. One that has just started gets a grace period.
 fn await_ready(archive: &Archive, standby: u64) -> anyhow::Result<()> {
     let began = Instant::now();
     loop {
@@ -157,10 +158,10 @@ fn await_final_cut(archive: &Archive, time: Duration) -> anyhow::Result<bool> {
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const READY_WAIT: Duration = Duration::from_secs(5);
-/// How long a member lets a write wait that it has admitted.
+/// The maximum time that an admitted write can wait for its commit.
 const COMMIT_MAX: Duration = Duration::from_secs(6);
 const CLAIM_ATTEMPTS: u32 = 10;
 /// How long a claim keeps other promotions out.
 const CLAIM_MS: u64 = 120_000;
-/// Leaves a put the 30 s that it can take, and a minute for clocks that differ.
+/// Leaves 30 s for the upload, and a minute for clock skew.
 const CLAIM_USE_MAX: Duration = Duration::from_secs(30);

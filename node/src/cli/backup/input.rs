@@ -1,9 +1,9 @@
 //! Opens a backup from a file, a pipe or a bucket, decrypts it, and verifies its checksum.
 //!
-//! A backup is read more than once: first for its checksum, so that no row of a damaged file is written, and then for
-//! its rows. So what comes from a pipe or a bucket is first copied to a *spool file*.
+//! A backup is read more than once: first for its checksum, so that no row of a corrupt file is written, and then for
+//! its rows. So what comes from a pipe or a bucket is first copied to a spool file.
 //!
-//! 1. The spool file has no name, so it is gone when the process ends, however that happens.
+//! 1. The spool file is unlinked, so it is gone when the process ends, however that happens.
 //! 2. It has the bytes as they arrive. An encrypted backup is decrypted in each pass.
 
 use std::fs::{self, File};
@@ -38,8 +38,9 @@ struct PlainFile {
 }
 
 impl Backup {
-    /// Reads and verifies the backup at `location`. Returns `None` if that is a folder, or a prefix in a bucket without
-    /// an object of that name. A spool file goes to the file system on which `spool_dir` is, or would be created.
+    /// Reads and verifies the backup at `location`. Returns `None` if that is a directory, or a prefix in a bucket
+    /// without an object of that name. A spool file goes to the file system on which `spool_dir` is, or would be
+    /// created.
     pub(in crate::cli) fn open(
         location: &Location,
         identities: Option<&Identities>,
@@ -108,7 +109,7 @@ fn fetch(location: &Location, identities: Option<&Identities>, spool_dir: &Path)
     if file.metadata()?.is_file() { Ok(Some(file)) } else { spool(&mut file, identities, spool_dir).map(Some) }
 }
 
-/// The right to read a backup does not include the right to list, so a failure counts as no.
+/// Read permission does not imply list permission, so a failure means that no archive was found.
 fn has_archive(bucket: &dyn ObjectStore, name: &str) -> bool {
     bucket
         .directories(&format!("{name}/"))
@@ -147,7 +148,7 @@ fn read_chunk(stream: &mut dyn Read) -> io::Result<Vec<u8>> {
     Ok(chunk)
 }
 
-/// Creates a file and removes its name. Some file systems lack `O_TMPFILE`, which does both at once.
+/// Creates a file and unlinks it. Some file systems lack `O_TMPFILE`, which does both atomically.
 fn unnamed_file(dir: &Path) -> io::Result<File> {
     let unique = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
     let path = dir.join(format!("triune-{unique:x}.spool"));
@@ -181,5 +182,5 @@ impl Seek for TrackedFile<'_> {
     }
 }
 
-/// The first piece has the whole header of an encrypted file, even with hundreds of recipients.
+/// The first chunk contains the whole header of an encrypted file, even with hundreds of recipients.
 const CHUNK_BYTES: usize = 1 << 20;

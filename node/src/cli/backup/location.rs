@@ -11,7 +11,7 @@ use crate::config::ArchiveUrl;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::cli) enum Location {
-    /// `-`, with the name of the standard stream that it stands for.
+    /// `-`, with the name of the standard stream that it represents.
     Stream(&'static str),
     Path(PathBuf),
     /// `s3://BUCKET/KEY`, divided at its last slash. The `name` is empty if the URL names only a bucket or a prefix.
@@ -25,7 +25,7 @@ impl Location {
     /// Parses an argument in which `-` means standard input. `at` is the value of `--at`.
     pub(in crate::cli) fn of_input(argument: &Path, at: Option<WallTime>) -> anyhow::Result<Self> {
         match Self::parse(argument, "standard input")? {
-            // In a bucket, a backup can have the key that is also the folder of an archive.
+            // In a bucket, a backup can have the key that is also the directory of an archive.
             Self::Bucket { directory, name } if at.is_some() && !name.is_empty() => {
                 Self::parse(Path::new(&format!("{directory}/{name}/")), "standard input")
             }
@@ -38,7 +38,7 @@ impl Location {
         Self::parse(argument, "standard output")
     }
 
-    /// Returns the URL of the archive that a folder, or a prefix in a bucket, would be.
+    /// Returns the URL of the archive that a directory, or a prefix in a bucket, would be.
     pub(in crate::cli) fn archive_url(&self) -> anyhow::Result<ArchiveUrl> {
         self.to_string().parse().map_err(|expected| anyhow!("expected {expected}"))
     }

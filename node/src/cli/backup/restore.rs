@@ -96,8 +96,8 @@ fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) 
     let Some(dir) = &options.data_dir else { bail!("{location} is an archive; check it with `triune archive verify`") };
     let target = source.target(options.at)?;
     let time = WallTime(target.key.wall_time_ms);
-    // The other founders run the same command by themselves, a little earlier or later. With different cuts they could
-    // not form a cluster, and `--if-empty` would keep those cuts.
+    // The other initial members run the same command independently, a little earlier or later. With different cuts they
+    // could not form a cluster, and `--if-empty` would keep those cuts.
     let is_unattended = options.if_empty && options.initial_cluster.len() > 1;
     if is_unattended && options.at.is_none() {
         bail!("the members could restore different times; pass the same --at to all of them. The newest is {time}");
@@ -130,7 +130,7 @@ fn restore_backup(
     Ok(ExitCode::SUCCESS)
 }
 
-/// `same` says how the other founders get the same state.
+/// `same` says how the other initial members get the same state.
 fn report_restored(options: &Options, dir: &Path, revision: i64, same: &str, groups: u32) {
     let jump = if options.exact { "" } else { "; revisions and offsets jump ahead at the first start" };
     let groups = if groups > 1 { format!(" with --groups {groups}") } else { String::new() };
@@ -141,7 +141,7 @@ fn report_restored(options: &Options, dir: &Path, revision: i64, same: &str, gro
     ));
 }
 
-/// Without `--mq-bucket` the command goes on: the bucket may be lost, or out of this machine's reach.
+/// Without `--mq-bucket` the command continues: the bucket may be lost, or out of this machine's reach.
 fn report_tiered(check: &TieredCheck) {
     match (check.has_objects(), check.has_bucket()) {
         (false, _) => {}

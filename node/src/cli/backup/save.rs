@@ -52,7 +52,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let location = Location::of_output(&options.destination)?;
-    // The error does not repeat the value, which may be a secret key by mistake.
+    // The error does not repeat the value, which may be a private key by mistake.
     let recipients = Recipients::parse(&options.recipient.join(","));
     let recipients = recipients.map_err(|expected| anyhow!("--recipient: expected {expected}"))?;
     // A script whose variable is blank must not get a backup without encryption.
@@ -173,7 +173,7 @@ impl Session {
     }
 }
 
-/// The stream of one member's answer to etcd's call `Maintenance.Snapshot`.
+/// The stream of one member's response to etcd's call `Maintenance.Snapshot`.
 struct Download<'a> {
     endpoint: &'a str,
     responses: Streaming<SnapshotResponse>,
@@ -181,7 +181,7 @@ struct Download<'a> {
 }
 
 impl<'a> Download<'a> {
-    /// Asks for a current backup, and then for a stale one if the options allow that. Returns its first chunk too.
+    /// Requests a current backup, and then for a stale one if the options allow that. Returns its first chunk too.
     async fn start(options: &'a Options) -> anyhow::Result<(Self, Bytes)> {
         match Self::from_any(options, "linearizable").await {
             Err(error) if options.allow_stale => {
@@ -223,5 +223,5 @@ impl<'a> Download<'a> {
     }
 }
 
-/// The least time to wait for a chunk. The member reads its state file once before it sends the first byte.
+/// The minimum time to wait for a chunk. The member reads its state file once before it sends the first byte.
 const PREPARATION_MAX: Duration = Duration::from_secs(120);

@@ -1,6 +1,4 @@
 //! Follows the moves of groups with a progress bar, by polling the admin API. `triune group` and `triune member` use it.
-//!
-//! A *move* gives a *group*, which is one replicated log, other voters.
 
 use std::time::{Duration, Instant};
 
@@ -57,7 +55,7 @@ struct MoveDisplay {
 
 impl MoveDisplay {
     fn update(&mut self, groups: &Groups) {
-        // The cluster plans further moves as it goes, so the total is the most that were seen at once.
+        // The cluster plans further moves as it goes, so the total is the peak number seen so far.
         let left = groups.moves().count() as u64;
         let total = self.bar.length().unwrap_or(0).max(left);
         self.bar.set_length(total);
@@ -77,5 +75,5 @@ impl MoveDisplay {
 }
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long polls may fail before the command gives up.
+/// How long polls may fail before the command fails.
 const SILENCE_MAX: Duration = Duration::from_secs(60);

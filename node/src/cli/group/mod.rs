@@ -1,8 +1,5 @@
 //! `triune group`: shows where the groups are, adds data groups and steers their moves. The cluster does the work, so
 //! every command may be interrupted.
-//!
-//! A *group* is one replicated log. A *data group* has only queue partitions, on three members. A *move* gives a group
-//! other voters, and the *pace* limits how fast it copies.
 
 pub(super) mod add;
 pub(super) mod follow;
@@ -87,7 +84,7 @@ pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the groups once all members have started and nothing is to move.
+/// Returns the groups once all members have started and no moves are pending.
 async fn wait_until_balanced(admin: &mut AdminClient) -> anyhow::Result<Groups> {
     let groups: Groups = admin.get(path::GROUPS_LINEARIZABLE).await?;
     for MemberLoad { id, name, .. } in groups.members.iter().filter(|member| !member.is_started) {
@@ -99,7 +96,7 @@ async fn wait_until_balanced(admin: &mut AdminClient) -> anyhow::Result<Groups> 
 
 async fn throttle(target: &Target, request: SetThrottle) -> anyhow::Result<Groups> {
     let mut admin = AdminClient::new(target);
-    // Only showing the pace needs no leader.
+    // Reading the throttle needs no leader.
     if request.bytes_per_s.is_none() && request.is_paused.is_none() {
         return admin.get(path::GROUPS).await;
     }

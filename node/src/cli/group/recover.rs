@@ -1,7 +1,6 @@
-//! `triune group recover`: continues a data group whose majority is permanently lost.
+//! `triune group recover`: recovers a data group after a permanent loss of quorum.
 //!
-//! A *data group* is a replicated log with only queue partitions. The cluster makes one member, the *survivor*, the
-//! group's only voter. The command reports what was lost with that.
+//! The cluster makes one surviving member the group's only voter. The command reports what was lost.
 
 use clap::Args;
 

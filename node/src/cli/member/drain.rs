@@ -1,8 +1,5 @@
-//! What the `member` commands do in a cluster with data groups. There, a removal first *drains* the member: its groups
+//! What the `member` commands do in a cluster with data groups. There, a removal first drains the member: its groups
 //! move to others, which can take hours. etcd's API cannot show that, so these steps use the admin API.
-//!
-//! A *data group* is a replicated log with only queue partitions, on some of the members. `MemberLoad` is a member's row in
-//! the admin API's list of groups.
 //!
 //! ```text
 //! POST /api/members/remove ─ accepted: the member is leaving ─ poll ─┬─ it is no longer listed: removed
@@ -20,8 +17,7 @@ use crate::cli::client::Target;
 use crate::cli::group::add::grow;
 use crate::cli::group::follow::follow_with;
 
-/// A client of the admin API, for a cluster that has data groups. It reads and changes their *placement*: which members
-/// store each group.
+/// A client of the admin API, for a cluster that has data groups. It reads and changes their placement.
 pub(super) struct PlacementClient {
     admin: AdminClient,
     /// The latest state that the cluster has reported.
@@ -48,7 +44,8 @@ impl PlacementClient {
 
     /// Adds data groups until there are `total`. Returns whether there were fewer.
     ///
-    /// None is added if members are to leave: the groups would stay for good, even if the removal were then refused.
+    /// None is added if members are to leave: the groups would stay permanently, even if the removal were then
+    /// rejected.
     pub(super) async fn grow(target: &Target, total: u32, leaving: &[&Member]) -> anyhow::Result<bool> {
         let mut admin = AdminClient::new(target);
         let groups: Groups = admin.get(path::GROUPS_LINEARIZABLE).await?;
@@ -88,7 +85,7 @@ impl PlacementClient {
         if leaving.is_empty() {
             return Ok(before);
         }
-        // An endpoint may be a member that leaves, so the members that stay are asked too.
+        // An endpoint may be a member that leaves, so the members that stay are polled too.
         let staying = before.members.iter().filter(|member| leaving.iter().all(|it| it.id != member.id));
         let urls = staying.flat_map(|member| member.client_ur_ls.iter());
         let target = target.with_endpoints(target.endpoints().iter().chain(urls).cloned().collect());
@@ -142,7 +139,7 @@ impl PlacementClient {
         Ok(())
     }
 
-    /// Returns as soon as the cluster has accepted the removal, and notes that in `groups`.
+    /// Returns as soon as the cluster has accepted the removal, and records that in `groups`.
     async fn begin(&mut self, member: &Member) -> anyhow::Result<()> {
         let removal: Removal = self.admin.post(path::MEMBERS_REMOVE, &select(member)).await?;
         if removal.is_removed {

@@ -1,8 +1,8 @@
 //! `triune member`: lists and changes the members of a running cluster. The cluster decides whether a change is safe.
 //!
-//! The commands use etcd's API, so they work with any etcd-compatible server. A cluster with *data groups* (replicated
-//! logs of queue partitions, each on some members) must first move them off a member that leaves. `drain.rs` follows
-//! that through the admin API. `PlacementClient::find` returns `None` for any other cluster.
+//! The commands use etcd's API, so they work with any etcd-compatible server. A cluster with data groups must first
+//! move them off a member that leaves. `drain.rs` follows that through the admin API. `PlacementClient::find` returns
+//! `None` for any other cluster.
 
 mod drain;
 mod set;
@@ -251,7 +251,7 @@ impl CommonOptions {
 
 /// The members, as one of them has listed them.
 struct MemberList {
-    /// Has the IDs of the cluster and of the member that answered.
+    /// Contains the IDs of the cluster and of the member that responded.
     header: ResponseHeader,
     members: Vec<Member>,
 }
@@ -330,7 +330,7 @@ impl Server {
             Err(status) => status,
         };
 
-        // A member can learn of its own removal from a peer, and stop before it has answered. The others then know.
+        // A member can learn of its own removal from a peer, and stop before it has responded. The others then know.
         let is_own_removal = before.header.member_id == member.id;
         let is_rejection = is_status_of(&status, RequestError::Unhealthy)
             || matches!(status.code(), Code::FailedPrecondition | Code::InvalidArgument | Code::PermissionDenied);
@@ -365,7 +365,7 @@ async fn wait_until_removed(target: &Target, before: &MemberList, removed: &[&Me
 
 /// Returns the first list of an endpoint that is of the same cluster as `before`, and has none of `removed`.
 async fn list_without(target: &Target, before: &MemberList, removed: &[&Member]) -> Option<MemberList> {
-    // A removed member accepts connections until it has stopped, but no longer answers. The callers put the members
+    // A removed member accepts connections until it has stopped, but no longer responds. The callers put the members
     // that stay at the end of the endpoints, so the search begins there.
     for endpoint in target.endpoints().iter().rev() {
         let Ok(channel) = target.connect(endpoint).await else { continue };

@@ -1,9 +1,8 @@
-//! `triune member set`: makes the members equal to a list. It can be repeated, so a tool that scales a cluster needs to
-//! remember nothing.
+//! `triune member set`: reconciles the membership with a list. It is idempotent, so a tool that scales a cluster needs
+//! no state.
 //!
-//! It checks the list, adds *data groups* (replicated logs of queue partitions) if asked to, and then adds or removes
-//! members. A `PlacementClient` exists only for a cluster with data groups, where a removal first moves them to other
-//! members.
+//! It checks the list, adds data groups if requested, and then adds or removes members. A `PlacementClient` exists only
+//! for a cluster with data groups, where a removal first moves them to other members.
 
 use std::time::Duration;
 
@@ -129,8 +128,8 @@ fn compare<'a>(
     Ok((missing, surplus))
 }
 
-/// Fails unless a majority of the `kept` voters runs, or all of them with `needs_all`. The cluster checks one removal at
-/// a time, so it would refuse only halfway through.
+/// Fails unless a majority of the `kept` voters runs, or all of them with `needs_all`. The cluster checks one removal
+/// at a time, so it would fail only halfway through.
 async fn check_voters(kept: &[Member], needs_all: bool, target: &Target) -> anyhow::Result<()> {
     let progress = kept.iter().zip(all_progress(kept, target, CHECK_TIMEOUT).await);
     let down = Vec::from_iter(progress.filter(|(_, progress)| !progress.votes).map(|(member, _)| label(member)));
@@ -147,7 +146,7 @@ async fn check_voters(kept: &[Member], needs_all: bool, target: &Target) -> anyh
 /// lists as learners, because they may vote in data groups, or have lost their votes by being down. A member without client URLs has never run.
 async fn check_hosts(kept: &[Member], target: &Target) -> anyhow::Result<()> {
     let progress = kept.iter().zip(all_progress(kept, target, CHECK_TIMEOUT).await);
-    // `leads` is `None` if the member has not answered.
+    // `leads` is `None` if the member has not responded.
     let down = progress.filter(|(member, progress)| progress.leads.is_none() && !member.client_ur_ls.is_empty());
     let down = Vec::from_iter(down.map(|(member, _)| label(member)));
     ensure!(
@@ -158,7 +157,7 @@ async fn check_hosts(kept: &[Member], target: &Target) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the members that remain. If the server itself leaves, it goes last, because it then stops answering.
+/// Returns the members that remain. If the server itself leaves, it is removed last, because it then stops responding.
 async fn remove_all(server: &Server, target: &Target, leaving: Vec<&Member>) -> anyhow::Result<MemberList> {
     let header = server.members().await?.header;
     let (own, others): (Vec<_>, _) = leaving.into_iter().partition(|member| member.id == header.member_id);
@@ -169,14 +168,14 @@ async fn remove_all(server: &Server, target: &Target, leaving: Vec<&Member>) -> 
     }
 }
 
-/// Removes the members in any order that works. The cluster refuses to remove a running voter that it needs for a quorum
-/// until the stopped ones are gone, so a refused member goes to the end of the line.
+/// Removes the members in any order that works. The cluster refuses to remove a running voter that it needs for a
+/// quorum until the stopped ones are gone, so a rejected member is retried last.
 async fn remove_others(server: &Server, mut members: Vec<&Member>) -> anyhow::Result<()> {
     let mut rejections = 0;
     while let Some(member) = members.pop() {
         match server.client().member_remove(MemberRemoveRequest { id: member.id }).await {
             Ok(_) => rejections = 0,
-            // Once every remaining member has been refused in a row, no order works.
+            // Once every remaining member has been rejected consecutively, no order works.
             Err(status) if is_status_of(&status, RequestError::Unhealthy) && rejections < members.len() => {
                 rejections += 1;
                 members.insert(0, member);

@@ -1,7 +1,7 @@
 //! The blocking Kafka client behind `triune topic`, `produce`, `consume` and `consumer-group`.
 //!
 //! The client stays with one member while that works, because any member serves the partitions that it stores. Some
-//! partitions are stored only on some members, so [`Client::at_replicas`] takes a refused partition to its other
+//! partitions are stored only on some members, so [`Client::at_replicas`] retries a rejected partition on its other
 //! replicas.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -86,7 +86,7 @@ impl Client {
         decode::<A>(self.exchange(&encode(request))?)
     }
 
-    /// Runs `call` at each member that has some of the partitions, with those. A partition that is refused is tried at
+    /// Runs `call` at each member that has some of the partitions, with those. A partition that is rejected is tried at
     /// each of its running replicas in turn.
     pub(super) fn at_replicas(
         &mut self,
@@ -122,7 +122,7 @@ impl Client {
     }
 
     /// Routes each partition to the replica at index `place` of its running replicas, where the leader is first. Each
-    /// round of `at_replicas` thus tries the next one. If the list is shorter, all replicas have refused, and the last
+    /// round of `at_replicas` thus tries the next one. If the list is shorter, all replicas have failed, and the last
     /// reason is the error.
     fn reroute(&mut self, rejected: Rejected, place: usize) -> anyhow::Result<Vec<Partition>> {
         let names: BTreeSet<_> = rejected.iter().map(|((name, _), _)| name.clone()).collect();
@@ -271,9 +271,9 @@ impl Client {
         Ok(offsets.into_values().collect())
     }
 
-    /// Sends a request to the member in use. If that fails, it connects to each known member in turn.
-    /// The failed attempt may have taken effect. A repeated CreateTopics then reports that the topic exists, and a
-    /// repeated Produce relies on its sequence numbers to be discarded.
+    /// Sends a request to the member in use. If that fails, it connects to each known member in turn. The failed
+    /// attempt may have taken effect. A retried CreateTopics then reports that the topic exists, and a retried Produce
+    /// relies on its sequence numbers to be discarded.
     fn exchange(&mut self, request: &[u8]) -> anyhow::Result<Vec<u8>> {
         if let Some(stream) = &mut self.stream {
             if let Ok(response) = round_trip(stream, request) {
@@ -319,7 +319,7 @@ pub(super) fn select_partitions(topic: &MetadataResponseTopic, chosen: Option<u1
     Ok(first..chosen.map_or(count, |_| first + 1))
 }
 
-/// Whether a read may succeed at another member, because this one lacks the partition, lags or has damaged records.
+/// Whether a read may succeed at another member, because this one lacks the partition, lags or has corrupt records.
 pub(super) const fn may_succeed_elsewhere(code: ErrorCode) -> bool {
     matches!(code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::KAFKA_STORAGE_ERROR)
 }
@@ -329,9 +329,9 @@ pub(super) fn check(code: ErrorCode, message: Option<String>) -> anyhow::Result<
     code.into_result().map_err(|code| message.map_or_else(|| code.into(), anyhow::Error::msg))
 }
 
-/// Greets the member, and logs in with SASL PLAIN (RFC 4616). A refusal has the kind `PermissionDenied`.
+/// Performs the handshake, and logs in with SASL PLAIN (RFC 4616). A rejection has the kind `PermissionDenied`.
 fn log_in(mut stream: Stream, login: Option<(&str, &str)>) -> io::Result<Stream> {
-    // `ApiVersions` comes first, as with other clients. Without it, a member takes a connection with only Fetches
+    // `ApiVersions` comes first, as with other clients. Without it, a member mistakes a connection with only Fetches
     // for kafkajs, and fails one Fetch after a member's death to make that client look for its coordinator.
     round_trip(&mut stream, &encode(&ApiVersionsRequest::default()))?;
     let Some((user, password)) = login else { return Ok(stream) };

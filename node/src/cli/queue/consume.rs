@@ -130,8 +130,8 @@ impl Consumer {
         }
     }
 
-    /// Asks in which order the next records were appended, and prints them so. The answer is a list of *runs*: each is
-    /// a partition, and the offset up to which its records come next.
+    /// Fetches the append order of the next records, and prints them in it. The response lists partitions, each with
+    /// the offset up to which its records come next.
     fn print_in_total_order(&mut self) -> anyhow::Result<()> {
         let names: Vec<_> = self.cursors.keys().cloned().collect();
         let partitions = self.cursors.iter().map(|((topic, partition), cursor)| FetchOrderPartition {
@@ -169,7 +169,7 @@ impl Consumer {
         Ok(())
     }
 
-    /// Asks for more of each partition whose batches are all printed.
+    /// Fetches more of each partition whose batches are all printed.
     fn fetch(&mut self) -> anyhow::Result<()> {
         let wanted =
             Vec::from_iter(self.cursors.iter().filter(|(_, it)| it.needs_fetch()).map(|(name, _)| name.clone()));
@@ -295,6 +295,6 @@ impl Printer {
     }
 }
 
-/// The most bytes to fetch ahead, for all partitions together. Each may exceed its part by one batch.
+/// The maximum number of bytes to fetch ahead, for all partitions together. Each may exceed its part by one batch.
 const BUFFERED_BYTES_MAX: usize = 256 << 20;
 const UNEXPECTED_PARTITION: &str = "the response has an unexpected partition";

@@ -125,7 +125,6 @@ fn reset(client: &mut Client, Reset { group, topic, to, partition, dry_run, form
         "{group} is a share group; reset it with kafka-share-groups.sh"
     );
 
-    // `false`: a missing topic is not created.
     let indexes = select_partitions(&client.topic(&topic)?, partition)?;
     let stored = client.offsets(&topic, indexes.clone())?;
     let wanted: Vec<i64> = match to {

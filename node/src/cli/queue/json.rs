@@ -11,7 +11,7 @@ use triune_mq::Record;
 
 use super::client::Partition;
 
-/// A line of input. A misspelt field is refused, or its data would be dropped.
+/// A line of input. A misspelt field is rejected, or its data would be dropped.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Line {

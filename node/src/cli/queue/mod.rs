@@ -14,7 +14,7 @@ use std::process::ExitCode;
 pub(super) fn finish(result: anyhow::Result<()>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
-        // The reader of the output, such as `head`, has seen enough. The client never returns a socket's own error.
+        // The reader of the output, such as `head`, closed the pipe. The client never returns a socket's own error.
         Err(error) if error.downcast_ref().map(io::Error::kind) == Some(io::ErrorKind::BrokenPipe) => ExitCode::SUCCESS,
         Err(error) => {
             eprintln!("triune: {error:#}");

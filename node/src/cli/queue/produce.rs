@@ -42,7 +42,7 @@ struct Producer {
     topic: String,
     /// The partitions to write to: the chosen one, or all.
     partitions: Range<i32>,
-    /// The producer ID. With the sequence numbers, it lets a member discard a batch that is sent again.
+    /// The producer ID. With the sequence numbers, it lets a member discard a duplicate batch.
     id: i64,
     next_sequences: BTreeMap<i32, i32>,
     /// Selects the partition of the next record without a key.
@@ -158,7 +158,7 @@ fn send(
     let mut rejected = Rejected::new();
     for result in client.call(&request)?.responses.into_iter().flat_map(|topic| topic.partition_responses) {
         // The outcome is unknown if the partition has moved to other members meanwhile. The sequence numbers make a
-        // repeat safe.
+        // retry safe.
         let is_retriable =
             matches!(result.error_code, ErrorCode::NOT_LEADER_OR_FOLLOWER | ErrorCode::REQUEST_TIMED_OUT);
         match check(result.error_code, result.error_message).with_context(|| format!("partition {}", result.index)) {
@@ -194,7 +194,8 @@ fn to_header(text: &str) -> (Bytes, Option<Bytes>) {
     (name.unwrap_or(text).to_owned().into(), value.map(|value| value.to_owned().into()))
 }
 
-/// The most bytes of records in one request. It leaves room below the default limit of a batch. A longer line is sent alone.
+/// The maximum number of bytes of records in one request. It leaves headroom below the default limit of a batch. A
+/// longer line is sent alone.
 const REQUEST_BYTES_MAX: usize = 1_000_000;
 /// At least the encoded size of a record's lengths, offset and timestamp.
 const RECORD_OVERHEAD_BYTES: usize = 24;

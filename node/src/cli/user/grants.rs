@@ -1,6 +1,6 @@
 //! Translates between the options of `triune user add` and the permissions of a role.
 //!
-//! etcd's permissions cover only keys. A right in another store is a permission on a reserved key, such as
+//! etcd's permissions cover only keys. Access in another store is a permission on a reserved key, such as
 //! `.triune/mq/orders` for a topic. Each [`Space`] is one such kind of key.
 
 use clap::Args;
@@ -72,7 +72,7 @@ impl Grants {
         ];
         let mut permissions = Vec::new();
         for (space, names) in SPACES.iter().zip(names) {
-            // The right to read in a consumer group lets a user take its partitions and move its offsets. So with
+            // Permission to read in a consumer group lets a user take its partitions and move its offsets. So with
             // `--read-only`, a prefix grants no consumer groups: they must be named.
             let is_included = !(is_read_only && space.option == "consumer-group");
             let by_prefix = prefixes.iter().filter(|_| is_included).filter_map(|prefix| space.name_for(prefix));
@@ -117,7 +117,7 @@ fn parse_topic(text: &str) -> Result<String, &'static str> {
     Ok(text.to_owned())
 }
 
-/// One kind of thing that a right can name.
+/// A resource type that a permission can apply to.
 struct Space {
     option: &'static str,
     /// What the key of a permission begins with.
@@ -156,9 +156,9 @@ impl Space {
     }
 }
 
-/// The right to run scripts, whose only name is `run`.
+/// Permission to run scripts, whose only name is `run`.
 const SCRIPTS: Space = Space { option: "scripts", key: ".triune/scripts/", has_patterns: false };
-/// Kafka's ACL to read a topic. An ACL is stored as the right to read its key.
+/// Kafka's ACL to read a topic. An ACL is stored as permission to read its key.
 const CONSUME: Space = Space { option: "consume", key: ".triune/acl/topic/read/", has_patterns: false };
 /// Kafka's ACL to write a topic. Together with [`CONSUME`] it still does not allow a deletion, as `readwrite` would.
 const PRODUCE: Space = Space { option: "produce", key: ".triune/acl/topic/write/", has_patterns: false };

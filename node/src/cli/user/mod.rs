@@ -99,10 +99,10 @@ async fn add(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
         options: Some(UserAddOptions { no_password: !user.has_password() }),
         hashed_password: String::new(),
     };
-    // This comes first because it fails if the name is taken, before that user's rights are touched.
+    // This comes first because it fails if the name is taken, before that user's permissions are touched.
     auth.check(auth.client().user_add(request).await).with_context(|| format!("cannot add user {name}"))?;
     if let Err(error) = auth.grant(name, user.grants.permissions(user.read_only), &user.grants.roles).await {
-        // Undo the addition, so that the command can simply be repeated.
+        // Undo the addition, so that the command can simply be retried.
         return Err(match auth.remove(name).await {
             Ok(()) => error.context(format!("cannot add user {name}")),
             Err(_) => error.context(format!("user {name} is incomplete; run `triune user remove`, and add it again")),
@@ -118,7 +118,7 @@ async fn add(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Changes only what differs, so that the user's clients do not notice a repetition.
+/// Changes only what differs, so that the user's clients do not notice a rerun.
 async fn set(auth: &Auth<'_>, user: &User) -> anyhow::Result<()> {
     let name = &user.name;
     if !auth.check(auth.client().user_list(AuthRequest {}).await)?.users.contains(name) {
@@ -158,7 +158,7 @@ fn describe_permissions(permissions: &[Permission], roles: &[String]) -> BTreeSe
 }
 
 impl User {
-    /// A subject gets none unless the operator asks for one, which the cluster then refuses with the reason.
+    /// A subject gets none unless the operator asks for one, which the cluster then rejects with the reason.
     fn has_password(&self) -> bool {
         !self.no_password && (self.new_password_file.is_some() || !self.name.starts_with(SUBJECT_PREFIX))
     }
@@ -191,19 +191,19 @@ impl<'a> Auth<'a> {
         target.connect_any().await.map(|(endpoint, channel)| Self { endpoint, channel })
     }
 
-    /// Gives a new user its rights.
+    /// Gives a new user its permissions.
     async fn grant(&self, user: &str, permissions: Vec<Permission>, roles: &[String]) -> anyhow::Result<()> {
         // If another tool deleted an earlier user of this name, its role still exists.
         self.delete_own_role(user).await?;
         self.set_grants(user, &permissions, roles).await
     }
 
-    /// Gives the user a role of its own with the `permissions`, and the existing `roles`. It revokes all else last, so a
-    /// right that stays is never interrupted.
+    /// Gives the user a role of its own with the `permissions`, and the existing `roles`. It revokes all else last, so
+    /// a permission that stays is never interrupted.
     ///
     /// The user's own role is granted only when it is complete, because a SQL source (`--source`) acts as a user, and
-    /// begins to apply transactions as soon as that user has a role. With half of its rights, it would reject some of
-    /// them.
+    /// begins to apply transactions as soon as that user has a role. With half of its permissions, it would reject some
+    /// of them.
     async fn set_grants(&self, user: &str, permissions: &[Permission], roles: &[String]) -> anyhow::Result<()> {
         let held = self.check(self.client().user_get(AuthNameRequest { name: user.into() }).await)?.roles;
         let own = (!permissions.is_empty()).then(|| own_role(user));
@@ -272,7 +272,8 @@ impl<'a> Auth<'a> {
 
     /// An empty `password` leaves the user without one. Returns false if the user is known to have it already.
     async fn set_password(&self, user: &str, password: String) -> anyhow::Result<bool> {
-        // Setting a password ends the user's logins, even if it is the same one. Only a login can tell whether it is.
+        // Setting a password invalidates the user's sessions, even if it is the same one. Only a login can tell whether
+        // it is.
         let login = AuthenticateRequest { name: user.into(), password: password.clone() };
         if !password.is_empty() && self.client().authenticate(login).await.is_ok() {
             return Ok(false);
@@ -292,7 +293,7 @@ impl<'a> Auth<'a> {
         self.check_unless(deleted, AuthError::RoleNotFound)
     }
 
-    /// Lists one row for each right. A user without roles, and a role without permissions, have one row too.
+    /// Lists one row for each permission. A user without roles, and a role without permissions, have one row too.
     async fn list(&self) -> anyhow::Result<Listing<5>> {
         let mut listing = Listing::new(["USER", "ROLE", "ACCESS", "KIND", "NAME"]);
         for user in self.check(self.client().user_list(AuthRequest {}).await)?.users {

@@ -1,4 +1,4 @@
-//! `triune role`: adds, changes, lists and removes roles. A role takes the same rights as a user.
+//! `triune role`: adds, changes, lists and removes roles. A role takes the same permissions as a user.
 
 use std::process::ExitCode;
 

@@ -1,5 +1,5 @@
 # Three members on one machine, for development: no TLS, no users, and ports only on the machine's loopback address.
-# Run `docker compose up` in this folder of the unpacked release archive.
+# Run `docker compose up` in this directory of the unpacked release archive.
 
 x-member: &member
   build:
@@ -17,7 +17,7 @@ x-member: &member
   restart: on-failure
   stop_grace_period: 30s
 
-# A member tells clients the numbers of its Kafka and admin ports, so those are the same inside and outside.
+# A member advertises its Kafka and admin ports, so those are the same inside and outside.
 services:
   m1:
     <<: *member

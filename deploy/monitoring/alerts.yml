@@ -6,7 +6,7 @@
 groups:
   - name: triune
     rules:
-      # Based on `up`, so that it also fires when no member answers.
+      # Based on `up`, so that it also fires when no member responds.
       - alert: TriuneNoLeader
         expr: count by (job) (up{job=~".*triune.*"}) unless on (job) triune_groups_leaderless == 0
         for: 1m
@@ -61,7 +61,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} is cut off from the leader, or is over a minute behind it."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is partitioned from the leader, or is over a minute behind it."
           runbook: docs/operating/monitoring.md#triunememberbehind
 
       - alert: TriuneGroupDegraded
@@ -72,13 +72,13 @@ groups:
           summary: "{{ $value }} of the groups of {{ $labels.job }} have not replaced a lost disk yet."
           runbook: docs/operating/monitoring.md#triunegroupdegraded
 
-      # A member that is cut off takes all others for unreachable, so the members must agree.
+      # A member that is partitioned considers all others unreachable, so the members must agree.
       - alert: TriuneMoveBlocked
         expr: min by (job) (triune_moves_blocked) > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} of the groups of {{ $labels.job }} must move, but cannot."
+          summary: "{{ $value }} of the groups of {{ $labels.job }} have a blocked replica move."
           runbook: docs/operating/monitoring.md#triunemoveblocked
 
       # A rolling restart of five members stays below this.
@@ -96,7 +96,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} is much slower than the other members, or its disk hangs."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is much slower than the other members, or its disk is stalled."
           runbook: docs/operating/monitoring.md#triunememberslow
 
       - alert: TriuneDiskSlow
@@ -104,11 +104,11 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "1 % of the syncs on {{ $labels.instance }} of {{ $labels.job }} take over {{ $value | humanizeDuration }}."
+          summary: "The p99 fsync latency on {{ $labels.instance }} of {{ $labels.job }} is {{ $value | humanizeDuration }}."
           runbook: docs/operating/monitoring.md#triunediskslow
 
       # Producers stop at 4 GiB free by default. A disk that has less and still works is small, and is compared with 0.
-      # The last line requires an hour of history, which passes over the first copy of a new member.
+      # The last line requires an hour of history, which skips the initial sync of a new member.
       - alert: TriuneDiskFilling
         expr: |
           predict_linear(triune_disk_free_bytes[1h], 12 * 3600) < (triune_disk_free_bytes > bool 4 * 2^30) * 4 * 2^30
@@ -116,7 +116,7 @@ groups:
         for: 1h
         labels: {severity: warning}
         annotations:
-          summary: "At the present rate, {{ $labels.instance }} of {{ $labels.job }} runs out of disk space within 12 hours."
+          summary: "At the current rate, {{ $labels.instance }} of {{ $labels.job }} runs out of disk space within 12 hours."
           runbook: docs/operating/monitoring.md#triunediskfilling
 
       - alert: TriuneDiskLow
@@ -124,7 +124,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} is short of disk space."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} is low on disk space."
           runbook: docs/operating/monitoring.md#triunedisklow
 
       # A member that was stopped for long is late until its first purge has ended.
@@ -136,27 +136,27 @@ groups:
           summary: "{{ $labels.instance }} of {{ $labels.job }} cannot purge deleted data from its disk."
           runbook: docs/operating/monitoring.md#triunepurgeoverdue
 
-      # While retention frees a little at a time, writes are refused and accepted in turns.
+      # While retention frees a little at a time, writes are alternately rejected and accepted.
       - alert: TriuneDisksFull
         expr: max by (job) (max_over_time(triune_disk_quorum_level[5m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} refuses writes, because too many of its disks are full."
+          summary: "{{ $labels.job }} rejects writes, because too many of its disks are full."
           runbook: docs/operating/monitoring.md#triunedisksfull
 
-      # A member leaves and reaches its level in turns while data expires and is written again.
+      # The gauge flaps while data expires and is written again.
       - alert: TriuneMemoryPressure
         expr: max_over_time(triune_memory_pressure[5m]) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} is near its memory budget, so {{ $labels.job }} may refuse writes."
+          summary: "{{ $labels.instance }} is near its memory budget, so {{ $labels.job }} may reject writes."
           runbook: docs/operating/monitoring.md#triunememorypressure
 
       - alert: TriuneAlarm
         expr: max by (job, kind) (triune_alarms) > 0
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.job }} refuses writes, because the alarm {{ $labels.kind | toUpper }} is active."
+          summary: "{{ $labels.job }} rejects writes, because the alarm {{ $labels.kind | toUpper }} is active."
           runbook: docs/operating/monitoring.md#triunealarm
 
       - alert: TriuneRecordsCorrupt
@@ -164,7 +164,7 @@ groups:
         for: 10m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot repair damaged records."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot repair corrupt records."
           runbook: docs/operating/monitoring.md#triunerecordscorrupt
 
       - alert: TriuneBucketFailing
@@ -172,17 +172,17 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations:
-          summary: "Requests of {{ $labels.job }} to its bucket fail."
+          summary: "Requests of {{ $labels.job }} to its bucket are failing."
           runbook: docs/operating/monitoring.md#triunebucketfailing
 
       - alert: TriuneObjectLost
         expr: sum by (job) (increase(triune_mq_bucket_lost_reads_total[5m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: "An object in the bucket of {{ $labels.job }} is missing or damaged."
+          summary: "An object in the bucket of {{ $labels.job }} is missing or corrupt."
           runbook: docs/operating/monitoring.md#triuneobjectlost
 
-      # Scripts and tracked keys are dropped to make room, so it is normal for those two to be full.
+      # Scripts and tracked keys are evicted at their limits, so it is normal for those two to be full.
       - alert: TriuneLimitNear
         expr: max by (job, limit) (triune_limit_used{limit!~"cache.(script|tracking)_bytes_max"} / triune_limit_max) > 0.8
         for: 5m
@@ -198,10 +198,10 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Transactions of the source {{ $labels.source }} take effect late or not at all in {{ $labels.job }}."
+          summary: "The source {{ $labels.source }} of {{ $labels.job }} is lagging or not running."
           runbook: docs/operating/monitoring.md#triunesourcestalled
 
-      # The series is absent during an election, and while the database does not answer.
+      # The series is absent during an election, and while the database does not respond.
       - alert: TriuneSourceRejections
         expr: max by (job, source) (last_over_time(triune_source_rejections[5m])) > 0
         labels: {severity: warning}
@@ -209,7 +209,7 @@ groups:
           summary: "{{ $labels.job }} has rejected {{ $value }} of the transactions of the source {{ $labels.source }}."
           runbook: docs/operating/monitoring.md#triunesourcerejections
 
-      # A member that is cut off knows an older state, so the least age counts.
+      # A member that is partitioned has stale state, so use the minimum.
       - alert: TriuneArchiveBehind
         expr: min by (job) (triune_archive_age_seconds) > 60
         for: 5m
@@ -222,7 +222,7 @@ groups:
         expr: max by (job) (triune_archive_gaps) > max by (job) (triune_archive_gaps offset 1h)
         labels: {severity: warning}
         annotations:
-          summary: "The archive of {{ $labels.job }} has got a gap, in which no time can be restored."
+          summary: "The archive of {{ $labels.job }} has a new gap without restore points."
           runbook: docs/operating/monitoring.md#triunearchivegap
 
       - alert: TriuneStandbyBehind
@@ -246,7 +246,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot use its new TLS files, and could not restart."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot use its new TLS files, and would fail to restart."
           runbook: docs/operating/monitoring.md#triunecertificateunusable
 
       - alert: TriuneIssuerKeysUnavailable
@@ -254,7 +254,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot load the issuer's keys, and would refuse tokens after a restart or a change of the key."
+          summary: "{{ $labels.instance }} of {{ $labels.job }} cannot load the issuer's keys, and would reject tokens after a restart or a key rotation."
           runbook: docs/operating/monitoring.md#triuneissuerkeysunavailable
 
       # The second condition keeps a short-lived certificate quiet while it is renewed in time.

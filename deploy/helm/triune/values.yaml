@@ -48,7 +48,7 @@ oidc:
   caSecret: ""            # with ca.crt, if the issuer's server has a private CA
   inCluster: false        # the issuer is this cluster's API server
 
-# The members' account. Give it a role of your cloud, and the buckets need no key.
+# The members' service account. With a cloud IAM role, the buckets need no access key.
 serviceAccount:
   name: ""                # an existing one; otherwise the chart creates it
   annotations: {}
@@ -60,20 +60,20 @@ bucket:
   region: ""
   secret: ""              # with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY
 
-# The archive, from which any second can be restored.
+# Continuous archiving, for point-in-time recovery.
 archive:
   url: ""
   retention: 7d
-  recipient: ""           # public age keys for which it is encrypted
-  identitySecret: ""      # with the secret age key as `identity`, for a restore or a standby
+  recipient: ""           # age public keys to encrypt it to
+  identitySecret: ""      # with the age private key as `identity`, for a restore or a standby
 
-# Fills the volumes of a new installation from an archive or a backup.
+# Restores the volumes of a new installation from an archive or a backup.
 restore:
   from: ""
   at: ""                  # such as 2026-12-29T14:03:07Z; an archive needs it
   exact: false            # keeps revisions and offsets; only for a copy that no client of the old cluster uses
 
-# Makes a new installation follow this archive until `triune promote`.
+# Runs a new installation as a standby that replays this archive until `triune promote`.
 standby:
   url: ""
 
@@ -81,13 +81,13 @@ standby:
 monitoring:
   enabled: false
   alerts: true            # they cover all clusters that one Prometheus scrapes, so it needs them once
-  labels: {}              # those by which your Prometheus selects both
+  labels: {}              # must match your Prometheus' selectors for both
   secret: ""              # with `username: prometheus` and `password`; otherwise the chart generates it
 
 # Only members reach the peer port.
 networkPolicy:
   enabled: true
-  clients: []             # who reaches the other ports, as in a NetworkPolicy's `from`; the default is everyone
+  clients: []             # allowed sources for the other ports, as in a NetworkPolicy's `from`; the default is everyone
 
 # Load balancers for clients outside Kubernetes: NAME.DOMAIN for the cluster, and NAME-0.DOMAIN and so on for its members.
 external:
@@ -112,5 +112,5 @@ listenHost: 0.0.0.0       # "::" if the pods have IPv6 addresses
 stopped: false
 # The Job that adds and removes members before each upgrade and rollback. Without it, run `triune member set` yourself.
 membersJob: true
-# Its time limit, which includes moving the data groups of surplus members. Keep it below Helm's --timeout.
+# Its timeout, which includes moving the data groups of surplus members. Keep it below Helm's --timeout.
 membersJobSeconds: 240

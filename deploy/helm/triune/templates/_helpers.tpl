@@ -16,12 +16,12 @@
 {{- end }}
 {{- end }}
 
-{{/* A cluster is formed by at most five members. */}}
+{{/* A cluster is bootstrapped with at most five members. */}}
 {{- define "triune.founders" -}}
 {{ slice (include "triune.members" . | splitList ",") 0 (min 5 .Values.replicas) | join "," }}
 {{- end }}
 
-{{/* The further members join. Founders with empty volumes ask them too, before they would form a second cluster. */}}
+{{/* Further members join. Initial members with empty volumes query them too, to avoid bootstrapping a second cluster. */}}
 {{- define "triune.join" -}}
 {{- if gt (int .Values.replicas) 5 }}{{ regexReplaceAll "[^,=]+=" (include "triune.members" .) "" }}{{ end }}
 {{- end }}

@@ -45,7 +45,7 @@ containers:
       - {name: peer, containerPort: 2380}
       - {name: admin, containerPort: 8379}
       {{- include "triune.dataPorts" . | replace "port:" "containerPort:" | nindent 6 }}
-    # It fails only if a thread is stuck. A restart helps no member that is busy, waits for the others or reads its data.
+    # It fails only if a thread is stuck. A restart does not help a member that is busy, waits for the others or reads its data.
     livenessProbe:
       httpGet: {scheme: HTTPS, port: admin, path: /healthz}
       timeoutSeconds: 5
@@ -55,7 +55,7 @@ containers:
       # It passes while the standby follows the archive, and after a promotion when the member serves.
       httpGet: {scheme: HTTPS, port: admin, path: "/readyz?standby"}
       {{- else }}
-      # It passes when all ports serve, and the member votes in its groups and has caught up. Only this holds back a rolling update.
+      # It passes when all ports serve, and the member votes in its groups and has caught up. Only this gates a rolling update.
       httpGet: {scheme: HTTPS, port: etcd, path: /readyz}
       {{- end }}
       periodSeconds: 5
@@ -150,7 +150,7 @@ volumeMounts:
 {{- end }}
 {{- end }}
 
-{{/* The file with the secret age key. Members that only write the archive do not get it. */}}
+{{/* The file with the age private key. Members that only write the archive do not get it. */}}
 {{- define "triune.identity" -}}
 {{- if and .Values.archive.identitySecret (or .Values.restore.from .Values.standby.url) }}/etc/triune/age/identity{{ end }}
 {{- end }}

@@ -3,9 +3,9 @@ It runs before the StatefulSet and the list of members change. New pods therefor
 deleted only after their members are removed. If the Job fails, so does the upgrade, and no pod is touched.
 
 An upgrade also needs every member that stays to run, because a rolling update does not wait for pods with a lower
-number. A rollback does not, because it may be the cure.
+number. A rollback does not, because it may be the fix.
 
-An installation with data groups or more than five members runs it beside the pods. It is no hook there: Helm would
+An installation with data groups or more than five members runs it alongside the pods. It is not a hook there: Helm would
 first wait for all pods, and those from the sixth on wait for this Job.
 */}}
 {{- if and .Values.membersJob (not .Values.stopped) (not .Values.standby.url) }}
@@ -26,7 +26,7 @@ spec:
     helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 spec:
   backoffLimit: 3
-  # Below Helm's default timeout, so that the Job does not change members after Helm has given up.
+  # Below Helm's default timeout, so that the Job does not change members after Helm has timed out.
   activeDeadlineSeconds: {{ int $.Values.membersJobSeconds }}
 {{- end }}
   template:

@@ -1,19 +1,19 @@
 {{- /*
-Helm applies one object after the other, and the members change before that. So an upgrade first shows Kubernetes its
-values in copies that have no effect, and ends if one is refused. Helm deletes them again, at the latest in the next
-upgrade. A rollback does the same, because the previous revision may be one that was refused.
+Helm applies objects sequentially, and the members change before that. So an upgrade first validates its
+values in copies that have no effect, and fails if one is rejected. Helm deletes them again, at the latest in the next
+upgrade. A rollback does the same, because the previous revision may be one that was rejected.
 */}}
-{{- define "triune.trial" -}}
-name: {{ include "triune.name" . }}-trial
+{{- define "triune.preflight" -}}
+name: {{ include "triune.name" . }}-preflight
 annotations:
   helm.sh/hook: pre-upgrade,pre-rollback
   helm.sh/hook-delete-policy: before-hook-creation,hook-succeeded
 {{- end }}
-{{- $selector := dict "triune/trial" .Release.Name | toJson }}
+{{- $selector := dict "triune/preflight" .Release.Name | toJson }}
 # Kubernetes checks the pods of a Deployment in advance, but not all versions check those of a StatefulSet.
 apiVersion: apps/v1
 kind: Deployment
-metadata: {{- include "triune.trial" . | nindent 2 }}
+metadata: {{- include "triune.preflight" . | nindent 2 }}
     helm.sh/hook-weight: "-2"
   labels: {{ merge (include "triune.labels" . | fromYaml) .Values.monitoring.labels | toJson }}
 spec:
@@ -33,7 +33,7 @@ spec:
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
-metadata: {{- include "triune.trial" . | nindent 2 }}
+metadata: {{- include "triune.preflight" . | nindent 2 }}
     helm.sh/hook-weight: "-1"
   labels: {{- include "triune.labels" . | nindent 4 }}
 spec:

@@ -1,5 +1,5 @@
 {{- /*
-Refuses what the schema cannot: values that do not fit each other, or the installed release. Nothing has changed at this
+Rejects what the schema cannot: values that conflict with each other or with the installed release. Nothing has changed at this
 point. Helm renders the templates from z to a, so these messages come first.
 */}}
 {{- $name := include "triune.name" . }}
@@ -58,7 +58,7 @@ point. Helm renders the templates from z to a, so these messages come first.
 {{- end }}
 {{- $isOwnArchive := hasPrefix .Values.archive.url (or .Values.restore.from .Values.standby.url) }}
 {{- if and $isOwnArchive .Values.archive.recipient (not .Values.archive.identitySecret) }}
-{{- fail "archive.recipient is set, so the data is probably encrypted; set archive.identitySecret to a Secret that has the secret age key as `identity`" }}
+{{- fail "archive.recipient is set, so the data is probably encrypted; set archive.identitySecret to a Secret that has the age private key as `identity`" }}
 {{- end }}
 {{- if not (or .Values.rootSecret (lookup "v1" "Secret" .Release.Namespace (include "triune.rootSecret" .))) }}
 {{- fail "the user root keeps its password from the original cluster; set rootSecret to a Secret that has it" }}

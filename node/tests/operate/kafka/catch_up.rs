@@ -76,7 +76,7 @@ fn only_missing_records_are_sent(protocol: &'static str) {
     cluster.kill(2);
     cluster.launch(2);
     check_records(&cluster);
-    assert!(!cluster.log_text(2).contains("damaged"));
+    assert!(!cluster.log_text(2).contains("corrupt"));
     cluster.check_running();
 }
 

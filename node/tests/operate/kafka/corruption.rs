@@ -148,7 +148,7 @@ impl Scenario {
     fn expect_wait(&mut self) {
         let cluster = &mut self.cluster;
         cluster.launch(LAGGING);
-        let reasons = ["damaged", "has no identity", "belongs to member"];
+        let reasons = ["corrupt", "has no identity", "belongs to member"];
         let reason =
             until("it gives a reason", || reasons.into_iter().find(|it| cluster.log_text(HARMED).contains(it)));
         if reason == "belongs to member" {

@@ -145,7 +145,7 @@ impl Group {
                 Wait::Turn => "earlier moves".to_owned(),
                 Wait::Leader => "a leader".to_owned(),
                 Wait::Unreachable(disk) => format!("{} to respond", name(&disk)),
-                Wait::Room => "a running member with free disk space".to_owned(),
+                Wait::DiskSpace => "a running member with free disk space".to_owned(),
             }),
             is_blocked: placed.wait.is_some_and(|wait| wait != Wait::Turn),
             // A new cluster has voters a moment before it has a member table.

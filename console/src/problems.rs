@@ -66,13 +66,13 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
 
     // `own` is the level of this member's disk. At `Low` and `Tight` the log still has space. At `Full` it uses its
     // reserve, and at `Stuck` it cannot be written.
-    match status.room.own {
+    match status.pressure.own {
         DiskLevel::Ample => {}
         DiskLevel::Low | DiskLevel::Tight => add("The disk is nearly full", "Delete data, or enlarge the disk."),
         DiskLevel::Full | DiskLevel::Stuck => add("The disk is full", "The member falls behind until you free space."),
     }
     // `quorum` is the level that a quorum of the voters reaches. It decides which writes the cluster rejects.
-    match status.room.quorum {
+    match status.pressure.quorum {
         DiskLevel::Ample => {}
         DiskLevel::Low | DiskLevel::Tight => {
             add(
@@ -84,25 +84,25 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
             add("Too many disks are full", "All stores reject new data. Delete data, or enlarge the disks.");
         }
     }
-    if status.room.own_memory == MemoryLevel::Stuck {
+    if status.pressure.own_memory == MemoryLevel::Stuck {
         add(
             "The memory budget is exhausted",
             "The member falls behind. Restart it with more memory (--memory-budget).",
         );
-    } else if status.room.is_short_of_memory() {
+    } else if status.pressure.is_short_of_memory() {
         add(
             "The memory budget is nearly exhausted",
             "Delete data and compact the key-value history, or give this member more memory (--memory-budget).",
         );
     }
-    if status.room.lacks_memory {
+    if status.pressure.lacks_memory {
         add(
             "A member is low on memory",
             "All stores reject new data, because that member leads a group or is needed for a quorum.",
         );
     }
     // A full disk also stops the log, and is listed above.
-    if status.room.own < DiskLevel::Full {
+    if status.pressure.own < DiskLevel::Full {
         of_health(status.health, &mut add);
     }
     if status.clock_skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
@@ -112,7 +112,7 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     // A quota that has raised its alarm is already listed above, and so is a shortage of memory.
     let is_listed = |limit: &str| match limit {
         QUOTA => alarms.contains(&AlarmKind::Quota),
-        memory::SETTING => status.room.is_short_of_memory(),
+        memory::SETTING => status.pressure.is_short_of_memory(),
         _ => false,
     };
     for (limit, level) in usage.iter().filter(|(limit, level)| level.reaches_percent(80) && !is_listed(limit)) {

@@ -53,7 +53,7 @@ impl Connection {
     pub async fn serve<F: Future<Output = ()>>(self, handle: impl FnOnce(ClientStream, Client) -> F) {
         let Self { socket, mut client, tls, replaced } = self;
         // The handler may drop its client early, but the socket counts against the limit until the end.
-        let _place = client.place.clone();
+        let _slot = client.slot.clone();
         let serving = async {
             let stream = match tls {
                 Some(tls) => tls.accept(socket, client.remote).await,
@@ -148,7 +148,7 @@ impl Acceptor {
     /// Returns `None` if the connection was refused for lack of room.
     async fn try_accept(&self) -> io::Result<Option<Connection>> {
         let (stream, remote) = self.listener.accept().await?;
-        let Some((place, replaced)) = self.limit.admit(remote.ip()) else {
+        let Some((slot, replaced)) = self.limit.admit(remote.ip()) else {
             // A TLS client could not read a plain message, so it is only disconnected.
             if self.tls.is_none() {
                 // The socket is non-blocking and its send buffer is empty, so one write is enough.
@@ -160,7 +160,7 @@ impl Acceptor {
         // Without keepalives, a client whose host has vanished would count against the limit forever. If it waits in
         // Redis's `BLPOP`, it would also take an element that nobody receives.
         let _best_effort = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER));
-        let client = Client { user: User::Anonymous, remote, local: stream.local_addr()?, place };
+        let client = Client { user: User::Anonymous, remote, local: stream.local_addr()?, slot };
         Ok(Some(Connection { socket: stream, client, tls: self.tls.clone(), replaced }))
     }
 
@@ -202,7 +202,7 @@ mod tests {
         let ((mut first, first_addr), (mut second, second_addr)) = (listen(&limit).await, listen(&limit).await);
         let _client = TcpStream::connect(first_addr).await.unwrap();
         let accepted = first.accept().await;
-        accepted.client.place.log_in();
+        accepted.client.slot.log_in();
 
         let (mut rejected, mut reply) = (TcpStream::connect(second_addr).await.unwrap(), String::new());
         tokio::select! {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use triune_member::users::Principal;
 
-use crate::connections::Place;
+use crate::connections::ConnectionSlot;
 
 /// The identity and addresses of one client connection.
 #[derive(Debug, Clone)]
@@ -18,7 +18,7 @@ pub struct Client {
     pub local: SocketAddr,
     /// The connection's entry in the limits on connections. Report a login to it: until then, a full port may close the
     /// connection to make room for a new one.
-    pub place: Place,
+    pub slot: ConnectionSlot,
 }
 
 /// The identity that a connection acts as.

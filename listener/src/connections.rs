@@ -10,7 +10,7 @@
 //!
 //! Rule 2 refuses the greediest client first: with `SHARE` at 10, one address can take about ten elevenths of the room.
 //! A *port* here is one `ConnectionLimit`, which may cover several sockets. The `Acceptor` calls `admit` for each new
-//! connection, and the protocol calls `Place::log_in`.
+//! connection, and the protocol calls `ConnectionSlot::log_in`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -39,7 +39,7 @@ pub struct ConnectionLimit {
 
 /// A connection's entry in the table, which ends with the last clone. The default has no entry.
 #[derive(Debug, Clone, Default)]
-pub struct Place(Option<Arc<Entry>>);
+pub struct ConnectionSlot(Option<Arc<Entry>>);
 
 #[derive(Debug)]
 struct Entry {
@@ -109,10 +109,10 @@ impl ConnectionLimit {
     }
 
     /// Returns the connection's place and the signal that it is replaced, or `None` if it must be refused.
-    pub(crate) fn admit(&self, from: IpAddr) -> Option<(Place, AbortRegistration)> {
+    pub(crate) fn admit(&self, from: IpAddr) -> Option<(ConnectionSlot, AbortRegistration)> {
         let origin = Origin { port: self.port, network: network(from) };
         let mut table = self.connections.0.lock();
-        if !table.make_room(origin) {
+        if !table.ensure_capacity(origin) {
             self.rejected.fetch_add(1, Ordering::Relaxed);
             return None;
         }
@@ -124,11 +124,11 @@ impl ConnectionLimit {
         *table.open.entry(origin).or_default() += 1;
         table.anonymous.entry(origin).or_default().insert(number, handle);
         let entry = Entry { connections: self.connections.clone(), origin, number, has_logged_in: false.into() };
-        Some((Place(Some(Arc::new(entry))), replaced))
+        Some((ConnectionSlot(Some(Arc::new(entry))), replaced))
     }
 }
 
-impl Place {
+impl ConnectionSlot {
     /// Whether [`Self::log_in`] was called. True for the default place, which has no entry and cannot be replaced.
     pub fn has_logged_in(&self) -> bool {
         self.0.as_ref().is_none_or(|entry| entry.has_logged_in.load(Ordering::Relaxed))
@@ -151,7 +151,7 @@ impl Place {
 impl Drop for Entry {
     fn drop(&mut self) {
         let mut table = self.connections.0.lock();
-        // An anonymous connection is missing from the table only if `make_room` has replaced it.
+        // An anonymous connection is missing from the table only if `ensure_capacity` has replaced it.
         let was_replaced = !*self.has_logged_in.get_mut() && table.take_anonymous(self.origin, self.number).is_none();
         if was_replaced {
             // Its place has already gone to its successor.
@@ -165,7 +165,7 @@ impl Drop for Entry {
 impl Table {
     /// Returns whether `origin` may open one more connection. If there is no room, it tries to replace an anonymous
     /// one.
-    fn make_room(&mut self, origin: Origin) -> bool {
+    fn ensure_capacity(&mut self, origin: Origin) -> bool {
         let port = *self.port(origin.port);
         let free_on_port = port.max - port.open;
         // A port leaves a part of what it holds free for the other ports.
@@ -236,8 +236,8 @@ mod tests {
     }
 
     /// Logs in until a connection is refused.
-    fn fill(limit: &ConnectionLimit, from: IpAddr) -> Vec<Place> {
-        std::iter::from_fn(|| limit.admit(from)).map(|(place, _)| place).inspect(Place::log_in).collect()
+    fn fill(limit: &ConnectionLimit, from: IpAddr) -> Vec<ConnectionSlot> {
+        std::iter::from_fn(|| limit.admit(from)).map(|(slot, _)| slot).inspect(ConnectionSlot::log_in).collect()
     }
 
     #[test]
@@ -270,9 +270,9 @@ mod tests {
         assert!(!slow_replaced.handle().is_aborted() && connections.open() <= 100);
 
         let mut served = Vec::new();
-        while let Some((place, _)) = other.admit(host(3)) {
-            place.log_in();
-            served.push(place);
+        while let Some((slot, _)) = other.admit(host(3)) {
+            slot.log_in();
+            served.push(slot);
             flood.retain(|(_, replaced)| !replaced.handle().is_aborted());
         }
         assert!(served.len() >= 80 && connections.open() <= 100, "{}", served.len());

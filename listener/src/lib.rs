@@ -30,7 +30,7 @@ pub mod tls;
 
 pub use accept::{Acceptor, Connection};
 pub use client::{Client, User};
-pub use connections::{ConnectionLimit, Connections, Place};
+pub use connections::{ConnectionLimit, ConnectionSlot, Connections};
 pub use dialer::{Dialer, TlsRequired, handshake_failed};
 pub use error::{BindError, ServeError};
 pub use host_port::HostPort;

@@ -20,7 +20,8 @@ use crate::list::StoredState;
 use crate::memory::MemoryUse;
 use crate::placement::{Placement, Throttle};
 pub use crate::status::{
-    AlarmKind, Condition, DiskLevel, GroupStatus, Header, Health, MemoryLevel, ReplicaProgress, Reports, Room, Status,
+    AlarmKind, Condition, DiskLevel, GroupStatus, Header, Health, MemoryLevel, ReplicaProgress, Reports,
+    ResourcePressure, Status,
 };
 pub use crate::store::Reply;
 use crate::store::{Engine, Event, Input, Job, LeaderRequest, LeaderState, Op, Ops, Query};
@@ -313,7 +314,7 @@ pub enum Output {
     /// The link to this peer has closed.
     Disconnected(NodeId),
     /// A removed member still sends frames. Keep it reachable for some seconds, so that it learns of its removal.
-    Farewell { node: NodeId, addr: String },
+    RemovedPeer { node: NodeId, addr: String },
     /// The member has stopped for this reason.
     Fatal(Fatal),
     /// The rows of compacted revisions are removed. Defragment the file, then answer this [`Call::Defragment`].

@@ -68,7 +68,7 @@ impl Announcement {
 /// Why formation cannot continue. The member exits, and the message tells the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub(crate) enum FormationError {
+pub(crate) enum BootstrapError {
     /// Start all members with the same list.
     #[error(
         "member {peer} has a different --initial-cluster or different restored data; use the same list on all members, \
@@ -95,7 +95,7 @@ pub(crate) enum FormationError {
 /// What the host must do next.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NextAction {
-    /// Save this identity durably, then call [`Formation::saved`].
+    /// Save this identity durably, then call [`BootstrapState::saved`].
     Save(Identity),
     /// Formed: the member may start.
     Formed(Identity),
@@ -107,7 +107,7 @@ pub(crate) enum NextAction {
 
 /// The formation of one member.
 #[derive(Clone, Debug)]
-pub(crate) struct Formation {
+pub(crate) struct BootstrapState {
     /// Invariant: durable.
     identity: Identity,
     /// Names of all members of the list, this one included.
@@ -120,7 +120,7 @@ pub(crate) struct Formation {
     is_formed_from_own_list: bool,
 }
 
-impl Formation {
+impl BootstrapState {
     /// Starts from a saved identity. `names` lists all initial members.
     ///
     /// # Panics
@@ -147,29 +147,29 @@ impl Formation {
     ///
     /// # Errors
     /// If the two members cannot belong to one cluster.
-    pub(crate) fn receive(&mut self, remote: Announcement) -> Result<(), FormationError> {
+    pub(crate) fn receive(&mut self, remote: Announcement) -> Result<(), BootstrapError> {
         if remote.name == self.identity.name {
             if remote.disk == self.identity.disk {
                 return Ok(());
             }
-            return Err(FormationError::SameName { name: remote.name, disk: remote.disk });
+            return Err(BootstrapError::SameName { name: remote.name, disk: remote.disk });
         }
         if remote.has_other_stores(&self.identity) {
-            return Err(FormationError::StoresDiffer { peer: remote.name });
+            return Err(BootstrapError::StoresDiffer { peer: remote.name });
         }
         if remote.protocols != self.identity.protocols {
             let mine = self.identity.protocols.clone();
-            return Err(FormationError::ProtocolsDiffer { peer: remote.name, theirs: remote.protocols, mine });
+            return Err(BootstrapError::ProtocolsDiffer { peer: remote.name, theirs: remote.protocols, mine });
         }
         if remote.groups != self.identity.groups {
             let mine = self.identity.groups;
-            return Err(FormationError::GroupsDiffer { peer: remote.name, theirs: remote.groups, mine });
+            return Err(BootstrapError::GroupsDiffer { peer: remote.name, theirs: remote.groups, mine });
         }
         if remote.formed {
             return self.receive_formed(&remote);
         }
         if remote.initial_cluster != self.identity.initial_cluster {
-            return Err(FormationError::ListsDiffer { peer: remote.name });
+            return Err(BootstrapError::ListsDiffer { peer: remote.name });
         }
         // The sender has the same `--initial-cluster` but is not in it, so it waits to join.
         if !self.names.contains(&remote.name) {
@@ -179,7 +179,7 @@ impl Formation {
             let is_listed = self.identity.listed.iter().any(|it| it.name == remote.name && it.disk == remote.disk);
             let agrees = remote.listed.is_empty() || remote.listed == self.identity.listed;
             if !is_listed || !agrees {
-                return Err(FormationError::DisksDiffer { peer: remote.name });
+                return Err(BootstrapError::DisksDiffer { peer: remote.name });
             }
         }
         self.received.insert(remote.name.clone(), remote);
@@ -187,10 +187,10 @@ impl Formation {
     }
 
     /// Processes the announcement of a member that belongs to a cluster already.
-    fn receive_formed(&mut self, remote: &Announcement) -> Result<(), FormationError> {
+    fn receive_formed(&mut self, remote: &Announcement) -> Result<(), BootstrapError> {
         if !self.identity.listed.is_empty() {
             if cluster_id(&self.identity.listed) != remote.cluster {
-                return Err(FormationError::DisksDiffer { peer: remote.name.clone() });
+                return Err(BootstrapError::DisksDiffer { peer: remote.name.clone() });
             }
             self.is_formed_from_own_list = true;
             return Ok(());
@@ -307,7 +307,7 @@ pub(crate) struct RequestFrame {
 pub(crate) enum Request {
     /// Exchanges announcements.
     #[prost(message, tag = "1")]
-    Formation(Announcement),
+    Announcement(Announcement),
     /// Replaces the disk that the cluster knows under this name.
     #[prost(message, tag = "2")]
     Replace(Replace),
@@ -358,9 +358,9 @@ pub(crate) struct ResponseFrame {
 /// The result of a [`Request`].
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub(crate) enum Response {
-    /// To [`Request::Formation`].
+    /// To [`Request::Announcement`].
     #[prost(message, tag = "1")]
-    Formation(Announcement),
+    Announcement(Announcement),
     /// The replacement or join is committed.
     #[prost(message, tag = "2")]
     Members(Members),
@@ -393,16 +393,16 @@ mod tests {
         Identity { initial_cluster: 7, protocols: "raft".to_owned(), ..Identity::blank(name, disk) }
     }
 
-    fn formation(identity: Identity) -> Formation {
-        Formation::new(identity, NAMES.map(str::to_owned))
+    fn state(identity: Identity) -> BootstrapState {
+        BootstrapState::new(identity, NAMES.map(str::to_owned))
     }
 
-    fn three() -> Vec<Formation> {
-        NAMES.iter().zip(11..).map(|(name, disk)| formation(blank(name, disk))).collect()
+    fn three() -> Vec<BootstrapState> {
+        NAMES.iter().zip(11..).map(|(name, disk)| state(blank(name, disk))).collect()
     }
 
     /// Performs a pending save, and returns whether there was one.
-    fn save(f: &mut Formation) -> bool {
+    fn save(f: &mut BootstrapState) -> bool {
         match f.next_action() {
             NextAction::Save(identity) => {
                 f.saved(identity);
@@ -412,12 +412,12 @@ mod tests {
         }
     }
 
-    fn deliver(members: &mut [Formation], from: usize, to: usize) -> Result<(), FormationError> {
+    fn deliver(members: &mut [BootstrapState], from: usize, to: usize) -> Result<(), BootstrapError> {
         let remote = members[from].announcement();
         members[to].receive(remote)
     }
 
-    fn is_formed(f: &Formation) -> bool {
+    fn is_formed(f: &BootstrapState) -> bool {
         matches!(f.next_action(), NextAction::Formed(_))
     }
 
@@ -438,7 +438,7 @@ mod tests {
                     2 => {
                         save(&mut members[to]);
                     }
-                    3 if draw(4) == 0 => members[to] = formation(members[to].identity.clone()),
+                    3 if draw(4) == 0 => members[to] = state(members[to].identity.clone()),
                     _ => {}
                 }
                 let lists: Vec<_> = members.iter().filter(|m| !m.identity.listed.is_empty()).collect();
@@ -469,8 +469,8 @@ mod tests {
             deliver(&mut members, from, to).unwrap();
         }
         assert!(save(&mut members[0]), "m0 has listed");
-        let reborn = formation(blank("m1", 99)).announcement();
-        assert_eq!(members[0].receive(reborn), Err(FormationError::DisksDiffer { peer: "m1".to_owned() }));
+        let reborn = state(blank("m1", 99)).announcement();
+        assert_eq!(members[0].receive(reborn), Err(BootstrapError::DisksDiffer { peer: "m1".to_owned() }));
     }
 
     #[test]
@@ -486,7 +486,7 @@ mod tests {
         }
         assert!(members.iter().all(is_formed));
         for name in ["m2", "m3"] {
-            let mut empty = Formation::new(blank(name, 77), ["m1", name].map(str::to_owned));
+            let mut empty = BootstrapState::new(blank(name, 77), ["m1", name].map(str::to_owned));
             // Without the announcement of m0, this one would complete the list.
             empty.receive(announcement(&blank("m1", 78))).unwrap();
             empty.receive(members[0].announcement()).unwrap();
@@ -496,7 +496,7 @@ mod tests {
 
     #[test]
     fn a_member_outside_the_list_does_not_take_part() {
-        let mut first = Formation::new(blank("m0", 5), ["m0".to_owned()]);
+        let mut first = BootstrapState::new(blank("m0", 5), ["m0".to_owned()]);
         first.receive(announcement(&blank("m3", 6))).unwrap();
         assert!(save(&mut first));
         assert_eq!(first.identity.listed, [ListedMember { name: "m0".to_owned(), disk: 5 }]);
@@ -505,40 +505,40 @@ mod tests {
     #[test]
     fn a_member_with_another_list_or_name_is_rejected() {
         let mut members = three();
-        let other = formation(Identity { initial_cluster: 8, ..blank("m1", 12) }).announcement();
-        assert_eq!(members[0].receive(other), Err(FormationError::ListsDiffer { peer: "m1".to_owned() }));
-        let twin = formation(blank("m0", 50)).announcement();
-        assert_eq!(members[0].receive(twin), Err(FormationError::SameName { name: "m0".to_owned(), disk: 50 }));
+        let other = state(Identity { initial_cluster: 8, ..blank("m1", 12) }).announcement();
+        assert_eq!(members[0].receive(other), Err(BootstrapError::ListsDiffer { peer: "m1".to_owned() }));
+        let twin = state(blank("m0", 50)).announcement();
+        assert_eq!(members[0].receive(twin), Err(BootstrapError::SameName { name: "m0".to_owned(), disk: 50 }));
     }
 
     #[test]
     fn a_member_with_another_protocol_is_rejected_whether_the_cluster_is_formed_or_not() {
         let zab = |identity| Identity { protocols: "zab".to_owned(), ..identity };
-        let mut mine = formation(blank("m0", 11));
-        let differs = Err(FormationError::ProtocolsDiffer {
+        let mut mine = state(blank("m0", 11));
+        let differs = Err(BootstrapError::ProtocolsDiffer {
             peer: "m1".to_owned(),
             theirs: "zab".to_owned(),
             mine: "raft".to_owned(),
         });
-        assert_eq!(mine.receive(formation(zab(blank("m1", 12))).announcement()), differs);
+        assert_eq!(mine.receive(state(zab(blank("m1", 12))).announcement()), differs);
         let listed = ["m0", "m1"].iter().zip(11..).map(|(name, disk)| ListedMember { name: (*name).to_owned(), disk });
         let formed = Identity { listed: listed.collect(), formed: true, cluster: 5, ..zab(blank("m1", 12)) };
         assert_eq!(mine.receive(announcement(&formed)), differs);
-        assert_eq!(mine.receive(formation(blank("m2", 13)).announcement()), Ok(()));
+        assert_eq!(mine.receive(state(blank("m2", 13)).announcement()), Ok(()));
     }
 
     #[test]
     fn a_member_with_another_number_of_groups_is_rejected() {
-        let with = |groups, identity| formation(Identity { groups, ..identity });
+        let with = |groups, identity| state(Identity { groups, ..identity });
         let mut mine = with(2, blank("m0", 11));
-        let differs = FormationError::GroupsDiffer { peer: "m1".to_owned(), theirs: 1, mine: 2 };
+        let differs = BootstrapError::GroupsDiffer { peer: "m1".to_owned(), theirs: 1, mine: 2 };
         assert_eq!(mine.receive(with(1, blank("m1", 12)).announcement()), Err(differs));
         assert_eq!(mine.receive(with(2, blank("m1", 12)).announcement()), Ok(()));
     }
 
     #[test]
     fn a_list_of_one_forms_alone() {
-        let mut alone = Formation::new(blank("m0", 5), ["m0".to_owned()]);
+        let mut alone = BootstrapState::new(blank("m0", 5), ["m0".to_owned()]);
         assert!(save(&mut alone) && save(&mut alone) && is_formed(&alone));
     }
 }

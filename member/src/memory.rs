@@ -77,7 +77,7 @@ impl MemoryUse {
     }
 
     /// Whether a second copy of the member's state would fit beside the first.
-    pub(crate) const fn has_room_for_copy(self) -> bool {
+    pub(crate) const fn can_fit_copy(self) -> bool {
         // The allocated bytes are the better estimate of the state's size, if they are known.
         let copy_bytes = if self.allocated_bytes > 0 { self.allocated_bytes } else { self.resident_bytes };
         self.resident_bytes + copy_bytes < self.budget.allocated_bytes_max()

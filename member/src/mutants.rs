@@ -13,19 +13,19 @@ pub enum Mutant {
 
 impl Mutant {
     /// All members that `run` steps on this thread have the bug.
-    pub fn plant<T>(self, run: impl FnOnce() -> T) -> T {
-        PLANTED.set(Some(self));
+    pub fn inject<T>(self, run: impl FnOnce() -> T) -> T {
+        INJECTED.set(Some(self));
         let result = run();
-        PLANTED.set(None);
+        INJECTED.set(None);
         result
     }
 
-    pub(crate) fn is_planted(self) -> bool {
-        PLANTED.get() == Some(self)
+    pub(crate) fn is_injected(self) -> bool {
+        INJECTED.get() == Some(self)
     }
 }
 
 thread_local! {
     // Not a setting: it would have to pass through the replicated tables.
-    static PLANTED: Cell<Option<Mutant>> = const { Cell::new(None) };
+    static INJECTED: Cell<Option<Mutant>> = const { Cell::new(None) };
 }

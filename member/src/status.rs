@@ -76,7 +76,7 @@ pub enum MemoryLevel {
 
 /// The disk space and the memory of the cluster, as one member sees them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
-pub struct Room {
+pub struct ResourcePressure {
     /// The level of this member's disk.
     pub own: DiskLevel,
     /// The level of group 0's quorum. `Low` refuses the writes that use spare space, and `Full` all that add data.
@@ -87,14 +87,14 @@ pub struct Room {
     pub lacks_memory: bool,
 }
 
-impl Room {
+impl ResourcePressure {
     /// Whether this member is [short of memory](crate::memory).
     pub fn is_short_of_memory(self) -> bool {
         self.own_memory != MemoryLevel::Ample
     }
 
     /// Whether this member is stuck and the others go on without it. If they cannot, it still serves reads.
-    pub(crate) fn drops_behind(self) -> bool {
+    pub(crate) fn falls_behind(self) -> bool {
         (self.own == DiskLevel::Stuck && self.quorum < DiskLevel::Full) || self.own_memory == MemoryLevel::Stuck
     }
 }
@@ -174,7 +174,7 @@ pub struct GroupStatus {
     /// The number of voters in the latest configuration.
     pub voters: usize,
     /// The group is idle and sends no heartbeats of its own.
-    pub asleep: bool,
+    pub quiescent: bool,
     /// A hash of the group's state. It is equal on all members at equal `applied`.
     #[serde(serialize_with = "hexadecimal")]
     pub digest: u64,
@@ -226,7 +226,7 @@ pub struct Status {
     /// The active alarms, each with the id of the member that raised it.
     pub alarms: Vec<(u64, AlarmKind)>,
     /// How full the disks and the memory are.
-    pub room: Room,
+    pub pressure: ResourcePressure,
     /// The last measurement of this member's memory.
     pub memory: Option<MemoryUse>,
     /// Whether this member keeps up with the others.
@@ -246,7 +246,7 @@ pub struct Status {
     /// Groups whose state file was corrupt, missing or outdated, and that wait for a snapshot.
     pub groups_repairing: u64,
     /// Groups that are idle, and send no heartbeats of their own.
-    pub groups_asleep: u64,
+    pub groups_quiescent: u64,
     /// How far this machine's clock is ahead of the time of day that a majority has.
     pub clock_skew_ms: i64,
 }

@@ -17,7 +17,7 @@ use triune_consensus::Configuration;
 use triune_storage::{Identity, OrderedStore, Table};
 use triune_transport::GroupId;
 
-use crate::bootstrap::{Formation, Members, Request, RequestFrame, Response, ResponseFrame, announcement};
+use crate::bootstrap::{BootstrapState, Members, Request, RequestFrame, Response, ResponseFrame, announcement};
 use crate::error::StateError;
 use crate::format::command::{Command, ControlOp, Envelope, Probe};
 pub use crate::format::shared::GroupRows;
@@ -46,8 +46,8 @@ pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), Sta
 }
 
 /// Returns the voters with which a data group of a restored cluster begins.
-pub fn founding_configuration(row: &Row) -> Configuration {
-    row.founding_configuration()
+pub fn initial_configuration(row: &Row) -> Configuration {
+    row.initial_configuration()
 }
 
 /// Returns whether group 0 keeps its voters for as long as all members run.
@@ -93,13 +93,13 @@ pub fn config_context(context: Bytes) -> bool {
 pub fn bootstrap_request(frame: Bytes) -> bool {
     let Ok(RequestFrame { request }) = RequestFrame::decode(frame) else { return false };
     // The other kinds of request are only decoded.
-    let Some(Request::Formation(remote)) = request else { return true };
+    let Some(Request::Announcement(remote)) = request else { return true };
     // The founder `a` has an empty data directory with the disk ID 1.
-    let mut formation = Formation::new(Identity::blank("a", 1), ["a", "b"].map(String::from));
-    if formation.receive(remote).is_err() {
+    let mut state = BootstrapState::new(Identity::blank("a", 1), ["a", "b"].map(String::from));
+    if state.receive(remote).is_err() {
         return false;
     }
-    let _must_not_panic = formation.next_action();
+    let _must_not_panic = state.next_action();
     true
 }
 
@@ -111,7 +111,7 @@ pub fn bootstrap_response(frame: Bytes) -> bool {
 /// Returns a request that [`bootstrap_request`] accepts, and a response that lists `member`.
 pub fn bootstrap_frames(member: MemberRecord) -> (Vec<u8>, Vec<u8>) {
     // The founder `b` announces its disk ID, 2.
-    let request = Some(Request::Formation(announcement(&Identity::blank("b", 2))));
+    let request = Some(Request::Announcement(announcement(&Identity::blank("b", 2))));
     let response = Some(Response::Members(Members { members: vec![member], cluster: 1 }));
     (RequestFrame { request }.encode_to_vec(), ResponseFrame { response }.encode_to_vec())
 }

@@ -178,7 +178,7 @@ fn a_seed_finds_each_planted_bug_of_moves() {
 
     for mutant in [Mutant::ReplicaIdReused, Mutant::EraseBeforeDurable] {
         let run = |seed| world::run(seed, 6_000, Workload::Normal);
-        let fails = |seed| Some((seed, mutant.plant(|| run(seed)).err()?));
+        let fails = |seed| Some((seed, mutant.inject(|| run(seed)).err()?));
         let (seed, failure) = (3..400).step_by(4).find_map(fails).expect("a failure");
         println!("{mutant:?}: seed {seed}: {}", failure.lines().next().unwrap());
         assert!(failure.contains("has returned after it was erased") && run(seed).is_ok(), "{failure}");

@@ -4,7 +4,7 @@
 //! compile their own copy of the framing code for each method and allocate two 8 KiB buffers for each call.
 //!
 //! `serve` first authenticates the caller, and checks it against the method's `Audience`. An unauthenticated caller is
-//! a `Guest`: its open calls are limited per address, and its messages must be small.
+//! a `AnonymousPermit`: its open calls are limited per address, and its messages must be small.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -16,7 +16,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
 use tonic::codegen::{BoxFuture, Service};
 use triune_listener::http::{Audience, remote_ip};
-use triune_listener::login::{Guest, Logins, has_expired};
+use triune_listener::login::{AnonymousPermit, Logins, has_expired};
 use triune_listener::requests::{Name, Record};
 use triune_member::api::{AuthError, RequestError, TokenError};
 use triune_member::users::Principal;
@@ -63,12 +63,12 @@ impl Service<Request<Body>> for Router {
     }
 }
 
-/// Adds the caller to the request's extensions: a `Principal`, or else a `Guest` and the reason why its login failed.
+/// Adds the caller to the request's extensions: a `Principal`, or else a `AnonymousPermit` and the reason why its login failed.
 async fn admit(
     logins: &Logins,
     audience: Audience,
     incoming: &mut Incoming,
-) -> Result<Option<Arc<Guest>>, RequestError> {
+) -> Result<Option<Arc<AnonymousPermit>>, RequestError> {
     match audience.admit(logins, &incoming.headers, &incoming.extensions).await {
         Ok(Some(principal)) => {
             incoming.extensions.insert(principal);
@@ -79,7 +79,7 @@ async fn admit(
         // The method needs a login, and the caller is rejected. Its body is read first, because some clients report a
         // reset stream instead of the error. That takes time, so it needs a guest slot.
         Err(error) if audience != Audience::Anyone => {
-            if let Some(_guest) = logins.admit_guest(remote_ip(&incoming.extensions)) {
+            if let Some(_permit) = logins.admit_anonymous(remote_ip(&incoming.extensions)) {
                 Box::pin(incoming.discard()).await;
             }
             return Err(error.into());
@@ -92,10 +92,10 @@ async fn admit(
         }
     }
 
-    let guest = Arc::new(logins.admit_guest(remote_ip(&incoming.extensions)).ok_or(RequestError::Busy)?);
-    incoming.extensions.insert(Arc::clone(&guest));
+    let permit = Arc::new(logins.admit_anonymous(remote_ip(&incoming.extensions)).ok_or(RequestError::Busy)?);
+    incoming.extensions.insert(Arc::clone(&permit));
     incoming.message_bytes_max = logins.login_bytes_max();
-    Ok(Some(guest))
+    Ok(Some(permit))
 }
 
 /// Admits the caller and the call, runs the handler, and counts its response against the limits.
@@ -115,7 +115,7 @@ async fn serve(
     {
         record.caller.user = Name::new(&principal.name);
     }
-    let _guest = admitted.map_err(status)?;
+    let _permit = admitted.map_err(status)?;
     if let Some(principal) = incoming.extensions.get::<Principal>() {
         record.caller.user = Name::new(&principal.name);
     }

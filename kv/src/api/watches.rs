@@ -116,7 +116,7 @@ impl WatchStream {
     ///
     /// This is not cancel safe: the credit may be lost, so drop the stream too.
     pub(super) async fn release_credit(&self, bytes: usize) {
-        self.member_client.tell(|| store::watch(self.id, WatchRequest::ReleaseCredit { bytes })).await;
+        self.member_client.request_with_retry(|| store::watch(self.id, WatchRequest::ReleaseCredit { bytes })).await;
     }
 }
 
@@ -130,7 +130,8 @@ impl Drop for WatchStream {
         {
             let member_client = Arc::clone(&self.member_client);
             let id = self.id;
-            runtime.spawn(async move { member_client.tell(|| store::watch(id, WatchRequest::Close)).await });
+            runtime
+                .spawn(async move { member_client.request_with_retry(|| store::watch(id, WatchRequest::Close)).await });
         }
     }
 }

@@ -49,7 +49,7 @@ impl Visitor {
                 let principal = logins.login(from, name.as_bytes(), password.as_bytes()).await?;
                 if let Some(client) = client(&request.extensions) {
                     // A connection that has logged in is not closed to make room for a new one.
-                    client.place.log_in();
+                    client.slot.log_in();
                 }
                 principal
             }

@@ -39,9 +39,9 @@ impl Audience {
         }
 
         // This member's copy of the users and tokens may lag, so a refusal first waits for it to catch up. An address
-        // with too many such calls in progress (`admit_guest`) does not get to wait.
+        // with too many such calls in progress (`admit_anonymous`) does not get to wait.
         let mut login = Ok(());
-        if let Some(_guest) = logins.admit_guest(remote_ip(extensions)) {
+        if let Some(_permit) = logins.admit_anonymous(remote_ip(extensions)) {
             // Boxed, so that the future of an ordinary request stays small.
             login = Box::pin(catch_up(logins, token(headers), remote_ip(extensions))).await;
         }
@@ -79,7 +79,7 @@ impl Audience {
 
         let counts_as_login = principal.is_some() || !accounts.is_enabled();
         if counts_as_login && let Some(client) = client {
-            client.place.log_in();
+            client.slot.log_in();
         }
         Ok(principal)
     }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use super::throttle::network;
 
 #[derive(Clone, Debug, Default)]
-pub(super) struct Guests(Arc<Mutex<Counts>>);
+pub(super) struct AnonymousLimiter(Arc<Mutex<Counts>>);
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -23,13 +23,13 @@ struct Counts {
 
 /// Counts one call until it is dropped.
 #[derive(Debug)]
-pub struct Guest {
-    guests: Guests,
+pub struct AnonymousPermit {
+    limiter: AnonymousLimiter,
     network: u128,
 }
 
-impl Guests {
-    pub(super) fn admit(&self, from: IpAddr) -> Option<Guest> {
+impl AnonymousLimiter {
+    pub(super) fn admit(&self, from: IpAddr) -> Option<AnonymousPermit> {
         let network = network(from);
         let Counts { total, by_network } = &mut *self.0.lock();
         let own = by_network.entry(network).or_default();
@@ -39,13 +39,13 @@ impl Guests {
         }
         *own += 1;
         *total += 1;
-        Some(Guest { guests: self.clone(), network })
+        Some(AnonymousPermit { limiter: self.clone(), network })
     }
 }
 
-impl Drop for Guest {
+impl Drop for AnonymousPermit {
     fn drop(&mut self) {
-        let mut counts = self.guests.0.lock();
+        let mut counts = self.limiter.0.lock();
         counts.total -= 1;
         // An address keeps its entry only while it has a call left.
         let own = counts.by_network.remove(&self.network).unwrap_or(0);

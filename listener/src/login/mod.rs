@@ -41,7 +41,7 @@ use triune_transport::Nanos;
 
 use crate::limits;
 use crate::requests::{AuditKind, AuditLog, Caller, Name, Outcome, Record, Subject};
-pub use anonymous::Guest;
+pub use anonymous::AnonymousPermit;
 pub use jwt::{JwtKey, JwtKeyError};
 pub use oidc::{Issuer, IssuerError, OidcSettings, has_expired, time_left};
 pub use passwords::{ITERATIONS, Mechanism, SALT_BYTES, Verifiers, random};
@@ -92,7 +92,7 @@ struct State {
     tokens: Tokens,
     issuer: Option<Arc<Issuer>>,
     throttle: Throttle,
-    guests: anonymous::Guests,
+    anonymous: anonymous::AnonymousLimiter,
     /// Limits the cores that clients can occupy without credentials.
     hashers: Arc<Semaphore>,
     /// When the last completed attempt to catch up began. The lock admits one attempt at a time.
@@ -113,7 +113,7 @@ impl State {
             tokens: Tokens::new(settings.token_ttl.as_millis() as u64, settings.jwt, tokens_max),
             issuer: settings.issuer.map(Arc::new),
             throttle: Throttle::default(),
-            guests: anonymous::Guests::default(),
+            anonymous: anonymous::AnonymousLimiter::default(),
             hashers: Arc::new(Semaphore::new(cores.div_ceil(4))),
             caught_up: Mutex::default(),
             failures: AtomicU64::new(0),
@@ -323,8 +323,8 @@ impl Logins {
     }
 
     /// Reserves a place for a call from a client that has not logged in. `None` if its address has too many such calls.
-    pub fn admit_guest(&self, from: IpAddr) -> Option<Guest> {
-        self.state.guests.admit(from)
+    pub fn admit_anonymous(&self, from: IpAddr) -> Option<AnonymousPermit> {
+        self.state.anonymous.admit(from)
     }
 
     /// Runs the `check` of a password or a SCRAM proof when it is the client's turn. Counts and logs a failure.

@@ -142,7 +142,7 @@ impl Recorder {
     /// Takes the record of a request that has ended, and the trace context that has come with it.
     pub fn record(&self, record: &Record, context: Option<TraceContext>) {
         let mut parents = Parents::default();
-        self.note_parents(&mut parents, context);
+        self.add_parents(&mut parents, context);
         self.record_under(record, &parents);
     }
 
@@ -162,10 +162,10 @@ impl Recorder {
         }
     }
 
-    fn note_parents(&self, parents: &mut Parents, contexts: impl IntoIterator<Item = TraceContext>) {
+    fn add_parents(&self, parents: &mut Parents, contexts: impl IntoIterator<Item = TraceContext>) {
         let Some(traces) = self.0.as_ref().and_then(|port| port.traces.as_ref()) else { return };
         for context in contexts {
-            traces.note_parent(parents, context);
+            traces.add_parent(parents, context);
         }
     }
 
@@ -197,7 +197,7 @@ impl OpenRequest<'_> {
     /// Makes the request a part of its callers' traces. If the member exports no traces, the iterator is not advanced,
     /// so a search for contexts costs nothing.
     pub fn join_traces(&mut self, contexts: impl IntoIterator<Item = TraceContext>) {
-        self.recorder.note_parents(&mut self.parents, contexts);
+        self.recorder.add_parents(&mut self.parents, contexts);
     }
 }
 

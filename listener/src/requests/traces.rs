@@ -136,7 +136,7 @@ impl Traces {
     }
 
     /// Notes a context that has come with a request.
-    pub(super) fn note_parent(&self, parents: &mut Parents, context: TraceContext) {
+    pub(super) fn add_parent(&self, parents: &mut Parents, context: TraceContext) {
         parents.has_any = true;
         let is_sampled = match self.0.settings.follows_caller {
             true => context.is_sampled(),
@@ -214,7 +214,7 @@ mod tests {
     fn add(traces: &Traces, began_at: u64, contexts: &[(u128, u8)]) {
         let mut parents = Parents::default();
         for &(trace_id, flags) in contexts {
-            traces.note_parent(&mut parents, TraceContext { trace_id, span_id: 1, flags });
+            traces.add_parent(&mut parents, TraceContext { trace_id, span_id: 1, flags });
         }
         traces.add("etcd", &Record::new("Put", Caller::default(), Nanos(began_at)), &parents);
     }

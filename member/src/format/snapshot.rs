@@ -25,11 +25,11 @@ use crate::error::{OlderFormat, StateError};
 pub const ROW_BYTES_MAX: usize = crate::sizes::MESSAGE_BYTES_MAX;
 
 /// A piece ends with the row that brings it to this size.
-const PIECE_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
+const BLOCK_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// The pieces that a [`Stream`] keeps. They cover the chunks in flight to several receivers.
-const RECENT_PIECES: usize = 8;
+const RECENT_BLOCKS: usize = 8;
 /// About the most that a [`Stream`] encodes again to reach an earlier offset.
-const RESTART_BYTES: u64 = 32 * PIECE_BYTES as u64;
+const RESTART_BYTES: u64 = 32 * BLOCK_BYTES as u64;
 
 /// Why a snapshot was not written.
 #[derive(Debug, thiserror::Error)]
@@ -78,7 +78,7 @@ pub fn write<E: std::error::Error + 'static>(
     let mark = applied_mark(view)?.ok_or(WriteError::Blank)?;
     let mut cursor = Cursor::default();
     while !cursor.ended {
-        sink(cursor.next_piece(view, tables).map_err(StateError::from)?).map_err(WriteError::Sink)?;
+        sink(cursor.next_block(view, tables).map_err(StateError::from)?).map_err(WriteError::Sink)?;
     }
     Ok(SnapshotMeta { mark, bytes: cursor.offset, crc: cursor.crc })
 }
@@ -135,10 +135,10 @@ impl Stream {
     /// When the store fails.
     pub fn read(&mut self, view: &dyn StoreView, offset: u64, len_max: usize) -> Result<Bytes, StoreError> {
         loop {
-            for (piece, end) in &self.recent {
-                let start = end.offset - piece.len() as u64;
+            for (block, end) in &self.recent {
+                let start = end.offset - block.len() as u64;
                 if (start..end.offset).contains(&offset) {
-                    let rest = piece.slice((offset - start) as usize..);
+                    let rest = block.slice((offset - start) as usize..);
                     return Ok(rest.slice(..rest.len().min(len_max)));
                 }
             }
@@ -146,10 +146,10 @@ impl Stream {
             if cursor.ended {
                 return Ok(Bytes::new());
             }
-            let piece = cursor.next_piece(view, &self.tables)?;
+            let block = cursor.next_block(view, &self.tables)?;
             self.restarts.entry(cursor.offset / RESTART_BYTES).or_insert_with(|| cursor.clone());
-            self.recent.truncate(RECENT_PIECES - 1);
-            self.recent.push_front((piece, cursor));
+            self.recent.truncate(RECENT_BLOCKS - 1);
+            self.recent.push_front((block, cursor));
         }
     }
 
@@ -174,18 +174,18 @@ struct Cursor {
 }
 
 impl Cursor {
-    fn next_piece(&mut self, view: &dyn StoreView, tables: &BTreeSet<Table>) -> Result<Bytes, StoreError> {
-        let mut piece = if self.offset == 0 { MAGIC.to_vec() } else { Vec::new() };
-        self.put_rows(view, tables, &mut piece)?;
+    fn next_block(&mut self, view: &dyn StoreView, tables: &BTreeSet<Table>) -> Result<Bytes, StoreError> {
+        let mut block = if self.offset == 0 { MAGIC.to_vec() } else { Vec::new() };
+        self.put_rows(view, tables, &mut block)?;
         if self.last_row.is_none() {
-            piece.put_u8(END);
-            piece.put_u64_le(self.rows);
-            piece.put_u32_le(crc32c::crc32c_append(self.crc, &piece));
+            block.put_u8(END);
+            block.put_u64_le(self.rows);
+            block.put_u32_le(crc32c::crc32c_append(self.crc, &block));
             self.ended = true;
         }
-        self.offset += piece.len() as u64;
-        self.crc = crc32c::crc32c_append(self.crc, &piece);
-        Ok(piece.into())
+        self.offset += block.len() as u64;
+        self.crc = crc32c::crc32c_append(self.crc, &block);
+        Ok(block.into())
     }
 
     /// Appends rows until the piece is full. If the rows end before that, `last_row` is left empty.
@@ -193,20 +193,20 @@ impl Cursor {
         &mut self,
         view: &dyn StoreView,
         tables: &BTreeSet<Table>,
-        piece: &mut Vec<u8>,
+        block: &mut Vec<u8>,
     ) -> Result<(), StoreError> {
         // Without a last row, the scan starts before all tables: `END` is 0, which no table has.
         let (first, after) = self.last_row.take().unwrap_or((Table(END), Vec::new()));
         for &table in tables.range(first..) {
             let from = if table == first { Excluded(after.as_slice()) } else { Unbounded };
             view.scan(table, (from, Unbounded), &mut |key, value| {
-                piece.put_u8(table.0);
-                piece.put_u32_le(u32::try_from(key.len()).unwrap_or(u32::MAX));
-                piece.put_u32_le(u32::try_from(value.len()).unwrap_or(u32::MAX));
-                piece.put_slice(key);
-                piece.put_slice(value);
+                block.put_u8(table.0);
+                block.put_u32_le(u32::try_from(key.len()).unwrap_or(u32::MAX));
+                block.put_u32_le(u32::try_from(value.len()).unwrap_or(u32::MAX));
+                block.put_slice(key);
+                block.put_slice(value);
                 self.rows += 1;
-                self.last_row = (piece.len() >= PIECE_BYTES).then(|| (table, key.to_vec()));
+                self.last_row = (block.len() >= BLOCK_BYTES).then(|| (table, key.to_vec()));
                 self.last_row.is_none()
             })?;
             if self.last_row.is_some() {
@@ -240,8 +240,8 @@ impl Reader {
     ///
     /// # Errors
     /// The snapshot is damaged: throw away what was imported.
-    pub fn push(&mut self, piece: &[u8], batch: &mut StoreBatch) -> Result<(), ReadError> {
-        self.buf.extend_from_slice(piece);
+    pub fn push(&mut self, block: &[u8], batch: &mut StoreBatch) -> Result<(), ReadError> {
+        self.buf.extend_from_slice(block);
         if !self.begun {
             if self.buf.len() < MAGIC.len() {
                 return Ok(());
@@ -344,11 +344,11 @@ mod tests {
     #[test]
     fn a_row_may_hold_the_largest_request_and_its_revisions() {
         let read_row_header = |value_bytes: usize| {
-            let mut piece = MAGIC.to_vec();
-            piece.put_u8(META_TABLE.0);
-            piece.put_u32_le(16);
-            piece.put_u32_le(u32::try_from(value_bytes).unwrap());
-            Reader::new(tables()).push(&piece, &mut StoreBatch::default())
+            let mut block = MAGIC.to_vec();
+            block.put_u8(META_TABLE.0);
+            block.put_u32_le(16);
+            block.put_u32_le(u32::try_from(value_bytes).unwrap());
+            Reader::new(tables()).push(&block, &mut StoreBatch::default())
         };
         assert!(read_row_header(crate::sizes::REQUEST_BYTES_CEILING + 64).is_ok());
         assert!(matches!(read_row_header(ROW_BYTES_MAX + 1), Err(ReadError::Row)));
@@ -368,16 +368,16 @@ mod tests {
 
     fn bytes_of(store: &MemStore) -> (SnapshotMeta, Vec<u8>) {
         let mut all = Vec::new();
-        let meta = write(&*store.view().unwrap(), &tables(), |piece| {
-            all.extend_from_slice(&piece);
+        let meta = write(&*store.view().unwrap(), &tables(), |block| {
+            all.extend_from_slice(&block);
             Ok::<_, Infallible>(())
         });
         (meta.unwrap(), all)
     }
 
-    fn read(bytes: &[u8], piece: usize) -> Result<StoreBatch, ReadError> {
+    fn read(bytes: &[u8], block: usize) -> Result<StoreBatch, ReadError> {
         let (mut reader, mut batch) = (Reader::new(tables()), StoreBatch::default());
-        for chunk in bytes.chunks(piece) {
+        for chunk in bytes.chunks(block) {
             reader.push(chunk, &mut batch)?;
         }
         reader.finish()?;
@@ -396,9 +396,9 @@ mod tests {
         let store = sample(3_000);
         let (meta, bytes) = bytes_of(&store);
         assert_eq!((meta.bytes, meta.crc), (bytes.len() as u64, crc32c::crc32c(&bytes)));
-        for piece in [1, 7, 4096, bytes.len()] {
+        for block in [1, 7, 4096, bytes.len()] {
             let copy = MemStore::new();
-            copy.commit(read(&bytes, piece).unwrap()).unwrap();
+            copy.commit(read(&bytes, block).unwrap()).unwrap();
             assert!(has_mark(&*copy.view().unwrap(), &meta.mark).unwrap());
             assert_eq!(bytes_of(&copy), (meta.clone(), bytes.clone()));
         }
@@ -436,8 +436,8 @@ mod tests {
         let older = AppliedState { version: crate::ClusterVersion(12), ..AppliedState::default() };
         let store = MemStore::new();
         store.commit(StoreBatch { ops: vec![older.row()] }).unwrap();
-        let piece = Cursor::default().next_piece(&*store.view().unwrap(), &tables()).unwrap();
-        assert_eq!(read(&piece, 64), Err(OlderFormat.into()));
+        let block = Cursor::default().next_block(&*store.view().unwrap(), &tables()).unwrap();
+        assert_eq!(read(&block, 64), Err(OlderFormat.into()));
     }
 
     #[test]

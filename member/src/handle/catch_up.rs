@@ -48,7 +48,7 @@ impl MemberClient {
         let data_groups = self.topology().borrow().placement.data_rows().map(|(group, _)| group).collect();
         behind.send_replace(data_groups);
         let others: BTreeSet<_> = (1..groups).map(GroupId).chain(behind.borrow().iter().copied()).collect();
-        self.tell(|| Request::CatchingUp(others.clone())).await;
+        self.request_with_retry(|| Request::CatchingUp(others.clone())).await;
         for group in (1..groups).map(GroupId) {
             next.store(group.0, Ordering::Relaxed);
             self.catch_up_in(group).await;
@@ -70,7 +70,7 @@ impl MemberClient {
         while !self.has_caught_up(group).await {
             sleep(RETRY_INTERVAL).await;
         }
-        self.tell(|| Request::CaughtUp(group)).await;
+        self.request_with_retry(|| Request::CaughtUp(group)).await;
     }
 
     /// Checks one group. A member that has replaced its disk waits until the group has a voter in place of the lost one.

@@ -144,7 +144,7 @@ pub struct Topology {
     /// The data groups that this member serves.
     pub hosted: BTreeSet<GroupId>,
     /// The leaders of data groups according to gossip. [`Topology::leader_of`] uses them if no local replica knows.
-    pub heard_leaders: HashMap<GroupId, Option<NodeId>>,
+    pub gossiped_leaders: HashMap<GroupId, Option<NodeId>>,
 }
 
 impl Topology {
@@ -152,7 +152,7 @@ impl Topology {
     pub fn leader_of(&self, group: GroupId) -> Option<NodeId> {
         let own = if group.0 == 0 { self.leader } else { self.other_leaders.get(&group).copied().flatten() };
         // The replica of a group that has moved away may never learn of later leaders.
-        if own.is_some() && self.hosts(group) { own } else { self.heard_leaders.get(&group).copied().flatten() }
+        if own.is_some() && self.hosts(group) { own } else { self.gossiped_leaders.get(&group).copied().flatten() }
     }
 
     /// Whether this member takes the group's writes and reads. Any member takes requests for its leader.
@@ -224,7 +224,7 @@ impl MemberClient {
     }
 
     /// Notes that a store's background work has failed. `what` is a sentence for operators, without its full stop.
-    pub fn note_failure(&self, what: &'static str) {
+    pub fn record_failure(&self, what: &'static str) {
         self.failures.lock().insert(what, Instant::now());
     }
 
@@ -372,7 +372,7 @@ impl MemberClient {
     }
 
     /// Like [`Self::request`], but retries while the member is busy.
-    pub async fn tell(&self, request: impl Fn() -> Request) {
+    pub async fn request_with_retry(&self, request: impl Fn() -> Request) {
         while self.request(request()) == Err(RequestError::Busy) {
             tokio::time::sleep(BUSY_PAUSE).await;
         }

@@ -5,7 +5,7 @@
 //!
 //! | this member | asks for | and gets |
 //! |---|---|---|
-//! | is in `--initial-cluster`, and no cluster exists | announcements | a cluster ID, by the rules of `formation` |
+//! | is in `--initial-cluster`, and no cluster exists | announcements | a cluster ID, by the rules of `state` |
 //! | was added to a cluster | `Join` | the member table |
 //! | is known to its cluster under a lost disk | `Replace` | the member table |
 //!
@@ -32,7 +32,7 @@ use super::end::End;
 use super::settings::Settings;
 use crate::api::RequestError;
 use crate::bootstrap::{
-    Announcement, Formation, Join, Members, NextAction, Replace, Request, RequestFrame, Response, ResponseFrame,
+    Announcement, BootstrapState, Join, Members, NextAction, Replace, Request, RequestFrame, Response, ResponseFrame,
     announcement,
 };
 use crate::calls;
@@ -120,7 +120,7 @@ impl Responder {
     async fn answer(&self, request: Option<Request>) -> Response {
         match request {
             _ if self.is_removed => Response::Retry("this member was removed from its cluster".to_owned()),
-            Some(Request::Formation(remote)) => self.answer_formation(remote),
+            Some(Request::Announcement(remote)) => self.answer_announcement(remote),
             Some(Request::Replace(request)) => self.answer_replace(request).await,
             Some(Request::Join(request)) => self.answer_join(request).await,
             None => Response::Retry("this version does not support the request".to_owned()),
@@ -128,7 +128,7 @@ impl Responder {
     }
 
     /// Returns this member's announcement. Once it has formed, that lists the current members instead of the founders.
-    fn answer_formation(&self, remote: Announcement) -> Response {
+    fn answer_announcement(&self, remote: Announcement) -> Response {
         let mut announcement = self.announcement.lock().clone();
         if announcement.formed {
             let members = self.members.lock();
@@ -147,7 +147,7 @@ impl Responder {
             // cluster, so this member believes in a cluster only if it hears of it from an address that it polls.
             let _full = self.received.try_send(remote);
         }
-        Response::Formation(announcement)
+        Response::Announcement(announcement)
     }
 
     /// The ID of this member's cluster, or `None` until it belongs to one.
@@ -170,14 +170,14 @@ impl Responder {
                     Response::Denied(permanent.to_string())
                 }
                 rejection @ RequestError::StillHere { .. } => Response::Retry(rejection.to_string()),
-                rejection => Response::Retry(self.note_loss(&name, disk).unwrap_or_else(|| rejection.to_string())),
+                rejection => Response::Retry(self.record_loss(&name, disk).unwrap_or_else(|| rejection.to_string())),
             },
         }
     }
 
     /// Notes that the voter `name` has lost its data, and runs on the new disk `disk`. If the voters that remain are no
     /// majority, no leader can replace it. The result is then the advice for the operator.
-    fn note_loss(&self, name: &str, disk: u64) -> Option<String> {
+    fn record_loss(&self, name: &str, disk: u64) -> Option<String> {
         let voters = self.voters();
         let old = voters.iter().find(|voter| voter.name == name && voter.disk != disk)?.disk;
         let mut losses = self.losses.lock();
@@ -262,11 +262,12 @@ impl Bootstrap<'_> {
                 identity.name
             )));
         }
-        let mut formation = Formation::new(identity.clone(), names);
+        let mut state = BootstrapState::new(identity.clone(), names);
         // The *outsiders* are the peers that are not founders, such as the addresses in `--join`. Each may belong to a
         // cluster until it answers that it does not.
-        let is_founder = |label: &String| self.settings.initial_cluster.iter().any(|(name, _)| name == label);
-        let outsiders = self.peers(&identity).into_iter().map(|(label, _)| label).filter(|label| !is_founder(label));
+        let is_initial_member = |label: &String| self.settings.initial_cluster.iter().any(|(name, _)| name == label);
+        let outsiders =
+            self.peers(&identity).into_iter().map(|(label, _)| label).filter(|label| !is_initial_member(label));
         let outsiders: BTreeSet<String> = outsiders.collect();
         let mut may_have_cluster = outsiders.clone();
 
@@ -278,7 +279,7 @@ impl Bootstrap<'_> {
         let mut logged = Instant::now();
         let mut stop = self.stop.clone();
         loop {
-            let action = match formation.next_action() {
+            let action = match state.next_action() {
                 // Saving the list rules out joining, so every address that may have a cluster must answer first.
                 NextAction::Save(next) if !next.formed && !may_have_cluster.is_empty() => {
                     NextAction::Wait { missing: may_have_cluster.iter().cloned().collect() }
@@ -291,7 +292,7 @@ impl Bootstrap<'_> {
                 NextAction::Save(next) if lost_data && !next.formed => {}
                 NextAction::Save(next) => {
                     next.save(&**self.disk).map_err(|error| End::Poisoned(error.to_string()))?;
-                    formation.saved(next.clone());
+                    state.saved(next.clone());
                     self.responder.announce(&next);
                     identity = next;
                     continue;
@@ -312,7 +313,7 @@ impl Bootstrap<'_> {
                 _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
                 Some(remote) = received.recv() => {
                     // A stray process must not stop this member. Only responses from listed addresses are fatal.
-                    if let Err(error) = formation.receive(remote) {
+                    if let Err(error) = state.receive(remote) {
                         tracing::warn!(%error, "another member has a conflicting configuration");
                     }
                 }
@@ -324,11 +325,11 @@ impl Bootstrap<'_> {
                     } else {
                         errors.remove(&name);
                     }
-                    let Ok(Response::Formation(remote)) = response else { continue };
+                    let Ok(Response::Announcement(remote)) = response else { continue };
                     // An outsider takes no part in the formation, unless it reports a cluster. One that has saved a
                     // list of founders may be about to form one, so it must answer again.
                     if remote.formed || !outsiders.contains(&name) {
-                        formation.receive(remote).map_err(End::rejected)?;
+                        state.receive(remote).map_err(End::rejected)?;
                     } else if remote.listed.is_empty() {
                         may_have_cluster.remove(&name);
                     }
@@ -336,7 +337,7 @@ impl Bootstrap<'_> {
                 _ = ticks.tick() => {
                     for (name, addr) in self.peers(&identity) {
                         if in_flight.insert(name.clone()) {
-                            let request = frame(Request::Formation(formation.announcement()));
+                            let request = frame(Request::Announcement(state.announcement()));
                             let transport = Arc::clone(self.transport);
                             pending.spawn(async move { (name, send(&addr, &*transport, request).await) });
                         }
@@ -353,8 +354,8 @@ impl Bootstrap<'_> {
         let dir = self.settings.data_dir.display();
         let is_taken = |member: &ListedMember| member.disk != 0 && member.name == *name;
         for (_, addr) in self.peers(identity) {
-            let answer = send(&addr, &**self.transport, frame(Request::Formation(announcement(identity)))).await;
-            if let Ok(Response::Formation(Announcement { listed, awaited, .. })) = answer
+            let answer = send(&addr, &**self.transport, frame(Request::Announcement(announcement(identity)))).await;
+            if let Ok(Response::Announcement(Announcement { listed, awaited, .. })) = answer
                 && awaited.contains(&self.settings.peer_addr)
                 && !listed.iter().any(is_taken)
             {
@@ -382,7 +383,7 @@ impl Bootstrap<'_> {
             for (peer, addr) in self.peers(&identity) {
                 let answer = tokio::select! {
                     _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
-                    answer = self.ask_to_join(&identity, &addr) => answer,
+                    answer = self.request_join(&identity, &addr) => answer,
                 };
                 match answer {
                     JoinOutcome::Accepted { cluster, members } => return self.accepted(identity, cluster, members),
@@ -418,10 +419,10 @@ impl Bootstrap<'_> {
     }
 
     /// Asks the member at `addr` for its announcement, and then for a place in its cluster.
-    async fn ask_to_join(&self, identity: &Identity, addr: &str) -> JoinOutcome {
-        let remote = match send(addr, &**self.transport, frame(Request::Formation(announcement(identity)))).await {
-            Ok(Response::Formation(remote)) if remote.formed => remote,
-            Ok(Response::Formation(_)) => return JoinOutcome::Retry("it has not joined a cluster yet".to_owned()),
+    async fn request_join(&self, identity: &Identity, addr: &str) -> JoinOutcome {
+        let remote = match send(addr, &**self.transport, frame(Request::Announcement(announcement(identity)))).await {
+            Ok(Response::Announcement(remote)) if remote.formed => remote,
+            Ok(Response::Announcement(_)) => return JoinOutcome::Retry("it has not joined a cluster yet".to_owned()),
             Ok(Response::Retry(reason)) => return JoinOutcome::Retry(reason),
             Ok(_) => return JoinOutcome::Retry("unexpected response".to_owned()),
             Err(error) => return JoinOutcome::Retry(format!("{error:#}")),
@@ -452,7 +453,7 @@ impl Bootstrap<'_> {
             Ok(Response::Members(Members { members, cluster })) => JoinOutcome::Accepted { cluster, members },
             Ok(Response::Denied(reason)) => JoinOutcome::Denied(reason),
             Ok(Response::Retry(reason)) => JoinOutcome::Retry(reason),
-            Ok(Response::Formation(_)) => JoinOutcome::Retry("unexpected response".to_owned()),
+            Ok(Response::Announcement(_)) => JoinOutcome::Retry("unexpected response".to_owned()),
             Err(error) => JoinOutcome::Retry(format!("{error:#}")),
         }
     }
@@ -550,11 +551,11 @@ mod tests {
         let record = |disk| MemberRecord { name: format!("m{disk}"), disk, learner: disk == 4, ..Default::default() };
         responder.set_members(&[1, 2, 3, 4].map(record));
         for (name, disk) in [("m2", 20), ("m2", 21), ("m4", 40), ("m3", 3), ("m9", 90)] {
-            assert_eq!(responder.note_loss(name, disk), None, "{name}");
+            assert_eq!(responder.record_loss(name, disk), None, "{name}");
         }
-        assert!(responder.note_loss("m3", 30).unwrap().contains("m2 and m3"));
+        assert!(responder.record_loss("m3", 30).unwrap().contains("m2 and m3"));
         tokio::time::advance(LOSS_EVIDENCE).await;
-        assert_eq!(responder.note_loss("m3", 30), None);
+        assert_eq!(responder.record_loss("m3", 30), None);
     }
 
     #[tokio::test]
@@ -562,8 +563,8 @@ mod tests {
         let listed = [1, 2, 3].map(|disk| ListedMember { name: format!("m{disk}"), disk }).to_vec();
         let identity = Identity { listed, formed: true, ..Identity::blank("m1", 1) };
         let (responder, _announcements) = Responder::new(&identity, Arc::default());
-        assert_eq!(responder.note_loss("m2", 20), None);
-        assert!(responder.note_loss("m3", 30).unwrap().contains("of 3 voters, m2 and m3"));
+        assert_eq!(responder.record_loss("m2", 20), None);
+        assert!(responder.record_loss("m3", 30).unwrap().contains("of 3 voters, m2 and m3"));
     }
 
     #[tokio::test]

@@ -175,7 +175,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     }
 
     // Until the list of founders is saved, the operator may still correct the settings.
-    if !settings.is_founder() && !identity.listed.is_empty() {
+    if !settings.is_initial_member() && !identity.listed.is_empty() {
         return Err(End::rejected(format!(
             "data directory {dir} is already forming a cluster; start it with its --initial-cluster, or use an empty \
              directory with --join"
@@ -304,8 +304,8 @@ fn check_repairable(disk: &Arc<dyn Disk>, settings: &Settings) -> anyhow::Result
 /// which has the current voters even if the member table is unreadable.
 fn can_fetch_state(log: &RecoveredStream, identity: &Identity, settings: &Settings) -> bool {
     let node = NodeId(identity.disk);
-    let founders = identity.listed.iter().map(|member| NodeId(member.disk));
-    let formed = (!identity.listed.is_empty()).then(|| Configuration::of(founders));
+    let initial_members = identity.listed.iter().map(|member| NodeId(member.disk));
+    let formed = (!identity.listed.is_empty()).then(|| Configuration::of(initial_members));
     let from = Recovered { formed, ..Recovered::from_log(log) };
     let config = Config::new(FIRST_GROUP, node, 1);
     let replica = settings.consensus.protocols.of(FIRST_GROUP).recover(config, Nanos::ZERO, from);

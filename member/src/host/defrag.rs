@@ -36,13 +36,13 @@ impl Caller {
 /// The running defragmentation, if any, and its callers.
 #[derive(Default)]
 pub(super) struct Defragmenter {
-    run: Option<Run>,
+    run: Option<Active>,
     callers: Vec<Caller>,
     /// Whether paused merges have had their second attempt for these callers.
     has_resumed_merges: bool,
 }
 
-struct Run {
+struct Active {
     work: Defragmentation,
     store: Arc<RedbStore>,
     began: Instant,
@@ -79,7 +79,7 @@ impl Defragmenter {
         }
         tracing::info!(bytes = store.bytes().ok(), "defragmentation started");
         match Defragmentation::begin(Arc::clone(store), Arc::clone(disk)) {
-            Ok(work) => self.run = Some(Run { work, store: Arc::clone(store), began: Instant::now() }),
+            Ok(work) => self.run = Some(Active { work, store: Arc::clone(store), began: Instant::now() }),
             Err(error) => self.fail(&describe(&error)),
         }
     }

@@ -201,7 +201,7 @@ impl Lifecycle {
             return Err(bootstrap.after_removal(&identity).await);
         } else if identity.formed {
             Formed { identity, members: Vec::new() }
-        } else if settings.is_founder() {
+        } else if settings.is_initial_member() {
             bootstrap.form(identity, &mut announcements).await?
         } else {
             bootstrap.join(identity).await?
@@ -238,7 +238,7 @@ impl Lifecycle {
     async fn check_archive(&mut self) -> Result<(), End> {
         let Host { identity, disk, settings, .. } = &self.host;
         let cluster = ClusterId(identity.cluster);
-        let is_new = settings.is_founder() && self.host.restored_from()?.is_none();
+        let is_new = settings.is_initial_member() && self.host.restored_from()?.is_none();
         archiver::check_not_fenced(&**disk, cluster)?;
         match &self.archiver {
             Some(archiver) if identity.formed => archiver.check_not_succeeded(cluster).await?,
@@ -261,7 +261,7 @@ impl Lifecycle {
         // A member that has just joined has no member table on disk, only the one from the answer to its request.
         let known = if stored.members.is_empty() { members } else { stored.members };
         let peers = Arc::new(Peers::new(Arc::clone(&self.transport), Arc::clone(responder), settings));
-        peers.add_founders(&identity, settings);
+        peers.add_initial_members(&identity, settings);
         peers.set_members(&known);
         // The observers start with what the disk holds. The member reports only what changes from there.
         member_client.deliver(Output::Members(known));
@@ -493,7 +493,7 @@ async fn repairable_corruption(signals: &Signals, member_client: &MemberClient, 
             tracing::error!(%group, "serving from a corrupt state file until another member leads and none is repairing");
             if topology.members.iter().any(|member| !member.learner && serves(member.node())) {
                 for led in topology.led() {
-                    member_client.tell(|| Request::Resign(led)).await;
+                    member_client.request_with_retry(|| Request::Resign(led)).await;
                 }
             }
         }

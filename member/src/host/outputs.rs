@@ -63,7 +63,9 @@ impl OutputSink<Output> for Outputs {
             Output::HandOver { group, epoch, candidates } => {
                 let member_client = Arc::clone(&self.member_client);
                 let to = candidates.first().copied();
-                tokio::spawn(async move { member_client.tell(|| Request::HandedOver { group, epoch, to }).await });
+                tokio::spawn(async move {
+                    member_client.request_with_retry(|| Request::HandedOver { group, epoch, to }).await
+                });
             }
             Output::Offload { group, job } => offload(self.port.clone(), group, job),
             Output::Flush(flush) => self.jobs.push(Job::Flush(flush)),
@@ -73,7 +75,7 @@ impl OutputSink<Output> for Outputs {
             Output::Placement(table) => self.member_client.update_topology(|topology| topology.placement = table),
             Output::Leader { group, leader } => {
                 self.member_client.update_topology(|topology| {
-                    topology.heard_leaders.insert(group, leader);
+                    topology.gossiped_leaders.insert(group, leader);
                 });
             }
             Output::Hosting { group, is_hosted } => {
@@ -123,7 +125,7 @@ impl OutputSink<Output> for Outputs {
             Output::OutOfService(nodes) => {
                 self.member_client.update_topology(|topology| topology.out_of_service = nodes)
             }
-            Output::Farewell { node, addr } => self.peers.keep_removed(node, &addr),
+            Output::RemovedPeer { node, addr } => self.peers.keep_removed(node, &addr),
             Output::Fatal(fatal) => {
                 self.signals.fatal.send_replace(Some(fatal));
             }

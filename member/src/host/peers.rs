@@ -34,7 +34,7 @@ struct PeerSet {
     /// The disks in the table, with their addresses.
     current: BTreeMap<NodeId, String>,
     /// Each is reachable until its deadline.
-    guests: BTreeMap<NodeId, Instant>,
+    temporary: BTreeMap<NodeId, Instant>,
 }
 
 impl Peers {
@@ -49,7 +49,7 @@ impl Peers {
     }
 
     /// Connects to the members that formed the cluster.
-    pub(super) fn add_founders(&self, identity: &Identity, settings: &Settings) {
+    pub(super) fn add_initial_members(&self, identity: &Identity, settings: &Settings) {
         let mut set = self.set.lock();
         for FormedMember { name, disk, peer_addr } in formed_members(identity, settings) {
             names::learn(disk, &name, "");
@@ -73,7 +73,7 @@ impl Peers {
         }
         self.alternate_addresses(&set.current, &advertised);
         for (node, addr) in advertised {
-            if set.invite(node, &addr) {
+            if set.add_temporary(node, &addr) {
                 self.transport.set_peer(node, &addr);
             }
         }
@@ -95,7 +95,7 @@ impl Peers {
         if addr.is_empty() || set.current.contains_key(&node) {
             return;
         }
-        if set.guests.insert(node, Instant::now() + GUEST_GRACE).is_none() {
+        if set.temporary.insert(node, Instant::now() + TEMPORARY_PEER_TTL).is_none() {
             self.transport.set_peer(node, addr);
         }
     }
@@ -117,15 +117,15 @@ impl Peers {
             set.current.insert(node, addr.to_owned());
         }
 
-        let PeerSet { current, guests } = &mut *set;
-        guests.retain(|node, _| !current.contains_key(node));
-        let until = Instant::now() + GUEST_GRACE;
+        let PeerSet { current, temporary } = &mut *set;
+        temporary.retain(|node, _| !current.contains_key(node));
+        let until = Instant::now() + TEMPORARY_PEER_TTL;
         for (node, addr) in before.into_iter().filter(|(node, _)| !current.contains_key(node)) {
             if current.values().any(|listed| *listed == addr) {
                 // Another disk has taken over the address, and would refuse each connection for this one.
                 self.transport.remove_peer(node);
             } else {
-                guests.insert(node, until);
+                temporary.insert(node, until);
             }
         }
     }
@@ -139,7 +139,7 @@ impl Peers {
     pub(super) fn expire(&self) {
         let now = Instant::now();
         let mut set = self.set.lock();
-        for (node, _) in set.guests.extract_if(.., |_, until| *until <= now) {
+        for (node, _) in set.temporary.extract_if(.., |_, until| *until <= now) {
             self.transport.remove_peer(node);
         }
     }
@@ -147,24 +147,24 @@ impl Peers {
 
 impl PeerSet {
     /// Makes a peer outside the table a guest, or extends its stay. Returns whether it is a guest now.
-    fn invite(&mut self, node: NodeId, addr: &str) -> bool {
+    fn add_temporary(&mut self, node: NodeId, addr: &str) -> bool {
         if self.current.contains_key(&node) {
             return false;
         }
-        if !self.guests.contains_key(&node) {
+        if !self.temporary.contains_key(&node) {
             // This bounds the addresses that unknown peers can make this member dial.
-            if self.guests.len() >= MEMBERS_MAX {
+            if self.temporary.len() >= MEMBERS_MAX {
                 return false;
             }
             tracing::info!(peer = %node, addr, "answering a peer that is not in this member's table");
         }
-        self.guests.insert(node, Instant::now() + GUEST_GRACE);
+        self.temporary.insert(node, Instant::now() + TEMPORARY_PEER_TTL);
         true
     }
 }
 
 /// How long a guest stays reachable.
-const GUEST_GRACE: Duration = Duration::from_secs(10);
+const TEMPORARY_PEER_TTL: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {
@@ -173,22 +173,22 @@ mod tests {
     const ADDR: &str = "127.0.0.1:2380";
 
     #[test]
-    fn a_full_list_of_guests_takes_no_new_one_and_keeps_its_own() {
+    fn a_full_list_of_temporary_peers_rejects_new_ones_and_keeps_its_own() {
         let mut set = PeerSet::default();
         let count = MEMBERS_MAX as u64;
         for node in (1..=count).map(NodeId) {
-            assert!(set.invite(node, ADDR));
+            assert!(set.add_temporary(node, ADDR));
         }
-        assert!(!set.invite(NodeId(count + 1), ADDR));
-        assert!(set.invite(NodeId(1), ADDR));
-        assert_eq!(set.guests.len(), MEMBERS_MAX);
+        assert!(!set.add_temporary(NodeId(count + 1), ADDR));
+        assert!(set.add_temporary(NodeId(1), ADDR));
+        assert_eq!(set.temporary.len(), MEMBERS_MAX);
     }
 
     #[test]
-    fn a_member_of_the_table_is_no_guest() {
+    fn a_member_of_the_table_is_not_a_temporary_peer() {
         let mut set = PeerSet::default();
         set.current.insert(NodeId(1), ADDR.to_owned());
-        assert!(!set.invite(NodeId(1), ADDR));
-        assert!(set.guests.is_empty());
+        assert!(!set.add_temporary(NodeId(1), ADDR));
+        assert!(set.temporary.is_empty());
     }
 }

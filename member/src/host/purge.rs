@@ -27,10 +27,10 @@ pub(super) struct Purger {
     /// When the last purge began, whether complete or not, and how long after that the next one is due.
     attempted_ms: u64,
     pause_ms: u64,
-    run: Option<Run>,
+    run: Option<Purge>,
 }
 
-struct Run {
+struct Purge {
     /// The state files whose rewrite has not begun.
     waiting: Vec<Arc<RedbStore>>,
     rewrite: Option<Defragmentation>,
@@ -77,7 +77,7 @@ impl Purger {
             rows.request_full_merge();
         }
         let waiting = files.row_stores().map(|rows| Arc::clone(rows.inner())).collect();
-        self.run = Some(Run { waiting, rewrite: None, reserved_bytes: 0, failure: None });
+        self.run = Some(Purge { waiting, rewrite: None, reserved_bytes: 0, failure: None });
         if let Err(error) = files.iter().try_for_each(|file| file.begin_purge()) {
             self.fail(&error.to_string());
         }
@@ -120,7 +120,7 @@ impl Purger {
     }
 }
 
-impl Run {
+impl Purge {
     /// Does the next piece of work, and returns whether any is left.
     fn step(&mut self, files: &StateFiles, is_reclaiming: bool) -> anyhow::Result<bool> {
         if let Some(rewrite) = self.rewrite.take() {
@@ -168,8 +168,8 @@ impl Run {
     }
 
     fn check_space(&self, disk: &dyn Disk) -> anyhow::Result<()> {
-        let has_room = free_bytes(disk)? > self.reserved_bytes;
-        ensure!(has_room, "a copy of the state file needs more than half of the free space");
+        let has_space = free_bytes(disk)? > self.reserved_bytes;
+        ensure!(has_space, "a copy of the state file needs more than half of the free space");
         Ok(())
     }
 }

@@ -74,7 +74,7 @@ impl Settings {
     }
 
     /// Whether this member forms a cluster if it finds none.
-    pub(super) fn is_founder(&self) -> bool {
+    pub(super) fn is_initial_member(&self) -> bool {
         self.initial_cluster.iter().any(|(name, _)| *name == self.name) && (self.join.is_empty() || self.join_or_form)
     }
 }

@@ -47,14 +47,14 @@ impl SnapshotReceiver {
         group: GroupId,
         meta: SnapshotMeta,
         offset: u64,
-        piece: &[u8],
+        block: &[u8],
     ) -> Option<SnapshotEvent> {
         let position = meta.mark.position;
         // This snapshot did not fit, and the rest of its pieces is still arriving. Offset 0 begins a new attempt.
         if offset > 0 && self.paused.get(&group).is_some_and(|(paused, _)| *paused == position) {
             return None;
         }
-        let error = match self.push(files, group, meta, offset, piece) {
+        let error = match self.push(files, group, meta, offset, block) {
             Ok(upto) => return Some(SnapshotEvent::Written { position, upto }),
             Err(error) => error,
         };
@@ -138,7 +138,7 @@ impl SnapshotReceiver {
         group: GroupId,
         meta: SnapshotMeta,
         offset: u64,
-        piece: &[u8],
+        block: &[u8],
     ) -> Result<u64, ReceiveError> {
         if offset == 0 {
             self.abandon(files, group);
@@ -151,7 +151,7 @@ impl SnapshotReceiver {
         let known = self.by_group.get_mut(&group).filter(|transfer| *transfer.incoming.meta() == meta);
         let Transfer { incoming, successor, written_at, is_known_to_fit } = known.ok_or(ReceiveError::Gap)?;
         *written_at = Instant::now();
-        let upto = incoming.push(files.pair(successor), offset, piece)?;
+        let upto = incoming.push(files.pair(successor), offset, block)?;
         if !*is_known_to_fit && let Some(missing_bytes) = incoming.missing_bytes() {
             check_space(files, group, missing_bytes)?;
             *is_known_to_fit = true;

@@ -86,7 +86,7 @@ impl SnapshotSender {
                 let mut data = None;
                 if let Some((stream, used_at)) = self.open.get_mut(&(group, position)) {
                     match stream.read(offset, len_max) {
-                        Ok(piece) => data = Some(piece),
+                        Ok(block) => data = Some(block),
                         Err(error) => tracing::warn!(%group, %error, "cannot read a snapshot"),
                     }
                     *used_at = Instant::now();

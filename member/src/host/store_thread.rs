@@ -463,7 +463,7 @@ impl Worker {
         };
         // The member frees its old state several times faster than this thread reads the new one, so there is no need
         // to wait for it.
-        if !memory::measure(self.memory).has_room_for_copy() {
+        if !memory::measure(self.memory).can_fit_copy() {
             self.answer(Request::Unload(group));
         }
         match StoredState::read(&self.files.stores, group, self.files.get(group).clone()) {

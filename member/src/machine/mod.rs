@@ -53,7 +53,7 @@ pub use config::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 use data_log::DataLog;
 use forward::Forward;
 use frontend::{Frontend, FrontendConfig};
-use queues::{Effects, Queues, ToClock, ToFrontend, ToGroup, ToLane, ToReplica, ToReplicator, ToState, Turn};
+use queues::{Effects, Queues, ToClock, ToFrontend, ToGroup, ToPipeline, ToReplica, ToReplicator, ToState, Turn};
 use replicator::{Clocks, Factory, Replicator};
 pub(crate) use state::Replay;
 use state::{Local, State};
@@ -162,7 +162,7 @@ impl Member {
         let replica = replica.map_err(|source| MemberError::Replica { group: FIRST_GROUP, source })?;
         state.found_first_log(replica.view().last);
         if replica.has_lost_state() {
-            turn.push_lane(FIRST_GROUP, ToLane::StateLost);
+            turn.push_pipeline(FIRST_GROUP, ToPipeline::StateLost);
         }
         if replica.view().config.voters.iter().eq([&node]) {
             state.on_start_alone();
@@ -386,8 +386,8 @@ impl Member {
     }
 
     /// Returns the number of groups that are asleep here.
-    pub fn sleeping(&self) -> usize {
-        self.replicator.sleeping()
+    pub fn quiescent_groups(&self) -> usize {
+        self.replicator.quiescent_groups()
     }
 }
 
@@ -534,9 +534,9 @@ fn route_frame(
 ) {
     // A disk that was removed or replaced gets a *farewell*, which tells it to stop. Each of its frames is answered,
     // because an answer may be lost.
-    if let Some((message, addr)) = state.farewell(from) {
+    if let Some((message, addr)) = state.removal_notice(from) {
         if let Some(addr) = addr {
-            turn.output(Output::Farewell { node: from, addr: addr.clone() });
+            turn.output(Output::RemovedPeer { node: from, addr: addr.clone() });
         }
         return turn.send(from, FIRST_GROUP, &message);
     }
@@ -558,14 +558,16 @@ fn route_frame(
         Forward::Version(version) => {
             state.stop_unless_understood(version);
         }
-        Forward::Rejected(commands) => turn.push_lane(group, ToLane::Rejected(commands)),
-        Forward::LeaderRequest { req, request } => turn.push_lane(group, ToLane::LeaderRequest { from, req, request }),
-        Forward::Response { req, response } => turn.push_lane(group, ToLane::Response { req, response }),
+        Forward::Rejected(commands) => turn.push_pipeline(group, ToPipeline::Rejected(commands)),
+        Forward::LeaderRequest { req, request } => {
+            turn.push_pipeline(group, ToPipeline::LeaderRequest { from, req, request })
+        }
+        Forward::Response { req, response } => turn.push_pipeline(group, ToPipeline::Response { req, response }),
         Forward::Status(status) => turn.queues.replicator.push_back(ToReplicator::PeerStatus(from, status)),
         Forward::LeaderGossip(gossip) => turn.queues.frontend.push_back(ToFrontend::LeaderGossip(group, from, gossip)),
         Forward::Offer(command) => {
             if state.stop_unless_understood(command.envelope.version) {
-                turn.push_lane(group, ToLane::Offered(command));
+                turn.push_pipeline(group, ToPipeline::Offered(command));
             }
         }
         Forward::Cut(frame) => turn.queues.replicator.push_back(ToReplicator::CutFrame(from, frame)),
@@ -585,7 +587,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
             Err(error) => turn.reply(id, state.first().header(), Err(error)),
         },
         Request::Cancel(id) => turn.queues.frontend.push_back(ToFrontend::Cancel(id)),
-        Request::Resend(resend) => turn.push_lane(resend.group, ToLane::Resend(resend)),
+        Request::Resend(resend) => turn.push_pipeline(resend.group, ToPipeline::Resend(resend)),
         Request::Store { group, input } => turn.push_group(group, ToGroup::Input(input)),
         // This is the result of a store's work on another thread. A half-applied entry may wait for it while it blocks
         // the inbox, so the result bypasses the inbox.

@@ -4,7 +4,7 @@
 //! The *state* machine applies entries to the stores. The *host* is the code around them that does the I/O.
 //!
 //! Each machine has one FIFO inbox, with its own message type: [`ToFrontend`], [`ToReplicator`] and [`ToState`]. A message about
-//! one group is wrapped in these: [`ToLane`], [`ToReplica`] and [`ToGroup`].
+//! one group is wrapped in these: [`ToPipeline`], [`ToReplica`] and [`ToGroup`].
 //!
 //! In production all three inboxes are emptied after every input. The simulator leaves messages in them and picks the
 //! machine that runs next.
@@ -35,8 +35,8 @@ use super::data_log::Owner;
 use super::forward::{self, CutFrame, Forward, LeaderGossip, Rejection};
 use super::peer_status::PeerStatus;
 use crate::api::{
-    Call, DiskLevel, Flush, GroupStatus, Header, Output, Reply, RequestError, RequestId, Room, Status, StoreFile,
-    Timeline, WaitPolicy,
+    Call, DiskLevel, Flush, GroupStatus, Header, Output, Reply, RequestError, RequestId, ResourcePressure, Status,
+    StoreFile, Timeline, WaitPolicy,
 };
 use crate::format::command::Command;
 use crate::ids::{CommandId, Ticket};
@@ -79,8 +79,8 @@ impl Turn<'_> {
         self.queues.state.push_back(ToState::Group(group, message));
     }
 
-    pub(super) fn push_lane(&mut self, group: GroupId, message: ToLane) {
-        self.queues.frontend.push_back(ToFrontend::Lane(group, message));
+    pub(super) fn push_pipeline(&mut self, group: GroupId, message: ToPipeline) {
+        self.queues.frontend.push_back(ToFrontend::Pipeline(group, message));
     }
 
     pub(super) fn output(&mut self, output: Output) {
@@ -218,7 +218,7 @@ pub(super) enum ToReplica {
         id: CommandId,
         why: Rejection,
     },
-    /// Get a read index, and answer with `ToLane::ReadReady`.
+    /// Get a read index, and answer with `ToPipeline::ReadReady`.
     Read(ReadId),
     /// Change the configuration, or transfer the leadership.
     Admin {
@@ -374,7 +374,7 @@ pub(super) enum KeepLog {
 /// A message for the frontend machine.
 #[derive(Debug)]
 pub(super) enum ToFrontend {
-    Lane(GroupId, ToLane),
+    Pipeline(GroupId, ToPipeline),
     Call {
         id: RequestId,
         wait: WaitPolicy,
@@ -389,7 +389,7 @@ pub(super) enum ToFrontend {
         outcome: Result<(), AdminError>,
     },
     /// The disk space of this member or of its quorum has changed, or the memory of a member.
-    Room(Room),
+    ResourcePressure(ResourcePressure),
     /// The data groups that are short of disk space or memory.
     ShortGroups(BTreeMap<GroupId, Shortage>),
     /// The bytes that a member can write before its disk counts as low.
@@ -420,7 +420,7 @@ pub(super) enum ToFrontend {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Follower {
     /// When one of its replicas last sent a frame, not counting those since its disk hangs or is stuck full.
-    pub(super) heard_at: Nanos,
+    pub(super) last_contact: Nanos,
     /// Whether it has caught up in group 0, has room on its disk, and is not slow.
     pub(super) is_fit: bool,
 }
@@ -440,7 +440,7 @@ pub(super) enum GossipUpdate {
 
 /// A message for the frontend machine, about one group.
 #[derive(Debug)]
-pub(super) enum ToLane {
+pub(super) enum ToPipeline {
     Role(RoleState),
     /// Whether the local replica of this data group is one of its voters.
     Hosted(bool),

@@ -94,7 +94,7 @@ pub struct Row {
     since: BTreeMap<u64, u64>,
     /// The first configuration, which no log entry records.
     #[prost(fixed64, repeated, tag = "6")]
-    founders: Vec<u64>,
+    initial_members: Vec<u64>,
     /// The `version` of the last forced recovery, or 0.
     #[prost(uint64, tag = "7")]
     pub(crate) recovered_at: u64,
@@ -102,16 +102,22 @@ pub struct Row {
 
 impl Row {
     /// The row of a group that begins on these disks. They vote under their disk IDs.
-    pub(crate) fn founded_by(disks: Vec<u64>) -> Self {
+    pub(crate) fn with_initial_voters(disks: Vec<u64>) -> Self {
         let since = disks.iter().map(|disk| (*disk, 0)).collect();
-        Self { voters: disks.clone(), target: disks.clone(), since, founders: disks, ..Self::default() }
+        Self { voters: disks.clone(), target: disks.clone(), since, initial_members: disks, ..Self::default() }
     }
 
     /// The row after a forced recovery at `index` of group 0's log.
     pub(crate) fn recovered_on(&self, survivor: u64, index: u64) -> Self {
         let since = [(survivor, index)].into();
-        let founders = self.founders.clone();
-        Self { version: index, recovered_at: index, since, founders, ..Self::founded_by(vec![survivor]) }
+        let initial_members = self.initial_members.clone();
+        Self {
+            version: index,
+            recovered_at: index,
+            since,
+            initial_members,
+            ..Self::with_initial_voters(vec![survivor])
+        }
     }
 
     /// Whether this disk's replica has got its ID from a forced recovery.
@@ -154,7 +160,7 @@ impl Row {
     pub(crate) fn replica_id(&self, disk: NodeId) -> Option<NodeId> {
         let since = *self.since.get(&disk.0)?;
         #[cfg(feature = "mutants")]
-        let since = if crate::Mutant::ReplicaIdReused.is_planted() { 0 } else { since };
+        let since = if crate::Mutant::ReplicaIdReused.is_injected() { 0 } else { since };
         // With 0, the replica is a founder or belongs to a global group, and votes under its disk ID. Any other ID is
         // derived from the move that brought the disk, so it differs at each return.
         Some(if since == 0 { disk } else { NodeId(mix(disk.0 ^ mix(since)).max(1)) })
@@ -170,8 +176,8 @@ impl Row {
         self.target().filter_map(|disk| self.replica_id(disk)).collect()
     }
 
-    pub(crate) fn founding_configuration(&self) -> Configuration {
-        Configuration::of(self.founders.iter().copied().map(NodeId))
+    pub(crate) fn initial_configuration(&self) -> Configuration {
+        Configuration::of(self.initial_members.iter().copied().map(NodeId))
     }
 
     /// Begins a move at `index` of group 0's log, unless only the order of the target changes.

@@ -58,5 +58,5 @@ pub enum Wait {
     /// This incoming member does not answer.
     Unreachable(NodeId),
     /// No running member without a replica has room for one. Add a member, or free some space.
-    Room,
+    DiskSpace,
 }

@@ -184,7 +184,7 @@ fn a_move_to_a_lost_member_goes_elsewhere() {
 
 #[test]
 fn a_replica_that_returns_has_a_new_id_only_if_it_may_have_been_erased() {
-    let (mut row, disk) = (Row::founded_by(vec![1, 2, 3]), NodeId(3));
+    let (mut row, disk) = (Row::with_initial_voters(vec![1, 2, 3]), NodeId(3));
     row.retarget(FIRST_DATA_GROUP, vec![1, 2, 4], 10);
     row.retarget(FIRST_DATA_GROUP, vec![1, 2, 3], 11);
     assert_eq!(row.replica_id(disk), Some(disk));

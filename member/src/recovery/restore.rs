@@ -112,7 +112,7 @@ pub(super) fn complete(disk: &dyn Disk, text: &str, scope: RestoreScope) -> Resu
     disk.sync_dir("")?;
     let share = match scope {
         RestoreScope::AllGroups => String::new(),
-        RestoreScope::Founder(share) => format!("{share}\n"),
+        RestoreScope::Member(share) => format!("{share}\n"),
     };
     let marker = disk.open(MARKER, OpenMode::Create)?;
     marker.write_at(0, format!("{FORMAT_LABEL}{}\n{text}\n{share}", ClusterVersion::OLDEST).as_bytes())?;
@@ -159,8 +159,8 @@ pub(crate) fn forbid_joining(disk: &dyn Disk) -> Result<(), StartError> {
 pub(crate) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity) -> Result<(), StateError> {
     assert!(!identity.listed.is_empty(), "a restored directory never joins");
     let by_name: BTreeMap<_, _> = identity.listed.iter().map(|member| (&member.name, NodeId(member.disk))).collect();
-    let founders = Vec::from_iter(by_name.into_values());
-    let voters = Configuration::of(founders.iter().copied());
+    let initial_members = Vec::from_iter(by_name.into_values());
+    let voters = Configuration::of(initial_members.iter().copied());
     let groups = files.iter().count() as u32;
     for store in files.iter() {
         // The groups that the backup does not have begin empty.
@@ -170,10 +170,10 @@ pub(crate) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity
         }
     }
 
-    let table = initial_placement::place(&**files.get(FIRST_GROUP), &founders, groups)?;
+    let table = initial_placement::place(&**files.get(FIRST_GROUP), &initial_members, groups)?;
     for (group, row) in table.data_rows() {
         if row.names(NodeId(identity.disk)) {
-            restore::attach(&**files.add(group)?, row.founding_configuration())?;
+            restore::attach(&**files.add(group)?, row.initial_configuration())?;
         } else {
             files.remove(group)?;
         }

@@ -158,7 +158,7 @@ struct Announcer {
     process: u64,
     last: Option<StandbyRecord>,
     /// When it has last looked for a twin.
-    looked_at: Instant,
+    checked_at: Instant,
     twin_seen_at: Option<Instant>,
 }
 
@@ -450,7 +450,7 @@ impl Standby<'_> {
             standby: self.id(),
             member: self.name.to_owned(),
             cut: reached,
-            founders: self.initial_cluster.len() as u32,
+            initial_members: self.initial_cluster.len() as u32,
             error,
             put_at_ms: wall_ms() / StandbyRecord::RENEWAL_MS * StandbyRecord::RENEWAL_MS,
             process: announcer.process,
@@ -486,13 +486,13 @@ impl Standby<'_> {
 
     fn scope(&self) -> RestoreScope {
         Share::of(self.name, self.initial_cluster.iter().map(|(name, _)| name.as_str()))
-            .map_or(RestoreScope::AllGroups, RestoreScope::Founder)
+            .map_or(RestoreScope::AllGroups, RestoreScope::Member)
     }
 }
 
 impl Announcer {
     fn new(process: u64) -> Self {
-        Self { process, last: None, looked_at: Instant::now(), twin_seen_at: None }
+        Self { process, last: None, checked_at: Instant::now(), twin_seen_at: None }
     }
 
     /// Puts the record unless the bucket has it. While the process has a twin, that is its error, so `promote` refuses.
@@ -501,10 +501,10 @@ impl Announcer {
         let mut is_replaced = false;
         // Before its first put, a process would find the record of its own earlier run.
         if let Some(last) = &self.last
-            && (last.cut != record.cut || self.looked_at.elapsed() >= TWIN_INTERVAL)
+            && (last.cut != record.cut || self.checked_at.elapsed() >= TWIN_INTERVAL)
         {
-            self.looked_at = Instant::now();
-            is_replaced = archive.has_twin(last)?;
+            self.checked_at = Instant::now();
+            is_replaced = archive.has_duplicate_process(last)?;
         }
         if is_replaced && self.twin_seen_at.replace(Instant::now()).is_none() {
             tracing::error!("{TWIN}");

@@ -24,14 +24,17 @@ use crate::placement::{DATA_VOTERS, FIRST_DATA_GROUP, Placement, Row, is_data_gr
 pub struct Share {
     /// The founder's place in the order of the names, from 0.
     position: usize,
-    founders: usize,
+    initial_members: usize,
 }
 
 impl Share {
-    /// Returns `None` unless `name` is one of the `founders`.
-    pub fn of<'a>(name: &str, founders: impl IntoIterator<Item = &'a str>) -> Option<Self> {
-        let founders = BTreeSet::from_iter(founders);
-        Some(Self { position: founders.iter().position(|founder| *founder == name)?, founders: founders.len() })
+    /// Returns `None` unless `name` is one of the `initial_members`.
+    pub fn of<'a>(name: &str, initial_members: impl IntoIterator<Item = &'a str>) -> Option<Self> {
+        let initial_members = BTreeSet::from_iter(initial_members);
+        Some(Self {
+            position: initial_members.iter().position(|initial_member| *initial_member == name)?,
+            initial_members: initial_members.len(),
+        })
     }
 
     /// Whether this founder needs the rows of the group.
@@ -41,13 +44,13 @@ impl Share {
         }
         // The replicas of all data groups are dealt out to the founders in turn.
         let first = (group.0 - FIRST_DATA_GROUP.0) as usize * DATA_VOTERS;
-        (first..first + DATA_VOTERS).any(|turn| turn % self.founders == self.position)
+        (first..first + DATA_VOTERS).any(|turn| turn % self.initial_members == self.position)
     }
 }
 
 impl fmt::Display for Share {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "founder {} of {}", self.position + 1, self.founders)
+        write!(f, "founder {} of {}", self.position + 1, self.initial_members)
     }
 }
 
@@ -57,7 +60,7 @@ pub enum RestoreScope {
     /// Every group, so that any founder can start with the directory.
     AllGroups,
     /// The global groups, and the data groups of one founder.
-    Founder(Share),
+    Member(Share),
 }
 
 impl RestoreScope {
@@ -65,7 +68,7 @@ impl RestoreScope {
     pub fn has(self, group: GroupId) -> bool {
         match self {
             Self::AllGroups => true,
-            Self::Founder(share) => share.has(group),
+            Self::Member(share) => share.has(group),
         }
     }
 
@@ -93,19 +96,20 @@ pub fn set_parent(first: &dyn OrderedStore, parent: ClusterId) -> Result<(), Sta
     Ok(first.commit(StoreBatch { ops: vec![row] })?)
 }
 
-/// Writes and returns the placement table of a cluster with `groups` global groups, whose `founders` are in the order of
+/// Writes and returns the placement table of a cluster with `groups` global groups, whose `initial_members` are in the order of
 /// their names. It can be repeated until the member first runs.
 ///
 /// # Errors
 /// If the store fails, or a row is damaged.
-pub fn place(first: &dyn OrderedStore, founders: &[NodeId], groups: u32) -> Result<Placement, StateError> {
+pub fn place(first: &dyn OrderedStore, initial_members: &[NodeId], groups: u32) -> Result<Placement, StateError> {
     let reserved = System::read(&*first.view()?)?.placement;
     let mut table = Placement::default();
     if reserved.has_data_groups() {
         for group in (1..groups).map(GroupId).chain(reserved.data_rows().map(|(group, _)| group)) {
-            let shares = (0..).map(|position| Share { position, founders: founders.len() });
-            let disks = founders.iter().zip(shares).filter(|(_, share)| share.has(group)).map(|(disk, _)| disk.0);
-            table.rows.insert(group, Row::founded_by(disks.collect()));
+            let shares = (0..).map(|position| Share { position, initial_members: initial_members.len() });
+            let disks =
+                initial_members.iter().zip(shares).filter(|(_, share)| share.has(group)).map(|(disk, _)| disk.0);
+            table.rows.insert(group, Row::with_initial_voters(disks.collect()));
         }
         first.commit(StoreBatch { ops: table.rows.iter().map(|(group, row)| placement_row(*group, row)).collect() })?;
     }

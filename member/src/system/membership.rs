@@ -122,7 +122,7 @@ impl System {
         Ok(record)
     }
 
-    fn has_room_for_voter(&self) -> Result<(), RequestError> {
+    fn can_add_voter(&self) -> Result<(), RequestError> {
         let voters = self.members.values().filter(|member| member.is_to_vote()).count();
         if voters >= VOTERS_MAX { Err(RequestError::TooManyVoters { max: VOTERS_MAX }) } else { Ok(()) }
     }
@@ -188,7 +188,7 @@ impl System {
                     return Ok(false);
                 }
                 if !self.by_id(op.replaces).is_ok_and(|old| !old.learner) {
-                    self.has_room_for_voter()?;
+                    self.can_add_voter()?;
                 }
             }
             Intent::Remove => {

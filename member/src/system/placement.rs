@@ -81,7 +81,7 @@ impl System {
         let voters: Vec<_> = goal_of_groups(&members, &self.config).voters.iter().map(|disk| disk.0).collect();
         for group in (1..self.groups).map(GroupId) {
             match self.placement.rows.get(&group) {
-                None => self.put_row(group, Row::founded_by(voters.clone())),
+                None => self.put_row(group, Row::with_initial_voters(voters.clone())),
                 Some(row) if row.target().map(|disk| disk.0).eq(voters.iter().copied()) => {}
                 Some(row) => {
                     let mut row = row.clone();
@@ -107,7 +107,7 @@ impl System {
             if group != number || !is_data_group(GroupId(group)) || !self.is_valid_target(&disks, &Row::default()) {
                 return Err(RequestError::Invalid("the members have changed meanwhile; try again".into()));
             }
-            rows.push((GroupId(group), Row::founded_by(disks)));
+            rows.push((GroupId(group), Row::with_initial_voters(disks)));
         }
         Ok(rows)
     }

@@ -205,7 +205,7 @@ pub fn is_spare(members: &[MemberRecord], disk: NodeId) -> bool {
 
 /// What the table remembers about a removed member.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
-pub(crate) struct GoneRow {
+pub(crate) struct RemovedRow {
     #[prost(fixed64, tag = "1")]
     pub(crate) member: u64,
     #[prost(fixed64, repeated, tag = "2")]

@@ -20,7 +20,7 @@ enum Logged {
     Config(Configuration, ConfigContext),
 }
 
-struct World {
+struct Simulation {
     rng: Rng,
     applied: System,
     index: u64,
@@ -38,7 +38,7 @@ struct World {
     seen: (u32, u32),
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let member = |(name, disk): (&str, u64)| FormedMember {
             name: name.to_owned(),
@@ -215,13 +215,13 @@ fn changed(config: &Configuration, change: &ConfigChange) -> Configuration {
 fn whatever_is_logged_in_between_the_table_names_every_voter_and_the_newest_disk_has_its_place() {
     let (mut replaced, mut void) = (0, 0);
     for seed in 0..1_000 {
-        let mut world = World::new(seed);
+        let mut sim = Simulation::new(seed);
         for _ in 0..200 {
-            world.act();
+            sim.act();
         }
-        world.converge();
-        replaced += world.seen.0;
-        void += world.seen.1;
+        sim.converge();
+        replaced += sim.seen.0;
+        void += sim.seen.1;
     }
     println!("{replaced} replacements, {void} requests void");
     assert!(replaced > 2_000 && void > 2_000, "{replaced} replacements, {void} requests void");

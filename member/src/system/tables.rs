@@ -18,7 +18,7 @@ use triune_storage::{Index, StoreBatch, StoreView};
 use triune_transport::{GroupId, NodeId};
 
 use super::op::{AlarmOp, ConfigContext, MemberUpdate};
-use super::record::{GoneRow, MemberRecord};
+use super::record::{MemberRecord, RemovedRow};
 use crate::error::{RequestError, StateError};
 use crate::format::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE};
 use crate::placement::{Placement, Row, Throttle, is_data_group};
@@ -56,7 +56,7 @@ struct GroupsRow {
 /// | `throttle` | [`Throttle`]; absent: the default |
 /// | `place/` group u32 be | the group's [`Row`] of the placement table |
 /// | `ordinal` | the greatest ordinal ever given, u32 be |
-/// | `gone/` log index u64 be | `GoneRow` of the member whose removal took effect there, the last 256 |
+/// | `gone/` log index u64 be | `RemovedRow` of the member whose removal took effect there, the last 256 |
 ///
 /// Everything here changes by applied entries alone, and is equal on every member at equal index.
 #[derive(Clone, Debug, Default)]
@@ -68,7 +68,7 @@ pub struct System {
     /// The active alarms, each with the ID of the member that raised it.
     pub(crate) alarms: BTreeSet<(u64, AlarmKind)>,
     /// The members removed last, by the index of their removal.
-    pub(crate) gone: BTreeMap<u64, GoneRow>,
+    pub(crate) gone: BTreeMap<u64, RemovedRow>,
     /// The greatest ordinal ever given.
     pub(super) ordinal_max: u32,
     /// The number of global groups, or 0 before formation.
@@ -114,7 +114,7 @@ impl System {
         } else if let Some([member @ .., kind]) = suffix::<9>(key, ALARM_PREFIX) {
             self.alarms.insert((u64::from_be_bytes(member), alarm_of(kind.into()).ok_or_else(corrupt)?));
         } else if let Some(index) = suffix(key, GONE_PREFIX) {
-            self.gone.insert(u64::from_be_bytes(index), GoneRow::decode(value).map_err(|_| corrupt())?);
+            self.gone.insert(u64::from_be_bytes(index), RemovedRow::decode(value).map_err(|_| corrupt())?);
         } else if let Some(group) = suffix(key, PLACEMENT_PREFIX) {
             let row = Row::decode(value).map_err(|_| corrupt())?;
             Arc::make_mut(&mut self.placement).rows.insert(GroupId(u32::from_be_bytes(group)), row);
@@ -225,7 +225,7 @@ impl System {
             self.dirty.insert(member_key(*ordinal), None);
         }
         let disks = others.values().flat_map(MemberRecord::all_disks).collect();
-        let row = GoneRow { disks, ..GoneRow::default() };
+        let row = RemovedRow { disks, ..RemovedRow::default() };
         self.dirty.insert(gone_key(index.0), Some(row.encode_to_vec().into()));
         self.gone.insert(index.0, row);
         // Their alarms go with them.
@@ -248,7 +248,11 @@ impl System {
         // `triune recover` has made the survivor the only voter in the logs of the global groups. For a data group, the
         // row tells the member to do that when it opens the group.
         for (group, row) in self.placement.rows.clone() {
-            let row = if is_data_group(group) { row.recovered_on(disk, index.0) } else { Row::founded_by(vec![disk]) };
+            let row = if is_data_group(group) {
+                row.recovered_on(disk, index.0)
+            } else {
+                Row::with_initial_voters(vec![disk])
+            };
             self.put_row(group, row);
         }
     }
@@ -295,7 +299,7 @@ impl System {
         let Some(record) = self.members.remove(&ordinal) else { return };
         self.dirty.insert(member_key(ordinal), None);
         let disks = record.all_disks().collect();
-        let row = GoneRow { member: record.member_id, disks, peer_addr: record.peer_addr, ordinal };
+        let row = RemovedRow { member: record.member_id, disks, peer_addr: record.peer_addr, ordinal };
         self.dirty.insert(gone_key(index.0), Some(row.encode_to_vec().into()));
         self.gone.insert(index.0, row);
         while self.gone.len() > GONE_MAX

@@ -27,7 +27,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{SemaphorePermit, watch};
 use tokio::time::{Instant, timeout, timeout_at};
 use triune_listener::requests::{Caller, Outcome};
-use triune_listener::{Client, Place};
+use triune_listener::{Client, ConnectionSlot};
 use triune_member::DisconnectSignal;
 use triune_transport::NodeId;
 
@@ -54,7 +54,7 @@ pub(super) struct Connection<'a, S> {
     frames: Frames<'a, S>,
     output: Output<'a>,
     /// The connection's slot in the listener, which is told when the client has logged in.
-    place: Place,
+    slot: ConnectionSlot,
     /// The members that were down at the last Fetch, for a workaround for kafkajs in `handle_protected`. `None` after
     /// any request other than a Fetch or a login.
     members_down: Option<Vec<NodeId>>,
@@ -112,7 +112,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             session,
             frames,
             output: Output::default(),
-            place: client.place.clone(),
+            slot: client.slot.clone(),
             members_down: Some(Vec::new()),
             turn: None,
             pipelines: Line::default(),
@@ -136,7 +136,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         loop {
             if self.session.permissions().is_none() {
                 self.log_in().await?;
-                self.place.log_in();
+                self.slot.log_in();
             }
             let bytes_max = frame_bytes_max(self.kafka.member_client.gauges().max(limits::LARGE_REQUEST_BYTES));
             self.serve_next(bytes_max).await?;
@@ -175,8 +175,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         };
         // A client that needs no SASL exchange, such as one with a certificate, counts as logged in from its first
         // request on.
-        if !self.place.has_logged_in() && self.session.permissions().is_some() {
-            self.place.log_in();
+        if !self.slot.has_logged_in() && self.session.permissions().is_some() {
+            self.slot.log_in();
         }
 
         // Requests that precede a bad one are still answered.
@@ -1053,7 +1053,7 @@ mod tests {
         let logins = triune_listener::login::Logins::new(Arc::default(), auth);
         let kafka = Arc::new(KafkaApi::new(logins, "host:1".parse().unwrap(), Default::default()));
         let address = ([127, 0, 0, 1], 1).into();
-        (kafka, Client { user: User::Anonymous, remote: address, local: address, place: Place::default() })
+        (kafka, Client { user: User::Anonymous, remote: address, local: address, slot: ConnectionSlot::default() })
     }
 
     #[tokio::test(start_paused = true)]

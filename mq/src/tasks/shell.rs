@@ -149,7 +149,7 @@ impl Shell {
         loop {
             sleep(Duration::from_secs(1)).await;
             for problem in self.bucket.take_problems(Instant::now()) {
-                self.member_client.note_failure(problem);
+                self.member_client.record_failure(problem);
             }
         }
     }

@@ -521,7 +521,7 @@ impl Cluster {
             | Output::ShortOfSpace(_)
             | Output::ShortOfMemory(_)
             | Output::Stuck(_)
-            | Output::Farewell { .. }
+            | Output::RemovedPeer { .. }
             | Output::Defragment { .. } => {}
             Output::Following { group, is_following } => node.following.push((group, is_following)),
             Output::Fatal(fatal) => node.fatal = Some(fatal),

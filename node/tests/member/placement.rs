@@ -250,7 +250,7 @@ fn a_paused_planner_moves_nothing_to_a_new_member_and_a_removal_can_be_cancelled
     c.stop(3);
     begin_removal(c, 2);
     c.run_for(Nanos::from_secs(1));
-    assert_eq!(status(c).groups[1].wait, Some(Wait::Room));
+    assert_eq!(status(c).groups[1].wait, Some(Wait::DiskSpace));
     c.call(0, Call::MemberKeep { member: member_id(c, 2) }).unwrap();
     assert!(balance(c).groups.iter().skip(1).all(|group| group.voters.len() == 3));
 }

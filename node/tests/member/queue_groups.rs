@@ -66,9 +66,9 @@ fn a_sleeping_coordinator_aborts_a_transaction_that_times_out() {
     let c = &mut spread();
     begin(c, 10_000);
     c.run_for(Nanos::from_secs(9));
-    assert_eq!((c.member(0).sleeping(), stable_offsets(c)), (2, [0; 3]));
+    assert_eq!((c.member(0).quiescent_groups(), stable_offsets(c)), (2, [0; 3]));
     c.run_for(Nanos::from_secs(5));
-    assert_eq!((c.member(0).sleeping(), stable_offsets(c)), (2, [2; 3]));
+    assert_eq!((c.member(0).quiescent_groups(), stable_offsets(c)), (2, [2; 3]));
 }
 
 #[test]

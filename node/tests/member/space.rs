@@ -273,7 +273,7 @@ fn no_quorum_needs_a_learner_that_is_short_of_memory() {
         set_memory_mib(&mut c, n, 65);
     }
     let Ok(Reply::Status(status)) = c.call(learner, Call::Status) else { panic!("no status") };
-    assert_eq!(status.room.own_memory, MemoryLevel::Short);
+    assert_eq!(status.pressure.own_memory, MemoryLevel::Short);
 }
 
 #[test]

@@ -154,7 +154,7 @@ impl Groups {
 
     /// The groups whose replica at this member is quiescent.
     async fn sleeping(&self, at: usize) -> BTreeSet<u64> {
-        self.list(at).await.iter().filter(|group| group["asleep"] == true).map(id).collect()
+        self.list(at).await.iter().filter(|group| group["quiescent"] == true).map(id).collect()
     }
 
     /// The groups that `leader` leads as far as `asked` knows.

@@ -16,7 +16,7 @@ use std::task::{Context, Poll, Waker, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, watch};
-use triune_listener::{Client, Place, User};
+use triune_listener::{Client, ConnectionSlot, User};
 use triune_member::users::SUBJECT_PREFIX;
 use triune_member::{DisconnectSignal, Topology};
 use triune_transport::Nanos;
@@ -158,7 +158,7 @@ pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
     let mut connection = Connection {
         redis,
         id,
-        place: &client.place,
+        slot: &client.slot,
         stream,
         output: Vec::new(),
         splices: Splices::default(),
@@ -175,7 +175,7 @@ struct Connection<'a, S> {
     redis: &'a Redis,
     id: ConnectionId,
     /// The connection's entry in the listener's table, which limits the number of connections.
-    place: &'a Place,
+    slot: &'a ConnectionSlot,
     stream: S,
     output: Vec<u8>,
     /// The large strings that `output` leaves out.
@@ -209,8 +209,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
         let has_read = !self.input_ended && flow != Flow::Pause && self.poll_read(cx)?.is_ready();
         // At its limit, the listener may close a connection without a login to make space for a new one. Once the
         // client has sent something and has a login, `log_in` exempts its connection from that.
-        if !self.place.has_logged_in() && self.input_began && self.redis.server.borrow().has_login(self.id) {
-            self.place.log_in();
+        if !self.slot.has_logged_in() && self.input_began && self.redis.server.borrow().has_login(self.id) {
+            self.slot.log_in();
         }
         // After a read or a finished write there may be more output, and nothing else would wake this task for it.
         let may_have_more = had_unsent_output || flow == Flow::Resume;
@@ -305,7 +305,7 @@ mod tests {
             member_client.topology(),
         );
         let addr = ([127, 0, 0, 1], 1).into();
-        let client = Client { user: User::Anonymous, remote: addr, local: addr, place: Place::default() };
+        let client = Client { user: User::Anonymous, remote: addr, local: addr, slot: ConnectionSlot::default() };
         let ((mut near, far), mut replies) = (duplex(100), String::new());
         tokio::join!(serve(&redis, far, &client, describe(&client, Mode::Standalone)), async {
             near.write_all(&b"PING\r\n".repeat(30_000)).await.unwrap();

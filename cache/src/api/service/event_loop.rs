@@ -277,7 +277,7 @@ impl EventLoop {
     fn tell_member(&mut self, request: impl Fn() -> Request + 'static) {
         let member_client = Arc::clone(&self.member_client);
         self.tasks.spawn_local(async move {
-            member_client.tell(request).await;
+            member_client.request_with_retry(request).await;
             Ok(None)
         });
     }

@@ -6,7 +6,7 @@ use tokio::io::{
     self, AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader, DuplexStream, ReadHalf, WriteHalf,
 };
 use triune_cache::encode_request;
-use triune_listener::{Client, Place, User};
+use triune_listener::{Client, ConnectionSlot, User};
 
 use crate::pages::request::{Failure, PageRequest};
 use crate::text::preview;
@@ -40,7 +40,7 @@ impl Connection {
             Some(_) if visit.visitor.principal.claims.is_some() => User::Subject(visit.visitor.principal.clone()),
             Some(account) => User::Certificate(account.user.name.as_str().into()),
         };
-        let client = Client { user, place: Place::default(), ..(*visit.client).clone() };
+        let client = Client { user, slot: ConnectionSlot::default(), ..(*visit.client).clone() };
         let (replies, requests) = io::split(visit.site.cache.connect(client));
         let replies = Replies { stream: BufReader::new(replies), remaining_bytes: REPLY_BYTES_MAX };
         let mut connection = Self { requests, replies };

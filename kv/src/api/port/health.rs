@@ -145,7 +145,7 @@ async fn check_health(member_client: &MemberClient, uri: &Uri) -> Result<(), Str
         return Err(format!("ALARM {}", alarm.name()));
     }
     // Without a quorum of disks that have space, writes are rejected. That is reported as etcd's alarm.
-    if status.room.quorum >= DiskLevel::Full && !is_excluded(uri, AlarmKind::NoSpace.name()) {
+    if status.pressure.quorum >= DiskLevel::Full && !is_excluded(uri, AlarmKind::NoSpace.name()) {
         return Err(format!("ALARM {}", AlarmKind::NoSpace.name()));
     }
     // With `serializable`, older tools use this endpoint as a liveness probe.

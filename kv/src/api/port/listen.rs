@@ -16,7 +16,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::watch;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use triune_listener::http::{HANDSHAKE_TIMEOUT, WithClient};
-use triune_listener::{Acceptor, Client, Place};
+use triune_listener::{Acceptor, Client, ConnectionSlot};
 use triune_member::users::Accounts;
 use triune_member::{ClientStream, DisconnectSignal};
 
@@ -42,19 +42,19 @@ pub(super) async fn serve_grpc(
 ) {
     let closing = stop.clone();
     let serve = move |stream, client: Client| {
-        let place = client.place.clone();
+        let slot = client.slot.clone();
         async move {
             let end = async {
                 tokio::select! {
                     _ = stop.wait_for(|stop| *stop) => {}
-                    () = login_overdue(&place, &accounts) => {}
+                    () = login_overdue(&slot, &accounts) => {}
                 }
             };
             // A graceful shutdown waits for open calls, which the client may never finish. So the connection is dropped
             // after a second period.
             let abort = async {
-                login_overdue(&place, &accounts).await;
-                login_overdue(&place, &accounts).await;
+                login_overdue(&slot, &accounts).await;
+                login_overdue(&slot, &accounts).await;
             };
             let serving = connection::serve(
                 ClientSocket::new(stream),
@@ -74,11 +74,11 @@ pub(super) async fn serve_grpc(
 }
 
 /// Returns after a period of [`LOGIN_TIMEOUT`] at whose end a login is required and missing. Otherwise never returns.
-/// `place` is the connection's slot in the listener, which records its first valid login.
-async fn login_overdue(place: &Place, accounts: &watch::Receiver<Arc<Accounts>>) {
-    while !place.has_logged_in() {
+/// `slot` is the connection's slot in the listener, which records its first valid login.
+async fn login_overdue(slot: &ConnectionSlot, accounts: &watch::Receiver<Arc<Accounts>>) {
+    while !slot.has_logged_in() {
         sleep(LOGIN_TIMEOUT).await;
-        if !place.has_logged_in() && accounts.borrow().is_enabled() {
+        if !slot.has_logged_in() && accounts.borrow().is_enabled() {
             return;
         }
     }
@@ -196,9 +196,9 @@ mod tests {
             let _client = TcpStream::connect(addr).await.unwrap();
             let check = async |_, client: Client| {
                 if logs_in {
-                    client.place.log_in();
+                    client.slot.log_in();
                 }
-                let overdue = tokio::time::timeout(LOGIN_TIMEOUT * 3, login_overdue(&client.place, &accounts));
+                let overdue = tokio::time::timeout(LOGIN_TIMEOUT * 3, login_overdue(&client.slot, &accounts));
                 assert_eq!(overdue.await.is_ok(), is_required && !logs_in);
             };
             acceptor.accept().await.serve(check).await;

@@ -59,10 +59,10 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
             self.grpc.call(request.map(Body::new))
         } else if gateway::is_gateway_path(path) {
             self.call_gateway(request.map(Body::new))
-        } else if let Some(guest) = self.logins.admit_guest(remote_ip(request.extensions())) {
+        } else if let Some(permit) = self.logins.admit_anonymous(remote_ip(request.extensions())) {
             // HTTP endpoints need no login, so each request counts against the limit on anonymous calls until it
             // completes.
-            Box::pin(self.pages.call(request).inspect_ok(|_| drop(guest)).map_ok(|page| page.map(Body::new)))
+            Box::pin(self.pages.call(request).inspect_ok(|_| drop(permit)).map_ok(|page| page.map(Body::new)))
         } else {
             Box::pin(std::future::ready(Ok(StatusCode::TOO_MANY_REQUESTS.into_response().map(Body::new))))
         }

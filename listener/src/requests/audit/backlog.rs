@@ -66,7 +66,7 @@ impl Backlog {
         let candidates = if kind == AuditKind::Denial { 2 * REJECTIONS_MAX } else { 1 };
         if let Some(earlier) = self.events.iter_mut().rev().take(candidates).find(|it| it.is_repeated_by(&event)) {
             earlier.count += event.count;
-        } else if self.has_room_for(kind, &event) {
+        } else if self.has_capacity_for(kind, &event) {
             *self.by_user.entry(event.caller.user).or_default() += 1;
             self.events.push_back(event);
         } else {
@@ -94,7 +94,7 @@ impl Backlog {
         events
     }
 
-    fn has_room_for(&self, kind: AuditKind, event: &Event) -> bool {
+    fn has_capacity_for(&self, kind: AuditKind, event: &Event) -> bool {
         if kind != AuditKind::Denial {
             // A user may hold only as much as is still free, so its flood leaves room for the others.
             let own = self.by_user.get(&event.caller.user).copied().unwrap_or(0);

@@ -83,7 +83,7 @@ pub enum ReceiveError {
     Gap,
     /// The rows have another mark than the offer had.
     #[error("the snapshot's contents do not match its position")]
-    Mark,
+    PositionMismatch,
     /// The rows cannot be read back.
     #[error(transparent)]
     State(#[from] StateError),
@@ -127,8 +127,8 @@ impl Incoming {
     ///
     /// # Errors
     /// If the piece is damaged or begins above the needed offset, or a store fails.
-    pub fn push(&mut self, stores: StorePair<'_>, offset: u64, piece: &[u8]) -> Result<u64, ReceiveError> {
-        let end = offset.saturating_add(piece.len() as u64);
+    pub fn push(&mut self, stores: StorePair<'_>, offset: u64, block: &[u8]) -> Result<u64, ReceiveError> {
+        let end = offset.saturating_add(block.len() as u64);
         if offset > self.upto {
             return Err(ReceiveError::Gap);
         } else if end > self.meta.bytes {
@@ -136,7 +136,7 @@ impl Incoming {
         }
         while self.upto < end {
             let range = (self.upto - offset) as usize..(self.needed_end().min(end) - offset) as usize;
-            let part = piece.get(range).unwrap_or_default();
+            let part = block.get(range).unwrap_or_default();
             self.upto += part.len() as u64;
             self.received_bytes += part.len() as u64;
             match self.phase {
@@ -164,7 +164,7 @@ impl Incoming {
         }
         stores.successor.commit(self.batch)?;
         if !snapshot::has_mark(&*stores.successor.view()?, &self.meta.mark)? {
-            return Err(ReceiveError::Mark);
+            return Err(ReceiveError::PositionMismatch);
         }
         let kept_bytes = match self.kept {
             Some(kept) => kept.hand_over(stores.old, stores.successor)?,

@@ -50,8 +50,8 @@ impl Outgoing {
         let mut crc = 0;
         // The last four bytes of the rows are their checksum, which also covers the checksum of each chunk. Two members
         // can split the same records into different chunks, and this value tells their streams apart.
-        let rows = snapshot::write(&listing, &tables, |piece| {
-            crc = piece.last_chunk().copied().map_or(0, u32::from_le_bytes);
+        let rows = snapshot::write(&listing, &tables, |block| {
+            crc = block.last_chunk().copied().map_or(0, u32::from_le_bytes);
             Ok::<_, Infallible>(())
         })?;
         let rows_end = HEADER_BYTES as u64 + rows.bytes;

@@ -151,9 +151,9 @@ fn receive(
         (Incoming::new(outgoing.meta().clone(), old, tables(), 500), old.successor(no_rows())?);
     let (stores, mut offset) = (StorePair { old, successor: &successor }, 0);
     while offset < outgoing.meta().bytes {
-        let mut piece = outgoing.read(offset, 1 << 20)?.to_vec();
-        corruption(offset, &mut piece);
-        offset = incoming.push(stores, offset, &piece)?;
+        let mut block = outgoing.read(offset, 1 << 20)?.to_vec();
+        corruption(offset, &mut block);
+        offset = incoming.push(stores, offset, &block)?;
     }
     let received = incoming.finish(stores)?;
     Ok((successor, received))
@@ -253,8 +253,8 @@ fn any_flipped_bit_is_rejected() {
     let (mut leader, follower) = pair(0);
     let mut outgoing = leader.snapshot();
     for at in 0..outgoing.meta().bytes {
-        let flip = |offset, piece: &mut [u8]| {
-            at.checked_sub(offset).and_then(|at| piece.get_mut(at as usize)).into_iter().for_each(|byte| *byte ^= 0x10);
+        let flip = |offset, block: &mut [u8]| {
+            at.checked_sub(offset).and_then(|at| block.get_mut(at as usize)).into_iter().for_each(|byte| *byte ^= 0x10);
         };
         assert!(receive(&follower.store, &mut outgoing, flip).is_err(), "flipped at {at}");
         follower.store.clean_up().unwrap();

@@ -130,8 +130,8 @@ fn install(stores: &mut StateFiles, meta: SnapshotMeta, bytes: &[u8]) -> bool {
 
 fn try_install(stores: &mut StateFiles, meta: SnapshotMeta, bytes: &[u8]) -> Result<SnapshotEvent, StoreError> {
     let mut receiver = SnapshotReceiver::default();
-    for (offset, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
-        receiver.write(stores, FIRST_GROUP, meta.clone(), offset, piece);
+    for (offset, block) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
+        receiver.write(stores, FIRST_GROUP, meta.clone(), offset, block);
     }
     receiver.install(stores, FIRST_GROUP, meta)
 }
@@ -236,8 +236,8 @@ fn a_snapshot_that_does_not_fit_stops_at_its_list_and_fails_after_a_pause() {
     let (bytes, used) = (read_all(&mut sender, &meta).unwrap(), disk.used());
     let (mut receiver, began) = (SnapshotReceiver::default(), Instant::now());
     disk.set_capacity(Some(used + 2 * COMMIT_BYTES));
-    for (offset, piece) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
-        assert!(receiver.write(&follower, FIRST_GROUP, meta.clone(), offset, piece).is_none());
+    for (offset, block) in (0..).step_by(1 << 20).zip(bytes.chunks(1 << 20)) {
+        assert!(receiver.write(&follower, FIRST_GROUP, meta.clone(), offset, block).is_none());
     }
     assert!(receiver.end_pauses(began).is_empty());
     assert!(matches!(receiver.end_pauses(Instant::now() + PAUSE)[..], [(FIRST_GROUP, SnapshotEvent::Failed { .. })]));

@@ -12,7 +12,7 @@
 use triune_consensus::{AdminOp, Configuration, Index};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::pipeline::Lane;
+use super::pipeline::Pipeline;
 use super::timing::WAIT_MAX;
 use super::window::{Pending, Waiter};
 use super::{AdminWait, Frontend, FrontendConfig};
@@ -137,7 +137,7 @@ impl Frontend {
             Call::Read { query, .. } => query.is_continuation(),
             call => matches!(call, Call::Status),
         };
-        if self.duties.is_stopping() && !survives_shutdown {
+        if self.housekeeping.is_stopping() && !survives_shutdown {
             return Err(RequestError::Stopped);
         }
 
@@ -155,13 +155,15 @@ impl Frontend {
         }
         // A question needs no local replica, and this member's table may not have a new data group yet.
         let is_remote = is_data_group(group) && matches!(call, Call::Ask { .. });
-        let lane = self.lanes.get(&group).filter(|lane| lane.is_hosted || is_remote);
-        match lane {
+        let pipeline = self.pipelines.get(&group).filter(|pipeline| pipeline.is_hosted || is_remote);
+        match pipeline {
             None if !is_data_group(group) => {
                 Err(RequestError::NoSuchGroup { group: group.0, count: self.config.form.groups })
             }
             None if !is_remote => Err(RequestError::NotHosted(group)),
-            _ if caller.wait.require_leader && lane.and_then(Lane::leader).is_none() => Err(RequestError::NoLeader),
+            _ if caller.wait.require_leader && pipeline.and_then(Pipeline::leader).is_none() => {
+                Err(RequestError::NoLeader)
+            }
             _ => Ok(()),
         }
     }
@@ -308,7 +310,7 @@ impl Frontend {
         if is_data_group(group) {
             self.short_groups.get(&group).copied().unwrap_or_default()
         } else {
-            Shortage { disk: self.room.quorum, lacks_memory: self.room.lacks_memory }
+            Shortage { disk: self.pressure.quorum, lacks_memory: self.pressure.lacks_memory }
         }
     }
 
@@ -362,7 +364,7 @@ impl Frontend {
         }
         // This write would exceed the quota. The member proposes the alarm at the end of the turn.
         if has_quota && self.state.bytes + head_bytes as u64 > limits.quota_bytes {
-            self.duties.needs_alarm = true;
+            self.housekeeping.needs_alarm = true;
             return Err(RequestError::NoSpace);
         }
         Ok(pending)
@@ -391,21 +393,21 @@ impl Frontend {
         let free_bytes = self.config.limits.waiting_bytes_max.checked_sub(needed_bytes).ok_or(RequestError::Busy)?;
         // One store may hold only a multiple (`SHARE`) of the room that is still free. So the store that takes most is
         // refused first, and room remains for the others.
-        let store_bytes: usize = self.busy_lanes().map(|lane| lane.window.bytes_of(pending.store)).sum();
+        let store_bytes: usize = self.busy_pipelines().map(|pipeline| pipeline.window.bytes_of(pending.store)).sum();
         if store_bytes / SHARE > free_bytes {
             return Err(RequestError::Busy);
         }
 
-        let lane = self.lane(group);
+        let pipeline = self.pipeline(group);
         // The lane's *window* spans all sequence numbers from its oldest unanswered command on. The group remembers
         // each of them to discard duplicates, so one stuck command must not let the span grow without bound.
-        if lane.window.span() > SPAN_MAX {
+        if pipeline.window.span() > SPAN_MAX {
             return Err(RequestError::Busy);
         }
         if let Some(previous) = previous {
-            lane.push_after(previous, pending)?;
+            pipeline.push_after(previous, pending)?;
         } else {
-            lane.push(pending);
+            pipeline.push(pending);
         }
         self.proposals += 1;
         Ok(())
@@ -421,7 +423,7 @@ impl Frontend {
     ) -> Result<(), RequestError> {
         if consistency == Consistency::Linearizable {
             self.check_can_wait()?;
-            self.lane(group).reads.push(read);
+            self.pipeline(group).reads.push(read);
         } else {
             // Index 0 is always applied, so the read is answered at once.
             let read = Read { timeline: Timeline::local(turn.now), ..read };
@@ -438,11 +440,11 @@ impl Frontend {
         check_size(request.body.len(), (self.config.limits.waiting_bytes_max / 2).min(REQUEST_BYTES_CEILING))?;
         let wait_max = self.config.stores.wait_max([request.store]);
         let read = self.new_read(now, caller, wait_max, ReadKind::LeaderRequest(request));
-        let lane = self.lane(group);
-        if lane.role.leads() {
-            lane.reads.push(read);
+        let pipeline = self.pipeline(group);
+        if pipeline.role.leads() {
+            pipeline.reads.push(read);
         } else {
-            lane.reads.push_remote(read);
+            pipeline.reads.push_remote(read);
         }
         Ok(())
     }
@@ -463,7 +465,7 @@ impl Frontend {
     }
 
     fn waiting_bytes(&self) -> usize {
-        self.busy_lanes().map(|lane| lane.window.bytes()).sum()
+        self.busy_pipelines().map(|pipeline| pipeline.window.bytes()).sum()
     }
 
     /// The frontend's part of the status. The order and state machines add theirs.
@@ -476,7 +478,7 @@ impl Frontend {
             usage,
             pending: self.waiting() as u64,
             leader_changes: self.leader_changes,
-            proposals: (self.proposals, self.lanes.values().map(|lane| lane.failed).sum()),
+            proposals: (self.proposals, self.pipelines.values().map(|pipeline| pipeline.failed).sum()),
             quota_bytes: self.config.limits.quota_bytes,
             ..Status::default()
         }

@@ -11,7 +11,7 @@ use triune_transport::Nanos;
 
 use super::Frontend;
 use super::timing::WAIT_MAX;
-use super::window::{Duty, Pending, Waiter};
+use super::window::{InternalCommand, Pending, Waiter};
 use crate::api::{AlarmKind, FIRST_GROUP, Output};
 use crate::format::command::{Body, ConfigSettled, ControlOp};
 use crate::machine::forward::Forward;
@@ -22,7 +22,7 @@ use crate::system::{self, MemberRecord, alarm_number};
 
 /// What the frontend remembers for its duties.
 #[derive(Debug, Default)]
-pub(super) struct Duties {
+pub(super) struct Housekeeping {
     /// A write was refused because of the quota, and the alarm has yet to be proposed.
     pub(super) needs_alarm: bool,
     /// The member table has matched this member's own description at least once since its start.
@@ -31,7 +31,7 @@ pub(super) struct Duties {
     /// When the peers are next told that this member has no leader.
     leaderless_at: Option<Nanos>,
     /// When the removed members that are still connected are next told of their removal.
-    farewell_at: Option<Nanos>,
+    notify_removed_at: Option<Nanos>,
 }
 
 /// How far the shutdown is. While it is *draining*, the member hands over its leaderships.
@@ -43,7 +43,7 @@ enum Phase {
     Drained,
 }
 
-impl Duties {
+impl Housekeeping {
     pub(super) fn is_stopping(&self) -> bool {
         self.phase != Phase::Serving
     }
@@ -53,37 +53,37 @@ impl Duties {
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        self.leaderless_at.into_iter().chain(self.farewell_at).min()
+        self.leaderless_at.into_iter().chain(self.notify_removed_at).min()
     }
 }
 
 impl Frontend {
     /// Runs at the end of each turn.
-    pub(super) fn do_duties(&mut self, turn: &mut Turn<'_>) {
+    pub(super) fn run_housekeeping(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
-        let is_founder = !self.config.form.members.is_empty();
+        let is_initial_member = !self.config.form.members.is_empty();
         // In a new cluster, the first leader writes the member table.
-        if self.state.established && self.state.members.is_empty() && is_founder {
-            self.propose_system(now, Duty::Form, system::Op::FormCluster(self.config.form.clone()));
+        if self.state.established && self.state.members.is_empty() && is_initial_member {
+            self.propose_system(now, InternalCommand::Form, system::Op::FormCluster(self.config.form.clone()));
         }
         self.announce(now);
 
         let member = self.state.header.member_id;
         // An alarm names its member, whose ID is 0 until the member table lists this disk.
-        if self.duties.needs_alarm && member != 0 && !self.first().is_pending(Duty::Alarm) {
-            self.duties.needs_alarm = false;
+        if self.housekeeping.needs_alarm && member != 0 && !self.first().is_pending(InternalCommand::Alarm) {
+            self.housekeeping.needs_alarm = false;
             let quota_bytes = self.config.limits.quota_bytes;
             tracing::warn!(quota_bytes, "the store has reached this member's quota; raising NOSPACE for the cluster");
             let op = AlarmOp { clear: false, member, alarm: alarm_number(AlarmKind::Quota) };
-            self.propose_system(now, Duty::Alarm, system::Op::Alarm(op));
+            self.propose_system(now, InternalCommand::Alarm, system::Op::Alarm(op));
         }
         // The commit of any entry behind the configuration proves that a quorum has the configuration. This entry
         // records that proof.
         if self.state.established && !self.state.settled {
             let op = ConfigSettled { config_index: self.state.config_index.0 };
-            self.propose_duty(now, Duty::Settle, ControlOp::ConfigSettled(op).encode());
+            self.propose_internal(now, InternalCommand::Settle, ControlOp::ConfigSettled(op).encode());
         }
-        if self.duties.is_draining() {
+        if self.housekeeping.is_draining() {
             self.drain(turn);
         }
         self.report_no_leader(turn);
@@ -93,33 +93,33 @@ impl Frontend {
     /// Begins a shutdown, and tells the member's other two machines: *state*, which applies entries, and *order*, which
     /// runs the replicas.
     pub(super) fn begin_drain(&mut self, turn: &mut Turn<'_>) {
-        self.duties.phase = Phase::Draining;
+        self.housekeeping.phase = Phase::Draining;
         turn.queues.state.push_back(ToState::Drain);
         turn.queues.replicator.push_back(ToReplicator::Drain);
     }
 
-    pub(super) fn propose_system(&mut self, now: Nanos, duty: Duty, op: system::Op) {
-        self.propose_duty(now, duty, Ops::One(op.into()).encode(None));
+    pub(super) fn propose_system(&mut self, now: Nanos, kind: InternalCommand, op: system::Op) {
+        self.propose_internal(now, kind, Ops::One(op.into()).encode(None));
     }
 
     /// Proposes a command to group 0, unless an earlier one for the same duty is pending.
-    fn propose_duty(&mut self, now: Nanos, duty: Duty, body: Body) {
+    fn propose_internal(&mut self, now: Nanos, kind: InternalCommand, body: Body) {
         let deadline = now.after(self.time_limit(WAIT_MAX));
         let version_max = self.config.version_max;
-        let lane = self.lane(FIRST_GROUP);
-        if lane.is_pending(duty) || (duty.is_for_leader() && !lane.role.leads()) {
+        let pipeline = self.pipeline(FIRST_GROUP);
+        if pipeline.is_pending(kind) || (kind.is_for_leader() && !pipeline.role.leads()) {
             return;
         }
 
-        let mut pending = Pending::new(Waiter::Duty(duty), body, deadline);
-        if duty.is_for_leader() {
-            pending.decided_in = Some(lane.role.epoch);
+        let mut pending = Pending::new(Waiter::Internal(kind), body, deadline);
+        if kind.is_for_leader() {
+            pending.decided_in = Some(pipeline.role.epoch);
         }
-        if duty == Duty::Form {
+        if kind == InternalCommand::Form {
             // A new cluster starts with the newest version of its first leader.
             pending.command.envelope.version = version_max;
         }
-        lane.push(pending);
+        pipeline.push(pending);
     }
 
     /// Writes this member's version and addresses into the member table, unless it has them.
@@ -128,26 +128,26 @@ impl Frontend {
     fn announce(&mut self, now: Nanos) {
         // Without a session of this run, the local table may still be the one from before the start.
         let is_table_current = self.first().session.is_some();
-        if self.duties.is_announced || !is_table_current || self.first().is_pending(Duty::Announce) {
+        if self.housekeeping.is_announced || !is_table_current || self.first().is_pending(InternalCommand::Announce) {
             return;
         }
         let own = &self.config.announce;
         let Some(record) = self.state.members.iter().find(|record| record.disk == own.disk) else { return };
-        self.duties.is_announced = record.version == own.version
+        self.housekeeping.is_announced = record.version == own.version
             && record.version_max == own.version_max
             && record.peer_addr == own.peer_addr
             && record.client_urls == own.client_urls
             && record.addrs == own.addrs;
-        if !self.duties.is_announced {
-            self.propose_system(now, Duty::Announce, system::Op::MemberUpdate(self.config.announce.clone()));
+        if !self.housekeeping.is_announced {
+            self.propose_system(now, InternalCommand::Announce, system::Op::MemberUpdate(self.config.announce.clone()));
         }
     }
 
     /// Hands over group 0, and reports when no leadership is left. The replicator hands over the other groups.
     fn drain(&mut self, turn: &mut Turn<'_>) {
         let has_successor = self.state.config.voters.len() > 1;
-        if !has_successor || !self.lanes.values().any(|lane| lane.role.leads()) {
-            self.duties.phase = Phase::Drained;
+        if !has_successor || !self.pipelines.values().any(|pipeline| pipeline.role.leads()) {
+            self.housekeeping.phase = Phase::Drained;
             turn.output(Output::Drained);
         } else if self.first().role.leads() && self.admin.is_empty() {
             // No transfer or configuration change is in flight. A transfer that has failed is thus repeated here.
@@ -161,14 +161,14 @@ impl Frontend {
         let disks = self.state.members.iter().flat_map(MemberRecord::peers).map(|(node, _)| node);
         let mut peers = disks.filter(|node| *node != self.config.node).peekable();
         if self.first().role.leader.is_some() || peers.peek().is_none() {
-            self.duties.leaderless_at = None;
+            self.housekeeping.leaderless_at = None;
             return;
         }
         // The interval is two election timeouts, so an ordinary election causes no frame.
         let next = turn.now.after(self.config.election_max).after(self.config.election_max);
-        let due = *self.duties.leaderless_at.get_or_insert(next);
+        let due = *self.housekeeping.leaderless_at.get_or_insert(next);
         if turn.now >= due {
-            self.duties.leaderless_at = Some(next);
+            self.housekeeping.leaderless_at = Some(next);
             for peer in peers {
                 turn.send(peer, FIRST_GROUP, &Forward::Leaderless);
             }
@@ -181,11 +181,11 @@ impl Frontend {
         let mut still_connected = self.links.keys().filter_map(|node| self.state.gone.get_key_value(node)).peekable();
         // Until the configuration is settled, the remaining voters may still need the removed one.
         if !self.state.settled || still_connected.peek().is_none() {
-            self.duties.farewell_at = None;
-        } else if self.duties.farewell_at.is_none_or(|at| turn.now >= at) {
-            self.duties.farewell_at = Some(turn.now.after(self.config.election_max));
+            self.housekeeping.notify_removed_at = None;
+        } else if self.housekeeping.notify_removed_at.is_none_or(|at| turn.now >= at) {
+            self.housekeeping.notify_removed_at = Some(turn.now.after(self.config.election_max));
             for (node, addr) in still_connected {
-                turn.output(Output::Farewell { node: *node, addr: addr.clone() });
+                turn.output(Output::RemovedPeer { node: *node, addr: addr.clone() });
                 turn.send(*node, FIRST_GROUP, &Forward::Removed);
             }
         }

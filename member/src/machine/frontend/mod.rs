@@ -40,9 +40,10 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::config::MemberLimits;
 use super::forward::Forward;
 use super::queues::{
-    Follower, Progress, Read, ReadKind, RoleState, Shortage, StorageFault, ToFrontend, ToLane, ToReplica, ToState, Turn,
+    Follower, Progress, Read, ReadKind, RoleState, Shortage, StorageFault, ToFrontend, ToPipeline, ToReplica, ToState,
+    Turn,
 };
-use crate::api::{FIRST_GROUP, Reply, RequestError, RequestId, Room, Timeline};
+use crate::api::{FIRST_GROUP, Reply, RequestError, RequestId, ResourcePressure, Timeline};
 use crate::format::command::{Command, OpenSession};
 use crate::ids::Ticket;
 use crate::list::StoreList;
@@ -51,8 +52,8 @@ use crate::store::LeaderRequest;
 use crate::system::Intent;
 use crate::system::op::{FormCluster, MemberUpdate};
 use crate::version::ClusterVersion;
-use housekeeping::Duties;
-use pipeline::Lane;
+use housekeeping::Housekeeping;
+use pipeline::Pipeline;
 use placement::GossipTable;
 use steps::Steps;
 use timing::{PEER_WAIT_MAX, TICK};
@@ -75,8 +76,8 @@ pub(super) struct FrontendConfig {
 }
 
 impl FrontendConfig {
-    fn new_lane(&self, group: GroupId) -> Lane {
-        Lane::new(group, OpenSession { node: self.node.0, boot: self.boot })
+    fn new_pipeline(&self, group: GroupId) -> Pipeline {
+        Pipeline::new(group, OpenSession { node: self.node.0, boot: self.boot })
     }
 }
 
@@ -87,7 +88,7 @@ pub(super) struct Frontend {
     /// The state machine's last report about group 0.
     state: Progress,
     /// How full the disks of this member and of group 0's quorum are.
-    room: Room,
+    pressure: ResourcePressure,
     storage_fault: Option<StorageFault>,
     /// With `ArchiveMode::Required`, the time from which writes are refused.
     writable_until: Nanos,
@@ -109,7 +110,7 @@ pub(super) struct Frontend {
     /// Whether the planner, which chooses the voters of the groups, must run again at the end of this turn.
     table_changed: bool,
     /// The lane of each group. A data group gets its lane on first use.
-    lanes: BTreeMap<GroupId, Lane>,
+    pipelines: BTreeMap<GroupId, Pipeline>,
     /// The lanes in which something may wait. The others are never visited.
     busy: BTreeSet<GroupId>,
     /// Calls cancelled in this turn. A client that disconnects may cancel thousands, so they are dropped in one pass.
@@ -121,7 +122,7 @@ pub(super) struct Frontend {
     /// The progress of the changes of group 0's configuration, while this member leads it.
     steps: Steps,
     /// The state of the tasks that the member does without a client, such as a shutdown.
-    duties: Duties,
+    housekeeping: Housekeeping,
     /// Whether the member table has had the addresses that clients need, at some time since the start (`readiness.rs`).
     was_ready: bool,
     /// When the next tick is due. `None` while nothing waits.
@@ -148,7 +149,7 @@ impl Frontend {
         Self {
             rng: Rng::new(mix(config.boot ^ mix(config.node.0))),
             state: Progress::default(),
-            room: Room::default(),
+            pressure: ResourcePressure::default(),
             storage_fault: None,
             writable_until: Nanos::ZERO,
             links: BTreeMap::new(),
@@ -160,13 +161,13 @@ impl Frontend {
             repairing: BTreeSet::new(),
             gossip: GossipTable::default(),
             table_changed: false,
-            lanes: (0..config.form.groups).map(GroupId).map(|group| (group, config.new_lane(group))).collect(),
+            pipelines: (0..config.form.groups).map(GroupId).map(|group| (group, config.new_pipeline(group))).collect(),
             busy: BTreeSet::from([FIRST_GROUP]),
             cancelled: BTreeSet::new(),
             last_admin: 0,
             admin: BTreeMap::new(),
             steps: Steps::default(),
-            duties: Duties::default(),
+            housekeeping: Housekeeping::default(),
             was_ready: false,
             tick_at: None,
             leader_changes: 0,
@@ -183,7 +184,7 @@ impl Frontend {
                     turn.reply(id, self.state.header, Err(error));
                 }
             }
-            ToFrontend::Lane(group, message) => self.step_lane(turn, group, message),
+            ToFrontend::Pipeline(group, message) => self.step_pipeline(turn, group, message),
             ToFrontend::Cancel(id) => {
                 self.cancelled.insert(Ticket::Call(id));
             }
@@ -206,14 +207,14 @@ impl Frontend {
             ToFrontend::LeaderGossip(group, from, gossip) => self.on_leader_gossip(turn, group, from, gossip),
             ToFrontend::Placed(group, version) => self.report_placed(turn.now, group, version),
             ToFrontend::AdminDone { id, outcome } => self.on_admin(turn, id, &outcome),
-            ToFrontend::Room(room) => self.room = room,
+            ToFrontend::ResourcePressure(pressure) => self.pressure = pressure,
             ToFrontend::WritableUntil(time) => self.writable_until = self.writable_until.max(time),
             ToFrontend::StorageFault(fault) => {
                 self.storage_fault = fault;
                 // This member applies nothing, so its clients should go to another member now.
                 match fault {
-                    Some(StorageFault::Full) => self.each_busy_lane(|lane| lane.expire(turn, Nanos::MAX)),
-                    Some(StorageFault::Stalled) => self.each_busy_lane(|lane| lane.expire_local(turn)),
+                    Some(StorageFault::Full) => self.each_busy_pipeline(|pipeline| pipeline.expire(turn, Nanos::MAX)),
+                    Some(StorageFault::Stalled) => self.each_busy_pipeline(|pipeline| pipeline.expire_local(turn)),
                     None => {}
                 }
             }
@@ -237,19 +238,19 @@ impl Frontend {
     pub(super) fn idle(&mut self, turn: &mut Turn<'_>) {
         if !self.cancelled.is_empty() {
             let cancelled = std::mem::take(&mut self.cancelled);
-            self.each_busy_lane(|lane| lane.cancel(turn, &cancelled));
+            self.each_busy_pipeline(|pipeline| pipeline.cancel(turn, &cancelled));
             turn.queues.state.push_back(ToState::Cancel(cancelled));
         }
         self.started_at.get_or_insert(turn.now);
-        self.do_duties(turn);
+        self.run_housekeeping(turn);
         self.follow_placement(turn);
-        self.each_busy_lane(|lane| lane.end_turn(turn));
+        self.each_busy_pipeline(|pipeline| pipeline.end_turn(turn));
 
         // Each tick of an established leader requests the next change of group 0's configuration, while one is missing.
         let changes_configuration = self.state.established && self.steps.is_any_missing;
-        let needs_ticks = self.busy_lanes().any(Lane::needs_ticks)
+        let needs_ticks = self.busy_pipelines().any(Pipeline::needs_ticks)
             || !self.admin.is_empty()
-            || self.duties.is_draining()
+            || self.housekeeping.is_draining()
             || changes_configuration;
         if needs_ticks {
             self.tick_at.get_or_insert(turn.now.after(TICK));
@@ -260,18 +261,18 @@ impl Frontend {
 
     /// Whether something has arrived since the turn ended that can leave at once.
     pub(super) fn wants_turn(&self) -> bool {
-        self.gossip.is_urgent || self.busy_lanes().any(Lane::wants_turn)
+        self.gossip.is_urgent || self.busy_pipelines().any(Pipeline::wants_turn)
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         // Only a cluster with data groups gossips. If no time is set yet, `Nanos::ZERO` asks for a turn at once.
         let repeat_at = self.state.placement.has_data_groups().then(|| self.gossip.repeat_at.unwrap_or(Nanos::ZERO));
-        [self.tick_at, self.duties.next_deadline(), repeat_at].into_iter().flatten().min()
+        [self.tick_at, self.housekeeping.next_deadline(), repeat_at].into_iter().flatten().min()
     }
 
     /// Answers every call, because the member has left its cluster.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
-        self.each_busy_lane(|lane| lane.stop(turn));
+        self.each_busy_pipeline(|pipeline| pipeline.stop(turn));
         for wait in std::mem::take(&mut self.admin).into_values() {
             if let AdminWait::MoveLeader { id, .. } = wait {
                 turn.reply(id, self.state.header, Err(RequestError::Ended));
@@ -279,89 +280,89 @@ impl Frontend {
         }
     }
 
-    fn step_lane(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToLane) {
-        if let ToLane::Role(role) = &message
+    fn step_pipeline(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToPipeline) {
+        if let ToPipeline::Role(role) = &message
             && group == FIRST_GROUP
         {
             self.on_first_role(*role);
         }
         // Members without a replica learn of a new leader only from its gossip, and their clients wait until then.
-        if matches!(&message, ToLane::Role(role) if role.leads()) {
+        if matches!(&message, ToPipeline::Role(role) if role.leads()) {
             self.gossip.hurry(group);
         }
         let is_read_only = self.config.limits.is_read_only;
-        let lane = self.lane(group);
+        let pipeline = self.pipeline(group);
         match message {
-            ToLane::Answered { id, header, result, timeline } => {
-                if let Some(call) = lane.take_answered(id) {
+            ToPipeline::Answered { id, header, result, timeline } => {
+                if let Some(call) = pipeline.take_answered(id) {
                     turn.reply_timed(call.id, header, result, Timeline { sent_at: call.sent_at, ..timeline });
                 }
             }
-            ToLane::Deferred(id) => lane.on_deferred(turn, id),
-            ToLane::Reading(id) => lane.on_reading(turn, id),
-            ToLane::Rejected(commands) => {
+            ToPipeline::Deferred(id) => pipeline.on_deferred(turn, id),
+            ToPipeline::Reading(id) => pipeline.on_reading(turn, id),
+            ToPipeline::Rejected(commands) => {
                 for (id, why) in commands {
-                    lane.on_rejected(turn, id, why);
+                    pipeline.on_rejected(turn, id, why);
                 }
             }
-            ToLane::Early(id) => lane.on_early(id),
-            ToLane::Resend(resend) => lane.on_resend(&resend),
-            ToLane::Role(role) => lane.on_role(turn, role),
-            ToLane::Session(session) => lane.on_session(turn, session),
-            ToLane::Installed { session, sessions } => {
-                lane.on_installed(turn, session, *sessions);
+            ToPipeline::Early(id) => pipeline.on_early(id),
+            ToPipeline::Resend(resend) => pipeline.on_resend(&resend),
+            ToPipeline::Role(role) => pipeline.on_role(turn, role),
+            ToPipeline::Session(session) => pipeline.on_session(turn, session),
+            ToPipeline::Installed { session, sessions } => {
+                pipeline.on_installed(turn, session, *sessions);
                 if self.repairing.remove(&group) {
                     tracing::info!(%group, "a snapshot has repaired the state");
                 }
             }
-            ToLane::StateLost => {
+            ToPipeline::StateLost => {
                 tracing::warn!(%group, "the state is lost; voting, but neither leading nor serving until a leader sends a snapshot");
                 self.repairing.insert(group);
             }
-            ToLane::ReadReady { id, outcome } => lane.reads.on_read_index(turn, id, outcome),
-            ToLane::Response { req, response } => {
+            ToPipeline::ReadReady { id, outcome } => pipeline.reads.on_read_index(turn, id, outcome),
+            ToPipeline::Response { req, response } => {
                 let stores = self.config.stores.clone();
-                let lane = self.lane(group);
-                lane.reads.on_response(turn, &stores, lane.header, req, response);
+                let pipeline = self.pipeline(group);
+                pipeline.reads.on_response(turn, &stores, pipeline.header, req, response);
             }
-            ToLane::Retry(read) => lane.reads.push_remote(read),
-            ToLane::LeaderRequest { from, req, request } => self.on_leader_request(turn, group, from, req, request),
-            ToLane::Hosted(is_hosted) => {
-                lane.set_hosted(turn, is_hosted);
+            ToPipeline::Retry(read) => pipeline.reads.push_remote(read),
+            ToPipeline::LeaderRequest { from, req, request } => self.on_leader_request(turn, group, from, req, request),
+            ToPipeline::Hosted(is_hosted) => {
+                pipeline.set_hosted(turn, is_hosted);
                 if !is_hosted {
                     self.repairing.remove(&group);
                 }
             }
             // A store has decided this by itself, as when a lease expires. It must expect to lose a proposal.
-            ToLane::Propose { op, .. } | ToLane::Offer(op) if is_read_only && !op.passes_read_only() => {}
-            ToLane::Propose { epoch, op } if lane.role.leads_in(epoch) => {
+            ToPipeline::Propose { op, .. } | ToPipeline::Offer(op) if is_read_only && !op.passes_read_only() => {}
+            ToPipeline::Propose { epoch, op } if pipeline.role.leads_in(epoch) => {
                 let deadline = turn.now.after(self.time_limit(self.config.stores.wait_max([op.store()])));
                 let pending = Pending::internal(op, deadline);
-                self.lane(group).push(Pending { decided_in: Some(epoch), ..pending });
+                self.pipeline(group).push(Pending { decided_in: Some(epoch), ..pending });
             }
             // The term in which the store decided this is over.
-            ToLane::Propose { .. } => {}
-            ToLane::Offer(op) => {
+            ToPipeline::Propose { .. } => {}
+            ToPipeline::Offer(op) => {
                 // A store wants the group's leader to propose this. Only the encoding is needed here, so the deadline
                 // is unused. Without a known leader, `on_offer` drops the command.
                 let Pending { command, .. } = Pending::internal(op, Nanos::MAX);
-                match lane.leader() {
-                    Some(leader) if !lane.role.leads() => turn.send(leader, group, &Forward::Offer(command)),
+                match pipeline.leader() {
+                    Some(leader) if !pipeline.role.leads() => turn.send(leader, group, &Forward::Offer(command)),
                     _ => self.on_offer(turn.now, group, command),
                 }
             }
-            ToLane::Offered(command) => self.on_offer(turn.now, group, command),
+            ToPipeline::Offered(command) => self.on_offer(turn.now, group, command),
         }
     }
 
     /// Proposes a command that a store on any member has *offered* to the group's leader. If this member does not lead
     /// or has no room, the command is dropped: `Groups::offer` promises no delivery.
     fn on_offer(&mut self, now: Nanos, group: GroupId, command: Command) {
-        let role = self.lane(group).role;
-        let has_room = self.check_can_wait().is_ok();
-        if role.leads() && has_room {
+        let role = self.pipeline(group).role;
+        let has_space = self.check_can_wait().is_ok();
+        if role.leads() && has_space {
             let pending = Pending::of_command(Waiter::Nobody, command, now.after(PEER_WAIT_MAX));
-            self.lane(group).push(Pending { decided_in: Some(role.epoch), ..pending });
+            self.pipeline(group).push(Pending { decided_in: Some(role.epoch), ..pending });
         }
     }
 
@@ -374,13 +375,13 @@ impl Frontend {
         req: u64,
         request: LeaderRequest,
     ) {
-        if !self.lane(group).role.leads() || self.check_can_wait().is_err() {
+        if !self.pipeline(group).role.leads() || self.check_can_wait().is_err() {
             return turn.send(node, group, &Forward::Response { req, response: None });
         }
         let ticket = Ticket::Peer { node, req };
         let deadline = turn.now.after(PEER_WAIT_MAX);
         let read = Read { ticket, kind: ReadKind::LeaderRequest(request), deadline, timeline: Timeline::default() };
-        self.lane(group).reads.push(read);
+        self.pipeline(group).reads.push(read);
     }
 
     /// Follows a change of role or leader in group 0.
@@ -402,7 +403,7 @@ impl Frontend {
             return;
         }
         self.tick_at = None;
-        self.each_busy_lane(|lane| lane.tick(turn));
+        self.each_busy_pipeline(|pipeline| pipeline.tick(turn));
         let is_late =
             |wait: &AdminWait| matches!(wait, AdminWait::MoveLeader { deadline, .. } if *deadline <= turn.now);
         let late: Vec<_> = self.admin.iter().filter(|(_, wait)| is_late(wait)).map(|(id, _)| *id).collect();
@@ -443,38 +444,38 @@ impl Frontend {
     }
 
     /// The lane of group 0.
-    fn first(&self) -> &Lane {
-        self.lanes.get(&FIRST_GROUP).expect("group 0 exists")
+    fn first(&self) -> &Pipeline {
+        self.pipelines.get(&FIRST_GROUP).expect("group 0 exists")
     }
 
     /// Returns a lane and marks it as busy.
-    fn lane(&mut self, group: GroupId) -> &mut Lane {
+    fn pipeline(&mut self, group: GroupId) -> &mut Pipeline {
         self.busy.insert(group);
-        let lane = self.lanes.entry(group).or_insert_with(|| self.config.new_lane(group));
-        lane.header = self.state.header;
-        lane.version = self.state.version;
-        lane
+        let pipeline = self.pipelines.entry(group).or_insert_with(|| self.config.new_pipeline(group));
+        pipeline.header = self.state.header;
+        pipeline.version = self.state.version;
+        pipeline
     }
 
-    fn busy_lanes(&self) -> impl Iterator<Item = &Lane> {
-        self.busy.iter().filter_map(|group| self.lanes.get(group))
+    fn busy_pipelines(&self) -> impl Iterator<Item = &Pipeline> {
+        self.busy.iter().filter_map(|group| self.pipelines.get(group))
     }
 
     /// Runs `work` on the busy lanes, and unmarks those in which nothing waits afterwards.
-    fn each_busy_lane(&mut self, mut work: impl FnMut(&mut Lane)) {
+    fn each_busy_pipeline(&mut self, mut work: impl FnMut(&mut Pipeline)) {
         self.busy.retain(|group| {
-            let lane = self.lanes.get_mut(group).expect("only existing lanes are busy");
-            lane.header = self.state.header;
-            work(lane);
-            *group == FIRST_GROUP || lane.needs_ticks()
+            let pipeline = self.pipelines.get_mut(group).expect("only existing lanes are busy");
+            pipeline.header = self.state.header;
+            work(pipeline);
+            *group == FIRST_GROUP || pipeline.needs_ticks()
         });
     }
 
     pub(super) fn check_invariants(&self) {
-        for (group, lane) in &self.lanes {
-            lane.window.check_invariants();
+        for (group, pipeline) in &self.pipelines {
+            pipeline.window.check_invariants();
             assert!(
-                lane.waiting() == 0 || self.busy.contains(group),
+                pipeline.waiting() == 0 || self.busy.contains(group),
                 "calls wait in group {group}, which is not visited"
             );
         }
@@ -482,7 +483,7 @@ impl Frontend {
 
     /// The number of commands and reads that wait in all lanes.
     fn waiting(&self) -> usize {
-        self.busy_lanes().map(Lane::waiting).sum()
+        self.busy_pipelines().map(Pipeline::waiting).sum()
     }
 
     /// Fails if the member takes no further call that would have to wait for its log.

@@ -2,7 +2,7 @@
 //! flight.
 //!
 //! The *frontend* is the part of a member that takes the calls of the *APIs* (the etcd, Redis and Kafka front ends). It
-//! pushes commands and reads here. [`Lane::end_turn`] sends them together at the end of the *turn*, one run over all
+//! pushes commands and reads here. [`Pipeline::end_turn`] sends them together at the end of the *turn*, one run over all
 //! waiting inputs. While anything waits, the frontend also calls `tick` every 50 ms, for deadlines and retries.
 //!
 //! A *session* is the replicated identity of one run of this member. Its commands have sequence numbers, by which the
@@ -30,7 +30,7 @@ use triune_transport::{Channel, GroupId, Nanos, NodeId};
 
 use super::reads::Reads;
 use super::timing::{RESEND_FIRST, TICK, WAIT_MAX};
-use super::window::{Duty, Pending, Waiter, Window};
+use super::window::{InternalCommand, Pending, Waiter, Window};
 use crate::api::{FIRST_GROUP, Header, Output, RequestError, Resend, Timeline};
 use crate::format::command::{Command, ControlOp, Envelope, OpenSession, Probe};
 use crate::ids::{CommandId, RequestId, Ticket, is_data_group};
@@ -39,14 +39,14 @@ use crate::machine::queues::{ReadKind, RoleState, ToGroup, ToReplica, Turn};
 use crate::version::ClusterVersion;
 
 #[derive(Debug)]
-pub(super) struct Lane {
+pub(super) struct Pipeline {
     group: GroupId,
     /// The role of this member's replica of the group.
     pub(super) role: RoleState,
     /// Whether writes and reads may use the local replica.
     pub(super) is_hosted: bool,
     /// The leader of a data group, according to gossip: the frames that such a leader sends to all members each second.
-    heard_leader: Option<NodeId>,
+    gossiped_leader: Option<NodeId>,
     /// The header for the replies that the lane makes itself.
     pub(super) header: Header,
     /// The cluster version, as this member has applied it. Every new command carries it.
@@ -70,7 +70,7 @@ pub(super) struct Lane {
     /// When commands began to wait for a session or a leader.
     blocked_at: Option<Nanos>,
     /// The duties that have a command in the window. A *duty* is a kind of command that the member proposes by itself.
-    duties: BTreeSet<Duty>,
+    internal_commands: BTreeSet<InternalCommand>,
     /// The number of clients' commands that were given up.
     pub(super) failed: u64,
     pub(super) reads: Reads,
@@ -87,13 +87,13 @@ pub(super) struct WaitingCall {
     pub(super) sent_at: Option<Nanos>,
 }
 
-impl Lane {
+impl Pipeline {
     pub(super) fn new(group: GroupId, identity: OpenSession) -> Self {
         Self {
             group,
             role: RoleState::default(),
             is_hosted: !is_data_group(group),
-            heard_leader: None,
+            gossiped_leader: None,
             header: Header::default(),
             version: ClusterVersion::OLDEST,
             identity,
@@ -105,7 +105,7 @@ impl Lane {
             resend_all: false,
             delivered_until: Nanos::ZERO,
             blocked_at: None,
-            duties: BTreeSet::new(),
+            internal_commands: BTreeSet::new(),
             failed: 0,
             reads: Reads::new(group, identity.boot),
             buf: BytesMut::new(),
@@ -118,8 +118,8 @@ impl Lane {
         // A client that has just called is still waiting. So the first copy needs no confirmation, if it goes to the
         // leader that is known now (rule 4).
         pending.confirmed_in = self.role.leader.is_some().then_some(self.role.epoch);
-        if let Waiter::Duty(duty) = pending.waiter {
-            self.duties.insert(duty);
+        if let Waiter::Internal(kind) = pending.waiter {
+            self.internal_commands.insert(kind);
         }
         let seq = self.window.push(pending);
         self.unsent.push(seq);
@@ -143,12 +143,12 @@ impl Lane {
     pub(super) fn leader(&self) -> Option<NodeId> {
         // The replica of a member that has left the group may never learn of later leaders.
         let trusts_replica = self.is_hosted || self.role.leads();
-        if trusts_replica { self.role.leader.or(self.heard_leader) } else { self.heard_leader }
+        if trusts_replica { self.role.leader.or(self.gossiped_leader) } else { self.gossiped_leader }
     }
 
     /// Takes the leader from gossip. The questions that wait for a leader are sent again at once.
-    pub(super) fn set_heard_leader(&mut self, leader: Option<NodeId>) {
-        self.heard_leader = leader;
+    pub(super) fn set_gossiped_leader(&mut self, leader: Option<NodeId>) {
+        self.gossiped_leader = leader;
         self.reads.on_new_leader();
     }
 
@@ -163,16 +163,16 @@ impl Lane {
             let error = RequestError::NotHosted(self.group);
             self.abandon_deferred(turn, |_| true, Some(&RequestError::Unknown));
             // A command that was sent may be in the log. Only the others get a definite error.
-            self.give_up(turn, |pending| pending.tries > 0, &RequestError::Unknown);
-            self.give_up(turn, |_| true, &error);
+            self.fail_matching(turn, |pending| pending.tries > 0, &RequestError::Unknown);
+            self.fail_matching(turn, |_| true, &error);
             // A question is answered by the leader and not from the local state, so it can go on without a replica.
             let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::LeaderRequest(_)));
             self.reject_reads(turn, local, &error);
         }
     }
 
-    pub(super) fn is_pending(&self, duty: Duty) -> bool {
-        self.duties.contains(&duty)
+    pub(super) fn is_pending(&self, kind: InternalCommand) -> bool {
+        self.internal_commands.contains(&kind)
     }
 
     /// The number of commands and reads without an answer.
@@ -219,15 +219,16 @@ impl Lane {
         let mut needs_probe = false;
         for seq in self.window.find(is_overdue) {
             let Some(pending) = self.window.get_mut(seq) else { continue };
-            if pending.sent_at < self.delivered_until || pending.waiter == Waiter::Duty(Duty::LossProbe) {
+            if pending.sent_at < self.delivered_until || pending.waiter == Waiter::Internal(InternalCommand::LossProbe)
+            {
                 self.unsent.push(seq);
             } else {
                 needs_probe = true;
             }
         }
-        if needs_probe && !self.is_pending(Duty::LossProbe) {
+        if needs_probe && !self.is_pending(InternalCommand::LossProbe) {
             let probe = ControlOp::Probe(Probe::default()).encode();
-            self.push(Pending::new(Waiter::Duty(Duty::LossProbe), probe, now.after(WAIT_MAX)));
+            self.push(Pending::new(Waiter::Internal(InternalCommand::LossProbe), probe, now.after(WAIT_MAX)));
         }
     }
 
@@ -247,8 +248,8 @@ impl Lane {
 
     fn expire_commands(&mut self, turn: &mut Turn<'_>, until: Nanos) {
         // The outcome of a command that was sent is unknown. One that was never sent gets a definite error (rule 2).
-        self.give_up(turn, |pending| pending.deadline <= until && pending.tries > 0, &RequestError::TimedOut);
-        self.give_up(turn, |pending| pending.deadline <= until, &RequestError::NeverProposed);
+        self.fail_matching(turn, |pending| pending.deadline <= until && pending.tries > 0, &RequestError::TimedOut);
+        self.fail_matching(turn, |pending| pending.deadline <= until, &RequestError::NeverProposed);
         self.abandon_deferred(turn, |call| call.deadline <= until, Some(&RequestError::TimedOut));
     }
 
@@ -271,8 +272,8 @@ impl Lane {
     /// commands that were sent. `Stopped` says that the call had no effect.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
         self.abandon_deferred(turn, |_| true, Some(&RequestError::Ended));
-        self.give_up(turn, |pending| pending.tries > 0, &RequestError::Ended);
-        self.give_up(turn, |_| true, &RequestError::Stopped);
+        self.fail_matching(turn, |pending| pending.tries > 0, &RequestError::Ended);
+        self.fail_matching(turn, |_| true, &RequestError::Stopped);
         let all = self.reads.remove(|_| true);
         self.reject_reads(turn, all, &RequestError::Stopped);
     }
@@ -366,7 +367,7 @@ impl Lane {
             return;
         }
         // `decided_in` marks a command that this member decided as the leader of that epoch (rule 3).
-        self.give_up(
+        self.fail_matching(
             turn,
             |pending| pending.decided_in.is_some_and(|epoch| !role.leads_in(epoch)),
             &RequestError::Unknown,
@@ -422,8 +423,8 @@ impl Lane {
         let Pending { waiter, deadline, first_sent, .. } = self.window.take(seq)?;
         match waiter {
             Waiter::Call(id) => return Some(WaitingCall { id, deadline, sent_at: first_sent.map(|(_, at)| at) }),
-            Waiter::Duty(duty) => {
-                self.duties.remove(&duty);
+            Waiter::Internal(kind) => {
+                self.internal_commands.remove(&kind);
             }
             Waiter::Nobody => {}
         }
@@ -474,7 +475,7 @@ impl Lane {
     }
 
     /// Removes the selected commands from the window, and gives their clients the refusal.
-    fn give_up(&mut self, turn: &mut Turn<'_>, which: impl Fn(&Pending) -> bool, error: &RequestError) {
+    fn fail_matching(&mut self, turn: &mut Turn<'_>, which: impl Fn(&Pending) -> bool, error: &RequestError) {
         for seq in self.window.find(which) {
             self.fail(turn, seq, error);
         }

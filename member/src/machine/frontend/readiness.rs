@@ -21,25 +21,26 @@ use crate::system::MemberRecord;
 impl Frontend {
     /// Returns `Status::is_announced`.
     pub(super) fn review_readiness(&mut self, now: Nanos) -> bool {
-        if !self.was_ready && self.duties.is_announced {
+        if !self.was_ready && self.housekeeping.is_announced {
             let running_for = now.since(self.started_at.unwrap_or(now));
             let awaits_archive = self.config.limits.archive == ArchiveMode::Required
                 && self.writable_until == Nanos::ZERO
                 && running_for < ARCHIVE_WAIT_MAX;
-            self.was_ready =
-                !awaits_archive && !self.state.members.iter().any(|record| self.awaits_founder(record, running_for));
+            self.was_ready = !awaits_archive
+                && !self.state.members.iter().any(|record| self.awaits_initial_member(record, running_for));
         }
         self.was_ready
     }
 
     /// Whether this member, which has run for `running_for`, still waits for the announcement of `record`. A *founder*
     /// is a member that the cluster was formed with.
-    fn awaits_founder(&self, record: &MemberRecord, running_for: Nanos) -> bool {
+    fn awaits_initial_member(&self, record: &MemberRecord, running_for: Nanos) -> bool {
         let has_announced = record.addrs.is_some();
         // A member that joined later knows no founders.
-        let is_founder = self.config.form.members.iter().any(|founder| founder.disk == record.disk);
+        let is_initial_member =
+            self.config.form.members.iter().any(|initial_member| initial_member.disk == record.disk);
         let wait_max = if self.is_reachable(record.node()) { CONNECTED_WAIT_MAX } else { UNCONNECTED_WAIT_MAX };
-        is_founder && !has_announced && running_for < wait_max
+        is_initial_member && !has_announced && running_for < wait_max
     }
 }
 

@@ -16,7 +16,7 @@ use prost::Message as _;
 use triune_consensus::{AdminError, AdminOp, ConfigChange, Configuration};
 use triune_transport::Nanos;
 
-use super::window::Duty;
+use super::window::InternalCommand;
 use super::{AdminWait, Frontend};
 use crate::machine::queues::Turn;
 use crate::system::op::MemberChange;
@@ -63,7 +63,7 @@ impl Frontend {
             return;
         }
         // A leader that shuts down leaves the steps to its successor. Only one request to the replica runs at a time.
-        if self.duties.is_stopping() || !self.admin.is_empty() {
+        if self.housekeeping.is_stopping() || !self.admin.is_empty() {
             return;
         }
 
@@ -73,7 +73,7 @@ impl Frontend {
         // its call has timed out. So a waiting step is never withdrawn there.
         self.withdraw_rejected(now, &steps, if self.state.placement.has_data_groups() { &[] } else { &waiting });
         // A request that is being withdrawn must not take effect afterwards.
-        if self.first().is_pending(Duty::Withdraw) {
+        if self.first().is_pending(InternalCommand::Withdraw) {
             steps.retain(|step| step.intent.is_none());
         }
         if steps.is_empty() {
@@ -117,10 +117,10 @@ impl Frontend {
         let withdrawal =
             self.steps.rejected_since.iter().find_map(|(intent, since)| withdrawal_if_due(*intent, *since));
         if let Some(op) = withdrawal
-            && !self.first().is_pending(Duty::Withdraw)
+            && !self.first().is_pending(InternalCommand::Withdraw)
         {
             self.steps.rejected_since.remove(&(op.member, op.intent()));
-            self.propose_system(now, Duty::Withdraw, Op::MemberWithdraw(op));
+            self.propose_system(now, InternalCommand::Withdraw, Op::MemberWithdraw(op));
         }
     }
 
@@ -163,7 +163,7 @@ mod tests {
             let intent = if leaving.contains(&disk) { Intent::Remove } else { Intent::None };
             MemberRecord { disk, member_id: disk, intent: intent.into(), ..MemberRecord::default() }
         };
-        frontend.lane(GroupId(0)).role.role = Role::Leader;
+        frontend.pipeline(GroupId(0)).role.role = Role::Leader;
         frontend.links = (2..=5).map(|disk| (NodeId(disk), Nanos::ZERO)).collect();
         frontend.state.established = true;
         frontend.state.members = Arc::new((1..=5).map(record).collect());
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn a_voter_is_removed_only_after_the_other_groups_have_confirmed_that_they_do_without() {
-        let mut row = Row::founded_by(vec![1, 2, 3, 4, 5]);
+        let mut row = Row::with_initial_voters(vec![1, 2, 3, 4, 5]);
         assert_eq!(tick(&mut leader(&[5], row.clone())), None);
         row.retarget(GroupId(1), vec![1, 2, 3, 4], 10);
         assert_eq!(tick(&mut leader(&[5], row.clone())), None);
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn a_rejected_step_does_not_block_another() {
-        let mut frontend = leader(&[4, 5], Row::founded_by(vec![1, 2, 3]));
+        let mut frontend = leader(&[4, 5], Row::with_initial_voters(vec![1, 2, 3]));
         assert_eq!([(); 2].map(|()| tick(&mut frontend)), [Some(4), Some(5)]);
     }
 }

@@ -93,14 +93,14 @@ impl Pending {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Waiter {
     Call(RequestId),
-    Duty(Duty),
+    Internal(InternalCommand),
     /// The result is dropped, as for a command that a store proposes by itself.
     Nobody,
 }
 
 /// A kind of command that a member proposes by itself, one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Duty {
+pub(super) enum InternalCommand {
     /// Find out whether earlier commands were lost on their way to the leader.
     LossProbe,
     /// Write the first member table.
@@ -119,7 +119,7 @@ pub(super) enum Duty {
     Vote,
 }
 
-impl Duty {
+impl InternalCommand {
     /// Whether only the leader decides this. The command is then void in any later term.
     pub(super) const fn is_for_leader(self) -> bool {
         !matches!(self, Self::Announce | Self::Alarm)

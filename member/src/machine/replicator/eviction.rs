@@ -126,7 +126,7 @@ impl Replicator {
     }
 
     /// Whether the group's replica must not get the frames of the member `from`.
-    pub(super) fn is_ousted(&self, group: GroupId, from: NodeId) -> bool {
+    pub(super) fn is_evicted(&self, group: GroupId, from: NodeId) -> bool {
         let is_suspected =
             self.health.suspicion.as_ref().is_some_and(|it| it.peer == from && it.groups.contains(&group));
         is_suspected && self.suspecting_quorum(group, from).is_some()

@@ -18,7 +18,7 @@ use crate::machine::queues::{Follower, ToFrontend, Turn};
 #[derive(Debug, Default)]
 pub(super) struct Followers {
     /// When each member's replicas last sent a frame. The first report of a leadership counts as one.
-    heard_at: BTreeMap<NodeId, Nanos>,
+    last_contact: BTreeMap<NodeId, Nanos>,
     /// Since when each member that drops behind because of its disk has done so.
     stuck_since: BTreeMap<NodeId, Nanos>,
     /// The time and the commit index of the last report. `None` while this member does not lead.
@@ -27,7 +27,7 @@ pub(super) struct Followers {
 
 impl Followers {
     pub(super) fn on_frame(&mut self, now: Nanos, from: NodeId) {
-        if let Some(at) = self.heard_at.get_mut(&from) {
+        if let Some(at) = self.last_contact.get_mut(&from) {
             *at = now;
         }
     }
@@ -55,11 +55,12 @@ impl Replicator {
 
         let mut report = BTreeMap::new();
         for disk in config.members().into_iter().filter(|disk| *disk != self.node) {
-            let heard_at = *self.followers.heard_at.entry(disk).or_insert(turn.now);
-            let heard_at = self.followers.stuck_since.get(&disk).map_or(heard_at, |since| heard_at.min(*since));
+            let last_contact = *self.followers.last_contact.entry(disk).or_insert(turn.now);
+            let last_contact =
+                self.followers.stuck_since.get(&disk).map_or(last_contact, |since| last_contact.min(*since));
             let has_caught_up = first.replica.matched(disk).is_some_and(|matched| matched >= needed);
             let is_fit = has_caught_up && self.may_lead(disk) && self.health.fitness(disk) != Fitness::Unfit;
-            report.insert(disk, Follower { heard_at, is_fit });
+            report.insert(disk, Follower { last_contact, is_fit });
         }
         if !report.is_empty() {
             turn.queues.frontend.push_back(ToFrontend::Followers(report));

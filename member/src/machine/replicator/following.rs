@@ -25,7 +25,7 @@ use crate::machine::queues::{StorageFault, ToFrontend, ToGroup, Turn};
 #[derive(Debug, Default)]
 pub(super) struct Following {
     /// When each peer's replicas last sent a frame.
-    heard_at: BTreeMap<NodeId, Nanos>,
+    last_contact: BTreeMap<NodeId, Nanos>,
     fault: Option<StorageFault>,
 }
 
@@ -46,7 +46,7 @@ pub(super) struct FollowState {
 
 impl Following {
     pub(super) fn on_frame(&mut self, now: Nanos, from: NodeId) {
-        self.heard_at.insert(from, now);
+        self.last_contact.insert(from, now);
     }
 }
 
@@ -79,8 +79,8 @@ impl Replicator {
     pub(super) fn review_following_of(&mut self, turn: &mut Turn<'_>, group: GroupId, health: Health) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         let confirmed_at = *slot.follow.confirmed_at.get_or_insert(turn.now);
-        let heard_at = &self.following.heard_at;
-        let is_heard = |disk| disk == self.node || heard_at.get(&disk).is_some_and(|at| *at > confirmed_at);
+        let last_contact = &self.following.last_contact;
+        let is_heard = |disk| disk == self.node || last_contact.get(&disk).is_some_and(|at| *at > confirmed_at);
         let has_contact = slot.has_contact(is_heard);
         let is_stuck = slot.check_stuck(health);
         let is_confirmed = has_contact && !is_stuck;
@@ -108,7 +108,7 @@ impl Replicator {
     }
 
     fn storage_fault(&self, health: Health) -> Option<StorageFault> {
-        if self.space.drops_behind() {
+        if self.space.falls_behind() {
             Some(StorageFault::Full)
         } else if health.condition == Condition::Stalled {
             Some(StorageFault::Stalled)
@@ -136,7 +136,7 @@ impl ReplicaSlot {
         }
         // The shared heartbeat wakes a sleeping leader whose followers fall silent.
         let has_answered = |voter| self.aliases.disk_of(voter).is_some_and(&is_heard);
-        self.asleep || self.replica.view().config.is_commit_quorum(has_answered)
+        self.quiescent || self.replica.view().config.is_commit_quorum(has_answered)
     }
 
     /// Returns whether the replica has applied nothing since the last call, for a reason that concerns only this member.

@@ -78,7 +78,7 @@ pub(super) struct HealthMonitor {
     /// When this member was last slow.
     slow_at: Option<Nanos>,
     /// Whether the next report makes this member look for groups to hand over. Each tick decides that.
-    gives_way_on_report: bool,
+    transfers_on_report: bool,
     /// The peer that this member would replace as a leader.
     pub(super) suspicion: Option<Suspicion>,
     /// The end of the pause after a suspicion that has left a group without a leader.
@@ -102,7 +102,7 @@ struct Peer {
     /// When this member sent the newest report that the peer has echoed.
     echoed: Nanos,
     /// When `echoed` last advanced.
-    heard_at: Nanos,
+    last_contact: Nanos,
     /// Whether the link has ended since the last tick.
     has_disconnected: bool,
     /// When the link last ended.
@@ -183,7 +183,7 @@ impl HealthMonitor {
             condition: Condition::Healthy,
             published_slow: Vec::new(),
             slow_at: None,
-            gives_way_on_report: false,
+            transfers_on_report: false,
             suspicion: None,
             no_suspicion_before: Nanos::ZERO,
         }
@@ -262,7 +262,7 @@ impl HealthMonitor {
         // An echo from the future belongs to a run of this member before its machine restarted.
         if peer.echoed < report.echo() && report.echo() <= now {
             peer.echoed = report.echo();
-            peer.heard_at = now;
+            peer.last_contact = now;
         }
         let previous = peer.report.replace(report);
         report.suspect().is_some() && report.suspect() != previous.and_then(|previous| previous.suspect())
@@ -423,8 +423,8 @@ impl HealthMonitor {
     }
 
     /// For how long this member has made no progress with its log, its entries or a majority of the voters.
-    fn standstill(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Nanos {
-        let silence = self.of_majority(voters, |peer| now.since(peer.heard_at).since(TICK));
+    fn stall_duration(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Nanos {
+        let silence = self.of_majority(voters, |peer| now.since(peer.last_contact).since(TICK));
         self.local_wait(now).max(silence.unwrap_or_default())
     }
 
@@ -475,7 +475,7 @@ impl Replicator {
         self.publish_slow(turn);
 
         // The first part of a standstill always counts. Otherwise no lease would ever expire on disks that are all slow.
-        let excused = self.health.standstill(now, &voters).since(STALL_MIN);
+        let excused = self.health.stall_duration(now, &voters).since(STALL_MIN);
         if excused > Nanos::ZERO {
             turn.queues.state.push_back(ToState::Stalled { since: now.since(excused) });
         }
@@ -487,11 +487,11 @@ impl Replicator {
 
         // A transfer whose request is lost stops its group until its deadline. So on links that come and go, it waits
         // for the moment in which a report has just got through.
-        let may_give_way = after >= Condition::Slow || now.since(self.health.started_at) < PROBATION;
+        let may_transfer = after >= Condition::Slow || now.since(self.health.started_at) < PROBATION;
         let has_good_links = self.health.of_majority(&voters, |peer| peer.trouble) == Some(Nanos::ZERO);
-        self.health.gives_way_on_report = may_give_way && !has_good_links;
-        if may_give_way && has_good_links {
-            self.give_way_everywhere(turn);
+        self.health.transfers_on_report = may_transfer && !has_good_links;
+        if may_transfer && has_good_links {
+            self.transfer_all_if_unfit(turn);
         }
     }
 
@@ -523,8 +523,8 @@ impl Replicator {
                 self.broadcast_status(turn);
             }
         }
-        if std::mem::take(&mut self.health.gives_way_on_report) {
-            self.give_way_everywhere(turn);
+        if std::mem::take(&mut self.health.transfers_on_report) {
+            self.transfer_all_if_unfit(turn);
         }
     }
 
@@ -541,15 +541,15 @@ impl Replicator {
         }
     }
 
-    fn give_way_everywhere(&mut self, turn: &mut Turn<'_>) {
+    fn transfer_all_if_unfit(&mut self, turn: &mut Turn<'_>) {
         let led = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group);
         for group in Vec::from_iter(led) {
-            self.give_way(turn, group);
+            self.transfer_if_unfit(turn, group);
         }
     }
 
     /// Takes the next step to hand over a group that this member leads, if rule 2 asks for that.
-    fn give_way(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+    fn transfer_if_unfit(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(to) = self.healthier_voter(turn.now, group) else { return };
         let Some(slot) = self.slots.get_mut(&group) else { return };
         if slot.handover.is_some() {
@@ -561,12 +561,12 @@ impl Replicator {
             }
             return;
         }
-        if slot.give_way_at.is_some_and(|at| turn.now < at) {
+        if slot.unfit_transfer_at.is_some_and(|at| turn.now < at) {
             return;
         }
         // A transfer that fails refuses proposals until its deadline, so the group gets as long again to work.
         let retry_at = turn.now.after(Nanos(2 * self.factory.config.election_max.0));
-        let has_failed = slot.give_way_at.replace(retry_at).is_some();
+        let has_failed = slot.unfit_transfer_at.replace(retry_at).is_some();
         if has_failed && self.health.condition == Condition::Stalled {
             // A transfer needs the disk if the successor lacks entries that are no longer in memory. An election does not.
             self.input(turn, group, Input::Admin { id: UNTRACKED, op: AdminOp::StepDown });
@@ -607,7 +607,7 @@ impl Peer {
         Self {
             report: None,
             echoed: now,
-            heard_at: now,
+            last_contact: now,
             has_disconnected: false,
             disconnected_at: Nanos::ZERO,
             breaks: 0,

@@ -54,7 +54,7 @@ use triune_transport::{Channel, FrameParts, GroupId, LinkSession, Nanos, NodeId}
 
 use super::forward::Rejection;
 use super::queues::{
-    GossipUpdate, KeepLog, RoleState, ToFrontend, ToGroup, ToLane, ToReplica, ToReplicator, ToState, Turn,
+    GossipUpdate, KeepLog, RoleState, ToFrontend, ToGroup, ToPipeline, ToReplica, ToReplicator, ToState, Turn,
 };
 use crate::api::{FIRST_GROUP, Fatal, GroupStatus, Output, Status, Timeline};
 use crate::ids::{CommandId, is_data_group};
@@ -149,7 +149,7 @@ struct ReplicaSlot {
     /// The earliest time at which the leadership is offered to a preferred member again.
     transfer_at: Nanos,
     /// When `health` may try again to hand the group over. `None` until its first attempt in this term.
-    give_way_at: Option<Nanos>,
+    unfit_transfer_at: Option<Nanos>,
     /// Keeps `eviction` from campaigning against a candidate that has just got the replica's vote.
     last_vote: LastVote,
     /// The replica has started from an existing log, and has followed no leader since. If it leads, it has won an
@@ -162,7 +162,7 @@ struct ReplicaSlot {
     /// The replica's deadline, as recorded in `Replicator::deadlines`.
     deadline: Option<Nanos>,
     /// Whether `Replicator::heartbeats` counts the replica as asleep.
-    asleep: bool,
+    quiescent: bool,
 }
 
 impl Replicator {
@@ -304,7 +304,7 @@ impl Replicator {
         self.slots.iter().map(|(group, slot)| (*group, slot.replica.view()))
     }
 
-    pub(super) fn sleeping(&self) -> usize {
+    pub(super) fn quiescent_groups(&self) -> usize {
         self.heartbeats.quiescent_groups()
     }
 
@@ -329,13 +329,13 @@ impl Replicator {
             follow: FollowState::new(&view),
             reviewed_commit: None,
             transfer_at: Nanos::ZERO,
-            give_way_at: None,
+            unfit_transfer_at: None,
             last_vote: LastVote::default(),
             is_returning: view.last.index > Index::ZERO,
             snapshot_bytes: 0,
             wall_offset_ms: 0,
             deadline: None,
-            asleep: false,
+            quiescent: false,
         };
         let previous = self.slots.insert(group, slot);
         assert!(previous.is_none(), "a group has one replica here");
@@ -349,7 +349,7 @@ impl Replicator {
                 ToReplica::Persisted(seq) => self.on_closed_write(turn, group, seq),
                 // The replica may be about to open, and the lane asks again only after a failure.
                 ToReplica::Read(id) => {
-                    turn.push_lane(group, ToLane::ReadReady { id, outcome: Err(ReadError::NoLeader) });
+                    turn.push_pipeline(group, ToPipeline::ReadReady { id, outcome: Err(ReadError::NoLeader) });
                 }
                 _ => {}
             }
@@ -448,7 +448,7 @@ impl Replicator {
         let Ok(group) = triune_consensus::frame_group(&frame) else {
             return tracing::warn!(peer = %from, "dropped a frame without a valid header");
         };
-        if self.is_ousted(group, from) {
+        if self.is_evicted(group, from) {
             return;
         }
         let Some(slot) = self.slots.get_mut(&group) else { return };
@@ -572,7 +572,7 @@ impl Replicator {
                 }
                 Effect::Reply { id, outcome, after: _ } => self.on_resolved(turn, group, id, &outcome),
                 Effect::Read { id, outcome } if Cuts::owns(id) => self.on_cut_read(turn, group, id, outcome.is_ok()),
-                Effect::Read { id, outcome } => turn.push_lane(group, ToLane::ReadReady { id, outcome }),
+                Effect::Read { id, outcome } => turn.push_pipeline(group, ToPipeline::ReadReady { id, outcome }),
                 Effect::Admin { id, outcome } => self.on_admin_done(turn, group, id, outcome),
                 Effect::Fetch { req, first, last, bytes_max } => {
                     self.retention.on_catch_up(group, first.prev());
@@ -589,7 +589,7 @@ impl Replicator {
         self.effects = effects;
         // Group 0 never sleeps.
         if group != FIRST_GROUP {
-            self.follow_sleep(turn, group);
+            self.track_quiescence(turn, group);
         }
     }
 
@@ -645,7 +645,7 @@ impl Replicator {
         }
         // What was gathered or begun under the previous leadership must not go on in another term.
         if !state.leads_in(before.epoch) {
-            slot.give_way_at = None;
+            slot.unfit_transfer_at = None;
             self.reject_batch(group);
             self.abandon_handover(turn, group);
         }
@@ -657,15 +657,15 @@ impl Replicator {
             self.review_following_of(turn, group, self.health.status(turn.now));
         }
         turn.push_group(group, ToGroup::Role(state));
-        turn.push_lane(group, ToLane::Role(state));
+        turn.push_pipeline(group, ToPipeline::Role(state));
         turn.output(Output::Role { group, role, leader, epoch: epoch.0 });
     }
 
     /// Takes over the replica's next deadline, and notes if it has woken up.
     fn update_deadline(&mut self, group: GroupId) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
-        if slot.asleep && !slot.replica.is_quiescent() {
-            slot.asleep = false;
+        if slot.quiescent && !slot.replica.is_quiescent() {
+            slot.quiescent = false;
             self.heartbeats.awake(group);
         }
         let deadline = slot.replica.next_deadline();
@@ -680,12 +680,12 @@ impl Replicator {
     }
 
     /// If the replica has fallen asleep, lets the shared heartbeat watch its leader or its followers.
-    fn follow_sleep(&mut self, turn: &mut Turn<'_>, group: GroupId) {
+    fn track_quiescence(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
-        if slot.asleep || !slot.replica.is_quiescent() {
+        if slot.quiescent || !slot.replica.is_quiescent() {
             return;
         }
-        slot.asleep = true;
+        slot.quiescent = true;
         let watched = match slot.role.leader {
             Some(leader) if leader != self.node => Monitored::Leader(leader),
             _ => {
@@ -709,7 +709,7 @@ impl Replicator {
         status.groups_led = count(RoleState::leads);
         status.groups_leaderless = count(|role| role.leader.is_none());
         status.clock_skew_ms = self.clocks.skew_ms();
-        status.groups_asleep = self.sleeping() as u64;
+        status.groups_quiescent = self.quiescent_groups() as u64;
     }
 }
 
@@ -723,7 +723,7 @@ impl ReplicaSlot {
             term: self.role.epoch.0,
             commit: view.commit.0,
             voters: view.config.voters.len(),
-            asleep: self.replica.is_quiescent(),
+            quiescent: self.replica.is_quiescent(),
             ..GroupStatus::default()
         }
     }

@@ -83,11 +83,11 @@ impl Replicator {
     /// Whether `member`, which may be this one, can be given a leadership. Its fitness ranks those that can.
     pub(super) fn may_lead(&self, member: NodeId) -> bool {
         let availability = self.availability_of(member);
-        let has_room = availability.disk() < DiskLevel::Full && !availability.is_stuck();
+        let has_space = availability.disk() < DiskLevel::Full && !availability.is_stuck();
         // If all members shut down together, the handover must still be tried. Its failure is what makes a leader keep
         // and save its data outside the log.
         let is_staying = !availability.is_stopping || self.placement.draining;
-        self.is_connected(member) && has_room && is_staying && !availability.is_repairing
+        self.is_connected(member) && has_space && is_staying && !availability.is_repairing
     }
 
     /// Whether `member` is this one, or has a link to it.
@@ -101,8 +101,8 @@ impl Replicator {
             return self.peers.get(member).unwrap_or_default();
         }
         Availability {
-            disk: self.space.room.own.into(),
-            memory: self.space.room.own_memory.into(),
+            disk: self.space.pressure.own.into(),
+            memory: self.space.pressure.own_memory.into(),
             memory_budget_bytes: self.space.memory.map_or(0, |used| used.budget.0),
             is_stopping: self.placement.draining,
             is_repairing: !self.repairing.is_empty(),

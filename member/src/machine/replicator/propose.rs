@@ -25,7 +25,7 @@ use super::Replicator;
 use crate::format::command::{Command, ControlOp, ENVELOPE_BYTES, Envelope};
 use crate::ids::CommandId;
 use crate::machine::forward::{Forward, Rejection};
-use crate::machine::queues::{ToGroup, ToLane, Turn};
+use crate::machine::queues::{ToGroup, ToPipeline, Turn};
 
 /// What one group has gathered in this turn, and who sent the proposals that its replica has not resolved.
 #[derive(Debug, Default)]
@@ -197,7 +197,7 @@ impl Replicator {
     pub(super) fn send_rejections(&mut self, turn: &mut Turn<'_>) {
         while let Some(((from, group), commands)) = self.rejected.pop_first() {
             match from {
-                None => turn.push_lane(group, ToLane::Rejected(commands)),
+                None => turn.push_pipeline(group, ToPipeline::Rejected(commands)),
                 Some(peer) => turn.send(peer, group, &Forward::Rejected(commands)),
             }
         }

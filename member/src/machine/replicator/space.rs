@@ -27,7 +27,7 @@ use triune_storage::DiskSpace;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{ReplicaSlot, Replicator};
-use crate::api::{Condition, DiskLevel, FIRST_GROUP, MemoryLevel, Output, Room, Status};
+use crate::api::{Condition, DiskLevel, FIRST_GROUP, MemoryLevel, Output, ResourcePressure, Status};
 use crate::ids::FIRST_DATA_GROUP;
 use crate::machine::peer_status::Availability;
 use crate::machine::queues::{Shortage, ToFrontend, Turn};
@@ -49,7 +49,7 @@ pub(super) struct Space {
     /// Since when the log of a full disk has had writes and completed none.
     pub(super) waiting_since: Option<Nanos>,
     /// The levels of this member and of group 0's quorum, as last sent to the frontend.
-    pub(super) room: Room,
+    pub(super) pressure: ResourcePressure,
     /// The data groups that are short of disk space or memory, as last sent to the frontend.
     short_groups: BTreeMap<GroupId, Shortage>,
     /// The members that are stuck, as last sent to the host.
@@ -94,7 +94,7 @@ impl Space {
 
     /// The space that groups may take. There is none while the disk is full, or after it has refused a snapshot.
     pub(super) fn spare_bytes(&self) -> Option<u64> {
-        if self.room.own >= DiskLevel::Full { Some(0) } else { self.measured_spare_bytes }
+        if self.pressure.own >= DiskLevel::Full { Some(0) } else { self.measured_spare_bytes }
     }
 
     pub(super) const fn set_full(&mut self, now: Nanos, is_full: bool) {
@@ -107,19 +107,19 @@ impl Space {
         self.review_at = Some(now);
     }
 
-    pub(super) fn drops_behind(&self) -> bool {
-        self.room.drops_behind()
+    pub(super) fn falls_behind(&self) -> bool {
+        self.pressure.falls_behind()
     }
 
     /// Whether the frames of the peers' replicas are dropped. They are while this member is stuck (rule 3), unless it
     /// only lacks the room for a snapshot (rule 4).
     pub(super) fn ignores_replicas(&self) -> bool {
         let awaits_snapshot = self.snapshot_rejected && self.waiting_since.is_none();
-        self.room.own_memory == MemoryLevel::Stuck || (self.room.drops_behind() && !awaits_snapshot)
+        self.pressure.own_memory == MemoryLevel::Stuck || (self.pressure.falls_behind() && !awaits_snapshot)
     }
 
     pub(super) fn report(&self, status: &mut Status) {
-        status.room = self.room;
+        status.pressure = self.pressure;
         status.memory = self.memory;
         if let Some(memory) = self.memory {
             memory.record(&mut status.usage);
@@ -149,24 +149,24 @@ impl Replicator {
             return;
         }
         self.space.review_at = None;
-        let before = self.space.room;
+        let before = self.space.pressure;
         // What the groups lack depends on this member's own levels, so those come first.
-        self.space.room.own = self.own_level(turn.now);
-        self.space.room.own_memory = self.own_memory_level();
+        self.space.pressure.own = self.own_level(turn.now);
+        self.space.pressure.own_memory = self.own_memory_level();
         let first = self.slots.get(&FIRST_GROUP).map(|slot| self.shortage_of(slot)).unwrap_or_default();
-        self.space.room.quorum = first.disk;
-        self.space.room.lacks_memory = first.lacks_memory;
-        let room = self.space.room;
+        self.space.pressure.quorum = first.disk;
+        self.space.pressure.lacks_memory = first.lacks_memory;
+        let pressure = self.space.pressure;
         self.publish_short_groups(turn);
-        if before != room {
-            log_change(before, room);
-            turn.queues.frontend.push_back(ToFrontend::Room(room));
+        if before != pressure {
+            log_change(before, pressure);
+            turn.queues.frontend.push_back(ToFrontend::ResourcePressure(pressure));
             self.review_following(turn);
         }
         self.publish_stuck(turn);
 
         if turn.now >= self.space.transfer_at {
-            self.hand_over_if_full(turn);
+            self.transfer_if_full(turn);
         }
         let is_short = |it: Availability| it.disk() != DiskLevel::Ample || it.memory() != MemoryLevel::Ample;
         if self.availabilities().any(|(_, availability)| is_short(availability)) {
@@ -218,7 +218,7 @@ impl Replicator {
 
     /// Applies rule 5 to this member.
     fn own_memory_level(&self) -> MemoryLevel {
-        let was_stuck = self.space.room.own_memory == MemoryLevel::Stuck;
+        let was_stuck = self.space.pressure.own_memory == MemoryLevel::Stuck;
         if !self.space.is_short_of_memory {
             MemoryLevel::Ample
         } else if self.slots.values().any(|slot| self.is_needed_in(slot)) {
@@ -235,7 +235,7 @@ impl Replicator {
         let config = slot.replica.view().config;
         let can_stand_in = |replica| {
             let peer = slot.aliases.disk_of(replica).filter(|disk| *disk != self.node);
-            peer.is_some_and(|peer| self.peers.can_stand_in(peer, self.space.room.own_memory))
+            peer.is_some_and(|peer| self.peers.can_stand_in(peer, self.space.pressure.own_memory))
         };
         let votes = config.is_voter(slot.aliases.own().unwrap_or(self.node));
         slot.role.leads() || (votes && !config.is_commit_quorum(can_stand_in))
@@ -273,24 +273,24 @@ impl Replicator {
     }
 
     /// Applies rules 2 and 6.
-    fn hand_over_if_full(&mut self, turn: &mut Turn<'_>) {
-        let Space { room, snapshot_rejected, memory, .. } = self.space;
+    fn transfer_if_full(&mut self, turn: &mut Turn<'_>) {
+        let Space { pressure, snapshot_rejected, memory, .. } = self.space;
         // If the quorum is full too, another leader would be no better.
-        if (room.own == DiskLevel::Full || snapshot_rejected) && room.quorum < DiskLevel::Full {
-            self.give_up_leaderships(turn, |peer| peer.disk() < DiskLevel::Tight);
-        } else if let Some(used) = memory.filter(|_| room.is_short_of_memory()) {
-            self.give_up_leaderships(turn, |peer| {
+        if (pressure.own == DiskLevel::Full || snapshot_rejected) && pressure.quorum < DiskLevel::Full {
+            self.transfer_leaderships(turn, |peer| peer.disk() < DiskLevel::Tight);
+        } else if let Some(used) = memory.filter(|_| pressure.is_short_of_memory()) {
+            self.transfer_leaderships(turn, |peer| {
                 peer.memory() == MemoryLevel::Ample && used.fits(MemoryBudget(peer.memory_budget_bytes))
             });
         }
     }
 
-    /// Transfers each leadership of this member to a voter that `has_room`.
-    fn give_up_leaderships(&mut self, turn: &mut Turn<'_>, has_room: impl Fn(Availability) -> bool) {
+    /// Transfers each leadership of this member to a voter that `has_space`.
+    fn transfer_leaderships(&mut self, turn: &mut Turn<'_>, has_space: impl Fn(Availability) -> bool) {
         let led: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
         for group in led {
             let Some(slot) = self.slots.get(&group) else { continue };
-            let is_fit = |disk| self.may_lead(disk) && self.peers.get(disk).is_some_and(&has_room);
+            let is_fit = |disk| self.may_lead(disk) && self.peers.get(disk).is_some_and(&has_space);
             let peers = slot.replica.view().config.voters.into_iter();
             let peers: Vec<_> = peers.filter(|replica| slot.aliases.disk_of(*replica).is_some_and(is_fit)).collect();
             let fitness = |replica| slot.aliases.disk_of(replica).map(|disk| self.health.fitness(disk));
@@ -304,7 +304,7 @@ impl Replicator {
     }
 }
 
-fn log_change(before: Room, now: Room) {
+fn log_change(before: ResourcePressure, now: ResourcePressure) {
     match now.own {
         level if level == before.own => {}
         DiskLevel::Ample => tracing::info!("this member has enough disk space again"),

@@ -14,7 +14,7 @@ use triune_transport::{GroupId, Nanos};
 use super::State;
 use crate::ids::FIRST_DATA_GROUP;
 use crate::list::{AllGroups, Outbox, Stores};
-use crate::machine::queues::{ToLane, ToState, Turn};
+use crate::machine::queues::{ToPipeline, ToState, Turn};
 use crate::store::Op;
 
 impl State {
@@ -31,7 +31,7 @@ impl State {
     }
 
     /// Lets the stores coordinate at the end of this turn, and of the next one.
-    pub(super) const fn note_work(&mut self) {
+    pub(super) const fn record_work(&mut self) {
         self.turns_to_coordinate = TURNS_AFTER_WORK;
     }
 
@@ -104,21 +104,21 @@ impl AllGroups for Coordination<'_, '_> {
         // The command will carry the version of group 0.
         let version = self.state.first().applied.version.max(own.applied.version);
         if op.since() <= version {
-            self.turn.push_lane(group, ToLane::Propose { epoch: own.role.epoch, op });
+            self.turn.push_pipeline(group, ToPipeline::Propose { epoch: own.role.epoch, op });
         }
     }
 
     // Like `propose`, this drops an operation that is newer than the cluster version: some members could not apply it.
     fn offer(&mut self, group: GroupId, op: Op) {
         if op.since() <= self.state.first().applied.version {
-            self.turn.push_lane(group, ToLane::Offer(op));
+            self.turn.push_pipeline(group, ToPipeline::Offer(op));
         }
     }
 
     fn update(&mut self, group: GroupId, change: &mut dyn FnMut(&mut Stores, &mut Outbox)) {
         if self.stores(group).is_some() {
             self.state.run(self.turn, group, |group, _| group.with_stores(change));
-            self.state.note_work();
+            self.state.record_work();
         }
     }
 }

@@ -134,7 +134,7 @@ impl State {
             }
         }
         if self.is_work(&message, turn.now) {
-            self.note_work();
+            self.record_work();
         }
         match message {
             ToState::Group(id, message) => self.step_group(turn, id, message),
@@ -184,7 +184,7 @@ impl State {
     pub(super) fn idle(&mut self, turn: &mut Turn<'_>) {
         self.needs_turn = self.is_mid_entry();
         if self.is_any_group_due(turn.now) {
-            self.note_work();
+            self.record_work();
         }
         if let Some(id) = self.paused
             && self.fatal.is_none()
@@ -367,7 +367,7 @@ impl State {
         }
         // Background tasks read each group several times a second. Only a read that waits can depend on other groups.
         if !is_read || self.group(id).has_deferred_answers() {
-            self.note_work();
+            self.record_work();
         }
     }
 
@@ -502,7 +502,7 @@ impl State {
     /// Drops the entries that the logs keep for followers, after a write has found the disk full.
     fn shrink_logs(&self, turn: &mut Turn<'_>) {
         for group in self.groups.values() {
-            group.release_log(turn, KeepLog::Nothing);
+            group.compact_log(turn, KeepLog::Nothing);
         }
     }
 }

@@ -43,7 +43,7 @@ pub(super) struct Roster {
 impl State {
     /// Returns the message that tells a removed or replaced disk to stop, and its address if the transport has
     /// forgotten it. `None` for any other disk.
-    pub(crate) fn farewell(&self, node: NodeId) -> Option<(Forward, Option<&String>)> {
+    pub(crate) fn removal_notice(&self, node: NodeId) -> Option<(Forward, Option<&String>)> {
         if !self.first().applied.is_settled() {
             // A voter that has not seen the change may still need this disk's vote.
             None
@@ -80,7 +80,7 @@ impl State {
             if self.hosting.on_table(index, &table) {
                 self.run(turn, FIRST_GROUP, |first, _| first.flush.request(Urgency::Soon));
             }
-        } else if let Some((message, _)) = self.farewell(node) {
+        } else if let Some((message, _)) = self.removal_notice(node) {
             self.fail(if message == Forward::Removed { Fatal::Removed } else { Fatal::Replaced });
         }
 

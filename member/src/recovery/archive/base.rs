@@ -16,7 +16,7 @@ use crate::format::snapshot::{ReadError, Reader, Stream};
 
 /// A request for a new base.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
-pub struct BaseOrder {
+pub struct BaseRequest {
     /// The group's number.
     #[prost(uint32, tag = "1")]
     pub group: u32,
@@ -40,11 +40,11 @@ pub fn put_base(
     archive: &Archive,
     view: &dyn StoreView,
     tables: BTreeSet<Table>,
-    order: BaseOrder,
+    request: BaseRequest,
     upload: Upload<'_>,
 ) -> Result<Base, ArchiveError> {
     let Upload { id, is_cancelled } = upload;
-    let BaseOrder { group, index_min, after_ms, version } = order;
+    let BaseRequest { group, index_min, after_ms, version } = request;
     let index = applied_mark(view)?.map_or(0, |mark| mark.position.index.0);
     assert!(index >= index_min, "the entries between the base and the cut may be in no later cut");
     let directory = format!("{BASES}{after_ms:014}-{group}-{id:016x}");
@@ -69,12 +69,12 @@ pub fn put_base(
 fn next_part(view: &dyn StoreView, stream: &mut Stream, offset: &mut u64) -> Result<Option<Vec<u8>>, StateError> {
     let mut part = Vec::new();
     while part.len() < OBJECT_BYTES {
-        let piece = stream.read(view, *offset, OBJECT_BYTES - part.len())?;
-        if piece.is_empty() {
+        let block = stream.read(view, *offset, OBJECT_BYTES - part.len())?;
+        if block.is_empty() {
             break;
         }
-        *offset += piece.len() as u64;
-        part.extend_from_slice(&piece);
+        *offset += block.len() as u64;
+        part.extend_from_slice(&block);
     }
     Ok((!part.is_empty()).then_some(part))
 }

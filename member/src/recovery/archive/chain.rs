@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 use triune_transport::GroupId;
 
-use super::base::BaseOrder;
+use super::base::BaseRequest;
 use super::manifest::{Base, CutKey, EntriesObject, EntryRange, Gap, GroupManifest, Manifest};
 use crate::cut::{Cut, CutPoint};
 use crate::time::Time;
@@ -135,7 +135,7 @@ impl Chain {
     }
 
     /// Returns the most urgent base, if one is due.
-    pub fn due_base(&self) -> Option<BaseOrder> {
+    pub fn due_base(&self) -> Option<BaseRequest> {
         let last = self.last.as_ref()?;
         let is_due = |group: &&GroupManifest| {
             let Some(base) = &group.base else { return true };
@@ -145,7 +145,12 @@ impl Chain {
         };
         let candidates = last.groups.iter().filter(|group| !self.new_bases.contains_key(&GroupId(group.group)));
         let group = candidates.filter(is_due).min_by_key(|group| group.base.as_ref().map(|base| base.after_ms))?;
-        Some(BaseOrder { group: group.group, index_min: group.index, after_ms: last.key.log_ms, version: last.version })
+        Some(BaseRequest {
+            group: group.group,
+            index_min: group.index,
+            after_ms: last.key.log_ms,
+            version: last.version,
+        })
     }
 
     /// Notes that a base is complete. The first cut that reaches its index names it.

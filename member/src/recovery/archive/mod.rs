@@ -37,7 +37,7 @@ mod restorer;
 #[cfg(test)]
 mod tests;
 
-pub use base::{BaseOrder, check_base, put_base};
+pub use base::{BaseRequest, check_base, put_base};
 pub use catalog::{Catalog, Span, Timeline};
 pub use chain::{Chain, ChainSettings, remaining};
 pub use entries::put_entries;

@@ -43,7 +43,7 @@ pub struct StandbyRecord {
     pub cut: Option<CutKey>,
     /// How many members the standby has. It needs all of them to form a cluster.
     #[prost(uint32, tag = "4")]
-    pub founders: u32,
+    pub initial_members: u32,
     /// Why the member does not follow the archive.
     #[prost(string, optional, tag = "5")]
     pub error: Option<String>,
@@ -66,8 +66,8 @@ impl StandbyRecord {
 
     /// Says why the standby that has these `records` could not take over at the time of day `now_ms`, if there is a reason.
     pub fn obstacle(records: &[Self], now_ms: u64) -> Option<String> {
-        if let Some(record) = records.iter().find(|record| records.len() < record.founders as usize) {
-            return Some(format!("only {} of its {} members have started", records.len(), record.founders));
+        if let Some(record) = records.iter().find(|record| records.len() < record.initial_members as usize) {
+            return Some(format!("only {} of its {} members have started", records.len(), record.initial_members));
         }
         records.iter().find_map(|Self { member, cut, error, put_at_ms, .. }| {
             let silence_ms = now_ms.saturating_sub(*put_at_ms);
@@ -123,7 +123,7 @@ impl Archive {
     }
 
     /// Whether a running process has replaced the record that this one has put.
-    pub fn has_twin(&self, own: &StandbyRecord) -> Result<bool, ArchiveError> {
+    pub fn has_duplicate_process(&self, own: &StandbyRecord) -> Result<bool, ArchiveError> {
         let found = self.standby(&own.key())?;
         Ok(found.is_some_and(|found| found.process != 0 && found.process != own.process))
     }

@@ -294,7 +294,7 @@ fn an_emptied_bucket_is_noticed_and_gets_a_new_base() {
 
 #[test]
 fn a_standby_is_ready_only_while_all_its_members_follow() {
-    let ready = StandbyRecord { cut: Some(CutKey::default()), founders: 2, ..StandbyRecord::default() };
+    let ready = StandbyRecord { cut: Some(CutKey::default()), initial_members: 2, ..StandbyRecord::default() };
     let obstacle = |other: StandbyRecord, now_ms| StandbyRecord::obstacle(&[ready.clone(), other], now_ms);
     assert_eq!(obstacle(ready.clone(), 1_000), None);
     assert!(obstacle(ready.clone(), 600_000).unwrap().contains("silent"));

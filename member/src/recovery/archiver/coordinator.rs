@@ -70,7 +70,12 @@ impl Coordinator<'_> {
         self.is_failing.store(false, Ordering::Relaxed);
         let work = async || {
             let chain = Mutex::new(self.read_chain().await);
-            tokio::join!(self.take_cuts(&chain), self.order_bases(&chain), self.prune(&chain), self.follow_standbys());
+            tokio::join!(
+                self.take_cuts(&chain),
+                self.request_bases(&chain),
+                self.prune(&chain),
+                self.follow_standbys()
+            );
         };
         while let Err(cause) = contain(work()).await {
             self.report_failure(cause);
@@ -154,7 +159,7 @@ impl Coordinator<'_> {
         let was_down = manifest.key.is_restorable() && self.status.get().is_some_and(|it| it.current_at_ms == 0);
         if chain.last().is_some_and(|last| last.gaps < manifest.gaps) && !was_down {
             tracing::warn!("the archive has a gap, in which no time can be restored; see `triune archive list`");
-            self.member_client.note_failure(GAP);
+            self.member_client.record_failure(GAP);
         }
         chain.on_put(manifest);
         Ok(())
@@ -214,22 +219,23 @@ impl Coordinator<'_> {
         }
     }
 
-    async fn order_bases(&self, chain: &Mutex<Chain>) {
+    async fn request_bases(&self, chain: &Mutex<Chain>) {
         loop {
-            let order = chain.lock().due_base();
-            let leader = order.and_then(|order| self.member_client.topology().borrow().leader_of(GroupId(order.group)));
-            let (Some(order), Some(leader)) = (order, leader) else {
+            let request = chain.lock().due_base();
+            let leader =
+                request.and_then(|request| self.member_client.topology().borrow().leader_of(GroupId(request.group)));
+            let (Some(request), Some(leader)) = (request, leader) else {
                 sleep(RETRY_INTERVAL).await;
                 continue;
             };
-            match self.run_job(leader, Job { base: Some(order), ..Job::default() }).await {
+            match self.run_job(leader, Job { base: Some(request), ..Job::default() }).await {
                 Ok(JobState { base: Some(base), .. }) => {
-                    tracing::info!(group = order.group, bytes = base.bytes, "archived a base");
-                    chain.lock().on_base(GroupId(order.group), base);
+                    tracing::info!(group = request.group, bytes = base.bytes, "archived a base");
+                    chain.lock().on_base(GroupId(request.group), base);
                 }
                 result => {
-                    tracing::warn!(group = order.group, cause = result.err(), "cannot archive a base; trying again");
-                    self.member_client.note_failure(BASE_FAILS);
+                    tracing::warn!(group = request.group, cause = result.err(), "cannot archive a base; trying again");
+                    self.member_client.record_failure(BASE_FAILS);
                     sleep(BASE_RETRY_INTERVAL).await;
                 }
             }
@@ -254,7 +260,7 @@ impl Coordinator<'_> {
             let window_start_ms = now.log_ms.saturating_sub(keep.as_millis() as u64);
             if let Err(error) = on_archive(&self.archive, move |archive| prune(archive, window_start_ms)).await {
                 tracing::warn!(%error, "cannot delete old objects of the archive; trying again later");
-                self.member_client.note_failure(PRUNE_FAILS);
+                self.member_client.record_failure(PRUNE_FAILS);
             }
         }
     }
@@ -277,7 +283,8 @@ impl Coordinator<'_> {
                 Arc::clone(self.uploader).poll(job.clone()).await
             } else {
                 let request = PeerRequest { job: Some(job.clone()) }.encode_to_vec().into();
-                let response = timeout(SILENCE_MAX, self.relay.ask_patiently(member, request, 2 * POLL_WAIT)).await;
+                let response =
+                    timeout(SILENCE_MAX, self.relay.ask_with_retry_delay(member, request, 2 * POLL_WAIT)).await;
                 let state = response.ok().and_then(|response| JobState::decode(response).ok());
                 state.ok_or_else(|| format!("the member with disk {member} does not answer, or has no --archive"))?
             };

@@ -135,7 +135,7 @@ impl Archiver {
             return own;
         }
         if own == Nanos::ZERO {
-            self.member_client.note_failure(NO_LAG_MAX);
+            self.member_client.record_failure(NO_LAG_MAX);
         }
         own.min(Nanos::from_millis(status.lag_ms_max))
     }
@@ -168,7 +168,7 @@ impl Archiver {
         tracing::warn!("a standby is being promoted; this cluster takes no more requests");
         let fence_groups = async {
             loop {
-                self.member_client.note_failure(FENCED);
+                self.member_client.record_failure(FENCED);
                 let _repeated_if_lost = self.member_client.request(Request::Fence);
                 sleep(FIRST_REPORT_INTERVAL).await;
             }

@@ -19,7 +19,7 @@ use crate::calls;
 use crate::format::applied_state::applied_mark;
 use crate::handle::{MemberClient, View};
 use crate::list::StoreList;
-use crate::recovery::archive::{Archive, Base, BaseOrder, EntriesObject, EntryRange, Upload, put_base, put_entries};
+use crate::recovery::archive::{Archive, Base, BaseRequest, EntriesObject, EntryRange, Upload, put_base, put_entries};
 
 /// What one member asks of another. Without a job, it asks the coordinator for its status.
 #[derive(Clone, PartialEq, Message)]
@@ -40,7 +40,7 @@ pub(super) struct Job {
     #[prost(message, repeated, tag = "3")]
     pub(super) entries: Vec<EntryRange>,
     #[prost(message, optional, tag = "4")]
-    pub(super) base: Option<BaseOrder>,
+    pub(super) base: Option<BaseRequest>,
 }
 
 /// The answer to one request for a job.
@@ -117,7 +117,7 @@ impl Uploader {
         let demand = running.demand.clone();
         tokio::spawn(async move {
             let result = match job.base {
-                Some(order) => contain(uploader.put_base(order, job.id, demand)).await,
+                Some(request) => contain(uploader.put_base(request, job.id, demand)).await,
                 None => contain(uploader.put_entries(job, demand)).await,
             };
             sender.send_replace(ended(result.flatten()));
@@ -161,8 +161,8 @@ impl Uploader {
         }
     }
 
-    async fn put_base(&self, order: BaseOrder, id: u64, demand: Demand) -> Result<JobState, String> {
-        let view = self.view_from(GroupId(order.group), order.index_min, &demand).await?;
+    async fn put_base(&self, request: BaseRequest, id: u64, demand: Demand) -> Result<JobState, String> {
+        let view = self.view_from(GroupId(request.group), request.index_min, &demand).await?;
         let archive = self.archive.clone();
         let tables = self.tables.clone();
         let put = move || {
@@ -170,7 +170,7 @@ impl Uploader {
             let free_bytes_min = free_bytes(&*view.disk) / 2;
             let is_cancelled = || demand.has_ceased() || free_bytes(&*view.disk) < free_bytes_min;
             let rows = view.groups.first().expect("one group was asked for");
-            put_base(&archive, &**rows, tables, order, Upload { id, is_cancelled: &is_cancelled })
+            put_base(&archive, &**rows, tables, request, Upload { id, is_cancelled: &is_cancelled })
         };
         let base = on_thread(put).await.map_err(|error| error.to_string())?;
         Ok(JobState { base: Some(base), ..JobState::default() })

@@ -147,7 +147,7 @@ fn export_consensus(page: &mut Page, header: &Header, status: &Status) {
         "Groups that lost their local state and are waiting for a snapshot",
         status.groups_repairing,
     );
-    page.gauge("triune_groups_quiescent", "Idle groups whose local replica is quiescent", status.groups_asleep);
+    page.gauge("triune_groups_quiescent", "Idle groups whose local replica is quiescent", status.groups_quiescent);
     page.gauge(
         "triune_member_condition",
         "This member's health relative to its peers: 0 healthy, 1 recovering, 2 slow, 3 stalled",
@@ -177,15 +177,15 @@ fn export_space(page: &mut Page, status: &Status) {
         ([("kind", kind.name().to_lowercase())], ConstGauge::new(count))
     });
     page.family("triune_alarms", "Active alarms", alarms);
-    let own = status.room.own as u64;
-    let quorum = status.room.quorum as u64;
+    let own = status.pressure.own as u64;
+    let quorum = status.pressure.quorum as u64;
     page.gauge("triune_disk_level", "Disk pressure: 0 ample, 1 low, 2 tight, 3 full, 4 not writable", own);
     page.gauge(
         "triune_disk_quorum_level",
         "Writes rejected for lack of disk space: 0 none, 1 records, 3 all new data",
         quorum,
     );
-    let is_short = u64::from(status.room.is_short_of_memory());
+    let is_short = u64::from(status.pressure.is_short_of_memory());
     page.gauge("triune_memory_pressure", "Whether this member is near its memory budget", is_short);
     if let Some(memory) = status.memory {
         page.gauge("triune_memory_budget_bytes", "Memory that the process may use", memory.budget.0);

@@ -150,7 +150,8 @@ impl Part {
                     // The relay retransmits a request that has no response after this interval. A step without a
                     // timeout needs that too, or one lost frame would stall the backup while the keep-alives succeed.
                     let pause = limit.min(STALL_TIMEOUT) / 8;
-                    Response::decode(relay.ask_patiently(*disk, request.encode_to_vec().into(), pause).await).ok()
+                    Response::decode(relay.ask_with_retry_delay(*disk, request.encode_to_vec().into(), pause).await)
+                        .ok()
                 }
             }
         };

@@ -73,7 +73,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
     let founders = options.initial_cluster.iter().filter_map(|member| member.split('=').next()).map(str::trim);
     let share_of =
         |name: &String| Share::of(name, founders).with_context(|| format!("--initial-cluster does not list {name}"));
-    let scope = options.name.as_ref().map(share_of).transpose()?.map_or(RestoreScope::AllGroups, RestoreScope::Founder);
+    let scope = options.name.as_ref().map(share_of).transpose()?.map_or(RestoreScope::AllGroups, RestoreScope::Member);
 
     let location = Location::of_input(&options.backup, options.at)?;
     let identities = options.identity.as_deref().map(Identities::read).transpose()?;

@@ -268,7 +268,7 @@ impl World {
             }
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
-            Output::Store { .. } | Output::Members(_) | Output::Stuck(_) | Output::Farewell { .. } => {}
+            Output::Store { .. } | Output::Members(_) | Output::Stuck(_) | Output::RemovedPeer { .. } => {}
             _ => return Err("an output this world does not know".into()),
         }
         Ok(())

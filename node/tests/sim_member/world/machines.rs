@@ -107,7 +107,7 @@ impl World {
         if let Some(archiver) = &mut self.archiver {
             archiver.observe_applied(self.now, node);
         }
-        let (was, now) = (node.asleep, member.sleeping());
+        let (was, now) = (node.asleep, member.quiescent_groups());
         node.asleep = now;
         if was != now {
             self.counters.hit(if was < now { "group fell asleep" } else { "group woken" });

@@ -9,7 +9,7 @@ use triune_consensus::Configuration;
 use triune_member::format::restore::{Rewind, detach};
 use triune_member::recovery::archive::{Archive, Manifest, Restorer};
 use triune_member::system::initial_placement::{self, RestoreScope, Share};
-use triune_member::testing::{attach, founding_configuration};
+use triune_member::testing::{attach, initial_configuration};
 use triune_sim::{FaultClass, Swarm};
 use triune_storage::OrderedStore as _;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -98,7 +98,7 @@ impl World {
         for node in &self.nodes {
             let share =
                 Share::of(&node.name, self.formed.iter().map(|member| member.name.as_str())).expect("it is a founder");
-            let mut restorer = Restorer::new(archive.clone(), &node.files.list, RestoreScope::Founder(share));
+            let mut restorer = Restorer::new(archive.clone(), &node.files.list, RestoreScope::Member(share));
             let mut open = |group| Ok(node.files.store(group).0 as _);
             let restored = restorer.advance(cut, &mut open, &mut |_| true).and_then(|()| restorer.flush());
             restored.map_err(|error| error.to_string())?;
@@ -153,7 +153,7 @@ fn found(files: &Files, cut: &Manifest, share: Share, founders: &[NodeId]) {
     initial_placement::reserve(&*files.first, cut.data_groups()).unwrap();
     let table = initial_placement::place(&*files.first, founders, cut.global_groups()).unwrap();
     for (group, row) in table.data_rows().filter(|(group, _)| share.has(*group)) {
-        attach(&*files.store(group).0, founding_configuration(row)).unwrap();
+        attach(&*files.store(group).0, initial_configuration(row)).unwrap();
     }
 }
 

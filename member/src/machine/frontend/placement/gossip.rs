@@ -20,7 +20,7 @@ pub(crate) struct GossipTable {
     /// What this member says about its own replicas when it leads them.
     own: BTreeMap<GroupId, Own>,
     /// What the leaders on other members have said.
-    heard: BTreeMap<GroupId, Heard>,
+    received: BTreeMap<GroupId, Received>,
     /// The groups that are short of space, as the host knows them.
     short: BTreeSet<GroupId>,
     /// When all gossip is sent next. `None` means at once.
@@ -31,7 +31,7 @@ pub(crate) struct GossipTable {
 
 /// The last gossip from a group's leader on another member, and when it arrived.
 #[derive(Debug)]
-struct Heard {
+struct Received {
     /// The sender, or `None` once it has fallen silent.
     leader: Option<NodeId>,
     gossip: LeaderGossip,
@@ -86,11 +86,12 @@ impl GossipTable {
         from: NodeId,
         gossip: LeaderGossip,
     ) -> bool {
-        let last = self.heard.get(&group);
+        let last = self.received.get(&group);
         // A leader that has fallen silent outranks nobody. After an operator has forced the group onto one surviving
         // replica, the new term may be lower than the last one heard.
-        let is_outdated =
-            |last: &Heard| last.leader.is_some() && (last.gossip.epoch, last.gossip.seq) >= (gossip.epoch, gossip.seq);
+        let is_outdated = |last: &Received| {
+            last.leader.is_some() && (last.gossip.epoch, last.gossip.seq) >= (gossip.epoch, gossip.seq)
+        };
         if last.is_some_and(is_outdated) {
             return false;
         }
@@ -98,16 +99,16 @@ impl GossipTable {
         if !gossip.published.is_empty() && last.is_none_or(|last| last.gossip.published != gossip.published) {
             turn.queues.state.push_back(ToState::LeaderGossip(group, gossip.published.clone()));
         }
-        let last = self.heard.insert(group, Heard { leader: Some(from), gossip, at: turn.now });
+        let last = self.received.insert(group, Received { leader: Some(from), gossip, at: turn.now });
         last.is_none_or(|last| last.leader != Some(from))
     }
 
     /// Forgets the leaders that `is_gone` selects by their disk and the time of their last gossip. Returns their groups.
     pub(crate) fn forget(&mut self, is_gone: impl Fn(NodeId, Nanos) -> bool) -> Vec<GroupId> {
         let mut groups = Vec::new();
-        for (group, heard) in &mut self.heard {
-            if heard.leader.is_some_and(|leader| is_gone(leader, heard.at)) {
-                heard.leader = None;
+        for (group, received) in &mut self.received {
+            if received.leader.is_some_and(|leader| is_gone(leader, received.at)) {
+                received.leader = None;
                 groups.push(*group);
             }
         }
@@ -133,15 +134,15 @@ impl GossipTable {
 
     /// The newest gossip about a group. `leads` tells whether this member leads it.
     pub(crate) fn of(&self, group: GroupId, leads: bool) -> Option<&LeaderGossip> {
-        match self.heard.get(&group) {
-            Some(heard) if !leads => Some(&heard.gossip),
+        match self.received.get(&group) {
+            Some(received) if !leads => Some(&received.gossip),
             _ => self.own.get(&group).map(|own| &own.gossip),
         }
     }
 
     /// Returns the groups that are short of space, if they have changed.
     pub(crate) fn take_short(&mut self, leads: impl Fn(GroupId) -> bool) -> Option<BTreeSet<GroupId>> {
-        let known = self.heard.keys().chain(self.own.keys()).copied();
+        let known = self.received.keys().chain(self.own.keys()).copied();
         let short =
             known.filter(|group| self.of(*group, leads(*group)).is_some_and(|gossip| gossip.is_short)).collect();
         if self.short == short {

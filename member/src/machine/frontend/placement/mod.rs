@@ -23,7 +23,7 @@ use self::gossip::{GOSSIP_LIFE, LedGroup, REPEAT_EVERY};
 use self::overview::Overview;
 use super::Frontend;
 use super::timing::WAIT_MAX;
-use super::window::{Duty, Pending};
+use super::window::{InternalCommand, Pending};
 use crate::api::{DiskLevel, FIRST_GROUP, Output};
 use crate::machine::forward::LeaderGossip;
 use crate::machine::queues::{Follower, Turn};
@@ -42,8 +42,8 @@ impl Frontend {
         }
         if is_due {
             self.gossip.repeat_at = Some(now.after(REPEAT_EVERY));
-            self.forget_leaders(turn, |_, heard_at| now >= heard_at.after(GOSSIP_LIFE));
-            let leads = |group| self.lanes.get(&group).is_some_and(|lane| lane.role.leads());
+            self.forget_leaders(turn, |_, last_contact| now >= last_contact.after(GOSSIP_LIFE));
+            let leads = |group| self.pipelines.get(&group).is_some_and(|pipeline| pipeline.role.leads());
             if let Some(groups) = self.gossip.take_short(leads) {
                 turn.output(Output::ShortOfSpace(groups));
             }
@@ -54,7 +54,7 @@ impl Frontend {
         if (table_changed || is_due) && self.state.established {
             let moves = self.overview(now).next_moves();
             if let Some(change) = moves {
-                self.propose_system(now, Duty::Move, change.into());
+                self.propose_system(now, InternalCommand::Move, change.into());
             }
         }
     }
@@ -65,12 +65,13 @@ impl Frontend {
             return;
         }
         self.followers = followers;
-        if !self.state.established || self.duties.is_stopping() || self.first().is_pending(Duty::Vote) {
+        if !self.state.established || self.housekeeping.is_stopping() || self.first().is_pending(InternalCommand::Vote)
+        {
             return;
         }
         if let Some(change) = self.overview(now).next_vote() {
             tracing::debug!(?change, "changing the voters, so that the cluster survives more");
-            self.propose_system(now, Duty::Vote, Op::MemberChange(change));
+            self.propose_system(now, InternalCommand::Vote, Op::MemberChange(change));
         }
     }
 
@@ -83,19 +84,19 @@ impl Frontend {
         }
         let is_new_leader = self.gossip.on_gossip(turn, group, from, gossip);
         if is_new_leader {
-            self.set_heard_leader(turn, group, Some(from));
+            self.set_gossiped_leader(turn, group, Some(from));
         }
     }
 
     /// Forgets the leaders of data groups that `is_gone` selects by their disk and the time of their last gossip.
     pub(crate) fn forget_leaders(&mut self, turn: &mut Turn<'_>, is_gone: impl Fn(NodeId, Nanos) -> bool) {
         for group in self.gossip.forget(is_gone) {
-            self.set_heard_leader(turn, group, None);
+            self.set_gossiped_leader(turn, group, None);
         }
     }
 
-    fn set_heard_leader(&mut self, turn: &mut Turn<'_>, group: GroupId, leader: Option<NodeId>) {
-        self.lane(group).set_heard_leader(leader);
+    fn set_gossiped_leader(&mut self, turn: &mut Turn<'_>, group: GroupId, leader: Option<NodeId>) {
+        self.pipeline(group).set_gossiped_leader(leader);
         turn.output(Output::Leader { group, leader });
     }
 
@@ -103,7 +104,7 @@ impl Frontend {
     /// repeats the report until the row changes.
     pub(crate) fn report_placed(&mut self, now: Nanos, group: GroupId, version: u64) {
         let op = Op::from(Change::Placed(Target { group: group.0, version, disks: Vec::new() }));
-        self.lane(FIRST_GROUP).push(Pending::internal(op.into(), now.after(WAIT_MAX)));
+        self.pipeline(FIRST_GROUP).push(Pending::internal(op.into(), now.after(WAIT_MAX)));
     }
 
     /// Describes the members and the groups for the planner.
@@ -163,8 +164,8 @@ impl Frontend {
         let down_since = self.down_since.get(&disk).copied().or(self.started_at).unwrap_or(now);
         let down_since = (!self.is_reachable(disk)).then_some(down_since);
         // A process that hangs keeps its links. Only the leader of group 0 notices its silence.
-        let heard_at = self.followers.get(&disk).map(|follower| follower.heard_at);
-        let silent_since = heard_at.filter(|at| now >= at.after(self.config.election_max));
+        let last_contact = self.followers.get(&disk).map(|follower| follower.last_contact);
+        let silent_since = last_contact.filter(|at| now >= at.after(self.config.election_max));
         down_since.into_iter().chain(silent_since).min()
     }
 
@@ -177,7 +178,7 @@ impl Frontend {
         }
         let table = &self.state.placement;
         let planned = overview.planned();
-        let leader_of = |group| self.lanes.get(&group).and_then(|lane| lane.leader());
+        let leader_of = |group| self.pipelines.get(&group).and_then(|pipeline| pipeline.leader());
         // Group 0 never has a row, and the others get theirs with the first member table.
         let without_row = (0..self.config.form.groups).map(GroupId).filter(|group| !table.rows.contains_key(group));
         let voters = Vec::from_iter(self.state.config.voters.iter().copied());
@@ -213,19 +214,23 @@ impl Frontend {
 
     /// The space that groups may take on a disk. This member has none while it is full, or has refused a copy.
     fn spare_bytes(&self, disk: NodeId) -> u64 {
-        let is_full = disk == self.config.node && self.room.own >= DiskLevel::Full;
+        let is_full = disk == self.config.node && self.pressure.own >= DiskLevel::Full;
         if is_full { 0 } else { self.spare_bytes.get(&disk).copied().unwrap_or(u64::MAX) }
     }
 
     fn leads(&self, group: GroupId) -> bool {
-        self.lanes.get(&group).is_some_and(|lane| lane.role.leads())
+        self.pipelines.get(&group).is_some_and(|pipeline| pipeline.role.leads())
     }
 
     /// Sends gossip to all connected peers: `all` of it, or only what cannot wait for the next second.
     fn send_gossip(&mut self, turn: &mut Turn<'_>, all: bool) {
-        let led = self.lanes.range(FIRST_DATA_GROUP..).filter(|(_, lane)| lane.role.leads());
+        let led = self.pipelines.range(FIRST_DATA_GROUP..).filter(|(_, pipeline)| pipeline.role.leads());
         let led = led
-            .map(|(&group, lane)| LedGroup { group, epoch: lane.role.epoch.0, is_short: self.lacks_spare(group) })
+            .map(|(&group, pipeline)| LedGroup {
+                group,
+                epoch: pipeline.role.epoch.0,
+                is_short: self.lacks_spare(group),
+            })
             .collect();
         let frames = self.gossip.take_frames(led, all);
         for (group, frame) in &frames {

@@ -161,13 +161,13 @@ impl Overview<'_> {
         let is_full = group.bytes > 0 && group.incoming.iter().filter_map(host).any(|host| host.spare_bytes == 0);
         if !group.is_moving {
             // Without data groups, a row may name a member's new disk before the member table makes it a host.
-            let lacks_room = must_go && self.table.has_data_groups();
-            return if planned.contains(&group.id) { Some(Wait::Turn) } else { lacks_room.then_some(Wait::Room) };
+            let lacks_space = must_go && self.table.has_data_groups();
+            return if planned.contains(&group.id) { Some(Wait::Turn) } else { lacks_space.then_some(Wait::DiskSpace) };
         }
         if !has_leader {
             Some(Wait::Leader)
         } else if is_full {
-            Some(Wait::Room)
+            Some(Wait::DiskSpace)
         } else {
             group.incoming.iter().find(is_down).copied().map(Wait::Unreachable)
         }

@@ -9,7 +9,7 @@
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::super::pipeline::Lane;
+use super::super::pipeline::Pipeline;
 use super::Frontend;
 use crate::error::RequestError;
 use crate::placement::is_data_group;
@@ -40,7 +40,7 @@ impl Frontend {
             let since = self.down_since.get(&disk).or(self.started_at.as_ref());
             !runs(&disk) && since.is_none_or(|since| now < since.after(SILENCE_MIN))
         };
-        if self.lanes.get(&group).and_then(Lane::leader).is_some() || row.voters().any(has_just_stopped) {
+        if self.pipelines.get(&group).and_then(Pipeline::leader).is_some() || row.voters().any(has_just_stopped) {
             return Err(rejection("it has a leader, or its voters have only just stopped; try again in a few seconds"));
         }
 

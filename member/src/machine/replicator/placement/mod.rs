@@ -38,7 +38,7 @@ use super::{ReplicaSlot, Replicator};
 use crate::error::Fatal;
 use crate::ids::is_data_group;
 use crate::machine::data_log::DataLog;
-use crate::machine::queues::{ToLane, Turn};
+use crate::machine::queues::{ToPipeline, Turn};
 use crate::placement;
 use crate::protocols::Protocols;
 
@@ -143,14 +143,15 @@ impl Replicator {
         let mut recovered = Recovered { applied, formed: formed.clone(), ..log.unwrap_or_default() };
         let written = recovered.last_seq;
         let cache_bytes_max = (config.cache_bytes_max / *groups as usize).max(CACHE_BYTES_MIN);
-        let mut config = Config { group, node, cache_bytes_max, quiesce_after: SLEEP_AFTER, ..config.clone() };
+        let mut config = Config { group, node, cache_bytes_max, quiesce_after: QUIESCE_AFTER, ..config.clone() };
 
         let mut aliases = Aliases::default();
         if is_data_group(group)
             && let Some(row) = self.placement.table.rows.get(&group)
         {
             // A replica that came later learns its configuration from the leader.
-            recovered.formed = Some(row.founding_configuration()).filter(|founders| founders.contains(node));
+            recovered.formed =
+                Some(row.initial_configuration()).filter(|initial_members| initial_members.contains(node));
             // The data groups of this member share one budget for cached entries. None gets more than an eighth of it.
             let hosted = self.placement.table.data_rows().filter(|(_, row)| row.names(self.node)).count();
             config.cache_bytes_max = cache_bytes_max.min(DATA_CACHE_BYTES / hosted.max(8));
@@ -165,7 +166,7 @@ impl Replicator {
         match protocols.of(group).recover(config, turn.now, recovered) {
             Ok(replica) => {
                 if replica.has_lost_state() {
-                    turn.push_lane(group, ToLane::StateLost);
+                    turn.push_pipeline(group, ToPipeline::StateLost);
                 }
                 self.insert(group, replica, aliases, written);
             }
@@ -348,7 +349,7 @@ const DRAIN_EVERY: Nanos = Nanos::from_millis(100);
 /// The limit on leadership transfers per review.
 const TRANSFERS_MAX: usize = 16;
 /// Heartbeats of idleness before a group goes to sleep.
-const SLEEP_AFTER: u32 = 10;
+const QUIESCE_AFTER: u32 = 10;
 /// Entries of one group kept in memory, however many groups share the budget.
 const CACHE_BYTES_MIN: usize = 64 << 10;
 /// The entries kept in memory for all data groups of a member together.

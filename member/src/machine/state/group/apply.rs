@@ -30,7 +30,7 @@ use super::{Group, Urgency};
 use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Reply, RequestError};
 use crate::format::command::{CommandError, ControlOp, Envelope, OpenSession, principal};
 use crate::ids::Ticket;
-use crate::machine::queues::{ToGroup, ToLane, ToReplica, ToState, Turn};
+use crate::machine::queues::{ToGroup, ToPipeline, ToReplica, ToState, Turn};
 use crate::rewind::{Jump, PendingRewind};
 use crate::store::{Branch, Failure, Notice, Op, Ops, Origin, Outcome, Space, Step, Weight};
 use crate::system::SystemStore;
@@ -158,7 +158,7 @@ impl Group {
         // also be forgotten already. The sender then has its answer, and the next copy names none.
         let is_early = envelope.predecessor().is_some_and(|seq| !self.sessions.remembers(tag.session, Seq(seq)));
         if is_early && self.own_session == Some(tag.session) {
-            turn.push_lane(self.id, ToLane::Early(id));
+            turn.push_pipeline(self.id, ToPipeline::Early(id));
         }
         // Session 0 means none, so duplicates cannot be detected. Only the group's own operations, which are
         // idempotent, may come without one.
@@ -277,7 +277,10 @@ impl Group {
                 self.deferred.insert(ticket, self.timeline);
                 // The *lane* holds this member's calls to the group. It must not send the command again, and it lets a
                 // long read run without a deadline.
-                turn.push_lane(self.id, if is_read { ToLane::Reading(command) } else { ToLane::Deferred(command) });
+                turn.push_pipeline(
+                    self.id,
+                    if is_read { ToPipeline::Reading(command) } else { ToPipeline::Deferred(command) },
+                );
             }
             // The client waits at another member.
             (None, _) => {}
@@ -323,11 +326,11 @@ impl Group {
         if self.own_session.is_some_and(|own| opened.closed.contains(&own)) {
             self.own_session = None;
             self.cancel_commands();
-            turn.push_lane(self.id, ToLane::Session(None));
+            turn.push_pipeline(self.id, ToPipeline::Session(None));
         }
         if open.node == self.local.node.0 && open.boot == self.local.boot {
             self.own_session = Some(opened.session);
-            turn.push_lane(self.id, ToLane::Session(self.own_session));
+            turn.push_pipeline(self.id, ToPipeline::Session(self.own_session));
         }
     }
 

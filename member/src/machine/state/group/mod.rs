@@ -44,7 +44,7 @@ use crate::format::applied_state::AppliedState;
 use crate::ids::{CommandId, Ticket};
 use crate::limits::LoggedLimits;
 use crate::list::{Outbox, StoreList, StoredState, Stores};
-use crate::machine::queues::{GossipUpdate, Read, RoleState, ToFrontend, ToGroup, ToLane, Turn};
+use crate::machine::queues::{GossipUpdate, Read, RoleState, ToFrontend, ToGroup, ToPipeline, Turn};
 use crate::rng::mix;
 use crate::store::{Effect, FlushPriority, Notice, Setup};
 use crate::version::ClusterVersion;
@@ -107,7 +107,7 @@ pub(crate) struct Group {
     /// When the entries that are being applied were synced and committed.
     timeline: Timeline,
     /// When expired reads are looked for next.
-    sweep_at: Option<Nanos>,
+    expire_reads_at: Option<Nanos>,
     /// When the leader next proposes its own replicated limits. `None` unless the group has logged other values.
     limits_at: Option<Nanos>,
     /// The commands to which the leader's stores add what only they know, from then until they are applied or rejected.
@@ -141,7 +141,7 @@ impl Group {
             reads: BTreeMap::new(),
             deferred: BTreeMap::new(),
             timeline: Timeline::default(),
-            sweep_at: None,
+            expire_reads_at: None,
             limits_at: None,
             preparations: BTreeMap::new(),
             cut_at: None,
@@ -202,7 +202,7 @@ impl Group {
             self.limits_at = None;
             self.propose_limits(turn);
         }
-        if self.sweep_at.is_some_and(|at| at <= turn.now) {
+        if self.expire_reads_at.is_some_and(|at| at <= turn.now) {
             self.expire_reads(turn);
         }
         self.follow_move(turn);
@@ -239,7 +239,7 @@ impl Group {
 
     /// When the group needs its next turn. [`Nanos::ZERO`] means that work is left over.
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        let own = [self.sweep_at, self.limits_at, self.hold.probe_at, self.moving.next_deadline()];
+        let own = [self.expire_reads_at, self.limits_at, self.hold.probe_at, self.moving.next_deadline()];
         let of_stores = self.stores.next_deadline(self.established).filter(|_| self.unloaded.is_none());
         own.into_iter().flatten().chain(of_stores).min()
     }
@@ -290,7 +290,7 @@ impl Group {
                 }
                 Effect::Emit(event) => turn.output(Output::Store { group: self.id, header: self.header(), event }),
                 Effect::Propose(op) if self.established && op.since() <= self.applied.version => {
-                    turn.push_lane(self.id, ToLane::Propose { epoch: self.role.epoch, op });
+                    turn.push_pipeline(self.id, ToPipeline::Propose { epoch: self.role.epoch, op });
                 }
                 // The store's term is over, or the cluster's version is too low.
                 Effect::Propose(_) => {}

@@ -18,7 +18,7 @@ use triune_transport::{Nanos, NodeId};
 use super::Group;
 use crate::format::command::{ConfigSettled, ControlOp, Probe};
 use crate::ids::is_data_group;
-use crate::machine::queues::{GossipUpdate, ToFrontend, ToLane, Turn};
+use crate::machine::queues::{GossipUpdate, ToFrontend, ToPipeline, Turn};
 use crate::placement::Row;
 
 /// What a group remembers of its placement.
@@ -63,7 +63,7 @@ impl Group {
         let is_serving = self.moving.replica.is_some_and(|replica| self.applied.config.is_voter(replica));
         if self.moving.is_serving != is_serving {
             self.moving.is_serving = is_serving;
-            turn.push_lane(self.id, ToLane::Hosted(is_serving));
+            turn.push_pipeline(self.id, ToPipeline::Hosted(is_serving));
         }
         let Some(step) = self.next_step() else {
             self.moving.last_step = None;

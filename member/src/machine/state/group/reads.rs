@@ -17,7 +17,7 @@ use super::Group;
 use crate::api::{Fatal, Reply, RequestError, Timeline};
 use crate::ids::{CommandId, Ticket};
 use crate::machine::forward::Forward;
-use crate::machine::queues::{Read, ReadKind, ToLane, Turn};
+use crate::machine::queues::{Read, ReadKind, ToPipeline, Turn};
 use crate::store::{Failure, LeaderReply};
 use crate::system::SystemStore;
 
@@ -41,7 +41,7 @@ impl Group {
             self.answer(turn, read.ticket, Err(RequestError::Busy));
         }
         self.reads.entry(index).or_default().extend(reads);
-        self.sweep_at.get_or_insert(turn.now.after(SWEEP_EVERY));
+        self.expire_reads_at.get_or_insert(turn.now.after(EXPIRE_READS_EVERY));
         Ok(())
     }
 
@@ -74,7 +74,7 @@ impl Group {
             (Ticket::Call(id), _) => turn.reply_timed(id, self.header(), result, timeline),
             (Ticket::Command(seq), Some(session)) => {
                 let id = CommandId { session: session.0, seq };
-                turn.push_lane(self.id, ToLane::Answered { id, header: self.header(), result, timeline });
+                turn.push_pipeline(self.id, ToPipeline::Answered { id, header: self.header(), result, timeline });
             }
             // Without a session, the lane no longer waits for this answer. A peer repeats its question by itself.
             (Ticket::Command(_), None) | (Ticket::Peer { .. }, _) => {}
@@ -88,7 +88,7 @@ impl Group {
             (ticket, ReadKind::LeaderRequest(request), Some(response)) => {
                 self.answer_timed(turn, ticket, self.local.stores.reply(request, response), read.timeline)
             }
-            _ => turn.push_lane(self.id, ToLane::Retry(read)),
+            _ => turn.push_pipeline(self.id, ToPipeline::Retry(read)),
         }
     }
 
@@ -136,7 +136,7 @@ impl Group {
             self.answer_timed(turn, read.ticket, Err(RequestError::TimedOut), read.timeline);
         }
         self.reads.retain(|_, reads| !reads.is_empty());
-        self.sweep_at = (!self.reads.is_empty()).then(|| turn.now.after(SWEEP_EVERY));
+        self.expire_reads_at = (!self.reads.is_empty()).then(|| turn.now.after(EXPIRE_READS_EVERY));
     }
 
     /// Passes a read whose index is applied to its store.
@@ -177,4 +177,4 @@ impl Group {
 }
 
 /// How often expired reads are looked for, while any wait.
-const SWEEP_EVERY: Nanos = Nanos::from_millis(100);
+const EXPIRE_READS_EVERY: Nanos = Nanos::from_millis(100);

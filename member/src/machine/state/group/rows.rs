@@ -18,7 +18,7 @@ use super::Group;
 use crate::api::{Fatal, Output};
 use crate::format::applied_state::SESSION_TABLE;
 use crate::list::StoredState;
-use crate::machine::queues::{KeepLog, ToLane, ToReplica, Turn};
+use crate::machine::queues::{KeepLog, ToPipeline, ToReplica, Turn};
 use crate::store::{FlushOutcome, Input, Notice};
 
 /// How far a group's rows are on their way to disk.
@@ -106,7 +106,7 @@ impl Group {
         let Some(index) = self.flush.in_flight.take() else { return };
         self.flush.durable = index;
         self.stores.rows_done(&mut self.outbox, FlushOutcome::Durable);
-        self.release_log(turn, keep);
+        self.compact_log(turn, keep);
         self.report_size(turn);
         self.take_snapshot_if_durable(turn);
     }
@@ -120,7 +120,7 @@ impl Group {
     }
 
     /// Lets the replica drop the entries that are in durable rows.
-    pub(in super::super) fn release_log(&self, turn: &mut Turn<'_>, keep: KeepLog) {
+    pub(in super::super) fn compact_log(&self, turn: &mut Turn<'_>, keep: KeepLog) {
         turn.push_replica(self.id, ToReplica::Compact { upto: self.flush.durable, keep });
     }
 
@@ -185,7 +185,7 @@ impl Group {
         let own = self.sessions.of_member(self.local.node.0).filter(|(_, boot)| *boot == self.local.boot);
         self.own_session = own.map(|(session, _)| session);
         let sessions = Box::new(self.sessions.clone());
-        turn.push_lane(self.id, ToLane::Installed { session: self.own_session, sessions });
+        turn.push_pipeline(self.id, ToPipeline::Installed { session: self.own_session, sessions });
         self.try_establish();
         self.answer_ready_reads(turn)
     }

@@ -111,7 +111,7 @@ impl Hosting {
     /// Returns what is due on `disk`, whose group 0 is applied up to `applied` and durable up to `flushed`.
     pub(crate) fn review(&mut self, disk: NodeId, applied: Position, flushed: Index) -> Vec<(GroupId, Action)> {
         #[cfg(feature = "mutants")]
-        let (applied, flushed) = if crate::Mutant::EraseBeforeDurable.is_planted() {
+        let (applied, flushed) = if crate::Mutant::EraseBeforeDurable.is_injected() {
             (Position::new(u64::MAX, u64::MAX), Index(u64::MAX))
         } else {
             (applied, flushed)
@@ -167,7 +167,7 @@ mod tests {
     fn the_table_of_an_outdated_state_file_erases_no_replica() {
         let disk = NodeId(4);
         let table = |disks| {
-            let rows = [(FIRST_DATA_GROUP, Row::founded_by(disks))].into();
+            let rows = [(FIRST_DATA_GROUP, Row::with_initial_voters(disks))].into();
             Arc::new(Placement { rows, ..Placement::default() })
         };
         let mut hosting = Hosting::default();

@@ -23,7 +23,7 @@ use super::State;
 use super::group::Group;
 use crate::api::{Output, RequestError};
 use crate::list::StoredState;
-use crate::machine::queues::{GossipUpdate, ToFrontend, ToLane, ToReplica, ToReplicator, Turn};
+use crate::machine::queues::{GossipUpdate, ToFrontend, ToPipeline, ToReplica, ToReplicator, Turn};
 use crate::store::Setup;
 
 impl State {
@@ -66,7 +66,7 @@ impl State {
         turn.queues.frontend.push_back(ToFrontend::Report(id, GossipUpdate::Replica(replica)));
         // No log entry records a group's first configuration, so a blank replica takes it from the placement table.
         if applied.is_none() {
-            stored.applied.config = Arc::new(row.founding_configuration());
+            stored.applied.config = Arc::new(row.initial_configuration());
         }
         turn.queues.replicator.push_back(ToReplicator::Open { group: id, replica, applied });
         // As a leader, the replica may change its voters only once group 0 is applied up to this index.
@@ -86,8 +86,8 @@ impl State {
             group.run(turn, |group, turn| group.stop(turn, &RequestError::NotHosted(id)));
             self.touched.remove(&id);
             self.deadlines.remove(&id);
-            turn.push_lane(id, ToLane::Hosted(false));
-            turn.push_lane(id, ToLane::Session(None));
+            turn.push_pipeline(id, ToPipeline::Hosted(false));
+            turn.push_pipeline(id, ToPipeline::Session(None));
         }
         turn.queues.replicator.push_back(next);
     }

@@ -91,9 +91,10 @@ pub(crate) struct PolledReport {
 impl Cluster {
     /// Combines the responses that the member `own_name` has collected. They are in the order of the topology's
     /// members.
-    pub(crate) fn new(own_name: &str, at_ms: u64, topology: &Topology, answers: &[PolledReport]) -> Self {
-        let current = || answers.iter().filter(|answer| answer.took.is_some()).map(|answer| &answer.report);
-        let members = topology.members.iter().zip(answers).map(|(record, it)| Member::new(record, it, answers, at_ms));
+    pub(crate) fn new(own_name: &str, at_ms: u64, topology: &Topology, responses: &[PolledReport]) -> Self {
+        let current = || responses.iter().filter(|response| response.took.is_some()).map(|response| &response.report);
+        let members =
+            topology.members.iter().zip(responses).map(|(record, it)| Member::new(record, it, responses, at_ms));
         let members = Vec::from_iter(members);
         // Members report a peer as unreachable only if its connection is down. A process that hangs keeps its
         // connections, so the missing response is the only indication.
@@ -105,8 +106,8 @@ impl Cluster {
         // A member counts towards a quorum only if its replicas respond, its current disk is the voter, and that disk
         // is writable.
         let running = topology.members.iter().zip(&members).filter(|(record, member)| {
-            let answers = !matches!(member.role, Role::Unreachable | Role::Unstarted | Role::Unknown);
-            answers && record.joining_disk == 0 && !topology.stuck.contains(&record.node())
+            let responses = !matches!(member.role, Role::Unreachable | Role::Unstarted | Role::Unknown);
+            responses && record.joining_disk == 0 && !topology.stuck.contains(&record.node())
         });
         let running = Vec::from_iter(running.map(|(record, _)| record));
         let fault_tolerance = FaultTolerance::new(topology, &running);
@@ -121,7 +122,7 @@ impl Cluster {
             fault_tolerance,
             archive: current().filter_map(|report| report.archive.clone()).min_by_key(|archive| archive.age_ms),
             problems: merge_problems(reported.chain(silent).chain(slow).chain(lost_zones)),
-            events: merge_events(answers.iter().flat_map(|answer| answer.report.events.clone()).collect()),
+            events: merge_events(responses.iter().flat_map(|response| response.report.events.clone()).collect()),
             commits: sum_by_origin(current().flat_map(|report| &report.commits)),
             cache_hits: current().map(|report| report.cache_hits).sum(),
             cache_misses: current().map(|report| report.cache_misses).sum(),
@@ -154,12 +155,12 @@ impl Member {
         "Peer address",
     ];
 
-    fn new(record: &MemberRecord, answer: &PolledReport, all: &[PolledReport], now_ms: u64) -> Self {
+    fn new(record: &MemberRecord, response: &PolledReport, all: &[PolledReport], now_ms: u64) -> Self {
         // The report of an unreachable member is stale, so its stats are not shown.
-        let report = answer.took.map(|_| &answer.report);
+        let report = response.took.map(|_| &response.report);
         // Compare only with members that responded at about the same time or earlier. A later response has higher
         // indexes, and would make this member look behind.
-        let peers = all.iter().filter(|peer| match (peer.took, answer.took) {
+        let peers = all.iter().filter(|peer| match (peer.took, response.took) {
             (Some(peer_took), Some(own_took)) => peer_took <= own_took + SAME_MOMENT,
             _ => false,
         });
@@ -179,11 +180,11 @@ impl Member {
             role: report.map_or(silent, |report| report.role),
             groups_led: report.map(|report| report.groups_led),
             lag: report.and_then(lag),
-            response_ms: answer.took.map(|took| took.as_millis() as u64),
+            response_ms: response.took.map(|took| took.as_millis() as u64),
             sync_ms: report.and_then(|report| mean_ms(report.series.get(LOG)?, now_ms.saturating_sub(60_000))),
             disk_used_bytes: report.and_then(|report| report.disk_used_bytes),
             disk_free_bytes: report.filter(|report| report.role != Role::Unknown).map(|report| report.disk_free_bytes),
-            series: answer.report.series.clone(),
+            series: response.report.series.clone(),
         }
     }
 
@@ -266,7 +267,7 @@ const SLOW_MS: u64 = 250;
 mod tests {
     use super::*;
 
-    fn cluster(answers: &[PolledReport]) -> Cluster {
+    fn cluster(responses: &[PolledReport]) -> Cluster {
         let record = |disk: u64| {
             let mut record = MemberRecord::default();
             (record.name, record.disk) = (format!("m{disk}"), disk);
@@ -274,49 +275,52 @@ mod tests {
         };
         let mut topology = Topology::default();
         topology.members.extend((1..=3).map(record));
-        Cluster::new("m1", 0, &topology, answers)
+        Cluster::new("m1", 0, &topology, responses)
     }
 
     #[test]
     fn lag_counts_all_groups_and_ignores_what_a_silent_member_said_earlier() {
-        let answer = |positions: [(u64, u64); 2], took_ms: Option<u64>| PolledReport {
+        let response = |positions: [(u64, u64); 2], took_ms: Option<u64>| PolledReport {
             report: Report { positions: positions.into(), ..Report::default() },
             took: took_ms.map(Duration::from_millis),
         };
         let found = cluster(&[
-            answer([(10, 10), (7, 7)], Some(0)),
-            answer([(8, 6), (9, 9)], Some(1)),
-            answer([(99, 0); 2], None),
+            response([(10, 10), (7, 7)], Some(0)),
+            response([(8, 6), (9, 9)], Some(1)),
+            response([(99, 0); 2], None),
         ]);
         assert_eq!(Vec::from_iter(found.members.iter().map(|member| member.lag)), [Some(2), Some(4), None]);
         assert_eq!(found.problems, [problems::unreachable("m1", "m3")]);
 
-        let found =
-            cluster(&[answer([(5, 5); 2], Some(0)), answer([(9, 9); 2], Some(600)), answer([(5, 5); 2], Some(1))]);
+        let found = cluster(&[
+            response([(5, 5); 2], Some(0)),
+            response([(9, 9); 2], Some(600)),
+            response([(5, 5); 2], Some(1)),
+        ]);
         assert!(found.members.iter().all(|member| member.lag == Some(0)), "a late response must not show as lag");
         assert_eq!(found.problems, [problems::slow("m1", "m2")]);
     }
 
     #[test]
     fn lag_compares_a_data_group_only_with_its_other_replicas() {
-        let answer = |group, index| PolledReport {
+        let response = |group, index| PolledReport {
             report: Report { data_positions: [(group, (index, index))].into(), ..Report::default() },
             took: Some(Duration::ZERO),
         };
-        let found = cluster(&[answer(2000, 5), answer(2001, 90), answer(2000, 7)]);
+        let found = cluster(&[response(2000, 5), response(2001, 90), response(2000, 7)]);
         assert_eq!(Vec::from_iter(found.members.iter().map(|member| member.lag)), [Some(2), Some(0), Some(0)]);
     }
 
     #[test]
     fn an_event_is_listed_once_for_all_members_but_again_if_it_repeats() {
-        let answer = |name: &str, times: &[u64]| {
+        let response = |name: &str, times: &[u64]| {
             let events = times.iter().map(|&at_ms| Event { at_ms, text: "it".into(), members: vec![name.into()] });
             PolledReport {
                 report: Report { events: events.collect(), ..Report::default() },
                 took: Some(Duration::ZERO),
             }
         };
-        let found = cluster(&[answer("m1", &[0, 4_000]), answer("m2", &[1_000]), answer("m3", &[60_000])]);
+        let found = cluster(&[response("m1", &[0, 4_000]), response("m2", &[1_000]), response("m3", &[60_000])]);
         let events = Vec::from_iter(found.events.iter().map(|event| (event.at_ms, event.members.join(" "))));
         assert_eq!(events, [(60_000, "m3".into()), (4_000, "m1".into()), (0, "m1 m2".into())]);
     }

@@ -88,16 +88,16 @@ impl StatusPoll {
         let asked = Instant::now();
         let reports =
             join_all(members.iter().map(|member| async move { (self.ask(member).await, asked.elapsed()) })).await;
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for (member, (report, took)) in members.iter().zip(reports) {
-            answers.push(match report {
+            responses.push(match report {
                 Some(report) => PolledReport { report, took: Some(took) },
                 None => PolledReport { report: last.reports.remove(&member.name).unwrap_or_default(), took: None },
             });
         }
 
-        let cluster = Arc::new(Cluster::new(own_name, self.recorder.now_ms(), &topology, &answers));
-        last.reports = members.iter().zip(answers).map(|(member, it)| (member.name.clone(), it.report)).collect();
+        let cluster = Arc::new(Cluster::new(own_name, self.recorder.now_ms(), &topology, &responses));
+        last.reports = members.iter().zip(responses).map(|(member, it)| (member.name.clone(), it.report)).collect();
         last.poll = Some(Poll { began, ended: Instant::now(), cluster: Arc::clone(&cluster) });
         cluster
     }

@@ -13,10 +13,10 @@ use crate::markup::Column::{Name, Text};
 use crate::markup::{Row, escaped_key, optional, table};
 use crate::text::{count, utc};
 
-pub(super) async fn audit(visit: PageRequest) -> Response {
-    let kind = AuditKind::ALL.into_iter().find(|kind| kind.name() == visit.text("kind"));
+pub(super) async fn audit(request: PageRequest) -> Response {
+    let kind = AuditKind::ALL.into_iter().find(|kind| kind.name() == request.text("kind"));
     let fields = html! {
-        (text_field(&visit, "Contains text", "find"))
+        (text_field(&request, "Contains text", "find"))
         label {
             span { "Kind" }
             select name="kind" {
@@ -25,19 +25,19 @@ pub(super) async fn audit(visit: PageRequest) -> Response {
             }
         }
     };
-    visit.respond(Page::still("audit", "Audit log").with_fields(fields), content(&visit, kind).await)
+    request.respond(Page::still("audit", "Audit log").with_fields(fields), content(&request, kind).await)
 }
 
-async fn content(visit: &PageRequest, kind: Option<AuditKind>) -> Result<Markup, Failure> {
-    visit.require_current_users()?;
-    if !Inspector::may_read(&visit.visitor, AUDIT_TOPIC) {
+async fn content(request: &PageRequest, kind: Option<AuditKind>) -> Result<Markup, Failure> {
+    request.require_current_users()?;
+    if !Inspector::may_read(&request.visitor, AUDIT_TOPIC) {
         return Err(Failure(StatusCode::FORBIDDEN, "This page requires the auditor or root role.".into()));
     }
-    let filter = AuditFilter { kind, text: visit.text("find"), limit: ENTRIES_MAX };
-    let audit = filter.read(&visit.site.logins).await;
+    let filter = AuditFilter { kind, text: request.text("find"), limit: ENTRIES_MAX };
+    let audit = filter.read(&request.site.logins).await;
     let audit = audit.map_err(|error| Failure::unavailable(format!("Cannot read the audit log: {error}.")))?;
     let entries = &audit.entries;
-    let (shown, pager) = visit.paginate(entries);
+    let (shown, pager) = request.paginate(entries);
     let columns =
         [Name("Time (UTC)"), Name("User"), Name("Operation"), Text("Target"), Name("Outcome"), Name("Client")];
     Ok(html! {

@@ -9,13 +9,13 @@ use crate::markup::{escaped_key, optional, table};
 use crate::requests::{HotClient, HotName, Rate};
 use crate::text::{decimal, size};
 
-pub(super) async fn clients(visit: PageRequest) -> Response {
-    visit.respond(Page::live("clients", "Clients"), content(&visit).await)
+pub(super) async fn clients(request: PageRequest) -> Response {
+    request.respond(Page::live("clients", "Clients"), content(&request).await)
 }
 
-async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
-    visit.require_root()?;
-    let mut hottest = visit.site.requests.hottest().await;
+async fn content(request: &PageRequest) -> Result<Markup, Failure> {
+    request.require_root()?;
+    let mut hottest = request.site.requests.hottest().await;
     let total_per_s: f64 = hottest.clients.iter().map(|client| client.rate.requests_per_s).sum();
     hottest.limit_each_port(ROWS_OF_A_PORT_MAX);
     let columns = [

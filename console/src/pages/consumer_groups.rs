@@ -14,13 +14,13 @@ use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, optional, stats, table};
 use crate::text::{count, preview};
 
-pub(super) async fn list(visit: PageRequest) -> Response {
+pub(super) async fn list(request: PageRequest) -> Response {
     let content = async {
-        let mut report = inspector(&visit)?.lag(&visit.visitor).await?;
-        let filter = visit.text("filter");
+        let mut report = inspector(&request)?.lag(&request.visitor).await?;
+        let filter = request.text("filter");
         report.groups.retain(|group| group.id.contains(&filter));
         report.groups.sort_by_cached_key(|group| (Reverse(lag(group)), group.id.clone()));
-        let (groups, pager) = visit.paginate(&report.groups);
+        let (groups, pager) = request.paginate(&report.groups);
         let rows = groups.iter().map(|group| {
             [
                 consumer_group_link(&group.id),
@@ -36,23 +36,23 @@ pub(super) async fn list(visit: PageRequest) -> Response {
             (pager)
         })
     };
-    let fields = text_field(&visit, "Name contains", "filter");
-    visit.respond(Page::live("consumer-groups", "Consumer groups").with_fields(fields), content.await)
+    let fields = text_field(&request, "Name contains", "filter");
+    request.respond(Page::live("consumer-groups", "Consumer groups").with_fields(fields), content.await)
 }
 
-pub(super) async fn one(visit: PageRequest) -> Response {
-    let id = visit.text("id");
+pub(super) async fn one(request: PageRequest) -> Response {
+    let id = request.text("id");
     let page = Page::live("consumer-groups", &format!("Consumer group {}", preview(id.as_bytes())));
-    visit.respond(page, content(&visit, &id).await)
+    request.respond(page, content(&request, &id).await)
 }
 
-async fn content(visit: &PageRequest, id: &str) -> Result<Markup, Failure> {
-    let inspector = inspector(visit)?;
-    let report = inspector.lag(&visit.visitor).await?;
+async fn content(request: &PageRequest, id: &str) -> Result<Markup, Failure> {
+    let inspector = inspector(request)?;
+    let report = inspector.lag(&request.visitor).await?;
     let unknown = || Failure(StatusCode::NOT_FOUND, "Consumer group not found.".into());
     let group = report.groups.iter().find(|group| group.id == id).ok_or_else(unknown)?;
     // The role `monitor` sees the offsets, but not the members.
-    let roster = inspector.roster(&visit.visitor, id).await.map_err(Failure::from);
+    let roster = inspector.roster(&request.visitor, id).await.map_err(Failure::from);
 
     let mut summary = vec![("Lag", count(lag(group))), ("Members", count(group.members as u64))];
     if let Ok(Roster { state, assignor, .. }) = &roster {
@@ -67,7 +67,7 @@ async fn content(visit: &PageRequest, id: &str) -> Result<Markup, Failure> {
             Err(failure) => (failure.markup()),
         }
         h2 { "Committed offsets" }
-        (offsets(visit, group, roster.as_ref().map_or(&[], |roster| &roster.members)))
+        (offsets(request, group, roster.as_ref().map_or(&[], |roster| &roster.members)))
     })
 }
 
@@ -105,7 +105,7 @@ fn runs(partitions: &[i32]) -> String {
 }
 
 /// Lists the partitions with the most lag first, each with the member that reads it.
-fn offsets(visit: &PageRequest, group: &ConsumerGroupLag, members: &[RosterEntry]) -> Markup {
+fn offsets(request: &PageRequest, group: &ConsumerGroupLag, members: &[RosterEntry]) -> Markup {
     let mut readers = BTreeMap::new();
     for member in members {
         for (topic, partitions) in &member.assignment {
@@ -115,7 +115,7 @@ fn offsets(visit: &PageRequest, group: &ConsumerGroupLag, members: &[RosterEntry
     let all = group.topics.iter().flat_map(|(topic, partitions)| partitions.iter().map(move |at| (topic, *at)));
     let mut all = Vec::from_iter(all);
     all.sort_by_key(|(_, at)| Reverse(at.lag));
-    let (shown, pager) = visit.paginate(&all);
+    let (shown, pager) = request.paginate(&all);
 
     let rows = shown.iter().map(|&(topic, PartitionLag { partition, committed, lag })| {
         [

@@ -8,13 +8,13 @@ use crate::groups::{Group, MemberLoad};
 use crate::markup::Column::{Name, Text};
 use crate::markup::{Row, table};
 
-pub(super) async fn groups(visit: PageRequest) -> Response {
-    visit.respond(Page::live("placement", "Groups"), content(&visit).await)
+pub(super) async fn groups(request: PageRequest) -> Response {
+    request.respond(Page::live("placement", "Groups"), content(&request).await)
 }
 
-async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
-    visit.require_monitor()?;
-    let groups = visit.site.status_poll.recorder.groups().await;
+async fn content(request: &PageRequest) -> Result<Markup, Failure> {
+    request.require_monitor()?;
+    let groups = request.site.status_poll.recorder.groups().await;
     let groups = groups.map_err(|error| Failure::unavailable(format!("Cannot list the groups: {error}.")))?;
     let columns = Group::COLUMNS.map(|heading| if heading == "Move" { Text(heading) } else { Name(heading) });
     Ok(html! {

@@ -16,24 +16,24 @@ use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{self, Details, optional, table, value};
 use crate::text::count;
 
-pub(super) async fn keys(visit: PageRequest) -> Response {
-    let fields = text_field(&visit, "Prefix", "prefix");
-    visit.respond(Page::still("keys", "Keys").with_fields(fields), content(&visit).await)
+pub(super) async fn keys(request: PageRequest) -> Response {
+    let fields = text_field(&request, "Prefix", "prefix");
+    request.respond(Page::still("keys", "Keys").with_fields(fields), content(&request).await)
 }
 
-async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
-    visit.require_current_users()?;
-    let prefix = visit.bytes("prefix");
+async fn content(request: &PageRequest) -> Result<Markup, Failure> {
+    request.require_current_users()?;
+    let prefix = request.bytes("prefix");
     // The list begins at the prefix, or after the previous page. No key is empty, so the lowest is one zero byte.
-    let key = Bytes::copy_from_slice(prefix.max(visit.bytes("from")).max(&[0]));
+    let key = Bytes::copy_from_slice(prefix.max(request.bytes("from")).max(&[0]));
     let range = RangeOp { key, range_end: prefix_end(prefix).into(), limit: ROWS_MAX as i64, ..RangeOp::default() };
-    let call = Call::read_local::<KvStore>(Query::Range(range)).by(visit.visitor.principal.clone());
+    let call = Call::read_local::<KvStore>(Query::Range(range)).by(request.visitor.principal.clone());
     // With large values, the store returns a first chunk and does not count the keys.
-    let (pairs, total) = match visit.member_client().ask(call).await.map(|reply| reply.answer()) {
+    let (pairs, total) = match request.member_client().ask(call).await.map(|reply| reply.answer()) {
         Ok(Some(KvReply::Range(found))) => (found.kvs, Some(found.count)),
         Ok(Some(KvReply::RangeChunk { kvs, .. })) => (kvs, None),
         Ok(_) => unreachable!("the store returns a range result for a range query"),
-        Err(RequestError::Auth(_) | RequestError::Denied { .. }) => return denied(visit),
+        Err(RequestError::Auth(_) | RequestError::Denied { .. }) => return denied(request),
         Err(error) => return Err(Failure::unavailable(format!("Cannot read the keys: {error}."))),
     };
     let next = pairs.last().filter(|_| total != Some(pairs.len() as i64)).map(|last| [&last.key[..], &[0]].concat());
@@ -43,7 +43,7 @@ async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
         (table)
         p.pager {
             @if let Some(total) = total { span.dim { (shown) " of " (count(total)) " keys from here on" } }
-            @if let Some(next) = next { a href=(visit.link_with("from", next)) { "Next" } }
+            @if let Some(next) = next { a href=(request.link_with("from", next)) { "Next" } }
         }
     })
 }
@@ -64,16 +64,16 @@ fn pairs_table(pairs: &[KeyValue]) -> Markup {
 }
 
 /// Explains a denial. Without a prefix, a user with limited permissions gets the prefixes that it may read.
-fn denied(visit: &PageRequest) -> Result<Markup, Failure> {
-    if !visit.bytes("prefix").is_empty() {
+fn denied(request: &PageRequest) -> Result<Markup, Failure> {
+    if !request.bytes("prefix").is_empty() {
         return Err(Failure(
             StatusCode::FORBIDDEN,
             "You do not have permission to read all keys with this prefix.".into(),
         ));
     }
-    let accounts = visit.site.logins.accounts();
+    let accounts = request.site.logins.accounts();
     let roles =
-        visit.visitor.account.iter().flat_map(|account| &account.user.roles).filter_map(|name| accounts.role(name));
+        request.visitor.account.iter().flat_map(|account| &account.user.roles).filter_map(|name| accounts.role(name));
     // Only permissions on a whole prefix can become links. Those under `.triune/` are permissions in the other stores.
     let readable = roles.flat_map(|role| &role.permissions).filter(|Permission { kind, key, range_end }| {
         *kind != Permission::WRITE && !key.starts_with(b".triune/") && *range_end == prefix_end(key)

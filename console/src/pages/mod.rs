@@ -75,11 +75,11 @@ pub(crate) fn routes(site: Site) -> Router {
         .with_state(site)
 }
 
-async fn overview(visit: PageRequest) -> Response {
+async fn overview(request: PageRequest) -> Response {
     let content = async {
-        visit.require_monitor()?;
-        let cluster = visit.site.status_poll.recent().await;
+        request.require_monitor()?;
+        let cluster = request.site.status_poll.recent().await;
         Ok(PreEscaped(blocking(move || overview_html(&cluster)).await))
     };
-    visit.respond(Page::live("./", "Cluster").with_script("plots.js"), content.await)
+    request.respond(Page::live("./", "Cluster").with_script("plots.js"), content.await)
 }

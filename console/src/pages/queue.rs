@@ -13,9 +13,9 @@ use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{Details, key, table, value};
 use crate::text::utc;
 
-pub(super) fn inspector(visit: &PageRequest) -> Result<&Inspector, Failure> {
-    visit.require_current_users()?;
-    Ok(&visit.site.queue)
+pub(super) fn inspector(request: &PageRequest) -> Result<&Inspector, Failure> {
+    request.require_current_users()?;
+    Ok(&request.site.queue)
 }
 
 pub(super) fn topic_link(name: &str) -> Markup {

@@ -227,8 +227,8 @@ pub(super) fn link<'a>(path: &str, parameters: impl IntoIterator<Item = (&'a str
 }
 
 /// Renders a form field that retains its submitted value.
-pub(super) fn text_field(visit: &PageRequest, label: &str, name: &str) -> Markup {
-    html! { label { span { (label) } input type="search" name=(name) value=(visit.text(name)); } }
+pub(super) fn text_field(request: &PageRequest, label: &str, name: &str) -> Markup {
+    html! { label { span { (label) } input type="search" name=(name) value=(request.text(name)); } }
 }
 
 const TABS: [(&str, &str); 10] = [

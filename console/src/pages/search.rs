@@ -15,41 +15,41 @@ use crate::blocking::blocking;
 use crate::markup::Details;
 use crate::text::{count, parse_utc, preview};
 
-pub(super) async fn search(visit: PageRequest) -> Response {
-    let page = Page::still("topics", &format!("Search in {}", preview(visit.bytes("name"))));
-    visit.respond(page.with_fields(fields(&visit)).with_script("search.js"), content(&visit).await)
+pub(super) async fn search(request: PageRequest) -> Response {
+    let page = Page::still("topics", &format!("Search in {}", preview(request.bytes("name"))));
+    request.respond(page.with_fields(fields(&request)).with_script("search.js"), content(&request).await)
 }
 
 /// Renders the fields of a search in the topic that the URL names.
-pub(super) fn fields(visit: &PageRequest) -> Markup {
+pub(super) fn fields(request: &PageRequest) -> Markup {
     html! {
-        input type="hidden" name="name" value=(visit.text("name"));
-        (text_field(visit, "Exact key", "key"))
-        (text_field(visit, "Contains text", "text"))
+        input type="hidden" name="name" value=(request.text("name"));
+        (text_field(request, "Exact key", "key"))
+        (text_field(request, "Contains text", "text"))
         @for (label, name) in [("From (UTC)", "from"), ("Until (UTC)", "until")] {
-            label { span { (label) } input type="datetime-local" step="1" name=(name) value=(visit.text(name)); }
+            label { span { (label) } input type="datetime-local" step="1" name=(name) value=(request.text(name)); }
         }
     }
 }
 
-async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
-    let name = visit.text("name");
-    let search = parse(visit)?;
+async fn content(request: &PageRequest) -> Result<Markup, Failure> {
+    let name = request.text("name");
+    let search = parse(request)?;
     let cursor = Cursor {
-        partition: visit.number::<u16>("partition").unwrap_or(0).into(),
-        offset: visit.number("offset").unwrap_or(0),
+        partition: request.number::<u16>("partition").unwrap_or(0).into(),
+        offset: request.number("offset").unwrap_or(0),
     };
-    let findings = inspector(visit)?.search(&visit.visitor, &name, &search, cursor).await?;
-    let progress = progress(visit, &name, &findings);
+    let findings = inspector(request)?.search(&request.visitor, &name, &search, cursor).await?;
+    let progress = progress(request, &name, &findings);
     let details = if search.key.is_some() || search.text.is_some() { Details::Expanded } else { Details::Collapsed };
     let table = blocking(move || records_table(&name, &findings.matches, details)).await;
     Ok(html! { (progress) div id="found" { (table) } })
 }
 
-fn parse(visit: &PageRequest) -> Result<Search, Failure> {
-    let bytes = |name| Some(Bytes::copy_from_slice(visit.bytes(name))).filter(|bytes| !bytes.is_empty());
+fn parse(request: &PageRequest) -> Result<Search, Failure> {
+    let bytes = |name| Some(Bytes::copy_from_slice(request.bytes(name))).filter(|bytes| !bytes.is_empty());
     let invalid = || Failure(StatusCode::BAD_REQUEST, "Invalid time. Use the format 2026-12-31T16:23:24.".into());
-    let time_ms = |name| match visit.text(name).as_str() {
+    let time_ms = |name| match request.text(name).as_str() {
         "" => Ok(None),
         text => parse_utc(text).map(Some).ok_or_else(invalid),
     };
@@ -59,13 +59,13 @@ fn parse(visit: &PageRequest) -> Result<Search, Failure> {
 }
 
 /// Summarizes the steps so far, and links to the next.
-fn progress(visit: &PageRequest, name: &str, findings: &Findings) -> Markup {
-    let so_far = |name, more: u64| visit.number::<u64>(name).unwrap_or(0).saturating_add(more);
+fn progress(request: &PageRequest, name: &str, findings: &Findings) -> Markup {
+    let so_far = |name, more: u64| request.number::<u64>(name).unwrap_or(0).saturating_add(more);
     let found = so_far("found", findings.matches.len() as u64);
     let compared = so_far("compared", findings.compared);
     let blocked = so_far("blocked", findings.blocked);
     let next_url = |Cursor { partition, offset }| {
-        visit.link_with_all([
+        request.link_with_all([
             ("partition", partition.to_string()),
             ("offset", offset.to_string()),
             ("found", found.to_string()),

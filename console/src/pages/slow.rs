@@ -19,19 +19,19 @@ struct Stage {
     advice: &'static str,
 }
 
-pub(super) async fn slow(visit: PageRequest) -> Response {
-    let fields = text_field(&visit, "Operation, key, topic, user or client", "filter");
-    visit.respond(Page::live("slow", "Slow requests").with_fields(fields), content(&visit).await)
+pub(super) async fn slow(request: PageRequest) -> Response {
+    let fields = text_field(&request, "Operation, key, topic, user or client", "filter");
+    request.respond(Page::live("slow", "Slow requests").with_fields(fields), content(&request).await)
 }
 
-async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
-    visit.require_root()?;
-    let SlowRequests { mut requests, unreachable } = visit.site.requests.slow().await;
-    let filter = visit.text("filter").to_lowercase();
-    requests.retain(|request| has_text(request, &filter));
-    let (shown, pager) = visit.paginate(&requests);
+async fn content(request: &PageRequest) -> Result<Markup, Failure> {
+    request.require_root()?;
+    let SlowRequests { mut requests, unreachable } = request.site.requests.slow().await;
+    let filter = request.text("filter").to_lowercase();
+    requests.retain(|slow| has_text(slow, &filter));
+    let (shown, pager) = request.paginate(&requests);
     let columns = [
-        Name("Began (UTC)"),
+        Name("Started (UTC)"),
         Name("Member"),
         Name("Request"),
         Number("ms"),

@@ -10,16 +10,16 @@ use crate::markup::table;
 use crate::problems;
 use crate::text::{count, duration};
 
-pub(super) async fn sources(visit: PageRequest) -> Response {
-    visit.respond(Page::live("sources", "Sources"), content(&visit).await)
+pub(super) async fn sources(request: PageRequest) -> Response {
+    request.respond(Page::live("sources", "Sources"), content(&request).await)
 }
 
-async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
-    visit.require_current_users()?;
-    visit.require_monitor()?;
+async fn content(request: &PageRequest) -> Result<Markup, Failure> {
+    request.require_current_users()?;
+    request.require_monitor()?;
     let no_leader = |_| Failure::unavailable("Cannot list the sources: the leader is not responding.");
-    let reports = visit.site.sources.reports().await.map_err(no_leader)?;
-    let own_name = &visit.site.status_poll.recorder.name;
+    let reports = request.site.sources.reports().await.map_err(no_leader)?;
+    let own_name = &request.site.status_poll.recorder.name;
     let columns =
         [Name("Source"), Name("State"), Number("Applied"), Number("Backlog"), Number("Oldest"), Number("Rejected")];
     Ok(html! {

@@ -20,46 +20,46 @@ use crate::markup::Column::{Name, Number};
 use crate::markup::{Details, key, optional, stats, table};
 use crate::text::{count, decimal, preview, size};
 
-pub(super) async fn topic(visit: PageRequest) -> Response {
-    let name = visit.text("name");
+pub(super) async fn topic(request: PageRequest) -> Response {
+    let name = request.text("name");
     let page = Page::live("topics", &format!("Topic {}", preview(name.as_bytes())));
-    visit.respond(page, content(&visit, &name).await)
+    request.respond(page, content(&request, &name).await)
 }
 
 /// Serves only the live part of the page.
-pub(super) async fn activity(visit: PageRequest) -> Response {
-    let name = visit.text("name");
-    let content = async { activity_of(&visit, &name, &sizes(&visit, &name).await?).await };
-    visit.respond(Page::still("topics", "Activity"), content.await)
+pub(super) async fn activity(request: PageRequest) -> Response {
+    let name = request.text("name");
+    let content = async { activity_of(&request, &name, &sizes(&request, &name).await?).await };
+    request.respond(Page::still("topics", "Activity"), content.await)
 }
 
-async fn content(visit: &PageRequest, name: &str) -> Result<Markup, Failure> {
-    let (topic, offsets) = match inspector(visit)?.topic(&visit.visitor, name).await {
+async fn content(request: &PageRequest, name: &str) -> Result<Markup, Failure> {
+    let (topic, offsets) = match inspector(request)?.topic(&request.visitor, name).await {
         Err(InspectError::Queue(QueueError::UnknownTopicOrPartition)) => return Err(unknown()),
         found => found?,
     };
-    let sizes = sizes(visit, name).await?;
-    let activity = activity_of(visit, name, &sizes).await?;
-    let partition = visit.number::<u16>("partition").unwrap_or(0);
+    let sizes = sizes(request, name).await?;
+    let activity = activity_of(request, name, &sizes).await?;
+    let partition = request.number::<u16>("partition").unwrap_or(0);
     let stored = offsets.get(usize::from(partition)).cloned();
-    let records = records(visit, &topic, partition.into(), stored).await.unwrap_or_else(|failure| failure.markup());
+    let records = records(request, &topic, partition.into(), stored).await.unwrap_or_else(|failure| failure.markup());
     Ok(html! {
         div data-live=(link("topic-activity", [("name", name.as_bytes())])) { (activity) }
-        @if Inspector::may_read(&visit.visitor, name) {
+        @if Inspector::may_read(&request.visitor, name) {
             h2 { "Search all partitions" }
-            form action="search" { (search::fields(visit)) button { "Search" } }
+            form action="search" { (search::fields(request)) button { "Search" } }
         }
         h2 id="records-title" { "Committed records of partition " (partition) }
         form action="#records-title" {
             input type="hidden" name="name" value=(name);
             label { span { "Partition" } input type="number" name="partition" min="0" max=(topic.partitions - 1) value=(partition); }
-            label { span { "From offset" } input type="number" name="offset" min="0" value=(visit.text("offset")) placeholder="newest"; }
+            label { span { "From offset" } input type="number" name="offset" min="0" value=(request.text("offset")) placeholder="newest"; }
             button { "Show" }
         }
         (records)
         h2 { "Partitions" }
-        (partitions(visit, &topic, offsets, &sizes).await?)
-        @if Inspector::may_see_settings(&visit.visitor, name) {
+        (partitions(request, &topic, offsets, &sizes).await?)
+        @if Inspector::may_see_settings(&request.visitor, name) {
             h2 { "Settings" }
             (settings(&topic))
         }
@@ -67,8 +67,8 @@ async fn content(visit: &PageRequest, name: &str) -> Result<Markup, Failure> {
 }
 
 /// Returns the size of each partition.
-async fn sizes(visit: &PageRequest, name: &str) -> Result<Vec<u64>, Failure> {
-    inspector(visit)?.sizes(&visit.visitor, vec![name.into()]).await?.remove(name).ok_or_else(unknown)
+async fn sizes(request: &PageRequest, name: &str) -> Result<Vec<u64>, Failure> {
+    inspector(request)?.sizes(&request.visitor, vec![name.into()]).await?.remove(name).ok_or_else(unknown)
 }
 
 fn unknown() -> Failure {
@@ -76,10 +76,10 @@ fn unknown() -> Failure {
     Failure(StatusCode::NOT_FOUND, text.into())
 }
 
-async fn activity_of(visit: &PageRequest, name: &str, sizes: &[u64]) -> Result<Markup, Failure> {
-    let inspector = inspector(visit)?;
-    let report = inspector.lag(&visit.visitor).await?;
-    let rate = inspector.rate(&visit.visitor, name).await;
+async fn activity_of(request: &PageRequest, name: &str, sizes: &[u64]) -> Result<Markup, Failure> {
+    let inspector = inspector(request)?;
+    let report = inspector.lag(&request.visitor).await?;
+    let rate = inspector.rate(&request.visitor, name).await;
     let consumers = consumers(&report, name);
     Ok(html! {
         (stats([
@@ -103,19 +103,19 @@ fn consumers(report: &LagReport, topic: &str) -> Vec<[Markup; 3]> {
 
 /// Shows some records of a partition, by default the newest. `stored` has its offsets, or `None` if it does not exist.
 async fn records(
-    visit: &PageRequest,
+    request: &PageRequest,
     topic: &TopicDescription,
     partition: i32,
     stored: Option<Range<i64>>,
 ) -> Result<Markup, Failure> {
     let stored = stored.ok_or(InspectError::Queue(QueueError::UnknownTopicOrPartition))?;
     // An offset comes from the URL, so it is limited to the stored range.
-    let chosen = |name| visit.number::<i64>(name).map(|offset| offset.min(stored.end).max(stored.start));
+    let chosen = |name| request.number::<i64>(name).map(|offset| offset.min(stored.end).max(stored.start));
     let at = match chosen("offset") {
         Some(offset) => PageAt::StartOf(offset..stored.end),
         None => PageAt::EndOf(stored.start..chosen("before").unwrap_or(stored.end)),
     };
-    let RecordPage { offsets, records } = inspector(visit)?.records(&visit.visitor, topic, partition, at).await?;
+    let RecordPage { offsets, records } = inspector(request)?.records(&request.visitor, topic, partition, at).await?;
 
     let records = Vec::from_iter(records.into_iter().map(|record| (partition, record)));
     let is_empty = records.is_empty();
@@ -133,16 +133,17 @@ async fn records(
 }
 
 async fn partitions(
-    visit: &PageRequest,
+    request: &PageRequest,
     topic: &TopicDescription,
     offsets: Vec<Range<i64>>,
     sizes: &[u64],
 ) -> Result<Markup, Failure> {
-    let inspector = inspector(visit)?;
+    let inspector = inspector(request)?;
     let partitions = Vec::from_iter((0..).zip(offsets));
-    let (partitions, pager) = visit.paginate(&partitions);
-    let count_offsets =
-        |(index, offsets): &(i32, Range<i64>)| inspector.count_offsets(&visit.visitor, topic, *index, offsets.clone());
+    let (partitions, pager) = request.paginate(&partitions);
+    let count_offsets = |(index, offsets): &(i32, Range<i64>)| {
+        inspector.count_offsets(&request.visitor, topic, *index, offsets.clone())
+    };
     let held = join_all(partitions.iter().map(count_offsets)).await;
 
     let rows = partitions.iter().zip(held).map(|((index, offsets), held)| {

@@ -9,20 +9,20 @@ use crate::markup::Column::{Name, Number};
 use crate::markup::{optional, table};
 use crate::text::{count, decimal, size};
 
-pub(super) async fn topics(visit: PageRequest) -> Response {
-    let page = Page::live("topics", "Topics").with_fields(text_field(&visit, "Name contains", "filter"));
-    visit.respond(page, content(&visit).await)
+pub(super) async fn topics(request: PageRequest) -> Response {
+    let page = Page::live("topics", "Topics").with_fields(text_field(&request, "Name contains", "filter"));
+    request.respond(page, content(&request).await)
 }
 
-async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
-    let inspector = inspector(visit)?;
-    let mut report = inspector.lag(&visit.visitor).await?;
-    let filter = visit.text("filter");
+async fn content(request: &PageRequest) -> Result<Markup, Failure> {
+    let inspector = inspector(request)?;
+    let mut report = inspector.lag(&request.visitor).await?;
+    let filter = request.text("filter");
     report.topics.retain(|(name, _)| name.contains(&filter));
-    let (topics, pager) = visit.paginate(&report.topics);
+    let (topics, pager) = request.paginate(&report.topics);
     // The list is useful even without sizes.
     let names = topics.iter().map(|(name, _)| name.clone()).collect();
-    let sizes = inspector.sizes(&visit.visitor, names).await.unwrap_or_default();
+    let sizes = inspector.sizes(&request.visitor, names).await.unwrap_or_default();
 
     let mut rows = Vec::new();
     for (name, partitions) in topics {
@@ -30,7 +30,7 @@ async fn content(visit: &PageRequest) -> Result<Markup, Failure> {
             topic_link(name),
             count(partitions.len() as u64).render(),
             optional(sizes.get(name).map(|sizes| size(sizes.iter().sum()))),
-            optional(inspector.rate(&visit.visitor, name).await.map(decimal)),
+            optional(inspector.rate(&request.visitor, name).await.map(decimal)),
         ]);
     }
     Ok(html! {

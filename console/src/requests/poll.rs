@@ -47,16 +47,16 @@ impl RequestPoll {
     }
 
     pub(crate) async fn slow(&self) -> SlowRequests {
-        let (answers, unreachable) = self.query_peers::<Vec<SlowRequest>>(SLOW).await;
-        let mut requests = Vec::from_iter(answers.into_iter().flatten().chain(self.own_slow()));
+        let (responses, unreachable) = self.query_peers::<Vec<SlowRequest>>(SLOW).await;
+        let mut requests = Vec::from_iter(responses.into_iter().flatten().chain(self.own_slow()));
         requests.sort_by_key(|request| Reverse(request.began_ms));
         SlowRequests { requests, unreachable }
     }
 
     pub(crate) async fn hottest(&self) -> Hottest {
-        let (mut answers, unreachable) = self.query_peers::<Hottest>(TOP).await;
-        answers.push(self.own_hottest());
-        Hottest { unreachable, ..combine(answers) }
+        let (mut responses, unreachable) = self.query_peers::<Hottest>(TOP).await;
+        responses.push(self.own_hottest());
+        Hottest { unreachable, ..combine(responses) }
     }
 
     /// Returns the peers' responses, and the names of those that timed out.
@@ -65,15 +65,15 @@ impl RequestPoll {
         members.retain(|member| member.name != self.name);
         let results = join_all(members.iter().map(|member| self.ask(member.node(), question))).await;
 
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         let mut unreachable = Vec::new();
         for (member, result) in members.into_iter().zip(results) {
             match result {
-                Some(answer) => answers.push(answer),
+                Some(response) => responses.push(response),
                 None => unreachable.push(member.name),
             }
         }
-        (answers, unreachable)
+        (responses, unreachable)
     }
 
     async fn ask<A: DeserializeOwned>(&self, node: NodeId, question: &'static [u8]) -> Option<A> {
@@ -148,12 +148,12 @@ impl RequestPoll {
 }
 
 /// Adds up the lists of the members, and sorts them.
-fn combine(answers: Vec<Hottest>) -> Hottest {
+fn combine(responses: Vec<Hottest>) -> Hottest {
     let mut all = Hottest::default();
-    for answer in answers {
-        all.keys.extend(answer.keys);
-        all.topics.extend(answer.topics);
-        all.clients.extend(answer.clients);
+    for response in responses {
+        all.keys.extend(response.keys);
+        all.topics.extend(response.topics);
+        all.clients.extend(response.clients);
     }
 
     let mut keys = combine_names(all.keys);
@@ -218,8 +218,8 @@ const fn micros(time: Nanos) -> u64 {
     time.0 / 1000
 }
 
-fn to_json(answer: &impl Serialize) -> Bytes {
-    serde_json::to_vec(answer).expect("all its keys are strings").into()
+fn to_json(response: &impl Serialize) -> Bytes {
+    serde_json::to_vec(response).expect("all its keys are strings").into()
 }
 
 const SERVICE: ServiceId = ServiceId { number: 0x113, channel: Channel::Service };

@@ -63,7 +63,7 @@ fn describe_slow(requests: &[SlowRequest]) -> String {
         return "No slow requests since the members started.".to_owned();
     }
     let mut listing = Listing::new([
-        "BEGAN (UTC)",
+        "STARTED (UTC)",
         "MEMBER",
         "PORT",
         "OPERATION",

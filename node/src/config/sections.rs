@@ -280,12 +280,12 @@ pub(super) fn advertised_host(text: &str) -> Parsed<Option<String>> {
 /// # Errors
 /// Describes the valid values.
 pub(crate) fn parse_members(text: &str) -> Parsed<Vec<InitialMember>> {
-    let founder = |text: &str| {
+    let parse_member = |text: &str| {
         let (name, peer) = text.split_once('=')?;
         Some(InitialMember { name: parse_name(name).ok()?, peer: peer.parse().ok()? })
     };
     let mut members: Vec<_> =
-        text.split(',').map(founder).collect::<Option<_>>().ok_or("a comma-separated list of name=host:port")?;
+        text.split(',').map(parse_member).collect::<Option<_>>().ok_or("a comma-separated list of name=host:port")?;
     members.sort();
     Ok(members)
 }

@@ -33,21 +33,21 @@ pub(super) enum Reply {
 }
 
 impl Connection {
-    pub(super) async fn open(visit: &PageRequest, database: u8) -> Result<Self, Failure> {
+    pub(super) async fn open(request: &PageRequest, database: u8) -> Result<Self, Failure> {
         // The user has already logged in. `User::Certificate` passes that name to the cache without a password.
-        let user = match &visit.visitor.account {
+        let user = match &request.visitor.account {
             None => User::Anonymous,
-            Some(_) if visit.visitor.principal.claims.is_some() => User::Subject(visit.visitor.principal.clone()),
+            Some(_) if request.visitor.principal.claims.is_some() => User::Subject(request.visitor.principal.clone()),
             Some(account) => User::Certificate(account.user.name.as_str().into()),
         };
-        let client = Client { user, slot: ConnectionSlot::default(), ..(*visit.client).clone() };
-        let (replies, requests) = io::split(visit.site.cache.connect(client));
+        let client = Client { user, slot: ConnectionSlot::default(), ..(*request.client).clone() };
+        let (replies, requests) = io::split(request.site.cache.connect(client));
         let replies = Replies { stream: BufReader::new(replies), remaining_bytes: REPLY_BYTES_MAX };
         let mut connection = Self { requests, replies };
 
         // The name distinguishes the console's load from that of real clients. Another user may lack permission to set
         // it.
-        if visit.is_root() {
+        if request.is_root() {
             connection.call(&[b"CLIENT", b"SETNAME", b"triune-console"]).await?;
         }
         // A connection begins in database 0, and a user of only that database may lack permission to `SELECT`.

@@ -28,8 +28,8 @@ struct Part {
     count: u64,
 }
 
-pub(super) async fn show(visit: &PageRequest, cache: &mut Connection) -> Result<Markup, Failure> {
-    let name = visit.bytes("key");
+pub(super) async fn show(request: &PageRequest, cache: &mut Connection) -> Result<Markup, Failure> {
+    let name = request.bytes("key");
     let kind_name = preview(cache.call(&[b"TYPE", name]).await?.bytes());
     let Some(kind) = Kind::named(&kind_name) else {
         return Ok(html! { p { "Key not found." } });
@@ -41,7 +41,7 @@ pub(super) async fn show(visit: &PageRequest, cache: &mut Connection) -> Result<
     // Large elements come in shorter pages.
     let element_bytes = bytes.number().unwrap_or(0).cast_unsigned() / length.max(1);
     let elements = (PAGE_BYTES / element_bytes.max(1)).clamp(1, ROWS_MAX as u64);
-    let part = Part { kind, from: visit.number("from").unwrap_or(0), count: elements };
+    let part = Part { kind, from: request.number("from").unwrap_or(0), count: elements };
     let reply = part.read(cache, name).await?;
     let next = part.next(&reply, length);
     let content = blocking(move || part.render(&reply)).await;
@@ -54,7 +54,7 @@ pub(super) async fn show(visit: &PageRequest, cache: &mut Connection) -> Result<
             ("Expires", expiry(&ttl_ms)),
         ]))
         (content)
-        @if let Some(next) = next { p.pager { a href=(visit.link_with("from", next.to_string())) { "Next" } } }
+        @if let Some(next) = next { p.pager { a href=(request.link_with("from", next.to_string())) { "Next" } } }
     })
 }
 

@@ -9,8 +9,8 @@ use crate::markup::{key, table};
 use crate::pages::request::{Failure, PageRequest, link};
 use crate::text::preview;
 
-pub(super) async fn show(visit: &PageRequest, cache: &mut Connection, database: u8) -> Result<Markup, Failure> {
-    let (found, next) = scan(visit, cache).await?;
+pub(super) async fn show(request: &PageRequest, cache: &mut Connection, database: u8) -> Result<Markup, Failure> {
+    let (found, next) = scan(request, cache).await?;
     // `SCAN` also returns the keys that its user may not read. The page leaves them out.
     let kinds = cache.for_each_key(&[b"TYPE"], &found, &[]).await?;
     let readable = found.into_iter().zip(kinds).filter(|(_, kind)| !matches!(kind.bytes(), b"" | b"none"));
@@ -34,14 +34,14 @@ pub(super) async fn show(visit: &PageRequest, cache: &mut Connection, database: 
     Ok(html! {
         (table("keys", [Name("Key"), Name("Type"), Number("Memory"), Name("Expires"), Text("Value preview")], rows))
         @if keys.is_empty() { p.dim { @if next.is_some() { "No key matches in this part of the database." } @else { "No keys." } } }
-        @if let Some(next) = next { p.pager { a href=(visit.link_with("cursor", next.to_string())) { "Next" } } }
+        @if let Some(next) = next { p.pager { a href=(request.link_with("cursor", next.to_string())) { "Next" } } }
     })
 }
 
 /// Returns the next keys, sorted, and the cursor after them unless the database has no more.
-async fn scan(visit: &PageRequest, cache: &mut Connection) -> Result<(Vec<Vec<u8>>, Option<u64>), Failure> {
-    let pattern = Some(visit.bytes("pattern")).filter(|pattern| !pattern.is_empty()).unwrap_or(b"*");
-    let mut next = Some(visit.number::<u64>("cursor").unwrap_or(0));
+async fn scan(request: &PageRequest, cache: &mut Connection) -> Result<(Vec<Vec<u8>>, Option<u64>), Failure> {
+    let pattern = Some(request.bytes("pattern")).filter(|pattern| !pattern.is_empty()).unwrap_or(b"*");
+    let mut next = Some(request.number::<u64>("cursor").unwrap_or(0));
     let mut keys = Vec::new();
     for _ in 0..SCANS_MAX {
         let Some(cursor) = next.filter(|_| keys.len() < KEYS_MIN) else { break };

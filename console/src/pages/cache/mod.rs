@@ -20,34 +20,34 @@ use crate::cluster::Cluster;
 use crate::markup::stats;
 use crate::text::{count, size};
 
-pub(super) async fn cache(visit: PageRequest) -> Response {
-    let database = visit.number::<u8>("database").unwrap_or(0);
+pub(super) async fn cache(request: PageRequest) -> Response {
+    let database = request.number::<u8>("database").unwrap_or(0);
     let fields = html! {
         label { span { "Database" } input type="number" name="database" min="0" max=(DATABASES - 1) value=(database); }
-        (text_field(&visit, "Pattern, such as cart:*", "pattern"))
+        (text_field(&request, "Pattern, such as cart:*", "pattern"))
         // This field is always empty, because a key that stays in it would hide the list.
         label { span { "Exact key" } input type="search" name="key"; }
     };
     let silent = |_| Err(Failure::unavailable("The cache is not responding. The cluster may have no leader."));
-    let content = timeout(TIMEOUT, content(&visit, database)).await.unwrap_or_else(silent);
-    visit.respond(Page::still("cache", "Cache").with_fields(fields), content)
+    let content = timeout(TIMEOUT, content(&request, database)).await.unwrap_or_else(silent);
+    request.respond(Page::still("cache", "Cache").with_fields(fields), content)
 }
 
-async fn content(visit: &PageRequest, database: u8) -> Result<Markup, Failure> {
-    visit.require_current_users()?;
-    let mut cache = Connection::open(visit, database).await?;
-    if !visit.bytes("key").is_empty() {
-        return key::show(visit, &mut cache).await;
+async fn content(request: &PageRequest, database: u8) -> Result<Markup, Failure> {
+    request.require_current_users()?;
+    let mut cache = Connection::open(request, database).await?;
+    if !request.bytes("key").is_empty() {
+        return key::show(request, &mut cache).await;
     }
 
     // A user with only ACL rules may lack permission to `INFO`.
     let info = cache.call(&[b"INFO", b"memory", b"stats", b"keyspace"]).await;
-    let cluster = visit.site.status_poll.current().await;
+    let cluster = request.site.status_poll.current().await;
     let summary =
         info.map_or_else(|failure| failure.markup(), |info| summary(&String::from_utf8_lossy(info.bytes()), &cluster));
     // A role does not allow `SCAN`. Merely opening the page must not put a denial into the audit log.
-    let keys = if visit.is_root() || visit.has("pattern") {
-        listing::show(visit, &mut cache, database).await?
+    let keys = if request.is_root() || request.has("pattern") {
+        listing::show(request, &mut cache, database).await?
     } else {
         html! { p.dim { "Enter a key, or a pattern if your ACL rules allow SCAN." } }
     };

@@ -82,9 +82,9 @@ impl Parts {
     /// Sends `Freeze`, `View` or `Release` to all sources. Returns whether all report their groups as frozen, or after
     /// `Release` as having stayed frozen. The result of `View` means nothing.
     pub(super) async fn step(&self, step: Step) -> Result<bool, Status> {
-        let answers = join_all(self.0.iter().map(|part| part.ask(step, STEP_TIMEOUT))).await;
+        let responses = join_all(self.0.iter().map(|part| part.ask(step, STEP_TIMEOUT))).await;
         let mut are_all_frozen = true;
-        for answer in answers {
+        for answer in responses {
             if !answer?.is_frozen {
                 are_all_frozen = false;
             }
@@ -95,8 +95,8 @@ impl Parts {
     /// Returns the length of each group's snapshot, in the order of the groups.
     pub(super) async fn measure(&self) -> Result<Vec<u64>, Status> {
         // Measuring visits every row, so it has no timeout. `keep_alive` notices a source that has ended.
-        let answers = try_join_all(self.0.iter().map(|part| part.ask(Step::Measure, Duration::MAX))).await?;
-        let lengths = self.0.iter().zip(answers).flat_map(|(part, answer)| part.groups.iter().zip(answer.lengths));
+        let responses = try_join_all(self.0.iter().map(|part| part.ask(Step::Measure, Duration::MAX))).await?;
+        let lengths = self.0.iter().zip(responses).flat_map(|(part, answer)| part.groups.iter().zip(answer.lengths));
         Ok(BTreeMap::from_iter(lengths).into_values().collect())
     }
 

@@ -82,7 +82,7 @@ pub(super) struct Response {
 pub(super) struct BackupSource {
     member_client: Arc<MemberClient>,
     groups: Vec<GroupId>,
-    answers: CachedResponses,
+    responses: CachedResponses,
     /// Exists from the view to the close. It is shared because reads run on other threads.
     reader: Arc<Mutex<Option<Reader>>>,
 }
@@ -111,27 +111,27 @@ impl BackupSource {
         Self {
             member_client: Arc::clone(member_client),
             groups,
-            answers: CachedResponses::default(),
+            responses: CachedResponses::default(),
             reader: Arc::default(),
         }
     }
 
     pub(super) async fn serve(&self, request: Request) -> Response {
-        let answers = &self.answers;
+        let responses = &self.responses;
         let freeze = Freeze { member_client: &self.member_client, id: request.id };
         let report = |result: Result<bool, Status>| response(result.map(Response::of_freeze));
         match request.step() {
             Step::KeepAlive => Response::default(),
             Step::Freeze => {
-                answers.freeze.get_or_init(|| async { report(freeze.begin(&self.groups).await) }).await.clone()
+                responses.freeze.get_or_init(|| async { report(freeze.begin(&self.groups).await) }).await.clone()
             }
-            Step::View => answers.view.get_or_init(|| async { response(self.view().await) }).await.clone(),
+            Step::View => responses.view.get_or_init(|| async { response(self.view().await) }).await.clone(),
             Step::Release => {
                 // A freeze request may still be in flight. It must not start a freeze that is never released.
-                answers.freeze.get_or_init(|| async { Response::default() }).await;
-                answers.release.get_or_init(|| async { report(freeze.end(&self.groups).await) }).await.clone()
+                responses.freeze.get_or_init(|| async { Response::default() }).await;
+                responses.release.get_or_init(|| async { report(freeze.end(&self.groups).await) }).await.clone()
             }
-            Step::Measure => answers.measure.get_or_init(|| self.with_reader(Reader::measure)).await.clone(),
+            Step::Measure => responses.measure.get_or_init(|| self.with_reader(Reader::measure)).await.clone(),
             Step::Read => {
                 // The reader rejects the position of an unknown group.
                 let position = self.groups.iter().position(|group| request.groups == [group.0]).unwrap_or(usize::MAX);

@@ -70,9 +70,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
         print_line(&format!("{} already holds data, so nothing is restored", dir.display()));
         return Ok(ExitCode::SUCCESS);
     }
-    let founders = options.initial_cluster.iter().filter_map(|member| member.split('=').next()).map(str::trim);
-    let share_of =
-        |name: &String| Share::of(name, founders).with_context(|| format!("--initial-cluster does not list {name}"));
+    let initial_members = options.initial_cluster.iter().filter_map(|member| member.split('=').next()).map(str::trim);
+    let share_of = |name: &String| {
+        Share::of(name, initial_members).with_context(|| format!("--initial-cluster does not list {name}"))
+    };
     let scope = options.name.as_ref().map(share_of).transpose()?.map_or(RestoreScope::AllGroups, RestoreScope::Member);
 
     let location = Location::of_input(&options.backup, options.at)?;

@@ -158,11 +158,14 @@ async fn add(Add { new, learner, common }: Add) -> anyhow::Result<()> {
         response.metadata().get_all(SETTING_HEADER).iter().filter_map(|value| value.to_str().ok()).collect();
     let start = StartCommand::new(&new, &before, &settings);
     let uses_tls = settings.iter().any(|setting| setting.starts_with("tls."));
-    let answer = response.into_inner();
-    let member = answer.member.unwrap_or_default();
+    let response = response.into_inner();
+    let member = response.member.unwrap_or_default();
     if common.json {
         let member = member_json(&member, None);
-        return print_json(answer.header.unwrap_or_default(), &json!({ "member": member, "start": start.to_string() }));
+        return print_json(
+            response.header.unwrap_or_default(),
+            &json!({ "member": member, "start": start.to_string() }),
+        );
     }
 
     let next = match placement {
@@ -211,17 +214,19 @@ async fn promote(Change { member, common }: Change) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
     let request = MemberPromoteRequest { id: member.id };
-    let answer = server.client().member_promote(request).await.map_err(|status| server.rejected(&status))?.into_inner();
-    common.report(&MemberList::new(answer.header, answer.members), &format!("{} is now a voter", title(&member)))
+    let response =
+        server.client().member_promote(request).await.map_err(|status| server.rejected(&status))?.into_inner();
+    common.report(&MemberList::new(response.header, response.members), &format!("{} is now a voter", title(&member)))
 }
 
 async fn update(Update { change: Change { member, common }, peer_addr }: Update) -> anyhow::Result<()> {
     let server = Server::connect(&common.target).await?;
     let member = server.find(&member).await?;
     let request = MemberUpdateRequest { id: member.id, peer_ur_ls: vec![peer_url(&peer_addr, Some(&member))] };
-    let answer = server.client().member_update(request).await.map_err(|status| server.rejected(&status))?.into_inner();
+    let response =
+        server.client().member_update(request).await.map_err(|status| server.rejected(&status))?.into_inner();
     let message = format!("{} now has the peer address {peer_addr}", title(&member));
-    common.report(&MemberList::new(answer.header, answer.members), &message)
+    common.report(&MemberList::new(response.header, response.members), &message)
 }
 
 /// etcd's request has no field for the name, so it travels as metadata.
@@ -294,8 +299,8 @@ impl Server {
     }
 
     async fn members(&self) -> anyhow::Result<MemberList> {
-        let answer = self.member_list().await?.into_inner();
-        Ok(MemberList::new(answer.header, answer.members))
+        let response = self.member_list().await?.into_inner();
+        Ok(MemberList::new(response.header, response.members))
     }
 
     /// Lists the members, and unlike etcd also names those that have not started.
@@ -323,9 +328,9 @@ impl Server {
     async fn remove(&self, target: &Target, member: &Member) -> anyhow::Result<MemberList> {
         let before = self.members().await?;
         let status = match self.client().member_remove(MemberRemoveRequest { id: member.id }).await {
-            Ok(answer) => {
-                let answer = answer.into_inner();
-                return Ok(MemberList::new(answer.header, answer.members));
+            Ok(response) => {
+                let response = response.into_inner();
+                return Ok(MemberList::new(response.header, response.members));
             }
             Err(status) => status,
         };
@@ -427,17 +432,17 @@ async fn all_progress(members: &[Member], target: &Target, timeout_max: Duration
             let mut status = None;
             for url in urls {
                 let Ok(channel) = target.connect(&url).await else { continue };
-                let answer = MaintenanceClient::new(channel).status(StatusRequest {}).await;
-                status = status.or_else(|| answer.ok().map(tonic::Response::into_inner));
+                let response = MaintenanceClient::new(channel).status(StatusRequest {}).await;
+                status = status.or_else(|| response.ok().map(tonic::Response::into_inner));
             }
             (at, status)
         });
     }
-    let answers = requests.join_all().await;
+    let responses = requests.join_all().await;
     // The lag is measured against the highest commit index. In a status, leader 0 means that there is none.
-    let top = answers.iter().filter_map(|(_, status)| status.as_ref()).map(|status| status.raft_index).max();
+    let top = responses.iter().filter_map(|(_, status)| status.as_ref()).map(|status| status.raft_index).max();
     let mut all_progress = vec![Progress::default(); members.len()];
-    for (at, status) in answers {
+    for (at, status) in responses {
         if let (Some(progress), Some(status), Some(top)) = (all_progress.get_mut(at), status, top) {
             let me = status.header.unwrap_or_default().member_id;
             *progress = Progress {

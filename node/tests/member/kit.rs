@@ -22,7 +22,7 @@ use triune_transport::{Channel, ClusterId, GroupId, LinkSession, Nanos, NodeId};
 
 use super::files::Files;
 use crate::counter::Counter;
-use crate::entry_work::{Work, allocated_bytes, allocations};
+use crate::entry_cost::{Work, allocated_bytes, allocations};
 use crate::typed::{Reply, StoreLimits, read_call};
 
 pub(super) type Answered = (Header, Result<Reply, RequestError>);

@@ -13,7 +13,8 @@
 mod backpressure;
 mod bandwidth;
 mod counter;
-mod entry_work;
+mod degraded;
+mod entry_cost;
 #[path = "../sim_member/files.rs"]
 mod files;
 mod groups;
@@ -22,7 +23,6 @@ mod kit;
 mod leaving;
 mod limits;
 mod membership;
-mod order_work;
 mod permissions;
 mod placement;
 mod queue_groups;
@@ -30,11 +30,11 @@ mod readiness;
 mod recovered;
 mod restored;
 mod serving;
-mod sickness;
 mod slices;
 mod sources_sql;
 mod space;
 mod stores;
+mod transaction_cost;
 #[path = "../sim_member/typed.rs"]
 mod typed;
 mod versions;

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 use std::time::UNIX_EPOCH;
 
-use crate::care::http_get;
 use crate::harness::{Cluster, Server, until};
+use crate::maintenance::http_get;
 use crate::redis::{Redis, owner};
 use crate::runtime;
 

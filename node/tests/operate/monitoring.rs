@@ -10,7 +10,7 @@ use triune_kv::pb::etcdserverpb::{
     WatchRequest,
 };
 
-use super::care::http_get;
+use super::maintenance::http_get;
 use super::{GoodClient, channel, get, put, runtime, serving};
 use crate::harness::{Cluster, Server, until_async};
 

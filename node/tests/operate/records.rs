@@ -5,11 +5,11 @@ use std::io::Write as _;
 
 use serde_json::Value;
 
+use crate::degraded::DELAY_FILE;
 use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::client::{Client, batch, produce};
 use crate::monitoring::metric;
 use crate::redis::{Redis, one_member};
-use crate::sickness::DELAY_FILE;
 use crate::{channel, put, runtime};
 
 /// Runs a command at a member, and returns what it prints.

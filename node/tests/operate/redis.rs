@@ -250,7 +250,7 @@ fn the_metrics_count_what_clients_did() {
     ];
     let runtime = runtime();
     let await_line = |line: &str| {
-        let page = || runtime.block_on(crate::care::http_get(&cluster.endpoints()[0], "/metrics"));
+        let page = || runtime.block_on(crate::maintenance::http_get(&cluster.endpoints()[0], "/metrics"));
         until(line, || page().contains(&format!("\ntriune_{line}\n")).then_some(()));
     };
     expected.into_iter().for_each(await_line);
@@ -383,7 +383,7 @@ fn a_restart_changes_the_class_of_empty_databases_and_a_loss_is_reported() {
         assert_eq!(redis.call("GET k;SELECT 1;SET k x GET"), "$4 kept +OK $-1");
         until("the log is complete", || cluster.log_text(0).contains("only an empty database").then_some(()));
         let line = format!("\ntriune_cache_memory_losses_total {}\n", u8::from(is_lost));
-        let page = || runtime().block_on(crate::care::http_get(&cluster.endpoints()[0], "/metrics"));
+        let page = || runtime().block_on(crate::maintenance::http_get(&cluster.endpoints()[0], "/metrics"));
         until(&line, || page().contains(&line).then_some(()));
         assert_eq!(cluster.log_text(0).contains("cache databases 1 in group 0 are lost"), is_lost);
     }

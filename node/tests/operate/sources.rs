@@ -2,9 +2,9 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use crate::care::http_get;
 use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::command;
+use crate::maintenance::http_get;
 use crate::postgres::Postgres;
 use crate::redis::{Redis, one_member, owner};
 use crate::slots::run;

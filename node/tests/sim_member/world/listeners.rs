@@ -148,7 +148,7 @@ impl World {
         let network = self.net.config().clone();
         self.net.set_config(NetConfig { loss: Ppm::NEVER, ..network.clone() });
         self.expect("every lost disk is replaced", Nanos::from_secs(60), |w| Ok(w.hosts_all_voters(all)))?;
-        self.let_pass(super::sickness::CALM_FOR)?;
+        self.let_pass(super::degraded::CALM_FOR)?;
         self.await_all_services(all)?;
         self.transfer_beside_subscribers(all)?;
         self.interrupt_one_member(all)?;

@@ -9,7 +9,7 @@ use triune_member::api::Call;
 use triune_txn::global::Participant as _;
 
 use super::kit::*;
-use crate::entry_work::Work;
+use crate::entry_cost::Work;
 use crate::typed::Reply;
 
 #[test]

@@ -53,7 +53,7 @@ struct GroupsRow {
 /// | `alarm/` member id u64 be, kind u8 | empty |
 /// | `name` | the cluster's name in UTF-8; absent if it has none |
 /// | `parent` | the ID of the cluster that this one was restored from, u64 be; absent if there is none |
-/// | `throttle` | [`Throttle`]; absent: the default |
+/// | `pace` | [`Throttle`]; absent: the default |
 /// | `place/` group u32 be | the group's [`Row`] of the placement table |
 /// | `ordinal` | the greatest ordinal ever given, u32 be |
 /// | `gone/` log index u64 be | `RemovedRow` of the member whose removal took effect there, the last 256 |

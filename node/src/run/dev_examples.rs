@@ -11,7 +11,6 @@ use crate::stderr;
 /// Prints a command to try for each store and one for a transaction, with the addresses of `member`. Those for a
 /// read-only copy only read.
 pub(super) fn print(dev: &Dev, member: &Resolved) {
-    // `DevCertificates` is the directory with the certificates that `triune dev` generates.
     let Options { etcdctl, redis_cli, kcat } = Options::new(member, &DevCertificates::under(&dev.root));
     let scheme = if member.tls.cert.is_some() { "https://" } else { "" };
     let advertised = |listener| member.port(listener).map(|port| &port.advertise);

@@ -248,7 +248,7 @@ impl Frontend {
                 self.plan_recovery(now, group, from, allow_empty)?.into()
             }
             Call::SetThrottle(throttle) if throttle.bytes_per_s() < Throttle::BYTES_PER_S_MIN => {
-                return Err(RequestError::Invalid("the pace must be at least 1 MiB a second".into()));
+                return Err(RequestError::Invalid("the throttle must be at least 1 MiB a second".into()));
             }
             Call::SetThrottle(throttle) => Change::Throttle(throttle).into(),
             Call::MemberPromote { member } => change(member, Intent::Promote),

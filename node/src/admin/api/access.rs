@@ -118,7 +118,7 @@ impl<T: DeserializeOwned> FromRequest<AdminApi> for Body<T> {
     type Rejection = ApiError;
 
     async fn from_request(request: Request, _: &AdminApi) -> Result<Self, ApiError> {
-        let notes = AuditContext::of(request.extensions());
+        let context = AuditContext::of(request.extensions());
         let bytes = match timeout(BODY_TIMEOUT, axum::body::to_bytes(request.into_body(), BODY_BYTES_MAX)).await {
             Ok(Ok(bytes)) => bytes,
             Ok(Err(_)) => {
@@ -127,7 +127,7 @@ impl<T: DeserializeOwned> FromRequest<AdminApi> for Body<T> {
             }
             Err(_) => return Err(ApiError::new(StatusCode::REQUEST_TIMEOUT, "timed out reading the request body")),
         };
-        notes.lock().body = Some(bytes.clone());
+        context.lock().body = Some(bytes.clone());
         let json: &[u8] = if bytes.is_empty() { b"{}" } else { &bytes };
         serde_json::from_slice(json).map(Self).map_err(|error| ApiError::bad_request(format!("invalid body: {error}")))
     }

@@ -59,27 +59,27 @@ struct OpenRequest {
     log: AuditLog,
     record: Record,
     path: String,
-    notes: Arc<Mutex<AuditContext>>,
+    context: Arc<Mutex<AuditContext>>,
 }
 
 impl OpenRequest {
     fn new(log: AuditLog, method: &Method, uri: &Uri) -> Self {
         let operation = if method == Method::POST { "POST" } else { "GET" };
         let record = Record { outcome: Outcome::Unanswered, ..Record::new(operation, Caller::default(), boot_time()) };
-        Self { log, record, path: uri.path().to_owned(), notes: Arc::default() }
+        Self { log, record, path: uri.path().to_owned(), context: Arc::default() }
     }
 
     fn begin(&mut self, extensions: &mut Extensions) {
         if let Some(client) = http::client(extensions) {
             self.record.caller.addr = client.remote;
         }
-        extensions.insert(Arc::clone(&self.notes));
+        extensions.insert(Arc::clone(&self.context));
     }
 }
 
 impl Drop for OpenRequest {
     fn drop(&mut self) {
-        let AuditContext { user, body } = &*self.notes.lock();
+        let AuditContext { user, body } = &*self.context.lock();
         let (kind, target) = match body {
             _ if self.record.outcome == Outcome::Denied => (AuditKind::Denial, self.path.clone()),
             // Only the body of a change is read, and only after its client was admitted.

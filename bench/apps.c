@@ -67,7 +67,7 @@ static void send_next(struct connection *connection) {
     if (write(connection->socket, request->bytes, request->length) != request->length) fail("write");
 }
 
-// The replies are short, and a server writes each at once. So one read gets exactly one reply.
+// The replies are short, and a server writes each in one call. So one read gets exactly one reply.
 static void receive(struct connection *connection) {
     char reply[4096];
     int length = read(connection->socket, reply, sizeof reply);

@@ -127,7 +127,7 @@ pub fn run(options: Options, access: Access<'_>) -> anyhow::Result<ExitCode> {
     let json = options.json;
     let report = measure(options, access)?;
     report.print(json);
-    Ok(if report.is_sound() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if report.is_valid() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn measure(options: Options, access: Access<'_>) -> anyhow::Result<report::Report> {

@@ -40,7 +40,7 @@ impl Errors {
 
 impl Report {
     /// Whether the run is valid: some requests succeeded, and all expected events and keys arrived.
-    pub(super) fn is_sound(&self) -> bool {
+    pub(super) fn is_valid(&self) -> bool {
         let whole = self.options.workload != Workload::Load || self.errors.total() == 0;
         whole && !self.latency.is_empty() && self.deliveries.as_ref().is_none_or(|deliveries| deliveries.missing == 0)
     }

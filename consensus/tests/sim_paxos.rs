@@ -9,7 +9,7 @@ use triune_consensus::paxos::Paxos;
 use triune_consensus::world::{self, Plan};
 
 #[test]
-fn any_seed_keeps_every_promise() {
+fn any_seed_keeps_every_invariant() {
     seeds::check_random_seeds::<Paxos>("sim_paxos");
 }
 

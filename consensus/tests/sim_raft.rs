@@ -8,7 +8,7 @@ mod seeds;
 use triune_consensus::raft::Raft;
 
 #[test]
-fn any_seed_keeps_every_promise() {
+fn any_seed_keeps_every_invariant() {
     seeds::check_random_seeds::<Raft>("sim_raft");
 }
 

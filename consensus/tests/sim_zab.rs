@@ -8,7 +8,7 @@ mod seeds;
 use triune_consensus::zab::Zab;
 
 #[test]
-fn any_seed_keeps_every_promise() {
+fn any_seed_keeps_every_invariant() {
     seeds::check_random_seeds::<Zab>("sim_zab");
 }
 

@@ -31,7 +31,7 @@ const CRATES: [&str; 13] = [
 ];
 
 /// What each crate may depend on, and what only its tests may. `consensus` has `sim` for its cluster simulation, which
-/// is a separate feature: see [`the_seeded_world_is_an_option_of_consensus`].
+/// is a separate feature: see [`the_simulation_is_a_feature_of_consensus`].
 fn allowed(name: &str) -> (&'static [&'static str], &'static [&'static str]) {
     match name {
         "transport" | "storage" => (&[], &["sim"]),
@@ -74,7 +74,7 @@ fn the_workspace_has_these_crates_and_no_other() {
 }
 
 #[test]
-fn arrows_point_only_where_the_design_allows() {
+fn dependencies_point_only_where_the_design_allows() {
     let mut seen = 0;
     for name in CRATES {
         let manifest = manifest(name);
@@ -93,7 +93,7 @@ fn arrows_point_only_where_the_design_allows() {
 
 /// Users of the consensus crate build the simulator only with the feature `world`, which no other feature enables.
 #[test]
-fn the_seeded_world_is_an_option_of_consensus() {
+fn the_simulation_is_a_feature_of_consensus() {
     let manifest = manifest("consensus");
     assert_eq!(manifest["dependencies"]["triune-sim"]["optional"].as_bool(), Some(true));
     let features = manifest["features"].as_table().unwrap();
@@ -199,7 +199,7 @@ fn cores_name_no_runtime_socket_file_thread_clock_or_randomness() {
 }
 
 #[test]
-fn every_source_file_opens_by_saying_what_it_is() {
+fn every_source_file_has_a_module_comment() {
     for name in CRATES {
         let mut found = Vec::new();
         for dir in ["src", "tests", "benches", "examples"] {

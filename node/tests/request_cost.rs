@@ -22,7 +22,7 @@ use triune_transport::{GroupId, Nanos};
 #[test]
 fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
     let member_client = Arc::new(MemberClient::default());
-    member_client.connect(Box::new(AnswersAtOnce(Arc::downgrade(&member_client))));
+    member_client.connect(Box::new(ImmediateMember(Arc::downgrade(&member_client))));
     // No request is slow, however busy this machine is.
     // Traces are exported, but the caller does not record this one.
     let requests = Requests::new(Nanos::MAX.into(), Default::default(), Some(Traces::new(Default::default())));
@@ -144,9 +144,9 @@ impl Wake for Wakes {
 }
 
 /// A member whose calls have all taken [`SYNC`] to sync.
-struct AnswersAtOnce(Weak<MemberClient>);
+struct ImmediateMember(Weak<MemberClient>);
 
-impl Port for AnswersAtOnce {
+impl Port for ImmediateMember {
     fn request(&self, request: Request) -> Result<(), PortError> {
         if let Request::Call { id, .. } = request {
             let timeline = Timeline { sent_at: Some(Nanos::ZERO), committed_at: Some(SYNC), sync: SYNC };

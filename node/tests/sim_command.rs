@@ -21,12 +21,15 @@ fn one_seed_prints_the_same_trace_twice() {
         assert!(first.status.success(), "{}", text(&first.stdout));
         assert_eq!(first.stdout, second.stdout, "{protocol}");
         assert!(first.stderr.is_empty(), "{}", text(&first.stderr));
-        let told = text(&first.stdout);
+        let printed = text(&first.stdout);
         for kind in ["timeout", "message", "send", "write", "apply", "role", "propose"] {
-            assert!(told.lines().any(|line| line.split_whitespace().nth(2) == Some(kind)), "no {kind} in\n{told}");
+            assert!(
+                printed.lines().any(|line| line.split_whitespace().nth(2) == Some(kind)),
+                "no {kind} in\n{printed}"
+            );
         }
-        assert!(told.contains("1 seeds passed, "), "{told}");
-        assert!(told.contains("  writes acknowledged"), "{told}");
+        assert!(printed.contains("1 seeds passed, "), "{printed}");
+        assert!(printed.contains("  writes acknowledged"), "{printed}");
     }
 }
 
@@ -36,8 +39,8 @@ fn json_is_one_object_a_line_and_the_last_is_the_sum() {
     let (first, second) = (run(), run());
     assert!(first.status.success());
     assert_eq!(first.stdout, second.stdout);
-    let told = text(&first.stdout);
-    let lines: Vec<serde_json::Value> = told.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let printed = text(&first.stdout);
+    let lines: Vec<serde_json::Value> = printed.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
     let (sum, lines) = lines.split_last().unwrap();
     assert_eq!((sum["seeds"].as_u64(), sum["failure"].is_null()), (Some(1), true));
     assert!(sum["steps"].as_u64() >= Some(600) && sum["counters"]["leader changes"].as_u64() >= Some(1), "{sum}");
@@ -56,12 +59,15 @@ fn many_seeds_are_counted_the_same_on_one_thread_and_on_two() {
 }
 
 #[test]
-fn a_calm_world_draws_no_fault() {
+fn a_fault_free_simulation_draws_no_fault() {
     let calm = sim(&["--protocol", "raft", "--seeds", "3", "--steps", "500", "--faults", "none"]);
     assert!(text(&calm.stdout).contains(" 0 faults, "), "{}", text(&calm.stdout));
     let some = sim(&["--protocol", "raft", "--seeds", "6", "--steps", "3000", "--faults", "pause,power-loss"]);
-    let told = text(&some.stdout);
-    assert!(told.contains("  pauses") && told.contains("  power losses") && !told.contains("partitions"), "{told}");
+    let printed = text(&some.stdout);
+    assert!(
+        printed.contains("  pauses") && printed.contains("  power losses") && !printed.contains("partitions"),
+        "{printed}"
+    );
 }
 
 #[test]
@@ -78,14 +84,14 @@ fn wrong_flags_exit_with_2_and_list_the_valid_values() {
 
 #[cfg(feature = "mutants")]
 #[test]
-fn a_broken_promise_exits_with_1_and_its_command_replays_it() {
+fn a_violated_invariant_exits_with_1_and_its_command_replays_it() {
     let found = sim(&["--protocol", "raft", "--seeds", "500", "--mutant", "no-log-match"]);
-    let told = text(&found.stdout);
-    assert_eq!(found.status.code(), Some(1), "{told}");
-    let replay = told.lines().find_map(|line| line.strip_prefix("replay: triune sim ")).unwrap();
+    let printed = text(&found.stdout);
+    assert_eq!(found.status.code(), Some(1), "{printed}");
+    let replay = printed.lines().find_map(|line| line.strip_prefix("replay: triune sim ")).unwrap();
     let again = sim(&replay.split_whitespace().collect::<Vec<_>>());
     assert_eq!(again.status.code(), Some(1));
-    let message = told.lines().find(|line| line.contains(" fails: ")).unwrap();
+    let message = printed.lines().find(|line| line.contains(" fails: ")).unwrap();
     assert!(text(&again.stdout).contains(message), "{message}");
     assert_eq!(sim(&["--protocol", "raft", "--mutant", "no-such"]).status.code(), Some(2));
 }

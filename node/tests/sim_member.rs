@@ -89,11 +89,11 @@ fn plan(test: &str, first_seed: u64, seeds: u64) -> Plan {
 }
 
 #[test]
-fn any_seed_keeps_every_promise() {
+fn any_seed_keeps_every_invariant() {
     let (first, seeds, steps) = (env("SEED", 1), env("SEEDS", 2), env("TRIUNE_SIM_STEPS", 6_000));
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
     let started = std::time::Instant::now();
-    let plan = plan("any_seed_keeps_every_promise", first, seeds);
+    let plan = plan("any_seed_keeps_every_invariant", first, seeds);
     let summary = plan.run_on_threads(threads, None, |seed| world::run(seed, steps, Workload::Normal));
     println!("{summary}");
     println!("{} steps/s", summary.steps * 1_000 / (started.elapsed().as_millis() as u64).max(1));
@@ -118,7 +118,7 @@ fn any_seed_keeps_every_promise() {
         summary.counters.require(&tier::SOMETIMES).unwrap();
         summary.counters.require(&transactions::SOMETIMES).unwrap();
         if node::protocols() == ProtocolKind::Raft.into() {
-            summary.counters.require(&world::OF_SLEEP).unwrap();
+            summary.counters.require(&world::OF_QUIESCENCE).unwrap();
         }
     }
     if seeds >= 5_000 {
@@ -145,7 +145,7 @@ fn a_restored_cut_has_whole_transactions() {
 
 /// With Raft, this seed restarts a standby before the first change of the voters, and then changes the member table.
 #[test]
-fn a_standby_keeps_the_founding_voters_across_a_restart() {
+fn a_standby_keeps_the_initial_voters_across_a_restart() {
     world::run(20_261_231_910_036, 4_000, Workload::Restore).unwrap();
 }
 
@@ -173,7 +173,7 @@ fn a_seed_fails_if_the_archive_cuts_by_log_time() {
 #[cfg(feature = "mutants")]
 #[test]
 #[ignore = "seconds: .ci/long has it, optimised"]
-fn a_seed_finds_each_planted_bug_of_moves() {
+fn a_seed_finds_each_injected_bug_of_moves() {
     use triune_member::Mutant;
 
     for mutant in [Mutant::ReplicaIdReused, Mutant::EraseBeforeDurable] {
@@ -197,9 +197,9 @@ fn a_seed_fails_if_a_crash_hint_ends_a_lease() {
         _ => Mutant::HintEndsLease,
     };
     let run = |seed| world::run(seed, 6_000, Workload::Normal);
-    node::PLANTED.set(Some(mutant));
+    node::MUTANT.set(Some(mutant));
     let (seed, failure) = (1..=40).find_map(|seed| Some((seed, run(seed).err()?))).expect("a failure");
-    node::PLANTED.set(None);
+    node::MUTANT.set(None);
     println!("{mutant:?}: seed {seed}: {}", failure.lines().next().unwrap());
     assert!(failure.contains("while an earlier lease lasts") && run(seed).is_ok(), "{failure}");
 }

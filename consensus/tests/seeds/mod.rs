@@ -17,7 +17,7 @@ pub(crate) fn check_random_seeds<S: Subject>(test: &str) {
     let protocol = S::NAME;
     let replay = format!(
         "SEEDS=1 SEED={{seed}} TRIUNE_SIM_LINES=400 cargo test -p triune-consensus --profile sim \
-         --features world,{protocol} --test {test} any_seed_keeps_every_promise -- --nocapture\n\
+         --features world,{protocol} --test {test} any_seed_keeps_every_invariant -- --nocapture\n\
          every event: cargo run --features sim -- sim --protocol {protocol} --seed {{seed}} --steps {steps}"
     );
     let lines_max = env("TRIUNE_SIM_LINES", 0) as usize;

@@ -14,7 +14,7 @@ use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 use super::cap::Cap;
 use super::{PAYLOAD, crc_of, len_at, seal, select, with_selector};
 
-/// The selector is the size of the chunks.
+/// The selector is the size of each read.
 pub(super) fn stream(input: &[u8]) -> bool {
     let (piece_bytes, body) = select(input);
     let (old, rows) = store(1);
@@ -42,7 +42,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     while (stream.len() as u64) < outgoing.meta().bytes {
         stream.extend(outgoing.read(stream.len() as u64, 1 << 10).unwrap());
     }
-    // Chunks of 100 bytes.
+    // Reads of 100 bytes.
     vec![with_selector(99, stream)]
 }
 

@@ -1,5 +1,5 @@
 #!/bin/bash
-# One session of stock etcdctl against a FRESH three-member cluster, as a transcript on stdout.
+# One session of unmodified etcdctl against a FRESH three-member cluster, as a transcript on stdout.
 #
 #   etcdctl.sh ENDPOINT ALL_ENDPOINTS      endpoints as host:port; ENDPOINT is the member under test
 #
@@ -241,7 +241,7 @@ normal < "$SCRATCH/out"
 title watch: from now on
 echo '$ watch n/ --prefix'
 : > "$SCRATCH/now"; away watch n/ --prefix > "$SCRATCH/now" 2>&1 & WATCH=$!
-# Nothing tells when this watch stands, so puts go on until the first is seen; what follows must come in order.
+# Nothing signals that this watch is established, so puts continue until the first is seen; what follows must come in order.
 N=0
 until [ -s "$SCRATCH/now" ] || [ $N -ge 200 ]; do N=$((N + 1)); ctl put n/probe x > /dev/null; done
 [ -s "$SCRATCH/now" ] && echo 'the watch stands'
@@ -397,7 +397,7 @@ run member promote 1234
 run member promote "$VOTER"
 run member update 1234 --peer-urls=http://127.0.0.1:1
 run member update "$VOTER" --peer-urls="$PEER"
-# etcd refuses until its members have seen each other for 5 s.
+# etcd rejects this until its members have seen each other for 5 s.
 added() { ctl member add learner --learner --peer-urls=http://127.0.0.1:1 > "$SCRATCH/added" 2>&1; }
 echo '$ member add learner --learner'
 await added

@@ -39,7 +39,7 @@ impl Drop for Dev {
 }
 
 #[test]
-fn dev_prints_only_commands_and_they_work_with_stock_clients() {
+fn dev_prints_only_commands_and_they_work_with_unmodified_clients() {
     run_printed_commands("");
 }
 

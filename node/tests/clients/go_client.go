@@ -1,4 +1,4 @@
-// Runs cases with etcd's Go client and prints what the server answered. See go_client.rs.
+// Runs cases with etcd's Go client and prints the server's responses. See go_client.rs.
 //
 // usage: client ENDPOINT[,ENDPOINT...] CASE...
 package main

@@ -8,7 +8,7 @@ use crate::harness::{Cluster, MEMBERS, Server};
 
 #[test]
 fn etcdctl_shows_the_status_of_a_new_cluster_and_defragments_it() {
-    let dir = std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to a folder with etcdctl 3.7");
+    let dir = std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to a directory with etcdctl 3.7");
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--etcd-quota", "3GiB"]);
     let endpoints = cluster.endpoints().join(",");
     let etcdctl = |args: &[&str]| {

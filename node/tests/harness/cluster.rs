@@ -38,7 +38,7 @@ pub struct Cluster {
     /// The limits on open files of members started from now on, as `soft:hard`.
     pub open_files: Option<&'static str>,
     /// The number of initial members.
-    founders: usize,
+    initial_members: usize,
     extra: Vec<&'static str>,
     dir: PathBuf,
     members: Vec<Member>,
@@ -85,7 +85,7 @@ impl Cluster {
     pub fn start_with(server: Server, extra: &[&'static str]) -> Self {
         let mut cluster = Self::prepare(server);
         cluster.extra = extra.to_vec();
-        cluster.start_founders();
+        cluster.bootstrap();
         cluster
     }
 
@@ -95,7 +95,7 @@ impl Cluster {
             std::env::var_os("TRIUNE_ETCD_DIR").expect("set TRIUNE_ETCD_DIR to the output of scripts/install etcd");
         let mut cluster = Self::prepare(Server::Etcd);
         cluster.etcd_binary = Path::new(&dir).join("etcd");
-        cluster.start_founders();
+        cluster.bootstrap();
         cluster
     }
 
@@ -111,15 +111,15 @@ impl Cluster {
         for at in 0..size {
             triune(&[&"restore", &file, &"--data-dir", &cluster.data(at)]).unwrap();
         }
-        cluster.start_founders();
+        cluster.bootstrap();
         cluster
     }
 
     /// Any number of members that do not run yet.
-    pub fn prepare_sized(server: Server, founders: usize) -> Self {
+    pub fn prepare_sized(server: Server, initial_members: usize) -> Self {
         let dir = scratch();
-        let members = (0..founders).map(|_| Member::new()).collect();
-        Self { server, etcd_binary: "etcd".into(), open_files: None, founders, extra: Vec::new(), dir, members }
+        let members = (0..initial_members).map(|_| Member::new()).collect();
+        Self { server, etcd_binary: "etcd".into(), open_files: None, initial_members, extra: Vec::new(), dir, members }
     }
 
     /// Adds a flag or a flag's value for every member started from now on. `--name=value` replaces an earlier value.
@@ -230,11 +230,11 @@ impl Cluster {
     }
 
     /// Starts the members that form the cluster, and waits until they are ready.
-    pub fn start_founders(&mut self) {
-        for at in 0..self.founders {
+    pub fn bootstrap(&mut self) {
+        for at in 0..self.initial_members {
             self.launch(at);
         }
-        for at in 0..self.founders {
+        for at in 0..self.initial_members {
             self.await_ready(at);
         }
         // Leaders are rebalanced a second after the first elections. Tests must not race with that.
@@ -250,7 +250,7 @@ impl Cluster {
             let knows_all_leaders = disk::total(&metrics, "triune_groups_leaderless")? == 0;
             disk::total(&metrics, "triune_groups_led").filter(|_| knows_all_leaders)
         };
-        let Some(counts) = (0..self.founders).map(groups_led).collect::<Option<Vec<_>>>() else { return false };
+        let Some(counts) = (0..self.initial_members).map(groups_led).collect::<Option<Vec<_>>>() else { return false };
         counts.iter().max().zip(counts.iter().min()).is_some_and(|(most, least)| most - least <= 1)
     }
 
@@ -386,7 +386,7 @@ impl Cluster {
         let data = self.dir.join(format!("m{at}"));
         let peers = |scheme: &str| {
             let peer = |(at, member): (usize, &Member)| format!("m{at}={scheme}127.0.0.1:{}", member.peer_port);
-            self.members.iter().take(self.founders).enumerate().map(peer).collect::<Vec<_>>().join(",")
+            self.members.iter().take(self.initial_members).enumerate().map(peer).collect::<Vec<_>>().join(",")
         };
         let (mut command, args) = match self.server {
             Server::Triune { disk } => {

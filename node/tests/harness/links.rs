@@ -36,11 +36,12 @@ impl Links {
     pub fn between(cluster: &mut Cluster) -> Self {
         let targets = cluster.peer_addrs();
         let addrs: Vec<_> = targets.iter().map(|_| format!("127.0.0.1:{}", free_port())).collect();
-        let founders = Vec::from_iter(addrs.iter().enumerate().map(|(at, addr)| format!("m{at}={addr}"))).join(",");
+        let initial_members =
+            Vec::from_iter(addrs.iter().enumerate().map(|(at, addr)| format!("m{at}={addr}"))).join(",");
         let links = Self { addrs: Arc::new(addrs), fault: Arc::default() };
         for (at, target) in targets.into_iter().enumerate() {
             let addr = &links.addrs[at];
-            cluster.start_by(at, &[("--initial-cluster", founders.clone()), ("--peer-advertise", addr.clone())]);
+            cluster.start_by(at, &[("--initial-cluster", initial_members.clone()), ("--peer-advertise", addr.clone())]);
             let listener = TcpListener::bind(addr).unwrap();
             // A link holds far less than the megabytes to which the kernel would grow this buffer.
             socket2::SockRef::from(&listener).set_recv_buffer_size(128 << 10).unwrap();

@@ -83,7 +83,7 @@ fn compact(revision: i64) -> Call {
 }
 
 #[test]
-fn commands_with_deferred_answers_leave_the_window_and_are_not_resent() {
+fn commands_with_deferred_responses_leave_the_window_and_are_not_resent() {
     // Space for any one of the commands below, but not for all the compactions.
     let mut c = Cluster::with(3, MemberLimits { waiting_bytes_max: 128, ..MemberLimits::default() }, 10_000);
     c.settle();

@@ -41,7 +41,7 @@ fn a_slow_link_causes_no_retransmission_and_no_election() {
 }
 
 #[test]
-fn a_discarded_frame_is_sent_again_once() {
+fn a_discarded_frame_is_resent_once() {
     for channel in [Channel::Forward, Channel::Log] {
         for mut c in slow_clusters() {
             let via = if channel == Channel::Forward { c.a_follower() } else { c.leader().unwrap() };

@@ -58,21 +58,21 @@ fn write_for(c: &mut Cluster, n: usize, span: Nanos) {
 #[test]
 fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_while() {
     for protocol in PROTOCOLS {
-        let (mut c, sick) = cluster(protocol, 6);
-        let other = (sick + 1) % 3;
-        assert_eq!(groups_led(&c, sick), 2);
-        c.stuck_log = Some(sick);
-        let pending = c.ask(sick, put("pending", "v"));
+        let (mut c, degraded) = cluster(protocol, 6);
+        let other = (degraded + 1) % 3;
+        assert_eq!(groups_led(&c, degraded), 2);
+        c.stuck_log = Some(degraded);
+        let pending = c.ask(degraded, put("pending", "v"));
         c.run_for(Nanos::from_millis(1_600));
-        assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
+        assert_eq!(groups_led(&c, degraded), 0, "{protocol:?}");
         for group in 0..6 {
             c.call(other, Call::Probe { group }).unwrap();
         }
 
         c.run_for(secs(1));
-        assert_eq!(c.nodes[sick].answers[&pending].1, Err(RequestError::TimedOut), "its clients go elsewhere");
-        assert_eq!(c.call(sick, get("k")), Err(RequestError::NoLeader));
-        assert_eq!([sick, other].map(|n| condition(&mut c, n)), [Condition::Stalled, Condition::Healthy]);
+        assert_eq!(c.nodes[degraded].answers[&pending].1, Err(RequestError::TimedOut), "its clients go elsewhere");
+        assert_eq!(c.call(degraded, get("k")), Err(RequestError::NoLeader));
+        assert_eq!([degraded, other].map(|n| condition(&mut c, n)), [Condition::Stalled, Condition::Healthy]);
 
         // The rest does not depend on the protocol, and only Raft's idle groups cost no time.
         if protocol != ProtocolKind::Raft {
@@ -81,11 +81,11 @@ fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_whi
         c.release_log();
         for _ in 0..30 {
             c.run_for(secs(1));
-            assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
+            assert_eq!(groups_led(&c, degraded), 0, "{protocol:?}");
         }
-        assert_eq!(condition(&mut c, sick), Condition::Recovering);
-        assert_eq!(value_of(c.call(sick, get("pending"))).unwrap(), "v");
-        c.run_until(|c| groups_led(c, sick) == 2);
+        assert_eq!(condition(&mut c, degraded), Condition::Recovering);
+        assert_eq!(value_of(c.call(degraded, get("pending"))).unwrap(), "v");
+        c.run_until(|c| groups_led(c, degraded) == 2);
     }
 }
 
@@ -94,29 +94,29 @@ fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_whi
 fn a_preferred_leader_whose_disk_hangs_hands_over_its_data_groups() {
     for protocol in PROTOCOLS {
         let mut c = placed(protocol, Shape { members: 4, zones: 0, global: 1, data: 4 });
-        let sick = c.leader().unwrap();
-        assert!(groups_led(&c, sick) > 1);
-        c.stuck_log = Some(sick);
-        c.ask(sick, put("k", "v"));
+        let degraded = c.leader().unwrap();
+        assert!(groups_led(&c, degraded) > 1);
+        c.stuck_log = Some(degraded);
+        c.ask(degraded, put("k", "v"));
         c.run_for(secs(2));
-        assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
+        assert_eq!(groups_led(&c, degraded), 0, "{protocol:?}");
         c.release_log();
         c.run_for(secs(20));
-        assert_eq!(groups_led(&c, sick), 0, "{protocol:?}");
-        c.run_until(|c| groups_led(c, sick) > 0);
+        assert_eq!(groups_led(&c, degraded), 0, "{protocol:?}");
+        c.run_until(|c| groups_led(c, degraded) > 0);
     }
 }
 
 #[test]
 fn a_leader_whose_disk_hangs_does_not_wait_for_the_copy_of_its_cache() {
     let (mut c, _) = cluster(ProtocolKind::Raft, 3);
-    let sick = c.nodes.iter().position(|node| Some(node.id) == c.other_leaders(0)[0]).unwrap();
+    let degraded = c.nodes.iter().position(|node| Some(node.id) == c.other_leaders(0)[0]).unwrap();
     c.held_handovers = Some(Vec::new());
-    c.stuck_log = Some(sick);
-    c.ask(sick, put("k", "v"));
+    c.stuck_log = Some(degraded);
+    c.ask(degraded, put("k", "v"));
     c.run_for(secs(2));
     assert!(!c.held_handovers.take().unwrap().is_empty());
-    assert_eq!(groups_led(&c, sick), 0);
+    assert_eq!(groups_led(&c, degraded), 0);
 }
 
 /// Opens a watch stream that requires a leader. Returns a check of whether it has ended.
@@ -126,26 +126,26 @@ fn watch_leader(c: &mut Cluster, n: usize, stream: u64) -> impl Fn(&Cluster) -> 
 }
 
 #[test]
-fn a_follower_whose_disk_hangs_ends_the_watches_that_require_a_leader() {
+fn a_follower_whose_disk_hangs_cancels_the_watches_that_require_a_leader() {
     for protocol in PROTOCOLS {
         let (mut c, leader) = cluster(protocol, 1);
-        let sick = c.a_follower();
-        let has_ended = watch_leader(&mut c, sick, 1);
-        c.stuck_log = Some(sick);
+        let degraded = c.a_follower();
+        let has_ended = watch_leader(&mut c, degraded, 1);
+        c.stuck_log = Some(degraded);
         write_for(&mut c, leader, secs(3));
         assert!(has_ended(&c), "{protocol:?}");
-        let is_rejected = watch_leader(&mut c, sick, 2);
+        let is_rejected = watch_leader(&mut c, degraded, 2);
         assert!(is_rejected(&c), "{protocol:?}");
 
         c.release_log();
         c.run_for(secs(1));
-        let is_rejected = watch_leader(&mut c, sick, 3);
+        let is_rejected = watch_leader(&mut c, degraded, 3);
         assert!(!is_rejected(&c), "{protocol:?}");
     }
 }
 
 #[test]
-fn only_the_member_that_is_cut_off_ends_its_watches_within_three_seconds() {
+fn only_the_member_that_is_cut_off_cancels_its_watches_within_three_seconds() {
     for protocol in PROTOCOLS {
         for offset in [0, 1] {
             let (mut c, leader) = cluster(protocol, 1);
@@ -172,14 +172,14 @@ fn a_follower_that_is_only_behind_keeps_its_watches() {
 
 #[test]
 fn a_leader_whose_transfer_fails_steps_down() {
-    let (mut c, sick) = cluster(ProtocolKind::Raft, 1);
-    c.stuck_log = Some(sick);
-    c.ask(sick, put("k", "v"));
+    let (mut c, degraded) = cluster(ProtocolKind::Raft, 1);
+    c.stuck_log = Some(degraded);
+    c.ask(degraded, put("k", "v"));
     c.mute = Some(triune_transport::Channel::Vote);
     c.run_for(secs(6));
-    assert_eq!(groups_led(&c, sick), 0);
+    assert_eq!(groups_led(&c, degraded), 0);
     c.mute = None;
-    c.call((sick + 1) % 3, put("k", "v")).unwrap();
+    c.call((degraded + 1) % 3, put("k", "v")).unwrap();
 }
 
 #[test]
@@ -202,22 +202,22 @@ fn a_leader_with_a_slow_disk_hands_over_unless_all_disks_are_slow() {
 #[test]
 fn a_leader_whose_disk_is_very_slow_does_not_wait_for_the_copy_of_its_cache() {
     let (mut c, _) = cluster(ProtocolKind::Raft, 3);
-    let sick = c.nodes.iter().position(|node| Some(node.id) == c.other_leaders(0)[0]).unwrap();
+    let degraded = c.nodes.iter().position(|node| Some(node.id) == c.other_leaders(0)[0]).unwrap();
     c.held_handovers = Some(Vec::new());
-    c.sync_times.insert(sick, Nanos::from_millis(1_200));
-    write_for(&mut c, sick, Nanos::from_millis(1_900));
+    c.sync_times.insert(degraded, Nanos::from_millis(1_200));
+    write_for(&mut c, degraded, Nanos::from_millis(1_900));
     assert!(!c.held_handovers.take().unwrap().is_empty());
-    assert_eq!(groups_led(&c, sick), 0);
+    assert_eq!(groups_led(&c, degraded), 0);
 }
 
 #[test]
-fn a_disk_that_hangs_is_found_soon_beside_disks_that_are_not_fast() {
-    let (mut c, sick) = cluster(ProtocolKind::Raft, 1);
+fn a_disk_that_hangs_is_found_soon_among_disks_that_are_not_fast() {
+    let (mut c, degraded) = cluster(ProtocolKind::Raft, 1);
     c.sync_times = (0..3).map(|n| (n, Nanos::from_millis(320))).collect();
-    write_for(&mut c, sick, secs(6));
-    c.stuck_log = Some(sick);
-    write_for(&mut c, sick, Nanos::from_millis(2_100));
-    assert!(condition(&mut c, sick) >= Condition::Slow);
+    write_for(&mut c, degraded, secs(6));
+    c.stuck_log = Some(degraded);
+    write_for(&mut c, degraded, Nanos::from_millis(2_100));
+    assert!(condition(&mut c, degraded) >= Condition::Slow);
 }
 
 #[test]
@@ -283,21 +283,21 @@ fn a_slow_leader_stays_if_the_others_need_it_for_a_quorum() {
 #[ignore = "seconds: .ci/long has it"]
 fn a_leader_with_flapping_links_hands_over() {
     for protocol in PROTOCOLS {
-        let (mut c, sick) = cluster(protocol, 1);
-        let id = c.nodes[sick].id;
+        let (mut c, degraded) = cluster(protocol, 1);
+        let id = c.nodes[degraded].id;
         for _ in 0..20 {
             c.cut = c.nodes.iter().flat_map(|node| [(id, node.id), (node.id, id)]).collect();
             c.run_for(Nanos::from_millis(600));
             c.cut.clear();
             c.run_for(Nanos::from_millis(270));
         }
-        assert!(c.leader().is_some_and(|leader| leader != sick), "{protocol:?}");
+        assert!(c.leader().is_some_and(|leader| leader != degraded), "{protocol:?}");
     }
 }
 
-/// Lets three seconds pass in which a heartbeat of `sick` gets through just often enough to prevent an election.
-fn rarely_connect(c: &mut Cluster, sick: usize) {
-    let id = c.nodes[sick].id;
+/// Lets three seconds pass in which a heartbeat of `degraded` gets through just often enough to prevent an election.
+fn rarely_connect(c: &mut Cluster, degraded: usize) {
+    let id = c.nodes[degraded].id;
     for step in 0..30 {
         c.cut = c.nodes.iter().flat_map(|node| [(id, node.id), (node.id, id)]).collect();
         if step % 8 == 7 {
@@ -310,9 +310,9 @@ fn rarely_connect(c: &mut Cluster, sick: usize) {
 #[test]
 fn a_leader_whose_links_rarely_work_is_replaced_within_three_seconds() {
     for protocol in PROTOCOLS {
-        let (mut c, sick) = cluster(protocol, 1);
-        rarely_connect(&mut c, sick);
-        assert!((0..3).any(|n| n != sick && groups_led(&c, n) == 1), "{protocol:?}");
+        let (mut c, degraded) = cluster(protocol, 1);
+        rarely_connect(&mut c, degraded);
+        assert!((0..3).any(|n| n != degraded && groups_led(&c, n) == 1), "{protocol:?}");
     }
 }
 
@@ -327,12 +327,12 @@ fn break_link(c: &mut Cluster, at: usize, peer: usize) {
 #[test]
 fn a_leader_whose_links_keep_breaking_is_replaced_within_two_seconds() {
     for protocol in PROTOCOLS {
-        let (mut c, sick) = cluster(protocol, 1);
-        let [reporter, witness] = [1, 2].map(|offset| (sick + offset) % 3);
+        let (mut c, degraded) = cluster(protocol, 1);
+        let [reporter, witness] = [1, 2].map(|offset| (degraded + offset) % 3);
         for step in 0..18 {
-            break_link(&mut c, reporter, sick);
+            break_link(&mut c, reporter, degraded);
             if step == 3 {
-                break_link(&mut c, witness, sick);
+                break_link(&mut c, witness, degraded);
             }
             c.run_for(Nanos::from_millis(100));
         }
@@ -344,11 +344,11 @@ fn a_leader_whose_links_keep_breaking_is_replaced_within_two_seconds() {
 #[test]
 fn a_leader_is_replaced_within_two_seconds_if_the_links_to_it_keep_breaking() {
     for protocol in PROTOCOLS {
-        let (mut c, sick) = cluster(protocol, 1);
-        let [reporter, witness] = [1, 2].map(|offset| (sick + offset) % 3);
-        break_link(&mut c, sick, witness);
+        let (mut c, degraded) = cluster(protocol, 1);
+        let [reporter, witness] = [1, 2].map(|offset| (degraded + offset) % 3);
+        break_link(&mut c, degraded, witness);
         for _ in 0..20 {
-            break_link(&mut c, sick, reporter);
+            break_link(&mut c, degraded, reporter);
             c.run_for(Nanos::from_millis(100));
         }
         assert_eq!(groups_led(&c, reporter) + groups_led(&c, witness), 1, "{protocol:?}");
@@ -356,7 +356,7 @@ fn a_leader_is_replaced_within_two_seconds_if_the_links_to_it_keep_breaking() {
 }
 
 #[test]
-fn one_break_in_both_directions_ousts_no_leader() {
+fn one_break_in_both_directions_evicts_no_leader() {
     for gap_ms in [0, 100, 200, 300, 400] {
         let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
         let before = terms(&c);
@@ -374,17 +374,17 @@ fn one_break_in_both_directions_ousts_no_leader() {
 }
 
 #[test]
-fn neither_one_break_of_all_links_nor_a_follower_whose_links_keep_breaking_ousts_a_leader() {
+fn neither_one_break_of_all_links_nor_a_follower_whose_links_keep_breaking_evicts_a_leader() {
     for protocol in PROTOCOLS {
         let (mut c, leader) = cluster(protocol, 1);
-        let [sick, other] = [1, 2].map(|offset| (leader + offset) % 3);
+        let [degraded, other] = [1, 2].map(|offset| (leader + offset) % 3);
         let before = terms(&c);
-        break_link(&mut c, sick, leader);
+        break_link(&mut c, degraded, leader);
         break_link(&mut c, other, leader);
         c.run_for(secs(2));
         for _ in 0..30 {
-            break_link(&mut c, sick, leader);
-            break_link(&mut c, leader, sick);
+            break_link(&mut c, degraded, leader);
+            break_link(&mut c, leader, degraded);
             c.run_for(Nanos::from_millis(100));
         }
         assert_eq!(terms(&c), before, "{protocol:?}");
@@ -443,15 +443,15 @@ fn a_crash_hint_causes_an_early_election_without_memory_databases() {
 
 /// The others skip the full member when they pick their candidate, so it must do the same.
 #[test]
-fn a_member_with_a_full_disk_does_not_replace_an_ousted_leader() {
+fn a_member_with_a_full_disk_does_not_replace_an_evicted_leader() {
     for offset in [1, 2] {
-        let (mut c, sick) = cluster(ProtocolKind::Zab, 1);
-        let [full, other] = [offset, 3 - offset].map(|offset| (sick + offset) % 3);
+        let (mut c, degraded) = cluster(ProtocolKind::Zab, 1);
+        let [full, other] = [offset, 3 - offset].map(|offset| (degraded + offset) % 3);
         c.step(full, MachineInput::NoSpace);
         let epoch = terms(&c)[0];
         for _ in 0..18 {
-            break_link(&mut c, full, sick);
-            break_link(&mut c, other, sick);
+            break_link(&mut c, full, degraded);
+            break_link(&mut c, other, degraded);
             c.run_for(Nanos::from_millis(100));
         }
         let view = c.member(other).view().unwrap();
@@ -464,16 +464,16 @@ fn a_member_with_a_full_disk_does_not_replace_an_ousted_leader() {
 fn a_follower_that_has_just_stopped_does_not_shield_a_leader_with_bad_links() {
     let mut c = Cluster::new(5);
     c.run_for(secs(6));
-    let sick = c.leader().unwrap();
+    let degraded = c.leader().unwrap();
     let stopped = c.a_follower();
     c.stop(stopped);
     c.run_for(Nanos::from_millis(1_500));
-    rarely_connect(&mut c, sick);
-    assert!((0..5).any(|n| n != sick && n != stopped && groups_led(&c, n) == 1));
+    rarely_connect(&mut c, degraded);
+    assert!((0..5).any(|n| n != degraded && n != stopped && groups_led(&c, n) == 1));
 }
 
 #[test]
-fn one_bad_link_ousts_no_leader() {
+fn one_bad_link_evicts_no_leader() {
     let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
     let before = terms(&c);
     let [a, b] = [leader, (leader + 1) % 3].map(|n| c.nodes[n].id);
@@ -517,16 +517,16 @@ fn a_member_that_wins_an_election_just_after_its_restart_hands_over() {
 }
 
 #[test]
-fn a_lease_that_is_renewed_at_a_leader_whose_disk_hangs_lasts_and_another_ends() {
+fn a_lease_that_is_renewed_at_a_leader_whose_disk_hangs_lasts_and_another_expires() {
     for protocol in PROTOCOLS {
-        let (mut c, sick) = cluster(protocol, 1);
-        let other = (sick + 1) % 3;
-        let [renewed, abandoned] = [(); 2].map(|()| grant(&mut c, sick, 2));
-        c.stuck_log = Some(sick);
+        let (mut c, degraded) = cluster(protocol, 1);
+        let other = (degraded + 1) % 3;
+        let [renewed, abandoned] = [(); 2].map(|()| grant(&mut c, degraded, 2));
+        c.stuck_log = Some(degraded);
         c.call(other, put("k", "v")).unwrap();
         let end = c.now.after(secs(10));
         while c.now < end {
-            assert!(is_alive(&mut c, sick, renewed), "{protocol:?}");
+            assert!(is_alive(&mut c, degraded, renewed), "{protocol:?}");
             c.run_for(Nanos::from_millis(666));
         }
         assert!(!is_alive(&mut c, other, abandoned), "{protocol:?}");
@@ -548,7 +548,7 @@ fn no_lease_expires_while_a_leader_that_cannot_hand_over_applies_nothing() {
 }
 
 #[test]
-fn a_lease_without_renewals_ends_although_all_disks_are_slow() {
+fn a_lease_without_renewals_expires_although_all_disks_are_slow() {
     let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
     grant(&mut c, leader, 2);
     c.sync_times = (0..3).map(|n| (n, secs(1))).collect();
@@ -584,7 +584,7 @@ fn a_leader_that_resigns_prefers_a_member_that_has_not_just_started() {
 
 #[test]
 #[ignore = "seconds: .ci/long has it"]
-fn the_leadership_does_not_go_round_if_leading_makes_a_member_slow() {
+fn the_leadership_does_not_rotate_if_leading_makes_a_member_slow() {
     let (mut c, mut leader) = cluster(ProtocolKind::Raft, 1);
     let mut changes = 0;
     for _ in 0..28 {

@@ -163,7 +163,7 @@ fn a_member_that_shuts_down_hands_all_its_groups_over() {
 }
 
 #[test]
-fn a_restart_keeps_all_groups_after_their_logs_are_released() {
+fn a_restart_keeps_all_groups_after_their_logs_are_compacted() {
     let mut c = ready(3, 4);
     for group in 1..4 {
         assert!((0..3).all(|n| probe(&mut c, n, group) > 0));
@@ -185,7 +185,7 @@ fn a_restart_keeps_all_groups_after_their_logs_are_released() {
 }
 
 #[test]
-fn a_member_that_was_away_comes_back_by_a_snapshot_of_each_group() {
+fn a_member_that_was_down_comes_back_by_a_snapshot_of_each_group() {
     let mut c = ready(3, 3);
     let away = c.a_follower();
     c.stop(away);

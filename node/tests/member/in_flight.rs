@@ -71,7 +71,7 @@ fn run_pipeline(c: &mut Cluster, n: usize, input: &str) -> (String, u64) {
             _ => None,
         });
         let Some((number, (durable, call))) = request else { break };
-        let Ok(Reply::Cache(reply)) = c.call(n, call) else { panic!("a request was refused") };
+        let Ok(Reply::Cache(reply)) = c.call(n, call) else { panic!("a request was rejected") };
         let Break(result) = durable.answered(Ok(api::Reply::of(reply))) else { panic!("a read needs the log") };
         server.step(&Now(c.now), Input::Durable(number, result));
     }
@@ -177,7 +177,7 @@ fn a_write_does_not_overtake_a_lost_predecessor() {
 }
 
 #[test]
-fn a_write_is_given_up_with_its_predecessor() {
+fn a_write_is_abandoned_with_its_predecessor() {
     let mut c = distant(Protocols::default());
     let (n, [first, second]) = lose_the_first_of_two(&mut c);
     c.step(n, MachineInput::Request(Request::Cancel(first)));

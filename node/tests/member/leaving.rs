@@ -97,7 +97,7 @@ fn a_leader_with_an_outdated_member_table_does_not_change_its_group() {
 }
 
 #[test]
-fn a_change_that_has_waited_for_a_handover_is_dropped_if_it_is_outdated() {
+fn a_change_that_has_waited_for_a_leadership_transfer_is_dropped_if_it_is_outdated() {
     let mut c = ready(3, "raft");
     c.run_for(Nanos::from_secs(5));
     let leader = c.nodes.iter().position(|node| c.other_leaders(0) == [Some(node.id)]).unwrap();

@@ -58,7 +58,7 @@ fn the_leaders_value_holds_after_a_restart_and_a_snapshot_until_another_member_l
 }
 
 #[test]
-fn the_writes_of_one_store_leave_room_for_those_of_another() {
+fn the_writes_of_one_store_leave_space_for_those_of_another() {
     fill_with_puts(MemberLimits { waiting_bytes_max: 10_000, ..MemberLimits::default() });
     fill_with_puts(MemberLimits { waiting_max: 100, ..MemberLimits::default() });
 }

@@ -24,7 +24,7 @@ fn leadership_moves_to_the_target_and_only_from_the_leader() {
 }
 
 #[test]
-fn a_draining_member_gives_the_lead_away() {
+fn a_draining_member_transfers_leadership() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     c.step(leader, MachineInput::Request(Request::Drain));
@@ -63,7 +63,7 @@ fn a_lost_disk_is_replaced_through_any_member() {
 }
 
 #[test]
-fn a_displaced_disk_ends_when_it_sees_it() {
+fn a_displaced_disk_exits_when_it_sees_it() {
     let mut c = Cluster::ready(3);
     let (leader, old) = (c.leader().unwrap(), c.a_follower());
     let (l, o) = (c.nodes[leader].id, c.nodes[old].id);
@@ -80,7 +80,7 @@ fn a_displaced_disk_ends_when_it_sees_it() {
 }
 
 #[test]
-fn a_disk_that_is_coming_is_not_pushed_aside_while_it_runs() {
+fn a_disk_that_is_joining_is_not_displaced_while_it_runs() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     let lost = c.a_follower();
@@ -187,7 +187,7 @@ fn a_learner_serves_every_call_and_waits_for_its_promotion() {
 }
 
 #[test]
-fn a_learner_that_lags_is_not_promoted_and_the_call_fails_at_once() {
+fn a_learner_that_lags_is_not_promoted_and_the_call_fails_immediately() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     let (n, id) = join_member(&mut c, leader, "m4", 40, true);
@@ -203,7 +203,7 @@ fn a_learner_that_lags_is_not_promoted_and_the_call_fails_at_once() {
 }
 
 #[test]
-fn any_member_can_be_removed_the_leader_too_and_each_ends() {
+fn any_member_can_be_removed_the_leader_too_and_each_exits() {
     let mut c = Cluster::ready(5);
     for left in (3..=5).rev() {
         let leader = c.leader().unwrap();
@@ -257,7 +257,7 @@ fn a_removed_learner_that_comes_back_late_is_stopped_although_it_never_campaigns
 }
 
 #[test]
-fn a_removal_that_would_stop_the_cluster_is_rejected_and_may_be_asked_again() {
+fn a_removal_that_would_stop_the_cluster_is_rejected_and_may_be_retried() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     let (dead, goes) = (c.a_follower(), (0..3).rfind(|n| *n != leader).unwrap());

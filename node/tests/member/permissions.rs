@@ -84,7 +84,7 @@ fn a_transaction_needs_the_permissions_in_each_store_and_each_branch() {
 }
 
 #[test]
-fn the_right_to_write_one_key_reaches_nothing_else() {
+fn the_permission_to_write_one_key_reaches_nothing_else() {
     let mut c = secured();
     c.call(0, Call::write(Op::Grant(right(Permission::WRITE, "own")))).unwrap();
     c.call(0, Call::write(kv::Op::LeaseGrant(mvcc::LeaseGrantOp { id: 1, ttl_s: 600 }))).unwrap();

@@ -114,7 +114,7 @@ fn remove(c: &mut Cluster, n: usize) {
 
 fn rejection(c: &mut Cluster, n: usize) -> String {
     let answer = c.call(0, Call::MemberRemove { member: member_id(c, n) });
-    let Err(RequestError::Invalid(text)) = answer else { panic!("not refused: {answer:?}") };
+    let Err(RequestError::Invalid(text)) = answer else { panic!("not rejected: {answer:?}") };
     text.into()
 }
 
@@ -215,7 +215,7 @@ fn a_removal_is_rejected_if_it_leaves_too_few_members_or_zones_or_too_little_spa
 }
 
 #[test]
-fn a_copy_keeps_the_pace_and_goes_on_after_its_link_was_cut() {
+fn a_copy_is_throttled_and_continues_after_its_link_was_cut() {
     let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, global: 1, data: 1 });
     (0..100).for_each(|_| produce(c, 0, 100_000));
     c.call(0, Call::SetThrottle(Throttle { bytes_per_s: Some(1 << 20), is_paused: false })).unwrap();

@@ -62,7 +62,7 @@ fn stable_offsets(c: &mut Cluster) -> [i64; 3] {
 }
 
 #[test]
-fn a_sleeping_coordinator_aborts_a_transaction_that_times_out() {
+fn a_quiescent_coordinator_aborts_a_transaction_that_times_out() {
     let c = &mut spread();
     begin(c, 10_000);
     c.run_for(Nanos::from_secs(9));
@@ -88,7 +88,7 @@ fn a_commit_waits_for_all_markers_and_is_completed_after_a_crash_of_all_members(
 }
 
 #[test]
-fn a_deferred_answer_times_out_once() {
+fn a_deferred_response_times_out_once() {
     let c = &mut spread();
     let commit = change(begin(c, 600_000), Action::End { commit: true });
     write(c, 2, Op::Freeze { id: 1, ms: 60_000 }).unwrap();

@@ -8,7 +8,7 @@ use super::serving::secs;
 use crate::typed::Reply;
 
 #[test]
-fn a_founder_is_ready_only_with_the_client_urls_of_all_founders() {
+fn an_initial_member_is_ready_only_with_the_client_urls_of_all_initial_members() {
     let mut c = Cluster::new(3);
     let mut ready = [false; 3];
     while ready.contains(&false) {
@@ -22,7 +22,7 @@ fn a_founder_is_ready_only_with_the_client_urls_of_all_founders() {
 }
 
 #[test]
-fn a_connected_founder_is_awaited_for_half_a_minute() {
+fn a_connected_initial_member_is_awaited_for_half_a_minute() {
     let mut c = Cluster::new(3);
     let late = c.nodes[2].id;
     c.cut = [0, 1].map(|n| (late, c.nodes[n].id)).into();
@@ -33,7 +33,7 @@ fn a_connected_founder_is_awaited_for_half_a_minute() {
 }
 
 #[test]
-fn a_dead_founder_keeps_nobody_unready_not_even_when_it_returns() {
+fn a_dead_initial_member_does_not_block_readiness_even_when_it_returns() {
     let mut c = Cluster::new(3);
     c.stop(2);
     c.run_for(secs(10));

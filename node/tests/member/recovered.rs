@@ -170,7 +170,7 @@ fn the_recovery_aborts_the_transactions_that_may_have_lost_records() {
 }
 
 #[test]
-fn replicas_that_return_are_not_believed_and_lose_their_records() {
+fn replicas_that_return_are_not_trusted_and_lose_their_records() {
     let c = &mut cluster(ProtocolKind::Raft);
     c.stop(4);
     produce(c, 0, 10);

@@ -43,7 +43,7 @@ fn restored_rows_survive_restarts_and_reach_a_new_member_with_every_protocol() {
 }
 
 #[test]
-fn founders_may_crash_at_any_moment_of_the_first_election() {
+fn initial_members_may_crash_at_any_moment_of_the_first_election() {
     let rows = backup();
     for (protocol, ms) in ["raft", "paxos", "zab"].into_iter().flat_map(|name| (0..12).map(move |ms| (name, ms))) {
         println!("{protocol}, after {ms} ms");
@@ -62,7 +62,7 @@ fn founders_may_crash_at_any_moment_of_the_first_election() {
 }
 
 #[test]
-fn one_file_that_is_restored_again_and_again_gives_no_number_twice() {
+fn one_file_that_is_restored_repeatedly_gives_no_number_twice() {
     let (rows, mut seen) = (backup(), [1_000_000; 3]);
     for (minutes, protocol) in (1..).zip(["raft", "paxos", "zab"]) {
         let mut c = restored_as(&rows, protocol, 3, Rewind::default(), minutes);

@@ -40,7 +40,7 @@ pub(super) fn events(c: &Cluster, n: usize, stream: u64) -> Vec<mvcc::Event> {
 }
 
 #[test]
-fn a_write_is_sent_again_only_if_its_client_still_waits() {
+fn a_write_is_resent_only_if_its_client_still_waits() {
     let mut c = Cluster::ready(3);
     let n = c.a_follower();
     c.mute = Some(Channel::Forward);
@@ -102,7 +102,7 @@ fn every_member_takes_writes_and_reads_them_back_at_every_other() {
 }
 
 #[test]
-fn a_lost_forward_is_sent_again_under_its_number_and_executed_once() {
+fn a_lost_forward_is_resent_under_its_number_and_executed_once() {
     let mut c = Cluster::ready(3);
     let follower = c.a_follower();
     c.mute = Some(Channel::Forward);
@@ -153,7 +153,7 @@ fn a_leader_that_dies_costs_no_acknowledged_write_and_no_waiting_one() {
 }
 
 #[test]
-fn without_a_quorum_a_call_times_out_and_a_client_that_needs_a_leader_fails_at_once() {
+fn without_a_quorum_a_call_times_out_and_a_client_that_needs_a_leader_fails_immediately() {
     let mut c = Cluster::ready(3);
     let leader = c.leader().unwrap();
     (0..3).filter(|n| *n != leader).for_each(|n| c.stop(n));
@@ -170,7 +170,7 @@ fn without_a_quorum_a_call_times_out_and_a_client_that_needs_a_leader_fails_at_o
     assert_eq!(c.nodes[leader].answers[&id].1, Err(RequestError::NoLeader));
     let Call::Read { query, .. } = get("k") else { panic!() };
     let id = c.ask(leader, Call::Read { group: FIRST_GROUP, query, consistency: Consistency::Local });
-    assert!(c.nodes[leader].answers[&id].1.is_ok(), "serializable reads answer at once");
+    assert!(c.nodes[leader].answers[&id].1.is_ok(), "serializable reads respond immediately");
     let id = c.ask(leader, Call::Status);
     assert!(c.nodes[leader].answers[&id].1.is_ok());
 }
@@ -364,7 +364,7 @@ fn an_unrenewed_lease_expires_with_its_keys() {
 }
 
 #[test]
-fn a_new_leader_gives_leases_their_whole_time_again_and_then_ends_them() {
+fn a_new_leader_gives_leases_their_full_ttl_and_then_expires_them() {
     let mut c = Cluster::ready(3);
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
     let lease = grant(&mut c, follower, 6);
@@ -383,7 +383,7 @@ fn a_new_leader_gives_leases_their_whole_time_again_and_then_ends_them() {
 }
 
 #[test]
-fn a_late_answer_about_a_lease_is_not_taken_for_another_question_after_a_restart() {
+fn a_late_response_about_a_lease_is_not_matched_to_another_request_after_a_restart() {
     let mut c = Cluster::ready(3);
     let follower = c.a_follower();
     let lease = grant(&mut c, follower, 60);
@@ -399,7 +399,7 @@ fn a_late_answer_about_a_lease_is_not_taken_for_another_question_after_a_restart
 }
 
 #[test]
-fn a_rejected_opening_is_asked_again_a_tick_later() {
+fn a_rejected_session_open_is_retried_a_tick_later() {
     let mut c = Cluster::ready(3);
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
     c.stop(follower);
@@ -441,8 +441,8 @@ fn a_slow_watch_stops_at_its_credit_and_loses_nothing() {
         assert!(c.call(0, put(&format!("k{n}"), &big)).is_ok());
     }
     c.run_for(secs(1));
-    let (told, owed) = (events(&c, 0, 1).len(), c.nodes[0].owed[&StreamId(1)]);
-    assert!(told < 40, "{told}");
+    let (reported, owed) = (events(&c, 0, 1).len(), c.nodes[0].owed[&StreamId(1)]);
+    assert!(reported < 40, "{reported}");
     assert!((WATCH_CREDIT_BYTES..=WATCH_CREDIT_BYTES + 200_000).contains(&owed), "{owed}");
     c.hold_credit = false;
     c.watch(0, 1, WatchRequest::ReleaseCredit { bytes: owed });
@@ -563,7 +563,7 @@ fn a_rejected_flush_is_merged_into_the_next_without_deleted_rows() {
     }
     c.run_for(secs(1));
     c.reject_flush(0);
-    assert_eq!(c.call(0, put("more", "v")), Err(RequestError::NoSpace), "what grows is refused");
+    assert_eq!(c.call(0, put("more", "v")), Err(RequestError::NoSpace), "new data is rejected");
     c.run_for(secs(1));
     assert!(c.flush_bytes(0) >= 80_000, "nothing was deleted yet: {} bytes", c.flush_bytes(0));
     c.reject_flush(0);
@@ -582,13 +582,13 @@ fn a_rejected_flush_is_merged_into_the_next_without_deleted_rows() {
     c.stop(0);
     c.start(0);
     c.run_for(secs(3));
-    assert_eq!(c.member(0).kv().revision(), revision, "what was refused is on disk, or in the log");
+    assert_eq!(c.member(0).kv().revision(), revision, "the rejected flush is on disk, or in the log");
     assert_eq!(value_of(c.call(0, get("again"))), Some("v".into()));
     assert_eq!(value_of(c.call(0, get("k1"))), None);
 }
 
 #[test]
-fn a_full_disk_cuts_the_log_short() {
+fn a_full_disk_compacts_the_log() {
     let mut c = Cluster::ready(3);
     for n in 0..20 {
         assert!(c.call(0, put(&format!("k{n}"), "v")).is_ok());

@@ -64,7 +64,7 @@ fn watch(c: &mut Cluster, n: usize, stream: u64, create: mvcc::WatchCreate) {
 }
 
 #[test]
-fn a_put_overtakes_every_kind_of_long_read_and_does_not_change_its_answer() {
+fn a_put_overtakes_every_kind_of_long_read_and_does_not_change_its_response() {
     let mut c = filled(1);
     let sorted = |target: SortTarget| RangeOp {
         limit: 1,
@@ -168,7 +168,7 @@ fn a_large_deletion_is_atomic_and_does_not_block_heartbeats() {
 }
 
 #[test]
-fn a_large_deletion_holds_up_others_only_while_it_marks_its_keys() {
+fn a_large_deletion_blocks_others_only_while_it_marks_its_keys() {
     let revoke = Call::write(kv::Op::LeaseRevoke(mvcc::LeaseRevokeOp { id: LEASE, granted: 0 }));
     for call in
         [Call::write(kv::Op::DeleteRange(delete_all())), txn([mvcc::Request::DeleteRange(delete_all())]), revoke]
@@ -238,7 +238,7 @@ fn a_compaction_waits_for_the_pairs_that_a_deletion_returns() {
 }
 
 #[test]
-fn a_deletion_whose_pairs_do_not_fit_into_memory_is_applied_and_says_so() {
+fn a_deletion_whose_pairs_do_not_fit_into_memory_is_applied_and_reports_it() {
     let mut limits = Limits::default();
     limits.stores.kv.deleted_pairs_bytes_max = KEYS as u64;
     let mut c = filled_with(1, limits);

@@ -42,7 +42,7 @@ fn groups_led(c: &Cluster, n: usize) -> usize {
 }
 
 #[test]
-fn writes_stop_only_while_no_quorum_has_room() {
+fn writes_stop_only_while_no_quorum_has_space() {
     let mut c = cluster(1, MemberLimits::default());
     c.step(0, MachineInput::NoSpace);
     assert_eq!([0, 1, 2].map(|n| accepts(&mut c, n)), [[true; 2]; 3]);
@@ -58,7 +58,7 @@ fn writes_stop_only_while_no_quorum_has_room() {
 }
 
 #[test]
-fn a_quiet_log_expires_and_a_member_that_was_away_gets_a_snapshot() {
+fn a_quiet_log_expires_and_a_member_that_was_down_gets_a_snapshot() {
     for protocol in ["raft", "paxos", "zab"] {
         let limits = MemberLimits { log_keep: Nanos::from_secs(5), ..MemberLimits::default() };
         let mut c = Cluster::with_protocols(3, 2, limits, 10_000, protocol.parse().unwrap());
@@ -78,7 +78,7 @@ fn a_quiet_log_expires_and_a_member_that_was_away_gets_a_snapshot() {
 }
 
 #[test]
-fn the_queue_leaves_room_for_the_other_stores() {
+fn the_queue_leaves_space_for_the_other_stores() {
     let mut c = cluster(1, MemberLimits::default());
     set_free_gib(&mut c, 0, 3);
     assert_eq!(accepts(&mut c, 0), [true, true]);
@@ -108,7 +108,7 @@ fn a_full_member_hands_over_its_groups_and_gets_none_back() {
 }
 
 #[test]
-fn a_leader_with_a_stuck_log_drops_behind_and_returns() {
+fn a_leader_with_a_stuck_log_falls_behind_and_returns() {
     let mut c = cluster(3, MemberLimits::default());
     let full = c.leader().unwrap();
     let other = (full + 1) % 3;
@@ -196,7 +196,7 @@ fn a_member_that_dies_or_hangs_while_it_is_short_of_memory_stops_nothing() {
 }
 
 #[test]
-fn a_follower_that_is_short_of_memory_stops_nothing_and_drops_behind_before_it_is_killed() {
+fn a_follower_that_is_short_of_memory_stops_nothing_and_falls_behind_before_it_is_killed() {
     let mut c = cluster(1, MemberLimits::default());
     let leader = c.leader().unwrap();
     let short = c.a_follower();
@@ -246,7 +246,7 @@ fn a_follower_that_is_short_of_memory_stops_nothing_if_only_its_own_links_fail()
 }
 
 #[test]
-fn a_follower_that_has_dropped_behind_stays_there_if_a_link_breaks() {
+fn a_follower_that_has_fallen_behind_stays_there_if_a_link_breaks() {
     let mut c = cluster(1, MemberLimits::default());
     let leader = c.leader().unwrap();
     let short = c.a_follower();
@@ -317,7 +317,7 @@ fn a_shortage_reaches_the_peers_immediately_and_not_behind_commands() {
 }
 
 #[test]
-fn a_state_that_makes_room_for_a_snapshot_is_freed_and_never_read() {
+fn a_state_that_makes_space_for_a_snapshot_is_freed_and_never_read() {
     let mut c = cluster(1, MemberLimits::default());
     let follower = c.a_follower();
     let leader = c.leader().unwrap();

@@ -121,7 +121,7 @@ fn no_read_sees_a_part_of_a_commit_that_is_applied_in_slices() {
 }
 
 #[test]
-fn the_leader_prepares_a_repeated_command_once_and_concludes_it() {
+fn the_leader_prepares_a_duplicate_command_once_and_concludes_it() {
     let mut c = Cluster::ready(3);
     let (n, logged) = (c.a_follower(), c.log_len());
     let id = c.ask(n, commit("k", 0, example::Op { with_surcharge: true, ..add(1) }));

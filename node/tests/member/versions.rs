@@ -182,6 +182,6 @@ fn version(c: &mut Cluster, n: usize) -> ClusterVersion {
 }
 
 fn rejection(result: Result<Reply, RequestError>) -> String {
-    let Err(RequestError::Invalid(text)) = result else { panic!("not refused: {result:?}") };
+    let Err(RequestError::Invalid(text)) = result else { panic!("not rejected: {result:?}") };
     text.into()
 }

@@ -15,13 +15,13 @@ use super::serving::secs;
 
 /// A cluster with two global groups and no data groups. Member n is in the zone n % `zones`.
 fn cluster(protocol: ProtocolKind, members: usize, zones: usize, limits: MemberLimits) -> Cluster {
-    let founders = members.min(5);
-    let mut c = Cluster::with_protocols(founders as u64, 2, limits, 10_000, protocol.into());
+    let initial_members = members.min(5);
+    let mut c = Cluster::with_protocols(initial_members as u64, 2, limits, 10_000, protocol.into());
     c.zones = zones;
-    (0..founders).for_each(|n| c.stop(n));
-    (0..founders).for_each(|n| c.start(n));
+    (0..initial_members).for_each(|n| c.stop(n));
+    (0..initial_members).for_each(|n| c.start(n));
     c.settle();
-    (founders..members).for_each(|_| join(&mut c));
+    (initial_members..members).for_each(|_| join(&mut c));
     c.run_for(secs(5));
     c
 }

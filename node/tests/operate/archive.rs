@@ -27,7 +27,7 @@ impl Site {
         let archive = cluster.dir().join("archive");
         fs::create_dir(&archive).unwrap();
         let mut site = Self::prepare(cluster, &archive, flags);
-        site.cluster.start_founders();
+        site.cluster.bootstrap();
         site
     }
 
@@ -94,7 +94,7 @@ impl Site {
         for flag in flags {
             cluster.flag(flag);
         }
-        cluster.start_founders();
+        cluster.bootstrap();
         Ok(Self { cluster, archive: PathBuf::new() })
     }
 
@@ -169,7 +169,7 @@ fn an_archive_that_is_added_later_begins_with_a_base_and_outlives_its_bucket_and
     });
     site.cluster.kill_all();
     site.cluster.flag(format!("--archive={}", site.archive.display()).leak());
-    site.cluster.start_founders();
+    site.cluster.bootstrap();
     site.await_cut();
 
     let unmounted = site.archive.with_file_name("unmounted");
@@ -200,7 +200,7 @@ fn a_new_cluster_is_rejected_if_its_archive_cannot_work() {
 }
 
 #[test]
-fn a_planned_switch_loses_nothing_and_stops_the_old_cluster_for_good() {
+fn a_switchover_loses_nothing_and_stops_the_old_cluster_permanently() {
     let mut old = Site::start(3, &["--groups=2"]);
     old.await_cut();
     let promote = |site: &Site| triune(&[&"promote", &site.archive, &"--drain"]);
@@ -209,7 +209,7 @@ fn a_planned_switch_loses_nothing_and_stops_the_old_cluster_for_good() {
     new.cluster.kill(0);
     old.put("while the standby is down", "yes").unwrap();
     new.cluster.launch(0);
-    until("the standby goes on", || new.metric(0, "triune_standby_lag_seconds"));
+    until("the standby continues", || new.metric(0, "triune_standby_lag_seconds"));
     until("the primary shows its standby", || old.status()?["archive"]["standbys"][0]["lag_ms"].as_u64());
 
     // The fence can come before the writer's first put.
@@ -300,9 +300,9 @@ fn with_a_limit_on_the_lag_a_cluster_without_its_bucket_stops_writing() {
     until("the cluster takes writes", || site.put("key", "value").ok());
     let unmounted = site.archive.with_file_name("unmounted");
     fs::rename(&site.archive, &unmounted).unwrap();
-    let error = until("writes are refused", || site.put("other", "").err());
+    let error = until("writes are rejected", || site.put("other", "").err());
     assert!(error.message().contains("--archive-lag-max"), "{error}");
     assert_eq!(site.get("key").unwrap(), "value");
     fs::rename(&unmounted, &site.archive).unwrap();
-    until("writes go on", || site.put("other", "").ok());
+    until("writes continue", || site.put("other", "").ok());
 }

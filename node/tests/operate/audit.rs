@@ -117,7 +117,7 @@ fn only_an_auditor_reads_the_topic_which_names_users_but_no_password() {
         entries.contains("DeleteTopics") && entries.contains("secret") && !entries.contains("hunter2"),
         "{entries}"
     );
-    assert!(run(&consume, "anna").is_err(), "the right to all topics does not include this one");
+    assert!(run(&consume, "anna").is_err(), "the permission for all topics does not include this one");
     entry(&cluster, 0, &format!("audit {ROOT}"), &[("user", "anna"), ("target", AUDIT_TOPIC)]);
     assert!(run(&format!("topic delete {AUDIT_TOPIC}"), "root").unwrap_err().contains("read-only"));
     assert!(run(&format!("topic create {AUDIT_TOPIC}"), "root").is_err());
@@ -130,7 +130,7 @@ fn a_flood_of_rejections_is_counted_in_few_entries() {
     redis.call("AUTH root hunter2;ACL SETUSER ben on >hunter2 +get ~ben*;AUTH ben hunter2");
     redis.call(&Vec::from_iter((0..3000).map(|number| format!("GET secret{number}"))).join(";"));
 
-    let rejections = until("all refusals are counted", || {
+    let rejections = until("all rejections are counted", || {
         let rejections = json(&cluster, 0, &format!("audit --kind=denial --limit=9999 {ROOT}"))["entries"].clone();
         let count: u64 = rejections.as_array()?.iter().filter_map(|entry| entry["count"].as_u64()).sum();
         (count == 3000).then_some(rejections)

@@ -173,7 +173,7 @@ fn a_full_disk_on_either_side_ends_only_the_backup() {
         until("the backup is cancelled", || cluster.log_text(0).contains("disk is filling up").then_some(()));
         assert_eq!(drain(stalled).await.unwrap_err().code(), tonic::Code::ResourceExhausted);
         put(&channel(endpoint), "after", b"1").await.unwrap();
-        save(&cluster, &file).expect("a backup needs no room for a copy on the member");
+        save(&cluster, &file).expect("a backup needs no space for a copy on the member");
 
         // These writes fit only if the state file reuses the pages that the view holds. The backup releases them when
         // it sees the free space halved, or the store reclaims them when the disk is full, whichever comes first.
@@ -189,7 +189,7 @@ fn a_full_disk_on_either_side_ends_only_the_backup() {
 
 #[test]
 #[ignore = "needs root or etcdctl; the gate runs it"]
-fn a_backup_ends_when_its_client_loses_the_right_to_it() {
+fn a_backup_ends_when_its_client_loses_its_permission() {
     let mut cluster = Cluster::prepare_sized(SERVER, 1);
     runtime().block_on(async {
         let endpoint = &start_with_data(&mut cluster).await;

@@ -14,7 +14,7 @@ fn a_backup_goes_through_a_pipe_and_a_broken_pipe_leaves_nothing() {
     let report = shell.run(&format!("backup - 2>report | tee whole | restore - --data-dir {}", new.data(0).display()));
     let saved = fs::read_to_string(old.dir().join("report")).unwrap();
     assert!(saved.contains(", taken at 20") && report.unwrap().starts_with(&saved.replace("output", "input")));
-    new.start_founders();
+    new.bootstrap();
     assert_eq!(Redis::connect(&new.redis_addrs()[0]).call("STRLEN large"), ":3000001");
     shell.run("restore --check <(cat whole) && restore --check - <whole").unwrap();
 
@@ -65,7 +65,7 @@ fn only_a_recipient_can_restore_an_encrypted_backup() {
 
     let mut new = Cluster::prepare_sized(SERVER, 1);
     shell.run(&format!("cat file | restore - --identity key --data-dir {}", new.data(0).display())).unwrap();
-    new.start_founders();
+    new.bootstrap();
     assert_eq!(Redis::connect(&new.redis_addrs()[0]).call("STRLEN large"), ":3000001");
 
     for (command, message) in [
@@ -112,7 +112,7 @@ impl Shell {
 /// Starts one member with more data than a pipe holds.
 fn start() -> (Cluster, Shell) {
     let mut cluster = Cluster::prepare_sized(SERVER, 1);
-    cluster.start_founders();
+    cluster.bootstrap();
     assert_eq!(Redis::connect(&cluster.redis_addrs()[0]).call("SETRANGE large 3000000 x"), ":3000001");
     let shell = Shell { dir: cluster.dir().into(), endpoint: cluster.endpoints().remove(0) };
     (cluster, shell)

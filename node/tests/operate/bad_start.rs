@@ -15,7 +15,7 @@ fn triune(args: &[&str]) -> Output {
 fn rejected(args: &[&str], words: &[&str]) {
     let output = triune(args);
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(!output.status.success(), "{args:?} was not refused:\n{text}");
+    assert!(!output.status.success(), "{args:?} was not rejected:\n{text}");
     for word in words {
         assert!(text.contains(word), "{args:?} does not say {word:?} but:\n{text}");
     }

@@ -12,7 +12,7 @@ const DAY_S: i64 = 86_400;
 
 #[test]
 #[ignore = "needs libfaketime"]
-fn a_leader_with_a_wrong_clock_changes_no_expiry_and_says_so() {
+fn a_leader_with_a_wrong_clock_changes_no_expiry_and_reports_it() {
     let mut cluster = start();
     let leader = owner(&cluster);
     let addr = cluster.redis_addrs().swap_remove(leader);

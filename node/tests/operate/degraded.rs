@@ -1,7 +1,7 @@
 //! A degraded leader: it runs, but its disk or links are faulty. The clients of the other members must be served again.
 //!
 //! `TRIUNE_FULL=1` also checks that this takes at most 3 s, which needs an optimised build and a quiet machine.
-//! `.ci/long sick_members` runs that.
+//! `.ci/long degraded_members` runs that.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -21,7 +21,7 @@ use crate::redis::{BOTH_CLASSES, Redis};
 use crate::{channel, put, runtime};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Sickness {
+enum Degradation {
     HangingDisk,
     SlowDisk,
     LossyLinks,
@@ -29,17 +29,17 @@ enum Sickness {
 }
 
 #[test]
-fn a_leader_whose_disk_hangs_gives_way_and_is_reported() {
-    run("raft", Sickness::HangingDisk);
+fn a_leader_whose_disk_hangs_steps_down_and_is_reported() {
+    run("raft", Degradation::HangingDisk);
 }
 
 #[test]
 fn a_member_that_has_handed_over_for_a_slow_disk_sends_kafka_clients_to_the_leader() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
-    cluster.start_founders();
-    let sick = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
-    let sick_addr = cluster.kafka_addrs().swap_remove(sick);
-    let mut client = Client::connect(&sick_addr);
+    cluster.bootstrap();
+    let degraded = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
+    let degraded_addr = cluster.kafka_addrs().swap_remove(degraded);
+    let mut client = Client::connect(&degraded_addr);
     client.create("t");
     let record = produce("t", batch("v"));
     let init = InitProducerIdRequest { transactional_id: Some("id".into()), ..Default::default() };
@@ -48,8 +48,8 @@ fn a_member_that_has_handed_over_for_a_slow_disk_sends_kafka_clients_to_the_lead
     thread::scope(|scope| {
         let _stop = StopOnDrop(&clients);
         // Without writes, the disk would not seem slow.
-        scope.spawn(|| clients.write_keys(&cluster, (sick + 1) % 3));
-        delay_disk(&cluster, sick, 500, "much slower than the others");
+        scope.spawn(|| clients.write_keys(&cluster, (degraded + 1) % 3));
+        delay_disk(&cluster, degraded, 500, "much slower than the others");
         let moved = ErrorCode::NOT_LEADER_OR_FOLLOWER;
         until("a producer is redirected", || (client.produce(&record) == Err(moved)).then_some(()));
         until("a consumer is redirected", || (client.fetch("t", 0, 0) == Err(moved)).then_some(()));
@@ -61,25 +61,25 @@ fn a_member_that_has_handed_over_for_a_slow_disk_sends_kafka_clients_to_the_lead
             let metadata = client.metadata("t", false);
             let leader = metadata.topics[0].partitions.first()?.leader_id;
             let broker = metadata.brokers.iter().find(|broker| broker.node_id == leader)?;
-            Some(format!("{}:{}", broker.host, broker.port)).filter(|addr| *addr != sick_addr)
+            Some(format!("{}:{}", broker.host, broker.port)).filter(|addr| *addr != degraded_addr)
         });
         Client::connect(&leader_addr).produce(&record).unwrap();
     });
-    std::fs::remove_file(cluster.data(sick).join(DELAY_FILE)).unwrap();
+    std::fs::remove_file(cluster.data(degraded).join(DELAY_FILE)).unwrap();
 }
 
 #[test]
 #[ignore = "minutes: .ci/long has it, optimised"]
-fn the_others_serve_beside_each_sickness_on_each_protocol() {
+fn the_others_serve_during_each_degradation_on_each_protocol() {
     for protocol in ["raft", "paxos", "zab"] {
-        for sickness in [
-            Sickness::HangingDisk,
-            Sickness::SlowDisk,
-            Sickness::LossyLinks,
-            Sickness::FlappingLinks(LinkFault::Down),
-            Sickness::FlappingLinks(LinkFault::Unanswered),
+        for degradation in [
+            Degradation::HangingDisk,
+            Degradation::SlowDisk,
+            Degradation::LossyLinks,
+            Degradation::FlappingLinks(LinkFault::Down),
+            Degradation::FlappingLinks(LinkFault::Unanswered),
         ] {
-            run(protocol, sickness);
+            run(protocol, degradation);
         }
     }
 }
@@ -88,10 +88,10 @@ fn the_others_serve_beside_each_sickness_on_each_protocol() {
 #[ignore = "seconds: .ci/long has it"]
 fn a_user_renews_a_lease_through_a_member_whose_disk_hangs() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
-    cluster.start_founders();
-    let sick = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
+    cluster.bootstrap();
+    let degraded = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
     runtime().block_on(async {
-        let channel = channel(&cluster.endpoints()[sick]);
+        let channel = channel(&cluster.endpoints()[degraded]);
         let mut leases = LeaseClient::new(channel.clone());
         let id = leases.lease_grant(LeaseGrantRequest { ttl: 600, id: 0 }).await.unwrap().into_inner().id;
         let mut auth = AuthClient::new(channel);
@@ -104,7 +104,7 @@ fn a_user_renews_a_lease_through_a_member_whose_disk_hangs() {
         let login = pb::AuthenticateRequest { name: "alice".into(), password: "secret".into() };
         let token = auth.authenticate(login).await.unwrap().into_inner().token;
 
-        std::fs::write(cluster.data(sick).join(DELAY_FILE), "600000").unwrap();
+        std::fs::write(cluster.data(degraded).join(DELAY_FILE), "600000").unwrap();
         let grant = || {
             let mut request = tonic::Request::new(LeaseGrantRequest { ttl: 600, id: 0 });
             request.metadata_mut().insert("token", token.parse().unwrap());
@@ -117,14 +117,14 @@ fn a_user_renews_a_lease_through_a_member_whose_disk_hangs() {
         let response = leases.lease_keep_alive(renewal).await.unwrap().into_inner().message().await.unwrap();
         assert_eq!(response.unwrap().ttl, 600);
     });
-    std::fs::remove_file(cluster.data(sick).join(DELAY_FILE)).unwrap();
+    std::fs::remove_file(cluster.data(degraded).join(DELAY_FILE)).unwrap();
 }
 
 #[test]
 fn an_entry_that_takes_seconds_on_the_leaders_links_causes_no_election() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
     let links = Links::between(&mut cluster);
-    cluster.start_founders();
+    cluster.bootstrap();
     let leader = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
     let leader_changes = || [0, 1, 2].map(|at| gauge(&cluster, at, "etcd_server_leader_changes_seen_total"));
     let before = leader_changes();
@@ -141,21 +141,21 @@ fn an_entry_that_takes_seconds_on_the_leaders_links_causes_no_election() {
 }
 
 #[test]
-fn a_follower_whose_disk_hangs_tells_the_clients_that_wait_there() {
+fn a_follower_whose_disk_hangs_notifies_the_clients_that_wait_there() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
-    cluster.start_founders();
+    cluster.bootstrap();
     let leader = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
-    let sick = (leader + 1) % 3;
+    let degraded = (leader + 1) % 3;
     let [mut writer, mut tracker, mut subscriber, mut worker] =
-        [leader, sick, sick, sick].map(|at| Redis::connect(&cluster.redis_addrs()[at]));
-    let mut consumer = Client::connect(&cluster.kafka_addrs()[sick]);
+        [leader, degraded, degraded, degraded].map(|at| Redis::connect(&cluster.redis_addrs()[at]));
+    let mut consumer = Client::connect(&cluster.kafka_addrs()[degraded]);
     consumer.create("t");
     subscriber.call("SUBSCRIBE news");
     worker.send("BLPOP jobs 0\r\n");
     tracker.await_blocked(1);
     tracker.call("HELLO 3;CLIENT TRACKING ON;GET price");
 
-    std::fs::write(cluster.data(sick).join(DELAY_FILE), "600000").unwrap();
+    std::fs::write(cluster.data(degraded).join(DELAY_FILE), "600000").unwrap();
     assert_eq!(writer.call("SET other 1"), "+OK");
     assert_eq!(consumer.fetch("t", 0, i32::MAX), Err(ErrorCode::NOT_LEADER_OR_FOLLOWER));
     assert_eq!(tracker.reply(), ">2 $10 invalidate _");
@@ -163,18 +163,18 @@ fn a_follower_whose_disk_hangs_tells_the_clients_that_wait_there() {
     // An attempt that was still in the log has an unknown outcome.
     let reply = worker.reply();
     assert!(reply.starts_with("-LOADING") || reply == "CLOSED", "{reply}");
-    std::fs::remove_file(cluster.data(sick).join(DELAY_FILE)).unwrap();
+    std::fs::remove_file(cluster.data(degraded).join(DELAY_FILE)).unwrap();
 }
 
-fn run(protocol: &'static str, sickness: Sickness) {
+fn run(protocol: &'static str, degradation: Degradation) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
     for flag in ["--protocol", protocol, "--groups=3", BOTH_CLASSES] {
         cluster.flag(flag);
     }
     let links = Links::between(&mut cluster);
-    cluster.start_founders();
-    let sick = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
-    let other = (sick + 1) % 3;
+    cluster.bootstrap();
+    let degraded = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
+    let other = (degraded + 1) % 3;
     let mut redis = Redis::connect(&cluster.redis_addrs()[other]);
     assert_eq!(redis.call("SET kept in-memory"), "+OK");
 
@@ -187,53 +187,53 @@ fn run(protocol: &'static str, sickness: Sickness) {
         scope.spawn(|| clients.write_cache(&cluster, other, "durable class", 8));
         scope.spawn(|| clients.produce(&cluster, other));
         // A member whose disk is degraded still forwards renewals.
-        let has_sick_disk = matches!(sickness, Sickness::HangingDisk | Sickness::SlowDisk);
-        let via = if has_sick_disk { sick } else { other };
+        let has_faulty_disk = matches!(degradation, Degradation::HangingDisk | Degradation::SlowDisk);
+        let via = if has_faulty_disk { degraded } else { other };
         let cluster = &cluster;
         let clients = &clients;
         scope.spawn(move || clients.renew_lease(cluster, via));
         clients.await_each();
         clients.forget_outages();
-        match sickness {
-            Sickness::HangingDisk => delay_disk(cluster, sick, 600_000, "The disk is stalled"),
-            Sickness::SlowDisk => delay_disk(cluster, sick, 500, "much slower than the others"),
-            Sickness::LossyLinks => {
-                links.inject(sick, LinkFault::Lossy { percent: 30 });
-                thread::sleep(LINKS_SICK_FOR);
+        match degradation {
+            Degradation::HangingDisk => delay_disk(cluster, degraded, 600_000, "The disk is stalled"),
+            Degradation::SlowDisk => delay_disk(cluster, degraded, 500, "much slower than the others"),
+            Degradation::LossyLinks => {
+                links.inject(degraded, LinkFault::Lossy { percent: 30 });
+                thread::sleep(LINKS_DEGRADED_FOR);
             }
-            Sickness::FlappingLinks(fault) => flap(&links, sick, fault),
+            Degradation::FlappingLinks(fault) => flap(&links, degraded, fault),
         }
         clients.await_each();
     });
     let outages = clients.outages();
-    eprintln!("{protocol}, {sickness:?}: {outages:.1?}");
+    eprintln!("{protocol}, {degradation:?}: {outages:.1?}");
     if std::env::var_os("TRIUNE_FULL").is_some() {
         assert!(outages.values().all(|outage| *outage <= OUTAGE_MAX), "{outages:?}");
     }
 
     links.repair();
-    if matches!(sickness, Sickness::HangingDisk | Sickness::SlowDisk) {
+    if matches!(degradation, Degradation::HangingDisk | Degradation::SlowDisk) {
         assert_eq!(redis.call("GET kept"), "$9 in-memory", "the cache was handed over");
-        std::fs::remove_file(cluster.data(sick).join(DELAY_FILE)).unwrap();
+        std::fs::remove_file(cluster.data(degraded).join(DELAY_FILE)).unwrap();
     }
-    let writes = || runtime().block_on(async { put(&channel(&cluster.endpoints()[sick]), "k", b"v").await.ok() });
-    until("the sick member serves again", writes);
+    let writes = || runtime().block_on(async { put(&channel(&cluster.endpoints()[degraded]), "k", b"v").await.ok() });
+    until("the degraded member serves again", writes);
 }
 
 /// Makes each sync take `delay_ms`, and waits until the member leads nothing and `triune status` shows `problem`.
-fn delay_disk(cluster: &Cluster, sick: usize, delay_ms: u64, problem: &str) {
-    std::fs::write(cluster.data(sick).join(DELAY_FILE), delay_ms.to_string()).unwrap();
-    until("the member has handed over", || (gauge(cluster, sick, "triune_groups_led") == 0.0).then_some(()));
-    assert!(gauge(cluster, sick, "triune_member_condition") >= 1.0);
-    let endpoints = format!("--endpoints={}", cluster.endpoints()[(sick + 1) % 3]);
-    let line = format!("{problem} (reported by m{sick})");
+fn delay_disk(cluster: &Cluster, degraded: usize, delay_ms: u64, problem: &str) {
+    std::fs::write(cluster.data(degraded).join(DELAY_FILE), delay_ms.to_string()).unwrap();
+    until("the member has handed over", || (gauge(cluster, degraded, "triune_groups_led") == 0.0).then_some(()));
+    assert!(gauge(cluster, degraded, "triune_member_condition") >= 1.0);
+    let endpoints = format!("--endpoints={}", cluster.endpoints()[(degraded + 1) % 3]);
+    let line = format!("{problem} (reported by m{degraded})");
     until(&line, || triune(&[&"status", &endpoints]).ok().filter(|text| text.contains(&line)));
 }
 
-fn flap(links: &Links, sick: usize, fault: LinkFault) {
+fn flap(links: &Links, degraded: usize, fault: LinkFault) {
     let started = Instant::now();
-    while started.elapsed() < LINKS_SICK_FOR {
-        links.inject(sick, fault);
+    while started.elapsed() < LINKS_DEGRADED_FOR {
+        links.inject(degraded, fault);
         thread::sleep(Duration::from_millis(300));
         links.repair();
         thread::sleep(Duration::from_millis(500));
@@ -329,5 +329,5 @@ impl Clients {
 /// The file that controls `--disk slow`.
 pub const DELAY_FILE: &str = "sync-delay-ms";
 /// Bad links need not move the leader, so there is no condition to wait for.
-const LINKS_SICK_FOR: Duration = Duration::from_secs(10);
+const LINKS_DEGRADED_FOR: Duration = Duration::from_secs(10);
 const OUTAGE_MAX: Duration = Duration::from_secs(3);

@@ -18,9 +18,9 @@ struct Placed {
 }
 
 #[test]
-fn a_backup_has_all_data_groups_and_each_founder_restores_its_share() {
+fn a_backup_has_all_data_groups_and_each_initial_member_restores_its_share() {
     let is_full = std::env::var_os("TRIUNE_FULL").is_some();
-    let (members, groups, founders, restored) = if is_full { (9, 24, 5, 6) } else { (4, 4, 4, 4) };
+    let (members, groups, initial_members, restored) = if is_full { (9, 24, 5, 6) } else { (4, 4, 4, 4) };
     let mut old = Placed::start(members, groups);
     // Several of these fill one chunk of a transfer, and several chunks one group.
     let value = |partition: usize, n: usize| Bytes::from(vec![(partition * 8 + n) as u8; 100_000]);
@@ -41,26 +41,27 @@ fn a_backup_has_all_data_groups_and_each_founder_restores_its_share() {
     }
     old.cluster.kill_all();
 
-    let mut new = Placed { cluster: Cluster::prepare_sized(SERVER, founders), running: (0..founders).collect() };
-    let names = Vec::from_iter((0..founders).map(|n| format!("m{n}"))).join(",");
+    let mut new =
+        Placed { cluster: Cluster::prepare_sized(SERVER, initial_members), running: (0..initial_members).collect() };
+    let names = Vec::from_iter((0..initial_members).map(|n| format!("m{n}"))).join(",");
     let restore_as = |cluster: &Cluster, at, name: &str| {
         triune(&[&"restore", &file, &"--data-dir", &cluster.data(at), &"--name", &name, &"--initial-cluster", &names])
             .unwrap()
     };
     restore_as(&new.cluster, 0, "m1");
     new.cluster.launch(0);
-    until("another founder's share is refused", || new.cluster.exited(0));
+    until("another member's share is rejected", || new.cluster.exited(0));
     assert!(new.cluster.log_text(0).contains("data groups of founder 2"), "{}", new.cluster.log_tail(0));
     fs::remove_dir_all(new.cluster.data(0)).unwrap();
     triune(&[&"restore", &file, &"--data-dir", &new.cluster.data(0)]).unwrap();
     assert_eq!(new.stored(0), groups, "without a name, it gets all");
-    for at in 1..founders {
+    for at in 1..initial_members {
         restore_as(&new.cluster, at, &format!("m{at}"));
-        assert!(new.stored(at) <= (3 * groups).div_ceil(founders));
+        assert!(new.stored(at) <= (3 * groups).div_ceil(initial_members));
     }
-    (0..founders).for_each(|at| new.cluster.launch(at));
+    (0..initial_members).for_each(|at| new.cluster.launch(at));
     new.balance();
-    (founders..restored).for_each(|_| new.join());
+    (initial_members..restored).for_each(|_| new.join());
     new.balance();
     until("each has its share", || (0..restored).all(|at| new.stored(at) == 3 * groups / restored).then_some(()));
     Client::connect(&new.cluster.kafka_addrs()[0]).create("later");
@@ -124,14 +125,15 @@ fn a_data_group_continues_from_its_last_voter() {
 
 impl Placed {
     fn start(members: usize, groups: usize) -> Self {
-        let founders = members.min(5);
-        let mut placed = Self { cluster: Cluster::prepare_sized(SERVER, founders), running: (0..founders).collect() };
-        (0..founders).for_each(|at| placed.cluster.launch(at));
-        (0..founders).for_each(|at| placed.cluster.await_ready(at));
+        let initial_members = members.min(5);
+        let mut placed =
+            Self { cluster: Cluster::prepare_sized(SERVER, initial_members), running: (0..initial_members).collect() };
+        (0..initial_members).for_each(|at| placed.cluster.launch(at));
+        (0..initial_members).for_each(|at| placed.cluster.await_ready(at));
         placed.balance();
         let endpoint = placed.endpoint();
         triune(&[&"group", &"add", &groups.to_string(), &"--timeout=30s", &"--endpoints", &endpoint]).unwrap();
-        (founders..members).for_each(|_| placed.join());
+        (initial_members..members).for_each(|_| placed.join());
         placed.balance();
         crate::kafka::command(&placed.cluster, &format!("topic create t --partitions {groups}"), "").unwrap();
         placed

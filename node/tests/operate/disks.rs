@@ -143,7 +143,7 @@ fn a_corrupt_log_is_repaired_from_the_leader_and_the_member_votes_again() {
         }
         stop.store(true, Ordering::Relaxed);
         writers.join_all().await;
-        until_async("the damaged log is whole again", || async { (whole_again(&cluster) > 0).then_some(()) }).await;
+        until_async("the corrupt log is repaired", || async { (whole_again(&cluster) > 0).then_some(()) }).await;
         assert!(
             !cluster
                 .data(2)
@@ -205,7 +205,7 @@ fn a_corrupt_log_that_cannot_be_repaired_is_left_in_place() {
 }
 
 #[test]
-fn a_follower_far_behind_catches_up_while_writes_go_on() {
+fn a_follower_far_behind_catches_up_while_writes_continue() {
     runtime().block_on(async {
         // 8 MiB of state at 2 MiB/s: the snapshot takes several seconds on any machine.
         let flags = ["--consensus-snapshot-entries", "500", "--consensus-snapshot-rate", "2MiB"];
@@ -433,7 +433,7 @@ impl Drop for SmallDisks {
 
 #[test]
 #[ignore = "needs root or etcdctl; the gate runs it"]
-fn a_full_disk_rejects_writes_loses_nothing_and_is_left_by_deleting() {
+fn a_full_disk_rejects_writes_loses_nothing_and_recovers_by_deleting() {
     use tonic::Code;
     use triune_kv::pb::etcdserverpb::kv_client::KvClient;
     use triune_kv::pb::etcdserverpb::{CompactionRequest, DeleteRangeRequest};

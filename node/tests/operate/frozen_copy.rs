@@ -66,7 +66,7 @@ fn a_backup_that_is_older_than_its_deadlines_can_be_read_but_not_changed() {
     old.flag("--groups=3");
     // The record is from 1970, so any retention pass would remove it.
     old.flag("--mq-cleanup-interval=1h");
-    old.start_founders();
+    old.bootstrap();
     crate::slots::run(&old, 0, "slots rebalance").unwrap();
     crate::kafka::command(&old, "topic create t --set retention.ms=1 --set triune.group=1", "").unwrap();
     Client::connect(&old.kafka_addrs()[0]).produce(&produce("t", batch("record"))).unwrap();

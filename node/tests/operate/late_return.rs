@@ -14,7 +14,7 @@ const CHANGED: usize = 1;
 #[test]
 fn a_member_follows_a_leader_that_has_joined_while_it_was_down() {
     let mut cluster = Cluster::prepare_sized(SERVER, 5);
-    cluster.start_founders();
+    cluster.bootstrap();
     cluster.kill(ABSENT);
     cluster.kill(CHANGED);
     std::fs::remove_dir_all(cluster.data(CHANGED)).unwrap();
@@ -32,8 +32,9 @@ fn a_member_follows_a_leader_that_has_joined_while_it_was_down() {
 fn a_member_forms_a_quorum_with_one_that_has_moved_while_it_was_down() {
     let mut cluster = Cluster::start(SERVER);
     // Its command line must not contain the new address.
-    let founders = Vec::from_iter(cluster.peer_addrs().iter().enumerate().map(|(at, addr)| format!("m{at}={addr}")));
-    cluster.start_by(ABSENT, &[("--initial-cluster", founders.join(","))]);
+    let initial_members =
+        Vec::from_iter(cluster.peer_addrs().iter().enumerate().map(|(at, addr)| format!("m{at}={addr}")));
+    cluster.start_by(ABSENT, &[("--initial-cluster", initial_members.join(","))]);
     cluster.kill(ABSENT);
     runtime().block_on(async {
         let id = status(&cluster, CHANGED).await.header.unwrap().member_id;

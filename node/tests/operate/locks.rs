@@ -55,7 +55,7 @@ fn waiters_get_the_lock_one_by_one_and_in_order_after_the_leader_dies() {
 }
 
 #[test]
-fn a_cancelled_call_leaves_the_line_but_does_not_remove_its_retry() {
+fn a_cancelled_call_leaves_the_queue_but_does_not_remove_its_retry() {
     with_member(async |_, member| {
         grant_leases(&member).await;
         lock(member.clone(), 1).await.unwrap();

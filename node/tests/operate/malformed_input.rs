@@ -11,7 +11,7 @@ use super::{GoodClient, channel, put, runtime};
 use crate::harness::{Cluster, Server, TIMEOUT};
 
 /// Random bytes, truncated protocol headers and huge length fields.
-fn rubbish() -> Vec<Vec<u8>> {
+fn garbage() -> Vec<Vec<u8>> {
     let mut noise = Vec::new();
     let mut x = 0x9e37_79b9_7f4a_7c15_u64;
     for _ in 0..8_192 {
@@ -36,7 +36,7 @@ fn rubbish() -> Vec<Vec<u8>> {
 }
 
 /// Sends `bytes` and returns whether the server closed, or responded, within `within`.
-async fn throw(addr: &str, bytes: &[u8], within: Duration) -> bool {
+async fn send_raw(addr: &str, bytes: &[u8], within: Duration) -> bool {
     let mut stream = TcpStream::connect(addr).await.unwrap();
     let _ = stream.write_all(bytes).await;
     let mut answer = [0; 1_024];
@@ -50,15 +50,15 @@ fn bad_bytes_on_any_port_do_not_affect_other_clients() {
         let good: Vec<_> = cluster.endpoints().iter().map(|endpoint| GoodClient::start(endpoint)).collect();
         let ports: Vec<_> = cluster.endpoints().into_iter().chain(cluster.peer_addrs()).collect();
         for port in &ports {
-            for bytes in rubbish() {
-                let _ = throw(port, &bytes, Duration::from_millis(50)).await;
+            for bytes in garbage() {
+                let _ = send_raw(port, &bytes, Duration::from_millis(50)).await;
             }
         }
         // A connection that sends nothing, or half a hello, is closed after ten seconds.
         let silent = cluster
             .peer_addrs()
             .into_iter()
-            .map(|addr| tokio::spawn(async move { throw(&addr, b"triune", TIMEOUT).await }));
+            .map(|addr| tokio::spawn(async move { send_raw(&addr, b"triune", TIMEOUT).await }));
         for silent in silent.collect::<Vec<_>>() {
             assert!(silent.await.unwrap(), "a connection without a handshake stays open");
         }

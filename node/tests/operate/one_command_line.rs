@@ -134,7 +134,7 @@ fn a_cluster_shrinks_through_a_member_that_leaves() {
 }
 
 #[test]
-fn a_sole_founder_forms_no_cluster_until_the_join_addresses_have_answered() {
+fn a_sole_initial_member_forms_no_cluster_until_the_join_addresses_have_answered() {
     runtime().block_on(async {
         let mut cluster = Cluster::prepare(TRIUNE);
         let flags = [("--initial-cluster", list(&cluster, 1)), ("--join", cluster.peer_addrs().join(","))];

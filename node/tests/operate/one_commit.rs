@@ -112,7 +112,7 @@ fn guards_watches_and_blocked_workers_work_in_both_classes() {
 }
 
 #[test]
-fn a_transaction_with_bad_input_says_why_and_changes_nothing() {
+fn a_transaction_with_bad_input_reports_why_and_changes_nothing() {
     let (cluster, addr) = one_member(&["--mq-auto-create-topics=false", "--cache-work-max=1000"]);
     let mut redis = Redis::connect(&addr);
     crate::kafka::command(&cluster, "topic create orders", "").unwrap();

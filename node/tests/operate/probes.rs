@@ -40,7 +40,7 @@ fn a_log_that_nobody_reads_stops_neither_the_ports_nor_the_shutdown() {
 }
 
 #[test]
-fn sighup_does_not_end_a_member() {
+fn sighup_does_not_stop_a_member() {
     let (mut cluster, addr) = one_member(&[]);
     cluster.await_ready(0);
     cluster.hang_up(0);
@@ -86,7 +86,7 @@ fn a_member_that_waits_for_the_others_is_live() {
 #[test]
 fn a_disk_that_hangs_fails_readiness_and_not_liveness() {
     let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "slow" }, 1);
-    cluster.start_founders();
+    cluster.bootstrap();
     let mut admin = Prober::connect(&cluster.admin_addrs()[0]);
     let mut etcd = Prober::connect(&cluster.endpoints()[0]);
     let mut redis = Redis::connect(&cluster.redis_addrs()[0]);

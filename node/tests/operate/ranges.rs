@@ -9,7 +9,7 @@ use super::connections::with_member;
 use super::put;
 
 #[test]
-fn a_range_stream_merges_to_the_answer_of_range() {
+fn a_range_stream_merges_to_the_response_of_range() {
     with_member(async |_, channel| {
         for n in 0..30 {
             put(&channel, &format!("k{:02}", n * 7 % 30), &[n; 100_000]).await.unwrap();

@@ -119,7 +119,7 @@ fn cases_that_broke_other_servers_get_the_replies_of_redis_in_both_classes() {
 }
 
 #[test]
-fn blocked_pops_are_served_in_order_and_not_after_a_hang_up() {
+fn blocked_pops_are_served_in_order_and_not_after_a_disconnect() {
     let (_cluster, addr) = one_member(&[]);
     for select in ["SELECT 0", "SELECT 8"] {
         let [mut pusher, mut gone, mut first, mut second] = [&addr; 4].map(|addr| Redis::connect(addr));
@@ -153,7 +153,7 @@ fn a_blocked_move_touches_a_watched_key_only_when_it_is_served() {
 }
 
 #[test]
-fn bad_input_gets_the_error_of_redis_and_harms_nobody_else() {
+fn bad_input_gets_the_error_of_redis_and_affects_no_other_client() {
     let (cluster, addr) = one_member(&[]);
     let mut good = Redis::connect(&addr);
     good.call("SETRANGE big 999999 x");

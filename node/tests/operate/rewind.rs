@@ -19,7 +19,7 @@ pub struct Running {
 
 #[test]
 #[ignore = "needs etcdctl and kcat; the gate runs it"]
-fn clients_that_run_across_restores_miss_no_write_in_silence() {
+fn clients_that_run_across_restores_miss_no_write_silently() {
     let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
     cluster.launch(0);
     let (etcd, kafka, file) = (cluster.endpoints().remove(0), cluster.kafka_addrs().remove(0), cluster.dir().join("b"));

@@ -209,7 +209,7 @@ fn each_rejected_token_has_one_entry_in_the_audit_log_and_a_subject_has_its_name
 }
 
 #[test]
-fn a_new_key_works_at_once_and_known_keys_outlive_the_issuer() {
+fn a_new_key_works_immediately_and_known_keys_outlive_the_issuer() {
     let site = Site::start(&["--oidc-allow-root=true"]);
     let issuer = &site.issuer;
     let old = issuer.token(json!({}));
@@ -316,7 +316,7 @@ impl Site {
         for flag in ["--oidc-audience=triune", "--oidc-roles-claim=groups"].iter().chain(flags) {
             cluster.flag(flag);
         }
-        cluster.start_founders();
+        cluster.bootstrap();
 
         let site = Self { cluster, issuer };
         site.as_root("user add local --prefix local --no-password");

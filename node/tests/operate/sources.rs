@@ -145,7 +145,7 @@ fn the_effects_need_the_permissions_of_the_user_with_the_name_of_the_source() {
 
 #[test]
 #[ignore = "needs PostgreSQL; the gate runs it"]
-fn a_script_that_fails_rejects_its_transaction_whole_and_the_source_goes_on() {
+fn a_script_that_fails_rejects_its_transaction_whole_and_the_source_continues() {
     let (postgres, source) = database();
     let password = postgres.write("root-password", "secret");
     let (_cluster, addr) =
@@ -264,7 +264,7 @@ fn nothing_is_lost_or_repeated_when_the_leader_is_killed_under_load() {
 
 #[test]
 #[ignore = "needs PostgreSQL; the gate runs it"]
-fn a_second_or_restored_cluster_stops_and_says_why_until_it_is_resumed() {
+fn a_second_or_restored_cluster_stops_and_reports_why_until_it_is_resumed() {
     let (postgres, source) = database();
     let (mut first, addr) = one_member(&[source, CLASSES]);
     push(&postgres, "a");
@@ -339,7 +339,7 @@ fn promote_with_source(fate: OldPrimary) {
     new.flag(format!("--standby={}", elsewhere.display()).leak());
     old.flag(source);
     new.flag(source);
-    old.start_founders();
+    old.bootstrap();
     push(&postgres, "a");
     assert_eq!(connect(&old, 0).call(WAIT), "+OK");
     let applied_ms = triune_member::clock::wall_ms();

@@ -61,7 +61,7 @@ fn member_with(variables: &[(&'static str, &str)]) -> Cluster {
     for (name, value) in variables {
         cluster.env(0, name, value);
     }
-    cluster.start_founders();
+    cluster.bootstrap();
     cluster
 }
 

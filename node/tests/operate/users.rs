@@ -66,7 +66,7 @@ fn without_credentials_no_call_and_no_page_shows_anything() {
 }
 
 #[test]
-fn a_removed_role_ends_a_watch_and_a_new_password_voids_a_token() {
+fn a_removed_role_cancels_a_watch_and_a_new_password_invalidates_a_token() {
     runtime().block_on(async {
         let (mut cluster, root) = secured(&[]).await;
         let app = Client { endpoint: cluster.endpoints().swap_remove(1), ..root.add_app("app").await };

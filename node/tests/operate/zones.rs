@@ -28,7 +28,7 @@ fn a_cluster_survives_the_loss_of_a_zone_and_heals() {
     for (at, zone) in ["a", "a", "b", "c"].into_iter().enumerate() {
         cluster.env(at, "TRIUNE_ZONE", zone);
     }
-    cluster.start_founders();
+    cluster.bootstrap();
     let survives_all = "It tolerates the loss of any one member. It tolerates the loss of any one zone.";
     await_status(&cluster, 2, survives_all);
     until("one member is a learner", || run(&cluster, 2, "member list").ok()?.find("learner"));

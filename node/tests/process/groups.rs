@@ -57,7 +57,7 @@ pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: 
             })
         })
         .await;
-    eprintln!("{} groups lost their leader asleep; all have another after {:?}", led.len(), killed.elapsed());
+    eprintln!("{} quiescent groups lost their leader; all have another after {:?}", led.len(), killed.elapsed());
     groups.probe_all(&[1, 2]).await;
     groups.await_rest(&[1, 2]).await;
     groups.cluster.launch(0);

@@ -26,7 +26,7 @@ struct Key;
 type State = Option<(Bytes, i64)>;
 
 #[derive(Debug, Clone, PartialEq)]
-enum Ask {
+enum KeyOp {
     Put {
         value: Bytes,
         lease: i64,
@@ -61,7 +61,7 @@ enum Observation {
 }
 
 impl Model for Key {
-    type Op = (Bytes, Ask);
+    type Op = (Bytes, KeyOp);
     type Ret = Observation;
     type State = State;
 
@@ -69,11 +69,11 @@ impl Model for Key {
         None
     }
 
-    fn step(&self, state: &State, (_, ask): &Self::Op, answer: Option<&Observation>) -> Option<State> {
+    fn step(&self, state: &State, (_, key_op): &Self::Op, answer: Option<&Observation>) -> Option<State> {
         let value = state.as_ref().map(|(value, _)| value);
-        match (ask, answer) {
-            (Ask::Put { value, lease }, None | Some(Observation::Done { .. })) => Some(Some((value.clone(), *lease))),
-            (Ask::Swap { expected, value: new }, answer) => {
+        match (key_op, answer) {
+            (KeyOp::Put { value, lease }, None | Some(Observation::Done { .. })) => Some(Some((value.clone(), *lease))),
+            (KeyOp::Swap { expected, value: new }, answer) => {
                 let holds = value == Some(expected);
                 match answer {
                     None if holds => Some(Some((new.clone(), 0))),
@@ -82,9 +82,9 @@ impl Model for Key {
                     _ => None,
                 }
             }
-            (Ask::Delete, Some(Observation::Deleted { found, .. })) => (state.is_some() == *found).then_some(None),
-            (Ask::Delete, None) => state.as_ref().map(|_| None),
-            (Ask::Revoke { lease }, answer) => {
+            (KeyOp::Delete, Some(Observation::Deleted { found, .. })) => (state.is_some() == *found).then_some(None),
+            (KeyOp::Delete, None) => state.as_ref().map(|_| None),
+            (KeyOp::Revoke { lease }, answer) => {
                 let holds = state.as_ref().is_some_and(|(_, held)| held == lease);
                 match answer {
                     Some(Observation::Deleted { found: false, .. }) if !holds => Some(state.clone()),
@@ -92,7 +92,7 @@ impl Model for Key {
                     _ => None,
                 }
             }
-            (Ask::Get, Some(Observation::Got(got))) => (value == got.as_ref()).then(|| state.clone()),
+            (KeyOp::Get, Some(Observation::Got(got))) => (value == got.as_ref()).then(|| state.clone()),
             _ => None,
         }
     }
@@ -132,7 +132,7 @@ pub fn check(records: &[Record], summary: &Report, events: &[Event]) -> Result<S
 
 /// The history as operations on single keys.
 struct Projection {
-    operations: Vec<Operation<(Bytes, Ask), Observation>>,
+    operations: Vec<Operation<(Bytes, KeyOp), Observation>>,
     /// Values that the watch shows.
     present: BTreeSet<Bytes>,
     /// The keys that each revoke removed, according to the watch. The responses do not list them.
@@ -186,21 +186,21 @@ impl Projection {
     fn answered(&mut self, place: usize, record: &Record, revision: i64, response: &Response) {
         match (&record.request, response) {
             (Request::Put(put), _) => {
-                let ask = Ask::Put { value: put.value.clone(), lease: put.lease };
-                self.push(record, &put.key, ask, Some(Observation::Done { revision }));
+                let key_op = KeyOp::Put { value: put.value.clone(), lease: put.lease };
+                self.push(record, &put.key, key_op, Some(Observation::Done { revision }));
             }
             (Request::Range(range), Response::Range(got)) if range.range_end.is_empty() && !range.serializable => {
                 let value = got.kvs.first().map(|kv| kv.value.clone());
-                self.push(record, &range.key, Ask::Get, Some(Observation::Got(value)));
+                self.push(record, &range.key, KeyOp::Get, Some(Observation::Got(value)));
             }
             (Request::Delete(delete), Response::Delete(gone)) if delete.range_end.is_empty() => {
                 let answer = Observation::Deleted { found: gone.deleted > 0, revision };
-                self.push(record, &delete.key, Ask::Delete, Some(answer));
+                self.push(record, &delete.key, KeyOp::Delete, Some(answer));
             }
             (Request::Delete(delete), Response::Delete(gone)) => {
                 for key in self.slot(&delete.key, &delete.range_end) {
                     let found = gone.prev_kvs.iter().any(|kv| kv.key == key);
-                    self.push(record, &key, Ask::Delete, Some(Observation::Deleted { found, revision }));
+                    self.push(record, &key, KeyOp::Delete, Some(Observation::Deleted { found, revision }));
                 }
             }
             (Request::Revoke { lease }, _) => {
@@ -210,7 +210,7 @@ impl Projection {
                     self.push(
                         record,
                         &key,
-                        Ask::Revoke { lease: *lease },
+                        KeyOp::Revoke { lease: *lease },
                         Some(Observation::Deleted { found, revision }),
                     );
                 }
@@ -224,16 +224,16 @@ impl Projection {
     fn answered_txn(&mut self, record: &Record, revision: i64, txn: &TxnRequest, response: &TxnResponse) {
         let succeeded = response.succeeded;
         if let Some((key, expected, value)) = swap(txn) {
-            let ask = Ask::Swap { expected, value };
-            self.push(record, &key, ask, Some(Observation::Swapped { succeeded, revision }));
+            let key_op = KeyOp::Swap { expected, value };
+            self.push(record, &key, key_op, Some(Observation::Swapped { succeeded, revision }));
             if let Some(got) = (!succeeded).then(|| response.responses.iter().find_map(got)).flatten() {
-                self.push(record, &key, Ask::Get, Some(Observation::Got(got)));
+                self.push(record, &key, KeyOp::Get, Some(Observation::Got(got)));
             }
             return;
         }
         for put in puts(if succeeded { &txn.success } else { &txn.failure }.iter()) {
-            let ask = Ask::Put { value: put.value.clone(), lease: put.lease };
-            self.push(record, &put.key, ask, Some(Observation::Done { revision }));
+            let key_op = KeyOp::Put { value: put.value.clone(), lease: put.lease };
+            self.push(record, &put.key, key_op, Some(Observation::Done { revision }));
         }
     }
 
@@ -241,18 +241,20 @@ impl Projection {
         match &record.request {
             Request::Put(put) => self.unknown_put(record, put),
             Request::Txn(txn) => match swap(txn) {
-                Some((key, expected, value)) => self.push(record, &key, Ask::Swap { expected, value }, None),
+                Some((key, expected, value)) => self.push(record, &key, KeyOp::Swap { expected, value }, None),
                 None => puts(txn.success.iter().chain(&txn.failure)).for_each(|put| self.unknown_put(record, put)),
             },
-            Request::Delete(delete) if delete.range_end.is_empty() => self.push(record, &delete.key, Ask::Delete, None),
+            Request::Delete(delete) if delete.range_end.is_empty() => {
+                self.push(record, &delete.key, KeyOp::Delete, None)
+            }
             Request::Delete(delete) => {
                 for key in self.slot(&delete.key, &delete.range_end) {
-                    self.push(record, &key, Ask::Delete, None);
+                    self.push(record, &key, KeyOp::Delete, None);
                 }
             }
             Request::Revoke { lease } => {
                 for key in self.leased.get(lease).cloned().unwrap_or_default() {
-                    self.push(record, &key, Ask::Revoke { lease: *lease }, None);
+                    self.push(record, &key, KeyOp::Revoke { lease: *lease }, None);
                 }
             }
             Request::Range(_) => {}
@@ -261,19 +263,19 @@ impl Projection {
 
     fn unknown_put(&mut self, record: &Record, put: &PutRequest) {
         if self.present.contains(&put.value) {
-            self.push(record, &put.key, Ask::Put { value: put.value.clone(), lease: put.lease }, None);
+            self.push(record, &put.key, KeyOp::Put { value: put.value.clone(), lease: put.lease }, None);
         }
     }
 
     /// Skips keys with expiring leases, whose deletion time is unknown. Each part gets its own client number, because
     /// the parts of one request overlap.
-    fn push(&mut self, record: &Record, key: &Bytes, ask: Ask, answer: Option<Observation>) {
+    fn push(&mut self, record: &Record, key: &Bytes, key_op: KeyOp, answer: Option<Observation>) {
         if !key.starts_with(CONTENDED) {
             return;
         }
         let client = (record.client as u64) << 32 | self.operations.len() as u64;
         let ret = answer.map(|answer| (nanos(record.returned), answer));
-        self.operations.push(Operation { client, call: nanos(record.invoked), op: (key.clone(), ask), ret });
+        self.operations.push(Operation { client, call: nanos(record.invoked), op: (key.clone(), key_op), ret });
     }
 
     fn slot(&self, from: &Bytes, to: &Bytes) -> Vec<Bytes> {

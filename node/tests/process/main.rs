@@ -93,7 +93,7 @@ fn the_history_stays_linearizable_across_the_revision_jump_of_a_recovery() {
 
 #[test]
 #[ignore = "needs an optimised build: .ci/long has it"]
-fn two_hundred_groups_sleep_wake_elect_and_survive_a_lost_majority() {
+fn two_hundred_groups_quiesce_wake_elect_and_survive_a_lost_majority() {
     scenario("raft", groups::rest_wake_elect_recover);
 }
 

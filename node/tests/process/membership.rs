@@ -21,7 +21,7 @@ use super::{CLIENTS, jump, linear, survey};
 use crate::harness::{Cluster, MEMBERS, Server, TIMEOUT, until_async};
 
 /// A cluster under load.
-pub struct World {
+pub struct Scenario {
     cluster: Cluster,
     shared: Rc<Shared>,
     clients: tokio::task::JoinSet<()>,
@@ -30,7 +30,7 @@ pub struct World {
     before_jump: Option<Vec<Event>>,
 }
 
-impl World {
+impl Scenario {
     async fn start(protocol: &'static str, seed: u64, full: bool) -> Self {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
         cluster.flag("--protocol");
@@ -194,12 +194,12 @@ impl World {
     /// Removes member `at`, which must notify its clients, exit with 0 and refuse to restart.
     async fn remove(&mut self, at: usize) {
         let name = format!("m{at}");
-        let told = tokio::task::spawn_local(await_stop_notice(self.channel(at)));
+        let notified = tokio::task::spawn_local(await_stop_notice(self.channel(at)));
         self.member_until(&["remove", &name], |members| members.iter().all(|member| member["name"] != *name)).await;
         self.shared.active.borrow_mut().retain(|active| *active != at);
         let status = until_async("the removed member ends", async || self.cluster.exited(at)).await;
         assert!(status.success(), "{status}: {}", self.cluster.log_tail(at));
-        assert!(told.await.unwrap(), "its clients hear that the server stopped: {}", self.cluster.log_tail(at));
+        assert!(notified.await.unwrap(), "its clients hear that the server stopped: {}", self.cluster.log_tail(at));
         assert!(self.cluster.log_text(at).contains("was removed from its cluster"), "{}", self.cluster.log_tail(at));
         self.stays_out(at).await;
     }
@@ -207,7 +207,7 @@ impl World {
     /// A removed member fails to start, with an explanatory error.
     async fn stays_out(&mut self, at: usize) {
         self.cluster.launch(at);
-        let status = until_async("the removed member is refused", async || self.cluster.exited(at)).await;
+        let status = until_async("the removed member is rejected", async || self.cluster.exited(at)).await;
         assert!(!status.success(), "a removed member started again: {}", self.cluster.log_tail(at));
         assert!(self.cluster.log_text(at).contains("triune member add"), "{}", self.cluster.log_tail(at));
     }
@@ -249,107 +249,107 @@ impl World {
 
 /// Runs every maintenance operation on a healthy cluster, in sequence.
 pub async fn grow_shrink_heal_upgrade(protocol: &'static str, seed: u64, full: bool) -> Result<(), Violation> {
-    let mut world = World::start(protocol, seed, full).await;
+    let mut scenario = Scenario::start(protocol, seed, full).await;
     let some = if full { 3_000 } else { 300 };
-    world.load(some).await;
+    scenario.load(some).await;
 
-    world.say("a learner is added");
-    world.add(3, true).await;
-    world.load(some).await;
-    world.say("it is promoted");
-    world
+    scenario.say("a learner is added");
+    scenario.add(3, true).await;
+    scenario.load(some).await;
+    scenario.say("it is promoted");
+    scenario
         .member_until(&["promote", "m3"], |members| {
             members.iter().any(|member| member["name"] == "m3" && member["isLearner"] == false)
         })
         .await;
-    moves(&mut world, 3).await;
-    world.load(some / 3).await;
-    let leader = world.leader().await;
+    moves(&mut scenario, 3).await;
+    scenario.load(some / 3).await;
+    let leader = scenario.leader().await;
     let victim = (0..MEMBERS).find(|at| *at != leader).unwrap();
-    world.say(&format!("m{victim} is removed"));
-    world.remove(victim).await;
-    world.load(some).await;
+    scenario.say(&format!("m{victim} is removed"));
+    scenario.remove(victim).await;
+    scenario.load(some).await;
 
-    let leader = world.leader().await;
-    let blank = world.active().into_iter().find(|at| *at != leader).unwrap();
-    world.say(&format!("m{blank} comes back with a blank disk"));
-    world.cluster.kill(blank);
-    std::fs::remove_dir_all(world.cluster.data(blank)).unwrap();
-    world.cluster.launch(blank);
-    world.await_service(blank).await;
-    world.await_voter(blank).await;
-    world.load(some).await;
+    let leader = scenario.leader().await;
+    let blank = scenario.active().into_iter().find(|at| *at != leader).unwrap();
+    scenario.say(&format!("m{blank} comes back with a blank disk"));
+    scenario.cluster.kill(blank);
+    std::fs::remove_dir_all(scenario.cluster.data(blank)).unwrap();
+    scenario.cluster.launch(blank);
+    scenario.await_service(blank).await;
+    scenario.await_voter(blank).await;
+    scenario.load(some).await;
 
-    for at in world.active() {
-        world.say(&format!("m{at} is restarted"));
-        world.stop(at).await;
-        world.cluster.launch(at);
-        world.await_service(at).await;
-        world.load(some / 3).await;
+    for at in scenario.active() {
+        scenario.say(&format!("m{at} is restarted"));
+        scenario.stop(at).await;
+        scenario.cluster.launch(at);
+        scenario.await_service(at).await;
+        scenario.load(some / 3).await;
     }
 
-    transfer_to_one_that_stands_still(&mut world).await;
-    world.load(some).await;
+    transfer_to_paused_member(&mut scenario).await;
+    scenario.load(some).await;
 
-    let leader = world.leader().await;
-    world.say(&format!("a plain add; then m{leader}, which leads, is removed"));
-    world.add(4, false).await;
-    world.await_voter(4).await;
-    world.remove(leader).await;
-    world.load(some).await;
-    assert_eq!(world.members().await.len(), MEMBERS);
+    let leader = scenario.leader().await;
+    scenario.say(&format!("a plain add; then m{leader}, which leads, is removed"));
+    scenario.add(4, false).await;
+    scenario.await_voter(4).await;
+    scenario.remove(leader).await;
+    scenario.load(some).await;
+    assert_eq!(scenario.members().await.len(), MEMBERS);
 
-    let leader = world.leader().await;
-    let away = world.active().into_iter().find(|at| *at != leader).unwrap();
-    world.say(&format!("m{away} is removed while it is down, and hears of it when it is back"));
-    world.cluster.kill(away);
-    world.shared.active.borrow_mut().retain(|at| *at != away);
+    let leader = scenario.leader().await;
+    let away = scenario.active().into_iter().find(|at| *at != leader).unwrap();
+    scenario.say(&format!("m{away} is removed while it is down, and hears of it when it is back"));
+    scenario.cluster.kill(away);
+    scenario.shared.active.borrow_mut().retain(|at| *at != away);
     let name = format!("m{away}");
-    world.member_until(&["remove", &name], |members| members.iter().all(|member| member["name"] != *name)).await;
-    world.cluster.launch(away);
-    let status = until_async("the member learns that it was removed", async || world.cluster.exited(away)).await;
-    assert!(status.success(), "{status}: {}", world.cluster.log_tail(away));
-    world.stays_out(away).await;
-    world.load(some).await;
-    world.finish().await
+    scenario.member_until(&["remove", &name], |members| members.iter().all(|member| member["name"] != *name)).await;
+    scenario.cluster.launch(away);
+    let status = until_async("the member learns that it was removed", async || scenario.cluster.exited(away)).await;
+    assert!(status.success(), "{status}: {}", scenario.cluster.log_tail(away));
+    scenario.stays_out(away).await;
+    scenario.load(some).await;
+    scenario.finish().await
 }
 
 /// Updates a member's peer address, then restarts it there.
-async fn moves(world: &mut World, at: usize) {
+async fn moves(scenario: &mut Scenario, at: usize) {
     let name = format!("m{at}");
-    let before = world.cluster.peer_addrs()[at].clone();
-    let after = world.cluster.move_peer(at);
-    world.say(&format!("{name} moves from {before} to {after}"));
+    let before = scenario.cluster.peer_addrs()[at].clone();
+    let after = scenario.cluster.move_peer(at);
+    scenario.say(&format!("{name} moves from {before} to {after}"));
     let there = |members: &[Value], addr: &str| {
         let urls = Value::from(vec![format!("http://{addr}")]);
         members.iter().any(|member| member["name"] == *name && member["peerURLs"] == urls)
     };
-    assert!(there(&world.members().await, &before));
-    world.member_until(&["update", &name, "--peer-addr", &after], |members| there(members, &after)).await;
-    world.stop(at).await;
-    world.cluster.launch(at);
-    world.await_service(at).await;
-    assert!(there(&world.members().await, &after), "it announces the same address at startup");
+    assert!(there(&scenario.members().await, &before));
+    scenario.member_until(&["update", &name, "--peer-addr", &after], |members| there(members, &after)).await;
+    scenario.stop(at).await;
+    scenario.cluster.launch(at);
+    scenario.await_service(at).await;
+    assert!(there(&scenario.members().await, &after), "it announces the same address at startup");
 }
 
 /// A leadership transfer to a paused member times out, and writes continue.
-async fn transfer_to_one_that_stands_still(world: &mut World) {
-    let leader = world.leader().await;
-    let paused = world.active().into_iter().find(|at| *at != leader).unwrap();
+async fn transfer_to_paused_member(scenario: &mut Scenario) {
+    let leader = scenario.leader().await;
+    let paused = scenario.active().into_iter().find(|at| *at != leader).unwrap();
     let name = format!("m{paused}");
-    let id = world.members().await.iter().find(|m| m["name"] == *name).unwrap()["ID"].as_str().unwrap().to_owned();
+    let id = scenario.members().await.iter().find(|m| m["name"] == *name).unwrap()["ID"].as_str().unwrap().to_owned();
     let target_id = u64::from_str_radix(&id, 16).unwrap();
-    world.say(&format!("m{leader} hands its leadership to m{paused}, which is paused"));
-    world.cluster.pause(paused);
-    let mut client = MaintenanceClient::new(world.channel(leader));
+    scenario.say(&format!("m{leader} hands its leadership to m{paused}, which is paused"));
+    scenario.cluster.pause(paused);
+    let mut client = MaintenanceClient::new(scenario.channel(leader));
     let asked = client.move_leader(MoveLeaderRequest { target_id });
     let answer = tokio::time::timeout(TIMEOUT, asked).await.expect("the transfer has a deadline");
     assert!(answer.is_err(), "a paused member cannot take over: {answer:?}");
     // Goes through the log, and leaves nothing behind that the history would have to explain.
     let nothing = DeleteRangeRequest { key: "t/nothing".into(), ..DeleteRangeRequest::default() };
     until_async("a write succeeds", async || {
-        for at in world.active().into_iter().filter(|at| *at != paused) {
-            let mut client = KvClient::new(world.channel(at));
+        for at in scenario.active().into_iter().filter(|at| *at != paused) {
+            let mut client = KvClient::new(scenario.channel(at));
             if let Ok(Ok(_)) = tokio::time::timeout(ANSWER_MAX, client.delete_range(nothing.clone())).await {
                 return Some(());
             }
@@ -358,115 +358,116 @@ async fn transfer_to_one_that_stands_still(world: &mut World) {
     })
     .await;
     // A leader that shuts down does not wait longer for that member.
-    let leader = world.leader().await;
-    world.say(&format!("m{leader} stops, and m{paused}, which is paused, does not take over"));
-    world.stop(leader).await;
-    world.cluster.resume(paused);
-    world.cluster.launch(leader);
-    survey::await_service(&mut world.cluster, &world.shared.asked()).await;
+    let leader = scenario.leader().await;
+    scenario.say(&format!("m{leader} stops, and m{paused}, which is paused, does not take over"));
+    scenario.stop(leader).await;
+    scenario.cluster.resume(paused);
+    scenario.cluster.launch(leader);
+    survey::await_service(&mut scenario.cluster, &scenario.shared.asked()).await;
 }
 
 /// Two of three directories are lost. The leader's becomes a new cluster, which grows again.
 pub async fn majority_lost(protocol: &'static str, seed: u64, full: bool) -> Result<(), Violation> {
-    let mut world = World::start(protocol, seed, full).await;
+    let mut scenario = Scenario::start(protocol, seed, full).await;
     let some = if full { 5_000 } else { 500 };
-    world.load(some).await;
-    let survivor = leader_survives(&mut world).await;
-    stop_survivor(&mut world, survivor).await;
-    recover_and_start(&mut world, survivor, &["--exact"]).await;
-    grow_again(world, survivor, some).await
+    scenario.load(some).await;
+    let survivor = leader_survives(&mut scenario).await;
+    stop_survivor(&mut scenario, survivor).await;
+    recover_and_start(&mut scenario, survivor, &["--exact"]).await;
+    grow_again(scenario, survivor, some).await
 }
 
 /// Like [`majority_lost`], with the default recovery, after which the revision jumps.
 pub async fn majority_lost_and_revision_jumps(protocol: &'static str, seed: u64, full: bool) -> Result<(), Violation> {
-    let mut world = World::start(protocol, seed, full).await;
+    let mut scenario = Scenario::start(protocol, seed, full).await;
     let some = if full { 5_000 } else { 500 };
-    world.load(some).await;
-    let survivor = leader_survives(&mut world).await;
-    stop_survivor(&mut world, survivor).await;
+    scenario.load(some).await;
+    let survivor = leader_survives(&mut scenario).await;
+    stop_survivor(&mut scenario, survivor).await;
 
-    world.say("the history is read from a copy of the survivor");
-    let data = world.cluster.data(survivor);
+    scenario.say("the history is read from a copy of the survivor");
+    let data = scenario.cluster.data(survivor);
     let original = data.with_extension("original");
     std::fs::rename(&data, &original).unwrap();
     assert!(Command::new("cp").arg("-a").args([&original, &data]).status().unwrap().success());
-    recover_and_start(&mut world, survivor, &["--exact"]).await;
-    world.before_jump = Some(survey::events(&world.channel(survivor)).await.map_err(Violation::Contradiction)?);
-    world.stop(survivor).await;
+    recover_and_start(&mut scenario, survivor, &["--exact"]).await;
+    scenario.before_jump = Some(survey::events(&scenario.channel(survivor)).await.map_err(Violation::Contradiction)?);
+    scenario.stop(survivor).await;
     std::fs::remove_dir_all(&data).unwrap();
     std::fs::rename(&original, &data).unwrap();
 
-    recover_and_start(&mut world, survivor, &[]).await;
-    grow_again(world, survivor, some).await
+    recover_and_start(&mut scenario, survivor, &[]).await;
+    grow_again(scenario, survivor, some).await
 }
 
 /// The leader's directory is lost as well, in the middle of the load.
 pub async fn majority_lost_with_the_leader(protocol: &'static str, seed: u64, full: bool) -> Result<(), Violation> {
-    let mut world = World::start(protocol, seed, full).await;
+    let mut scenario = Scenario::start(protocol, seed, full).await;
     let some = if full { 5_000 } else { 500 };
-    world.load(some).await;
-    let survivor = follower_survives(&mut world, some).await;
-    stop_survivor(&mut world, survivor).await;
-    recover_and_start(&mut world, survivor, &["--exact"]).await;
-    grow_again(world, survivor, some).await
+    scenario.load(some).await;
+    let survivor = follower_survives(&mut scenario, some).await;
+    stop_survivor(&mut scenario, survivor).await;
+    recover_and_start(&mut scenario, survivor, &["--exact"]).await;
+    grow_again(scenario, survivor, some).await
 }
 
 /// Pausing one member ensures that the other follower has every acknowledged write. The leader and the paused member
 /// are then lost together.
-async fn follower_survives(world: &mut World, some: usize) -> usize {
-    let leader = world.leader().await;
+async fn follower_survives(scenario: &mut Scenario, some: usize) -> usize {
+    let leader = scenario.leader().await;
     let survivor = (0..MEMBERS).find(|at| *at != leader).unwrap();
     let still = (0..MEMBERS).find(|at| ![leader, survivor].contains(at)).unwrap();
-    world.cluster.pause(still);
-    world.shared.active.borrow_mut().retain(|at| *at != still);
-    world.load(some).await;
-    let leader = world.leader().await;
+    scenario.cluster.pause(still);
+    scenario.shared.active.borrow_mut().retain(|at| *at != still);
+    scenario.load(some).await;
+    let leader = scenario.leader().await;
     let survivor =
         if leader == survivor { (0..MEMBERS).find(|at| ![leader, still].contains(at)).unwrap() } else { survivor };
-    world.say(&format!("m{leader}, which leads, and m{still} are lost with their disks; m{survivor} is left"));
+    scenario.say(&format!("m{leader}, which leads, and m{still} are lost with their disks; m{survivor} is left"));
     for at in [leader, still] {
-        world.cluster.kill(at);
-        std::fs::remove_dir_all(world.cluster.data(at)).unwrap();
+        scenario.cluster.kill(at);
+        std::fs::remove_dir_all(scenario.cluster.data(at)).unwrap();
     }
     survivor
 }
 
 /// All but the leader are lost. It is guaranteed to have every acknowledged write.
-async fn leader_survives(world: &mut World) -> usize {
+async fn leader_survives(scenario: &mut Scenario) -> usize {
     loop {
-        let leader = world.leader().await;
+        let leader = scenario.leader().await;
         let lost: Vec<usize> = (0..MEMBERS).filter(|at| *at != leader).collect();
-        lost.iter().for_each(|at| world.cluster.pause(*at));
-        let still = MaintenanceClient::new(world.channel(leader)).status(StatusRequest {}).await.unwrap().into_inner();
+        lost.iter().for_each(|at| scenario.cluster.pause(*at));
+        let still =
+            MaintenanceClient::new(scenario.channel(leader)).status(StatusRequest {}).await.unwrap().into_inner();
         if still.header.is_some_and(|header| header.member_id == still.leader) {
-            world.say(&format!("all but m{leader} are lost with their disks"));
+            scenario.say(&format!("all but m{leader} are lost with their disks"));
             for at in lost {
-                world.cluster.kill(at);
-                std::fs::remove_dir_all(world.cluster.data(at)).unwrap();
+                scenario.cluster.kill(at);
+                std::fs::remove_dir_all(scenario.cluster.data(at)).unwrap();
             }
             return leader;
         }
-        lost.iter().for_each(|at| world.cluster.resume(*at));
+        lost.iter().for_each(|at| scenario.cluster.resume(*at));
     }
 }
 
 /// Pauses the clients and stops the survivor, which cannot be recovered while it runs.
-async fn stop_survivor(world: &mut World, survivor: usize) {
-    *world.shared.active.borrow_mut() = vec![survivor];
-    world.shared.hold().await;
-    let running = world.recover(survivor, &[]).await;
+async fn stop_survivor(scenario: &mut Scenario, survivor: usize) {
+    *scenario.shared.active.borrow_mut() = vec![survivor];
+    scenario.shared.hold().await;
+    let running = scenario.recover(survivor, &[]).await;
     let words = String::from_utf8_lossy(&running.stderr).into_owned();
     assert!(!running.status.success(), "{words}");
     assert!(words.contains("stop the member first"), "{words}");
-    world.stop(survivor).await;
+    scenario.stop(survivor).await;
 }
 
 /// Makes the survivor a new cluster of one member, after a dry run.
-async fn recover_and_start(world: &mut World, survivor: usize, options: &[&str]) {
+async fn recover_and_start(scenario: &mut Scenario, survivor: usize, options: &[&str]) {
     for dry in [true, false] {
         let mut options = options.to_vec();
         options.extend(dry.then_some("--dry-run"));
-        let output = world.recover(survivor, &options).await;
+        let output = scenario.recover(survivor, &options).await;
         let words = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(output.status.success(), "{words}");
         let report = String::from_utf8(output.stdout).unwrap();
@@ -474,31 +475,31 @@ async fn recover_and_start(world: &mut World, survivor: usize, options: &[&str])
         assert!(report.contains("entries stay"), "{report}");
         assert!(report.contains("no longer members"), "{report}");
     }
-    world.cluster.start_by(survivor, &[]);
-    world.cluster.launch(survivor);
-    world.await_service(survivor).await;
-    let members = world.members().await;
+    scenario.cluster.start_by(survivor, &[]);
+    scenario.cluster.launch(survivor);
+    scenario.await_service(survivor).await;
+    let members = scenario.members().await;
     assert_eq!(members.len(), 1, "{members:?}");
 }
 
 /// The recovered cluster grows to three under load, and then runs without the survivor.
-async fn grow_again(mut world: World, survivor: usize, some: usize) -> Result<(), Violation> {
-    world.shared.held.set(false);
-    world.load(some / 3).await;
+async fn grow_again(mut scenario: Scenario, survivor: usize, some: usize) -> Result<(), Violation> {
+    scenario.shared.held.set(false);
+    scenario.load(some / 3).await;
     for at in [3, 4] {
-        world.say(&format!("m{at} is added to the new cluster"));
-        world.add(at, false).await;
-        world.await_voter(at).await;
-        world.load(some / 3).await;
+        scenario.say(&format!("m{at} is added to the new cluster"));
+        scenario.add(at, false).await;
+        scenario.await_voter(at).await;
+        scenario.load(some / 3).await;
     }
     // All three are voters, so one may fail.
-    world.cluster.kill(survivor);
-    world.shared.active.borrow_mut().retain(|at| *at != survivor);
-    world.load(some / 3).await;
-    world.cluster.launch(survivor);
-    world.await_service(survivor).await;
-    world.shared.active.borrow_mut().push(survivor);
-    world.finish().await
+    scenario.cluster.kill(survivor);
+    scenario.shared.active.borrow_mut().retain(|at| *at != survivor);
+    scenario.load(some / 3).await;
+    scenario.cluster.launch(survivor);
+    scenario.await_service(survivor).await;
+    scenario.shared.active.borrow_mut().push(survivor);
+    scenario.finish().await
 }
 
 /// Polls a member until it reports that it has stopped. Returns false if it exits first.

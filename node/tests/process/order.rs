@@ -37,7 +37,7 @@ impl fmt::Display for Violation {
 
 impl Violation {
     /// Adds the member's name to the checker's message.
-    fn told(violation: &order::Violation, asked: impl Fn(usize) -> usize) -> Self {
+    fn with_member(violation: &order::Violation, asked: impl Fn(usize) -> usize) -> Self {
         use order::Violation as Judged;
         let through = match violation {
             Judged::Lost { op, .. }
@@ -68,7 +68,7 @@ pub fn check(records: &[Record], events: &[Event], expiring: &BTreeSet<i64>) -> 
     let order = MemberOrder { member: "the watch".to_owned(), revisions };
     let report = order::check(&history, &[order], |lease| expiring.contains(&lease));
     let asked = |number: usize| records[places[number]].member;
-    let mut report = report.map_err(|violation| Violation::told(&violation, asked))?;
+    let mut report = report.map_err(|violation| Violation::with_member(&violation, asked))?;
     report.took_effect = report.took_effect.iter().map(|number| places[*number]).collect();
     report.revokes.values_mut().for_each(|number| *number = places[*number]);
     Ok(report)
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_shows_what_was_not_asked_for_is_found() {
+    fn a_response_that_shows_what_was_not_requested_is_found() {
         let answered = |response| Outcome::Answered { revision: 2, response };
         let mut blind = put("a", 0..1, None);
         blind.outcome = answered(Response::Put(PutResponse { prev_kv: Some(kv("x", 1)), ..PutResponse::default() }));

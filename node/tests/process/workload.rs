@@ -164,7 +164,7 @@ impl Client {
                 Some(lease) => Request::Revoke { lease },
                 None => read(&key, false),
             },
-            97 => return self.fleeting_put().await,
+            97 => return self.expiring_put().await,
             _ => return self.keep_alive().await,
         };
         self.send(request, Some(slot)).await;
@@ -240,7 +240,7 @@ impl Client {
     }
 
     /// A put on a key of its own with a short lease that is never renewed.
-    async fn fleeting_put(&mut self) {
+    async fn expiring_put(&mut self) {
         let Some(lease) = self.grant(SHORT_TTL_S).await else { return };
         self.shared.expiring.borrow_mut().insert(lease);
         let key = Bytes::from(format!("x/{}/{}", self.number, self.values));
@@ -290,7 +290,7 @@ impl Client {
 
     /// Records whether a member served or validly rejected the request. Otherwise the client tries the next member,
     /// with a new value that distinguishes the attempts.
-    fn note(&mut self, served: bool) {
+    fn record_availability(&mut self, served: bool) {
         if served {
             self.unserved_since = None;
             return;
@@ -310,7 +310,7 @@ impl Client {
         let invoked = self.shared.began.elapsed();
         let answer = within(call(channel, &request)).await;
         let returned = self.shared.began.elapsed();
-        self.note(answer.as_ref().err().is_none_or(is_rejection));
+        self.record_availability(answer.as_ref().err().is_none_or(is_rejection));
         let outcome = match answer {
             Ok((header, response)) => {
                 let header = header.expect("an answer has a header");
@@ -326,7 +326,7 @@ impl Client {
         let record = Record { client: self.number, member, invoked, returned, request, outcome };
         self.shared.records.borrow_mut().push(record);
         if failed {
-            tokio::time::sleep(FAILURE_PAUSE).await; // a member that is down refuses at once: no storm of refusals
+            tokio::time::sleep(FAILURE_PAUSE).await; // a member that is down fails immediately: avoid a retry storm
         }
     }
 

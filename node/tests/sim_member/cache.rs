@@ -283,7 +283,7 @@ impl History {
     fn place(&mut self, token: u64, position: Option<u64>) -> Result<(), &'static str> {
         require(
             *self.positions.entry(token).or_insert(position) == position,
-            "a command ran twice or after a refusal",
+            "a command ran twice or after a rejection",
         )?;
         require(position.is_none_or(|at| *self.tokens.entry(at).or_insert(token) == token), "a position has two tokens")
     }

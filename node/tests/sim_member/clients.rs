@@ -29,14 +29,14 @@ pub type Judge = register::Keyed<Bytes, register::Register<Bytes>>;
 pub struct Open {
     pub at: Nanos,
     pub node: usize,
-    pub asked: Asked,
+    pub asked: ClientRequest,
     /// The pairs of a range that have arrived before its last chunk.
     pub chunks: Vec<mvcc::KeyValue>,
 }
 
 /// A request as the checkers see it. `None` if it changes no key.
 #[derive(Debug)]
-pub struct Asked {
+pub struct ClientRequest {
     pub op: Option<Op>,
     pub single: Option<Single>,
     pub kind: Kind,
@@ -97,7 +97,7 @@ impl Clients {
     }
 
     /// Picks the next request at random.
-    pub fn draw(&mut self, compact_to: i64) -> (Call, Asked) {
+    pub fn draw(&mut self, compact_to: i64) -> (Call, ClientRequest) {
         self.asked += 1;
         match self.rng.below(125) {
             _ if self.has_only_orders => self.orders.draw(&mut self.rng),
@@ -116,14 +116,14 @@ impl Clients {
         }
     }
 
-    fn put_single(&mut self) -> (Call, Asked) {
+    fn put_single(&mut self) -> (Call, ClientRequest) {
         let (key, value) = (self.key("s"), self.value());
         let call =
             Call::write(kv::Op::Put(mvcc::PutOp { key: key.clone(), value: value.clone(), ..Default::default() }));
         kv(call, Op::put(key.clone(), value.clone()), Some((key, RegisterOp::Put(value))))
     }
 
-    fn delete_single(&mut self) -> (Call, Asked) {
+    fn delete_single(&mut self) -> (Call, ClientRequest) {
         let key = self.key("s");
         // With small slices, the pair is read and the response sent after later entries.
         let op = mvcc::DeleteRangeOp { key: key.clone(), prev_kv: true, ..Default::default() };
@@ -131,7 +131,7 @@ impl Clients {
         kv(call, Op::delete(key.clone()), Some((key, RegisterOp::Delete)))
     }
 
-    fn get(&mut self) -> (Call, Asked) {
+    fn get(&mut self) -> (Call, ClientRequest) {
         let key = self.key("s");
         let serializable = self.rng.below(4) == 0;
         let call = read_call(
@@ -144,7 +144,7 @@ impl Clients {
         kv(call, Op::range(KeyRange::key(key.clone())), Some((key, RegisterOp::Get)))
     }
 
-    fn cas(&mut self) -> (Call, Asked) {
+    fn cas(&mut self) -> (Call, ClientRequest) {
         let (key, value) = (self.key("s"), self.value());
         let revision = self.seen.get(&key).copied().unwrap_or(0);
         let compare = mvcc::Compare {
@@ -166,7 +166,7 @@ impl Clients {
         kv(kv::txn(op, Consistency::Linearizable), ours, Some(single))
     }
 
-    fn txn(&mut self) -> (Call, Asked) {
+    fn txn(&mut self) -> (Call, ClientRequest) {
         let (a, b) = (self.key("t"), self.key("t"));
         let (va, gone) = (self.value(), self.rng.coin());
         let range = mvcc::RangeOp { key: "t".into(), range_end: "u".into(), ..Default::default() };
@@ -204,7 +204,7 @@ impl Clients {
         kv(kv::txn(op, Consistency::Linearizable), ours, None)
     }
 
-    fn range(&mut self) -> (Call, Asked) {
+    fn range(&mut self) -> (Call, ClientRequest) {
         let serializable = self.rng.coin();
         let op = mvcc::RangeOp { key: "s".into(), range_end: "u".into(), ..Default::default() };
         let range = KeyRange::of("s", "u");
@@ -212,7 +212,7 @@ impl Clients {
         kv(read_call(kv::Query::Range(op), Consistency::linearizable_if(!serializable)), ours, None)
     }
 
-    fn leased_put(&mut self) -> (Call, Asked) {
+    fn leased_put(&mut self) -> (Call, ClientRequest) {
         let (key, value) = (self.key("t"), self.value());
         let lease = self.rng.pick(&self.leases).copied().unwrap_or(0);
         let call = Call::write(kv::Op::Put(mvcc::PutOp {
@@ -224,21 +224,21 @@ impl Clients {
         kv(call, Op::one(Act::Put { key, value, lease }), None)
     }
 
-    fn grant(&mut self) -> (Call, Asked) {
+    fn grant(&mut self) -> (Call, ClientRequest) {
         let ttl_s = i64::try_from(self.rng.range(2, 6)).unwrap();
         let call = Call::write(kv::Op::LeaseGrant(mvcc::LeaseGrantOp { ttl_s, id: 0 }));
-        (call, Asked { op: None, single: None, kind: Kind::Grant })
+        (call, ClientRequest { op: None, single: None, kind: Kind::Grant })
     }
 
-    fn keep_alive(&mut self) -> (Call, Asked) {
+    fn keep_alive(&mut self) -> (Call, ClientRequest) {
         let lease = self.rng.pick(&self.leases).copied().unwrap_or(99);
         (
             Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease)),
-            Asked { op: None, single: None, kind: Kind::KeepAlive(lease) },
+            ClientRequest { op: None, single: None, kind: Kind::KeepAlive(lease) },
         )
     }
 
-    fn revoke(&mut self) -> (Call, Asked) {
+    fn revoke(&mut self) -> (Call, ClientRequest) {
         let lease = self.rng.pick(&self.leases).copied().unwrap_or(99);
         self.leases.retain(|id| *id != lease);
         kv(
@@ -293,7 +293,7 @@ impl Clients {
             Err(error)
                 if asked.kind == Kind::Compact
                     && matches!(error.as_own(), Some(KvError::Compacted { .. } | KvError::FutureRev { .. })) => {}
-            Err(other) => return Err(format!("{asked:?} was refused: {other}")),
+            Err(other) => return Err(format!("{asked:?} was rejected: {other}")),
             Ok(Reply::Kv(kv::KvReply::LeaseGrant { id, .. })) => self.leases.push(id),
             Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id, ttl })) => {
                 if ttl == 0 {
@@ -344,7 +344,7 @@ impl Clients {
 
 impl Histories {
     /// Records an unknown outcome: the call took effect once or never.
-    pub fn lost(&mut self, client: u64, at: Nanos, asked: Asked) {
+    pub fn lost(&mut self, client: u64, at: Nanos, asked: ClientRequest) {
         if let Some(op) = asked.single {
             self.single.push(Operation { client, call: at, op, ret: None });
         }
@@ -354,13 +354,13 @@ impl Histories {
     }
 }
 
-fn kv(call: Call, op: Op, single: Option<Single>) -> (Call, Asked) {
-    (call, Asked { op: Some(op), single, kind: Kind::Kv })
+fn kv(call: Call, op: Op, single: Option<Single>) -> (Call, ClientRequest) {
+    (call, ClientRequest { op: Some(op), single, kind: Kind::Kv })
 }
 
-fn compact(revision: i64) -> (Call, Asked) {
+fn compact(revision: i64) -> (Call, ClientRequest) {
     let call = Call::write(kv::Op::Compact(mvcc::CompactOp { revision, physical: revision % 2 == 0 }));
-    (call, Asked { op: None, single: None, kind: Kind::Compact })
+    (call, ClientRequest { op: None, single: None, kind: Kind::Compact })
 }
 
 fn kv_of(kv: &mvcc::KeyValue) -> Kv {

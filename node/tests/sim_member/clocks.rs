@@ -89,7 +89,7 @@ impl ClockChecker {
             return Err(format!("the log time of {} is off by {log_ms} ms", node.name));
         }
         if wall_time_ms.unsigned_abs() > DELAY_MS_MAX && !self.was_misled {
-            return Err(format!("one wrong clock has moved the time of day of {} by {wall_time_ms} ms", node.name));
+            return Err(format!("one wrong clock has moved the wall-clock time of {} by {wall_time_ms} ms", node.name));
         }
         Ok(())
     }

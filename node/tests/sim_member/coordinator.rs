@@ -11,7 +11,7 @@ use triune_transport::Nanos;
 use triune_txn::global::{Branch, Coordinator, Error, Next, Now, Options, RetryReason, Transaction, Vote};
 
 #[test]
-fn a_client_that_hangs_up_releases_its_keys_and_commits_nothing() {
+fn a_client_that_disconnects_releases_its_keys_and_commits_nothing() {
     let (mut coordinator, _) = preparing();
     assert!(coordinator.abandon(), "the groups may hold keys");
     let aborts = calls(step(&mut coordinator, 0, vec![vote(), vote()]));

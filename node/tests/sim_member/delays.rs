@@ -254,7 +254,7 @@ impl DelayClients {
                 Ok(QueueReply::Released)
             }
             Some(other) => return Err(format!("unexpected {other:?}")),
-            None => Err(error.expect("only a refusal has no answer")),
+            None => Err(error.expect("only a rejection has no answer")),
         };
         leader.worker.task.complete_call(answer);
         if leader.is_deposed && self.rng.below(8) == 0 {

@@ -85,7 +85,7 @@ pub struct Node {
     /// The data groups that had only a tombstone in the log at the last start.
     pub erased_logs: Vec<GroupId>,
     /// The groups that were quiescent at the last check.
-    pub asleep: usize,
+    pub quiescent_groups: usize,
     /// The incarnation, which each start increments. Events of earlier incarnations are ignored.
     pub life: u64,
     pub member: Option<Member>,
@@ -150,7 +150,7 @@ impl Node {
             is_log_corrupt: false,
             groups,
             erased_logs: Vec::new(),
-            asleep: 0,
+            quiescent_groups: 0,
             life: 0,
             member: None,
             wal: None,
@@ -193,7 +193,7 @@ impl Node {
         let (wal, found) = self.open_log()?;
         assert!(
             !found.is_faulty() || self.is_log_corrupt,
-            "{}: acknowledged bytes are damaged without an injected fault: {found:?}",
+            "{}: acknowledged bytes are corrupt without an injected fault: {found:?}",
             self.name
         );
         let stream = found.streams.get(&Stream(GROUP.0)).cloned().unwrap_or_default();
@@ -225,7 +225,7 @@ impl Node {
         }
         #[cfg(feature = "mutants")]
         {
-            replica.mutant = PLANTED.get();
+            replica.mutant = MUTANT.get();
         }
         let flush_every = Nanos::from_millis(if boot % 7 < 2 { 1_000 } else { 100 });
         let log_keep = Nanos::from_secs(3 + boot % 11);
@@ -303,7 +303,7 @@ impl Node {
 
     /// The process ends. `commits`: whether the store's write in progress got through.
     pub fn end(&mut self, commits: bool) {
-        (self.member, self.asleep, self.cluster_clock) = (None, 0, None);
+        (self.member, self.quiescent_groups, self.cluster_clock) = (None, 0, None);
         self.wal = None;
         match self.jobs.pop_front().filter(|_| self.job_under_way && commits) {
             Some(Job::Flush(flush)) => _ = self.files.commit(flush),
@@ -395,5 +395,5 @@ impl Node {
 #[cfg(feature = "mutants")]
 thread_local! {
     /// The mutant for all replicas that start on this thread.
-    pub static PLANTED: std::cell::Cell<Option<triune_consensus::Mutant>> = const { std::cell::Cell::new(None) };
+    pub static MUTANT: std::cell::Cell<Option<triune_consensus::Mutant>> = const { std::cell::Cell::new(None) };
 }

@@ -41,7 +41,7 @@ pub enum TaskResult {
     /// The task is complete.
     Done,
     /// Rejected for a valid reason.
-    GivenUp,
+    Rejected,
     /// Retry the call.
     Again,
     /// Rejected for an impossible reason.
@@ -96,18 +96,18 @@ impl Task {
             (Self::Add { .. }, Err(RequestError::PeerUrlExists | RequestError::MemberExists)) => TaskResult::Done,
             (Self::Remove { .. }, Err(RequestError::MemberNotFound)) => TaskResult::Done,
             (Self::Promote { .. }, Err(RequestError::NotLearner)) => TaskResult::Done,
-            (Self::Add { .. }, Err(RequestError::TooManyLearners { .. })) => TaskResult::GivenUp,
+            (Self::Add { .. }, Err(RequestError::TooManyLearners { .. })) => TaskResult::Rejected,
             (Self::Promote { .. }, Err(RequestError::LearnerNotReady)) => TaskResult::Again,
             (Self::Promote { .. }, Err(RequestError::MemberNotFound | RequestError::TooManyVoters { .. })) => {
-                TaskResult::GivenUp
+                TaskResult::Rejected
             }
             (
                 Self::Remove { .. },
                 Err(RequestError::Unhealthy | RequestError::NotEnoughStarted | RequestError::Invalid(_)),
-            ) => TaskResult::GivenUp,
-            (Self::Update { .. }, Err(RequestError::MemberNotFound)) => TaskResult::GivenUp,
+            ) => TaskResult::Rejected,
+            (Self::Update { .. }, Err(RequestError::MemberNotFound)) => TaskResult::Rejected,
             (Self::Move { .. }, Err(RequestError::BadTransferee | RequestError::TransferTimedOut)) => {
-                TaskResult::GivenUp
+                TaskResult::Rejected
             }
             (_, Err(_)) => TaskResult::Wrong,
         }

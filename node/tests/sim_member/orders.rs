@@ -26,7 +26,7 @@ use triune_sim::{Counters, Rng};
 use triune_transport::{GroupId, Nanos};
 
 use crate::atomic::{Found, History};
-use crate::clients::{Asked, Kind};
+use crate::clients::{ClientRequest, Kind};
 use crate::node::Node;
 use crate::typed::{Reply, StoreQuery as _};
 
@@ -67,7 +67,7 @@ impl Orders {
     }
 
     /// Places a new order, retries the newest one, or looks for it in one store.
-    pub fn draw(&mut self, rng: &mut Rng) -> (Call, Asked) {
+    pub fn draw(&mut self, rng: &mut Rng) -> (Call, ClientRequest) {
         let choice = rng.below(6) as usize;
         self.newest += u64::from(choice > 3);
         let (order, kind) = (self.newest, Kind::Order(self.newest));
@@ -78,7 +78,7 @@ impl Orders {
             };
             return (
                 Call::Read { group, query, consistency: Consistency::Linearizable },
-                Asked { op: None, single: None, kind },
+                ClientRequest { op: None, single: None, kind },
             );
         }
         let op = Op::Txn {
@@ -86,7 +86,7 @@ impl Orders {
             success: vec![Act::Put { key: key(order), value: key(order), lease: 0 }],
             failure: Vec::new(),
         };
-        (place(order), Asked { op: Some(op), single: None, kind })
+        (place(order), ClientRequest { op: Some(op), single: None, kind })
     }
 
     /// Records a reply. For a transaction, returns the key-value store's part of it.

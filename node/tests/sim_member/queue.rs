@@ -250,7 +250,7 @@ impl QueueClients {
                         return Ok(());
                     }
                     Err(QueueError::Storage) if self.expects_corruption => {
-                        counters.hit("fetch of damaged records");
+                        counters.hit("fetch of corrupt records");
                         return Ok(());
                     }
                     result => result.map_err(|error| error.to_string())?,

@@ -26,7 +26,7 @@ pub const SOMETIMES: [&str; 9] = [
     "Redis series in order",
     "Redis command forwarded",
     "Redis request shared",
-    "Redis command refused",
+    "Redis command rejected",
     "Redis outcome unknown",
     "memory class lost",
     "memory class handed over",
@@ -142,7 +142,7 @@ impl RedisClients {
             // Only the read after the write was rejected.
             ["+OK", length, error, _] if length.starts_with(':') && error.starts_with('-') => Ok(()),
             ["+OK", error, .., _] | ["+OK", .., error, _] if error.starts_with('-') => {
-                counters.hit("Redis command refused");
+                counters.hit("Redis command rejected");
                 history.rejected.extend(call.token);
                 history.check_rejected()
             }
@@ -189,7 +189,7 @@ fn check_series(letters: &str, lines: &[&str], counters: &mut Counters) -> Resul
     for (letter, length) in letters.chars().zip(lengths).filter(|(_, length)| !length.starts_with('-')) {
         expected.push(letter);
         if *length != format!(":{}", expected.len()) {
-            return Err("a command of a series has run twice, too early, or although it was refused".into());
+            return Err("a command of a series has run twice, too early, or although it was rejected".into());
         }
     }
     if !value.starts_with('-') && value.trim_start_matches("$-1") != expected {
@@ -268,6 +268,6 @@ impl History {
             let mut seen = self.rejected.clone();
             generation.tokens.iter().find(|token| !seen.insert(**token))
         });
-        twice.map_or(Ok(()), |token| Err(format!("token {token} was appended twice, or although it was refused")))
+        twice.map_or(Ok(()), |token| Err(format!("token {token} was appended twice, or although it was rejected")))
     }
 }

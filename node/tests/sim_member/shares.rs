@@ -261,7 +261,7 @@ impl ShareClients {
             }
             Step::Settle(copies) => {
                 let settlements = vec![Settlement { partition, acks: worker.acks.clone(), copies: copies.clone() }];
-                self.note_settlement(worker);
+                self.record_settlement(worker);
                 Op::Settle(Settle { group_id, holder, rules, ends_session: worker.ends_session, settlements })
             }
             Step::Vanish | Step::Done => unreachable!("such a worker is not idle"),
@@ -270,7 +270,7 @@ impl ShareClients {
     }
 
     /// Reports to the checker what the worker's settlement may change.
-    fn note_settlement(&mut self, worker: &mut Worker) {
+    fn record_settlement(&mut self, worker: &mut Worker) {
         let mut until_ms = if worker.is_repeating { 0 } else { u64::MAX };
         for (offset, verdict) in verdicts(&worker.acks) {
             let (job, count) = (self.jobs.at((worker.partition, offset)), worker.counts[&offset]);

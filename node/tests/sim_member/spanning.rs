@@ -401,7 +401,7 @@ impl History {
     }
 
     fn place(&mut self, token: u64, count: Option<u64>) -> Result<(), &'static str> {
-        require(*self.counts.entry(token).or_insert(count) == count, "it ran twice, or after a refusal")?;
+        require(*self.counts.entry(token).or_insert(count) == count, "it ran twice, or after a rejection")?;
         require(count.is_none_or(|at| *self.tokens.entry(at).or_insert(token) == token), "a count has two writers")?;
         require(self.found.get(&token).is_none_or(|min| count >= Some(*min)), "a stale read of the memory class")
     }

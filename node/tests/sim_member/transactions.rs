@@ -40,7 +40,7 @@ pub const SOMETIMES: [&str; 6] = [
     "Kafka transaction aborted",
     "Kafka transaction lost",
     "Kafka transaction over groups",
-    "late Kafka request refused",
+    "late Kafka request rejected",
     "Kafka branch joined by the member",
 ];
 

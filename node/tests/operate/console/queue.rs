@@ -157,7 +157,7 @@ fn pages_and_counts_leave_out_the_gap_of_a_restore() {
 }
 
 #[test]
-fn records_need_the_right_to_read_and_members_the_right_to_describe() {
+fn records_need_the_permission_to_read_and_members_the_permission_to_describe() {
     let cluster = secured_member(&[]);
     add_user(&cluster, "anna", &[".triune/mq/t", ".triune/group/g"]);
     add_user(&cluster, "monitor", &[]);

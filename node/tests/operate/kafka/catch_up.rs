@@ -81,7 +81,7 @@ fn only_missing_records_are_sent(protocol: &'static str) {
 }
 
 #[test]
-fn a_member_that_was_away_receives_only_the_records_that_it_lacks() {
+fn a_member_that_was_down_receives_only_the_records_that_it_lacks() {
     only_missing_records_are_sent("--protocol=raft");
 }
 

@@ -77,7 +77,7 @@ fn retention_frees_the_quota_and_the_disk(cluster: &Cluster) {
     assert_eq!(delete_records(&mut client, 3), (ErrorCode::OFFSET_OUT_OF_RANGE, -1));
     assert_eq!(delete_records(&mut client, 1), (ErrorCode::NONE, 1));
     assert_eq!(client.fetch("t", 0, 0), Err(ErrorCode::OFFSET_OUT_OF_RANGE));
-    until("there is room, without an alarm to disarm", || command(cluster, "produce t", "young").ok());
+    until("there is space, without an alarm to disarm", || command(cluster, "produce t", "young").ok());
 
     command(cluster, "topic alter t --set retention.ms=3600000", "").unwrap();
     until("the files shrink", || (0..3).all(|member| segment_bytes(cluster, member) < 100).then_some(()));

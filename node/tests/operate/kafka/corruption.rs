@@ -15,7 +15,7 @@ use crate::redis::{Redis, owner};
 use crate::{channel, get, put, runtime};
 
 const INTACT: usize = 0;
-const HARMED: usize = 1;
+const FAULTY: usize = 1;
 const LAGGING: usize = 2;
 
 const STATE: &str = "groups/0/state";
@@ -25,7 +25,7 @@ const WRITES: usize = 70;
 const FIRST_MISSED: usize = 60;
 
 #[derive(Clone, Copy, Debug)]
-enum Harm {
+enum FileFault {
     Delete,
     Empty,
     /// Truncates the second half of the written bytes.
@@ -66,9 +66,9 @@ impl Scenario {
         }
         for n in 0..WRITES {
             if n == 1 {
-                cluster.pause(HARMED);
-                copy(&cluster.data(HARMED), &cluster.data(HARMED).with_extension("older"));
-                cluster.resume(HARMED);
+                cluster.pause(FAULTY);
+                copy(&cluster.data(FAULTY), &cluster.data(FAULTY).with_extension("older"));
+                cluster.resume(FAULTY);
             }
             if n == FIRST_MISSED {
                 cluster.terminate(LAGGING);
@@ -82,7 +82,7 @@ impl Scenario {
             // The last of these flushes shows that the one before it has compacted the start of the log.
             if [0, FIRST_MISSED - 2, FIRST_MISSED - 1].contains(&n) {
                 let bytes = (n + 1) * batch(value(n)).len();
-                until("it is flushed", || (segment_bytes(&cluster, HARMED) >= bytes).then_some(()));
+                until("it is flushed", || (segment_bytes(&cluster, FAULTY) >= bytes).then_some(()));
             }
         }
         cluster.kill_all();
@@ -95,7 +95,7 @@ impl Scenario {
     /// Lists the faulty member's files whose names end with `suffix`.
     fn files(&self, suffix: &str) -> Vec<String> {
         let mut find = Command::new("find");
-        find.arg(self.cluster.data(HARMED).with_extension("saved")).args(["-type", "f", "-printf", "%P\n"]);
+        find.arg(self.cluster.data(FAULTY).with_extension("saved")).args(["-type", "f", "-printf", "%P\n"]);
         let mut files: Vec<_> =
             output(&mut find).unwrap().lines().filter(|it| it.ends_with(suffix)).map(String::from).collect();
         files.sort();
@@ -103,8 +103,8 @@ impl Scenario {
     }
 
     /// Resets all directories, corrupts the files, and starts the faulty member.
-    fn harm(&mut self, files: &[&str], harm: Harm) {
-        eprintln!("{harm:?} {files:?}");
+    fn inject(&mut self, files: &[&str], fault: FileFault) {
+        eprintln!("{fault:?} {files:?}");
         let cluster = &mut self.cluster;
         cluster.kill_all();
         for dir in (0..3).map(|member| cluster.data(member)) {
@@ -112,16 +112,16 @@ impl Scenario {
             remove(&dir.with_extension("log"));
             copy(&dir.with_extension("saved"), &dir);
         }
-        let dir = cluster.data(HARMED);
+        let dir = cluster.data(FAULTY);
         for (file, other) in files.iter().zip(files.iter().rev()) {
             let path = dir.join(file);
-            match harm {
-                Harm::Delete => remove(&path),
-                Harm::Empty => edit(&path, |bytes, _| bytes.clear()),
-                Harm::Truncate => edit(&path, Vec::truncate),
-                Harm::Zero => edit(&path, |bytes, _| bytes.fill(0)),
-                Harm::ZeroTail => edit(&path, |bytes, middle| bytes[middle..].fill(0)),
-                Harm::Flip => {
+            match fault {
+                FileFault::Delete => remove(&path),
+                FileFault::Empty => edit(&path, |bytes, _| bytes.clear()),
+                FileFault::Truncate => edit(&path, Vec::truncate),
+                FileFault::Zero => edit(&path, |bytes, _| bytes.fill(0)),
+                FileFault::ZeroTail => edit(&path, |bytes, middle| bytes[middle..].fill(0)),
+                FileFault::Flip => {
                     flip(&path, b"value ", 0);
                     edit(&path, |bytes, middle| {
                         if let Some(byte) = bytes.get_mut(middle) {
@@ -129,19 +129,19 @@ impl Scenario {
                         }
                     });
                 }
-                Harm::OlderCopy => replace(&path, dir.with_extension("older").join(file)),
-                Harm::OtherMembersCopy => replace(&path, cluster.data(LAGGING).join(file)),
-                Harm::Swap => replace(&path, dir.with_extension("saved").join(other)),
+                FileFault::OlderCopy => replace(&path, dir.with_extension("older").join(file)),
+                FileFault::OtherMembersCopy => replace(&path, cluster.data(LAGGING).join(file)),
+                FileFault::Swap => replace(&path, dir.with_extension("saved").join(other)),
             }
         }
-        cluster.launch(HARMED);
+        cluster.launch(FAULTY);
     }
 
     /// The faulty member has its log, so it and the lagging one recover without the intact one.
     fn expect_repair(&mut self) {
         self.cluster.launch(LAGGING);
         self.expect_all_writes(LAGGING);
-        self.expect_all_writes(HARMED);
+        self.expect_all_writes(FAULTY);
     }
 
     /// The faulty member reports the problem, and nothing is lost once the intact one is back.
@@ -150,11 +150,11 @@ impl Scenario {
         cluster.launch(LAGGING);
         let reasons = ["corrupt", "has no identity", "belongs to member"];
         let reason =
-            until("it gives a reason", || reasons.into_iter().find(|it| cluster.log_text(HARMED).contains(it)));
+            until("it gives a reason", || reasons.into_iter().find(|it| cluster.log_text(FAULTY).contains(it)));
         if reason == "belongs to member" {
-            cluster.kill(HARMED);
-            remove(&cluster.data(HARMED));
-            cluster.launch(HARMED);
+            cluster.kill(FAULTY);
+            remove(&cluster.data(FAULTY));
+            cluster.launch(FAULTY);
         }
         // A read waits for a leader. That gives the two the time for an election that would lose the writes.
         if let Some(last) = lookup(cluster, LAGGING, WRITES - 1) {
@@ -219,16 +219,16 @@ fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>, usize)) {
 #[test]
 fn a_truncated_log_does_not_vote() {
     let mut scenario = Scenario::new(Groups::One);
-    scenario.harm(&[&scenario.files(".seg").pop().unwrap()], Harm::Truncate);
+    scenario.inject(&[&scenario.files(".seg").pop().unwrap()], FileFault::Truncate);
     scenario.expect_wait();
 }
 
 #[test]
 fn a_member_with_corrupt_state_files_votes_but_serves_only_after_a_snapshot() {
     let mut scenario = Scenario::new(Groups::WithData);
-    scenario.harm(&[STATE, SHARED], Harm::Zero);
+    scenario.inject(&[STATE, SHARED], FileFault::Zero);
     let cluster = &scenario.cluster;
-    let endpoint = &cluster.endpoints()[HARMED];
+    let endpoint = &cluster.endpoints()[FAULTY];
     until("the status names it", || {
         let status =
             Command::new(env!("CARGO_BIN_EXE_triune")).args(["status", "--endpoints", endpoint]).output().unwrap();
@@ -236,7 +236,7 @@ fn a_member_with_corrupt_state_files_votes_but_serves_only_after_a_snapshot() {
     });
     let local_read = runtime().block_on(async { get(&channel(endpoint), "0", true).await });
     assert_eq!(local_read.unwrap_err().code(), tonic::Code::Unavailable);
-    assert!(cluster.data(HARMED).join("retired-state-1").join(STATE).exists());
+    assert!(cluster.data(FAULTY).join("retired-state-1").join(STATE).exists());
     scenario.expect_repair();
 }
 
@@ -245,17 +245,17 @@ fn the_segments_of_a_missing_state_file_are_moved_aside() {
     let mut scenario = Scenario::new(Groups::One);
     let segments = scenario.files(".log");
     assert!(!segments.is_empty());
-    for harm in [Harm::Delete, Harm::Empty] {
-        scenario.harm(&[STATE], harm);
-        scenario.cluster.await_log(HARMED, "a state file is missing or empty");
-        let aside = scenario.cluster.data(HARMED).join("retired-state-1");
+    for fault in [FileFault::Delete, FileFault::Empty] {
+        scenario.inject(&[STATE], fault);
+        scenario.cluster.await_log(FAULTY, "a state file is missing or empty");
+        let aside = scenario.cluster.data(FAULTY).join("retired-state-1");
         until("the segments are moved aside", || segments.iter().all(|file| aside.join(file).exists()).then_some(()));
     }
     scenario.expect_repair();
 }
 
-fn harm_every_file(groups: Groups) {
-    use Harm::{Delete, Empty, Flip, OlderCopy, OtherMembersCopy, Swap, Truncate, Zero, ZeroTail};
+fn corrupt_every_file(groups: Groups) {
+    use FileFault::{Delete, Empty, Flip, OlderCopy, OtherMembersCopy, Swap, Truncate, Zero, ZeroTail};
 
     let mut scenario = Scenario::new(groups);
     let files = scenario.files("");
@@ -263,41 +263,41 @@ fn harm_every_file(groups: Groups) {
         files.iter().map(String::as_str).partition(|it| it.ends_with(".seg") || *it == "identity");
     let (state, rest): (Vec<_>, Vec<_>) =
         rest.into_iter().partition(|it| it.starts_with("mq/") || [STATE, SHARED].contains(it));
-    for harm in [Delete, Empty, Truncate, Zero, ZeroTail, Flip, OlderCopy, OtherMembersCopy] {
+    for fault in [Delete, Empty, Truncate, Zero, ZeroTail, Flip, OlderCopy, OtherMembersCopy] {
         for file in &log {
-            scenario.harm(&[file], harm);
-            match (*file, harm) {
+            scenario.inject(&[file], fault);
+            match (*file, fault) {
                 ("identity", OlderCopy) => scenario.expect_repair(),
                 _ => scenario.expect_wait(),
             }
         }
         for file in &state {
-            scenario.harm(&[file], harm);
+            scenario.inject(&[file], fault);
             scenario.expect_repair();
         }
-        scenario.harm(&rest, harm);
+        scenario.inject(&rest, fault);
         scenario.expect_repair();
     }
-    scenario.harm(&["wal", "groups"], Delete);
+    scenario.inject(&["wal", "groups"], Delete);
     scenario.expect_wait();
-    scenario.harm(&["wal"], OtherMembersCopy);
+    scenario.inject(&["wal"], OtherMembersCopy);
     scenario.expect_wait();
-    scenario.harm(&log[log.len() - 2..], Swap);
+    scenario.inject(&log[log.len() - 2..], Swap);
     scenario.expect_wait();
-    scenario.harm(&state[..2], Swap);
+    scenario.inject(&state[..2], Swap);
     scenario.expect_repair();
 }
 
 #[test]
 #[ignore = "minutes: .ci/long has it"]
-fn no_harm_to_a_file_loses_a_write_with_one_group() {
-    harm_every_file(Groups::One);
+fn no_file_fault_loses_a_write_with_one_group() {
+    corrupt_every_file(Groups::One);
 }
 
 #[test]
 #[ignore = "minutes: .ci/long has it"]
-fn no_harm_to_a_file_loses_a_write_with_data_groups() {
-    harm_every_file(Groups::WithData);
+fn no_file_fault_loses_a_write_with_data_groups() {
+    corrupt_every_file(Groups::WithData);
 }
 
 /// Starts a cluster with a cache value that only a snapshot or the scrub reads from the state files.
@@ -385,7 +385,7 @@ fn a_forced_recovery_keeps_the_segments_when_the_state_file_is_missing() {
 }
 
 #[test]
-fn a_founder_that_started_alone_repairs_its_state_from_later_members() {
+fn an_initial_member_that_started_alone_repairs_its_state_from_later_members() {
     let mut cluster = start_alone();
     write(&cluster, 0, "0", &value(0));
     let endpoint = cluster.endpoints().remove(0);

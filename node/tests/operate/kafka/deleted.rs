@@ -26,7 +26,7 @@ fn deleted_data_of_all_stores_leaves_a_quiet_disk() {
     cluster.flag("--consensus-log-retention=1s");
     cluster.flag("--storage-purge-interval=1s");
     cluster.flag("--storage-segment-size=1MiB");
-    cluster.start_founders();
+    cluster.bootstrap();
     let runtime = crate::runtime();
     let channel = runtime.block_on(async { crate::channel(&cluster.endpoints()[0]) });
     let mut redis = crate::redis::Redis::connect(&cluster.redis_addrs()[0]);
@@ -62,7 +62,7 @@ fn deleted_data_of_all_stores_leaves_a_quiet_disk() {
 
     cluster.kill(0);
     assert!(["public record", "public key", "public-entry"].iter().all(|text| has_on_disk(&cluster, 0, text)));
-    cluster.start_founders();
+    cluster.bootstrap();
     assert_eq!(connect(&cluster, 0).fetch("t", 1, 0).unwrap()[0], value("public record"));
 }
 
@@ -71,7 +71,7 @@ fn a_group_that_moves_takes_its_records_off_the_old_disk() {
     let mut cluster = Cluster::prepare_sized(REAL, 4);
     cluster.flag("--consensus-log-retention=1s");
     cluster.flag("--storage-segment-size=1MiB");
-    cluster.start_founders();
+    cluster.bootstrap();
     let endpoint = cluster.endpoints().remove(0);
     until("the group is added", || triune(&[&"group", &"add", &"1", &"--endpoints", &endpoint]).ok());
     until("the queue has the group", || command(&cluster, "topic create t --set triune.group=2000", "").ok());

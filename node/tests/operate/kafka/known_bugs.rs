@@ -97,7 +97,7 @@ fn a_transaction_survives_a_crash_of_all_members_after_each_request() {
 
 #[test]
 #[ignore = "waits for elections; the gate runs it"]
-fn five_batches_that_are_repeated_after_the_leaders_death_are_stored_once() {
+fn five_batches_that_are_resent_after_the_leaders_death_are_stored_once() {
     let (mut cluster, leader) = start_with(LOSSY, &[]);
     let (mut first, mut second) = (connect(&cluster, leader), connect(&cluster, (leader + 1) % 3));
     let InitProducerIdResponse { producer_id, producer_epoch: epoch, .. } =

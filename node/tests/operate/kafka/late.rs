@@ -287,7 +287,7 @@ fn a_commit_for_very_many_partitions_does_not_reject_the_requests_of_others() {
 }
 
 #[test]
-fn librdkafka_is_told_to_repeat_an_offset_fetch_that_a_member_cannot_serve() {
+fn librdkafka_is_told_to_retry_an_offset_fetch_that_a_member_cannot_serve() {
     let (cluster, leader) = super::start();
     let mut client = connect(&cluster, (leader + 1) % 3);
     client.call(&ApiVersionsRequest { client_software_name: "librdkafka".into(), ..Default::default() });

@@ -137,7 +137,7 @@ fn a_bad_partition_does_not_hold_back_the_others(member: &mut Member, client: &m
 }
 
 #[test]
-fn at_a_shared_limit_the_largest_taker_waits_and_nothing_is_forgotten() {
+fn at_a_shared_limit_the_largest_user_waits_and_nothing_is_forgotten() {
     let flags = ["--limit-override=mq.producer_states_max=100", "--limit-override=kafka.large_requests_bytes_max=3MiB"];
     let (cluster, leader) = super::start_with(Server::Triune { disk: "real" }, &flags);
     let member = &Member { cluster, at: (leader + 1) % 3 };

@@ -12,7 +12,7 @@ use super::client::{Client, batch, fetch, frame, produce, record, values};
 use crate::harness::until;
 
 #[test]
-fn edge_cases_and_bad_input_get_kafkas_answers() {
+fn edge_cases_and_bad_input_get_kafkas_responses() {
     let (cluster, leader) = super::start();
     let addr = &std::env::var("KAFKA_REFERENCE").unwrap_or_else(|_| cluster.kafka_addrs().remove((leader + 1) % 3));
     let client = &mut Client::connect(addr);

@@ -123,7 +123,7 @@ fn the_offsets_topic_shows_what_the_reader_may_describe(
     }
     assert_eq!(commits(root, 0, end).unwrap().len(), 3);
     // An empty batch takes the reader past the last hidden commit.
-    let seen = until("the right applies", || commits(alice, 0, end).ok());
+    let seen = until("the permission applies", || commits(alice, 0, end).ok());
     let seen: Vec<_> = seen.iter().map(|batch| (batch.base_offset(), batch.records().unwrap().len())).collect();
     assert_eq!(seen, [(end + 1, 1), (end + 2, 0)]);
     // A search for a time, or for the newest record, would reveal when a hidden commit was made.

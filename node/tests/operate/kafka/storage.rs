@@ -86,7 +86,7 @@ fn records_survive_a_snapshot_a_defragmentation_a_power_loss_and_a_lost_file() {
 
 #[test]
 #[ignore = "needs root or etcdctl; the gate runs it"]
-fn a_full_disk_loses_nothing_and_is_left_by_deleting_another_topic() {
+fn a_full_disk_loses_nothing_and_recovers_by_deleting_another_topic() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
     let _disks = crate::disks::SmallDisks::mount(&cluster);
     cluster.flag("--mq-disk-free-min=0");
@@ -126,7 +126,7 @@ fn put(cluster: &Cluster, member: usize) -> Result<i64, tonic::Code> {
 
 #[test]
 #[ignore = "needs root or etcdctl; the gate runs it"]
-fn a_producer_leaves_room_on_the_disk_for_the_other_stores() {
+fn a_producer_leaves_space_on_the_disk_for_the_other_stores() {
     let (cluster, _disks) = start_on_small_disks("--groups=1");
     let (mut client, request) = (connect(&cluster, 0), produce("t", batch(vec![7; 32 << 10])));
     let error = Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR);
@@ -140,7 +140,7 @@ fn a_producer_leaves_room_on_the_disk_for_the_other_stores() {
 
 #[test]
 #[ignore = "needs root or etcdctl; the gate runs it"]
-fn a_leader_with_a_full_disk_drops_behind_and_catches_up_when_it_has_room() {
+fn a_leader_with_a_full_disk_falls_behind_and_catches_up_when_it_has_space() {
     let (mut cluster, _disks) = start_on_small_disks("--groups=3");
     let full = super::named_leader(&cluster, 0);
     let filler = cluster.data(full).join("filler");

@@ -17,7 +17,7 @@ const OK: ErrorCode = ErrorCode::NONE;
 const BAD_ASSIGNMENT: ErrorCode = ErrorCode::INVALID_REPLICA_ASSIGNMENT;
 
 #[test]
-fn a_topic_keeps_the_replicas_that_were_asked_for_while_members_stop_and_join() {
+fn a_topic_keeps_the_replicas_that_were_requested_while_members_stop_and_join() {
     let (mut cluster, leader) = start();
     let client = &mut connect(&cluster, leader);
     for (name, factor) in [("one", 1), ("two", 2), ("three", 3)] {
@@ -66,7 +66,7 @@ fn a_cluster_that_shrinks_keeps_the_factor_of_its_topics_and_enforces_min_insync
         let remove = || triune(&[&"member", &"remove", &name, &"--timeout=60s", &"--endpoints", endpoint]);
         until("the member is removed", || remove().ok());
     }
-    until("acks=all is refused", || (client.produce(&to_all) == Err(ErrorCode::NOT_ENOUGH_REPLICAS)).then_some(()));
+    until("acks=all is rejected", || (client.produce(&to_all) == Err(ErrorCode::NOT_ENOUGH_REPLICAS)).then_some(()));
     let to_leader = ProduceRequest { acks: 1, ..to_all };
     until("acks=1 is accepted", || client.produce(&to_leader).ok());
     assert_eq!(["t", "made"].map(|name| counts(client, name)), [[3, 1, 2]; 2]);
@@ -185,7 +185,7 @@ fn the_offsets_topic_shows_the_commits_and_cannot_be_changed() {
     let value = [&b"\0\x03\0\0\0\0\0\0\0\x07\xff\xff\xff\xff\0\x01m"[..], &found.timestamp_ms.to_be_bytes()].concat();
     assert_eq!(found, Record { offset: 1, key: key.clone(), value: Some(value.into()), ..found.clone() });
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
-    assert!((found.timestamp_ms - now_ms).abs() < 600_000, "it is the time of day");
+    assert!((found.timestamp_ms - now_ms).abs() < 600_000, "it is the wall-clock time");
     let times = [found.timestamp_ms - 60_000, found.timestamp_ms + 60_000, MAX_TIMESTAMP];
     assert_eq!(times.map(|time| offset_at(reader, partition, time)), [1, -1, 1]);
     assert_eq!(commits(reader, partition, 3), Err(ErrorCode::OFFSET_OUT_OF_RANGE));

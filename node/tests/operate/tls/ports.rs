@@ -65,7 +65,7 @@ async fn every_port_rejects_bad_clients_and_serves_others_during_a_stalled_hands
 }
 
 #[tokio::test]
-async fn alpn_is_negotiated_and_a_close_without_goodbye_is_not_an_error() {
+async fn alpn_is_negotiated_and_a_close_without_close_notify_is_not_an_error() {
     let Secured { cluster, ca } = Secured::prepare(&["--tls-client-auth=optional"]).start_alone().await;
     for protocol in ["h2", "http/1.1"] {
         let mut client = ca.connect(&cluster.endpoints()[0], None, &[protocol]);

@@ -27,7 +27,7 @@ pub const SOMETIMES: [&str; 6] = [
 ];
 
 /// Rare events that must occur over thousands of seeds.
-pub const RARELY: [&str; 2] = ["script refused", "script killed"];
+pub const RARELY: [&str; 2] = ["script rejected", "script killed"];
 
 pub struct ScriptClients {
     pub rng: Rng,
@@ -156,7 +156,7 @@ impl ScriptClients {
     }
 
     pub fn judge(&self, counters: &mut Counters) -> Result<(), String> {
-        let log = self.final_log.as_ref().expect("the world has waited for it");
+        let log = self.final_log.as_ref().expect("the simulation has waited for it");
         self.history.judge(log, counters).map_err(|what| format!("scripts: {what}"))
     }
 
@@ -272,7 +272,7 @@ impl ScriptClients {
             // An error that comes from the script's code names it, and is not a rejection.
             [Reply::Error(error)] if error.contains("killed") || !error.contains("user_script") => {
                 counters.add("script killed", error.contains("killed").into());
-                counters.add("script refused", call.is_script.into());
+                counters.add("script rejected", call.is_script.into());
                 self.history.reject(token);
                 return Ok(());
             }

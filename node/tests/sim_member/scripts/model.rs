@@ -126,7 +126,7 @@ impl History {
         for &token in log {
             let call = self.call(token);
             if places.insert(token, states.len()).is_some() || call.outcome == Outcome::Rejected {
-                return Err(format!("call {token} ran twice, or although it was refused: {call:?}"));
+                return Err(format!("call {token} ran twice, or although it was rejected: {call:?}"));
             }
             let next = states[states.len() - 1].after(call.action, token);
             states.push(next.ok_or_else(|| format!("call {token} wrote although its condition was false: {call:?}"))?);

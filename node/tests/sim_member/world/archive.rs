@@ -25,7 +25,7 @@ use triune_storage::testing::MemObjects;
 use triune_transport::{ClusterId, GroupId, Nanos};
 
 use super::restored::Acknowledged;
-use super::{Ev, World};
+use super::{Ev, Simulation};
 use crate::files::Files;
 use crate::node::Node;
 use crate::typed::Reply;
@@ -242,7 +242,7 @@ impl Archiver {
     }
 }
 
-impl World {
+impl Simulation {
     /// Takes the next step of the member that believes that it leads group 0.
     pub(super) fn run_archiver(&mut self) -> Result<(), String> {
         let acknowledged = self.acknowledged();

@@ -4,12 +4,12 @@ use triune_consensus::MachineInput;
 use triune_member::api::{Call, Request, RequestError, RequestId};
 use triune_transport::{GroupId, Nanos};
 
-use super::{Ev, World};
+use super::{Ev, Simulation};
 use crate::clients::Open;
 use crate::clocks::Clocks;
 use crate::typed::Reply;
 
-impl World {
+impl Simulation {
     pub(super) fn plan_client(&mut self, mean_ms: u64, event: Ev) {
         let pause = self.rng.exponential(Nanos::from_millis(mean_ms * self.slowdown));
         self.events.push(self.now.after(Nanos::from_micros(100)).after(pause), event);
@@ -36,9 +36,9 @@ impl World {
         }
         // Revisions that every member's watch has passed may be compacted.
         let watching = self.orders.iter().zip(&self.nodes).filter(|(_, node)| !node.gone);
-        let told =
+        let reported =
             watching.map(|(order, _)| order).map(|order| order.last().map_or(1, |r| r.revision)).min().unwrap_or(1);
-        let (call, asked) = self.clients.draw(told - 1);
+        let (call, asked) = self.clients.draw(reported - 1);
         let open = Open { at: self.now, node: n, asked, chunks: Vec::new() };
         self.open.insert(id, (client, open));
         self.input(n, MachineInput::Request(Request::call(id, call)))

@@ -4,9 +4,9 @@ use triune_member::api::{Header, Reply, Request, RequestError, RequestId, WaitPo
 use triune_transport::Nanos;
 use triune_txn::global::Next;
 
-use super::{Ev, World};
+use super::{Ev, Simulation};
 
-impl World {
+impl Simulation {
     /// After the other clients have stopped, this one continues until it has read the final state.
     pub(super) fn ask_spanning(&mut self) -> Result<(), String> {
         let Some(clients) = self.spanning.as_mut().filter(|clients| !clients.has_read_last) else { return Ok(()) };

@@ -8,7 +8,7 @@ use triune_sim::SimDisk;
 use triune_storage::{Disk as _, OpenMode};
 use triune_transport::Nanos;
 
-use super::World;
+use super::Simulation;
 use crate::files::Files;
 use crate::node::Node;
 
@@ -16,7 +16,7 @@ use crate::node::Node;
 pub const OF_CORRUPTION: [&str; 5] =
     ["state file lost", "state file rolled back", "state repaired", "corrupt log retired", "corrupt log kept"];
 
-impl World {
+impl Simulation {
     /// Lets a bare majority acknowledge writes, and stops it. One of its members then starts with a corrupt file
     /// together with the lagging ones, and the intact ones follow only after the time for an election.
     pub(super) fn corrupt_one_file(&mut self, all: &[usize]) -> Result<(), String> {

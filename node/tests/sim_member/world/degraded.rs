@@ -15,11 +15,11 @@ use triune_member::placement::is_data_group;
 use triune_sim::{Fault, NetConfig, Ppm, Topology};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::World;
+use super::Simulation;
 
 /// What is wrong with the member.
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Sickness {
+enum Degradation {
     HangingDisk,
     SlowDisk,
     LossyLinks,
@@ -37,7 +37,7 @@ enum Service {
 
 /// The calls of this phase.
 #[derive(Default)]
-pub(super) struct Checkups {
+pub(super) struct ServiceChecks {
     open: BTreeMap<RequestId, (usize, Service)>,
     /// When each healthy member last provided each service, plus the rounds since then that a snapshot has taken.
     served_at: BTreeMap<(usize, Service), Nanos>,
@@ -47,7 +47,7 @@ pub(super) struct Checkups {
     excused: BTreeMap<(usize, Service), Nanos>,
 }
 
-impl Checkups {
+impl ServiceChecks {
     pub(super) fn waits_for(&self, id: RequestId) -> bool {
         self.open.contains_key(&id)
     }
@@ -79,9 +79,9 @@ impl Checkups {
     }
 }
 
-impl World {
+impl Simulation {
     /// `all` are the members that run. The degraded one leads group 0, if any member does.
-    pub(super) fn sicken_one_member(&mut self, all: &[usize]) -> Result<(), String> {
+    pub(super) fn degrade_one_member(&mut self, all: &[usize]) -> Result<(), String> {
         // Until a lost disk is replaced, it counts as a voter, and a quorum may need the degraded member.
         self.expect("every lost disk is replaced", Nanos::from_secs(60), |w| Ok(w.hosts_all_voters(all)))?;
         // The guarantee holds if the others are healthy. After a time of general loss, all members have high delays.
@@ -91,44 +91,45 @@ impl World {
             self.let_pass(CALM_FOR)?;
         }
         self.await_all_services(all)?;
-        let Some(sick) = all.iter().copied().find(|n| self.groups_led_by(*n).contains(&0)) else {
+        let Some(degraded) = all.iter().copied().find(|n| self.groups_led_by(*n).contains(&0)) else {
             self.net.set_config(network);
             return Ok(());
         };
-        let kinds = [Sickness::HangingDisk, Sickness::SlowDisk, Sickness::LossyLinks, Sickness::FlappingLinks];
-        let sickness = *self.rng.pick(&kinds).expect("four");
+        let kinds =
+            [Degradation::HangingDisk, Degradation::SlowDisk, Degradation::LossyLinks, Degradation::FlappingLinks];
+        let degradation = *self.rng.pick(&kinds).expect("four");
 
-        let node = self.nodes[sick].id;
-        let until = self.now.after(SICK_FOR);
+        let node = self.nodes[degraded].id;
+        let until = self.now.after(DEGRADED_FOR);
         let span = self.rng.span(Nanos::from_millis(500), Nanos::from_millis(1_500));
-        match sickness {
-            Sickness::HangingDisk => self.carry_out(Fault::DelayDisk { node, delay: Nanos::MAX, until })?,
-            Sickness::SlowDisk => self.carry_out(Fault::DelayDisk { node, delay: span, until })?,
-            Sickness::LossyLinks => {
+        match degradation {
+            Degradation::HangingDisk => self.carry_out(Fault::DelayDisk { node, delay: Nanos::MAX, until })?,
+            Degradation::SlowDisk => self.carry_out(Fault::DelayDisk { node, delay: span, until })?,
+            Degradation::LossyLinks => {
                 let loss = Ppm(self.rng.range(20_000, 300_000) as u32);
                 self.carry_out(Fault::LoseFrames { node, loss, until })?;
             }
-            Sickness::FlappingLinks => {}
+            Degradation::FlappingLinks => {}
         }
-        let calls = self.services_of(all.iter().copied().filter(|n| *n != sick));
-        self.checkups.served_at = calls.iter().map(|call| (*call, self.now)).collect();
+        let calls = self.services_of(all.iter().copied().filter(|n| *n != degraded));
+        self.service_checks.served_at = calls.iter().map(|call| (*call, self.now)).collect();
         while self.now.after(ROUND) < until {
-            if sickness == Sickness::FlappingLinks && self.rng.coin() {
+            if degradation == Degradation::FlappingLinks && self.rng.coin() {
                 let fault = if self.rng.coin() { Fault::Heal } else { Fault::Partition(Topology::Isolate(node)) };
                 self.carry_out(fault)?;
             }
-            self.check_up(&calls)
-                .map_err(|error| format!("{error}, beside {sickness:?} of {}", self.nodes[sick].name))?;
+            self.check_services(&calls)
+                .map_err(|error| format!("{error}, during {degradation:?} of {}", self.nodes[degraded].name))?;
         }
 
-        let led = self.groups_led_by(sick);
-        if sickness == Sickness::HangingDisk && !led.is_empty() {
-            return Err(format!("{} still leads {led:?}, although its disk hangs", self.nodes[sick].name));
+        let led = self.groups_led_by(degraded);
+        if degradation == Degradation::HangingDisk && !led.is_empty() {
+            return Err(format!("{} still leads {led:?}, although its disk hangs", self.nodes[degraded].name));
         }
-        self.counters.hit("served beside a sick member");
+        self.counters.hit("served despite a degraded member");
         self.carry_out(Fault::Heal)?;
         self.net.set_config(network);
-        self.expect("the sick member serves again", Nanos::from_secs(30), |w| w.each_answers(all))
+        self.expect("the degraded member serves again", Nanos::from_secs(30), |w| w.each_answers(all))
     }
 
     /// Whether every voter that the members `all` know of, in any group, is one of them.
@@ -152,9 +153,12 @@ impl World {
     pub(super) fn await_all_services(&mut self, all: &[usize]) -> Result<(), String> {
         let calls = self.services_of(all.iter().copied());
         let end = self.now.after(CATCH_UP_MAX);
-        while let Some((n, service)) = calls.iter().find(|call| !self.checkups.served_at.contains_key(call)) {
+        while let Some((n, service)) = calls.iter().find(|call| !self.service_checks.served_at.contains_key(call)) {
             if self.now > end {
-                return Err(format!("{} does not serve {service:?}, although no member is sick", self.nodes[*n].name));
+                return Err(format!(
+                    "{} does not serve {service:?}, although no member is degraded",
+                    self.nodes[*n].name
+                ));
             }
             self.call_each(&calls)?;
         }
@@ -162,8 +166,8 @@ impl World {
     }
 
     /// Fails if a service has been unavailable for too long. Otherwise requests each again.
-    fn check_up(&mut self, calls: &[(usize, Service)]) -> Result<(), String> {
-        match calls.iter().find(|call| self.now.since(self.checkups.served_at[call]) > OUTAGE_MAX) {
+    fn check_services(&mut self, calls: &[(usize, Service)]) -> Result<(), String> {
+        match calls.iter().find(|call| self.now.since(self.service_checks.served_at[call]) > OUTAGE_MAX) {
             Some((n, service)) => Err(format!("{} has not served {service:?} for {OUTAGE_MAX:?}", self.nodes[*n].name)),
             None => self.call_each(calls),
         }
@@ -174,7 +178,7 @@ impl World {
         for &(n, service) in calls {
             self.next_request += 1;
             let id = RequestId(self.next_request);
-            self.checkups.open.insert(id, (n, service));
+            self.service_checks.open.insert(id, (n, service));
             let call = match service {
                 Service::Write(group) => Call::Probe { group },
                 Service::Renewal => Call::ask::<kv::KvStore>(&kv::Request::keep_alive(-1)),
@@ -182,7 +186,7 @@ impl World {
             self.input(n, MachineInput::Request(Request::call(id, call)))?;
         }
         self.let_pass(ROUND)?;
-        self.checkups.end_round(self.now);
+        self.service_checks.end_round(self.now);
         Ok(())
     }
 
@@ -203,6 +207,6 @@ impl World {
 /// The members' average delays fall to a quarter in this time.
 pub(super) const CALM_FOR: Nanos = Nanos::from_secs(6);
 const CATCH_UP_MAX: Nanos = Nanos::from_secs(30);
-const SICK_FOR: Nanos = Nanos::from_secs(8);
+const DEGRADED_FOR: Nanos = Nanos::from_secs(8);
 const ROUND: Nanos = Nanos::from_millis(200);
 const OUTAGE_MAX: Nanos = Nanos::from_secs(3);

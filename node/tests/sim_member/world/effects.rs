@@ -14,13 +14,13 @@ use triune_storage::{IoSeq, ReadError, StreamId as Stream, WalError};
 use triune_transport::{GroupId, Nanos};
 
 use super::listeners::LEADER_STREAM;
-use super::{Ev, OF_MOVES, World};
+use super::{Ev, OF_MOVES, Simulation};
 use crate::clients::{Kind, event_of};
 use crate::clocks::Clocks;
 use crate::node::{Job, Node, is_tombstone};
 use crate::typed::{Reply, read_call};
 
-impl World {
+impl Simulation {
     pub(super) fn execute(&mut self, n: usize, effects: Vec<MachineEffect<Output>>) -> Result<(), String> {
         for effect in effects {
             if self.nodes[n].member.is_none() {
@@ -49,7 +49,7 @@ impl World {
                     let frame = frame.into_bytes();
                     self.check_sender(n, &frame)?;
                     if self.net.send_bytes(self.now, from, to, channel, frame, &mut out).is_err() {
-                        self.counters.hit("frame refused");
+                        self.counters.hit("frame rejected");
                         self.trace.event(self.now, from, "refused", &to);
                     }
                     self.deliveries(out);
@@ -78,7 +78,7 @@ impl World {
                     }
                 }
                 MachineEffect::Output(output) => self.output(n, output)?,
-                _ => return Err("an effect this world does not know".into()),
+                _ => return Err("an effect this simulation does not know".into()),
             }
         }
         Ok(())
@@ -142,7 +142,7 @@ impl World {
             result if self.clients.orders.waits_for(id) => {
                 self.clients.orders.arrived(id, self.now, result, &mut self.counters);
             }
-            result if self.checkups.waits_for(id) => self.checkups.answered(id, self.now, result.is_ok()),
+            result if self.service_checks.waits_for(id) => self.service_checks.answered(id, self.now, result.is_ok()),
             result if self.probes.contains_key(&id) => {
                 let group = self.probes.remove(&id).expect("just seen");
                 if result.is_ok() {
@@ -217,7 +217,7 @@ impl World {
                 self.plan_job(n);
             }
             Output::Snapshot { group, op } => {
-                self.checkups.observe_snapshot(n, group, &op);
+                self.service_checks.observe_snapshot(n, group, &op);
                 self.nodes[n].jobs.push_back(Job::Snapshot(group, op));
                 self.plan_job(n);
             }
@@ -269,7 +269,7 @@ impl World {
             Output::Drained => self.nodes[n].drained = true,
             Output::Fatal(fatal) => return Err(format!("{} ends: {fatal}", self.nodes[n].name)),
             Output::Store { .. } | Output::Members(_) | Output::Stuck(_) | Output::RemovedPeer { .. } => {}
-            _ => return Err("an output this world does not know".into()),
+            _ => return Err("an output this simulation does not know".into()),
         }
         Ok(())
     }

@@ -7,10 +7,10 @@ use triune_consensus::MachineInput;
 use triune_member::api::{LeaseNeed, Request};
 use triune_transport::Nanos;
 
-use super::{Ev, World};
+use super::{Ev, Simulation};
 use crate::node::GROUP;
 
-impl World {
+impl Simulation {
     /// Clogs all links of the leader of group 0, and gives the other members of `all` a crash hint simultaneously.
     pub(super) fn feign_crash_of_leader(&mut self, all: &[usize]) -> Result<(), String> {
         let Some(leader) = all.iter().copied().find(|n| self.groups_led_by(*n).contains(&GROUP.0)) else {

@@ -14,10 +14,10 @@ use triune_member::testing::Member;
 use triune_sim::{DiskOp, Fault, NetConfig};
 use triune_transport::{Nanos, NodeId};
 
-use super::{Ev, World};
+use super::{Ev, Simulation};
 use crate::node::Node;
 
-impl World {
+impl Simulation {
     pub(super) fn plan_chaos(&mut self) {
         if let Some(at) = self.chaos.next_at() {
             self.events.push(at.max(self.now), Ev::Chaos);
@@ -285,7 +285,7 @@ impl World {
                     self.clocks.stepped(n, ms);
                 }
             }
-            other => return Err(format!("this world does not know {other:?}")),
+            other => return Err(format!("this simulation does not know {other:?}")),
         }
         self.deliveries(out);
         Ok(())

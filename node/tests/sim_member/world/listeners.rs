@@ -13,7 +13,7 @@ use triune_member::api::{Call, RequestId};
 use triune_sim::{Counters, Fault, NetConfig, Ppm, Topology};
 use triune_transport::Nanos;
 
-use super::{Ev, World};
+use super::{Ev, Simulation};
 use crate::redis::Socket;
 
 /// Events that must occur over many seeds.
@@ -115,7 +115,7 @@ impl Listeners {
     }
 
     /// Whether the connection has received `text`, or is closed.
-    fn is_told(&self, socket: Socket, text: &str) -> bool {
+    fn is_notified(&self, socket: Socket, text: &str) -> bool {
         self.connections.get(&socket).is_none_or(|connection| connection.unread.contains(text))
     }
 }
@@ -126,7 +126,7 @@ impl Message {
     }
 }
 
-impl World {
+impl Simulation {
     /// Subscribes at a random member, or publishes there if it has a subscriber.
     pub(super) fn ask_listeners(&mut self) {
         if self.stopped {
@@ -150,7 +150,7 @@ impl World {
         self.expect("every lost disk is replaced", Nanos::from_secs(60), |w| Ok(w.hosts_all_voters(all)))?;
         self.let_pass(super::degraded::CALM_FOR)?;
         self.await_all_services(all)?;
-        self.transfer_beside_subscribers(all)?;
+        self.transfer_with_subscribers(all)?;
         self.interrupt_one_member(all)?;
         self.net.set_config(network);
         self.sync_mean = sync_mean;
@@ -161,7 +161,7 @@ impl World {
         self.expect("every message arrives", Nanos::from_secs(30), |w| Ok(w.listeners.has_delivered(w.phase_at)))
     }
 
-    fn transfer_beside_subscribers(&mut self, all: &[usize]) -> Result<(), String> {
+    fn transfer_with_subscribers(&mut self, all: &[usize]) -> Result<(), String> {
         for n in all {
             self.subscribe(*n);
         }
@@ -198,7 +198,9 @@ impl World {
             "HELLO 3\r\nCLIENT TRACKING ON\r\nSELECT 12\r\nGET none\r\nPING\r\n".into(),
         );
         self.tell_member(n, kv::watch(LEADER_STREAM, WatchRequest::Open { require_leader: true }));
-        self.expect("a tracking client reads", Nanos::from_secs(20), |w| Ok(w.listeners.is_told(tracker, "+PONG")))?;
+        self.expect("a tracking client reads", Nanos::from_secs(20), |w| {
+            Ok(w.listeners.is_notified(tracker, "+PONG"))
+        })?;
 
         let node = self.nodes[n].id;
         let until = self.now.after(TOLD_WITHIN);
@@ -213,11 +215,11 @@ impl World {
         let outcomes = [
             ("a watch", self.listeners.has_watch_ended),
             ("a subscriber", !self.listeners.connections.contains_key(&subscriber)),
-            ("a tracking client", self.listeners.is_told(tracker, "invalidate\r\n_")),
-            ("a memory-class pop", self.listeners.is_told(blocked[0], "-LOADING")),
-            ("a durable pop", self.listeners.is_told(blocked[1], "-LOADING")),
+            ("a tracking client", self.listeners.is_notified(tracker, "invalidate\r\n_")),
+            ("a memory-class pop", self.listeners.is_notified(blocked[0], "-LOADING")),
+            ("a durable pop", self.listeners.is_notified(blocked[1], "-LOADING")),
         ];
-        if let Some((client, _)) = outcomes.iter().find(|(_, is_told)| !is_told) {
+        if let Some((client, _)) = outcomes.iter().find(|(_, is_notified)| !is_notified) {
             return Err(format!("{client} still waits after {cause}"));
         }
         self.counters.hit("listeners sent away");

@@ -5,9 +5,9 @@ use triune_member::api::Request;
 use triune_member::testing::Part;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Ev, World};
+use super::{Ev, Simulation};
 
-impl World {
+impl Simulation {
     pub(super) fn input(&mut self, n: usize, input: MachineInput<Request>) -> Result<(), String> {
         let node = &mut self.nodes[n];
         if node.paused {
@@ -107,10 +107,10 @@ impl World {
         if let Some(archiver) = &mut self.archiver {
             archiver.observe_applied(self.now, node);
         }
-        let (was, now) = (node.asleep, member.quiescent_groups());
-        node.asleep = now;
+        let (was, now) = (node.quiescent_groups, member.quiescent_groups());
+        node.quiescent_groups = now;
         if was != now {
-            self.counters.hit(if was < now { "group fell asleep" } else { "group woken" });
+            self.counters.hit(if was < now { "group quiesced" } else { "group woken" });
         }
         if member.is_mid_entry() {
             self.counters.hit("entry half applied");

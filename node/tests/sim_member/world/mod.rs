@@ -50,7 +50,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use self::archive::Archiver;
 pub use self::archive::OF_ARCHIVE;
 pub use self::corruption::OF_CORRUPTION;
-use self::degraded::Checkups;
+use self::degraded::ServiceChecks;
 use self::listeners::Listeners;
 pub use self::listeners::OF_LISTENERS;
 use self::moves::Moves;
@@ -99,7 +99,7 @@ pub const SOMETIMES: [&str; 47] = [
     "full member dropped behind",
     "disk delayed",
     "lossy links",
-    "served beside a sick member",
+    "served despite a degraded member",
     "wall jump",
     "wall jump of all",
     "snapshot installed",
@@ -128,15 +128,15 @@ pub const SOMETIMES: [&str; 47] = [
 ];
 
 /// Additional events for protocols whose idle groups quiesce (only Raft).
-pub const OF_SLEEP: [&str; 2] = ["group fell asleep", "group woken"];
+pub const OF_QUIESCENCE: [&str; 2] = ["group quiesced", "group woken"];
 
 /// Rare events that must occur over thousands of seeds.
 pub const RARELY: [&str; 7] = [
     "snapshot lost in a crash",
     "outcome unknown",
     "timed out",
-    "flush refused",
-    "flush of the other groups refused",
+    "flush rejected",
+    "flush of the other groups rejected",
     "zone lost among other faults",
     "zone down until its voters count as dead",
 ];
@@ -221,7 +221,7 @@ struct Shape {
     zones: Zones,
 }
 
-struct World {
+struct Simulation {
     now: Nanos,
     rng: Rng,
     events: EventQueue<Ev>,
@@ -269,7 +269,7 @@ struct World {
     /// Probes in flight, and the groups that responded to one in this phase.
     probes: BTreeMap<RequestId, GroupId>,
     probed: BTreeSet<GroupId>,
-    checkups: Checkups,
+    service_checks: ServiceChecks,
     histories: Histories,
     trace: Trace,
     counters: Counters,
@@ -315,7 +315,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     );
     let archiver = Archiver::new(&rng, restores);
     let shape = Shape { members: count, groups, data_groups, awaits_data, allowed_tasks, zones };
-    let mut world = World::new(seed, rng, shape, swarm, Nanos::ZERO..Nanos::from_secs(2));
+    let mut world = Simulation::new(seed, rng, shape, swarm, Nanos::ZERO..Nanos::from_secs(2));
     world.archiver = archiver;
     world.limit_bandwidth();
     for (n, node) in world.nodes.iter_mut().enumerate() {
@@ -339,7 +339,7 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
     Ok(SeedRun { steps: world.steps, faults: world.chaos.drawn(), hash: world.trace.hash(), counters: world.counters })
 }
 
-impl World {
+impl Simulation {
     /// Creates a simulation whose members have not started. It begins at the start of `calm`, and its faults at the
     /// end.
     fn new(seed: u64, mut rng: Rng, shape: Shape, swarm: Swarm, calm: Range<Nanos>) -> Self {
@@ -395,7 +395,7 @@ impl World {
             groups,
             probes: BTreeMap::new(),
             probed: BTreeSet::new(),
-            checkups: Checkups::default(),
+            service_checks: ServiceChecks::default(),
             histories: Histories::default(),
             trace: Trace::with_lines(if std::env::var("TRIUNE_SIM_TRACE").is_ok() { 20_000 } else { 0 }),
             counters: Counters::new(),
@@ -452,7 +452,7 @@ impl World {
             return self.judge_restore();
         }
         self.liveness()?;
-        self.expect("all damage is repaired", Nanos::from_secs(30), |w| Ok(w.bit_rot.is_repaired()))?;
+        self.expect("all corruption is repaired", Nanos::from_secs(30), |w| Ok(w.bit_rot.is_repaired()))?;
         self.judge_cuts()?;
         self.judge_replay()?;
         self.judge_queue()?;
@@ -511,9 +511,9 @@ impl World {
                             }
                             Request::Snapshot { state: Some(_), .. } => self.counters.hit("snapshot installed"),
                             Request::FlushRejected(flush) if flush.file == StoreFile::First => {
-                                self.counters.hit("flush refused")
+                                self.counters.hit("flush rejected")
                             }
-                            Request::FlushRejected(_) => self.counters.hit("flush of the other groups refused"),
+                            Request::FlushRejected(_) => self.counters.hit("flush of the other groups rejected"),
                             _ => {}
                         }
                         let failed = matches!(request, Request::Snapshot { event: SnapshotEvent::Failed { .. }, group, .. }

@@ -13,7 +13,7 @@ use triune_member::testing::Member;
 use triune_storage::{Position, StreamBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 
-use super::{Ev, World};
+use super::{Ev, Simulation};
 use crate::node::{Node, is_tombstone};
 use crate::pipeline::RowsByGroup;
 use crate::typed::Reply;
@@ -65,7 +65,7 @@ impl Moves {
     }
 }
 
-impl World {
+impl Simulation {
     pub(super) fn move_groups(&mut self) -> Result<(), String> {
         let pause = self.rng.exponential(Nanos::from_millis(250));
         self.events.push(self.now.after(pause), Ev::Mover);

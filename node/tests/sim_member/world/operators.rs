@@ -6,12 +6,12 @@ use triune_member::system::MemberRecord;
 use triune_member::testing::Member;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Ev, LOOK_EVERY, World};
+use super::{Ev, LOOK_EVERY, Simulation};
 use crate::node::Node;
 use crate::operator::{self, ClusterView, Operator, RestartStep, Task, TaskResult};
 use crate::typed::Reply;
 
-impl World {
+impl Simulation {
     pub(super) fn operate(&mut self, o: usize) -> Result<(), String> {
         if self.stopped {
             return Ok(());
@@ -88,11 +88,11 @@ impl World {
     pub(super) fn task_answered(&mut self, o: usize, result: &Result<Reply, RequestError>) -> Result<(), String> {
         self.operators[o].asked = false;
         let Some(task) = self.operators[o].task.clone() else { return Ok(()) };
-        self.trace.event(self.now, NodeId(0), "errand", &(&task, result.is_ok()));
+        self.trace.event(self.now, NodeId(0), "operator task", &(&task, result.is_ok()));
         match task.judge(result) {
             TaskResult::Again => return Ok(()),
             TaskResult::Wrong => return Err(format!("{task:?} was answered {result:?}")),
-            TaskResult::GivenUp => self.counters.hit("errand refused"),
+            TaskResult::Rejected => self.counters.hit("operator task rejected"),
             TaskResult::Done => {
                 task.count(&mut self.counters);
                 if let Task::Add { addr, name, .. } = task {

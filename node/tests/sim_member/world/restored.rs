@@ -15,7 +15,7 @@ use triune_storage::OrderedStore as _;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::zones::Zones;
-use super::{Ev, Shape, World};
+use super::{Ev, Shape, Simulation};
 use crate::files::Files;
 use crate::operator::AllowedTasks;
 use crate::orders::JUMP_MIN;
@@ -41,7 +41,7 @@ pub(super) struct Acknowledged {
     kafka_commits: usize,
 }
 
-impl World {
+impl Simulation {
     pub(super) fn acknowledged(&self) -> Acknowledged {
         let count = self.spanning.as_ref().map_or(0, |clients| clients.count());
         Acknowledged { at: self.now, count, kafka_commits: self.queue.transactional.commits() }
@@ -94,15 +94,15 @@ impl World {
 
     /// Fills each initial member's files.
     fn restore(&mut self, archive: &Archive, cut: &Manifest) -> Result<(), String> {
-        let founders = Vec::from_iter(self.formed.iter().map(|member| member.disk));
+        let initial_members = Vec::from_iter(self.formed.iter().map(|member| member.disk));
         for node in &self.nodes {
-            let share =
-                Share::of(&node.name, self.formed.iter().map(|member| member.name.as_str())).expect("it is a founder");
+            let share = Share::of(&node.name, self.formed.iter().map(|member| member.name.as_str()))
+                .expect("it is an initial member");
             let mut restorer = Restorer::new(archive.clone(), &node.files.list, RestoreScope::Member(share));
             let mut open = |group| Ok(node.files.store(group).0 as _);
             let restored = restorer.advance(cut, &mut open, &mut |_| true).and_then(|()| restorer.flush());
             restored.map_err(|error| error.to_string())?;
-            found(&node.files, cut, share, &founders);
+            found(&node.files, cut, share, &initial_members);
         }
         let stores = Vec::from_iter(self.group_rows().swap_remove(0).into_values());
         let has_ended = crate::transactions::have_ended(&stores) && crate::spanning::nothing_remains(&stores);
@@ -140,7 +140,7 @@ impl World {
 }
 
 /// Detaches an initial member's rows from the old cluster, and attaches them to the new one.
-fn found(files: &Files, cut: &Manifest, share: Share, founders: &[NodeId]) {
+fn found(files: &Files, cut: &Manifest, share: Share, initial_members: &[NodeId]) {
     let global = (0..cut.global_groups()).map(GroupId);
     for group in global.clone().chain(cut.data_groups().filter(|group| share.has(*group))) {
         let rows = files.store(group).0;
@@ -148,10 +148,10 @@ fn found(files: &Files, cut: &Manifest, share: Share, founders: &[NodeId]) {
         rows.commit(changes).unwrap();
     }
     for group in global {
-        attach(&*files.store(group).0, Configuration::of(founders.iter().copied())).unwrap();
+        attach(&*files.store(group).0, Configuration::of(initial_members.iter().copied())).unwrap();
     }
     initial_placement::reserve(&*files.first, cut.data_groups()).unwrap();
-    let table = initial_placement::place(&*files.first, founders, cut.global_groups()).unwrap();
+    let table = initial_placement::place(&*files.first, initial_members, cut.global_groups()).unwrap();
     for (group, row) in table.data_rows().filter(|(group, _)| share.has(*group)) {
         attach(&*files.store(group).0, initial_configuration(row)).unwrap();
     }

@@ -16,7 +16,7 @@ use triune_cache::testing::server::{
 use triune_member::api::{Output, Reply, RequestError, RequestId};
 use triune_transport::{GroupId, Nanos};
 
-use super::{Ev, World};
+use super::{Ev, Simulation};
 
 /// Events that must occur over many seeds.
 pub const OF_ROUNDS: [&str; 3] = ["flush during a round", "election during a round", "slots moved during a round"];
@@ -73,7 +73,7 @@ impl Rounds {
     }
 }
 
-impl World {
+impl Simulation {
     /// After the other clients have stopped, these continue until they have read the final state.
     pub(super) fn ask_scripts(&mut self) {
         if self.scripts.has_read_last() {

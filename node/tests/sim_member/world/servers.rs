@@ -12,7 +12,7 @@ use triune_consensus::{MachineEffect, MachineInput};
 use triune_member::api::{Call, Output, Reply, Request, RequestError, RequestId};
 use triune_transport::{GroupId, Nanos};
 
-use super::{Ev, World};
+use super::{Ev, Simulation};
 use crate::redis::{RedisClients, Socket};
 use crate::spanning::SpanningClients;
 
@@ -39,7 +39,7 @@ impl Clock for Now {
     }
 }
 
-impl World {
+impl Simulation {
     pub(super) fn start_server(&mut self, n: usize) {
         let settings = Settings {
             node: self.nodes[n].id,

@@ -11,12 +11,12 @@ use triune_sim::checker::wgl::{Limits, check_by_key};
 use triune_sim::{Fault, NetConfig, Ppm};
 use triune_transport::{Nanos, NodeId};
 
-use super::World;
+use super::Simulation;
 use crate::clients::Judge;
 use crate::node::Node;
 use crate::typed::WithKv as _;
 
-impl World {
+impl Simulation {
     /// After the faults, pending tasks must finish. Then a quorum alone must serve, and finally all members must serve
     /// and converge.
     pub(super) fn liveness(&mut self) -> Result<(), String> {
@@ -25,7 +25,7 @@ impl World {
         if self.allowed_tasks.changes {
             // Which voters are a quorum is only known once nothing changes any more.
             self.end_faults()?;
-            self.expect("every errand ends", Nanos::from_secs(60), |w| {
+            self.expect("every operator task ends", Nanos::from_secs(60), |w| {
                 Ok(w.operators.iter().all(|operator| operator.task.is_none()))
             })?;
             // A member that joins late changes the plan, and the planner changes the voters.
@@ -73,7 +73,7 @@ impl World {
         if self.voters().len() >= 3 && self.rng.below(8) == 0 {
             self.fill_one_disk(&all)?;
         } else if self.voters().len() >= 3 && self.rng.below(4) == 0 {
-            self.sicken_one_member(&all)?;
+            self.degrade_one_member(&all)?;
         } else if self.voters().len() >= 3 && self.rng.coin() {
             self.check_listeners(&all)?;
         }
@@ -87,7 +87,7 @@ impl World {
         if self.rng.coin() {
             self.corrupt_one_file(&all)?;
         }
-        self.expect("all follow the majority's time of day", Nanos::from_secs(20), |w| {
+        self.expect("all follow the majority's wall-clock time", Nanos::from_secs(20), |w| {
             Ok(crate::clocks::follow_majority(w.now, &w.nodes, &w.voters()))
         })?;
         (self.stopped, self.slowdown) = (true, 1);
@@ -123,12 +123,12 @@ impl World {
     /// Whether the members `all` have applied the same entries in each group, and their watches have reported them.
     fn have_one_state(&self, all: &[usize]) -> bool {
         let at = |n: usize| self.nodes[n].member.as_ref().map(|m| (m.position(), m.kv().leases().len()));
-        let told = |n: usize| self.orders[n].last().map_or(1, |r| r.revision);
+        let reported = |n: usize| self.orders[n].last().map_or(1, |r| r.revision);
         let first = all[0];
         let Some(revision) = self.nodes[first].member.as_ref().map(|m| m.kv().revision()) else { return false };
         let mut groups = BTreeMap::new();
         let mut replicas = all.iter().flat_map(|n| &self.nodes[*n].member).flat_map(Member::groups);
-        all.iter().all(|n| at(*n) == at(first) && told(*n) == revision)
+        all.iter().all(|n| at(*n) == at(first) && reported(*n) == revision)
             && replicas.all(|replica| *groups.entry(replica.0).or_insert(replica) == replica)
     }
 
@@ -179,7 +179,7 @@ impl World {
         self.nodes[full].stores_full = false;
         self.carry_out(Fault::FreeSpace(id))?;
         self.input(full, MachineInput::Request(Request::SnapshotRejected(false)))?;
-        self.expect("the member serves again once it has room", Nanos::from_secs(30), |w| w.each_answers(all))?;
+        self.expect("the member serves again once it has space", Nanos::from_secs(30), |w| w.each_answers(all))?;
         self.slowdown = slowdown;
         Ok(())
     }

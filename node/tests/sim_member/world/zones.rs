@@ -11,7 +11,7 @@ use triune_member::testing::are_voters_final;
 use triune_sim::Rng;
 use triune_transport::{Nanos, NodeId};
 
-use super::{Ev, World};
+use super::{Ev, Simulation};
 use crate::node::Node;
 
 /// What a seed has drawn for the choice of voters.
@@ -38,7 +38,7 @@ impl Zones {
     }
 }
 
-impl World {
+impl Simulation {
     /// Occasionally, a process that was killed takes the rest of its zone with it for a few seconds.
     pub(super) fn spread_to_zone(&mut self, killed: usize) {
         let Some(zone) = self.nodes[killed].zone else { return };

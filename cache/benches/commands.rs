@@ -1,6 +1,6 @@
 //! The cost of a command from request bytes to reply bytes, without a socket.
 //!
-//! Each case cycles through a million random keys or members, so that most lookups miss the processor's caches.
+//! Each case cycles through a million random keys or members, so that most lookups miss the CPU caches.
 
 use std::hint::black_box;
 

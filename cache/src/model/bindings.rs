@@ -1,4 +1,4 @@
-//! Which cache keys show keys of another store, called the source.
+//! Read-through bindings: which cache keys mirror keys of another store, the source.
 //!
 //! The setting `cache.bind` maps a prefix of cache keys to a prefix of the source's keys. A miss of such a bound key
 //! reads through to the source, and clients cannot write it in the cache.
@@ -28,7 +28,7 @@ impl Bindings {
         self.0.is_empty()
     }
 
-    /// Lists the prefixes of the source's keys that the cache shows.
+    /// Lists the prefixes of the source's keys that the cache mirrors.
     pub fn source_prefixes(&self) -> Vec<Bytes> {
         self.0.iter().map(|binding| binding.source_prefix.clone()).collect()
     }
@@ -43,7 +43,7 @@ impl Bindings {
         self.0.iter().map(|binding| binding.db)
     }
 
-    /// Whether a cache key shows one of these source keys. As in etcd, an empty `end` selects only `key`, and a zero
+    /// Whether a cache key mirrors one of these source keys. As in etcd, an empty `end` selects only `key`, and a zero
     /// byte selects all keys from `key` on.
     pub fn covers_source(&self, key: &[u8], end: &[u8]) -> bool {
         self.0.iter().any(|Binding { source_prefix: prefix, .. }| {
@@ -61,7 +61,7 @@ impl Bindings {
         self.0.iter().find_map(|binding| replace_prefix(key, &binding.cache_prefix, &binding.source_prefix))
     }
 
-    /// Returns the cache keys that show this key of the source. Several bindings can have the same source.
+    /// Returns the cache keys that mirror this key of the source. Several bindings can have the same source.
     pub(crate) fn cache_keys(&self, source_key: &[u8]) -> Vec<Bytes> {
         self.0
             .iter()

@@ -23,11 +23,11 @@ pub(crate) const ABSOLUTE: u64 = 1 << 63;
 /// A deadline, the number of a table, and the hash of a key in that table.
 pub(crate) type IndexEntry = (u64, u8, u32);
 
-/// An index for each table, so that a table can be emptied immediately.
+/// An index for each table, so that a table can be emptied in constant time.
 #[derive(Debug, Default)]
 pub(crate) struct Deadlines {
     tables: Vec<Index>,
-    /// The earliest deadline of each kind, with its table and its hash. Every command requests them.
+    /// The earliest deadline of each kind, with its table and its hash. Every command reads them.
     first_relative: Option<IndexEntry>,
     first_absolute: Option<IndexEntry>,
     /// The wall-clock time minus `now_ms`. While it is `None`, the two are one clock and no deadline is marked.

@@ -8,7 +8,7 @@ use std::borrow::Cow;
 /// An error that Redis would not return never begins with `ERR`, because phpredis raises no exception for that code. It
 /// begins with `LIMIT`, `UNSUPPORTED` or `REJECTED`, or with the code that Redis has for a similar situation.
 ///
-/// The length of a write command's error is part of the log's format, because it counts towards the end of a pipeline.
+/// The length of a write command's error is part of the log format, because it counts towards the end of a pipeline.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{}", String::from_utf8_lossy(.0))]
 pub struct Error(Cow<'static, [u8]>);
@@ -28,10 +28,10 @@ impl Error {
     pub(crate) const OVERFLOW: Self = Self::new("ERR increment or decrement would overflow");
     pub(crate) const OUT_OF_RANGE: Self = Self::new("ERR value is out of range");
     pub(crate) const NO_SUCH_KEY: Self = Self::new("ERR no such key");
-    /// A group is one replicated log, with a part of the hash slots. A command runs in only one.
+    /// A command runs in only one group.
     pub(crate) const OTHER_GROUP: Self =
         Self::new("CROSSSLOT The command can reach keys in the slots of another group");
-    /// The key only shows a key of the key-value store, so a write to the cache would make the two differ.
+    /// The key only mirrors a key of the key-value store, so a write to the cache would make the two differ.
     pub(crate) const BOUND_KEY: Self =
         Self::new("UNSUPPORTED this key is bound to the key-value store by cache.bind; write it there");
     pub(crate) const NO_SUCH_DB: Self = Self::new("ERR DB index is out of range");
@@ -40,7 +40,7 @@ impl Error {
         Self(Cow::Borrowed(text.as_bytes()))
     }
 
-    /// Builds a text from chunks, such as a message around a client's argument.
+    /// Builds a text from parts, such as a message around a client's argument.
     pub(crate) fn join(parts: &[&[u8]]) -> Self {
         Self(Cow::Owned(parts.concat()))
     }
@@ -65,9 +65,9 @@ impl AsRef<[u8]> for Error {
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
-/// A row, the saved form of a key or an element, cannot be decoded. Discard what was loaded from the same source.
+/// A stored row cannot be decoded. Discard what was loaded from the same source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("saved cache state is damaged: invalid {0}")]
+#[error("saved cache state is corrupt: invalid {0}")]
 pub struct FormatError(pub(crate) &'static str);
 
 impl FormatError {
@@ -77,14 +77,14 @@ impl FormatError {
     pub(crate) const FRAGMENT: Self = Self("fragment");
 }
 
-/// Creates a client's argument fit for an error message.
+/// Sanitizes a client's argument for an error message.
 pub(crate) fn printable(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg.get(..128).unwrap_or(arg)).replace(['\r', '\n'], " ")
 }
 
 /// Precedes the reason in the reply to an `EXEC` that has had no effect.
 pub(crate) const DISCARDED: &str = "EXECABORT Transaction discarded because of: ";
-/// How the error begins if a script calls a command that its user may not run.
+/// The error's prefix if a script calls a command that its user may not run.
 pub(crate) const SCRIPT_DENIED: &str = "ERR The user executing the script can't";
 /// The reply while a replicated log has no leader. Clients know it from a Redis that is starting, and retry.
 pub(crate) const LOADING: &str = "LOADING Redis is loading the dataset in memory";

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! miss ─ lease ─▶ token ─┬─ redeem ─────────────▶ the caller stores its value
-//!                        └─ revoke, or expiry ──▶ the value is refused, and the next miss gets a token
+//!                        └─ revoke, or expiry ──▶ the value is rejected, and the next miss gets a token
 //! ```
 //!
 //! The keyspace (`FILL.GET`, `FILL.SET`) and the local cache each keep a [`Fills`].
@@ -35,7 +35,7 @@ pub(crate) struct FillToken(pub(crate) u64);
 pub(crate) enum FillLease {
     /// Load the value, then redeem the token.
     Granted(FillToken),
-    /// Another caller is loading the value. Look again when its token has ended.
+    /// Another caller is loading the value. Retry when its token is released.
     Taken {
         /// When that token expires.
         until_ms: u64,
@@ -88,7 +88,7 @@ impl Fills {
         FillLease::Granted(lease.1)
     }
 
-    /// Ends the token if it is live, and returns whether it was. A caller whose load has failed calls this too.
+    /// Consumes the token if it is live, and returns whether it was. A caller whose load has failed calls this too.
     pub(crate) fn redeem(&mut self, key: &[u8], token: FillToken, now_ms: u64) -> bool {
         let is_live = self.by_key.get(key).is_some_and(|&(until_ms, live)| live == token && now_ms < until_ms);
         if is_live {
@@ -97,7 +97,7 @@ impl Fills {
         is_live
     }
 
-    /// Ends the key's token, and returns whether it had one.
+    /// Revokes the key's token, and returns whether it had one.
     pub(crate) fn revoke(&mut self, key: &[u8]) -> bool {
         let Some(lease) = self.by_key.remove(key) else { return false };
         self.by_deadline.remove(&lease);

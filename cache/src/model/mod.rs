@@ -12,7 +12,7 @@
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
 //! | `s3fifo.rs`, `deadlines.rs`, `fill.rs` | eviction, expiry and fill tokens, for the keyspace and for `local/` |
 //! | `local/` | the typed cache inside a process |
-//! | `classes.rs`, `bindings.rs` | which databases are durable, and which keys show keys of another store |
+//! | `classes.rs`, `bindings.rs` | which databases are durable, and which keys mirror keys of another store |
 //! | `slot.rs`, `partition/` | the slot of a key, and which group has which slots |
 //! | `rdb/` | the payloads of `DUMP` and `RESTORE`, and RDB files |
 //! | `acl/` | what a user may do |

@@ -1,7 +1,7 @@
-//! Looks ahead in a pipeline, so that the processor waits for the memory of many keys immediately.
+//! Looks ahead in a pipeline, so that the CPU loads the memory of many keys concurrently.
 //!
-//! In a large keyspace a lookup misses the processor's caches twice, in the hash table and at the string. Sequentially,
-//! those misses take more time than all the rest of a `GET`.
+//! In a large keyspace a lookup misses the CPU caches twice, in the hash table and at the string. Sequentially, those
+//! misses take more time than all the rest of a `GET`.
 //!
 //! The caller passes the input that it has not run yet, and calls again once it has run the commands that were covered.
 
@@ -10,8 +10,8 @@ use crate::model::keyspace::Keyspace;
 use crate::model::resp::Parser;
 
 impl Keyspace {
-    /// Brings the first key of each of the next commands into the processor's caches. Returns how many bytes of `input`
-    /// that covers. A small database needs no prefetching, so all of `input` counts as covered.
+    /// Brings the first key of each of the next commands into the CPU caches. Returns how many bytes of `input` that
+    /// covers. A small database needs no prefetching, so all of `input` counts as covered.
     pub(crate) fn prefetch_requests(&self, db: u8, input: &[u8]) -> usize {
         if !self.is_large(db) {
             return input.len();

@@ -22,7 +22,7 @@ pub(crate) trait Weighted: Item {
     fn usage_mut(&mut self) -> &mut Usage;
 }
 
-/// An item's recent uses and the tag of its ticket. The default represents an item that is in no queue.
+/// An item's recent accesses and the tag of its ticket. The default represents an item that is in no queue.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Usage(u16);
 
@@ -170,7 +170,7 @@ impl S3Fifo {
 }
 
 impl Usage {
-    /// Recent uses, at most 3.
+    /// Recent accesses, at most 3.
     pub(crate) fn hits(self) -> u16 {
         self.0 & HITS
     }
@@ -181,7 +181,7 @@ impl Usage {
         }
     }
 
-    /// Drops one use.
+    /// Decrements the access count.
     pub(crate) fn age(&mut self) {
         self.0 -= self.hits().min(1);
     }

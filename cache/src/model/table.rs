@@ -104,8 +104,8 @@ impl<T: Item> Table<T> {
         Some(place)
     }
 
-    /// Brings the slots where an item probably lies into the processor's caches, without a branch on their contents.
-    /// The result only keeps the compiler from removing the reads.
+    /// Brings the slots where an item probably lies into the CPU caches, without a branch on their contents. The result
+    /// only keeps the compiler from removing the reads.
     #[inline]
     pub(crate) fn prefetch(&self, hash: u32) -> bool {
         let segment = &self.segments[self.segment_of(hash)];

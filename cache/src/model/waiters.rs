@@ -1,8 +1,8 @@
 //! Blocked commands such as `BLPOP`, in the order of their arrival and by deadline.
 //!
 //! A leader keeps one [`Waiters`] for the databases that only it holds, and each member keeps one for its clients of
-//! the replicated databases. A waiter stands in one [`WaitQueue`] for each of its keys. When a key becomes ready,
-//! because it has got elements, the caller tries the first waiters of each queue at that key.
+//! the replicated databases. A waiter is in one [`WaitQueue`] for each of its keys. When a key becomes ready, because
+//! it has got elements, the caller tries the first waiters of each queue at that key.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -100,7 +100,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
 
     /// Returns the queues at this key that have waiters.
     pub(crate) fn queues_at(&self, key: &Key) -> Vec<WaitQueue> {
-        // Jump from each queue to the next one. `Pops("")` sorts before all other rivals.
+        // Jump from each queue to the next one. `Pops("")` sorts before all other resources.
         let next = |after: (WaitQueue, u64)| self.queues.range(after..).next().map(|((queue, _), _)| queue);
         let queues =
             std::iter::successors(next(((key.clone(), Rivals::Pops("")), 0)), |&queue| next((queue.clone(), u64::MAX)));

@@ -8,8 +8,8 @@
 //! 3. Only writes count towards the size limit. If the names of the keys would make the entry large, the commit depends
 //!    on the digest of the whole keyspace instead.
 //! 4. A script is not rejected for its reads, its removals or the number of its writes. A library's script often
-//!    handles a whole backlog, so every retry would fail too. The other writes of its `MULTI` have the usual limit on
-//!    work.
+//!    handles a whole backlog, so every retry would fail too. The other writes of its `MULTI` have the usual work
+//!    limit.
 //! 5. All stores wait while the commit is applied. So there is a limit on the work that its size does not bound, such as
 //!    that of `SORT … STORE`, or the search of `LREM`, in a loop.
 
@@ -377,7 +377,7 @@ impl Draft {
 
 /// About 50 ms, which is well below the time after which followers start an election.
 const SHORT_WORK_MAX: u64 = 50_000_000;
-/// The multiple of the limit on work that a script's writes may spend on stored values. By default that is about 4 s,
+/// The multiple of the work limit that a script's writes may spend on stored values. By default that is about 4 s,
 /// which is below the timeout of the writes that wait.
 const SCRIPT_WORK_FACTOR: u64 = 8;
 /// The memory that a speculation may take for each byte of the size limit. A deletion in a speculation frees nothing,

@@ -197,7 +197,7 @@ const NOT_IN_XINFO: [&str; 7] = [
 
 struct Pair {
     ours: Client,
-    /// Takes the place of the plain keyspace for half of the seeds.
+    /// Replaces the plain keyspace for half of the seeds.
     replica: Option<Replica>,
     redis: Redis,
     succeeded: BTreeSet<&'static str>,

@@ -9,7 +9,7 @@
 //! log, whose phase goes from `Planned` through `Importing`, `Released` and `Acquired` back to `Settled`.
 //!
 //! ```text
-//! durable class   copy ───────────────┬─ Released ─┬─ the rest ──────────┬─ last chunk: Acquired ─ sweep ─ Settled
+//! durable class   copy ───────────────┬─ Released ─┬─ the rest ──────────┬─ last chunk: Acquired ─ GC ─ Settled
 //! memory class          └─ copy ──────┘            └─ the rest ─ ack ────┘
 //! ```
 //! 1. The source's owner serves the memory class until it applies `Released`, and the target's owner from the last

@@ -1,8 +1,7 @@
 //! Redis' access control lists: which commands a user may run, on which keys and channels.
 //!
 //! A user's [`Rules`] are a list of selectors. A command is allowed if one selector allows its name, all its keys and
-//! all its channels. This module neither stores users nor hashes passwords. The application, which is the program that
-//! runs the cache, does both.
+//! all its channels. This module neither stores users nor hashes passwords. The application does both.
 //!
 //! ```
 //! use triune_cache::acl::Rules;
@@ -26,12 +25,13 @@ pub use self::rules::{Grant, RuleSource, Rules};
 pub(crate) use self::selector::{Denial, Selector};
 pub use self::update::{Password, PasswordChange, Secret, Update};
 
-/// The user table at one moment.
+/// A snapshot of the user table.
 #[derive(Clone, Debug, Default)]
 pub struct Users {
     /// Whether every client needs a password or a certificate. Otherwise the user `default` decides, as in Redis.
     pub login_required: bool,
-    /// Whether the table may be arbitrarily old, as just after a start. Commands that could reveal anything then wait.
+    /// Whether the table may be arbitrarily stale, as just after a start. Commands that could reveal anything then
+    /// wait.
     pub is_outdated: bool,
     /// The users, by [`User::name`].
     pub by_name: BTreeMap<String, Arc<User>>,
@@ -45,7 +45,7 @@ pub trait Subjects: fmt::Debug + Send + Sync {
     fn user(&self, subject: &Arc<Subject>) -> Option<User>;
 }
 
-/// What a verified token says about its owner. Only the application interprets it.
+/// The claims of a verified token. Only the application interprets it.
 #[derive(Debug)]
 pub struct Subject {
     /// The user's name, which need not be in the table.
@@ -61,7 +61,7 @@ pub struct Subject {
 pub struct User {
     /// The first argument of `AUTH`.
     pub name: String,
-    /// Changes when earlier logins become void, as when a password is removed.
+    /// Changes when earlier logins become invalid, as when a password is removed.
     pub generation: u64,
     /// Changes with every change of the user. 0 if the user is not in the table.
     pub revision: u64,

@@ -23,14 +23,13 @@ pub struct Rules {
     granted: Option<Selector>,
 }
 
-/// Lets the program that runs the cache build a user's rules on first use. Most users of a large table are not
-/// connected.
+/// Lets the application build a user's rules on first use. Most users of a large table are not connected.
 pub trait RuleSource: fmt::Debug + Send + Sync {
     /// Returns the same rules at every call.
     fn get(&self) -> &Rules;
 }
 
-/// A right that comes from a role.
+/// A permission that comes from a role.
 #[derive(Clone, Copy, Debug)]
 pub struct Grant<'a> {
     /// A glob pattern.
@@ -43,7 +42,7 @@ pub struct Grant<'a> {
     pub write: bool,
 }
 
-/// [`Rules`] with their grants, on the way to the member that runs a script. The default allows nothing.
+/// [`Rules`] with their grants, encoded for the member that runs a script. The default allows nothing.
 ///
 /// The permission to run scripts is left out, because a script cannot start another.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -96,7 +95,7 @@ impl Rules {
         Err(furthest)
     }
 
-    /// Whether the user has any right on this key.
+    /// Whether the user has any permission on this key.
     pub(crate) fn covers_key(&self, key: &[u8]) -> bool {
         self.selectors().any(|selector| selector.covers_key(key))
     }

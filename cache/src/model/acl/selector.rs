@@ -20,7 +20,7 @@ pub(crate) struct Selector {
     pub(super) channels: Patterns,
 }
 
-/// Why a command is rejected, in the order of the checks. A number counts the keys or channels that were allowed.
+/// Why a command is denied, in the order of the checks. A number counts the keys or channels that were allowed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Denial<'a> {
     Command,
@@ -290,7 +290,7 @@ fn is_confined(command: &Command) -> bool {
     if command.is_data() {
         return command.has_keys();
     }
-    // A long script keeps all other clients waiting, even if it only reads.
+    // A long script blocks all other clients, even if it only reads.
     if command.is_scripting() {
         return false;
     }

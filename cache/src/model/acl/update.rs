@@ -1,9 +1,7 @@
 //! Turns the arguments of `ACL SETUSER` into a change of the user table. It applies all of them or none.
 //!
-//! The server parses an [`Update`] against the user as it knows it, and the application logs it. Passwords leave here
-//! unhashed, because only the application has salts and hashes.
-//!
-//! The application is the program that runs the cache and keeps the replicated user table.
+//! The server parses an [`Update`] against the user as it knows it, and the application logs it. Passwords are passed
+//! on unhashed, because only the application has salts and hashes.
 
 use std::fmt;
 

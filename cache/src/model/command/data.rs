@@ -1,8 +1,8 @@
 //! The commands that run on a keyspace: name, arity, flags, keys, and the function that runs each.
 //!
-//! A row reads `name arity [FLAGS; RIGHTS] keys => function(extra arguments)`. The arity counts the name, and a
-//! negative one is a minimum. `RIGHTS` is what a user needs for each key, if that differs from `R` for a read and `W`
-//! for a write. `keys.rs` defines the positions of keys, and the functions are in `families/`.
+//! A row reads `name arity [FLAGS; PERMISSIONS] keys => function(extra arguments)`. The arity counts the name, and a
+//! negative one is a minimum. `PERMISSIONS` is what a user needs for each key, if that differs from `R` for a read and
+//! `W` for a write. `keys.rs` defines the positions of keys, and the functions are in `families/`.
 
 use super::keys::{ALL, ALL_BUT_LAST, FIRST, FIRST_TWO, Keys, NONE, PAIRS, SECOND};
 use super::{Command, Flags, Group, commands};

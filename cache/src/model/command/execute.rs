@@ -1,11 +1,11 @@
 //! Runs one data command on a keyspace.
 //!
-//! Every data command, from a client, a script or the log, passes [`Keyspace::execute`]. It makes the checks that all
-//! commands share, and then calls the handler from the command table. It rejects new data above the memory limit, and
-//! keys of another group: each group is one replicated log, and its keyspace serves a part of the hash slots.
+//! Every data command, from a client, a script or the log, passes [`Keyspace::execute`]. It performs the checks that
+//! all commands share, and then calls the handler from the command table. It rejects new data above the memory limit,
+//! and keys of another group.
 //!
-//! A bound key shows a key of the key-value store, by the setting `cache.bind`. Clients must write it there. Before a
-//! command reads one, the caller loads it: it fetches the value into this keyspace.
+//! Clients cannot write a key that [`Bindings`](crate::Bindings) maps to the key-value store. Before a command reads
+//! one, the caller must load its value into this keyspace.
 
 use super::slot_stats::parse_slot;
 use super::{Command, Flags};
@@ -65,8 +65,8 @@ impl Keyspace {
         if self.wants_notifications() && call.command.is_write() {
             self.begin_notifications(event_of(call.command));
         }
-        // Keys that came from disk or from another keyspace have no time of last use, so `OBJECT IDLETIME` counts from
-        // the first command after that. This has nothing to do with loading bound keys.
+        // Keys that came from disk or from another keyspace have no access time, so `OBJECT IDLETIME` counts from the
+        // first command after that. This has nothing to do with loading bound keys.
         self.loaded_at_ms.get_or_insert(call.now_ms);
         let start = out.buffer.len();
         let mut cx = Context {
@@ -87,7 +87,7 @@ impl Keyspace {
         outcome
     }
 
-    /// Whether the command has come to the right group.
+    /// Whether the command reached the right group.
     ///
     /// `digest` is a hash of the slots that the sender expects here, and 0 represents all slots. A command such as
     /// `DBSIZE` goes to every group. Each must have the expected slots, or keys would be missed or counted twice.
@@ -98,14 +98,14 @@ impl Keyspace {
             (None, _) => digest == 0,
             (Some(slots), _) if command.spans_slots() => digest == slots.digest(),
             (Some(slots), [_, _, slot, ..]) if command.name.ends_with("keysinslot") => {
-                // Any group can answer an invalid slot with an error.
+                // Any group can reject an invalid slot.
                 parse_slot(slot).is_none_or(|slot| slots.contains(slot))
             }
             (Some(slots), _) => command.keys(args).all(|key| slots.contains_key(key)),
         }
     }
 
-    /// Answers `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`. It visits all keys.
+    /// Runs `CLUSTER COUNTKEYSINSLOT` and `CLUSTER GETKEYSINSLOT`. It visits all keys.
     fn keys_in_slot(&self, call: Call<'_>, out: &mut Writer<'_>) {
         let Some(numbers) = call.args.iter().skip(2).map(|arg| parse_int(arg)).collect::<Option<Vec<_>>>() else {
             return out.error("ERR value is not an integer or out of range");

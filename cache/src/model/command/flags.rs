@@ -1,7 +1,7 @@
 //! The properties of a command, as `COMMAND INFO` reports them.
 //!
 //! The command table gives each command a set. The server uses some of them, such as `WRITE` and `DENYOOM`, to route
-//! and reject commands. Others only repeat what Redis reports.
+//! and reject commands. Others only mirror what Redis reports.
 
 /// A set of properties of a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

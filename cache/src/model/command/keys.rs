@@ -26,7 +26,7 @@ pub(super) enum Keys {
     Streams { for_group: bool },
 }
 
-/// Where a run of keys is, in the terms of Redis' key specifications.
+/// Where a range of keys is, in the terms of Redis' key specifications.
 #[derive(Clone, Copy)]
 pub(crate) struct KeySpec {
     /// The search begins after this word, which is looked for from `position` on. Without one, it begins there.
@@ -35,7 +35,7 @@ pub(crate) struct KeySpec {
     pub(crate) extent: Extent,
 }
 
-/// How far a run of keys reaches.
+/// The extent of a range of keys.
 #[derive(Clone, Copy)]
 pub(crate) enum Extent {
     /// `last` counts from the first key, or from the end if it is negative. A `limit` of 2 means half of the rest.

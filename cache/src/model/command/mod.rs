@@ -1,10 +1,8 @@
 //! The command table: the only source of names, arity, flags and key positions.
 //!
 //! `data.rs` has the rows of the commands that run on a keyspace, each with its handler, and `server.rs` those that the
-//! server answers itself. [`Command::resolve`] finds the row of a request. Routing, access control and `COMMAND` all
-//! read it from there.
-//!
-//! The application is the program that runs the cache together with the other stores, such as the `triune` binary.
+//! server runs itself. [`Command::resolve`] finds the row of a request. Routing, access control and `COMMAND` all read
+//! it from there.
 
 mod category;
 mod data;
@@ -76,7 +74,7 @@ enum Group {
 /// Builds rows from `name arity [FLAGS] keys`, then optionally `=> family::function(extra arguments)` or `,
 /// SUBCOMMANDS`.
 ///
-/// A write needs the right `W` for its keys and a read `R`, unless the row says otherwise: `[FLAGS; RIGHTS]`.
+/// A write needs the permission `W` for its keys and a read `R`, unless the row says otherwise: `[FLAGS; PERMISSIONS]`.
 macro_rules! commands {
     ($group:ident: $(
         $name:literal $arity:literal [$($flag:ident)* $(; $($right:ident)+)?] $keys:expr

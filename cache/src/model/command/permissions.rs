@@ -16,7 +16,7 @@ pub(crate) struct Permissions {
 }
 
 impl Permissions {
-    /// Either right is enough, as for the length or the type of a value.
+    /// Either permission is enough, as for the length or the type of a value.
     pub(crate) const ANY: Self = Self { read: false, write: false };
     pub(crate) const R: Self = Self { read: true, write: false };
     pub(crate) const W: Self = Self { read: false, write: true };

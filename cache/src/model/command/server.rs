@@ -2,8 +2,6 @@
 //!
 //! A row reads `name arity [FLAGS] keys`, and may name a table of subcommands. The arity counts the name, and a
 //! negative one is a minimum. These rows have no function, because `api/clients/` or the application runs them.
-//!
-//! The application is the program that runs the cache together with the other stores.
 
 use super::keys::{ALL, FIRST, Keys, NONE};
 use super::{Command, Flags, Group, commands};

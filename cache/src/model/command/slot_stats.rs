@@ -1,7 +1,7 @@
 //! `CLUSTER SLOT-STATS`. Its only metric is `key-count`, as in Redis by default.
 //!
-//! A group is one replicated log, with a part of the hash slots. Each group counts the keys of its own slots with
-//! [`Keyspace::slot_stats`]. The client's member joins the counts and orders them with the same [`SlotQuery`].
+//! Each group counts the keys of its own slots with [`Keyspace::slot_stats`]. The client's member merges the counts and
+//! orders them with the same [`SlotQuery`].
 
 use std::cmp::Reverse;
 use std::ops::RangeInclusive;
@@ -85,7 +85,7 @@ impl SlotQuery {
 }
 
 impl Keyspace {
-    /// Answers `CLUSTER SLOT-STATS` for the slots of this group. It visits all keys.
+    /// Runs `CLUSTER SLOT-STATS` for the slots of this group. It visits all keys.
     pub(super) fn slot_stats(&self, db: u8, now_ms: u64, args: &[&[u8]], out: &mut Writer<'_>) {
         let query = match SlotQuery::parse(args) {
             Ok(query) => query,

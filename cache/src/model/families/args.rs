@@ -98,7 +98,7 @@ pub(super) fn key_and_count(args: Args<'_>) -> Result<(&[u8], Option<usize>)> {
 /// Parses a timeout in seconds, and rounds it up to milliseconds.
 pub(super) fn timeout_ms(arg: &[u8]) -> Result<u64> {
     let ms = (parse_float(arg).ok_or(Error::new("ERR timeout is not a float or out of range"))? * 1000.0).ceil();
-    // Redis gives the same answer for a timeout that is too large.
+    // Redis gives the same error for a timeout that is too large.
     if (0.0..i64::MAX as f64).contains(&ms) { Ok(ms as u64) } else { Err(Error::new("ERR timeout is negative")) }
 }
 

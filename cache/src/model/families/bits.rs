@@ -64,7 +64,7 @@ pub(crate) fn bitcount(cx: &mut Context, args: Args) -> Result {
     let string = cx.db.string(key)?.unwrap_or_default();
     // As in Redis, a reversed range of negative indexes is empty, even if both ends would be clamped to 0.
     let bits = if last < first && first < 0 { 0..0 } else { bit_range(first, last, unit, string) };
-    // Count whole bytes, and then take off the bits of the first and last that lie outside the range.
+    // Count whole bytes, and then subtract the bits of the first and last that lie outside the range.
     let bytes = string.get(bits.start / 8..bits.end.div_ceil(8)).unwrap_or_default();
     let outside = (bits.start / 8 * 8..bits.start).chain(bits.end..bits.end.next_multiple_of(8));
     let ones: usize = bytes.iter().map(|byte| byte.count_ones() as usize).sum();

@@ -1,9 +1,7 @@
 //! `DUMP` and `RESTORE`, which move a value as a payload in Redis' RDB format. `model/rdb/` encodes and decodes it.
 //!
 //! A payload comes from a client and may be compressed, so its size says little about the work. `RESTORE` therefore
-//! decodes within what is left of the limit on work, and pays afterwards.
-//!
-//! The limit on work bounds how long one write may delay the replicated log.
+//! decodes within what is left of the work limit, and is charged afterwards.
 
 use super::args::{exactly, int, leading};
 use super::{Args, Context};
@@ -14,7 +12,7 @@ use crate::model::resp::{BULK_BYTES_MAX, Writer};
 
 pub(crate) fn dump(cx: &mut Context, args: Args) -> Result {
     let [key] = exactly(args)?;
-    // Count the hit or the miss, but not a use of the key.
+    // Count the hit or the miss, but not an access to the key.
     cx.db.counts_uses = false;
     cx.db.entry(key);
     cx.out.or_null(cx.db.peek(key), |out, entry| {
@@ -57,8 +55,8 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     let affordable = usize::try_from(cx.db.spare_work() / WORK_PER_BYTE).unwrap_or(usize::MAX);
     let limits = Limits { string_bytes: string_bytes.min(affordable), value_bytes: affordable.min(4 * string_bytes) };
     let Ok(value) = payload.value(Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits }) else {
-        // The decoder does not say whether the payload is malformed or has met a limit. So assume that it has expanded
-        // 4096 times, up to the limit, and spend that work. The error names the limit on work if it can be the cause.
+        // The decoder does not say whether the payload is malformed or has hit a limit. So assume that it has expanded
+        // 4096 times, up to the limit, and spend that work. The error names the work limit if it can be the cause.
         let may_be_too_large = affordable < 4 * string_bytes && payload_bytes.saturating_mul(4096) > affordable;
         cx.db.spend(payload_bytes.saturating_mul(4096).min(limits.value_bytes) as u64 * WORK_PER_BYTE)?;
         return Err(if may_be_too_large { BAD_OR_LARGE } else { Error::new("ERR Bad data format") });
@@ -70,7 +68,7 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
         _ => Some(ttl_ms.saturating_add(cx.db.now_ms).min(i64::MAX as u64)),
     };
     if deadline.is_some_and(|deadline| cx.db.clocks().resolve(deadline) <= cx.db.now_ms) {
-        // The key would have expired already. With `REPLACE`, the old value still goes.
+        // The key would have expired already. With `REPLACE`, the old value is still deleted.
         cx.db.delete(key);
     } else {
         cx.db.restore(key, value, deadline);

@@ -1,14 +1,14 @@
 //! Commands that set, read and remove a key's deadline.
 //!
-//! A deadline is the last millisecond in which a key exists. One that is given from now follows elapsed time, and one
-//! that is given since 1970 follows the wall-clock time. The keyspace converts between these two clocks.
+//! A deadline is the last millisecond in which a key exists. A relative one follows elapsed time, and an absolute one
+//! follows the wall-clock time. The keyspace converts between these two clocks.
 
 use super::args::{exactly, int, keyword, leading};
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::keyspace::{Entry, Keyspace};
 
-/// How a command expresses a deadline: from now, or since 1970.
+/// How a command expresses a deadline: relative, or as Unix time.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum TimeUnit {
     Seconds,

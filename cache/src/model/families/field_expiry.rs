@@ -4,8 +4,7 @@
 //! that has passed already deletes the field.
 //!
 //! A deadline is stored either in elapsed time or as a wall-clock time, as the client gave it. `resolve` converts both
-//! to elapsed time, so that they can be compared. A replicated write has a limit on its work, because it delays the
-//! log. `cx.db.spend` fails beyond that limit.
+//! to elapsed time, so that they can be compared.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,8 @@
-//! `FILL.GET`, `FILL.SET` and `FILL.CANCEL`: cache-aside without stale values or herds. Redis has no such commands.
+//! `FILL.GET`, `FILL.SET` and `FILL.CANCEL`: cache-aside without stale values or thundering herds. Redis has no such
+//! commands.
 //!
 //! A miss gets a fill token, which is the permission to load the value and store it. Other readers wait meanwhile, so
-//! one load serves them all. Any write to the key ends the token, so a value that was loaded before that write is
+//! one load serves them all. Any write to the key revokes the token, so a value that was loaded before that write is
 //! rejected. `model/fill.rs` keeps the tokens.
 
 use super::args::{exactly, int_within, leading};
@@ -61,7 +62,7 @@ pub(crate) fn cancel(cx: &mut Context, args: Args) -> Result {
     Ok(())
 }
 
-/// Ends the token. Replies whether it was live, and returns the same.
+/// Redeems the token. Replies whether it was live, and returns the same.
 fn redeem(cx: &mut Context, key: &[u8], token: &[u8]) -> Result<bool> {
     require_memory_class(cx)?;
     let token = str::from_utf8(token).ok().and_then(|token| u64::from_str_radix(token, 16).ok());

@@ -1,16 +1,15 @@
 //! Commands on keys of any type, and on whole databases.
 //!
-//! Each function gets the arguments after the command's name. A database is either replicated or only in one member's
-//! memory, which is its class. The classes are separate keyspaces, so a command that names a second database must stay
-//! within one.
+//! Each function gets the arguments after the command's name. The classes are separate keyspaces, so a command that
+//! names a second database must stay within one.
 //!
-//! A bound key shows a key of the key-value store (`cache.bind`), and clients may only read or delete it. Before a
-//! function here runs, `command/execute.rs` rejects a write that names a key which is bound in the selected database.
-//! That covers `RENAME`. Only `MOVE` and `COPY` can write to another database, so they call `check_unbound` for it.
+//! Clients may only read or delete a read-through key (`cache.bind`). Before a function here runs, `command/execute.rs`
+//! rejects a write that names a key which is bound in the selected database. That covers `RENAME`. Only `MOVE` and
+//! `COPY` can write to another database, so they call `check_unbound` for it.
 //!
-//! The table also holds keys that have expired, and keys of other replicated logs while slots move. A command that
-//! lists keys must hide both with `is_listed`. `entry` looks a key up and counts a hit or miss, and a use, which
-//! protects the key from eviction. `peek` counts nothing.
+//! The table also holds keys that have expired, and keys of other groups while slots move. A command that lists keys
+//! must hide both with `is_listed`. `entry` looks a key up and counts a hit or miss, and an access, which protects the
+//! key from eviction. `peek` counts nothing.
 
 use super::args::{exactly, int_within, keyword, leading};
 use super::common::{Scan, apply_and_count};
@@ -27,7 +26,7 @@ pub(crate) fn del(cx: &mut Context, keys: Args) -> Result {
     Ok(())
 }
 
-/// `EXISTS` is never a use of its keys. `TOUCH` always is, even after `CLIENT NO-TOUCH`.
+/// `EXISTS` never counts as an access. `TOUCH` always does, even after `CLIENT NO-TOUCH`.
 pub(crate) fn exists(cx: &mut Context, keys: Args) -> Result {
     // Each command gets a new `cx.db`, so the flag needs no reset.
     cx.db.counts_uses = cx.command.name == "touch";
@@ -110,7 +109,7 @@ pub(crate) fn scan(cx: &mut Context, args: Args) -> Result {
     Ok(())
 }
 
-/// Unlike `KEYS`, `DBSIZE` counts expired keys until they are removed. Neither includes the keys of other logs.
+/// Unlike `KEYS`, `DBSIZE` counts expired keys until they are removed. Neither includes the keys of other groups.
 pub(crate) fn dbsize(cx: &mut Context, _: Args) -> Result {
     cx.out.count(cx.db.count());
     Ok(())

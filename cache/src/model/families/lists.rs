@@ -129,7 +129,7 @@ pub(crate) fn ltrim(cx: &mut Context, args: Args) -> Result {
     }
     let len = cx.db.get::<List>(key)?.map_or(0, List::len);
     let kept = index_range(first, last, len);
-    // If most of a long list goes, copying the rest is faster. The old list is freed like a deleted value.
+    // If most of a long list is removed, copying the rest is faster. The old list is freed like a deleted value.
     if cx.db.prefers_rebuild(len - kept.len(), len) {
         cx.db.rebuild::<List>(key, |old, new| {
             for element in old.range(kept) {

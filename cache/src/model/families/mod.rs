@@ -7,8 +7,6 @@
 //! 2. Arguments and types are checked in Redis' order, because the first error is the reply.
 //! 3. A write depends only on the keyspace and the [`Context`]: the durable class runs it on every replica.
 //!
-//! The durable class is the databases that are replicated through the log.
-//!
 //! A durable write has a limit on its work, because it delays the log. The work is estimated before the command runs. A
 //! function calls `cx.db.spend` for what the estimate cannot foresee, and does so before it changes anything. Where the
 //! work depends on options or on the elements, the family has a function that counts them for the estimate.
@@ -77,7 +75,7 @@ pub(crate) struct CommandKind {
 pub enum Outcome {
     /// Exactly one reply was written. It may be an error.
     Done,
-    /// The command must wait. No data has changed, although a stream may have noted its consumer.
+    /// The command must wait. No data has changed, although a stream may have recorded its consumer.
     ///
     /// Run it again when [`Keyspace::take_ready`](crate::Keyspace::take_ready) names one of its keys, or reply with a
     /// null array at the timeout. If anything was written, it is the request to use from now on.

@@ -1,7 +1,7 @@
 //! `OBJECT` and `MEMORY`: how a value is stored. The first argument is the subcommand.
 //!
 //! Values are not stored as in Redis. The replies are what clients expect, such as the encoding that Redis would
-//! choose. None of these commands counts as a use of its key.
+//! choose. None of these commands counts as an access to its key.
 
 use super::args::{exactly, int, leading};
 use super::{Args, Context};

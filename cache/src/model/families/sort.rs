@@ -40,7 +40,7 @@ enum Weight<'a> {
 pub(crate) fn sort(cx: &mut Context, args: Args) -> Result {
     let ([key], options) = leading(args)?;
     let mut sort = Sort::parse(options, cx.command.is_write)?;
-    // This lookup also counts the use of the key. The later ones only peek.
+    // This lookup also counts the access to the key. The later ones only peek.
     let is_set_or_missing = cx.db.get::<Set>(key).is_ok();
     let needs_fixed_order = sort.store.is_some() || cx.db.in_script();
     if is_set_or_missing && sort.unsorted && needs_fixed_order {
@@ -159,8 +159,8 @@ fn lookup<'d>(db: &'d View, pattern: &[u8], element: &'d [u8]) -> Option<&'d [u8
         return Some(element);
     }
     let (prefix, rest) = split_once(pattern, b"*")?;
-    // The request does not name this key. If it only shows a key of the key-value store (`cache.bind`) and is not
-    // loaded, it counts as missing.
+    // The request does not name this key. If it is a read-through key (`cache.bind`) and is not loaded, it counts as
+    // missing.
     let entry = |suffix| db.peek_undeclared(&[prefix, element, suffix].concat());
     let value = match split_once(rest, b"->") {
         Some((suffix, field @ [_, ..])) => {

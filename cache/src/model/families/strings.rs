@@ -1,10 +1,7 @@
 //! String commands. Each function gets the arguments after the command's name.
 //!
 //! [`SetOptions`] has the options of `SET`: a condition on the key's existence or value, and an [`Expiry`].
-//! Transactions across stores use it too, to work out a `SET` without running it.
-//!
-//! A durable database is replicated through the log, and a memory database is not. A durable write has a limit on its
-//! work, because it delays the log. `cx.db.spend` fails beyond that limit.
+//! Transactions across stores use it too, to evaluate a `SET` without running it.
 
 use super::args::{Options, absolute, exactly, index_range, int, keyword, leading, pairs};
 use super::common::write_bounded;
@@ -283,10 +280,10 @@ impl<'a> SetOptions<'a> {
         self.must_exist.is_none() && self.condition.is_none()
     }
 
-    /// Whether the value is stored. `old` is `None` for a missing key, and an error for a value that is no string.
+    /// Whether the value is stored. `old` is `None` for a missing key, and an error for a value that is not a string.
     pub(crate) fn allows(&self, old: Option<Result<&[u8]>>) -> Result<bool> {
         match (self.condition, old) {
-            // `XX` meets a missing key, or `NX` one that exists.
+            // `XX` finds a missing key, or `NX` one that exists.
             (_, old) if self.must_exist == Some(old.is_none()) => Ok(false),
             (None, _) => Ok(true),
             (Some(Condition(test, _)), None) => Ok(!test.wants_equal),

@@ -3,8 +3,7 @@
 //! A rank is a member's position in ascending order, from 0. A range by score or by name lies between two [`Cut`]s, and
 //! each cut becomes the number of members before it. `REV` and `LIMIT` then only choose a part of that range of ranks.
 //!
-//! A replicated write has a limit on its work, because it delays the log. The estimate of that work calls `selected`
-//! before the command runs.
+//! The cost estimate calls `selected` before the command runs.
 
 use std::ops::Range;
 
@@ -78,7 +77,7 @@ pub(crate) fn remove(cx: &mut Context, args: Args, by: By) -> Result {
     let bounds = Bounds::parse(by, min, max)?;
     let (ranks, len) = cx.db.get::<SortedSet>(key)?.map_or((0..0, 0), |set| (bounds.ranks(set), set.len()));
     cx.out.count(ranks.len());
-    // If most of a large set goes, copying the rest is faster. The old set is freed like a deleted value.
+    // If most of a large set is removed, copying the rest is faster. The old set is freed like a deleted value.
     if cx.db.prefers_rebuild(ranks.len(), len) {
         cx.db.rebuild::<SortedSet>(key, |old, new| {
             let kept = old.range(0..ranks.start).chain(old.range(ranks.end..len));

@@ -4,11 +4,7 @@
 //! write, so no command has to know about any of these.
 //!
 //! A missing key has no entry to carry its version. So keys are hashed into [`BUCKETS`] buckets, and each bucket has a
-//! tombstone: the highest version that was removed from it. `WATCH` thereby notices a key that came and went.
-//!
-//! The durable class is the replicated databases. Its keys are saved as rows, and its journal lists the rows to write.
-//! The memory class has neither. A fill token is a client's right to store a value after a miss. A bound key shows a
-//! key of the key-value store, and is loaded while it has that key's current value.
+//! tombstone: the highest version that was removed from it. `WATCH` thereby detects a key that was created and deleted.
 
 use super::PerDatabase;
 use super::changes::ChangedKeys;
@@ -39,7 +35,7 @@ pub(super) struct Accounting {
     pub(super) long_string_bytes: PerDatabase<u64>,
     /// The memory that strings have left unused, which triggers defragmentation.
     pub(super) holes: Holes,
-    /// Counts changes. It supplies versions and collection ids.
+    /// Counts changes. It supplies versions and collection IDs.
     pub(super) counter: u64,
     pub(super) deadlines: Deadlines,
     /// The [first deadlines](Entry::field_deadlines) of each hash.
@@ -51,7 +47,7 @@ pub(super) struct Accounting {
     /// No bucket's tombstone counts as lower than this.
     pub(super) tombstone_min: u64,
     pub(super) eviction: Eviction,
-    /// The changed keys, for the members and tracking clients that cache them. `None` while nobody needs them.
+    /// The changed keys, for the members and tracking clients that cache them. `None` while they are not needed.
     pub(super) changes: Option<ChangedKeys>,
     /// The fill tokens, and the bound keys that are loaded.
     pub(super) loading: Loading,
@@ -71,7 +67,7 @@ pub(super) struct Accounting {
     pub(super) victim_hand: u32,
     /// Set while keys are copied to another keyspace.
     pub(super) outflow: Option<Box<Outflow>>,
-    /// Set during a speculation, whose changes are taken back. The journal and the lists of keys are set aside then.
+    /// Set during a speculation, whose changes are rolled back. The journal and the lists of keys are set aside then.
     pub(super) undo: Option<Undo>,
 }
 
@@ -101,7 +97,7 @@ impl Footprint {
 }
 
 impl Accounting {
-    /// Returns a new version or collection id.
+    /// Returns a new version or collection ID.
     pub(super) fn next_number(&mut self) -> u64 {
         self.counter += 1;
         self.counter
@@ -166,7 +162,7 @@ impl Accounting {
         let before = Footprint::of(entry);
         let bucket = bucket(db, entry.hash());
         self.account(db, entry.hash(), before, Footprint::default());
-        // The entry will come back, so its uses and its bucket's tombstone stay as they are.
+        // The entry will come back, so its access count and its bucket's tombstone stay as they are.
         if self.undo.is_some() {
             return;
         }
@@ -239,15 +235,15 @@ impl Accounting {
         }
     }
 
-    /// Marks the last change as an expiry or an eviction, so that even a client with `NOLOOP` hears of it.
+    /// Marks the last change as an expiry or an eviction, so that even a client with `NOLOOP` is notified.
     pub(super) fn note_no_writer(&mut self) {
         if let Some((_, is_written)) = self.changes.as_mut().and_then(|changes| changes.keys.last_mut()) {
             *is_written = false;
         }
     }
 
-    /// Ends the fill token of a key, and the loaded state of a bound one. Every write calls it, even one that finds the
-    /// key missing.
+    /// Revokes the fill token of a key, and clears the loaded state of a bound one. Every write calls it, even one that
+    /// finds the key missing.
     #[inline]
     pub(super) fn written(&mut self, db: u8, key: &[u8]) {
         // This is on the path of every write, and `&` needs one branch where `&&` needs two.
@@ -275,7 +271,8 @@ impl Accounting {
     }
 
     /// Takes the value of an entry that was deleted. A durable collection goes to the garbage, which deletes the rows
-    /// of its elements later, and any other large one is freed in slices. The entry is then left with an empty string.
+    /// of its elements later, and any other large one is freed incrementally. The entry is then left with an empty
+    /// string.
     pub(super) fn discarded(&mut self, entry: &mut Entry) {
         let len = entry.collection().map_or(0, |collection| collection.len());
         if self.journal.is_some() && len > 0 {

@@ -1,7 +1,7 @@
 //! The names of changed keys, for the other members and the tracking clients that have copies.
 //!
-//! The keyspace adds a name at each write, and its caller takes the list after a command or a log entry. A tracker
-//! identifies a client with `CLIENT TRACKING` on, which may not want to hear of its own writes.
+//! The keyspace adds a name at each write, and its caller takes the list after a command or a log entry. The writer's
+//! tracker is included for `NOLOOP`.
 
 use bytes::Bytes;
 

@@ -1,18 +1,18 @@
-//! Moves strings together, so that the allocator can reuse or return the memory between them.
+//! Active defragmentation: compacts strings, so that the allocator can reuse or return the memory between them.
 //!
 //! An allocator keeps blocks of one size on a page. When the size of the values changes, a few survivors pin each old
 //! page, and the process grows to several times `maxmemory`. Nothing here depends on a particular allocator.
 //!
 //! A block is the allocation of one string, and a hole is a freed block that no string of a similar size has taken. A
 //! region is an aligned 4 MiB of addresses. To evacuate one is to copy its strings elsewhere. The server calls
-//! `defragment` again and again, and each call does a slice of the work.
+//! `defragment` repeatedly, and each call does a slice of the work.
 //!
 //! ```text
 //! idle ── many holes ──▶ scan: list the keys by region of memory ──▶ evacuate each sparse region ──▶ idle
 //! ```
 //!
 //! 1. Only addresses change. No command can observe them, and no version changes.
-//! 2. A pass holds 8 bytes for each string and the blocks of one region. It handles each region once, so it ends.
+//! 2. A pass holds 8 bytes for each string and the blocks of one region. It handles each region once, so it terminates.
 
 use std::collections::BTreeMap;
 
@@ -75,7 +75,7 @@ impl Holes {
 }
 
 impl Keyspace {
-    /// Does under a millisecond of defragmentation, if there is need. Returns whether to call again soon.
+    /// Does under a millisecond of defragmentation, if needed. Returns whether to call again soon.
     pub(crate) fn defragment(&mut self) -> bool {
         let hole_bytes_max = HOLE_BYTES_MIN.max(self.accounting.bytes / HOLE_PART);
         if self.pass.is_none() && self.accounting.holes.bytes > hole_bytes_max {
@@ -145,7 +145,7 @@ impl Pass {
     /// Returns a copy that lies outside the current region.
     fn copy_out(&mut self, db: u8, hash: u32, block: &[u8]) -> Vec<u8> {
         let mut copy = Vec::with_capacity(block.len());
-        // The allocator may hand out a hole in this very region. Keep each such block, and ask again.
+        // The allocator may hand out a hole in this very region. Keep each such block, and allocate again.
         while region_of(&copy) == self.current.0 {
             self.plugs.push(std::mem::replace(&mut copy, Vec::with_capacity(block.len())));
         }

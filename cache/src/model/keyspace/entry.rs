@@ -3,8 +3,6 @@
 //! A short string with a short key is packed: key, value and deadline share one block of bytes. Everything else is
 //! boxed, which for a small collection with a short key makes two allocations: the box and the elements. Only the
 //! keyspace changes an entry, because it must count the memory and index the deadline.
-//!
-//! In replicated databases, keys are also saved to disk as rows: one for the key, and one for each element.
 
 use std::mem;
 use std::sync::Arc;
@@ -21,7 +19,7 @@ use crate::model::value::{Collection, Value, Variant};
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     body: Body,
-    /// The version and the time of the last use.
+    /// The version and the access time.
     pub(super) marks: Marks,
     hash: u32,
     /// The entry's state in the eviction queues.
@@ -52,8 +50,8 @@ pub(super) struct Key<'a> {
 
 impl Entry {
     pub(super) fn with_string(key: Key<'_>, string: &[u8], deadline: Option<u64>) -> Self {
-        // A key above 255 bytes or a long string is boxed, with 0 as its unused collection id. The form depends only
-        // on the lengths, so that `bytes` is the same after a restart.
+        // A key above 255 bytes or a long string is boxed, with 0 as its unused collection ID. The form depends only on
+        // the lengths, so that `bytes` is the same after a restart.
         let (Ok(key_len), 0..=PACKED_STRING_MAX) = (u8::try_from(key.name.len()), string.len()) else {
             return Self::with_value(key, Value::String(string.to_vec().into()), 0, deadline);
         };
@@ -124,7 +122,7 @@ impl Entry {
         self.value().map_or("string", Value::type_name)
     }
 
-    /// An estimate of the memory. It decides when replicas answer OOM, so it is equal on all platforms.
+    /// An estimate of the memory. It decides when replicas fail with OOM, so it is equal on all platforms.
     pub(crate) fn bytes(&self) -> u64 {
         let body = match &self.body {
             Body::Packed(bytes) => bytes.len().next_multiple_of(16),
@@ -138,7 +136,7 @@ impl Entry {
         self.value().map_or(self.bytes(), |value| self.bytes() - value.bytes() as u64 + value.expanded_bytes() as u64)
     }
 
-    /// Recent uses, at most 3.
+    /// Recent accesses, at most 3.
     pub(crate) fn hits(&self) -> u16 {
         self.usage.hits()
     }
@@ -176,7 +174,7 @@ impl Entry {
         }
     }
 
-    /// The id that names the rows of a collection's elements. It is 0 for a string.
+    /// The ID that names the rows of a collection's elements. It is 0 for a string.
     pub(super) fn id(&self) -> u64 {
         match &self.body {
             Body::Boxed(boxed) if !matches!(boxed.value, Value::String(_)) => boxed.label.id(),
@@ -301,7 +299,7 @@ impl Expiring for Entry {
 }
 
 const PACKED_STRING_MAX: usize = 4096;
-/// A string needs no collection id, so its label has this number there if it is split, and otherwise 0.
+/// A string needs no collection ID, so its label has this number there if it is split, and otherwise 0.
 const SPLIT: u64 = 1;
 /// The memory of an entry's place in a table that is four fifths full, and its share of the holes that growth leaves.
 const SLOT_OVERHEAD: usize = 44;

@@ -1,8 +1,8 @@
 //! Maps Redis' eviction policies onto S3-FIFO.
 //!
-//! This is the eviction of the memory class, the databases that are not replicated. Every key that the [`Policy`] may
-//! evict is in the queues of [`S3Fifo`], which picks the victim. `volatile-ttl` uses the index of deadlines instead. In
-//! replicated databases the leader samples keys and logs its choice (`victims.rs`).
+//! This is the eviction of the memory class. Every key that the [`Policy`] may evict is in the queues of [`S3Fifo`],
+//! which picks the victim. `volatile-ttl` uses the index of deadlines instead. In replicated databases the leader
+//! samples keys and logs its choice (`victims.rs`).
 
 use std::fmt;
 use std::str::FromStr;
@@ -15,7 +15,7 @@ use crate::model::s3fifo::S3Fifo;
 ///
 /// | name | evicts |
 /// |---|---|
-/// | `noeviction` (default) | nothing: commands that add data answer OOM |
+/// | `noeviction` (default) | nothing: commands that add data fail with OOM |
 /// | `allkeys-lru`, `allkeys-lfu`, `allkeys-random` | any key, by S3-FIFO |
 /// | `volatile-lru`, `volatile-lfu`, `volatile-random` | keys with an expiry, by S3-FIFO |
 /// | `volatile-ttl` | the key that expires next |

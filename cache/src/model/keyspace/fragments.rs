@@ -1,7 +1,7 @@
 //! The rows of a long string, so that a small change to it writes little.
 //!
-//! A row is a key and a value in the member's state file. The row of a long string's key has only its length, version
-//! and deadline. The bytes are in further rows, its fragments:
+//! The row of a long string's key has only its length, version and deadline. The bytes are in further rows, its
+//! fragments:
 //!
 //! | the string | fragments | a flush writes |
 //! |---|---|---|

@@ -1,12 +1,11 @@
 //! Deleted values and databases of the durable class, whose memory and rows are freed later.
 //!
-//! The durable class is the replicated databases. They are saved as rows: one for each key, each element of a
-//! collection, and each fragment of a long string. The store runs `Garbage::free` on another thread, and then deletes a
-//! slice of the rows in each flush, its periodic write to disk.
+//! Durable databases are saved as rows: one for each key, each element of a collection, and each fragment of a long
+//! string. The store runs `Garbage::free` on another thread, and then deletes a slice of the rows in each flush.
 //!
 //! A deletion only makes rows dead, which takes constant time:
 //!
-//! 1. An element's row is dead if no key has its collection's id. An id is never used again.
+//! 1. An element's row is dead if no key has its collection's ID. An ID is never used again.
 //! 2. A key's row is dead if its version is not above the one at which its database was last emptied.
 //! 3. A fragment's row is dead unless its key has a long string with that many fragments.
 //!
@@ -25,7 +24,7 @@ use crate::model::value::Value;
 /// What was deleted and still holds memory.
 #[derive(Debug, Default)]
 pub struct Garbage {
-    /// Deleted collections, each with its id.
+    /// Deleted collections, each with its ID.
     pub(super) collections: Vec<(u64, Value)>,
     /// Emptied databases, each with its number and its index of deadlines.
     pub(super) databases: Vec<(u8, Table<Entry>, Index)>,
@@ -46,7 +45,7 @@ pub struct DeadRows {
 
 /// For each key that a long string has left, the prefix of its fragments and their highest count.
 ///
-/// `SWAPDB` and `RENAME` can take a string from the same key again and again. So its rows are only counted, and are not
+/// `SWAPDB` and `RENAME` can take a string from the same key repeatedly. So its rows are only counted, and are not
 /// listed until a flush deletes them.
 #[derive(Debug, Default)]
 struct DeadFragments(BTreeMap<Vec<u8>, u32>);
@@ -64,7 +63,7 @@ impl Garbage {
             list(&mut rows, id, Some(&value));
         }
         for (db, table, _) in databases {
-            // Growing would hold the list twice, and a member that is short of memory has no space for that.
+            // Growing would hold the list twice, and a member under memory pressure has no space for that.
             rows.reserve(table.len());
             for entry in table.into_items() {
                 rows.push(key_row(db, entry.name()));
@@ -95,7 +94,7 @@ impl Garbage {
         self.rows.push(key.to_vec());
     }
 
-    /// Whether the garbage can be freed immediately, without holding up the member's loop.
+    /// Whether the garbage can be freed immediately, without blocking the member's loop.
     pub(super) fn is_small(&self) -> bool {
         self.bytes <= SMALL_BYTES
     }
@@ -145,7 +144,7 @@ impl DeadFragments {
         new
     }
 
-    /// Takes the rows for one flush. A key gives up its last fragments first, so that a count describes the rest.
+    /// Takes the rows for one flush. A key's last fragments are taken first, so that a count describes the rest.
     fn take_slice(&mut self) -> Vec<Vec<u8>> {
         let len = slice_len(self.0.values().map(|count| *count as usize).sum());
         let mut rows = Vec::new();

@@ -40,9 +40,9 @@ pub(super) struct Journal {
     pub(super) keys: BTreeSet<(u8, Vec<u8>)>,
     /// By database and key.
     pub(super) strings: BTreeMap<(u8, Vec<u8>), ChangedBytes>,
-    /// By collection id and row name.
+    /// By collection ID and row name.
     pub(super) elements: BTreeMap<(u64, Vec<u8>), Option<Vec<u8>>>,
-    /// Collections with a higher id have no rows outside `elements`.
+    /// Collections with a higher ID have no rows outside `elements`.
     pub(super) taken_id: u64,
     pub(super) buckets: BTreeSet<u16>,
     /// A hash chain over the effects of all commands. It shows when two replicas run a command differently.
@@ -105,8 +105,8 @@ impl Journal {
         self.key_rows.get_mut(place).expect("the row was reserved").1 = value;
     }
 
-    /// Brings the rows of the keys with these hashes into the processor's caches. A lookup misses them three times, and
-    /// here the misses of each loop overlap.
+    /// Brings the rows of the keys with these hashes into the CPU caches. A lookup misses them three times, and here
+    /// the misses of each loop overlap.
     pub(super) fn prefetch(&self, db: u8, hashes: &[u32]) {
         let mut places = [None; PREFETCH_KEYS];
         for (place, hash) in places.iter_mut().zip(hashes) {
@@ -215,7 +215,7 @@ impl Journal {
             mem::replace(&mut self.arena, rest)
         });
         value.clear();
-        self.record.encode(&mut value).expect("the buffer has room");
+        self.record.encode(&mut value).expect("the buffer has capacity");
         value
     }
 
@@ -246,7 +246,7 @@ pub(super) fn split_element_row(row: &[u8]) -> Option<(u64, &[u8])> {
     row.get(1..)?.split_first_chunk().map(|(id, name)| (u64::from_be_bytes(*id), name))
 }
 
-/// The maximum number of keys that are prefetched immediately.
+/// The maximum number of keys that are prefetched at a time.
 pub(super) const PREFETCH_KEYS: usize = 16;
 const BYTES_MAX: usize = 48 << 20;
 const ARENA_BYTES_MAX: usize = 64 << 10;

@@ -1,4 +1,4 @@
-//! What a boxed entry stores beside its value: the key, the deadline and the collection's id, in 24 bytes.
+//! What a boxed entry stores alongside its value: the key, the deadline and the collection's ID, in 24 bytes.
 //!
 //! A short key without a deadline needs no allocation of its own. The form depends only on the key's length and on
 //! whether there is a deadline, so that [`Label::heap_bytes`] is the same on all replicas.
@@ -12,7 +12,7 @@ pub(super) enum Label {
     Expiring { id: Id, key_and_deadline: Box<[u8]> },
 }
 
-/// An id without its highest byte. Ids come from the counter of versions, so that byte is 0.
+/// An ID without its highest byte. IDs come from the counter of versions, so that byte is 0.
 type Id = [u8; 7];
 
 impl Label {

@@ -1,8 +1,7 @@
-//! Frees the deleted values and databases of the memory class in slices, between commands.
+//! Lazy freeing: frees the deleted values and databases of the memory class incrementally, between commands.
 //!
-//! The memory class is the databases that are not replicated. One thread serves all its clients, and freeing millions
-//! of elements immediately would stop them for seconds. The durable class has rows to delete too, and uses
-//! `garbage.rs`.
+//! One thread serves all clients, and freeing millions of elements synchronously would block them for seconds. The
+//! durable class has rows to delete too, and uses `garbage.rs`.
 
 use std::fmt;
 

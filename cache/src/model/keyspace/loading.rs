@@ -1,13 +1,11 @@
 //! Values that come from elsewhere: fill tokens, and bound keys that read through to a source.
 //!
-//! A fill token is a client's right to store a value after a miss, and any write ends it. A bound key shows a key of
-//! another store, the source. Both exist only in databases that are not replicated. The leader that holds those, their
-//! owner, calls this file to load and drop such keys.
+//! Both exist only in the memory class. The owner calls this file to load and drop such keys.
 //!
 //! 1. Every write to a key passes `Accounting::written`, even one that finds the key missing and changes nothing.
 //! 2. A bound key is loaded from the time that it gets the source's value, or the source's "missing", until it changes
 //!    here or there. Commands read only loaded keys, so a value that came another way, by `SWAPDB` or with a hash slot
-//!    that has moved here, is never shown.
+//!    that has moved here, is never served.
 
 use std::collections::BTreeSet;
 
@@ -54,7 +52,7 @@ impl Keyspace {
         self.accounting.loading.fills.bytes()
     }
 
-    /// Ends the fill tokens that have expired by `now_ms`, and wakes the clients that wait for their keys.
+    /// Revokes the fill tokens that have expired by `now_ms`, and wakes the clients that wait for their keys.
     pub(crate) fn expire_fills(&mut self, now_ms: u64) {
         while let Some([db, key @ ..]) = self.accounting.loading.fills.pop_expired(now_ms).as_deref() {
             self.accounting.mark_key_ready(*db, key);
@@ -81,7 +79,7 @@ impl Keyspace {
         }
         self.unload(&key, now_ms);
         if let Some(value) = value {
-            // This is no client's write, so it must not send the keyspace notification of the last command.
+            // This is not a client's write, so it must not send the keyspace notification of the last command.
             self.notifications.current = None;
             self.view(self.bindings().database(&key), now_ms, Access::Write).set(&key, value, None);
         }

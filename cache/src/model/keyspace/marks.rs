@@ -1,11 +1,11 @@
-//! An entry's version and the time of its last use, packed so that the entry stays at 32 bytes.
+//! An entry's version and last access time, packed so that the entry stays at 32 bytes.
 //!
 //! ```text
 //! word:  last use, low 13 bits │ has a deadline, 1 bit │ version, 50 bits
 //! high:  last use, high part, from 1 to 254; 255 if the key has not been used on this member
 //! ```
-//! The last use counts in ticks of [`TICK_MS`] and wraps around. It serves `OBJECT IDLETIME`, and is local to a member:
-//! it is neither saved nor sent, and no write depends on it.
+//! The last access counts in ticks of [`TICK_MS`] and wraps around. It serves `OBJECT IDLETIME`, and is local to a
+//! member: it is neither saved nor sent, and no write depends on it.
 
 use std::num::NonZeroU8;
 
@@ -38,7 +38,7 @@ impl Marks {
         Self { word: self.word & !HAS_DEADLINE | if has_deadline { HAS_DEADLINE } else { 0 }, ..self }
     }
 
-    /// Records a use. Most reads find the current tick already there, and leave the cache line clean.
+    /// Records an access. Most reads find the current tick already there, and leave the cache line clean.
     #[inline]
     pub(super) fn touch(&mut self, now_ms: u64) {
         let tick = now_ms / TICK_MS % TICKS;
@@ -48,17 +48,18 @@ impl Marks {
         }
     }
 
-    /// Returns the time since the end of the tick of the last use, so it is never too high. `None` if there was no use.
+    /// Returns the time since the end of the tick of the last access, so it is never too high. `None` if there was
+    /// none.
     pub(super) fn idle_ms(self, now_ms: u64) -> Option<u64> {
         let used = Some(self.tick()).filter(|tick| *tick < TICKS)?;
         let ticks = (now_ms / TICK_MS + TICKS - used) % TICKS;
-        // A logged command has the leader's time, which can be behind that of an earlier read on this member.
-        // Such a use appears to be almost `TICKS` ago. It counts as now, like one in the current tick.
+        // A logged command has the leader's time, which can be behind that of an earlier read on this member. Such an
+        // access appears to be almost `TICKS` ago. It counts as now, like one in the current tick.
         let is_in_earlier_tick = (1..TICKS - SKEW_TICKS).contains(&ticks);
         Some(if is_in_earlier_tick { (ticks - 1) * TICK_MS + now_ms % TICK_MS } else { 0 })
     }
 
-    /// The tick of the last use, or at least [`TICKS`] if there was none.
+    /// The tick of the last access, or at least [`TICKS`] if there was none.
     fn tick(self) -> u64 {
         u64::from(self.high.get() - 1) << LOW_BITS | self.word >> (u64::BITS - LOW_BITS)
     }
@@ -71,7 +72,7 @@ const LOW_BITS: u32 = 13;
 const TICK_MS: u64 = 8000;
 /// The time wraps around after 192 days. Redis' does after 194.
 const TICKS: u64 = 254 << LOW_BITS;
-/// A last use up to an hour in the future counts as now, not as one that has wrapped around.
+/// An access up to an hour in the future counts as now, not as one that has wrapped around.
 const SKEW_TICKS: u64 = 450;
 
 #[cfg(test)]

@@ -1,12 +1,11 @@
 //! The databases of one class, with expiry, eviction and versions. Commands reach them through a [`View`].
 //!
-//! An [`Entry`] is a key with its value, and each database is one [`Table`] of entries. Each database has a class. The
-//! durable class is replicated through the log, and each replica has a [`Keyspace`] for it. The memory class is not
-//! replicated, and only the leader, its owner, has one for that. A durable keyspace has a journal, which records the
-//! rows to save: the form of keys and elements on disk.
+//! An [`Entry`] is a key with its value, and each database is one [`Table`] of entries. Each replica has a [`Keyspace`]
+//! for the durable class, and an owner has another for the memory class. A durable keyspace has a journal, which
+//! records the rows to save: the form of keys and elements on disk.
 //!
-//! A keyspace serves the hash slots of one group, which is one replicated log. While slots move it also holds strays,
-//! the keys of slots that it does not serve. The other files of this directory add methods for one subject each.
+//! A keyspace serves the hash slots of one group. While slots move it also holds orphans, the keys of slots that it
+//! does not serve. The other files of this directory add methods for one subject each.
 //!
 //! 1. Every change to an entry is reported to the [`Accounting`].
 //! 2. No collection is empty.
@@ -105,26 +104,26 @@ pub struct Keyspace {
     pub(crate) has_blocked: bool,
     /// Whether the running command's client has `CLIENT NO-TOUCH` on.
     pub(crate) no_touch: bool,
-    /// The time of the first command after keys last came from disk or from another keyspace. Such keys have no time of
-    /// last use, and count as idle since then. `None` until that command runs.
+    /// The time of the first command after keys last came from disk or from another keyspace. Such keys have no access
+    /// time, and count as idle since then. `None` until that command runs.
     pub(crate) loaded_at_ms: Option<u64>,
     /// The source of the random choices of commands such as `SPOP`.
     pub(crate) rng: Rng,
     /// Whether a script has called the running command.
     pub(crate) in_script: bool,
-    /// The size beyond which the keys must not grow while the member is short of memory.
+    /// The size beyond which the keys must not grow while the member is under memory pressure.
     ceiling_bytes: Option<u64>,
-    /// The lowest that a shortage takes the ceiling if the policy evicts.
+    /// The lowest ceiling under memory pressure, if the policy evicts.
     floor_bytes: u64,
     /// `maxmemory`, or 0 for no limit.
     bytes_max: u64,
-    /// The maximum number of work that a durable write may take, in the unit of [`Budget`](crate::Budget). Work is an
-    /// estimate of the time for which a command delays the log.
+    /// The maximum work that a durable write may take, in the unit of [`Budget`](crate::Budget). Work is an estimate of
+    /// the time for which a command delays the log.
     pub(crate) work_max: u64,
     /// What is left for work that no estimate can foresee, such as the lookups of `SORT`. Commands take from it with
     /// [`View::spend`]. `u64::MAX` means no limit.
     pub(crate) spare_work: Cell<u64>,
-    /// The pass of defragmentation that is under way.
+    /// The defragmentation pass in progress.
     pass: Option<Box<Pass>>,
     /// Only the event counters are kept here. `stats` adds the rest.
     counters: Stats,
@@ -137,7 +136,7 @@ pub struct Keyspace {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "server", derive(serde::Serialize))]
 pub struct Stats {
-    /// An estimate of the memory of keys and values. The limit applies to this figure.
+    /// An estimate of the memory of keys and values. The limit applies to this value.
     pub used_bytes: u64,
     /// Lookups by read commands that found their key.
     pub hits: u64,
@@ -188,7 +187,7 @@ struct PerDatabase<T>([T; TABLES as usize]);
 type Databases = PerDatabase<Table<Entry>>;
 
 impl Keyspace {
-    /// How many keys are prefetched immediately: about as many reads as a core can have in flight.
+    /// How many keys are prefetched at a time: about as many reads as a core can have in flight.
     pub(crate) const PREFETCH_KEYS: usize = journal::PREFETCH_KEYS;
 
     /// Creates an empty keyspace without a limit. Clients must not be able to guess `seed`.
@@ -251,7 +250,7 @@ impl Keyspace {
     /// Evicts keys until the limit holds. Returns false if the policy does not allow that.
     ///
     /// As in Redis, this happens before a write, so the last write may exceed the limit. After the limit was lowered
-    /// by much, each call does only a part of the work.
+    /// substantially, each call does only a part of the work.
     #[inline]
     pub fn make_room(&mut self) -> bool {
         !self.is_full() || self.evict_to(self.bytes_max)
@@ -482,7 +481,7 @@ impl Keyspace {
         self.exceeds(self.bytes_max)
     }
 
-    /// Looks a key up without counting a use.
+    /// Looks a key up without counting an access.
     pub(crate) fn peek(&self, db: u8, key: &[u8], now_ms: u64) -> Option<&Entry> {
         self.stored(db, key).filter(|entry| self.is_visible(entry, now_ms))
     }
@@ -501,8 +500,8 @@ impl Keyspace {
         self.hasher.short(key)
     }
 
-    /// Brings the entries with these hashes, and then their strings, into the processor's caches. The reads of each
-    /// loop are independent, so they overlap. `black_box` keeps the compiler from removing them.
+    /// Brings the entries with these hashes, and then their strings, into the CPU caches. The reads of each loop are
+    /// independent, so they overlap. `black_box` keeps the compiler from removing them.
     pub(crate) fn prefetch(&self, db: u8, hashes: &[u32]) {
         let table = &self.databases[db];
         black_box(hashes.iter().fold(false, |sum, hash| sum ^ table.prefetch(*hash)));
@@ -515,7 +514,7 @@ impl Keyspace {
         black_box(blocks.into_iter().fold(0, |sum, block| sum ^ ends(block)));
     }
 
-    /// Like [`Self::prefetch`], for what a write to these keys changes beside their entries.
+    /// Like [`Self::prefetch`], for what a write to these keys changes besides their entries.
     pub(crate) fn prefetch_for_writes(&self, db: u8, hashes: &[u32]) {
         if let Some(journal) = &self.accounting.journal {
             journal.prefetch(db, hashes);
@@ -557,8 +556,7 @@ impl Keyspace {
         Some(ChangedKeys { by, ..mem::take(changes) })
     }
 
-    /// Reports that any key may have changed, and ends all fill tokens, the permissions from `FILL.GET` to store a
-    /// value.
+    /// Reports that any key may have changed, and revokes all fill tokens.
     pub(crate) fn invalidate_all(&mut self) {
         if let Some(changes) = &mut self.accounting.changes {
             *changes = ChangedKeys::everything();
@@ -604,7 +602,7 @@ impl Keyspace {
     pub(crate) fn clears_lazily(&self, db: u8) -> bool {
         let may_have_strays = self.share.strays_from.is_some();
         let is_large = self.databases[db].len() > usize::from(BUCKETS);
-        // Taking the table ends a copy to another keyspace. A move of slots starts again. A handover, which copies all
+        // Taking the table cancels a copy to another keyspace. A slot migration restarts. A handover, which copies all
         // slots of the memory class, would fail instead, and the other databases would be lost.
         let may_be_handover =
             |outflow: &Outflow| self.accounting.journal.is_none() && outflow.slots.includes(&self.slots());
@@ -707,11 +705,11 @@ fn field_names(entry: &Entry, ranges: impl IntoIterator<Item = Range<u64>>, coun
     ranges.into_iter().flat_map(|range| hash.expiring(range)).take(count).map(|field| field.name().to_vec()).collect()
 }
 
-/// One step of [`Keyspace::lower_ceiling`] gives up one part in this many of the keys' size.
+/// One step of [`Keyspace::lower_ceiling`] frees one part in this many of the keys' size.
 const CEILING_STEP_PART: u64 = 128;
-/// A shortage of memory leaves an evicting keyspace one part in this many of its limit.
+/// Memory pressure leaves an evicting keyspace one part in this many of its limit.
 const FLOOR_PART: u64 = 8;
-/// What a shortage leaves an evicting keyspace whose limit is small, or that has none.
+/// What memory pressure leaves an evicting keyspace whose limit is small, or that has none.
 const FLOOR_BYTES_MIN: u64 = 1 << 20;
 /// The maximum number of keys that one call evicts: a few milliseconds of work.
 const EVICTIONS_MAX: usize = 16_384;

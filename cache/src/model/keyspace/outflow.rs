@@ -38,7 +38,7 @@ pub(super) struct Outflow {
     pub(super) changed: BTreeSet<(u8, Vec<u8>)>,
     /// The stream fails if `changed` grows beyond this.
     pub(super) changed_max: usize,
-    /// The keys that travel in chunks, from their first chunk on. A key that is removed from here is resent whole.
+    /// The keys that travel in row batches, from their first batch on. A key that is removed from here is resent whole.
     pub(super) large: PerDatabase<BTreeMap<Vec<u8>, LargeKey>>,
     /// Encoded keys that did not fit into the last chunk.
     pub(super) unsent: Bytes,
@@ -88,13 +88,13 @@ impl Outflow {
         }
     }
 
-    /// Records that the chunks sent of this key are of no use any more.
+    /// Records that the row batches sent for this key are obsolete.
     #[cold]
     pub(super) fn value_replaced(&mut self, db: u8, entry: &Entry) {
         self.large[db].remove(entry.name());
     }
 
-    /// Whether writes have outrun the copy. Changes are no longer recorded then, so the copy must start again.
+    /// Whether writes have outrun the copy. Changes are no longer recorded then, so the copy must restart.
     pub(super) fn has_failed(&self) -> bool {
         self.changed.len() > self.changed_max
     }

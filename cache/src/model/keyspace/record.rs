@@ -1,7 +1,7 @@
 //! A key's [`Record`]: the form in which its entry is saved in a row, or sent to another keyspace.
 //!
-//! A row is a key and a value in the member's state file. The elements of a collection have rows of their own, under
-//! its `id`. So have the bytes of a long string (`fragments.rs`), but a record that is sent has the whole string.
+//! The elements of a collection have rows of their own, under its `id`. So have the bytes of a long string
+//! (`fragments.rs`), but a record that is sent has the whole string.
 
 use prost::Message;
 
@@ -24,7 +24,7 @@ pub(super) struct Record {
     /// The value of a string. Empty for a collection.
     #[prost(bytes = "vec", tag = "4")]
     pub(super) string: Vec<u8>,
-    /// The id of a collection.
+    /// The ID of a collection.
     #[prost(uint64, tag = "5")]
     pub(super) id: u64,
     /// In a hash, the counter that numbers its fields in the order of their insertion.

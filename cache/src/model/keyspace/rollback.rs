@@ -1,5 +1,4 @@
-//! Reverts the steps of an undo log (`undo.rs`) at the end of speculative execution, in which commands run only to be
-//! taken back.
+//! Reverts the steps of an undo log (`undo.rs`) at the end of speculative execution.
 //!
 //! `FLUSHDB` and `SWAPDB` under speculation are here too, because they move whole tables just as their reversal does.
 

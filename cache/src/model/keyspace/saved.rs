@@ -1,14 +1,10 @@
 //! The rows of a durable keyspace: how they are taken after changes, and loaded after a restart.
 //!
-//! A durable keyspace is a replica of the replicated databases, and a row is a key and a value in the member's state
-//! file. The keyspace's journal notes what has changed. At each flush to disk, the store calls `take_rows`. A tombstone
-//! is the highest version among the removed keys with similar hashes, which `WATCH` uses for a missing key.
-//!
-//! A digest is a hash over the effects of all commands so far. It shows when two replicas have diverged.
+//! The keyspace's journal records what has changed. At each flush, the store calls `take_rows`.
 //!
 //! There are five kinds of rows. Their keys sort in this order: one [`Header`], a tombstone for each bucket of removed
 //! keys, a [`Record`] for each key, a row for each element of a collection, and the fragments of long strings. An
-//! element's row names its collection by an id, which is never used again. `docs/internals/formats-cache.md` describes
+//! element's row names its collection by an ID, which is never used again. `docs/internals/formats-cache.md` describes
 //! the bytes.
 //!
 //! Deleting a large value or emptying a database leaves its rows on disk for a while. Such rows are dead. Loading skips
@@ -43,7 +39,7 @@ struct Header {
     /// The seed of the hash function, which decides the order of keys and elements.
     #[prost(fixed64, tag = "1")]
     seed: u64,
-    /// The last version or collection id that was given out.
+    /// The last version or collection ID that was assigned.
     #[prost(uint64, tag = "2")]
     counter: u64,
     /// The log's clock, by which keys expire.
@@ -63,12 +59,12 @@ struct Header {
 }
 
 /// The sizes and settings of a keyspace. A long read runs on another thread, in a temporary keyspace that is loaded
-/// from only the rows that it needs. With these stats, that keyspace answers as the whole one would.
+/// from only the rows that it needs. With these stats, that keyspace replies as the whole one would.
 #[derive(Clone, Debug)]
 pub(crate) struct Totals {
     database_bytes: PerDatabase<u64>,
     volatile: PerDatabase<u64>,
-    /// The limit on a write's work, an estimate of the time for which it delays the log.
+    /// The work limit of a write.
     work_max: u64,
     /// The wall-clock time minus the log's clock.
     wall_offset_ms: Option<i64>,
@@ -79,7 +75,7 @@ pub(crate) struct Totals {
 pub(crate) struct RowLoader {
     /// The keyspace and its clock, once the header is read.
     state: Option<(Keyspace, u64)>,
-    /// Collections that wait for their elements, by id.
+    /// Collections that wait for their elements, by ID.
     collections: BTreeMap<u64, (u8, Entry)>,
     /// Long strings that wait for their fragments, by the prefix of those rows.
     strings: BTreeMap<Vec<u8>, PartialString>,
@@ -143,7 +139,7 @@ impl Keyspace {
             tombstone_min: self.accounting.tombstone_min,
         };
 
-        // The journal encodes rows when they change, until it is full. It only notes later ones, which are encoded now:
+        // The journal encodes rows when they change, until it is full. It only lists later ones, which are encoded now:
         // they are newer and must come later.
         for (key, value) in journal.key_rows {
             take(key, value.map(BytesMut::freeze));
@@ -193,7 +189,7 @@ impl Keyspace {
         Totals { database_bytes, volatile, work_max: self.work_max, wall_offset_ms: self.wall_offset_ms() }
     }
 
-    /// Creates a partly loaded keyspace report the sizes of the whole one. No write may follow.
+    /// Makes a partly loaded keyspace report the sizes of the whole one. No write may follow.
     pub(crate) fn adopt_totals(&mut self, totals: &Totals) {
         self.accounting.database_bytes = totals.database_bytes.clone();
         self.accounting.bytes = totals.database_bytes.0.iter().sum();
@@ -222,7 +218,7 @@ impl RowLoader {
                 keyspace.accounting.counter = header.counter;
                 keyspace.accounting.tombstone_min = header.tombstone_min;
                 if let Some(journal) = &mut keyspace.accounting.journal {
-                    // Any collection with an id up to here may have rows on disk.
+                    // Any collection with an ID up to here may have rows on disk.
                     journal.taken_id = header.counter;
                 }
                 for (at, saved) in keyspace.accounting.cleared_at.0.iter_mut().zip(&header.cleared_at) {
@@ -259,7 +255,7 @@ impl RowLoader {
                 let (id, name) = split_element_row(key).ok_or(FormatError("row key"))?;
                 match self.collections.get_mut(&id) {
                     Some((_, entry)) => load_element(entry, name, value, keyspace.hasher)?,
-                    // No live key has this id, although it was given out. So the collection was deleted.
+                    // No live key has this ID, although it was assigned. So the collection was deleted.
                     None if id <= keyspace.accounting.counter => keyspace.accounting.garbage.add_row(key),
                     None => return Err(FormatError("collection id")),
                 }

@@ -1,10 +1,10 @@
 //! The hash slots that a keyspace serves: its share.
 //!
-//! Each group, one replicated log, has a part of the slots. In a move, their keys travel to another group as a stream
-//! of chunks. The receiver then calls `acquire`, and the sender calls `sweep` until its copies are gone.
+//! In a migration, keys travel to another group as a stream of chunks. The receiver then calls `acquire`, and the
+//! sender calls `sweep` until its copies are gone.
 //!
 //! Keys are not indexed by slot, which would cost memory for every key. During a move, the tables therefore also hold
-//! strays: keys that have arrived early or have not been deleted yet. No command sees or changes a stray.
+//! orphans: keys that have arrived early or have not been deleted yet. No command sees or changes an orphan.
 
 use std::collections::BTreeSet;
 
@@ -20,7 +20,7 @@ use crate::model::table::Item;
 pub(crate) struct Share {
     /// The slots that are served. `None` represents all.
     pub(crate) slots: Option<SlotSet>,
-    /// Where the sweep for strays continues. `Some(0)` means that any key may be a stray, and `None` that none is.
+    /// Where garbage collection continues. `Some(0)` means that any key may be an orphan, and `None` that none is.
     pub(crate) strays_from: Option<Position>,
     /// Set while keys arrive from another keyspace.
     pub(crate) intake: Option<Intake>,
@@ -33,9 +33,9 @@ pub(crate) struct Intake {
     pub(crate) stream: u64,
     /// The number of the last chunk.
     pub(crate) number: u64,
-    /// The bytes of chunks that end in the middle of a key or a chunk. They are decoded when the rest has arrived.
+    /// The bytes of chunks that end in the middle of a key or a row batch. They are decoded when the rest has arrived.
     pub(crate) parts: Vec<Bytes>,
-    /// The arriving keys that were evicted, and whose further chunks are dropped. The durable class evicts none.
+    /// The arriving keys that were evicted, and whose further row batches are dropped. The durable class evicts none.
     pub(super) evicted: BTreeSet<(u8, Vec<u8>)>,
 }
 
@@ -63,7 +63,7 @@ impl Keyspace {
         self.share.slots.clone().unwrap_or_else(SlotSet::all)
     }
 
-    /// Serves these slots from now on. The keys of lost slots become strays.
+    /// Serves these slots from now on. The keys of lost slots become orphan keys.
     pub(crate) fn set_slots(&mut self, slots: SlotSet) {
         if !slots.includes(&self.slots()) {
             self.share.strays_from = Some(0);
@@ -72,7 +72,7 @@ impl Keyspace {
         self.share.slots = if has_all { None } else { Some(slots) };
     }
 
-    /// Serves further slots, whose keys have arrived. All strays must belong to them.
+    /// Serves further slots, whose keys have arrived. All orphan keys must belong to them.
     pub(crate) fn acquire(&mut self, slots: SlotSet) {
         self.share.strays_from = None;
         self.share.intake = None;
@@ -94,12 +94,12 @@ impl Keyspace {
         self.share.strays_from.is_some() && self.is_foreign(db, entry.name())
     }
 
-    /// Whether [`Self::sweep`] has work. While a stream arrives, the strays are its keys and must stay.
+    /// Whether [`Self::sweep`] has work. While a stream arrives, the orphan keys are its keys and must stay.
     pub(crate) fn needs_sweep(&self) -> bool {
         self.share.strays_from.is_some() && self.share.intake.is_none()
     }
 
-    /// Deletes the strays among the next few thousand keys.
+    /// Deletes the orphan keys among the next few thousand keys.
     pub(crate) fn sweep(&mut self) {
         if !self.needs_sweep() {
             return;
@@ -112,7 +112,7 @@ impl Keyspace {
         self.share.strays_from = next;
     }
 
-    /// Returns the strays that the next [`Self::sweep`] would delete.
+    /// Returns the orphan keys that the next [`Self::sweep`] would delete.
     pub(crate) fn next_strays(&self) -> Option<Page<'_>> {
         let mut page = self.page_at(self.share.strays_from?);
         page.entries.retain(|entry| self.is_stray(page.db, entry));
@@ -132,7 +132,7 @@ impl Keyspace {
         Page { db, entries, next }
     }
 
-    /// Deletes a key without a notification, even if it has expired or is a stray.
+    /// Deletes a key without a notification, even if it has expired or is an orphan.
     pub(super) fn remove_stored(&mut self, db: u8, key: &[u8]) {
         if let Ok(place) = self.databases[db].search(self.hasher.short(key), key) {
             self.discard(db, place);

@@ -5,7 +5,8 @@
 //! that a command would change, or would report its changes to.
 //!
 //! 1. A command has the same reply, and the same effect on keys and values, as in a log entry.
-//! 2. After the speculation, the keyspace equals one that has had none. Only `TOUCH` still counts as a use of its key.
+//! 2. After the speculation, the keyspace equals one that has had none. Only `TOUCH` still counts as an access to its
+//!    key.
 //! 3. Beginning takes constant time. Ending takes about as long as the writes did.
 
 use std::mem;
@@ -85,7 +86,8 @@ impl Keyspace {
         self.has_blocked = speculation.has_blocked;
     }
 
-    /// About the memory that the speculation has added to the keys and to its undo log. Deletions do not lower it.
+    /// The approximate memory that the speculation has added to the keys and to its undo log. Deletions do not lower
+    /// it.
     pub(crate) fn speculation_bytes(&self) -> u64 {
         self.accounting.undo.as_ref().map_or(0, Undo::bytes)
     }

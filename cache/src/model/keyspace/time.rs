@@ -1,8 +1,8 @@
 //! The two clocks of a keyspace. `now_ms` measures elapsed time. The wall-clock time differs from it by an offset.
 //!
-//! A deadline from `EXPIRE` is on the first clock, so a step of the system's clock does not move it. One from
-//! `EXPIREAT` is a wall-clock time, and has the bit [`ABSOLUTE`] set. [`Keyspace::resolve`] brings both onto the first
-//! clock. Until an offset is set, the two clocks are the same.
+//! A deadline from `EXPIRE` is on the first clock, so a step of the system clock does not move it. One from `EXPIREAT`
+//! is a wall-clock time, and has the bit [`ABSOLUTE`] set. [`Keyspace::resolve`] brings both onto the first clock.
+//! Until an offset is set, the two clocks are the same.
 
 use std::ops::Range;
 
@@ -84,7 +84,7 @@ impl Keyspace {
         entry.downcast().is_ok_and(|hash: &Hash| ranges.into_iter().any(|range| hash.expiring(range).next().is_some()))
     }
 
-    /// Whether a client may see a key or a field with this deadline. If not, it notes the deadline in
+    /// Whether a client may see a key or a field with this deadline. If not, it records the deadline in
     /// `hidden_deadline`. A replica checks that after a read, because it must not report an expiry that its log has not
     /// reached yet.
     #[inline]
@@ -97,7 +97,7 @@ impl Keyspace {
         passed.is_none()
     }
 
-    /// Whether the entry's deadline has passed. Unlike [`Self::is_live`], it leaves no note.
+    /// Whether the entry's deadline has passed. Unlike [`Self::is_live`], it records nothing.
     pub(crate) fn is_expired(&self, entry: &Entry, now_ms: u64) -> bool {
         self.expiry(entry).is_some_and(|expiry| expiry < now_ms)
     }

@@ -1,13 +1,11 @@
 //! Copies keys to another keyspace while commands continue.
 //!
-//! This happens when hash slots move to another group (one replicated log), and when a leader hands its unreplicated
-//! keys to the next. A stray is a key in a slot that its keyspace does not serve. A row is the encoded form of one
-//! element of a collection.
+//! This happens in a slot migration, and when an owner hands its keys over to the next leader.
 //!
 //! The first pass scans the tables. Each further pass sends the keys that changed during the one before. When little is
 //! left, the caller stops the commands and requests the rest. This is the pre-copy of Clark et al., "Live Migration of
 //! Virtual Machines" (2005). A key travels with its deadline: all groups and members share one clock. A large key
-//! travels in chunks, and after those only its changed rows do (`pieces.rs`).
+//! travels in row batches, and after those only its changed rows do (`large_keys/`).
 //!
 //! The keys travel as a stream of numbered [`Chunk`]s. The sender calls [`Keyspace::begin_export`] and then
 //! [`Keyspace::export`], and keeps its state in an [`Outflow`]. The receiver calls [`Keyspace::import`].
@@ -29,7 +27,7 @@ use crate::model::partition::{Chunk, SlotSet, StepResult};
 use crate::model::table::Item;
 use crate::model::value::{Field, Row, Value};
 
-/// One key in a stream, or one chunk of it. A stream is a sequence of these, each with its length.
+/// One key in a stream, or one row batch of it. A stream is a sequence of these, each with its length.
 #[derive(Clone, PartialEq, Message)]
 struct Transferred {
     #[prost(uint32, tag = "1")]
@@ -45,7 +43,7 @@ struct Transferred {
     /// Whether this changes the key instead of replacing it. The rows are then in any order.
     #[prost(bool, tag = "5")]
     is_piece: bool,
-    /// In a chunk, the names of the rows to remove.
+    /// In a row batch, the names of the rows to remove.
     #[prost(bytes = "vec", repeated, tag = "6")]
     removed: Vec<Vec<u8>>,
 }
@@ -139,7 +137,8 @@ impl Keyspace {
         if phase == ExportPhase::Final && !outflow.is_ending {
             outflow.is_ending = true;
             // A key that was copied may have expired since, and a client may have seen it as missing. If the target's
-            // clock is a little behind, the key would come back there. So it is queued again, and goes as a deletion.
+            // clock is a little behind, the key would come back there. So it is queued again, and is sent as a
+            // deletion.
             let expired =
                 self.accounting.deadlines.expired(now_ms).chain(self.accounting.field_deadlines.expired(now_ms));
             for (_, db, hash) in expired {
@@ -170,9 +169,9 @@ impl Keyspace {
         plan
     }
 
-    /// Stores the keys of the next chunk. A repeated chunk changes nothing, and one after a gap is rejected.
+    /// Stores the keys of the next chunk. A duplicate chunk changes nothing, and one after a gap is rejected.
     ///
-    /// Chunk 0 opens a stream. An earlier attempt may have left strays, which could since have been deleted at the
+    /// Chunk 0 opens a stream. An earlier attempt may have left orphan keys, which could since have been deleted at the
     /// source. So each chunk 0 deletes some, and gets `Again` until none is left.
     pub(crate) fn import(&mut self, chunk: &Chunk) -> StepResult {
         match self.share.intake.as_mut().filter(|intake| intake.stream == chunk.stream) {
@@ -180,7 +179,7 @@ impl Keyspace {
             Some(intake) if chunk.number - 1 == intake.number => {
                 intake.number = chunk.number;
                 intake.parts.push(chunk.bytes.clone());
-                // A partial chunk ends in the middle of a key or a chunk, so nothing is decoded until the rest has
+                // A partial chunk ends in the middle of a key or a row batch, so nothing is decoded until the rest has
                 // arrived.
                 let complete = if chunk.is_partial { Vec::new() } else { mem::take(&mut intake.parts).concat() };
                 if self.unpack(&complete).is_err() {
@@ -196,7 +195,7 @@ impl Keyspace {
                     return StepResult::Again;
                 }
                 self.share.intake = Some(Intake::new(chunk.stream, 0, Vec::new()));
-                // The keys that arrive are strays until this keyspace acquires their slots.
+                // The keys that arrive are orphan keys until this keyspace acquires their slots.
                 self.share.strays_from = Some(0);
                 StepResult::Done
             }
@@ -225,7 +224,7 @@ impl Keyspace {
         }
     }
 
-    /// Queues the last chunk of each large key that has a deadline, and the removal of its expired fields.
+    /// Queues the last row batch of each large key that has a deadline, and the removal of its expired fields.
     fn end_large_keys(&self, outflow: &mut Outflow, now_ms: u64) {
         for db in 0..DATABASES {
             for (key, large) in &mut outflow.large[db] {
@@ -244,7 +243,7 @@ impl Keyspace {
         }
     }
 
-    /// Encodes a key that has left the queue, or its next chunk. It is queued again if more chunks follow.
+    /// Encodes a key that has left the queue, or its next row batch. It is queued again if more batches follow.
     fn pack_next(&self, outflow: &mut Outflow, db: u8, key: Vec<u8>, now_ms: u64, out: &mut Vec<u8>) {
         let mut put = |transferred: Transferred| transferred.encode_length_delimited(out).expect("the buffer grows");
         let begun = outflow.large[db].remove(&key);
@@ -311,7 +310,7 @@ impl Keyspace {
             let Transferred { db, key, record, elements, is_piece, removed } =
                 Transferred::decode_length_delimited(&mut bytes).map_err(|_| FormatError("record"))?;
             let db = u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(FormatError("database number"))?;
-            // The key has no time of last use. Its idle time counts from the next command.
+            // The key has no access time. Its idle time counts from the next command.
             if record.is_some() {
                 self.loaded_at_ms = None;
             }
@@ -326,7 +325,7 @@ impl Keyspace {
                 Some(record) => record,
                 None => {
                     self.remove_stored(db, &key);
-                    // A large key begins with its deletion, so its chunks count again.
+                    // A large key begins with its deletion, so its row batches count again.
                     if let Some(intake) = &mut self.share.intake {
                         intake.evicted.remove(&(db, key));
                     }
@@ -334,7 +333,7 @@ impl Keyspace {
                 }
             };
 
-            // The sender's collection id may be in use here.
+            // The sender's collection ID may be in use here.
             record.id = self.accounting.next_number();
             let mut entry = record.to_entry(self.hasher, &key)?;
             for [name, value] in elements.as_chunks().0 {

@@ -1,4 +1,4 @@
-//! The undo log of speculative execution, in which commands run on a keyspace only to be taken back (`speculation.rs`).
+//! The undo log of speculative execution (`speculation.rs`).
 //!
 //! The keyspace and its views add a step for each change, and `rollback.rs` reverts the steps, last first. A step
 //! costs what the change has touched:

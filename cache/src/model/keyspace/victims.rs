@@ -1,12 +1,12 @@
 //! Eviction in the durable class: the leader picks keys, and every replica deletes those that the log names.
 //!
-//! The durable class is the replicated databases. The leader calls `pick_victims` when memory is full, and each replica
-//! calls `evict` when it applies the entry. A sample is the keys in a range of hashes. The hand is where the next range
-//! begins. It goes round like that of a clock, so every key has its turn in a sample.
+//! The leader calls `pick_victims` when memory is full, and each replica calls `evict` when it applies the entry. A
+//! sample is the keys in a range of hashes. The hand is where the next range begins. It rotates as in the CLOCK
+//! algorithm, so every key has its turn in a sample.
 //!
 //! Only one replica sees a read, so replicas that evicted on their own would choose different keys. The leader takes a
-//! sample, as Redis does. It picks the keys with the fewest recent uses, and among those the ones written longest ago.
-//! It skips strays: keys in hash slots that another replicated log serves.
+//! sample, as Redis does. It picks the keys with the fewest recent accesses, and among those the ones written longest
+//! ago. It skips orphan keys.
 
 use super::eviction::Victims;
 use super::{Entry, Keyspace, Watch};
@@ -35,10 +35,10 @@ impl Keyspace {
         let used: Vec<_> =
             sample.iter().filter(|(_, entry)| entry.hits() > 0).map(|(db, entry)| (*db, entry.hash())).collect();
 
-        // Only the least used quarter may go.
+        // Only the least used quarter may be evicted.
         sample.truncate(sample.len().div_ceil(4));
         // `volatile-ttl` takes no sample. Under the other `volatile` policies, the sample may have no key with a
-        // deadline. In both cases the keys that expire first go.
+        // deadline. In both cases the keys that expire first are evicted.
         if sample.is_empty() && victims != Victims::None {
             sample = self.next_to_expire();
         }
@@ -53,7 +53,7 @@ impl Keyspace {
             key_bytes += entry.name().len();
             picked.push(Watch { db: db.into(), key: entry.name().to_vec().into(), version: entry.version() });
         }
-        // The keys in the sample have had their turn, so their uses count less from now on.
+        // The keys in the sample have had their turn, so their accesses count less from now on.
         for (db, hash) in used {
             if let Some(place) = self.databases[db].find(hash, |entry| entry.hits() > 0) {
                 self.databases[db][place].usage.age();

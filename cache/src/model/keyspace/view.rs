@@ -1,14 +1,7 @@
 //! One database at one instant: the operations that commands are written with.
 //!
-//! A command gets a [`View`] in its context. The view hides expired keys, counts hits and uses, sends keyspace
+//! A command gets a [`View`] in its context. The view hides expired keys, counts hits and accesses, sends keyspace
 //! notifications, and reports every write to the [`Accounting`]. A command therefore only reads and edits values.
-//!
-//! A stray is a key in a slot that this group does not serve (`share.rs`). An [`Event`] is a keyspace notification, as
-//! the letter of its class and its name.
-//!
-//! A group is one replicated log, with a part of the hash slots. Durable databases are replicated, and their journal
-//! records the rows to save. A bound key shows a key of the key-value store, and is loaded once it has that value. A
-//! fill token is a client's right to store a value after a miss.
 
 use std::mem;
 
@@ -145,7 +138,7 @@ impl View<'_> {
         }
     }
 
-    /// Looks a key up without counting a use.
+    /// Looks a key up without counting an access.
     pub(crate) fn peek(&self, key: &[u8]) -> Option<&Entry> {
         self.keyspace.peek(self.number, key, self.now_ms)
     }
@@ -155,7 +148,7 @@ impl View<'_> {
         entry.marks.idle_ms(self.now_ms).unwrap_or_else(since_load)
     }
 
-    /// Looks a key up, and counts the use and the hit or miss.
+    /// Looks a key up, and counts the access and the hit or miss.
     pub(crate) fn entry(&mut self, key: &[u8]) -> Option<&Entry> {
         self.visit(key).map(|place| &self.table()[place])
     }
@@ -182,13 +175,14 @@ impl View<'_> {
         self.edit(key, change)
     }
 
-    /// Removes these fields as an expiry: it is no use of the key, and has its own event in place of the command's.
+    /// Removes these fields as an expiry: it is not an access to the key, and has its own event in place of the
+    /// command's.
     pub(super) fn remove_expired_fields(&mut self, key: &[u8], names: &[impl AsRef<[u8]>]) {
         let Some(entry) = self.peek(key) else { return };
         if names.is_empty() {
             return;
         }
-        // The group that serves a stray sends its notifications.
+        // The group that serves an orphan key sends its notifications.
         let event = (!self.keyspace.is_stray(self.number, entry)).then_some(('h', "hexpired"));
         let command_event = mem::replace(&mut self.keyspace.notifications.current, event);
         let counted_uses = mem::take(&mut self.counts_uses);
@@ -221,7 +215,7 @@ impl View<'_> {
         place
     }
 
-    /// Looks up several keys immediately. The first pass counts the uses, and the second only borrows.
+    /// Looks up several keys. The first pass counts the accesses, and the second only borrows.
     pub(crate) fn entries(&mut self, keys: &[&[u8]]) -> Vec<Option<&Entry>> {
         for key in keys {
             self.entry(key);
@@ -454,7 +448,7 @@ impl View<'_> {
         true
     }
 
-    /// Moves a value to another key or database, in place of any value there. A collection keeps its id, so no row of
+    /// Moves a value to another key or database, in place of any value there. A collection keeps its ID, so no row of
     /// an element changes.
     pub(crate) fn rename(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
         let Some(place) = self.find(key) else { return };
@@ -497,7 +491,8 @@ impl View<'_> {
     /// Exchanges the keys with those of another database. O(keys) in both.
     pub(crate) fn swap_with(&mut self, other: u8) {
         let this = self.number;
-        // A speculation has no strays to leave in place: its caller rejects `SWAPDB` unless the group has all slots.
+        // A speculation has no orphan keys to leave in place: its caller rejects `SWAPDB` unless the group has all
+        // slots.
         if self.keyspace.is_speculating() {
             return self.keyspace.swap_speculatively(this, other);
         }
@@ -509,8 +504,8 @@ impl View<'_> {
         }
     }
 
-    /// Takes every entry out of the database and passes it to `receive`. Strays stay, because they belong to another
-    /// group.
+    /// Takes every entry out of the database and passes it to `receive`. Orphan keys stay, because they belong to
+    /// another group.
     fn drain(&mut self, mut receive: impl FnMut(&mut Accounting, Entry)) {
         self.keyspace.invalidate_all();
         for mut entry in mem::replace(&mut self.keyspace.databases[self.number], Table::new()).into_items() {
@@ -558,13 +553,13 @@ impl View<'_> {
         self.search(self.keyspace.key(key)).ok()
     }
 
-    /// Returns the key's place, or else the place at which to insert it. Counts a use of the key, or removes it if it
-    /// has expired.
+    /// Returns the key's place, or else the place at which to insert it. Counts an access to the key, or removes it if
+    /// it has expired.
     fn search(&mut self, key: Key<'_>) -> std::result::Result<Place, Place> {
         let place = match self.table().search(key.hash, key.name) {
             Ok(place) => place,
             Err(vacant) => {
-                // Even a `DEL` that finds nothing must end the key's fill token.
+                // Even a `DEL` that finds nothing must revoke the key's fill token.
                 if self.access == Access::Write {
                     self.keyspace.accounting.written(self.number, key.name);
                 }
@@ -600,12 +595,12 @@ impl View<'_> {
         if self.keyspace.bindings().binds(db, key) { Err(Error::BOUND_KEY) } else { Ok(()) }
     }
 
-    /// Requests the key's fill token, which ends by itself after `lease_ms`.
+    /// Requests the key's fill token, which expires after `lease_ms`.
     pub(crate) fn acquire_fill(&mut self, key: &[u8], lease_ms: u64) -> FillLease {
         self.keyspace.accounting.loading.fills.acquire(&fill_key(self.number, key), self.now_ms, lease_ms)
     }
 
-    /// Ends the token and wakes the clients that wait for it. Returns false if it had ended already.
+    /// Redeems the token and wakes the clients that wait for it. Returns false if it was no longer live.
     pub(crate) fn redeem_fill(&mut self, key: &[u8], token: FillToken) -> bool {
         let accounting = &mut self.keyspace.accounting;
         let was_live = accounting.loading.fills.redeem(&fill_key(self.number, key), token, self.now_ms);
@@ -620,7 +615,7 @@ impl View<'_> {
         let db = self.number;
         let keyspace = &mut *self.keyspace;
         keyspace.invalidate_all();
-        // A copy to another group learns of deletions key by key. It would miss these, so it must start again.
+        // A copy to another group learns of deletions key by key. It would miss these, so it must restart.
         keyspace.end_export();
         let accounting = &mut keyspace.accounting;
         let mut table = mem::replace(&mut keyspace.databases[db], Table::new());

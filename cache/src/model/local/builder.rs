@@ -72,12 +72,12 @@ impl<K, V, S> Builder<K, V, S> {
         self
     }
 
-    /// Replaces the standard library's hasher, which withstands chosen keys, with a faster or a repeatable one.
+    /// Replaces the standard library's hasher, which resists hash flooding, with a faster or a deterministic one.
     pub fn hasher<T>(self, hasher: T) -> Builder<K, V, T> {
         Builder { weight_max: self.weight_max, stripes: self.stripes, hasher, options: self.options }
     }
 
-    /// Creates the cache. It takes memory only as it fills.
+    /// Creates the cache. It allocates memory only as it fills.
     pub fn build(self) -> Cache<K, V, S> {
         // The first stripes take the remainder, so that the shares add up to the limit.
         let share = |index| self.weight_max / self.stripes + u64::from(index < self.weight_max % self.stripes);

@@ -1,10 +1,7 @@
-//! One load for many misses: the first caller gets a fill token, and the others wait until it ends.
+//! Request coalescing: the first caller that misses gets a fill token, and the others wait until it is released.
 //!
 //! A [`Fill`] wraps the token. Storing through it succeeds only if the key has not been written since the miss, and
 //! dropping it lets the next caller load.
-//!
-//! A fill token is the permission to load a key and store its value. It ends by itself after its lease. A stripe is a
-//! part of the cache with its own lock, and keeps the tokens of its keys.
 
 use std::borrow::Borrow;
 use std::fmt;
@@ -29,14 +26,14 @@ pub enum Lookup<'a, K, V, S = RandomState> {
     Loading(Duration),
 }
 
-/// The permission to store the value of a missing key. If it is dropped unused, the next caller gets that right.
+/// The permission to store the value of a missing key. If it is dropped unused, the next caller gets that permission.
 #[must_use]
 pub struct Fill<'a, K, V, S = RandomState> {
     key: K,
     lease: Lease<'a, K, V, S>,
 }
 
-/// A fill token that gives itself back when it is dropped.
+/// A fill token that is released on drop.
 struct Lease<'a, K, V, S> {
     cache: &'a Cache<K, V, S>,
     hash: u64,
@@ -68,7 +65,7 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
                     return Ok(value);
                 }
                 Lookup::Loading(time) if waker.is_some() => thread::park_timeout(time),
-                // A hit needs no waker, so it is made only now. The next look registers it.
+                // A hit needs no waker, so it is created only now. The next lookup registers it.
                 Lookup::Loading(_) => waker = Some(Arc::new(Unpark(thread::current())).into()),
             }
         }
@@ -112,7 +109,7 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
     /// let prices = Cache::<u64, u32>::new(1000);
     /// let Lookup::Miss(fill) = prices.lookup(&7) else { unreachable!() };
     /// assert!(matches!(prices.lookup(&7), Lookup::Loading(_)));
-    /// prices.remove(&7); // The price changes while the old one is on its way.
+    /// prices.remove(&7); // The price changes while the old one is in flight.
     /// assert!(!fill.store(100));
     /// ```
     pub fn lookup<Q>(&self, key: &Q) -> Lookup<'_, K, V, S>
@@ -142,7 +139,7 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
                 return Lookup::Loading(Duration::from_millis(until_ms.saturating_sub(clock())));
             }
             Err(FillLease::Granted(token)) => Some(token),
-            // The table of tokens is full. The caller loads all the same, but its value is not stored.
+            // The table of tokens is full. The caller loads anyway, but its value is not stored.
             Err(FillLease::Full) => None,
         };
         Lookup::Miss(Fill { lease: Lease { cache: self, hash, token }, key: key.to_owned() })
@@ -150,7 +147,8 @@ impl<K: Hash + Eq, V: Clone, S: BuildHasher> Cache<K, V, S> {
 }
 
 impl<K: Hash + Eq, V, S: BuildHasher> Fill<'_, K, V, S> {
-    /// Like [`Cache::insert`], unless the key has changed since the miss or the lease has ended. Then it returns false.
+    /// Like [`Cache::insert`], unless the key has changed since the miss or the lease has expired. Then it returns
+    /// false.
     pub fn store(self, value: V) -> bool {
         let time_to_live = self.lease.cache.options.time_to_live;
         self.redeem(value, time_to_live)

@@ -13,11 +13,11 @@
 //!     .time_to_live(Duration::from_secs(60))
 //!     .build();
 //!
-//! // If many threads miss at once, one of them loads and the others wait for its value.
+//! // If many threads miss concurrently, one of them loads and the others wait for its value.
 //! let page = pages.get_or_load("/about", || Ok::<_, std::io::Error>("<h1>About</h1>".to_owned()))?;
 //! assert_eq!(pages.get("/about"), Some(page));
 //!
-//! // Call this after the source has changed. A load that is under way will not store its outdated value.
+//! // Call this after the source has changed. A load in progress will not store its stale value.
 //! pages.remove("/about");
 //! # Ok::<(), std::io::Error>(())
 //! ```
@@ -61,7 +61,7 @@ pub use self::fill::{Fill, Lookup};
 use self::stripe::{Slot, Stripe};
 use crate::model::hash::Rng;
 
-/// A bounded map that many threads can use immediately. See the [module](self) for an example.
+/// A bounded map that many threads can use concurrently. See the [module](self) for an example.
 pub struct Cache<K, V, S = RandomState> {
     stripes: Box<[Padded<Stripe<K, V>>]>,
     hasher: S,
@@ -76,7 +76,7 @@ pub struct Stats {
     pub entries: u64,
     /// The sum of the weights of these entries.
     pub weight: u64,
-    /// Lookups that found a value. A caller that waits for a load looks more than once.
+    /// Lookups that found a value. A caller that waits for a load counts more than once.
     pub hits: u64,
     /// Lookups that found no value.
     pub misses: u64,
@@ -96,15 +96,15 @@ impl<K: Hash + Eq, V> Cache<K, V> {
         Self::builder(entries_max).build()
     }
 
-    /// Begins a cache whose entries weigh at most `weight_max` together. Without a [weigher](Builder::weigher), each
-    /// weighs 1.
+    /// Returns a builder for a cache whose entries weigh at most `weight_max` together. Without a
+    /// [weigher](Builder::weigher), each weighs 1.
     pub fn builder(weight_max: u64) -> Builder<K, V> {
         Builder::new(weight_max)
     }
 }
 
 impl<K: Hash + Eq, V, S: BuildHasher> Cache<K, V, S> {
-    /// Returns a clone of the value, and counts a use of the key.
+    /// Returns a clone of the value, and counts an access to the key.
     pub fn get<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -126,7 +126,7 @@ impl<K: Hash + Eq, V, S: BuildHasher> Cache<K, V, S> {
         self.put(key, value, Some(time_to_live));
     }
 
-    /// Removes the key and returns its value. A load of this key that is under way will not be stored.
+    /// Removes the key and returns its value. A load of this key in progress will not be stored.
     pub fn remove<Q: Hash + Eq + ?Sized>(&self, key: &Q) -> Option<V>
     where
         K: Borrow<Q>,
@@ -135,7 +135,7 @@ impl<K: Hash + Eq, V, S: BuildHasher> Cache<K, V, S> {
         self.with_stripe(hash, |stripe| stripe.remove(hash, key, &self.options.clock))
     }
 
-    /// Removes all keys, one stripe after the other. Loads that are under way will not be stored. O(entries).
+    /// Removes all keys, stripe by stripe. Loads in progress will not be stored. O(entries).
     pub fn clear(&self) {
         for stripe in &self.stripes {
             // The entries are dropped after the lock is released.

@@ -1,12 +1,10 @@
 //! A stripe: one part of a local cache, without its lock. It joins the server's table, S3-FIFO, deadlines and fill
 //! tokens.
 //!
-//! Fill tokens and waiters go by the 64-bit hash of a key. If two keys collide, a caller waits or loads once more than
-//! it had to, but never gets another key's value. The clock is read only if a deadline needs it.
+//! Fill tokens and waiters are indexed by the 64-bit hash of a key. If two keys collide, a caller waits or loads once
+//! more than it had to, but never gets another key's value. The clock is read only if a deadline needs it.
 //!
-//! A fill token is the permission to load a missing key and store its value. Other callers wait until it ends: when it
-//! is redeemed by its holder, revoked by a write of the key, or too old. `Cache` locks a stripe, calls one method, and
-//! then wakes the callers in `ready`.
+//! `Cache` locks a stripe, calls one method, and then wakes the callers in `ready`.
 
 use std::borrow::Borrow;
 use std::collections::BTreeMap;
@@ -28,7 +26,7 @@ pub(super) struct Stripe<K, V> {
     fills: Fills,
     /// The callers that wait for another's load, by the hash of the key.
     waiters: BTreeMap<u64, Vec<Waker>>,
-    /// Waiters whose token has ended. The caller wakes them.
+    /// Waiters whose token was released. The caller wakes them.
     pub(super) ready: Vec<Waker>,
     weight_max: u64,
     pub(super) stats: Stats,
@@ -123,7 +121,7 @@ impl<K, V> Stripe<K, V> {
 
     /// Removes all entries and returns them, so that they can be dropped outside the lock.
     pub(super) fn clear(&mut self) -> Table<Slot<K, V>> {
-        // The latest possible time ends all tokens, so that no load that is under way stores its value.
+        // The latest possible time expires all tokens, so that no load in progress stores its value.
         self.expire_fills(u64::MAX);
         self.queues = S3Fifo::default();
         self.deadlines = Deadlines::default();
@@ -144,7 +142,7 @@ impl<K, V> Stripe<K, V> {
         }
     }
 
-    /// Requests the key's fill token. If another caller has it, `waker` becomes ready when it ends.
+    /// Requests the key's fill token. If another caller has it, `waker` becomes ready when it is released.
     pub(super) fn acquire(&mut self, hash: u64, now_ms: u64, lease_ms: u64, waker: Option<&Waker>) -> FillLease {
         self.expire_fills(now_ms);
         let lease = self.fills.acquire(&hash.to_le_bytes(), now_ms, lease_ms);
@@ -158,7 +156,7 @@ impl<K, V> Stripe<K, V> {
         lease
     }
 
-    /// Ends the token, and returns whether it was live.
+    /// Redeems the token, and returns whether it was live.
     pub(super) fn redeem(&mut self, hash: u64, token: FillToken, now_ms: u64) -> bool {
         self.expire_fills(now_ms);
         let was_live = self.fills.redeem(&hash.to_le_bytes(), token, now_ms);
@@ -252,10 +250,11 @@ impl<K, V> Weighted for Slot<K, V> {
 
 impl<K, V> Expiring for Slot<K, V> {
     fn deadline(&self) -> Option<u64> {
-        // The code that is shared with the server reads values from `ABSOLUTE` on as times of day. Here they mean none.
+        // The code that is shared with the server reads values from `ABSOLUTE` on as wall-clock times. Here they mean
+        // none.
         (self.deadline < ABSOLUTE).then_some(self.deadline)
     }
 }
 
-/// How many expired entries a write removes. It is more than one, so that they go faster than new ones come.
+/// How many expired entries a write removes. It is more than one, so that they are removed faster than new ones arrive.
 const EXPIRED_PER_WRITE: usize = 4;

@@ -1,8 +1,5 @@
 //! The slot map together with the move in progress and the classes of the databases.
 //!
-//! A group is one replicated log, and a move gives some hash slots of a source group to a target group. The class of a
-//! database says whether its keys are replicated, or only in the memory of the group's leader, their owner.
-//!
 //! A move passes through the five [`Phase`]s, and each phase is a [`Layout`] in the log of one group: `Planned` and
 //! `Settled` in group 0, `Importing` and `Acquired` in the target, and `Released` in the source. The version counts
 //! phases, so of two layouts the one with the higher version is the later.
@@ -24,7 +21,7 @@ pub struct Layout {
     /// The moving slots with their target. `None` exactly in [`Phase::Settled`].
     #[prost(message, optional, tag = "3")]
     pub moving: Option<Span>,
-    /// The group that gives up the moving slots. It has no meaning while nothing moves.
+    /// The group that releases the moving slots. It has no meaning while nothing moves.
     #[prost(uint32, tag = "4")]
     source: u32,
     /// One bit for each memory database. [`Self::classes`] decodes it.
@@ -32,7 +29,7 @@ pub struct Layout {
     memory_databases: Option<u32>,
 }
 
-/// How far a move has come.
+/// The phase of a slot migration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
     /// No slot is moving.
@@ -66,7 +63,7 @@ pub struct Ownership {
 }
 
 impl Ownership {
-    /// Numbers the owner of the term `epoch`. A registration that is repeated in the same term gets the same number.
+    /// Numbers the owner of the term `epoch`. A registration that is retried in the same term gets the same number.
     pub(crate) fn register_owner(&mut self, epoch: u64) -> u64 {
         if self.epochs.first() != Some(&epoch) {
             self.epochs.insert(0, epoch);
@@ -112,7 +109,7 @@ impl Layout {
         Self { version: self.version + PHASES, memory_databases: classes.to_field(), ..self.clone() }
     }
 
-    /// The group that gives up the moving slots.
+    /// The group that releases the moving slots.
     pub fn source(&self) -> GroupId {
         GroupId(self.source)
     }
@@ -131,7 +128,7 @@ impl Layout {
         self.version / PHASES
     }
 
-    /// A number that rises whenever the map changes. A command that asks several groups compares it, to find out
+    /// A number that rises whenever the map changes. A command that queries several groups compares it, to find out
     /// whether slots have moved meanwhile.
     pub(crate) fn generation(&self) -> u64 {
         self.move_number() + u64::from(matches!(self.phase(), Phase::Released | Phase::Acquired))
@@ -141,8 +138,8 @@ impl Layout {
         (self.move_number(), self.phase()) == (move_number, phase)
     }
 
-    /// Whether the source has given this slot up and the move has not ended. Members may disagree about its group
-    /// then, so they forward commands instead of answering `MOVED`. It is false during the copy, which can take long.
+    /// Whether the source has released this slot and the move has not ended. Members may disagree about its group then,
+    /// so they forward commands instead of replying with `MOVED`. It is false during the copy, which can take long.
     pub(crate) fn is_changing_owner(&self, slot: u16) -> bool {
         matches!(self.phase(), Phase::Released | Phase::Acquired)
             && self.moving.is_some_and(|span| span.slots().contains(&slot))
@@ -176,5 +173,6 @@ impl Layout {
 }
 
 const PHASES: u64 = 5;
-/// How many owners [`Ownership`] knows the terms of. The memory class survives fewer failed starts than this in a row.
+/// How many owners [`Ownership`] knows the terms of. The memory class survives fewer consecutive failed starts than
+/// this.
 const OWNERS_REMEMBERED: usize = 8;

@@ -1,7 +1,7 @@
 //! Maps and sets of slots. Both are sorted lists of ranges.
 //!
-//! A group is one replicated log. A [`SlotMap`] says which group has each of the 16,384 hash slots. Members route keys
-//! by it, and it is part of every group's replicated state. A [`SlotSet`] is one group's part.
+//! A [`SlotMap`] says which group has each of the 16,384 hash slots. Members route keys by it, and it is part of every
+//! group's replicated state. A [`SlotSet`] is one group's part.
 
 use std::ops::RangeInclusive;
 

@@ -1,11 +1,7 @@
 //! The log entries that concern slots and owners.
 //!
-//! A group is one replicated log, with a part of the hash slots. Its leader is the owner of the memory class, the
-//! databases that are not replicated. The goal is the slot map that the operator wants, and a layout is the current map
-//! with a version and the move in progress.
-//!
 //! The servers propose the steps (`leader/transfer/`), and every replica of the group applies them
-//! (`store/durable/steps.rs`). A move copies its keys as a stream of [`Chunk`]s. Any step may be repeated.
+//! (`store/durable/steps.rs`). A move copies its keys as a stream of [`Chunk`]s. All steps are idempotent.
 
 use bytes::Bytes;
 use prost::{Message, Oneof};
@@ -125,13 +121,13 @@ pub struct Chunk {
 pub enum StepResult {
     /// The step has taken effect, now or earlier.
     Done,
-    /// A part of the work is done, or a transaction has locked a key of the moving slots. Repeat the step.
+    /// A part of the work is done, or a transaction has locked a key of the moving slots. Retry the step.
     Again,
     /// The step is invalid, or its stream has ended.
     Rejected,
-    /// Answers [`Step::Export`].
+    /// The response to [`Step::Export`].
     Chunk(Chunk),
-    /// Answers [`Step::RegisterOwner`] with the number of this owner.
+    /// The response to [`Step::RegisterOwner`] with the number of this owner.
     OwnerNumber(u64),
 }
 

@@ -169,7 +169,7 @@ impl<R: BufRead> FileReader<R> {
                     return if is_right {
                         Ok(None)
                     } else {
-                        Err(invalid("the checksum is wrong, so the file is damaged"))
+                        Err(invalid("the checksum is wrong, so the file is corrupt"))
                     };
                 }
                 tag => {

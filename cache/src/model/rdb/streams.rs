@@ -8,7 +8,7 @@
 //! entry: flags, ID relative to the first, n values or (m, m names and values), the number of these elements
 //! ```
 //!
-//! The times of deliveries and consumers are times of day in a payload, and elapsed time in a stream.
+//! The times of deliveries and consumers are wall-clock times in a payload, and elapsed time in a stream.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -103,7 +103,7 @@ impl Decoder<'_> {
             let first = Id(u128::from_be_bytes(narrow(&*self.string()?)?));
             read_node(stream, first, &self.string()?, target.limits)?;
         }
-        // Appending has counted the entries and noted the last ID. The stored header must agree with that.
+        // Appending has counted the entries and recorded the last ID. The stored header must agree with that.
         let found = stream.header();
         let length = self.count()?;
         let mut header = Header { last_id: self.id()?, ..found };

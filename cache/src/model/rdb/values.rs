@@ -144,7 +144,7 @@ impl Decoder<'_> {
         Ok(value)
     }
 
-    /// Reads a hash whose fields can have deadlines, which are times of day. Fields that have expired are kept. The
+    /// Reads a hash whose fields can have deadlines, which are wall-clock times. Fields that have expired are kept. The
     /// keyspace hides them, and removes them later.
     fn expiring_hash(&mut self, tag: u8, Target { clocks, hasher, limits }: Target<'_>) -> Decoded<Value> {
         let mut value = Hash::empty();

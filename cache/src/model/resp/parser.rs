@@ -2,7 +2,7 @@
 //!
 //! A request is an array of strings, such as `*2\r\n$3\r\nGET\r\n$1\r\nk\r\n`, or an inline line such as `GET k`.
 //!
-//! 1. The parser resumes where it stopped, so its work is linear however the input is cut.
+//! 1. The parser resumes where it stopped, so its work is linear however the input is split.
 //! 2. Its memory grows with the bytes received, never with a count that the client announces.
 
 use std::ops::{Deref, Range};

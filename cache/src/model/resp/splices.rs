@@ -10,7 +10,7 @@
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The strings that belong into a buffer of replies, in the order of their offsets there.
+/// The strings that belong in a buffer of replies, in the order of their offsets there.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Splices {
     strings: Vec<(usize, Arc<Vec<u8>>)>,

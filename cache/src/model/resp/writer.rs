@@ -115,22 +115,22 @@ impl<'a> Writer<'a> {
         self.raw(if self.is_resp3() { b"_\r\n" } else { b"*-1\r\n" });
     }
 
-    /// Announces `len` replies.
+    /// Writes the header of an array of `len` replies.
     pub fn array(&mut self, len: usize) {
         self.header(b'*', len);
     }
 
-    /// Announces `len` keys, each followed by its value.
+    /// Writes the header of a map of `len` keys, each followed by its value.
     pub(crate) fn map(&mut self, len: usize) {
         if self.is_resp3() { self.header(b'%', len) } else { self.array(2 * len) }
     }
 
-    /// Announces `len` distinct replies in no particular order.
+    /// Writes the header of a set of `len` distinct replies in no particular order.
     pub(crate) fn set(&mut self, len: usize) {
         self.header(if self.is_resp3() { b'~' } else { b'*' }, len);
     }
 
-    /// Announces a message of `len` parts that answers no request.
+    /// Writes the header of a push message of `len` parts.
     pub(crate) fn push(&mut self, len: usize) {
         self.header(if self.is_resp3() { b'>' } else { b'*' }, len);
     }

@@ -122,7 +122,7 @@ impl Edit<'_, List> {
             moved += 1;
         };
         let moved = index..index + moved;
-        // All old rows go first: a new label may equal another element's old one.
+        // All old rows are deleted first: a new label may equal another element's old one.
         for (label, bytes) in self.value.elements.slice(moved.clone()) {
             self.changes.keep(|| label.row(bytes));
             self.changes.delete(&label.name());

@@ -77,7 +77,7 @@ impl Packed {
         self.block.first().map_or(0, |first| usize::from(first & !HAS_COUNTER))
     }
 
-    /// A number that the collection keeps beside its elements.
+    /// A number that the collection keeps alongside its elements.
     pub(super) fn counter(&self) -> u64 {
         self.open().0
     }

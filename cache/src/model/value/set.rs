@@ -3,8 +3,7 @@
 //! Any other set lists its members in the order of their names if it is packed, and else in the order of their hashes.
 //! A member is saved as a row with its name and an empty value.
 //!
-//! An `Edit` is write access that records the changed rows for the next flush, unless it is `unrecorded`. The `short`
-//! hash has 32 bits. Its seed is part of the replicated state, so all replicas have the same order.
+//! The `short` hash has 32 bits. Its seed is part of the replicated state, so all replicas have the same order.
 
 use super::elements::{Elements, Form, FormIter};
 use super::packed::{Element, Packed, Reader, Writer, fits};

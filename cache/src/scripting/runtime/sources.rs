@@ -1,6 +1,6 @@
 //! The script cache: sources by SHA-1. Above a limit, the least recently used half is evicted.
 //!
-//! `EVALSHA` names a script only by its hash. A client whose script was dropped gets `NOSCRIPT` and sends it again.
+//! `EVALSHA` names a script only by its hash. A client whose script was dropped gets `NOSCRIPT` and resends it.
 
 use std::collections::BTreeMap;
 

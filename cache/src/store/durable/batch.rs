@@ -1,7 +1,7 @@
 //! What a connection sends to the durable class, and what it gets back.
 //!
 //! A [`Batch`] is the body of a log entry or of a read, and [`Replies`] is its result. The memory class uses the same
-//! two types for requests to an owner. The field numbers are part of the log's format.
+//! two types for requests to an owner. The field numbers are part of the log format.
 
 use bytes::Bytes;
 
@@ -252,7 +252,7 @@ pub enum End {
     WatchFailed,
     /// The transaction adds data and the keyspace is above its limit. Nothing ran.
     OutOfMemory,
-    /// The estimate of the transaction is above the limit on work. Nothing ran.
+    /// The estimate of the transaction is above the work limit. Nothing ran.
     TooMuchWork,
     /// The group does not have the slots, a database has changed its class, or a key is locked by a transaction.
     /// Nothing ran. Retry when one of these has changed. A [stale](Batch::is_stale) batch also ends this way.

@@ -5,7 +5,7 @@
 //! in place splits a long string into many small rows (`model/keyspace/fragments.rs`).
 //!
 //! The unit is about one nanosecond of an optimized build. An estimate decides whether a write is rejected and where a
-//! pipeline ends, so it is part of the log's format: it reads only replicated state, and a change needs a new
+//! pipeline ends, so it is part of the log format: it reads only replicated state, and a change needs a new
 //! [`Batch::REVISION`](super::Batch::REVISION). It errs on the high side.
 //!
 //! An [`Estimate`] examines one command and the [`Size`]s of its keys, and multiplies the elements that it will touch
@@ -303,7 +303,7 @@ impl<'a> Estimate<'a> {
             _ if !command.is_write() => 0,
             "flushdb" => flush(db),
             "flushall" => (0..DATABASES).map(flush).sum(),
-            // `RESTORE` checks the limit on work itself while it decodes. Counting its payload here, where nothing is
+            // `RESTORE` checks the work limit itself while it decodes. Counting its payload here, where nothing is
             // rejected, only moves a large one to another thread.
             "restore" => self.expanded_payload().bytes,
             "xadd" => self.all_touched(ROW),

@@ -1,19 +1,19 @@
 //! Runs the commands of a batch, and pauses between two of them if the budget is used up.
 //!
 //! Work is estimated in `cost.rs`, and has two bounds. The budget is local, and says how much fits into one turn of the
-//! member's loop. The limit on work is replicated, and says how long one entry may delay the log.
+//! member's loop. The work limit is replicated, and says how long one entry may delay the log.
 //!
 //! [`Durable`](super::Durable) calls [`BatchExecution::begin`] once, and then [`BatchExecution::proceed`] until it
 //! returns true. Where an execution pauses depends on the caller. What it does to the keyspace does not.
 //!
 //! Every replica runs the writes. Only the replica whose member waits for the replies also runs the reads.
 //!
-//! A batch that writes is subject to the limit on work, in the same way on every replica:
+//! A batch that writes is subject to the work limit, in the same way on every replica:
 //!
 //! - A transaction is estimated as a whole, and rejected before it changes anything.
-//! - A pipeline ends once it has used a small fraction of the limit, and the client's member sends the rest again. A
-//!   longer command is therefore alone in its entry. It is rejected if it is above the limit, unless it only removes or
-//!   reads, or its client is exempt.
+//! - A pipeline ends once it has used a small fraction of the limit, and the client's member resends the rest. A longer
+//!   command is therefore alone in its entry. It is rejected if it is above the limit, unless it only removes or reads,
+//!   or its client is exempt.
 //! - The sections of a batch, one for each connection, share the allowance of one pipeline: see `sections.rs`.
 //! - The commit of scripts was checked in their speculation: see `scripting/draft.rs`.
 
@@ -95,18 +95,18 @@ struct SpareWork {
     for_writes: u64,
 }
 
-/// What the limit on work means for the next command of a pipeline.
+/// What the work limit means for the next command of a pipeline.
 enum Verdict {
     Run,
     /// The command is a write above the limit, and gets an error.
     Reject,
-    /// The pipeline has used its share of the limit. The client's member sends the rest again.
+    /// The pipeline has used its share of the limit. The client's member resends the rest.
     EndEarly,
     /// The command is a long read, which runs on another thread.
     Defer,
 }
 
-/// How the limit on work applies to a batch.
+/// How the work limit applies to a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
     /// A batch that writes, with its limit.
@@ -186,7 +186,7 @@ impl BatchExecution {
         self.replies
     }
 
-    /// Checks whether the batch may run, and decides how the limit on work applies to it.
+    /// Checks whether the batch may run, and decides how the work limit applies to it.
     ///
     /// `before_ms` is the time of the previous entry.
     pub(super) fn begin(&mut self, keyspace: &mut Keyspace, locked_keys: &LockedKeys, before_ms: u64) {
@@ -284,7 +284,7 @@ impl BatchExecution {
         self.replies = Replies { sections, ..Replies::default() };
     }
 
-    /// Applies the limit on work to a batch of a client.
+    /// Applies the work limit to a batch of a client.
     fn choose_kind(&mut self, keyspace: &Keyspace) {
         let now_ms = self.now_ms();
         let work_max = keyspace.work_max;
@@ -312,7 +312,7 @@ impl BatchExecution {
         }
     }
 
-    /// Drops the commands of a pipeline beyond [`SHORT_PIPELINE_COMMANDS`]. Its sender then sends them again.
+    /// Drops the commands of a pipeline beyond [`SHORT_PIPELINE_COMMANDS`]. Its sender then resends them.
     fn shorten_pipeline(&mut self) {
         if self.batch.multi {
             return;
@@ -440,7 +440,7 @@ impl BatchExecution {
         self.batch.has_blocked && is_answered && matches!(command.group(), "list" | "sorted-set")
     }
 
-    /// Returns the limit on work if it applies to each command. A transaction was estimated as a whole.
+    /// Returns the work limit if it applies to each command. A transaction was estimated as a whole.
     fn pipeline_limit(&self) -> Option<u64> {
         match self.kind {
             Kind::Limited(work_max) if !self.batch.multi => Some(work_max),
@@ -561,7 +561,7 @@ impl BatchExecution {
         self.batch.read_set.as_ref().map_or(self.stamp.now_ms, |read_set| read_set.now_ms)
     }
 
-    /// Whether the batch is a pipeline that has completed a command. Its sender then sends the rest again.
+    /// Whether the batch is a pipeline that has completed a command. Its sender then resends the rest.
     pub(super) fn may_end_early(&self) -> bool {
         !self.batch.multi && !self.replies.ends.is_empty()
     }
@@ -594,7 +594,7 @@ pub(super) fn selected_db(args: &[&[u8]], batch: &Batch) -> Option<u8> {
     batch.database(parse_int(args.last()?)?)
 }
 
-/// A pipeline takes at most one part in this many of the limit on work.
+/// A pipeline takes at most one part in this many of the work limit.
 const PIPELINE_PARTS: u64 = 16;
 /// A pipeline ends once its writes have returned this much, so that no popped element has to be dropped.
 const PIPELINE_REPLY_BYTES: usize = 1 << 20;

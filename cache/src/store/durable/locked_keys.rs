@@ -96,7 +96,7 @@ impl Durable {
         layout.is_valid() && layout.version > self.ownership.layout.version && !self.locked_keys.are_within(&slots())
     }
 
-    /// Begins to apply a vote on these keys, and removes those that have expired. Otherwise, if the system's clock were
+    /// Begins to apply a vote on these keys, and removes those that have expired. Otherwise, if the system clock were
     /// set back before the commit, the commit could find a value that the vote has not seen.
     pub(crate) fn settle_keys<'a>(&mut self, keys: impl Iterator<Item = (u8, &'a Bytes)>, stamp: Stamp) {
         let keyspace = self.advance(stamp);

@@ -65,7 +65,7 @@ pub struct Durable {
     slot_rows: SlotRows,
     /// The keys of transactions across groups, between their vote and their outcome. No batch may use them.
     locked_keys: LockedKeys,
-    /// Set while scripts have the keyspace. `keyspace` is an empty stand-in meanwhile.
+    /// Set while scripts have the keyspace. `keyspace` is an empty placeholder meanwhile.
     lent: Option<Box<Lent>>,
     /// The placeholder, kept for reuse while the keyspace is not lent.
     stand_in: Option<Box<Keyspace>>,
@@ -161,7 +161,7 @@ impl Durable {
         let mut execution =
             BatchExecution::new(batch.clone(), stamp, ReplyPolicy::Collect).on_this_replica(&self.keyspace);
         let is_complete = execution.proceed(&mut self.keyspace, budget);
-        // The budget has run out. A pipeline may return the replies so far, and its sender then sends the rest again.
+        // The budget has run out. A pipeline may return the replies so far, and its sender then resends the rest.
         if !is_complete && !execution.may_end_early() {
             return None;
         }

@@ -10,7 +10,7 @@
 //! results   │ :1        │ q, x        │ WatchFailed    │ +OK         │
 //! ```
 //! 1. Slots and locked keys are checked for the whole entry. If it is rejected, no section has a result.
-//! 2. All sections together get the share of the limit on work that one pipeline gets. The entry ends before the first
+//! 2. All sections together get the share of the work limit that one pipeline gets. The entry ends before the first
 //!    transaction or other command that does not fit. No section is therefore rejected for its work, or is a long read.
 //! 3. A section without a result has not run. Neither has any section after it.
 

@@ -217,7 +217,7 @@ impl CacheStore {
         self.durable.reclaim();
         for Held { command, mut op, since } in self.gate.held.drain(..) {
             // The client may have timed out and written to another store or group, which this must not follow. If it
-            // still waits, its member sends the operation again.
+            // still waits, its member resends the operation.
             if cx.now.since(since) > IDLE_TIMEOUT_MAX {
                 match &mut op {
                     Op::Txn(txn) => txn.mark_stale(),

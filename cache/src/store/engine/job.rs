@@ -7,7 +7,7 @@
 //! execute ─ over this turn's budget ─▶ paused ─ over a whole budget ─▶ offload ─ other thread ─▶ Input::Finished
 //! ```
 //! A Redis command cannot stop halfway, so the keyspace moves into the job and comes back with the result. The entry is
-//! paused meanwhile: no store is read or changed, but heartbeats and votes continue. The replicated limit on work keeps
+//! paused meanwhile: no store is read or changed, but heartbeats and votes continue. The replicated work limit keeps
 //! that short, except for scripts. The jobs of `background.rs` pause nothing.
 
 use triune_member::store::{Context, Ticket};

@@ -34,9 +34,10 @@ pub(super) struct Preparations {
     open: BTreeMap<CommandId, (TxnId, Option<bool>)>,
     /// The open transactions that the service has not evaluated yet.
     evaluating: BTreeMap<TxnId, CommandId>,
-    /// A command can be prepared again. Each attempt gets a new id, so that a late evaluation is not mistaken for its own.
+    /// A command can be prepared again. Each attempt gets a new ID, so that a late evaluation is not mistaken for its
+    /// own.
     last_id: u64,
-    /// The transactions across groups that have voted, by their id in two-phase commit.
+    /// The transactions across groups that have voted, by their ID in two-phase commit.
     voted: BTreeMap<u64, TxnId>,
 }
 
@@ -48,7 +49,7 @@ impl Preparations {
         }
     }
 
-    /// Returns the id under which the service has locked the keys of a transaction that now has its outcome.
+    /// Returns the ID under which the service has locked the keys of a transaction that now has its outcome.
     pub(super) fn finished(&mut self, global_id: u64) -> Option<TxnId> {
         self.voted.remove(&global_id)
     }

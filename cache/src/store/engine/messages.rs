@@ -55,23 +55,24 @@ pub enum CacheReply {
     NeedsLog(Batch),
     /// The version of each key of [`Query::Versions`].
     Versions(Vec<u64>),
-    /// Answers [`Query::Stats`]. Hits and misses count this member's reads only.
+    /// The response to [`Query::Stats`]. Hits and misses count this member's reads only.
     Stats(Box<Stats>),
     /// One result for each step of the branch that was taken.
     Txn(Vec<txn::StepResult>),
-    /// Answers [`Op::Step`](super::Op::Step).
+    /// The response to [`Op::Step`](super::Op::Step).
     Step(StepResult),
-    /// Answers [`Query::Ownership`].
+    /// The response to [`Query::Ownership`].
     Ownership(Box<Ownership>),
-    /// Answers [`Query::Slots`].
+    /// The response to [`Query::Slots`].
     Slots(SlotMap, Classes),
-    /// Answers [`Query::Copies`].
+    /// The response to [`Query::Copies`].
     Copies(Box<Copies>),
-    /// Answers [`Query::Catalog`] with the version, and with the encoded libraries unless that is the known one.
+    /// The response to [`Query::Catalog`] with the version, and with the encoded libraries unless that is the known
+    /// one.
     Catalog(u64, Option<Bytes>),
-    /// Answers [`LoanControl::Acquire`].
+    /// The response to [`LoanControl::Acquire`].
     Loan(Loan),
-    /// Answers [`LoanControl::Acquire`] if this member does not lead or is busy. Retry later.
+    /// The response to [`LoanControl::Acquire`] if this member does not lead or is busy. Retry later.
     LoanUnavailable,
     /// Answers a transaction that is being [prepared](Txn::prepare).
     Vote(Vote),
@@ -82,7 +83,7 @@ pub enum CacheReply {
 /// A message from this member's Redis service, which holds the values of the memory class.
 #[derive(Debug)]
 pub enum Input {
-    /// Answers [`Event::Prepare`]: the keys are locked, and the transaction now carries their results.
+    /// The response to [`Event::Prepare`]: the keys are locked, and the transaction now carries their results.
     Prepared(TxnId, Box<Txn>),
     /// Replaces [`Limits::policy`], after a `CONFIG SET`.
     Policy(Policy),

@@ -122,7 +122,7 @@ pub struct CacheStore {
     /// The highest estimate of a recent write, for the member's status.
     peak_work: u64,
     peak_forgotten_at: Nanos,
-    /// Whether another thread has the keyspace. `durable` is an empty stand-in meanwhile.
+    /// Whether another thread has the keyspace. `durable` is an empty placeholder meanwhile.
     has_job: bool,
     /// Identifies the writer of the running operation, if that client has `CLIENT TRACKING` on.
     tracker: Option<u64>,
@@ -350,7 +350,7 @@ impl Engine for CacheStore {
             Input::Policy(policy) => self.evictor.policy = policy,
             Input::Prepared(id, txn) => self.on_evaluated(cx, id, *txn),
             // The result of a job arrives even while an entry is paused. Another job may have the keyspace then, so the
-            // other arms must not rely on `self.durable`, which is only a stand-in.
+            // other arms must not rely on `self.durable`, which is only a placeholder.
             Input::Finished(finished) => match finished.0 {
                 JobResult::Applied(offloaded, applied) => {
                     self.durable = offloaded.durable;
@@ -376,7 +376,7 @@ impl Engine for CacheStore {
             Notice::Leader(_) => self.announce(cx),
             Notice::DayOffset(time) => {
                 self.durable.set_wall_offset(time.log_ms, time.wall_offset_ms);
-                // When the system's clock is set back, the keys that had expired by the old time are removed. Tracking
+                // When the system clock is set back, the keys that had expired by the old time are removed. Tracking
                 // clients must be notified.
                 if let Some(keys) = self.durable.take_changes(None) {
                     cx.emit(Event::Changed(keys));
@@ -443,7 +443,7 @@ impl Engine for CacheStore {
     }
 
     fn has_unreplicated_data(&self) -> bool {
-        // `durable` is only a stand-in while another thread has the keyspace.
+        // `durable` is only a placeholder while another thread has the keyspace.
         let Ownership { layout, owner_number, .. } = &self.announced;
         // The first owner records the classes.
         let classes = if *owner_number > 0 { layout.classes() } else { self.first_classes };

@@ -35,7 +35,7 @@ pub(super) struct PreparedLocks {
     /// The encoded size of `by_id`.
     bytes: usize,
     digest: u64,
-    /// The ids whose rows must be written or deleted.
+    /// The IDs whose rows must be written or deleted.
     changed: BTreeSet<u64>,
     /// The transactions whose coordinator runs on this member. Like `uncollected`, this is not replicated.
     own: BTreeSet<u64>,
@@ -44,7 +44,7 @@ pub(super) struct PreparedLocks {
     uncollected: BTreeMap<u64, (u64, Vec<StepResult>)>,
 }
 
-/// A row of [`TABLE`], under the transaction's id. The row with the empty key has the last serial.
+/// A row of [`TABLE`], under the transaction's ID. The row with the empty key has the last serial.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Prepared {
     #[prost(message, required, tag = "1")]
@@ -206,7 +206,7 @@ impl Prepared {
 }
 
 pub(super) const TABLE: Table = Table(9);
-// These two limits decide the result of an entry, so they are part of the log's format.
+// These two limits decide the result of an entry, so they are part of the log format.
 const TRANSACTIONS_MAX: usize = 4_096;
 const BYTES_MAX: usize = 64 << 20;
 /// How long results wait for their coordinator. It is longer than a coordinator retries its commit.

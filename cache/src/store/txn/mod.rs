@@ -41,7 +41,7 @@ use crate::model::keyspace::{Entry, Keyspace};
 pub struct TxnId(pub u64);
 
 impl TxnId {
-    /// Creates an id from the number that a group has given its transaction. `number` must be below 2^48.
+    /// Creates an ID from the number that a group has given its transaction. `number` must be below 2^48.
     pub const fn new(group: GroupId, number: u64) -> Self {
         Self((group.0 as u64) << 48 | number)
     }
@@ -99,7 +99,7 @@ pub struct Txn {
 /// Makes a [`Txn`] the first phase of two-phase commit. See `Prepare` in `triune_txn::global`.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Prepare {
-    /// The transaction's id, which is the same in all groups.
+    /// The transaction's ID, which is the same in all groups.
     #[prost(fixed64, tag = "1")]
     pub id: u64,
     /// The last log time at which the transaction can be decided.

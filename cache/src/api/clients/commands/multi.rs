@@ -233,7 +233,7 @@ impl Clients {
     fn run_plan(&mut self, conn: &mut Connection, mut plan: Plan) -> Result<(), Stop> {
         self.redirect(conn, common(plan.slots.iter().copied())?, plan.memory.writes || plan.durable.writes)?;
         let has_run = conn.pending.has_run();
-        // Once a part has run, the transaction keeps its path, even if a move of slots would now produce another plan.
+        // Once a part has run, the transaction keeps its path, even if a slot migration would now produce another plan.
         let is_commit = if has_run { conn.pending.is_commit() } else { plan.needs_commit() };
         if is_commit {
             return self.run_commit(conn);
@@ -448,8 +448,7 @@ impl Plan {
         plan
     }
 
-    /// Returns the commands for the application, each with its database. Its reply takes the place of the durable
-    /// part's.
+    /// Returns the commands for the application, each with its database. Its reply replaces the durable part's.
     fn for_commit(map: &SlotMap, conn: &Connection, multi: &Multi) -> (Self, Vec<(u8, Vec<Bytes>)>) {
         let mut plan = Self::empty(conn);
         let mut commands = Vec::new();

@@ -123,7 +123,7 @@ impl Tracking {
         Ok(())
     }
 
-    /// The id of the connection that gets the invalidations: 0 for this one, and -1 if tracking is off.
+    /// The ID of the connection that gets the invalidations: 0 for this one, and -1 if tracking is off.
     pub(crate) fn redirection(&self, conn: &Connection) -> i64 {
         self.tracker(conn).map_or(-1, |tracker| tracker.options.redirect.map_or(0, |id| id.0.cast_signed()))
     }

@@ -4,8 +4,7 @@
 //! replicas, so [`Change::trim_count`] estimates where Redis' nodes would end. It may keep a different number of
 //! entries, but like Redis less than one node beyond the threshold.
 //!
-//! A replicated write has a limit on its work, because it delays the log. The estimate of that work calls `trimmed` and
-//! `selected` before a command runs.
+//! The cost estimate calls `trimmed` and `selected` before a command runs.
 
 use super::{id, range_end, range_start, write_entries, write_id};
 use crate::model::error::{Error, Result};
@@ -85,7 +84,7 @@ pub(crate) fn xtrim(cx: &mut Context, args: Args) -> Result {
     let node_entries = cx.db.stream_node_entries();
     let stream = cx.db.get::<Stream>(change.key)?;
     let (count, len) = stream.map_or((0, 0), |stream| (change.trim_count(stream, node_entries), stream.len()));
-    // If most of a long stream goes, copying the rest is faster. The old stream is freed like a deleted value.
+    // If most of a long stream is removed, copying the rest is faster. The old stream is freed like a deleted value.
     if cx.db.prefers_rebuild(count, len) {
         cx.db.rebuild::<Stream>(change.key, |old, new| new.copy_without_first(old, count));
         return cx.reply(|out| out.count(count));
@@ -213,7 +212,7 @@ impl<'a> Change<'a> {
         count
     }
 
-    /// Returns how many entries to remove. With `~`, it spares those that could share a node with the first entry that
+    /// Returns how many entries to remove. With `~`, it keeps those that could share a node with the first entry that
     /// must stay. A node has at most `node_entries` entries, and less than [`NODE_BYTES`].
     fn trim_count(&self, stream: &Stream, node_entries: usize) -> usize {
         let len = stream.entries().len();

@@ -1,7 +1,6 @@
 //! Stream commands, and what they share: the syntax of IDs, and the replies for entries and missing groups.
 //!
-//! A stream is a list of entries with ascending IDs of the form `ms-sequence`. A group here is always a consumer group:
-//! it delivers each entry to one of its consumers, where the entry is pending until it is acknowledged.
+//! A group here is always a consumer group.
 
 pub(crate) mod entries;
 pub(crate) mod groups;

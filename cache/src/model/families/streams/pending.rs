@@ -1,7 +1,4 @@
-//! Commands on the entries that a group has delivered and that are not acknowledged yet.
-//!
-//! Such an entry is pending with one consumer. `XACK` ends that, `XPENDING` lists such entries, and `XCLAIM` and
-//! `XAUTOCLAIM` hand those that have been idle for long to another consumer.
+//! Commands on a consumer group's pending entries list (PEL): `XACK`, `XPENDING`, `XCLAIM` and `XAUTOCLAIM`.
 
 use std::sync::Arc;
 

@@ -5,8 +5,7 @@
 //! place of a reply, such a read writes the request to use from now on, with that ID for `$`. The same holds for `+`,
 //! the ID before the last entry.
 //!
-//! A replicated write has a limit on its work, because it delays the log. `XREADGROUP` is such a write. The estimate of
-//! the work calls [`Read::available`] before the command runs.
+//! The cost estimate calls [`Read::available`] before the command runs.
 
 use std::ops::Bound::{Excluded, Unbounded};
 use std::sync::Arc;

@@ -71,7 +71,7 @@ fn delete(cx: &mut Context, key: &[u8], group: Option<&[u8]>, options: Options) 
     if lookups > LOOKUPS_MAX {
         return Err(Error::new("LIMIT too many IDs for a stream with so many groups"));
     }
-    // A replicated write has a limit on its work, because it delays the log. This fails beyond that limit.
+    // Fails beyond the work limit.
     cx.db.spend(lookups * WORK_PER_LOOKUP)?;
 
     let mut deleted = Vec::new();

@@ -1,13 +1,14 @@
-//! Copies a large key to another keyspace in chunks, so that each part of it travels once unless it changes.
+//! Copies a large key to another keyspace in row batches, so that each part of it travels once unless it changes.
 //!
-//! A chunk is a few rows. A row is an element of a collection in its saved form, or a part of a string, named by its
-//! offset. The sender first scans the key, page by page. From the first page on it collects the rows that change, and
-//! sends those afterwards. `transfer.rs` puts the chunks into chunks.
+//! A row is an element of a collection in its saved form, or a part of a string, named by its offset. The sender first
+//! scans the key, page by page. From the first page on it collects the rows that change, and sends those afterwards.
+//! `transfer.rs` puts the batches into chunks.
 //!
-//! 1. Changes leave in the order of their names, so a row of a stream follows the rows that it refers to.
+//! 1. Changes are sent in the order of their names, so a row of a stream follows the rows that it refers to.
 //! 2. The receiver stores the key like any other, and creates it if necessary: a collection can be empty in between.
-//! 3. The key's deadline travels only with the last chunk. Otherwise the key could expire there, have its deadline
-//!    extended here, and come back with a part of its rows. For the same reason, an evicted key takes no more chunks.
+//! 3. The key's deadline travels only with the last batch. Otherwise the key could expire there, have its deadline
+//!    extended here, and come back with a part of its rows. For the same reason, an evicted key accepts no more
+//!    batches.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -69,18 +70,18 @@ impl LargeKey {
         self.scan_from.is_none() && self.changed.is_empty()
     }
 
-    /// Whether the next chunk belongs to the current pass.
+    /// Whether the next batch belongs to the current pass.
     pub(super) const fn has_allowance(&self) -> bool {
         self.allowance_bytes > 0
     }
 
-    /// About the size of what is left to send.
+    /// The approximate size of what is left to send.
     pub(super) fn unsent_bytes(&self, entry: &Entry) -> u64 {
         let blocks = if entry.collection().is_none() { self.changed.len() * BLOCK_BYTES } else { 0 };
         self.changed_bytes + blocks as u64 + if self.scan_from.is_some() { entry.expanded_bytes() } else { 0 }
     }
 
-    /// Takes the rows of the next chunk.
+    /// Takes the rows of the next batch.
     pub(super) fn take_piece(&mut self, entry: &Entry) -> Vec<Row> {
         if !self.has_allowance() {
             self.allowance_bytes = self.pass_bytes;
@@ -121,7 +122,7 @@ impl LargeKey {
 }
 
 impl Keyspace {
-    /// Adds a chunk to its key. `record` has no value. If the chunk is malformed, the key is deleted.
+    /// Adds a batch to its key. `record` has no value. If the batch is malformed, the key is deleted.
     pub(super) fn merge_piece(
         &mut self,
         db: u8,
@@ -132,7 +133,7 @@ impl Keyspace {
         if self.share.intake.as_ref().is_some_and(|intake| intake.evicted.contains(&(db, key.to_vec()))) {
             return Ok(());
         }
-        // The sender's collection id may be in use here.
+        // The sender's collection ID may be in use here.
         record.id = self.accounting.next_number();
         let mut entry = record.to_entry(self.hasher, key)?;
         if self.stored(db, key).is_some_and(|old| old.type_name() != entry.type_name()) {
@@ -162,7 +163,7 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Records the eviction of a key whose further chunks may be in flight (invariant 3).
+    /// Records the eviction of a key whose further batches may be in flight (invariant 3).
     pub(super) fn note_eviction(&mut self, db: u8, place: Place) {
         let entry = &self.databases[db][place];
         // A keyspace that serves all slots takes keys only before it serves, so any of them may be arriving.
@@ -197,12 +198,12 @@ fn offset_of(name: &[u8]) -> usize {
     name.try_into().map_or(0, u32::from_be_bytes) as usize
 }
 
-/// About the memory of a row.
+/// The approximate memory of a row.
 fn weight(name_bytes: usize, value: Option<&[u8]>) -> u64 {
     (ROW_OVERHEAD + name_bytes + value.map_or(0, <[u8]>::len)) as u64
 }
 
-/// A key above this size travels in chunks of about this size. Encoding one takes less than a millisecond.
+/// A key above this size travels in batches of about this size. Encoding one takes less than a millisecond.
 pub(super) const PIECE_BYTES: u64 = 96 << 10;
 /// The unit in which the changes of a string are sent. It is small, because a busy bitmap changes all over.
 const BLOCK_BYTES: usize = 256;

@@ -40,7 +40,7 @@ impl Move {
     /// Sends one chunk. Returns whether it has caught up, or in the final phase whether it is the last.
     fn step(&mut self, phase: ExportPhase) -> bool {
         let chunk = self.source.export(7, self.now_ms, phase).unwrap();
-        assert!(!chunk.is_partial, "the receiver has to decode much at once");
+        assert!(!chunk.is_partial, "the receiver has to decode a large element in one step");
         self.sent_bytes += chunk.bytes.len();
         self.largest_chunk_bytes = self.largest_chunk_bytes.max(chunk.bytes.len());
         assert_eq!(self.target.import(&chunk), StepResult::Done);

@@ -74,7 +74,7 @@ impl<K: Key> Node<K> {
         }
     }
 
-    /// Removes the elements with these ranks. At least one must go, and one must stay.
+    /// Removes the elements with these ranks. At least one must be removed, and one must stay.
     pub(super) fn remove(&mut self, ranks: Range<usize>) {
         match &mut self.content {
             Content::Block(block) => *self = Self::block(block.spliced(ranks, None)),

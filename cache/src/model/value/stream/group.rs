@@ -108,7 +108,7 @@ impl Edit<'_, Stream> {
         Some(acknowledged)
     }
 
-    /// Creates an entry pending, in place of any earlier delivery of it.
+    /// Makes an entry pending, in place of any earlier delivery of it.
     ///
     /// Returns false, and does nothing, if the group or the consumer does not exist.
     pub(crate) fn deliver(&mut self, group: &[u8], id: Id, delivery: Delivery) -> bool {
@@ -126,7 +126,7 @@ impl Edit<'_, Stream> {
         true
     }
 
-    /// Ends the delivery of an entry, and returns whether it was pending.
+    /// Acknowledges an entry, and returns whether it was pending.
     pub(crate) fn acknowledge(&mut self, group: &[u8], id: Id) -> bool {
         let Some(Group { pending, consumers, .. }) = self.value.groups.get_mut(group) else { return false };
         let Some(delivery) = pending.remove(&id) else { return false };

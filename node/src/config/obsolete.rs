@@ -99,7 +99,7 @@ impl Obsolete {
     }
 
     /// Finds a setting by its former TOML path.
-    pub(super) fn find(path: &str) -> Option<&'static Self> {
+    pub(crate) fn find(path: &str) -> Option<&'static Self> {
         OBSOLETE.iter().find(|old| old.path == path)
     }
 

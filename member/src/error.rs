@@ -240,6 +240,8 @@ pub enum RequestError {
     #[error("no member was added with this peer address: run `triune member add` first")]
     NotAdded,
     /// A disk ID that was removed or replaced is never accepted again.
+    ///
+    /// The message is part of the join protocol: a member recognizes its removal by it, also across releases.
     #[error("this disk was removed from the cluster: start with an empty data directory")]
     DiskIsGone,
     /// The member is shutting down, or was removed; this call was not carried out.

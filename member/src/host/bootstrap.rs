@@ -585,4 +585,10 @@ mod tests {
             assert_eq!(response(later.clone(), join()).await, Response::Retry(later.to_string()));
         }
     }
+
+    #[test]
+    fn the_denial_of_a_removed_disk_keeps_its_released_text() {
+        let released = "this disk was removed from the cluster: start with an empty data directory";
+        assert_eq!(RequestError::DiskIsGone.to_string(), released);
+    }
 }

@@ -89,7 +89,9 @@ pub fn add_store(
     settings: &Settings,
     followed: Vec<Bytes>,
 ) -> Result<Handle<KvStore>, ServeError> {
-    if let Some(keep) = settings.history()? {
+    if let Some(keep) = settings.history()?
+        && !host.is_read_only
+    {
         host.spawn(auto_compaction::run(Arc::clone(host.member_client()), keep, boot_time));
     }
     host.request_bytes_max = settings.request_bytes_max;

@@ -1,6 +1,6 @@
 //! The queue's work per batch: validation, appends with their checkpoint rows, and fetches from memory and segments.
 //!
-//! The disk is in memory, so the figures are CPU cost. Only `local` uses a real one, in the target directory, and waits
+//! The disk is in memory, so the results are CPU cost. Only `local` uses a real one, in the target directory, and waits
 //! for its syncs. `bench/kafka` measures a whole cluster.
 #![allow(clippy::unwrap_used, missing_docs, reason = "a bench fails by panicking")]
 

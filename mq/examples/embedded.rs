@@ -1,4 +1,4 @@
-//! The queue without a cluster: opens a folder, appends its arguments, prints the unread records and commits its offset.
+//! The queue without a cluster: opens a directory, appends its arguments, prints unread records and commits its offset.
 //!
 //! ```text
 //! cargo run -p triune-mq --features examples --example embedded -- orders.data placed paid     # prints offsets 0 and 1

@@ -1,7 +1,7 @@
-//! The parts of a Kafka transaction that travel between *groups*, which are the queue's replicated logs.
+//! The parts of a Kafka transaction that are sent between groups.
 //!
 //! One group coordinates a transactional id. Each other group with a partition or a consumer group in the transaction
-//! has a *branch* of it. The coordinator (`crate::transaction`) and the queue's messages both need these types, so they
+//! has a branch of it. The coordinator (`crate::transaction`) and the queue's messages both need these types, so they
 //! are in neither module.
 
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ impl Producer {
     }
 }
 
-/// Something that a transaction has written to, and that must learn its outcome.
+/// A resource that a transaction has written to, and that must learn its outcome.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Participant {
     /// A topic's name and an index.

@@ -1,7 +1,7 @@
 //! What the queue needs from object storage to read tiered records.
 //!
 //! A tiered topic has its older records only in the objects of a bucket. A fetch finds their [`Block`]s in the queue's
-//! rows, and reads them through the embedder's [`Bucket`]. Uploads and deletions are not part of this trait.
+//! rows, and reads them through the caller's [`Bucket`]. Uploads and deletions are not part of this trait.
 
 use std::fmt;
 use std::ops::Range;
@@ -18,7 +18,7 @@ pub trait Bucket: fmt::Debug + Send + Sync {
     /// [`QueueError::BucketUnavailable`] or [`QueueError::ObjectLost`].
     fn read(&self, block: &Block) -> Result<Bytes, QueueError>;
 
-    /// Announces a later [`Bucket::read`] of the block. It must not wait.
+    /// Hints at a later [`Bucket::read`] of the block. It must not block.
     fn prefetch(&self, block: &Block);
 
     /// Reports that [`Bucket::read`] has returned wrong bytes. They must not be cached.

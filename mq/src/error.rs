@@ -9,7 +9,7 @@ use crate::{BATCH_BYTES_MAX, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX};
 /// Why bytes are not an acceptable record batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// The batch may have been damaged on the way. Send it again.
+    /// The batch may have been corrupted in transit. Resend it.
     #[error("the record batch is truncated or fails its checksum")]
     Corrupt,
     /// Send the records in smaller batches.
@@ -48,21 +48,21 @@ pub enum QueueError {
     #[error("there are too many topics; delete unused ones or raise the limit mq.topic_copies_max")]
     TooManyTopics,
     /// Continue at the partition's earliest or latest offset.
-    #[error("the offset is outside the partition")]
+    #[error("the offset is out of range")]
     OffsetOutOfRange,
     /// Choose another name.
-    #[error("a topic name has 1 to 249 ASCII letters, digits, '.', '_' or '-', and is not '.' or '..'")]
+    #[error("a topic name must have 1 to 249 ASCII letters, digits, '.', '_' or '-', and must not be '.' or '..'")]
     InvalidTopic,
     /// Use the existing topic, or delete it first.
     #[error("the topic already exists")]
     TopicExists,
     /// Choose another number.
-    #[error("a topic has 1 to {TOPIC_PARTITIONS_MAX} partitions")]
+    #[error("a topic must have 1 to {TOPIC_PARTITIONS_MAX} partitions")]
     InvalidPartitions,
     /// Retry after deleting topics.
     #[error("there are too many partitions; delete unused topics or raise --mq-partitions-max")]
     TooManyPartitions,
-    /// Retry. The state of a producer ends a day after its last batch.
+    /// Retry. The state of a producer expires a day after its last batch.
     #[error(
         "too many idempotent producers have written to this topic within a day; raise the limit mq.producer_states_max"
     )]
@@ -77,7 +77,7 @@ pub enum QueueError {
     #[error("a compressed record exceeds the topic's max.decompressed.message.bytes")]
     DecompressedTooLarge,
     /// Send the missing batches first, or start a new epoch.
-    #[error("the batch does not follow the producer's previous batch")]
+    #[error("the batch has an out-of-order sequence number")]
     OutOfOrderSequence,
     /// The batch is obsolete. Do not retry.
     #[error("the producer has already used a newer epoch")]
@@ -113,9 +113,9 @@ pub enum QueueError {
     #[error("the delay topics have too many partitions; delete unused ones or raise the limit mq.delay_partitions_max")]
     TooManyDelayPartitions,
     /// Retry, if possible at another replica. The cause is logged.
-    #[error("the records cannot be read from disk")]
+    #[error("failed to read records from disk")]
     Storage,
-    /// Leave out one of these settings.
+    /// Omit one of these settings.
     #[error("remote.storage.enable cannot be combined with compaction or triune.delay.target")]
     CannotBeTiered,
     /// Set one of the two settings.
@@ -128,14 +128,14 @@ pub enum QueueError {
     #[error("remote.storage.enable needs a bucket; start every member with --mq-bucket")]
     NoBucket,
     /// Retry. The cause is logged.
-    #[error("the bucket is slow, unreachable or refuses the request; the member's log has the cause")]
+    #[error("the bucket timed out, is unreachable or rejected the request; see the member's log for the cause")]
     BucketUnavailable,
-    /// Put the object back, or delete its records.
-    #[error("the object with these records is missing from the bucket or damaged; the member's log names it")]
+    /// Restore the object, or delete its records.
+    #[error("the object with these records is missing from the bucket or corrupt; see the member's log for its key")]
     ObjectLost,
 }
 
-/// Why the queue refuses its part of a transaction across stores. It changed nothing.
+/// Why the queue rejects its part of a cross-store transaction. It changed nothing.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[expect(missing_docs, reason = "the fields hold what the step has named")]
 pub enum TxnError {
@@ -149,18 +149,18 @@ pub enum TxnError {
     #[error("cannot commit an offset of consumer group \"{consumer_group:.249}\" for topic \"{topic:.249}\": {error}")]
     Commit { consumer_group: String, topic: String, error: QueueError },
     /// Do not retry.
-    #[error("cannot commit an offset: the name of a consumer group has 1 to 1024 bytes")]
+    #[error("cannot commit an offset: the name of a consumer group must have 1 to 1024 bytes")]
     InvalidConsumerGroup,
-    /// Retry when there is room.
+    /// Retry after offsets have been deleted or the limit has been raised.
     #[error(
-        "there is no room for another offset of consumer group \"{consumer_group:.249}\"; raise the limit mq.offsets_bytes_max"
+        "offset storage is full for consumer group \"{consumer_group:.249}\"; raise the limit mq.offsets_bytes_max"
     )]
     TooManyOffsets { consumer_group: String },
     /// Retry when the other groups have caught up.
-    #[error("too many records wait for their groups; retry, and check that every group has a leader")]
+    #[error("too many records are awaiting delivery to their groups; retry, and check that every group has a leader")]
     OutboxFull,
-    /// Retry shortly, when the backup or the deletion has ended.
-    #[error("the transaction must wait for a backup, or for the deletion of a topic that it creates again")]
+    /// Retry shortly, when the backup or the deletion has completed.
+    #[error("the transaction must wait for a backup, or for the deletion of a topic that it recreates")]
     Paused,
 }
 

@@ -9,6 +9,15 @@
 //! **Without a cluster,** use `LocalQueue`. It needs the feature `local`; see `examples/embedded.rs`.
 //!
 //! The state machines behind both are in `testing`, which needs the feature of that name.
+//!
+//! # Differences from Kafka's design
+//!
+//! - Many partitions share one replicated log, a **group**. Group 0 also owns the topic table. Consumer groups and share
+//!   groups are called by their full names.
+//! - A topic's partitions share its segment files. The unit of storage is a **chunk**: consecutive batches of one
+//!   partition, with a checksum. All other state consists of **rows** in an ordered key-value store.
+//! - Tiered storage uploads objects to a [`Bucket`]. An **extent** is one partition's part of an object.
+//! - Timeouts use **log time**, the monotonic clock in the log's entries. Record timestamps use wall-clock time.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(feature = "server"), allow(dead_code, unused_imports, reason = "the store and the API call the rest"))]

@@ -1,11 +1,11 @@
 //! The limits that all clients of a queue share, and the rule that divides them.
 //!
-//! 1. Nothing is dropped to make room. At a limit, the request that would add something is refused.
-//! 2. A *taker* may use at most ten times what is still free. Alone, it stops at 91 %. The largest taker is always
-//!    refused first, and a new one gets whatever fits.
+//! 1. Nothing is evicted. At a limit, the request that would add something is rejected.
+//! 2. A tenant may use at most ten times what is still free. Alone, it stops at 91 %. The largest tenant is always
+//!    rejected first, and a new one gets whatever fits.
 //!
-//! The log does not say which client sent an entry, and one program may use a new connection and a new name each time.
-//! So a taker is a topic, or a [`family`] of names.
+//! The log does not say which client sent an entry, and one application may use a new connection and a new name each
+//! time. So a tenant is a topic, or a [`family`] of names.
 //!
 //! Source: Choudhury and Hahne, "Dynamic Queue Length Thresholds for Shared-Memory Packet Switches", 1998.
 
@@ -52,7 +52,7 @@ impl Default for SharedLimits {
     }
 }
 
-/// How much of one limit each taker uses. A taker is a [`family`] of names, or the number of a topic.
+/// How much of one limit each tenant uses. A tenant is a [`family`] of names, or the number of a topic.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct UsageByFamily {
     by_taker: BTreeMap<u64, usize>,
@@ -60,19 +60,19 @@ pub(crate) struct UsageByFamily {
 }
 
 impl UsageByFamily {
-    /// Returns the sum over all takers.
+    /// Returns the sum over all tenants.
     pub(crate) const fn total(&self) -> usize {
         self.total
     }
 
-    /// Returns whether the taker may add `more` under the limit `max`.
+    /// Returns whether the tenant may add `more` under the limit `max`.
     pub(crate) fn has_room(&self, taker: u64, more: usize, max: usize) -> bool {
         let Some(free) = max.checked_sub(self.total + more) else { return false };
-        // This is rule 2 of the header. A taker that uses nothing yet gets whatever fits.
+        // This is rule 2 of the header. A tenant that uses nothing yet gets whatever fits.
         self.by_taker.get(&taker).is_none_or(|own| (own + more).div_ceil(SHARE) <= free.saturating_add(1))
     }
 
-    /// Records that something of the taker has changed its size from `old` to `new`.
+    /// Records that something of the tenant has changed its size from `old` to `new`.
     pub(crate) fn resize(&mut self, taker: u64, old: usize, new: usize) {
         if old == new {
             return;
@@ -86,7 +86,7 @@ impl UsageByFamily {
     }
 }
 
-/// Returns the taker for a name. Names that differ only in generated parts, such as numbers and UUIDs, have the same.
+/// Returns the tenant for a name. Names that differ only in generated parts, such as numbers and UUIDs, have the same.
 ///
 /// It decides the results of entries, so it is part of the log's format.
 pub(crate) fn family(name: &str) -> u64 {
@@ -116,7 +116,7 @@ fn is_jumbled(word: &[u8]) -> bool {
     numbers > 1 || after_numbers().any(u8::is_ascii_lowercase) || has_many_capitals
 }
 
-/// One taker may use this many times what is still free. It is part of the log's format.
+/// One tenant may use this many times what is still free. It is part of the log's format.
 const SHARE: usize = 10;
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! The names that a topic may have.
+//! Topic name validation, and the names of the internal topics.
 
 use crate::QueueError;
 
@@ -21,7 +21,7 @@ pub const OFFSETS_TOPIC: &str = "__consumer_offsets";
 /// The name of the read-only topic in which Kafka clients see the audit log. It always exists.
 pub const AUDIT_TOPIC: &str = "__triune_audit";
 
-/// Whether the topic is a read-only *view*, whose records are not in the queue.
+/// Whether the topic is a read-only view, whose records are not in the queue.
 pub(crate) fn is_view(name: &str) -> bool {
     name == OFFSETS_TOPIC || name == AUDIT_TOPIC
 }

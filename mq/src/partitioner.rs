@@ -1,8 +1,8 @@
 //! The default partitioner of Kafka's Java client.
 //!
 //! The queue uses it where it chooses a partition for a record with a key, so that such a record joins those that Java
-//! producers send with that key. It also spreads consumer groups and transactional ids over the
-//! replicated logs that coordinate them.
+//! producers send with that key. It also spreads consumer groups and transactional ids over the groups that coordinate
+//! them.
 
 /// Returns the partition that a Java producer chooses for `key`.
 ///

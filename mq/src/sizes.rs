@@ -1,4 +1,4 @@
-//! The fixed bounds of batches, topics and *groups*, which are the queue's replicated logs. No setting changes them.
+//! The fixed bounds of batches, topics and groups. No setting changes them.
 
 /// The default of Kafka's `max.message.bytes`, which adds an offset and a length to 1 MiB.
 pub(crate) const BATCH_BYTES_DEFAULT: usize = (1 << 20) + 12;
@@ -9,15 +9,15 @@ pub const BATCH_BYTES_MAX: usize = 32 << 20;
 /// The size limit of a batch's records after decompression.
 pub const INFLATED_BYTES_MAX: usize = BATCH_BYTES_MAX;
 
-/// The most partitions that one topic can have.
+/// The maximum number of partitions that one topic can have.
 pub(crate) const TOPIC_PARTITIONS_MAX: i32 = 10_000;
 
-/// The most global groups, which every member has, that the queue uses. Every group has a copy of the topic table, so
-/// more would cost memory and spread the work no further.
+/// The maximum number of global groups that the queue uses. Every group has a copy of the topic table, so more would
+/// cost memory and spread the work no further.
 pub const GLOBAL_GROUPS_MAX: u32 = 64;
 
 /// The number of the first data group. Data groups have only partitions, and can be added later.
 pub(crate) const FIRST_DATA_GROUP: u32 = 2_000;
 
-/// The most data groups.
+/// The maximum number of data groups.
 pub(crate) const DATA_GROUPS_MAX: u32 = 256;

@@ -1,7 +1,7 @@
 //! The tables of a [`Queue`](crate::Queue). Integers in keys are big-endian, so byte order is numeric order.
 //!
-//! A *topic* in a key is the topic's number (8 bytes), which is never reused. A *partition* is a topic and an index
-//! (4 bytes).
+//! A topic in a key is the topic's number (8 bytes), which is never reused. A partition is a topic and an index (4
+//! bytes).
 
 use std::ops::Bound;
 
@@ -41,7 +41,8 @@ pub const PRODUCERS: Table = Table(19);
 /// The time index. Partition and timestamp → an offset below which no record has a higher timestamp, and the
 /// bytes appended below it.
 pub const TIMES: Table = Table(20);
-/// Partition and end offset → a *chunk*: consecutive batches, back to back. The keys are the offset index.
+/// a chunk: consecutive batches, back to back. The keys are the offset index. → a *chunk*: consecutive batches, back to
+/// back. The keys are the offset index.
 ///
 /// A checkpoint ends a chunk, so replicas with equal records may have different chunks. The chunks that compaction
 /// writes are equal on all replicas, and the highest bit of their partition index is set.
@@ -60,8 +61,8 @@ pub(crate) const TRANSACTIONS: Table = Table(25);
 pub const OPEN_TRANSACTIONS: Table = Table(26);
 /// Partition and offset of a marker → the [`Aborted`](crate::Aborted) transaction that it ends.
 pub(crate) const ABORTED_TRANSACTIONS: Table = Table(27);
-/// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another group, that is to another
-/// replicated log. A stream is the messages to one group.
+/// Stream (4 bytes) → its counters, and stream and position (8 bytes) → a message to another group. A stream is the
+/// messages to one group.
 pub(crate) const OUTBOX: Table = Table(28);
 /// The rows of [share groups](crate::share): members, settings, and the progress in each partition.
 pub(crate) const SHARES: Table = Table(29);

@@ -76,7 +76,7 @@ pub mod sasl {
     pub use crate::api::sasl::{ClientFirst, Exchange, plain};
 }
 
-/// The tables of the queue's rows, for tests that read or damage them.
+/// The tables of the queue's rows, for tests that read or corrupt them.
 pub mod tables {
     pub use crate::tables::{
         CLEANUPS, CONSUMER_GROUPS, OPEN_TRANSACTIONS, ORDER, PARTITIONS, PRODUCERS, RECORDS, SEGMENTS, TIMES, TOPICS,

@@ -36,7 +36,7 @@ impl SharedLimits {
             partitions: stats.partitions as usize,
             // The partitions of the topics that keep records until they are due.
             delay_partitions: queue.delay_partitions(),
-            // Each of the queue's replicated logs has a copy of every topic's row.
+            // Each of the queue's groups has a copy of every topic's row.
             topic_copies: stats.topics as usize * queue.layout().total(),
             quotas: queue.quotas().iter().len(),
             // These two totals are in bytes. Consumer groups and share groups each have the whole limit, so the fuller

@@ -119,7 +119,7 @@ class Check:
         print(f"the members have read back {read_back:.2f} times what they uploaded")
         assert self.total(CHECKED) >= remote_bytes
         assert self.total(FETCHED) == 0
-        assert not any("failed its probe" in self.cluster.log(f"m{n}") for n in MEMBERS)
+        assert not any("bucket probe failed" in self.cluster.log(f"m{n}") for n in MEMBERS)
         # The members then have no records in memory.
         self.restart()
         self.read("tiered")
@@ -200,7 +200,7 @@ class Check:
         self.cluster.processes["bucket"].send_signal(signal.SIGSTOP)
         waiting = consumer_at(self.brokers, "tiered", {0: 0})
         with self.outage("no answer within 5s"):
-            self.await_problem("request to the bucket hangs")
+            self.await_problem("request to the bucket is stalled")
             self.cluster.processes["bucket"].send_signal(signal.SIGCONT)
         assert waiting.poll(TIMEOUT_SECONDS).value() == value_of(0, 0)
         waiting.close()
@@ -232,7 +232,7 @@ class Check:
         key = next(key for key in self.server.keys() if value_of(0, 0)[:100] in get(key, length=1000))
         intact = get(key)
         for message, content in (
-            ("is damaged", intact[:500] + bytes([intact[500] ^ 1]) + intact[501:]),
+            ("is corrupt", intact[:500] + bytes([intact[500] ^ 1]) + intact[501:]),
             ("is missing", None),
         ):
             self.server.put(key, content) if content else self.server.client.remove_object(BUCKET, key)

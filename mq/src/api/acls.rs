@@ -1,12 +1,12 @@
 //! CreateAcls, DescribeAcls and DeleteAcls, on the users and roles that all ports share.
 //!
-//! The ACLs of `User:ann` are the permissions of a role with that name, which is granted to the user `ann`. A
-//! description also shows what her other roles allow, but DeleteAcls cannot take that away.
+//! The ACLs of `User:ann` are the permissions of a role with that name, which is granted to the user `ann`.
+//! DescribeAcls also lists what her other roles allow, but DeleteAcls cannot revoke that.
 //!
 //! A role has etcd's permissions: read, write or both, on a key or a prefix. Two kinds of key concern the queue.
-//! `.triune/acl/<target>/<need>/<name>` encodes one ACL, where the *target* is Kafka's resource type and the *need* is
-//! its operation. A key such as `.triune/mq/<topic>` is a general right to that name, and is described as the ACLs that
-//! follow from it. `by` is the user that makes a change.
+//! `.triune/acl/<target>/<need>/<name>` encodes one ACL, where the target is Kafka's resource type and the need is its
+//! operation. A key such as `.triune/mq/<topic>` is a general permission on that name, and is described as the ACLs
+//! that it implies. `by` is the user that makes a change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ struct Entry<'a> {
     acl: Acl,
     user: &'a str,
     /// The role that grants the ACL, if DeleteAcls cannot revoke it: the role is not the user's own role for ACLs, or
-    /// the ACL only follows from a general right.
+    /// the ACL is only implied by a general permission.
     other_role: Option<&'a str>,
 }
 
@@ -115,7 +115,7 @@ impl KafkaApi {
             let (error_code, error_message) = self.outcome(match entry.other_role {
                 Some(role) => Err(Rejection::new(
                     ErrorCode::INVALID_REQUEST,
-                    format!("the role {role} grants this; change the role, or take it from the user"),
+                    format!("this ACL is granted by role {role}; change the role, or revoke it from the user"),
                 )),
                 None => revoked.get(entry.user).cloned().unwrap_or(Ok(())),
             });
@@ -153,10 +153,10 @@ impl KafkaApi {
         to_acl(binding).map_err(|reason| Rejection::new(ErrorCode::INVALID_REQUEST, reason))
     }
 
-    /// Checks the right to the cluster, and that authentication is on.
+    /// Checks the cluster permission, and that authentication is enabled.
     fn check_acl_access(&self, permissions: &Permissions, need: Need) -> Result<(), ErrorCode> {
         permissions.cluster(need)?;
-        // Kafka gives the same answer when it has no authorizer. MirrorMaker then skips copying ACLs.
+        // Kafka gives the same response when it has no authorizer. MirrorMaker then skips copying ACLs.
         if self.logins.accounts().is_enabled() { Ok(()) } else { Err(ErrorCode::SECURITY_DISABLED) }
     }
 
@@ -165,7 +165,7 @@ impl KafkaApi {
         Ok(self.logins.read().await?.1)
     }
 
-    /// Adds `permissions` to the user's role for ACLs. Each step can be repeated.
+    /// Adds `permissions` to the user's role for ACLs. Each step is idempotent.
     ///
     /// As in Kafka, an ACL may come before the user's password, so a missing user is created.
     async fn grant_acls(&self, by: &Principal, user: &str, permissions: Vec<Permission>) -> Result<(), RequestError> {
@@ -188,7 +188,7 @@ impl KafkaApi {
     }
 }
 
-/// Notes for the audit log that the creation or deletion of an ACL was answered with `code`.
+/// Records the result of creating or deleting an ACL for the audit log.
 fn audit(binding: &AclBinding, code: ErrorCode) {
     let AclBinding { principal, operation, resource_type, resource_name, pattern_type, .. } = binding;
     let target = describe_acl(principal, *operation, *resource_type, resource_name, *pattern_type == PREFIXED);
@@ -251,7 +251,7 @@ fn to_acls(Permission { kind, key, range_end }: &Permission) -> (Vec<Acl>, bool)
     // A permission allows an access unless it is for the other access only.
     let has = |access| *kind != if access == Access::Read { Permission::WRITE } else { Permission::READ };
     let is_prefix = !range_end.is_empty();
-    // An encoded ACL is stored as the right to read its key, whatever operation it allows.
+    // An encoded ACL is stored as permission to read its key, whatever operation it allows.
     if let Some(rest) = key_within(ACL_NAMESPACE) {
         return (Acl::parse(rest, is_prefix).into_iter().filter(|_| has(Access::Read)).collect(), true);
     }
@@ -276,11 +276,11 @@ fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
     let need = Need::ALL.into_iter().find(|(need, _)| *need as i8 == binding.operation);
     let (need, _) = need.ok_or("the operation is not supported")?;
     let user = binding.principal.strip_prefix(USER).filter(|user| !user.is_empty());
-    let user = user.ok_or("a principal must be User: and a name")?;
+    let user = user.ok_or("the principal must have the form User:<name>")?;
 
     let rejections = [
-        (binding.permission_type != ALLOW, "only ALLOW is supported; a user has no rights but those that are allowed"),
-        (binding.host != "*", "only the host * is supported, because rights do not depend on a client's address"),
+        (binding.permission_type != ALLOW, "only ALLOW is supported; everything else is denied by default"),
+        (binding.host != "*", "only the host * is supported, because permissions do not depend on a client's address"),
         (user == "*", "User:* is not supported; create the ACL for each user"),
         (user.contains("CN="), "a certificate's user is its common name alone, as in User:ann"),
         (![LITERAL, PREFIXED].contains(pattern_type), "the pattern type must be LITERAL or PREFIXED"),

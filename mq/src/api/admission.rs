@@ -1,12 +1,11 @@
-//! Passes produced batches through their topic's [`Admission`], and remembers the topics' settings for that.
+//! Validates produced batches with their topic's [`Admission`], and caches the topic settings for that.
 //!
-//! An admission checks a batch against its topic's settings, and may rewrite it, before it is logged. It *concerns* a
-//! batch that it might change. A rejected batch is still logged, as a header that has the reason and the producer's
-//! sequence numbers but no records. `produce.rs` gets an `Admitter` and passes each batch through it.
+//! A rejected batch is still logged, as a header that has the reason and the producer's sequence numbers but no
+//! records. `produce.rs` gets an `Admitter` and passes each batch through it.
 //!
-//! The settings are those of the local replica of group 0, the replicated log with the topic table, so a change takes
-//! effect a moment later on a member that lags. But producers do not send a rejected batch again, so a rejection is
-//! first confirmed with a linearizable read of the settings. If that read fails, the rejection stands.
+//! The settings come from the local replica of group 0, so a change takes effect slightly later on a lagging member.
+//! Producers do not retry a rejected batch, so a rejection is first confirmed with a linearizable read of the settings.
+//! If that read fails, the rejection stands.
 
 use std::collections::BTreeMap;
 
@@ -25,13 +24,13 @@ use crate::tasks::reads::blocking;
 use crate::wire::ErrorCode;
 use crate::{Admission, Append, BATCH_BYTES_DEFAULT, Batch, Setting, Settings};
 
-/// The settings of the topics that were produced to since any topic last changed. Saves each Produce a call.
+/// A cache of topic settings, which saves each Produce a call. Any topic change invalidates it.
 #[derive(Debug, Default)]
 pub(super) struct TopicSettings(Mutex<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
-    /// Counts the changes, so that an answer from before one is not remembered after it.
+    /// Counts invalidations, so that a response from before one is not cached after it.
     generation: u64,
     by_name: ByName,
 }
@@ -56,7 +55,7 @@ impl TopicSettings {
         appends.iter().map(|it| Some(known.by_name.get(&it.topic)?.get(Setting::MinInsyncReplicas))).collect()
     }
 
-    /// Whether the settings of all these topics are known, and none of them needs to look at its batch.
+    /// Whether the settings of all these topics are known, and none of them needs to inspect its batch.
     fn are_known_not_to_concern(&self, appends: &[Append]) -> bool {
         let known = self.0.lock();
         appends.iter().all(|Append { topic, batch, .. }| {
@@ -66,8 +65,8 @@ impl TopicSettings {
     }
 }
 
-/// Admits the batches of the Produce requests that one connection has sent without waiting. It takes them one by one,
-/// because rewriting with the topic's codec can make each grow to its topic's limit.
+/// Admits the batches of one pipeline. It processes them one at a time, because recompressing with the topic's codec
+/// can grow each to its topic's limit.
 pub(super) struct Admitter<'a> {
     kafka: &'a KafkaApi,
     topics: Vec<String>,
@@ -80,7 +79,7 @@ impl Admitter<'_> {
     /// Replaces the batch with the one to log.
     pub(super) async fn admit(&mut self, append: &mut Append) {
         let mut admitted = self.admitted(append).await;
-        // This replica's settings may be old, so a rejection is confirmed once with the current ones.
+        // This replica's settings may be stale, so a rejection is confirmed once with the current ones.
         if admitted.is_rejected() && !self.are_current {
             self.are_current = true;
             if let Some(current) = self.kafka.settings_of(&self.topics, Consistency::Linearizable).await {
@@ -119,8 +118,8 @@ impl KafkaApi {
         Some(Admitter { kafka: self, topics, settings, are_current: false })
     }
 
-    /// Refuses each batch whose topic asks for more copies than a majority of `group` keeps. The setting was checked
-    /// when it was made, but the group may have fewer voters now.
+    /// Rejects each batch whose topic's `min.insync.replicas` exceeds a majority of `group`. The value was validated
+    /// when it was set, but the group may have fewer voters now.
     pub(super) async fn check_replicas(&self, group: GroupId, appends: &[Append]) -> Results<()> {
         let needed: Vec<i64> = if let Some(needed) = self.topic_settings.replicas_needed(appends) {
             needed
@@ -135,7 +134,7 @@ impl KafkaApi {
         needed.into_iter().map(|count| if count <= majority { Ok(()) } else { Err(rejection()) }).collect()
     }
 
-    /// Reads and remembers the settings of those `topics` that exist. Returns `None` if the read fails.
+    /// Reads and caches the settings of those `topics` that exist. Returns `None` if the read fails.
     async fn settings_of(&self, topics: &[String], consistency: Consistency) -> Option<ByName> {
         let generation = self.topic_settings.0.lock().generation;
         let query = requests::describe_topics(topics.to_vec());

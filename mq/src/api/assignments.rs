@@ -1,8 +1,8 @@
-//! Checks the replication factors and the brokers that clients ask for, and serves AlterPartitionReassignments.
+//! Validates replication factors and replica assignments, and serves AlterPartitionReassignments.
 //!
-//! No records move: a partition stays in its *group*, that is its replicated log. A request only changes which of the
-//! partition's copies are listed (`listing.rs`), so it is complete when it is answered. A factor above the real number
-//! of copies is refused, because it would promise what is not there.
+//! No records move: a partition stays in its group. A reassignment only changes which replicas are listed
+//! (`listing.rs`), so it completes immediately. A replication factor above the real number of copies is rejected,
+//! because it would overstate durability.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ pub(super) struct Capacity {
 }
 
 impl Capacity {
-    /// The replication factor of a topic whose creator names none.
+    /// The replication factor of a topic that is created without one.
     pub(super) fn default_factor(&self) -> usize {
         self.brokers.len().clamp(1, DATA_VOTERS)
     }
@@ -101,7 +101,7 @@ impl Capacity {
         if !(0..topic.partitions).contains(&wanted.partition_index) {
             return Err(QueueError::UnknownTopicOrPartition.into());
         }
-        // No list asks to cancel a reassignment.
+        // A null list cancels a reassignment.
         let brokers = wanted.replicas.as_ref().ok_or(ErrorCode::NO_REASSIGNMENT_IN_PROGRESS)?;
         let assignment = self.assignment(wanted.partition_index, brokers, self.copies_of(topic))?;
         if factor.is_some_and(|factor| factor != brokers.len()) {
@@ -113,10 +113,10 @@ impl Capacity {
 
     fn assignment(&self, partition: i32, brokers: &[i32], copies: usize) -> Result<Assignment, Rejection> {
         if let Some(unknown) = brokers.iter().find(|id| !self.brokers.contains(*id)) {
-            return Err(invalid(format!("there is no broker {unknown}")));
+            return Err(invalid(format!("broker {unknown} does not exist")));
         }
         if BTreeSet::from_iter(brokers).len() < brokers.len() {
-            return Err(invalid("a partition names a broker twice"));
+            return Err(invalid("duplicate broker in replica assignment"));
         }
         check_factor(brokers.len(), copies).map_err(|rejection| invalid(rejection.message))?;
         Ok(Assignment { partition, brokers: brokers.to_vec() })
@@ -151,7 +151,7 @@ impl KafkaApi {
         for topic in request.topics {
             wanted.entry(topic.name).or_default().extend(topic.partitions);
         }
-        // As in Kafka, the right to alter the cluster covers every topic.
+        // As in Kafka, permission to alter the cluster covers every topic.
         let found = self.find_topics(&Permissions::All, &Vec::from_iter(wanted.keys().cloned())).await;
         let capacity = self.capacity();
         let mut checks = Vec::new();
@@ -198,7 +198,7 @@ fn invalid(message: impl ToString) -> Rejection {
     Rejection::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, message)
 }
 
-/// The value with which a client leaves a number to the broker.
+/// The value that selects the broker's default.
 pub(super) const DEFAULT: i32 = -1;
-/// The most replicas of a partition. It bounds the size of a topic's row.
+/// The maximum number of replicas of a partition. It bounds the size of a topic's row.
 const FACTOR_MAX: usize = 16;

@@ -1,6 +1,6 @@
 //! Serves Fetch and ListOffsets for `__triune_audit`, a read-only view of the [audit log](AuditLog).
 //!
-//! The audit log is a store of its own, so its entries take nothing from the queue's limits. Each kind of entry is one
+//! The audit log is a separate store, so its entries do not count against the queue's limits. Each kind of entry is one
 //! partition. A record has no key, and its value is the entry's JSON.
 
 use bytes::Bytes;
@@ -30,7 +30,7 @@ impl KafkaApi {
         response.responses.push(FetchableTopicResponse { topic: topic.topic, topic_id: topic.topic_id, partitions });
     }
 
-    /// Looks up an offset of the view for ListOffsets. The caller has checked the rights.
+    /// Looks up an offset of the view for ListOffsets. The caller has checked the permissions.
     pub(super) async fn find_audit_entry(
         &self,
         partition: i32,
@@ -70,7 +70,7 @@ impl KafkaApi {
         if !(page.start..=page.end).contains(&offset) {
             return Err(QueueError::OffsetOutOfRange.into());
         }
-        // "Nothing new" would keep the reader at a member that is cut off.
+        // An empty response would keep the consumer on an isolated member.
         if page.entries.is_empty() && !self.member_client.is_following(FIRST_GROUP) {
             return Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
         }

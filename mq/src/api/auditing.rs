@@ -1,7 +1,7 @@
 //! Finds what a request changes, for the [audit log](triune_listener::requests::AuditLog).
 //!
 //! One request can name many topics, of which the user may change only some. So most changes are taken from the
-//! operations that go to the log, which have passed the check of the rights. The handlers for users, ACLs and offsets
+//! operations that go to the log, which have passed the permission check. The handlers for users, ACLs and offsets
 //! report their changes themselves.
 
 use std::collections::HashMap;
@@ -23,11 +23,11 @@ use crate::{DeleteRecords, NewTopic, QuotaChange, Setting, SettingEdit, TopicCha
 /// What a request has changed of one topic, consumer group or user.
 pub(super) struct Change {
     pub(super) kind: AuditKind,
-    /// The topic, the consumer group or whatever else it changes.
+    /// The changed resource, such as a topic or consumer group.
     target: String,
     /// The new values, as in `retention.ms=1`.
     values: Vec<String>,
-    /// `None` if it is that of the whole request.
+    /// `None` if the outcome of the whole request applies.
     pub(super) outcome: Option<Outcome>,
 }
 
@@ -113,7 +113,7 @@ impl OffsetResets {
     }
 }
 
-/// Describes a change of a user or an ACL that was answered with `code`. A denied one only makes its request a refusal.
+/// Describes a user or ACL change with the result `code`. A denied change only marks its request as denied.
 pub(super) fn change_of_permissions(target: String, code: ErrorCode) -> Option<Change> {
     let outcome = match code {
         ErrorCode::NONE => Outcome::Ok,
@@ -166,8 +166,8 @@ pub(super) fn changes_of_call(call: &Call) -> Vec<Change> {
     }
 }
 
-/// Gives the changes of a call their outcomes. Those that the queue has rejected are left out, because many programs
-/// try to create their topics at each start.
+/// Sets the outcomes of a call's changes. Those that the queue has rejected are omitted, because many applications try
+/// to create their topics at each start.
 pub(super) fn with_outcomes(
     changes: Vec<Change>,
     result: &Result<QueueReply, RequestError>,
@@ -237,16 +237,16 @@ fn describe_deletion(DeleteRecords { topic, partition, below }: &DeleteRecords) 
     Change { kind: AuditKind::Deletion, ..Change::new(topic.clone(), vec![format!("partition {partition}, {extent}")]) }
 }
 
-/// Cuts a long name, which would otherwise push the value out of its entry.
+/// Truncates a long name, which would otherwise push the value out of its entry.
 fn shorten(name: &str) -> String {
     let (kept, rest) = name.split_at(name.floor_char_boundary(NAME_BYTES_MAX));
     if rest.is_empty() { kept.to_owned() } else { format!("{kept}...") }
 }
 
 const NAME_BYTES_MAX: usize = 80;
-/// The most series of commits that a connection remembers.
+/// The maximum number of series of commits that a connection remembers.
 const SERIES_MAX: usize = 400;
-/// The most offsets in all of them.
+/// The maximum number of offsets in all of them.
 const OFFSETS_MAX: usize = 10_000;
 /// The longest time between two commits of a series.
 const SERIES_GAP_MAX: Duration = Duration::from_secs(600);

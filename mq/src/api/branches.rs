@@ -1,10 +1,8 @@
-//! Sends a transaction's batches and offsets to a *group*, that is a replicated log, other than its coordinator's.
-//! [`Join`] decides the steps.
+//! Sends a transaction's batches and offsets to a group other than its coordinator's. [`Join`] decides the steps.
 //!
-//! The transaction's part in that group is its *branch*. The coordinator must first *join* the branch, and the group
-//! must have learned of that, before the group takes the transaction's writes.
+//! The group accepts the transaction's writes only after it has learned that the coordinator has joined its branch.
 //!
-//! `produce.rs` calls `append_to_branch`, and `transactions.rs` calls `write_transaction`. A group refuses a write to a
+//! `produce.rs` calls `append_to_branch`, and `transactions.rs` calls `write_transaction`. A group rejects a write to a
 //! branch that it does not know with `NOT_JOINED`. It cannot tell whether the producer is fenced, so the coordinator is
 //! then asked for the reason.
 
@@ -29,8 +27,8 @@ impl KafkaApi {
         sender: &Sender,
         appends: Vec<Append>,
     ) -> Results<Appended> {
-        // Fail at once if this member lacks the group, or the group lacks a leader. The coordinator would otherwise log
-        // a join for a write that cannot succeed here, and wait for its delivery.
+        // Fail immediately if this member lacks the group, or the group lacks a leader. The coordinator would otherwise
+        // log a join for a write that cannot succeed here, and wait for its delivery.
         if let Err(error) = self.check_data_group(group) {
             return all_rejected(appends.len(), &error, Kind::Produce);
         }
@@ -79,7 +77,7 @@ impl KafkaApi {
         }
     }
 
-    /// Makes the calls that `join` asks for, and returns its first step that is not a call.
+    /// Makes the calls that `join` requires, and returns its first step that is not a call.
     async fn join_branch(&self, join: &mut Join) -> JoinStep {
         let mut step = join.start();
         while let JoinStep::Ask(group, call) = step {
@@ -88,7 +86,7 @@ impl KafkaApi {
         step
     }
 
-    /// Asks the coordinator why a branch that was joined has refused a write.
+    /// Asks the coordinator why a branch that was joined has rejected a write.
     async fn explain_not_joined(&self, join: Join) -> ErrorCode {
         let (group, call) = join.explain();
         failure_of(self.call_in(group, call, LEADER_WAIT_MAX).await)
@@ -108,7 +106,7 @@ fn code_of(failure: JoinStep) -> ErrorCode {
     }
 }
 
-/// Returns the error in the coordinator's answer. If it has none, the producer is valid and has only failed to join.
+/// Returns the error in the coordinator's response. If it has none, the producer is valid and has only failed to join.
 fn failure_of(result: Result<TransactionReply, RequestError>) -> ErrorCode {
     if let TransactionReply::Failed(code) = transaction_answer(result) { code } else { NOT_JOINED }
 }

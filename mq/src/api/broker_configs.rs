@@ -3,10 +3,10 @@
 //! - The defaults for new topics can be changed for all brokers together.
 //! - The [`STORED`] ones tune parts of Kafka that do not exist here. They can be changed for all brokers or for one,
 //!   and have no effect. Accepting them lets tools that set them work.
-//! - The others show a member's flags, and are read-only.
+//! - The others reflect a member's flags, and are read-only.
 //!
 //! `configs.rs` calls this file for a resource of Kafka's type `BROKER`. The resource's name is a broker's id, or is
-//! empty for all brokers. A *tiered* topic moves its old records to a *bucket* of an object store.
+//! empty for all brokers.
 
 use triune_storage::layout;
 
@@ -29,7 +29,7 @@ struct Flag {
 }
 
 impl KafkaApi {
-    /// Describes the settings of `broker`. The empty name asks for what was changed for all brokers.
+    /// Describes the settings of `broker`. The empty name selects the cluster-wide dynamic defaults.
     pub(super) async fn describe_broker(
         &self,
         permissions: &Permissions,
@@ -87,9 +87,9 @@ impl KafkaApi {
         Ok(change)
     }
 
-    /// Logs `change`, if the defaults for new topics still fit together with it.
+    /// Logs `change`, if the defaults for new topics remain consistent with it.
     pub(super) async fn alter_brokers(&self, change: BrokerChange, mode: AlterMode) -> Result<(), Rejection> {
-        // The member's own defaults are left out. `check` uses them only for the retention of a tiered topic, which
+        // The member's own defaults are omitted. `check` uses them only for the retention of a tiered topic, which
         // `check_tiered_topics` covers when one is created.
         let of_new_topic = self.broker_settings().await?.with(change.clone()).for_new_topic(Settings::default());
         of_new_topic.check().map_err(|error| Rejection::new(ErrorCode::INVALID_REQUEST, error))?;
@@ -99,9 +99,9 @@ impl KafkaApi {
         Ok(())
     }
 
-    /// Rejects the tiered ones of these new topics if there is no bucket, or if their settings do not fit the defaults.
+    /// Rejects new tiered topics if there is no bucket, or if their settings conflict with the defaults.
     ///
-    /// The local retention of a tiered topic must fit its total retention, which may come from the defaults.
+    /// The local retention of a tiered topic must not exceed its total retention, which may come from the defaults.
     pub(super) async fn check_tiered_topics(&self, topics: &mut Results<NewTopic>) {
         if !topics.iter().flatten().any(|topic| topic.settings.is_tiered()) {
             return;
@@ -159,7 +159,8 @@ impl KafkaApi {
         Ok(())
     }
 
-    /// Lists the read-only settings. Clients ask the broker that they name, so the values are this member's flags.
+    /// Lists the read-only settings. Clients send the request to the broker concerned, so the values are this member's
+    /// flags.
     fn broker_flags(&self, broker: &str) -> [Flag; 16] {
         use Type::{Boolean, Int, List, Long};
         fn text(value: impl ToString) -> Option<String> {

@@ -1,13 +1,11 @@
 //! Presents the members as brokers and chooses the one that clients should use. Serves FindCoordinator.
 //!
-//! A broker's id is its member's ordinal, a number from the member table. Any member can serve a global group, so
-//! naming its leader only saves a hop. If the leader is unknown or silent, this member names a *substitute*: itself, or
-//! the members in turn while it is cut off from the leaders.
+//! A broker's id is its member's ordinal in the member table. Any member can serve a global group, so advertising the
+//! leader only saves a hop. If the leader is unknown or unresponsive, this member advertises a substitute: itself, or
+//! the members round-robin while it is isolated.
 //!
-//! A *group* is one replicated log. Every member has the *global* groups, and only its voters have a *data group*. A
-//! member is *stuck* while its disk is too full to write its log. It is *cut off* while it is stuck, or after a global
-//! group has had no known leader for 10 s. The Metadata handler calls `brokers`, which first *probes* the leaders with
-//! a read.
+//! A member counts as isolated while its disk is too full to write its log, or after a global group has had no known
+//! leader for 10 s. The Metadata handler calls `brokers`, which first probes the leaders with a read.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -35,15 +33,15 @@ use crate::wire::{
 /// The brokers as this member sees them at one moment.
 pub(super) struct Brokers {
     pub(super) cluster_id: String,
-    /// The living members with an open Kafka port.
+    /// The live members with an open Kafka port.
     pub(super) all: Vec<MetadataResponseBroker>,
     /// The other members with a Kafka port.
     pub(super) dead: Vec<MetadataResponseBroker>,
-    /// The broker that is named for group 0, and as the controller.
+    /// The broker that is advertised for group 0, and as the controller.
     pub(super) preferred: MetadataResponseBroker,
-    /// The broker to name for each global group.
+    /// The broker to advertise for each global group.
     leaders: Vec<MetadataResponseBroker>,
-    /// The broker to name for each data group, or `None` if none of its voters runs.
+    /// The broker to advertise for each data group, or `None` if none of its voters is running.
     data_leaders: BTreeMap<GroupId, Option<i32>>,
     /// The leaders whose probe has failed.
     silent: Vec<NodeId>,
@@ -57,7 +55,7 @@ impl Brokers {
 }
 
 impl KafkaApi {
-    /// Returns the members that have each group, with the leaders that `brokers` names.
+    /// Returns the members that host each group, with the leaders that `brokers` names.
     pub(super) fn all_holders(&self, brokers: &Brokers) -> BTreeMap<GroupId, Holders> {
         let global = self.global_groups().map(|group| (group, Some(brokers.leader_of(group).node_id)));
         let leaders = global.chain(brokers.data_leaders.clone());
@@ -83,7 +81,7 @@ impl KafkaApi {
         let topology = self.member_client.topology();
         let topology = topology.borrow();
         let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
-        // Like Kafka, leave out dead brokers. If most seem dead, this member is more likely the one that is cut off.
+        // Like Kafka, omit dead brokers. If most seem dead, this member is more likely the one that is isolated.
         let sees_most = 2 * all.iter().filter(|(node, _)| self.reaches(&topology, *node)).count() > all.len();
         let is_dead = |node| sees_most && !self.reaches(&topology, node);
         let dead = all.extract_if(.., |(node, _)| is_dead(*node)).map(|(_, broker)| broker).collect();
@@ -91,13 +89,13 @@ impl KafkaApi {
         let find = |wanted| all.iter().find(|(node, _)| *node == wanted);
         let own = find(topology.node)?;
         let mut candidates = all.iter().filter(|(node, _)| !topology.stuck.contains(node)).cycle();
-        // The substitute of a member that is cut off changes every second, so that a client tries each member.
+        // The substitute of an isolated member changes every second, so that a client tries each member.
         let turn = self.opened.elapsed().as_secs() as usize % all.len();
         let is_cut_off = self.global_groups().any(|group| topology.not_following.contains(&group));
         let substitute = if is_cut_off { candidates.nth(turn).unwrap_or(own) } else { own };
 
-        // A leader that was probed is named if it has answered. No probe is made in a group where this member may lag,
-        // because the read would fail anyway. There a connection to the leader is enough.
+        // A probed leader is advertised if it responded. Groups in which this member may lag are not probed, because
+        // the read would fail anyway. For those, a connection to the leader is enough.
         let is_named = |group, node| match answers.get(&node) {
             Some(has_answered) => *has_answered,
             None => self.may_lag_in(&topology, group) && self.reaches(&topology, node),
@@ -122,7 +120,7 @@ impl KafkaApi {
         })
     }
 
-    /// Lists the members that were removed lately, each with the address of a living one.
+    /// Lists the members that were removed recently, each with the address of a live one.
     ///
     /// librdkafka waits forever for a coordinator that disappears from the metadata (its issue 5511). It follows this
     /// address instead, and there its first TxnOffsetCommit makes it look for the real coordinator.
@@ -151,8 +149,8 @@ impl KafkaApi {
         ids
     }
 
-    /// Whether this is the one member that lists consumer groups and transactions. Clients ask every broker and
-    /// concatenate the answers, so the others must answer with empty lists.
+    /// Whether this is the one member that lists consumer groups and transactions. Clients query every broker and
+    /// concatenate the responses, so the others must return empty lists.
     pub(super) async fn answers_lists(&self) -> bool {
         self.brokers().await.is_none_or(|brokers| brokers.preferred.node_id == brokers.own_id)
     }
@@ -185,13 +183,13 @@ impl KafkaApi {
         voters / 2 + 1
     }
 
-    /// Tells a client whether its address still leads to the broker that it expects.
+    /// Checks that a client has reached the cluster and broker that it expects.
     pub(super) fn check_identity(&self, request: &ApiVersionsRequest) -> ErrorCode {
         let topology = self.member_client.topology();
         let topology = topology.borrow();
         let is_own =
             |id| topology.members.iter().any(|member| member.node() == topology.node && member.ordinal as i32 == id);
-        // A client names both the cluster and the broker, or neither. -1 stands for no broker.
+        // A client names both the cluster and the broker, or neither. -1 means no broker.
         match (&request.cluster_id, request.node_id) {
             (None, -1) => ErrorCode::NONE,
             (None, _) | (_, -1) => ErrorCode::INVALID_REQUEST,
@@ -247,11 +245,11 @@ impl KafkaApi {
         FindCoordinatorResponse { throttle_time_ms: 0, error_code, error_message, node_id, host, port, coordinators }
     }
 
-    /// Returns, for each leader of a global group, whether it answers a read.
+    /// Returns, for each leader of a global group, whether it responds to a read.
     ///
-    /// A dead leader is only replaced after an election timeout, and a read shows its death sooner. Each leader is
-    /// asked in its first group only, because a read would wake its other groups, which send no heartbeats while they
-    /// are idle.
+    /// A dead leader is only replaced after an election timeout, and a read detects the failure sooner. Each leader is
+    /// probed in its first group only, because a read would wake its other groups, which send no heartbeats while they
+    /// are quiescent.
     async fn probe_leaders(&self) -> BTreeMap<NodeId, bool> {
         let mut first_groups = BTreeMap::new();
         let is_current = |group: &GroupId| !self.may_lag_in(&self.member_client.topology().borrow(), *group);
@@ -260,21 +258,22 @@ impl KafkaApi {
         }
         let probes = first_groups.into_iter().map(|(leader, group)| async move {
             let leader = leader?;
-            // Any query will do, because a linearizable read needs an answer from the leader.
+            // Any query will do, because a linearizable read needs a response from the leader.
             let probe = requests::layout().linearizable();
             Some((leader, self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok()))
         });
         join_all(probes).await.into_iter().flatten().collect()
     }
 
-    /// Whether this member may lag in `group`. A read then fails even if the leader answers, and this member is a poor
+    /// Whether this member may lag in `group`. A read then fails even if the leader responds, and this member is a poor
     /// substitute for the leader.
     pub(super) fn may_lag_in(&self, topology: &Topology, group: GroupId) -> bool {
         self.member_client.may_lag_in(group) || topology.slow.contains(&topology.node)
     }
 
-    /// Sends a client to the group's leader, if this member has handed over because it is slow. It would still serve
-    /// the request, but only at the pace of its own log, and a client looks for another broker only after an error.
+    /// Redirects a client to the group's leader, if this member has transferred leadership because it is slow. It would
+    /// still serve the request, but only at the pace of its own log, and a client looks for another broker only after
+    /// an error.
     pub(super) fn redirect_if_slow(&self, group: GroupId) -> Result<(), RequestError> {
         let topology = self.member_client.topology();
         let topology = topology.borrow();
@@ -318,7 +317,8 @@ fn cluster_id(topology: &Topology) -> String {
     format!("{:016x}", topology.cluster_id)
 }
 
-/// How long a probe waits before this member names itself instead of the leader. A mistake only costs the client a hop.
+/// How long a probe waits before this member advertises itself instead of the leader. A mistake only costs the client a
+/// hop.
 const LEADER_ANSWERS_WITHIN: Duration = Duration::from_millis(300);
 /// How long a removed broker is listed. By default, librdkafka forgets a coordinator that is unused for 15 minutes.
 const REMOVED_LISTED_FOR: Duration = Duration::from_secs(20 * 60);

@@ -44,7 +44,7 @@ pub(super) enum Source {
 /// One setting in a DescribeConfigs response.
 pub(super) type Described = DescribeConfigsResourceResult;
 
-/// What becomes of the settings that a request leaves out.
+/// What happens to the settings that a request omits.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Omitted {
     /// Omitted settings keep their values, as in IncrementalAlterConfigs.
@@ -59,7 +59,7 @@ impl KafkaApi {
         permissions: &Permissions,
         mut request: DescribeConfigsRequest,
     ) -> DescribeConfigsResponse {
-        // A repeated resource would let a small request cause a huge response.
+        // A duplicate resource would let a small request cause a huge response.
         let mut seen = BTreeSet::new();
         request.resources.retain(|resource| seen.insert((resource.resource_type, resource.resource_name.clone())));
 
@@ -76,7 +76,7 @@ impl KafkaApi {
         DescribeConfigsResponse { throttle_time_ms: 0, results }
     }
 
-    /// Serves AlterConfigs. The settings that the request leaves out return to their defaults.
+    /// Serves AlterConfigs. The settings that the request omits return to their defaults.
     pub(super) async fn replace_configs(
         &self,
         permissions: &Permissions,
@@ -178,13 +178,13 @@ impl KafkaApi {
         Ok(TopicChange { name: resource.resource_name.clone(), edits: all, ..TopicChange::default() })
     }
 
-    /// Fails if this member has no *bucket*, the object store for tiered topics. That is a local setting, so the queue
-    /// cannot check it when it applies a change.
+    /// Fails if this member has no bucket for tiered storage. That is a local setting, so the queue cannot check it
+    /// when it applies a change.
     pub(super) fn require_bucket(&self) -> Result<(), Rejection> {
         if self.settings.bucket.is_none() { Err(QueueError::NoBucket.into()) } else { Ok(()) }
     }
 
-    /// Changes topics' settings. It tries the changes first, because only the results show whether the values fit.
+    /// Changes topic settings. It does a dry run first, because only the resulting settings can be validated.
     async fn alter_topic_settings(&self, changes: Results<TopicChange>, mode: AlterMode) -> Results<TopicDescription> {
         let check = |topic: TopicDescription| Ok(topic.settings.check().map(|()| topic)?);
         let tried =
@@ -200,7 +200,7 @@ impl KafkaApi {
     }
 }
 
-/// Parses the settings of a new topic. As in Kafka, the last value of a repeated name counts.
+/// Parses the settings of a new topic. As in Kafka, the last value of a duplicate name wins.
 pub(super) fn parse(configs: &[CreatableTopicConfig], majority: usize) -> Result<Settings, Rejection> {
     let by_name: BTreeMap<_, _> = configs.iter().map(|config| (&config.name, config)).collect();
     let configs: Vec<_> = by_name.into_values().cloned().map(Into::into).collect();
@@ -221,9 +221,9 @@ pub(super) fn check_request(configs: &[AlterableConfig]) -> Result<(), Rejection
     let names: BTreeSet<_> = configs.iter().map(|config| &config.name).collect();
     let operations = AlterableConfig::SET..=AlterableConfig::SUBTRACT;
     let fault = if names.len() < configs.len() {
-        "the request names a setting twice"
+        "duplicate config key in request"
     } else if configs.iter().any(|it| !operations.contains(&it.config_operation)) {
-        "unknown operation on a setting"
+        "unknown config operation"
     } else if configs.iter().any(|it| it.value.is_none() && it.config_operation != AlterableConfig::DELETE) {
         "a setting needs a value, unless it is deleted"
     } else {
@@ -254,7 +254,7 @@ pub(super) fn edit(setting: Setting, config: &AlterableConfig, majority: usize) 
     edit.map_err(|error| format!("must be {}", error.expected))
 }
 
-/// Describes one setting. `values` has the value that applies, and then each one that it hides, under their own names.
+/// Describes one setting. `values` has the effective value, followed by the synonyms that it overrides.
 pub(super) fn described<'a>(
     name: &str,
     kind: Type,
@@ -316,5 +316,6 @@ fn no_settings() -> Rejection {
     Rejection::new(ErrorCode::INVALID_REQUEST, "only topics, groups and brokers have settings")
 }
 
-/// The most resources that are described at once. Each share group and each broker takes a linearizable read.
+/// The maximum number of resources that are described concurrently. Each share group and each broker takes a
+/// linearizable read.
 const READS_AT_ONCE: usize = 64;

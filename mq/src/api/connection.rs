@@ -1,17 +1,12 @@
 //! One client's connection: reads requests, runs them and writes the responses.
 //!
-//! The clients that share a quota are one *bucket*, and a request waits for its *turn* in it. *Room* is a reservation
-//! in a memory budget that all connections share. `DisconnectSignal` lets a call see whether its client has disconnected.
-//! `request_stamp` tracks how much the member had applied at each response, so that late writes can be refused.
-//!
-//! As in Kafka, requests run one after the other, so their effects and responses keep their order. The exception is a
-//! pipeline of Produce requests: all that have arrived share one log entry and one write to the socket. The next
-//! pipeline is read while that entry is synced, and begins beside it if that takes more than 2 ms
-//! (`pipeline_order.rs`).
+//! As in Kafka, requests run sequentially, so their effects and responses keep their order. The exception is a pipeline
+//! of Produce requests: all that have arrived share one log entry and one write to the socket. The next pipeline is
+//! read while that entry is synced, and starts concurrently if that takes more than 2 ms (`pipeline_order.rs`).
 //!
 //! ```text
 //! run ─▶ serve_next ─▶ handle ─▶ handle_decoded ─▶ handle_protected ─┬─▶ produce
-//!        one frame     decodes   needs no login    rights and quotas └─▶ dispatch ─▶ a method of KafkaApi
+//!        one frame     decodes   needs no login    ACLs and quotas   └─▶ dispatch ─▶ a method of KafkaApi
 //! ```
 
 use std::collections::VecDeque;
@@ -53,7 +48,7 @@ pub(super) struct Connection<'a, S> {
     session: Session<'a>,
     frames: Frames<'a, S>,
     output: Output<'a>,
-    /// The connection's slot in the listener, which is told when the client has logged in.
+    /// The connection's slot in the listener, which is notified when the client has logged in.
     slot: ConnectionSlot,
     /// The members that were down at the last Fetch, for a workaround for kafkajs in `handle_protected`. `None` after
     /// any request other than a Fetch or a login.
@@ -120,11 +115,11 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
     }
 
-    /// Serves requests until the connection ends, and returns why it ended.
+    /// Serves requests until the connection closes, and returns the reason.
     pub(super) async fn run(mut self) -> Closed {
         let Err(reason) = self.serve().await;
-        // Release the records that the client has locked in share groups. The client has gone, and its own calls would
-        // be given up for that reason, so this runs with an empty `DisconnectSignal`.
+        // Release the records that the client has locked in share groups. The client has disconnected, which would
+        // cancel its calls, so this runs with an empty `DisconnectSignal`.
         Box::pin(DisconnectSignal::default().scope(self.kafka.close_share_sessions(self.session.connection))).await;
         self.frames.close().await;
         reason
@@ -330,7 +325,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     /// Returns whether a member has gone down since the last Fetch, on a connection that has had only Fetches.
     fn update_members_down(&mut self, key: ApiKey) -> bool {
-        // Any other request leaves `None` here for good.
+        // Any other request leaves `None` here permanently.
         let Some(before) = self.members_down.take() else { return false };
         if key != ApiKey::Fetch {
             return false;
@@ -359,7 +354,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         request: ProduceRequest,
         bucket: Option<Bucket>,
     ) -> Result<(), Closed> {
-        // An error ends the connection only after the responses to the requests before it.
+        // An error closes the connection only after the responses to the requests before it.
         let mut ending = Ok(());
         let mut pipelines = PipelineQueue::new();
         let first = self.gather_pipeline(header.clone(), request, bucket.as_ref(), &mut ending)?;
@@ -395,14 +390,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
     }
 
-    /// Makes a pipeline that begins beside others, if a Produce has arrived. Such a pipeline has no quota.
+    /// Builds a pipeline to run concurrently with earlier ones, if a Produce has arrived. Such a pipeline has no quota.
     fn gather_next_pipeline(&mut self, ending: &mut Result<(), Closed>) -> Result<Option<ProducePipeline>, Closed> {
         let Some((header, request)) = self.next_produce()? else { return Ok(None) };
         self.gather_pipeline(header, request, None, ending).map(Some)
     }
 
-    /// Makes a pipeline of a request and those that have already arrived behind it. If one of those is malformed, the
-    /// pipeline ends before it, and `ending` gets the error.
+    /// Builds a pipeline from a request and those that have already arrived behind it. If one of those is malformed,
+    /// the pipeline ends before it, and `ending` gets the error.
     fn gather_pipeline(
         &mut self,
         header: RequestHeader,
@@ -431,9 +426,9 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
         self.turn = None;
 
-        // A producer that wanted responses and has disconnected sends these batches again to another member, and then
-        // newer ones. Logging them here could store them after the newer ones, so they are dropped. With acks=0 a
-        // disconnect is normal, and the empty `DisconnectSignal` ignores it.
+        // A producer that wanted responses and has disconnected resends these batches to another member, and then newer
+        // ones. Logging them here could store them after the newer ones, so they are dropped. With acks=0 a disconnect
+        // is normal, and the empty `DisconnectSignal` ignores it.
         let client = if requests.iter().any(|(_, it)| it.acks != 0) {
             DisconnectSignal::current()
         } else {
@@ -456,7 +451,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
     /// Takes the next request if it is a Produce and has arrived completely.
     fn next_produce(&mut self) -> Result<Option<(RequestHeader, ProduceRequest)>, DecodeError> {
-        // After the end of a token, the request is left for `serve_next`, which refuses it.
+        // Once the token has expired, the request is left for `serve_next`, which rejects it.
         let is_wanted = |frame: &[u8]| is_produce(frame) && !self.session.has_expired();
         let Some(frame) = self.frames.next_buffered(is_wanted) else { return Ok(None) };
         match self.decode(frame)? {
@@ -465,15 +460,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         }
     }
 
-    /// Whether a further request like this one may skip `serve_next`, which obeys quotas, a shutdown and the end of
-    /// a token.
+    /// Whether a further request like this one may skip `serve_next`, which handles quotas, shutdown and token expiry.
     fn is_unhindered(&self, header: &RequestHeader) -> bool {
         !*self.stop.borrow()
             && !self.session.has_expired()
             && self.kafka.throttle.bucket(&self.session.principal.name, header).is_none()
     }
 
-    /// Counts a request's records against its quota, if it has one. Returns the pause that the client owes, in ms.
+    /// Counts a request's records against its quota, if it has one. Returns the throttle time in ms.
     fn charge_produce(&self, bucket: Option<&Bucket>, request: &ProduceRequest) -> i32 {
         let Some(bucket) = bucket else { return 0 };
         self.kafka.charge(bucket.clone(), record_bytes(request))
@@ -521,13 +515,13 @@ impl<F: Future<Output = ServedPipeline>> PipelineQueue<F> {
         self.newest_began = Instant::now();
     }
 
-    /// When a further pipeline may begin. `None` while there is no room for one.
+    /// When the next pipeline may start. `None` while the queue is full.
     fn next_pipeline_due(&self) -> Option<Instant> {
         let has_room = self.serving.len() < PIPELINES_MAX && self.bytes < PIPELINES_BYTES_MAX;
         has_room.then(|| self.newest_began + OVERLAP_AFTER)
     }
 
-    /// Serves the pipelines until the oldest has its responses, and removes it. A cancelled call loses nothing.
+    /// Serves the pipelines until the oldest has its responses, and removes it. Cancel safe.
     async fn pop(&mut self) -> ServedPipeline {
         let oldest = match self.served.pop_front() {
             Some(served) => served,
@@ -537,7 +531,8 @@ impl<F: Future<Output = ServedPipeline>> PipelineQueue<F> {
         oldest
     }
 
-    /// Lets the pipelines go on while a client is slow to read. They may hold permits that other connections wait for.
+    /// Lets the pipelines continue while a client is slow to read. They may hold permits that other connections wait
+    /// for.
     async fn keep_serving(&mut self) -> Infallible {
         while let Some(served) = self.serving.next().await {
             self.served.push_back(served);
@@ -546,7 +541,7 @@ impl<F: Future<Output = ServedPipeline>> PipelineQueue<F> {
     }
 }
 
-/// Reads ahead, and returns once a Produce is next and the time `due` has come. Never returns without a time.
+/// Reads ahead, and returns once a Produce is next and `due` has passed. Never returns if `due` is `None`.
 async fn await_next_pipeline<S: AsyncRead + AsyncWrite + Unpin>(frames: &mut Frames<'_, S>, due: Option<Instant>) {
     let Some(due) = due else { match frames.read_ahead().await {} };
     frames.read_ahead_until(is_produce).await;
@@ -616,7 +611,7 @@ async fn dispatch<'a>(
             out.response(header, &kafka.add_offsets_to_txn(permissions, request, version).await)
         }
         Request::TxnOffsetCommit(request) => {
-            // For librdkafka, Metadata lists a removed broker under the address of a living one
+            // For librdkafka, Metadata lists a removed broker under the address of a live one
             // (`KafkaApi::removed_brokers`). The client may have come here for its removed coordinator. So its first
             // TxnOffsetCommit fails, which makes it look for the real one.
             let is_first = !session.has_sent_offsets;
@@ -626,13 +621,13 @@ async fn dispatch<'a>(
         }
         Request::EndTxn(request) => {
             // After a failed AddPartitionsToTxn, an abort may find no open transaction. With `may_cancel`, it succeeds
-            // all the same. librdkafka always gets that, because it gives up for good after a failed abort. Other
-            // clients get it only after such a failure on this connection.
+            // anyway. librdkafka always gets that, because it treats a failed abort as fatal. Other clients get it only
+            // after such a failure on this connection.
             let failure = session.failed_to_add.take().filter(|_| !request.committed && !session.is_librdkafka);
             let may_cancel = failure.is_some() || session.is_librdkafka;
             if let Some(moment) = failure {
                 // The producer may have committed through another connection since that failure. With the stamp from
-                // then, this request is refused as late in that case. The producer repeats it, and it is then a plain
+                // then, this request is rejected as stale in that case. The producer retries it, and it is then a plain
                 // abort.
                 request_stamp::update(|connection| connection.rewind(moment));
             }
@@ -672,7 +667,7 @@ async fn dispatch<'a>(
         Request::OffsetFetch(request) => {
             let mut response = kafka.offset_fetch(permissions, request, version).await;
             // After NOT_COORDINATOR, librdkafka never starts to read these partitions. After this code it asks again,
-            // and follows the coordinator when a heartbeat fails or the connection ends.
+            // and follows the coordinator when a heartbeat fails or the connection closes.
             for code in response.groups.iter_mut().map(|it| &mut it.error_code).chain([&mut response.error_code]) {
                 if session.is_librdkafka && *code == ErrorCode::NOT_COORDINATOR {
                     *code = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
@@ -741,7 +736,7 @@ async fn dispatch<'a>(
     Ok(())
 }
 
-/// Serves a Fetch within its quota. The rights are checked again after the long poll, in case they were revoked.
+/// Serves a Fetch within its quota. The permissions are checked again after the long poll, in case they were revoked.
 async fn fetch<'a>(
     kafka: &'a KafkaApi,
     session: &mut Session<'_>,
@@ -811,7 +806,7 @@ fn is_before_2_10(version: &str) -> bool {
     major.zip(minor).is_some_and(|release| release < (2, 10))
 }
 
-/// Returns the session's rights, or closes the connection if they do not cover `api`.
+/// Returns the session's permissions, or closes the connection if they do not cover `api`.
 fn authorize(session: &mut Session<'_>, api: ApiKey) -> Result<Permissions, Closed> {
     session.permissions().filter(|permissions| permissions.may_call(api)).cloned().ok_or(Closed::Unauthorized(api))
 }
@@ -820,14 +815,14 @@ const fn needs_login(api: ApiKey) -> bool {
     !matches!(api, ApiKey::ApiVersions | ApiKey::SaslHandshake | ApiKey::SaslAuthenticate)
 }
 
-/// Records a request that is refused before it has a record of its own.
+/// Records a request that is rejected before it has a record of its own.
 fn record_rejection(kafka: &KafkaApi, session: &Session<'_>, header: &RequestHeader) {
     let mut request = kafka.recorder.open(header.key.name(), recording::caller(session, header));
     request.record.outcome = Outcome::Denied;
 }
 
 fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
-    // No stock client knows FetchOrder, so listing it could only confuse one.
+    // No standard client knows FetchOrder, so listing it could only confuse one.
     let api_keys = ApiKey::ALL.iter().filter(|key| **key != ApiKey::FetchOrder).map(|&key| ApiVersion {
         api_key: key as i16,
         // Unless version 0 is listed, librdkafka before 2.11.1 does not compress. Kafka lists it too (KAFKA-18659).
@@ -843,14 +838,15 @@ fn api_versions(error_code: ErrorCode) -> ApiVersionsResponse {
     ApiVersionsResponse { error_code, api_keys: api_keys.collect(), supported_features }
 }
 
-/// The most Produce requests in one pipeline. It bounds the time for which one connection occupies the thread.
+/// The maximum number of Produce requests in one pipeline. It bounds the time for which one connection occupies the
+/// thread.
 const PIPELINE_REQUESTS_MAX: usize = 1024;
-/// The most pipelines of one connection in flight.
+/// The maximum number of pipelines of one connection in flight.
 const PIPELINES_MAX: usize = 8;
 /// No further pipeline begins while those in flight have this many bytes of records.
 const PIPELINES_BYTES_MAX: usize = 4 << 20;
-/// The least time between the starts of two pipelines in flight. If commits are faster, a busy producer gets few, large
-/// entries, which take less CPU time.
+/// The minimum time between the starts of two pipelines in flight. If commits are faster, a busy producer gets few,
+/// large entries, which take less CPU time.
 const OVERLAP_AFTER: Duration = Duration::from_millis(2);
 /// The time limit of the whole login, including the delay after wrong passwords.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(30);
@@ -885,7 +881,7 @@ mod tests {
         }
     }
 
-    /// Passes the writes to the test, and refuses all other calls.
+    /// Passes the writes to the test, and rejects all other calls.
     struct Writes(mpsc::UnboundedSender<(RequestId, Option<RequestId>)>);
 
     impl Port for Writes {
@@ -1018,7 +1014,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_pipeline_that_waits_is_not_logged_after_its_producer_has_left() {
-        // A plain pipeline is sent at once, and waits before its retry. One with two senders waits for the pipeline
+        // A plain pipeline is sent immediately, and waits before its retry. One with two senders waits for the pipeline
         // ahead.
         for acks_of_pipeline in [&[1][..], &[1, -1]] {
             let (kafka, client) = kafka_and_client(AuthSettings::default());

@@ -1,11 +1,7 @@
 //! The requests of consumer groups, and their committed offsets. The rules are in [`crate::consumer_group`].
 //!
-//! A consumer group's state is in the *global group* that its id hashes to, which is one of the replicated logs that
-//! every member has. The handlers here check the rights, log or read there, and adapt the reply to the request's
-//! version.
-//!
-//! Kafka's *members* of a consumer group are its consumers. A server is *cut off* if it has long had no leader, or its
-//! disk is full.
+//! A consumer group's state is in the global group that its id hashes to. The handlers check permissions, write or read
+//! there, and adapt the reply to the request's version.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -44,7 +40,7 @@ impl KafkaApi {
         address: IpAddr,
     ) -> JoinGroupResponse {
         let member_id = request.member_id.clone();
-        log_reason("a consumer asks to join its group", &request.group_id, request.reason.as_deref());
+        log_reason("consumer is joining its group", &request.group_id, request.reason.as_deref());
         let join = Join {
             request,
             client_id: String::from_utf8_lossy(&header.client_id).into(),
@@ -76,7 +72,7 @@ impl KafkaApi {
         let error_code = if let Err(code) = permissions.consumer_group(Need::Read, &request.group_id) {
             self.metrics.count(code)
         } else if self.known_leader(group).is_some() {
-            // A task of its own, so that a slow leader still gets the heartbeat after the client has its response.
+            // A separate task, so that a slow leader still gets the heartbeat after the client has its response.
             let member_client = Arc::clone(&self.member_client);
             let QueueCall { call, response } = requests::heartbeat(request);
             let task =
@@ -137,7 +133,7 @@ impl KafkaApi {
                     if request.include_authorized_operations {
                         group.authorized_operations = permissions.group_operations(&group_id);
                     }
-                    // The description names topics, so the user needs the right to describe each of them.
+                    // The description names topics, so the user needs permission to describe each of them.
                     let assignments = group.members.iter().flat_map(|it| [&it.assignment, &it.target_assignment]);
                     let assigned = assignments.flat_map(|it| &it.topic_partitions).map(|topic| &topic.topic_name);
                     let named = group.members.iter().flat_map(|it| &it.subscribed_topic_names);
@@ -165,7 +161,7 @@ impl KafkaApi {
             request.members = vec![MemberIdentity { member_id: request.member_id.clone(), ..Default::default() }];
         }
         let reason = request.members.first().and_then(|member| member.reason.as_deref());
-        log_reason("a consumer asks to leave its group", &request.group_id, reason);
+        log_reason("consumer is leaving its group", &request.group_id, reason);
         match self.change_consumer_group(permissions, Op::Leave(request)).await {
             ConsumerGroupReply::Left(members) => {
                 let error_code = members.first().filter(|_| is_single).map_or(ErrorCode::NONE, |only| only.error_code);
@@ -206,7 +202,7 @@ impl KafkaApi {
         OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.metrics.count(code))
     }
 
-    /// Serves OffsetFetch. From version 8 on, a request covers several consumer groups, and each is answered once.
+    /// Serves OffsetFetch. From version 8 on, a request covers several consumer groups, and each is returned once.
     pub(super) async fn offset_fetch(
         &self,
         permissions: &Permissions,
@@ -254,7 +250,7 @@ impl KafkaApi {
         }
 
         // A request for all offsets has supplied no ids, so they are looked up. A topic that is not found keeps the id
-        // 0, and is left out.
+        // 0, and is omitted.
         if wants_all {
             let names: Vec<_> = response.topics.iter().map(|topic| topic.name.clone()).collect();
             let found = self.find_topics(permissions, &names).await;
@@ -336,7 +332,7 @@ impl KafkaApi {
             }
         }
 
-        // Clients ask every broker and concatenate the lists, so only one broker returns any.
+        // Clients query every broker and concatenate the lists, so only one broker returns any.
         if !self.answers_lists().await {
             groups.clear();
         }
@@ -385,7 +381,7 @@ impl KafkaApi {
         DeleteGroupsResponse { throttle_time_ms: 0, results: answers.await.into_iter().map(result).collect() }
     }
 
-    /// Logs the operation. A join or a sync may have to wait for the other consumers. The queue then answers `Wait`,
+    /// Logs the operation. A join or a sync may have to wait for the other consumers. The queue then returns `Wait`,
     /// and a read of the local replica waits for the outcome.
     async fn change_consumer_group(&self, permissions: &Permissions, op: Op) -> ConsumerGroupReply {
         if let Err(code) = permissions.consumer_group(Need::Read, op.group_id()) {

@@ -1,7 +1,7 @@
-//! The requests with which administrative tools look at brokers, partitions and disks.
+//! The admin requests that describe brokers, partitions and log directories.
 //!
-//! A partition stays in its *group*, that is its replicated log, and the groups elect their own leaders. So no
-//! election is ever needed, and no reassignment is ever in progress.
+//! A partition stays in its group, and the groups elect their own leaders. So no election is ever needed, and no
+//! reassignment is ever in progress.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -146,7 +146,7 @@ impl KafkaApi {
         Ok(DescribeLogDirsResponse { results: vec![dir], ..Default::default() })
     }
 
-    /// Answers that no partition needs an election. As in Kafka, a request for all partitions leaves those out.
+    /// Reports that no partition needs an election. As in Kafka, a request for all partitions leaves those out.
     pub(super) async fn elect_leaders(
         &self,
         permissions: &Permissions,
@@ -172,7 +172,7 @@ impl KafkaApi {
         ElectLeadersResponse { replica_election_results: results.collect(), ..Default::default() }
     }
 
-    /// Lists what has settings. Version 0 lists only subscriptions to clients' metrics, and there are none.
+    /// Lists the config resources. Version 0 lists only client metrics subscriptions, and there are none.
     pub(super) async fn list_config_resources(
         &self,
         permissions: &Permissions,
@@ -313,5 +313,5 @@ fn to_described(partition: MetadataResponsePartition) -> DescribedPartition {
 
 /// Kafka's default for `max.request.partition.size.limit`.
 const PAGE_PARTITIONS_MAX: i32 = 2_000;
-/// What Kafka calls the log of its controllers.
+/// Kafka's name for the KRaft metadata log.
 const METADATA_TOPIC: &str = "__cluster_metadata";

@@ -27,12 +27,12 @@ pub(super) enum Kind {
     Read,
     Metadata,
     Admin,
-    /// A request to a coordinator. All of them are safe to repeat.
+    /// A request to a coordinator. All of them are safe to retry.
     ConsumerGroup,
     ProducerId,
 }
 
-/// Returns the code for a refusal. An unknown outcome never becomes a code that says that nothing happened.
+/// Returns the code for a request error. An unknown outcome never becomes a code that says that nothing happened.
 pub(super) const fn code_of(error: &RequestError, kind: Kind) -> ErrorCode {
     use RequestError::{
         Busy, Corrupt, Exhausted, Invalid, Late, NeverProposed, NoLeader, NoMemory, NoSpace, NotHosted, NotLeader,
@@ -40,7 +40,7 @@ pub(super) const fn code_of(error: &RequestError, kind: Kind) -> ErrorCode {
     };
     match (kind, error) {
         (_, RequestError::Auth(_)) => ErrorCode::CLUSTER_AUTHORIZATION_FAILED,
-        // Producers retry InitProducerId after this code. Some of them give up after the other errors of a coordinator.
+        // Producers retry InitProducerId after this code. Some of them treat the other coordinator errors as fatal.
         (Kind::ProducerId, _) => ErrorCode::COORDINATOR_LOAD_IN_PROGRESS,
         (Kind::Metadata, _) => ErrorCode::LEADER_NOT_AVAILABLE,
         (Kind::Produce, TooLarge { .. }) => ErrorCode::MESSAGE_TOO_LARGE,
@@ -168,7 +168,9 @@ pub(super) fn passed<T>(items: Results<T>) -> (Results<()>, Vec<T>) {
 /// Combines the API's own checks with the results of the items that passed them.
 pub(super) fn merge<T>(checks: Results<()>, results: Results<T>) -> impl Iterator<Item = Result<T, Rejection>> {
     let mut results = results.into_iter();
-    checks.into_iter().map(move |check| check.and_then(|()| results.next().expect("the store answers every item")))
+    checks
+        .into_iter()
+        .map(move |check| check.and_then(|()| results.next().expect("the store returns a result for every item")))
 }
 
 /// Returns the name to look up: an empty one for a name that cannot exist. A name is copied for each partition, so
@@ -177,7 +179,7 @@ pub(super) fn lookup_name(topic: &str) -> &str {
     if crate::check_topic_name(topic).is_ok() { topic } else { "" }
 }
 
-/// Refuses to write to a view, such as that of the commits, or to change it.
+/// Rejects writes and changes to a view, such as `__consumer_offsets`.
 pub(super) fn check_writable(topic: &str) -> Result<(), Rejection> {
     if crate::names::is_view(topic) {
         return Err(Rejection::new(ErrorCode::INVALID_TOPIC_EXCEPTION, format!("the topic {topic} is read-only")));

@@ -1,15 +1,14 @@
 //! Fetch and ListOffsets.
 //!
-//! The partitions of a request may be in several *groups*, which are replicated logs. Each group answers with a *plan*,
-//! whose records may still have to be read from disk. A *place* is a partition's index in the request. A member is *cut
-//! off* if it has long had no leader, or its disk is full, so that its replicas get nothing new.
+//! The partitions of a request may be in several groups. Each group returns a plan, whose records may still have to be
+//! read from disk.
 //!
 //! Fetch reads the local replica: everything in it is committed, so lag only delays records. There are no fetch
 //! sessions.
 //!
-//! 1. A large request waits for room in a shared budget, and then waits only briefly for records.
-//! 2. A large response keeps its *room* in another budget until it is written. Without room, the response is made
-//!    smaller, so a client that does not read blocks only the batches that exceed the default limit.
+//! 1. A large request waits for capacity in a shared budget, and then waits only briefly for records.
+//! 2. A large response holds a reservation in another budget until it is written. If that budget is exhausted, the
+//!    response is truncated, so a client that does not read blocks only the batches that exceed the default limit.
 //! 3. An error that may come from lag is confirmed with a linearizable read before the client sees it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,7 +92,7 @@ impl KafkaApi {
 
         let mut results = self.fetch_partitions(&request, room).await;
         if !self.reserve_after_read(results.iter().flatten().map(size).sum(), room) {
-            // There is no room for the largest batch. The consumer asks for it again.
+            // There is no memory for the largest batch. The consumer will fetch it again.
             if let Some(largest) = results.iter_mut().flatten().max_by_key(|fetched| size(fetched)) {
                 drop_records(largest);
             }
@@ -113,8 +112,8 @@ impl KafkaApi {
         response
     }
 
-    /// Removes the topics' records that `permissions` no longer cover. A long poll must not deliver what was written after
-    /// its user lost the right to it.
+    /// Removes the topics' records that `permissions` no longer cover. A long poll must not deliver what was written
+    /// after its user lost access.
     pub(super) fn without_revoked(&self, permissions: &Permissions, mut response: FetchResponse) -> FetchResponse {
         for topic in &mut response.responses {
             let Err(code) = permissions.topic(Need::Read, &topic.topic) else { continue };
@@ -125,7 +124,7 @@ impl KafkaApi {
         response
     }
 
-    /// Fails all partitions with a code that makes the client refresh what it knows about the cluster.
+    /// Fails all partitions with a code that makes the client refresh its metadata.
     pub(super) async fn reject_fetch(&self, request: FetchRequest) -> FetchResponse {
         tokio::time::sleep(ERROR_DELAY).await;
         self.fetch_response(request, std::iter::repeat(Err(ErrorCode::NOT_LEADER_OR_FOLLOWER.into())))
@@ -262,7 +261,7 @@ impl KafkaApi {
         nearer
     }
 
-    /// Reads the partitions from the local replicas, and waits for records if the request asks for that.
+    /// Reads the partitions from the local replicas, and waits for records if the request requests that.
     async fn fetch_partitions<'a>(
         &'a self,
         request: &FetchRequest,
@@ -270,7 +269,6 @@ impl KafkaApi {
     ) -> Results<Fetched> {
         let fetch = to_fetch(request);
         let began = Instant::now();
-        // The queue is *spread* if it uses more groups than the first.
         let (mut results, cut_off) = if self.is_spread() {
             Box::pin(self.fetch_from_groups(fetch, room)).await
         } else {
@@ -284,9 +282,9 @@ impl KafkaApi {
             self.confirm_errors(request, &mut results).await;
         }
         check_epochs(request, &mut results);
-        // "Nothing new" would keep a consumer at a member that is cut off, so it becomes an error.
-        for place in cut_off {
-            let result = results.get_mut(place).expect("each place has a result");
+        // An empty response would keep a consumer on an isolated member, so it becomes an error.
+        for position in cut_off {
+            let result = results.get_mut(position).expect("each position has a result");
             if result.as_ref().map_or(0, size) == 0 {
                 *result = Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
             }
@@ -298,7 +296,7 @@ impl KafkaApi {
         results
     }
 
-    /// Adds to `room` what the records need. If there is none left, reads a smaller copy of the fetch, made by `again`.
+    /// Grows `room` to cover the records. If the budget is exhausted, runs the smaller fetch that `again` builds.
     async fn fetch_in<'a>(
         &'a self,
         group: GroupId,
@@ -319,7 +317,7 @@ impl KafkaApi {
     }
 
     /// Waits until any group has its share of the records, then lets the groups use up the request's limit in turn.
-    /// Also returns the places of the partitions in whose groups this member is cut off.
+    /// Also returns the request positions of the partitions in whose groups this member is isolated.
     async fn fetch_from_groups<'a>(
         &'a self,
         mut fetch: Fetch,
@@ -354,7 +352,7 @@ impl KafkaApi {
         let mut bytes_max = fetch.bytes_max.min(FETCH_BYTES_MAX);
         let mut used = 0;
         let mut all = Vec::<Results<Fetched>>::new();
-        // The earliest place in the request that has records so far, or `usize::MAX` if none has.
+        // The earliest position in the request that has records so far, or `usize::MAX` if none has.
         let mut first_served = usize::MAX;
         for part in &parts {
             let rest = |bytes_max: usize| Fetch {
@@ -427,17 +425,17 @@ impl KafkaApi {
         true
     }
 
-    /// Grows `room` for the `bytes` that were really read, and returns whether there is room. A first batch may exceed
+    /// Grows `room` for the `bytes` that were really read, and returns whether that succeeded. A first batch may exceed
     /// all limits, so its size is known only once it is read.
     pub(super) fn reserve_after_read<'a>(&'a self, bytes: usize, room: &mut Option<SemaphorePermit<'a>>) -> bool {
         let reserved = room.as_ref().map_or(SMALL_BYTES_MAX, SemaphorePermit::num_permits);
         let budget = self.member_client.gauges().max(limits::FETCH_RESPONSE_BYTES);
-        // One batch of the default size may exceed the room. A response that is larger than the whole budget takes all
-        // of it, or it could never be sent.
+        // One batch of the default size may exceed the reservation. A response that is larger than the whole budget
+        // takes all of it, or it could never be sent.
         bytes <= reserved + BATCH_BYTES_DEFAULT || self.reserve(bytes.min(budget), room)
     }
 
-    /// Repeats, as a linearizable read, the partitions whose error may come from lag.
+    /// Retries, as a linearizable read, the partitions whose error may come from lag.
     ///
     /// This replica may lag behind the one that the client used before. A wrong OFFSET_OUT_OF_RANGE would make the
     /// client reset its position, and skip or repeat records.
@@ -502,8 +500,8 @@ impl KafkaApi {
     }
 }
 
-/// Checks a client's leader epoch. Every partition stays in epoch 0, and -1 stands for any, so a client with another
-/// epoch has it from another cluster.
+/// Checks a client's leader epoch. Every partition stays in epoch 0, and -1 means any, so a client with another epoch
+/// has it from another cluster.
 fn check_epoch(current_leader_epoch: i32) -> Result<(), Rejection> {
     match current_leader_epoch {
         -1 | 0 => Ok(()),
@@ -524,7 +522,7 @@ fn check_epochs(request: &FetchRequest, results: &mut Results<Fetched>) {
     }
 }
 
-/// Removes the repetitions of a partition. Like Kafka, the port answers each partition once.
+/// Removes duplicate partitions. Like Kafka, the port returns each partition once.
 fn drop_repeats(request: &mut FetchRequest) {
     let mut seen = BTreeMap::<&str, BTreeSet<i32>>::new();
     for topic in &mut request.topics {
@@ -534,7 +532,7 @@ fn drop_repeats(request: &mut FetchRequest) {
     }
 }
 
-/// Estimates what a waiting request takes. The API and the member each copy the name for every partition.
+/// Estimates the memory of a waiting request. The API and the member each copy the name for every partition.
 fn memory_bytes(request: &FetchRequest) -> usize {
     request.topics.iter().map(|topic| topic.partitions.len() * (2 * lookup_name(&topic.topic).len() + 256)).sum()
 }
@@ -579,7 +577,7 @@ fn to_fetch(request: &FetchRequest) -> Fetch {
     }
 }
 
-/// Carries out the plan in `answer`, which may read segment files. A refusal fails all `count` partitions.
+/// Executes the plan in `answer`, which may read segment files. A request error fails all `count` partitions.
 async fn finished(count: usize, answer: Result<FetchPlan, RequestError>) -> Results<Fetched> {
     match answer {
         Ok(plan) => each(finish_fetch(plan).await),
@@ -602,13 +600,13 @@ fn target(timestamp: i64) -> Result<OffsetTarget, Rejection> {
 }
 
 const READ_COMMITTED: i8 = 1;
-/// The least time before a Fetch fails. Consumers repeat a failed one at once.
+/// The minimum time before a Fetch fails. Consumers retry a failed one immediately.
 const ERROR_DELAY: Duration = Duration::from_millis(100);
-/// The longest poll. It bounds how long a consumer stays at a member that is cut off.
+/// The longest poll. It bounds how long a consumer stays at an isolated member.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 /// How long healthy partitions wait while the error of another one is confirmed.
 const CONFIRM_WAIT_MAX: Duration = Duration::from_millis(300);
-/// Up to this size, a request or a response needs no room in the budget. By default, one batch can be as large.
+/// Up to this size, a request or a response needs no reservation in the budget. By default, one batch can be as large.
 const SMALL_BYTES_MAX: usize = 1 << 20;
-/// The longest poll of a large request, for whose room others may be waiting. It is Kafka's default for any poll.
+/// The longest poll of a large request, for whose memory others may be waiting. It is Kafka's default for any poll.
 const LARGE_WAIT_MS_MAX: i32 = 500;

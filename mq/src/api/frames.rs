@@ -1,9 +1,9 @@
 //! Splits a byte stream into frames and writes responses to it, within limits of memory and time.
 //!
-//! A *frame* is a 32-bit size followed by one request. Each `Connection` has one [`Frames`].
+//! A frame is a 32-bit size followed by one request. Each `Connection` has one [`Frames`].
 //!
 //! 1. The buffer grows with the bytes that have arrived, never with the size that a frame announces.
-//! 2. Beyond [`READ_AHEAD_BYTES`], a frame needs room in a budget that all connections share.
+//! 2. Beyond [`READ_AHEAD_BYTES`], a frame needs a reservation in a budget that all connections share.
 //! 3. A client that does not read its responses stops being read.
 //! 4. While a request runs, at most [`READ_AHEAD_BYTES`] of the next ones are read. An end of the stream that is found
 //!    then is reported after them.
@@ -26,7 +26,7 @@ use triune_transport::tcp::Unread;
 
 use crate::wire::{ApiKey, DecodeError, ErrorCode, Writer};
 
-/// Why a connection ends.
+/// Why a connection is closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Closed {
     #[error("the client disconnected")]
@@ -35,7 +35,7 @@ pub(super) enum Closed {
     Stopping,
     #[error("this member is not part of a cluster")]
     NoCluster,
-    #[error("cannot list the topics: {0}")]
+    #[error("failed to list topics: {0}")]
     Rejected(RequestError),
     #[error("a Produce with acks=0 failed")]
     UnacknowledgedFailure,
@@ -43,11 +43,11 @@ pub(super) enum Closed {
     Unauthorized(ApiKey),
     #[error("the login failed: {0}")]
     LoginFailed(ErrorCode),
-    #[error("the client's token has expired, and it has not logged in again")]
+    #[error("the client's token expired without re-authentication")]
     TokenExpired,
-    #[error("a request has waited too long for the client's quota")]
+    #[error("a request timed out waiting for the client's quota")]
     OverQuota,
-    #[error("the client was silent for too long")]
+    #[error("the client was idle for too long")]
     TimedOut(#[from] Elapsed),
     #[error("a request announces {0} bytes; the limit is {1}")]
     Oversized(usize, usize),
@@ -107,8 +107,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         Ok(self.next_buffered(|_| true).expect("the whole frame has arrived"))
     }
 
-    /// Reads as much of the next frame as needs no room in the budget. Returns `None` if the whole frame has arrived.
-    /// Otherwise the frame is large, and the result is its beginning, which has the request's header.
+    /// Reads as much of the next frame as needs no reservation in the budget. Returns `None` if the whole frame has
+    /// arrived. Otherwise the frame is large, and the result is its beginning, which has the request's header.
     pub(super) async fn peek_large(&mut self, bytes_max: usize) -> Result<Option<&[u8]>, Closed> {
         if self.reserved.is_some() {
             self.reserved = None;
@@ -165,8 +165,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         }
     }
 
-    /// Whether the client has sent nothing beyond the frames that were returned. `DisconnectSignal` looks at the socket of this
-    /// task's connection, without reading from it.
+    /// Whether the client has sent nothing beyond the frames that were returned. `DisconnectSignal` inspects the socket
+    /// of this task's connection, without reading from it.
     pub(super) fn is_quiet(&mut self) -> bool {
         let has_no_input = self.ahead.is_empty() && self.buffer.is_empty() && self.ended.is_none();
         if !has_no_input || DisconnectSignal::current().unread() != Unread::Nothing {
@@ -281,9 +281,9 @@ pub(super) fn frame_bytes_max(budget_bytes: usize) -> usize {
 const SIZE_BYTES: usize = 4;
 /// Kafka's default for `socket.request.max.bytes`.
 pub(super) const FRAME_BYTES_MAX: usize = 100 << 20;
-/// The most bytes that need no room in the shared budget. Most clients limit their requests to 1 MiB.
+/// The maximum size that needs no reservation in the shared budget. Most clients limit their requests to 1 MiB.
 const READ_AHEAD_BYTES: usize = 2 << 20;
-/// The most frames that are read ahead. A tiny frame takes more memory in the list than on the wire.
+/// The maximum number of frames that are read ahead. A tiny frame takes more memory in the list than on the wire.
 const AHEAD_FRAMES_MAX: usize = 1024;
 const READ_BYTES_MIN: usize = 4 << 10;
 /// From this size on, a system call for each frame costs less than copying.

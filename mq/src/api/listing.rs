@@ -1,9 +1,9 @@
 //! Chooses the replicas that a partition is listed with. Tools act on that list as the state of the cluster.
 //!
-//! A partition has a copy on each *holder*: a member with a replica of its *group*, that is its replicated log. Any
-//! holder can serve it. The topic's [`Replication`](crate::Replication) says how many of them are listed.
+//! Any [`Holder`] of a partition's group can serve it. The topic's [`Replication`](crate::Replication) determines how
+//! many of them are listed.
 //!
-//! 1. The number of replicas is the one that was asked for, whichever members stop, join or leave.
+//! 1. The number of replicas is the requested one, whichever members stop, join or leave.
 //! 2. The leader is among the replicas, and in sync. Any other replica is in sync only if that was measured.
 //! 3. The brokers that a client has assigned are listed in its order, as far as they are holders.
 //! 4. Without an assignment, a list of two or more shows a voter that is out of sync, if the group has one. Scripts
@@ -20,16 +20,17 @@ pub(super) struct Holder {
     pub(super) votes: bool,
     /// Whether the member has a Kafka port.
     pub(super) is_broker: bool,
-    /// Whether it has reported lately, has failed no probe, and is not slow. A silent member is still in sync for a while.
+    /// Whether it has reported recently, has failed no probe, and is not slow. A silent member is still in sync for a
+    /// while.
     pub(super) is_responsive: bool,
     pub(super) state: State,
 }
 
-/// How a holder is doing.
+/// The replication state of a holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum State {
     InSync,
-    /// It runs, but lacks records or is silent.
+    /// Running, but lagging or unresponsive.
     Behind,
     Offline,
 }
@@ -127,7 +128,7 @@ mod tests {
     use super::State::{Behind, InSync, Offline};
     use super::*;
 
-    /// Makes voters with the ids 1, 2, 3 and so on.
+    /// Creates voters with the ids 1, 2, 3 and so on.
     fn voters(states: &[State]) -> Vec<Holder> {
         let voter = |id, state| Holder { id, rack: None, votes: true, is_broker: true, is_responsive: true, state };
         (1..).zip(states).map(|(id, &state)| voter(id, state)).collect()

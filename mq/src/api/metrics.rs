@@ -13,7 +13,7 @@ use triune_listener::metrics::{Collector, MemberStatus, Page};
 use super::recording;
 use crate::wire::{ApiKey, ErrorCode};
 
-/// The figures of one member's Kafka port.
+/// The metrics of one member's Kafka port.
 #[derive(Debug, Default)]
 pub(super) struct KafkaMetrics {
     pub(super) connections: Gauge,
@@ -28,7 +28,7 @@ pub(super) struct KafkaMetrics {
 }
 
 impl KafkaMetrics {
-    /// Records that `requests` requests, which started together at `began`, are answered.
+    /// Records that `requests` requests, which started together at `began`, have completed.
     pub(super) fn served(&self, api: ApiKey, requests: usize, began: Instant) {
         let elapsed = began.elapsed();
         let mut seconds = self.seconds.lock();
@@ -46,7 +46,7 @@ impl KafkaMetrics {
         }
         code
     }
-    /// Adds these figures to a scrape.
+    /// Adds these metrics to a scrape.
     fn export(&self, page: &mut Page) {
         let Self {
             connections,
@@ -62,7 +62,11 @@ impl KafkaMetrics {
         page.counter("triune_kafka_bad_requests", "Connections closed for an undecodable request", bad_requests.get());
         page.counter("triune_kafka_received_bytes", "Bytes of requests", received_bytes.get());
         page.counter("triune_kafka_sent_bytes", "Bytes of responses", sent_bytes.get());
-        page.counter("triune_kafka_shortened_fetches", "Responses limited for lack of memory", shortened_fetches.get());
+        page.counter(
+            "triune_kafka_shortened_fetches",
+            "Fetch responses truncated for lack of memory",
+            shortened_fetches.get(),
+        );
         page.counter(
             "triune_kafka_throttled_requests",
             "Requests that exceeded a client quota",
@@ -70,7 +74,7 @@ impl KafkaMetrics {
         );
         let seconds =
             seconds.lock().clone().into_iter().map(|(api, histogram)| ([("api", format!("{api:?}"))], histogram));
-        page.family("triune_kafka_request_duration_seconds", "Time to answer a request, including long polls", seconds);
+        page.family("triune_kafka_request_duration_seconds", "Request latency, including long polls", seconds);
         let errors =
             errors.lock().clone().into_iter().map(|(code, counter)| ([("error", format!("{code:?}"))], counter));
         page.family("triune_kafka_errors", "Error codes in responses", errors);

@@ -1,8 +1,4 @@
-//! The Kafka port: turns requests into calls of the member, and its answers into responses.
-//!
-//! The *member* is this server, and the *member client* carries calls to it. A *group* is one replicated log. Every member has
-//! the *global* groups, which hold the topic table (group 0) and the coordinators. A *data group* has only partitions,
-//! and only its voters have it. The *topology* is the member's current view of members, leaders and placement.
+//! The Kafka port: turns requests into calls to the member, and their results into responses.
 //!
 //! Every member serves every global group, and each voter serves its data group. Metadata names the leader only because
 //! that saves a hop. So a client can stay wherever it is, and an election in a global group looks like this:
@@ -14,8 +10,8 @@
 //! | Heartbeat                 | answered with success         | an error                           |
 //! | all others                | wait for a leader             | an error, after at most 10 s       |
 //!
-//! The last column moves clients away from a member that is cut off from the others. A data group is judged alone, in
-//! `replicas.rs`: after 5 s without a leader, its requests that need one fail at once.
+//! The last column moves clients away from a member that is isolated from the others. A data group is handled
+//! separately, in `replicas.rs`: after 5 s without a leader, its requests that need one fail immediately.
 //!
 //! `connection.rs` reads the requests of one client, and passes each to a method of `KafkaApi`. Those methods are in
 //! one file for each family of requests. `routing.rs` finds the group for each call.
@@ -122,8 +118,8 @@ pub fn add_store(host: &mut Host, listeners: &Listeners, settings: &Settings) ->
     queue
 }
 
-/// Serves Kafka's protocol on `addr` until the member ends, and names `advertise` in metadata. The member must have the
-/// queue.
+/// Serves Kafka's protocol on `addr` until the member stops, and publishes `advertise` in metadata. The member must
+/// have the queue.
 ///
 /// # Errors
 /// If the port cannot be bound.
@@ -164,10 +160,10 @@ fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: Kaf
 struct KafkaApi {
     member_client: Arc<MemberClient>,
     logins: Logins,
-    /// How far the member has come in each group. Writes carry that in a *stamp*, so that the queue can refuse one that
+    /// The member's progress in each group. Writes carry it in a request stamp, so that the queue can reject one that
     /// its client's later requests have overtaken.
     progress: Arc<SharedProgress>,
-    /// How far the replicas of all members have come, which decides whether they are in sync.
+    /// The progress of all members' replicas, which determines the ISR.
     replica_progress: Arc<Progress>,
     advertise: HostPort,
     settings: Settings,
@@ -191,7 +187,7 @@ struct KafkaApi {
     leaderless: Mutex<BTreeMap<GroupId, Instant>>,
     /// The ids of removed brokers, and when this API learned of each.
     removed: Mutex<BTreeMap<i32, Instant>>,
-    /// When the port was opened. Without a leader, the members are named in turn by the seconds since then.
+    /// When the port was opened. Without a leader, the members are advertised round-robin by the seconds since then.
     opened: Instant,
 }
 
@@ -229,7 +225,7 @@ impl KafkaApi {
         }
     }
 
-    /// Serves one connection until it ends. After `stop` it finishes the current request, unless that is a long wait.
+    /// Serves one connection until it closes. After `stop` it finishes the current request, unless that is a long wait.
     async fn serve<S>(self: Arc<Self>, stream: S, client: Client, stop: watch::Receiver<bool>)
     where
         S: AsyncRead + AsyncWrite + Unpin,
@@ -244,14 +240,14 @@ impl KafkaApi {
         tracing::debug!(%reason, "Kafka connection closed");
     }
 
-    /// Logs the reason, because the client sees only a closed connection. Clients retry, so most repeats are left out.
+    /// Logs the reason, because the client sees only a closed connection. Clients retry, so most repeats are omitted.
     fn warn_of_bad_request(&self, client: &Client, reason: &frames::Closed) {
         if self.recent_warnings.lock().admit(reason, Instant::now()) {
             tracing::warn!(client = %client.remote, %reason, "closed a Kafka connection after a bad request");
         }
     }
 
-    /// Follows the leaders and the quotas. Run it as long as connections are served.
+    /// Watches the leaders and the quotas. Run it as long as connections are served.
     async fn watch(self: &Arc<Self>) {
         self.report_limits();
         tokio::select! {
@@ -260,7 +256,7 @@ impl KafkaApi {
         }
     }
 
-    /// Tells the member's gauges how to measure the use of each limit of this port.
+    /// Registers a usage gauge for each limit of this port.
     fn report_limits(self: &Arc<Self>) {
         let measure = |limit, used: fn(&Self, usize) -> usize| {
             let kafka = Arc::downgrade(self);
@@ -276,7 +272,7 @@ impl KafkaApi {
         measure(limits::QUOTA_CLIENTS, |kafka, _| kafka.throttle.bucket_count());
     }
 
-    /// Makes a write in the group that [`Self::call`] chooses.
+    /// Writes to the group that [`Self::call`] chooses.
     async fn write<T>(&self, write: QueueCall<T>) -> Result<T, RequestError> {
         self.call(write, LEADER_WAIT_MAX).await
     }
@@ -286,8 +282,8 @@ impl KafkaApi {
         self.call(query.linearizable(), LEADER_WAIT_MAX).await
     }
 
-    /// Reads this member's replica. The read needs no leader, may see old state, and waits as long as the query asks
-    /// for.
+    /// Reads this member's replica. The read needs no leader, may see old state, and waits as long as the query
+    /// requests.
     async fn read_local<T>(&self, query: QueueRead<T>) -> Result<T, RequestError> {
         self.call(query.local(), LEADER_WAIT_MAX).await
     }
@@ -319,7 +315,7 @@ impl KafkaApi {
     }
 }
 
-/// Makes a call, and repeats it while the member is busy: Kafka slows clients down instead of failing them.
+/// Makes a call, and retries it while the member is busy: Kafka applies backpressure instead of failing requests.
 async fn call_patiently(
     member_client: &MemberClient,
     group: GroupId,
@@ -333,14 +329,14 @@ async fn call_patiently(
         // A local read needs no leader, and a long poll sets its own time limit.
         let wait = WaitPolicy { timeout: (!is_local).then(|| left.into()), ..WaitPolicy::default() };
         match member_client.call(call.clone().in_group(group)).wait_policy(wait).await {
-            Ok((_, reply)) => return Ok(reply.answer().expect("the queue answers its own calls")),
+            Ok((_, reply)) => return Ok(reply.answer().expect("the queue responds to its own calls")),
             Err(error) if error.rejection == RequestError::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
             Err(error) => return Err(error.rejection),
         }
     }
 }
 
-/// Whether this is a write after whose refusal the client looks up the partition's leader or the coordinator again.
+/// Whether this is a write after whose rejection the client looks up the partition's leader or the coordinator again.
 fn can_be_redirected(call: &Call) -> bool {
     let Call::Write { ops: Ops::One(op), .. } = call else { return false };
     matches!(op.get::<Op>(), Some(Op::Produce(_) | Op::ProduceAs(..) | Op::Transaction(_) | Op::ConsumerGroup(_)))
@@ -354,13 +350,14 @@ fn permits(member_client: &MemberClient, limit: Limit) -> usize {
     member_client.gauges().max(limit).min(Semaphore::MAX_PERMITS)
 }
 
-/// Panics on an answer of the wrong kind. Each kind of call has one kind of answer, so any other is a bug in the store.
+/// Panics on a response of the wrong kind. Each kind of call has one kind of response, so any other is a bug in the
+/// store.
 #[track_caller]
 fn unexpected(answer: &dyn std::fmt::Debug) -> ! {
-    unreachable!("the answer does not match the call: {answer:?}")
+    unreachable!("the response does not match the call: {answer:?}")
 }
 
 /// How long a request waits for a leader: longer than an election, and shorter than the timeout of common clients.
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(10);
-/// The pause before a busy member is asked again.
+/// The backoff before retrying a call to a busy member.
 const BUSY_PAUSE: Duration = Duration::from_millis(10);

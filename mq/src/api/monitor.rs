@@ -1,11 +1,9 @@
-//! Reads offsets and records of any group for people and for metrics, from this member's replica or from another's.
+//! Reads offsets and records of any group for the console and for metrics, from this member's replica or from
+//! another's.
 //!
 //! The inspector and the queue's metrics each have a [`Monitor`]. Its reads bypass the log and need no leader. So they
-//! do not wake an idle group, and may see old state. For a data group without a local replica, it asks that group's
-//! voters.
-//!
-//! A *group* is one replicated log. A *data group* has only partitions, and only its voters have a replica. A *range*
-//! is the start and the end offset of a partition. The `Relay` carries requests and responses between members.
+//! do not wake a quiescent group, and may see old state. For a data group without a local replica, it queries that
+//! group's voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,22 +24,22 @@ use crate::tasks::reads::finish;
 use crate::wire::DescribedGroup;
 use crate::{FIRST_DATA_GROUP, Fetch, FetchPartition, OffsetQuery, OffsetTarget, TopicDescription};
 
-/// Reads any group, and answers the monitors of other members.
+/// Reads any group, and serves the monitors of other members.
 #[derive(Debug)]
 pub(super) struct Monitor {
     member_client: Arc<MemberClient>,
     relay: Arc<Relay>,
 }
 
-/// What one monitor asks another.
+/// A request from one monitor to another.
 #[derive(Clone, Message)]
 struct Request {
     #[prost(uint32, tag = "1")]
     group: u32,
-    /// The topic to read. `None` asks for the ranges of all topics.
+    /// The topic to read. `None` requests the ranges of all topics.
     #[prost(string, optional, tag = "2")]
     topic: Option<String>,
-    /// Asks for the records of this partition from `offset` on, instead of the ranges.
+    /// Requests the records of this partition from `offset` on, instead of the ranges.
     #[prost(int32, optional, tag = "3")]
     partition: Option<i32>,
     #[prost(int64, tag = "4")]
@@ -49,10 +47,10 @@ struct Request {
     /// See [`Start::time_ms`].
     #[prost(int64, optional, tag = "5")]
     time_ms: Option<i64>,
-    /// Asks for only the first batch.
+    /// Requests only the first batch.
     #[prost(bool, tag = "6")]
     is_probe: bool,
-    /// Asks for the sizes of these topics, instead of anything else.
+    /// Requests the sizes of these topics, instead of anything else.
     #[prost(string, repeated, tag = "7")]
     sized_topics: Vec<String>,
 }
@@ -119,7 +117,7 @@ impl Start<'_> {
 }
 
 impl Monitor {
-    /// Adds a monitor to `host`. It also answers those that other members have added with the same `service`.
+    /// Adds a monitor to `host`. It also serves those that other members have added with the same `service`.
     pub(super) fn add(host: &mut Host, service: ServiceId) -> Self {
         let member_client = Arc::clone(host.member_client());
         let relay = host.add_relay(service);
@@ -137,7 +135,7 @@ impl Monitor {
     pub(super) async fn lag(&self) -> Option<Vec<LagReport>> {
         let layout = self.ask_first(requests::layout()).await??;
         let mut reports = Vec::new();
-        // These are the *global* groups. Every member has them, and they hold the consumer groups.
+        // These are the global groups. Every member has them, and they hold the consumer groups.
         for group in 0..layout.count {
             let report = ask(&self.member_client, group, requests::lag()).await?;
             reports.push(report);
@@ -152,7 +150,7 @@ impl Monitor {
                 found.copy_to(offsets);
             }
         }
-        // A topic with unknown offsets would show a wrong lag, so it is left out.
+        // A topic with unknown offsets would show a wrong lag, so it is omitted.
         if !silent.is_empty() {
             let topics = self.ask_first(requests::list_topics()).await?;
             let unknown = topics.into_iter().filter(|it| it.groups().any(|group| silent.contains(&group)));
@@ -165,12 +163,12 @@ impl Monitor {
         Some(reports)
     }
 
-    /// Returns the offsets that `group` has of one topic, or of all.
+    /// Returns the offsets in `group` of one topic, or of all.
     pub(super) async fn ranges(&self, group: u32, topic: Option<String>) -> Option<Vec<TopicRanges>> {
         Some(self.read(Request { group, topic, ..Request::default() }).await?.ranges)
     }
 
-    /// Returns what `group` has of each of these topics.
+    /// Returns the size of each of these topics in `group`.
     pub(super) async fn sizes(&self, group: u32, sized_topics: Vec<String>) -> Option<Vec<Sizes>> {
         Some(self.read(Request { group, sized_topics, ..Request::default() }).await?.sizes)
     }
@@ -199,7 +197,8 @@ impl Monitor {
         if self.member_client.topology().borrow().hosts(group) {
             return respond(&self.member_client, request).await;
         }
-        // The voters are asked one after the other, without cancelling the earlier ones. The first answer wins.
+        // Hedged requests: each voter is queried after a delay, without cancelling the earlier requests. The first
+        // response wins.
         let body = &Bytes::from(request.encode_to_vec());
         let attempts = (0..).zip(self.running_voters(group)).map(|(place, voter)| {
             Box::pin(async move {
@@ -228,7 +227,7 @@ impl Monitor {
     }
 }
 
-/// Answers another member's monitor.
+/// Serves another member's monitor.
 async fn serve(member_client: Arc<MemberClient>, body: Bytes) -> Bytes {
     let response = async { respond(&member_client, Request::decode(body).ok()?).await };
     // The default response has `is_served` false, so the other monitor asks the next voter.
@@ -285,7 +284,7 @@ async fn ask<T>(member_client: &MemberClient, group: u32, query: QueueRead<T>) -
 }
 
 pub(super) const RECORD_BYTES_MAX: usize = 1 << 20;
-/// The time limit of a read. After it, a scrape is answered without the lag.
+/// The time limit of a read. After it, a scrape completes without the lag.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
-/// When the next voter is asked too. A voter can be connected and still not answer.
+/// The delay before the next voter is queried too. A voter can be connected but unresponsive.
 const NEXT_VOTER_AFTER: Duration = Duration::from_millis(300);

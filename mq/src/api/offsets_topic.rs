@@ -1,8 +1,8 @@
 //! Serves Fetch and ListOffsets for `__consumer_offsets`, a read-only view of the commits of consumer groups.
 //!
-//! Partition P has the commits that *group* P coordinates, which is a replicated log that every member has. The
-//! coordinator numbers them (`consumer_group/commits.rs`), so a record has the same offset on every member. A reader
-//! gets only the commits whose consumer group and topic it may describe.
+//! Partition P has the commits that group P coordinates. The coordinator numbers them (`consumer_group/commits.rs`), so
+//! a record has the same offset on every member. A reader gets only the commits whose consumer group and topic it may
+//! describe.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -74,7 +74,7 @@ impl KafkaApi {
         partition: i32,
         target: OffsetTarget,
     ) -> Result<FoundOffset, Rejection> {
-        // A search by time covers all commits. Even the offset alone would tell when a hidden one was made.
+        // A search by time covers all commits. Even the offset alone would reveal when a hidden one was made.
         if matches!(target, OffsetTarget::Time(_) | OffsetTarget::MaxTimestamp)
             && !matches!(permissions, Permissions::All)
         {
@@ -117,7 +117,7 @@ impl KafkaApi {
         if !(0..=page.end).contains(&wanted.fetch_offset) {
             return Err(QueueError::OffsetOutOfRange.into());
         }
-        // "Nothing new" would keep the reader at a member that is cut off.
+        // An empty response would keep the consumer on an isolated member.
         if page.commits.is_empty() && !self.member_client.is_following(GroupId(wanted.partition.cast_unsigned())) {
             return Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
         }
@@ -168,7 +168,7 @@ fn to_batches(permissions: &Permissions, commits: &[Commit], wall_offset_ms: i64
 
 /// The longest poll, and so the longest delay of a commit on its way to a reader.
 const WAIT_MS_MAX: i32 = 250;
-/// The view's part of a response. It is small enough to need no room in the budget for responses.
+/// The view's part of a response. It is small enough to need no reservation in the budget for responses.
 const RESPONSE_BYTES_MAX: usize = 512 << 10;
 
 #[cfg(test)]

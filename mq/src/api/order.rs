@@ -1,7 +1,7 @@
 //! FetchOrder, a request that only Triune has: it returns the total order of the records in several partitions.
 //!
-//! The partitions must be in one *group*, that is one replicated log, which defines the order. The response is a list
-//! of *runs*: consecutive records of one partition. The client reads the records themselves with Fetch.
+//! The partitions must be in one group, whose log defines the order. The response is a list of offset ranges, each
+//! within one partition. The client reads the records themselves with Fetch.
 
 use tokio::sync::Semaphore;
 
@@ -49,7 +49,7 @@ impl KafkaApi {
         let call = requests::total_order(part.items).linearizable();
         let answer = self.call_in(part.group, call, LEADER_WAIT_MAX).await;
         let plan = answer.map_err(|error| Rejection::rejected(&error, Kind::Read))??;
-        // The answer is a plan. Finishing it may read from the disk, so that runs on another thread.
+        // The response is a plan. Finishing it may read from the disk, so that runs on another thread.
         Ok(blocking(&READERS, || plan.finish()).await?)
     }
 }

@@ -1,8 +1,7 @@
 //! CreatePartitions, DeleteRecords and OffsetForLeaderEpoch.
 //!
-//! Each handler checks the rights, and passes the items that are left to the queue. `passed` separates those items, and
-//! `merge` puts their results back in place. `scatter` divides partitions by their *group*, that is their replicated
-//! log.
+//! Each handler checks the permissions, and passes the items that are left to the queue. `passed` separates those
+//! items, and `merge` puts their results back in place. `scatter` splits partitions by group.
 
 use std::collections::BTreeSet;
 
@@ -140,7 +139,7 @@ impl KafkaApi {
     ) -> Results<TopicDescription> {
         let mut seen = BTreeSet::new();
         let mut repeated = BTreeSet::new();
-        // `lookup_name` has replaced each invalid name by the empty one. Those are not repetitions of one topic.
+        // `lookup_name` has replaced each invalid name by the empty one. Those are not duplicates.
         for TopicChange { name, .. } in changes.iter().flatten().filter(|change| !change.name.is_empty()) {
             if !seen.insert(name) {
                 repeated.insert(name.clone());
@@ -148,7 +147,7 @@ impl KafkaApi {
         }
         let changes = changes.into_iter().map(|change| match change? {
             change if repeated.contains(&change.name) => {
-                Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"))
+                Err(Rejection::new(ErrorCode::INVALID_REQUEST, "duplicate topic in request"))
             }
             change => check_writable(&change.name).and(Ok(change)),
         });
@@ -182,5 +181,5 @@ impl KafkaApi {
     }
 }
 
-/// Stands for the high watermark.
+/// Represents the high watermark.
 const END: i64 = -1;

@@ -1,6 +1,7 @@
 //! Matches clients' regular expressions, on threads that may block.
 //!
-//! A consumer sends its pattern once. Each heartbeat matches it again, so it follows new topics and changed rights.
+//! A consumer sends its pattern once. Each heartbeat matches it again, so it follows new topics and changed
+//! permissions.
 //!
 //! The handler of ConsumerGroupHeartbeat calls `subscription`, and logs the resulting `Matches` with the heartbeat.
 //! ListTransactions uses `select`.
@@ -20,7 +21,7 @@ use crate::tasks::reads::blocking;
 use crate::wire::{ConsumerGroupHeartbeatRequest, ErrorCode};
 
 impl KafkaApi {
-    /// Checks the rights for a heartbeat, and returns the topics that the consumer's pattern matches.
+    /// Checks the permissions for a heartbeat, and returns the topics that the consumer's pattern matches.
     ///
     /// The result is empty if the consumer has no pattern, or if the coordinator already knows these matches.
     pub(super) async fn subscription(

@@ -1,10 +1,9 @@
 //! What the user of a request may do with topics, consumer groups and transactional ids.
 //!
-//! Each handler checks a name before it looks the name up, so a refusal does not tell whether the resource exists.
+//! Each handler checks a name before it looks the name up, so a denial does not reveal whether the resource exists.
 //!
-//! A `Need` is one of Kafka's operations, and a `Target` one of its resource types. A user has a right through an ACL,
-//! or through a permission on a key in the target's *namespace*, such as `.triune/mq/<topic>`. `store/permissions.rs`
-//! evaluates both.
+//! A user is authorized through an ACL, or through a permission on a key in the target's namespace, such as
+//! `.triune/mq/<topic>`. `store/permissions.rs` evaluates both.
 
 use std::sync::Arc;
 
@@ -14,17 +13,18 @@ pub(super) use crate::store::permissions::Need;
 use crate::store::permissions::{self, Target};
 use crate::wire::{ApiKey, ErrorCode};
 
-/// The rights of one request. Each check fails with the code that Kafka uses for its kind of resource.
+/// The permissions of one request. Each check fails with the code that Kafka uses for its kind of resource.
 #[derive(Clone, Debug)]
 pub(super) enum Permissions {
     /// Authentication is off, or the user has the role `root`.
     All,
-    /// The rights of this user's roles.
+    /// The permissions of this user's roles.
     Of(Arc<Account>),
 }
 
 impl Permissions {
-    /// Whether the user may send `api`. An API is listed once its handler checks rights. Until then it needs `root`.
+    /// Whether the user may send `api`. An API is listed once its handler checks permissions. Until then it needs
+    /// `root`.
     pub(super) const fn may_call(&self, api: ApiKey) -> bool {
         use ApiKey::*;
         matches!(self, Self::All)
@@ -48,13 +48,13 @@ impl Permissions {
             || matches!(api, DescribeUserScramCredentials | AlterUserScramCredentials)
     }
 
-    /// Checks a right to a topic. The right to create on the cluster covers every topic.
+    /// Checks a permission on a topic. Permission to create on the cluster covers every topic.
     pub(super) fn topic(&self, need: Need, name: &str) -> Result<(), ErrorCode> {
         let allowed = self.allows(need, Target::Topic, name) || (need == Need::Create && self.cluster(need).is_ok());
         require(allowed, ErrorCode::TOPIC_AUTHORIZATION_FAILED)
     }
 
-    /// Checks a right to a consumer group or a share group.
+    /// Checks a permission on a consumer group or a share group.
     pub(super) fn consumer_group(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
         require(self.allows(need, Target::Group, id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
     }
@@ -68,7 +68,7 @@ impl Permissions {
         require(self.allows(need, Target::Cluster, CLUSTER_NAME), ErrorCode::CLUSTER_AUTHORIZATION_FAILED)
     }
 
-    /// Checks the right to get a producer id, which follows from the right to write to any topic (KIP-679).
+    /// Checks permission to get a producer id, which follows from permission to write to any topic (KIP-679).
     pub(super) fn producer_id(&self) -> Result<(), ErrorCode> {
         let Self::Of(account) = self else { return Ok(()) };
         let has_topic_permission =

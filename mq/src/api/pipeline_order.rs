@@ -1,18 +1,18 @@
 //! Keeps the entries of one connection in order while several of its pipelines are in flight.
 //!
-//! A *pipeline* is the Produce requests that a connection serves together. Its first entry in a group names the last
-//! entry of the pipeline *ahead* as its predecessor, so that the log applies the two in order, through elections too.
+//! A pipeline's first entry in a group names the last entry of the preceding pipeline as its predecessor, so that the
+//! log applies the two in order, even across elections.
 //!
 //! ```text
 //! pipeline 1   entry ─ entry ──────── answered ─ ended
 //!                        ▲ names
 //! pipeline 2           entry ──────────── answered ─ ended
-//!                         refused as busy? ─▶ wait until pipeline 1 has sent its entry again, or has ended
+//!                         rejected as busy? ─▶ wait until pipeline 1 has resent its entry, or has ended
 //! ```
-//! 1. A pipeline *announces* the call of its last entry in a group, again after each retry.
+//! 1. A pipeline announces the call of its last entry in a group, again after each retry.
 //! 2. An entry is sent only behind an announced call, or after the pipeline ahead has ended.
 //! 3. A pipeline ends when its [`PipelineOrder`] is dropped. The connection drops them in order.
-//! 4. A Produce is never refused as busy when it is applied, so its retry cannot come after a successor.
+//! 4. A Produce is never rejected as busy when it is applied, so its retry cannot come after a successor.
 
 use std::collections::BTreeMap;
 
@@ -28,14 +28,14 @@ use crate::store::Op;
 use crate::store::requests::{ItemResults, append_results};
 use crate::{Append, Appended};
 
-/// Puts the pipelines of one connection in a line.
+/// Orders the pipelines of one connection.
 #[derive(Default)]
 pub(super) struct Line {
     /// The announcements of the newest pipeline.
     newest: Option<watch::Receiver<LastCalls>>,
 }
 
-/// One pipeline's place in its [`Line`].
+/// One pipeline's position in its [`Line`].
 pub(super) struct PipelineOrder {
     ahead: Option<watch::Receiver<LastCalls>>,
     own: watch::Sender<LastCalls>,
@@ -74,7 +74,7 @@ impl PipelineOrder {
 }
 
 impl KafkaApi {
-    /// Logs one entry of a pipeline behind those of the earlier pipelines, and repeats it while the member is busy.
+    /// Logs one entry of a pipeline behind those of the earlier pipelines, and retries it while the member is busy.
     /// `is_last` says that the pipeline has no further entry for this group.
     pub(super) async fn produce_in_order(
         &self,
@@ -94,7 +94,8 @@ impl KafkaApi {
         let ops = Ops::One(op.into());
         let deadline = Instant::now() + LEADER_WAIT_MAX;
         loop {
-            // The producer may have left while this entry waited, and have sent newer batches to another member.
+            // The producer may have disconnected while this entry waited, and have sent newer batches to another
+            // member.
             if DisconnectSignal::current().has_hung_up() {
                 return Err(RequestError::NeverProposed);
             }
@@ -109,7 +110,9 @@ impl KafkaApi {
             }
 
             match pending.await.map_err(|error| error.rejection) {
-                Ok((_, reply)) => return Ok(append_results(reply.answer().expect("the queue answers its own calls"))),
+                Ok((_, reply)) => {
+                    return Ok(append_results(reply.answer().expect("the queue responds to its own calls")));
+                }
                 Err(RequestError::Busy) if previous.is_some() => previous = order.predecessor(group, previous).await,
                 Err(RequestError::Busy) if left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
                 Err(rejection) => {

@@ -1,12 +1,10 @@
 //! Produce and InitProducerId.
 //!
-//! Whatever `acks` says, a request ends when a quorum has synced its batches. A pipeline has one entry in flight in
-//! each *group* (replicated log). The next pipeline of its connection need not wait for that entry: see
-//! `pipeline_order.rs`.
+//! Regardless of `acks`, a request completes when a quorum has synced its batches. A pipeline has one entry in flight
+//! in each group. The next pipeline of its connection need not wait for that entry: see `pipeline_order.rs`.
 //!
-//! A *pipeline* is the Produce requests that one connection has sent without waiting for a response. `connection.rs`
-//! passes each pipeline to `produce`, which checks and parses the batches, and divides them by group. `append` then
-//! *admits* each batch, that is checks it against its topic's settings, and logs it.
+//! `connection.rs` passes each pipeline to `produce`, which checks and parses the batches, and divides them by group.
+//! `append` then validates each batch against its topic's settings, and logs it.
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
@@ -67,7 +65,7 @@ impl KafkaApi {
             && pipeline.iter().all(|(_, request)| request.transactional_id.as_deref().is_none_or(str::is_empty));
         if !is_plain {
             order.wait_until_first().await;
-            // The producer may have left meanwhile, and have sent newer batches to another member.
+            // The producer may have disconnected meanwhile, and have sent newer batches to another member.
             if DisconnectSignal::current().has_hung_up() {
                 return Err(Closed::ByClient);
             }
@@ -106,14 +104,14 @@ impl KafkaApi {
             if request.acks != 0 {
                 out.response(&header, &response);
             } else if failed {
-                // Closing is the only way to tell this client. Kafka does the same.
+                // Closing is the only way to notify this client. Kafka does the same.
                 outcome = Err(Closed::UnacknowledgedFailure);
             }
         }
         outcome
     }
 
-    /// Gives an idempotent producer without transactions its id.
+    /// Assigns a producer id to an idempotent, non-transactional producer.
     pub(super) async fn init_producer_id(&self, permissions: &Permissions) -> InitProducerIdResponse {
         let code = if let Err(code) = permissions.producer_id() {
             code
@@ -180,7 +178,7 @@ impl KafkaApi {
             appends.retain(|_| matches!(verdicts.next(), Some(Ok(()))));
 
             // A transaction's batches for a group other than its coordinator's must first be added to the transaction's
-            // *branch*, its part in that group.
+            // branch in that group.
             let results = match sender.filter(|sender| self.group_of_name(&sender.transactional_id) != group) {
                 Some(_) if appends.is_empty() => Vec::new(),
                 Some(sender) => Box::pin(self.append_to_branch(group, sender, appends)).await,
@@ -191,7 +189,7 @@ impl KafkaApi {
         merge(checks, self.scatter(appends, |it| (&it.topic, it.partition), append).await).collect()
     }
 
-    /// Logs the batches in as few entries as their size allows. After a refusal, later entries are not tried.
+    /// Logs the batches in as few entries as their size allows. After a rejection, later entries are not tried.
     pub(super) async fn append(&self, group: GroupId, author: Author<'_>, appends: Vec<Append>) -> Results<Appended> {
         let total = appends.len();
         let mut admitter = self.admitter(&appends).await;
@@ -234,7 +232,7 @@ impl KafkaApi {
         results
     }
 
-    /// Tells the producer which records have caused their batch to be rejected (KIP-467).
+    /// Reports which records caused their batch to be rejected (KIP-467).
     async fn record_errors(
         &self,
         topic: &str,
@@ -325,9 +323,10 @@ fn check_as_sent(batch: Batch, version: i16) -> Result<Batch, Rejection> {
 pub(super) static DECODERS: Semaphore = Semaphore::const_new(4);
 /// Bounds the decoders' work for one request. Most clients limit a request to 1 MiB before decompression.
 const REQUEST_INFLATED_BYTES_MAX: usize = 512 << 20;
-/// The most single records that are blamed in all responses of one pipeline.
+/// The maximum number of record errors in all responses of one pipeline.
 const RECORD_ERRORS_MAX: usize = 10_000;
-/// The most bytes of batches in an entry, so that it does not delay other clients. A larger batch goes alone.
+/// The maximum number of bytes of batches in an entry, so that it does not delay other clients. A larger batch gets its
+/// own entry.
 const ENTRY_BYTES_MAX: usize = 2 * crate::BATCH_BYTES_DEFAULT;
 const ENTRY_BATCHES_MAX: usize = 4096;
 /// The task yields after a batch of this size. Checking a batch reads all its bytes, and a request may have 100 MiB.

@@ -1,10 +1,10 @@
-//! Measures which replicas are in sync.
+//! Tracks the in-sync replicas (ISR).
 //!
-//! Every member reports the [`ReplicaProgress`] of its groups to its peers. Reports bypass the logs, so they wake no idle
-//! group.
+//! Every member reports the [`ReplicaProgress`] of its groups to its peers. Reports bypass the logs, so they do not
+//! wake quiescent groups.
 //!
 //! The rule is Kafka's: a replica is in sync if it has applied all that was committed at some moment of the last
-//! [`LAG_MAX`]. A busy replica is always a little behind, so each report is also compared with the *goal*, which is the
+//! [`LAG_MAX`]. A busy replica is always a little behind, so each report is also compared with the goal, which is the
 //! commit index at the time of an earlier report.
 
 use std::collections::BTreeMap;
@@ -16,14 +16,14 @@ use triune_member::Observer;
 use triune_member::api::{Output, ReplicaProgress};
 use triune_transport::{GroupId, NodeId};
 
-/// How far the replicas of all members have come, as their reports say.
+/// The reported progress of all members' replicas.
 #[derive(Debug, Default)]
 pub(super) struct Progress(Mutex<Table>);
 
 #[derive(Debug, Default)]
 struct Table {
     replicas: BTreeMap<NodeId, BTreeMap<GroupId, Replica>>,
-    /// The highest commit index that was lately reported for each group.
+    /// The highest commit index that was recently reported for each group.
     committed: BTreeMap<GroupId, CommitSample>,
 }
 
@@ -47,7 +47,7 @@ struct CommitSample {
 }
 
 impl Progress {
-    /// Whether the member's replica of `group` has lately had all that was committed.
+    /// Whether the member's replica of `group` has recently had all that was committed.
     pub(super) fn is_in_sync(&self, node: NodeId, group: GroupId) -> bool {
         self.replica(node, group).is_some_and(|replica| replica.is_in_sync(Instant::now()))
     }
@@ -92,7 +92,8 @@ impl Table {
             let group = GroupId(position.group);
             let reported = CommitSample { index: position.commit, at: now };
             let committed = self.committed.entry(group).or_insert(reported);
-            // An index that nobody repeats is dropped, because a forced recovery can continue a group from a lower one.
+            // An index that no member reports any more is dropped, because a forced recovery can continue a group from
+            // a lower one.
             if reported.index >= committed.index || now - committed.at >= LAG_MAX {
                 *committed = reported;
             }
@@ -130,7 +131,7 @@ impl Replica {
     }
 }
 
-/// How long a replica stays in sync after it has fallen behind or silent. It outlasts an election.
+/// How long a replica stays in sync after it falls behind or stops reporting. It outlasts an election.
 const LAG_MAX: Duration = Duration::from_secs(5);
 /// How long a member may be silent before clients are sent to another replica.
 const SILENCE_MAX: Duration = Duration::from_secs(2);

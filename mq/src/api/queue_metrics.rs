@@ -2,9 +2,6 @@
 //!
 //! Offsets and consumer lag have the names of `kafka_exporter`. Only the leader of group 0 exports them, so that sums
 //! over all members count each series once.
-//!
-//! Group 0 is the replicated log with the topic table. The *bucket* is the object store of tiered topics. A *chunk* is
-//! a checksummed piece of a partition's records, and the *scrub* reads all chunks in the background to find damage.
 
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -17,7 +14,7 @@ use crate::consumer_group::{LagReport, PartitionLag};
 use crate::tasks::{BucketStats, Tasks};
 use crate::{QueueStats, RepairStats};
 
-/// Adds the queue's figures to each scrape.
+/// Adds the queue's metrics to each scrape.
 pub(super) struct QueueMetrics {
     pub(super) monitor: Monitor,
     pub(super) tasks: Tasks,
@@ -28,7 +25,7 @@ impl Collector for QueueMetrics {
     async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
         export_repair(page, self.tasks.repair_stats());
         export_bucket(page, self.tasks.bucket_stats());
-        // The status is missing if the member has not answered.
+        // The status is missing if the member did not respond.
         let Some(MemberStatus { status, .. }) = member else { return };
         export_queue(page, &status.reports.get());
         if status.role == Role::Leader
@@ -53,32 +50,36 @@ fn export_queue(page: &mut Page, stats: &QueueStats) {
     page.gauge("triune_mq_tiered_bytes", "Size of the record batches in the bucket", stats.tiered_bytes);
     page.gauge("triune_mq_tiered_objects", "Objects in the bucket, including unused ones", stats.objects);
     page.gauge("triune_mq_unwritten_bytes", "Record batches not yet in segment files", stats.unwritten_bytes);
-    page.counter("triune_mq_records", "Records appended since the cluster was formed", stats.records_total);
+    page.counter("triune_mq_records", "Records appended since the cluster was bootstrapped", stats.records_total);
 }
 
 fn export_bucket(page: &mut Page, stats: BucketStats) {
     page.counter(
         "triune_mq_bucket_uploaded_bytes",
-        "Bytes that this member has put into the bucket",
+        "Bytes uploaded to the bucket by this member",
         stats.uploaded_bytes,
     );
     let downloads = [("fetch", stats.fetched_bytes), ("check", stats.checked_bytes)];
     let downloads = downloads.map(|(purpose, bytes)| ([("purpose", purpose)], ConstCounter::new(bytes)));
-    page.family("triune_mq_bucket_downloaded_bytes", "Bytes that it has read from the bucket", downloads);
-    page.counter("triune_mq_bucket_errors", "Requests to the bucket that failed or were too slow", stats.errors);
-    page.counter("triune_mq_bucket_lost_reads", "Reads that found their object missing or damaged", stats.lost_reads);
+    page.family("triune_mq_bucket_downloaded_bytes", "Bytes downloaded from the bucket by this member", downloads);
+    page.counter("triune_mq_bucket_errors", "Requests to the bucket that failed or timed out", stats.errors);
+    page.counter("triune_mq_bucket_lost_reads", "Reads of missing or corrupt objects", stats.lost_reads);
 }
 
 fn export_repair(page: &mut Page, stats: RepairStats) {
-    page.gauge("triune_mq_corrupt_chunks", "Chunks of records that wait for a repair", stats.corrupt);
+    page.gauge("triune_mq_corrupt_chunks", "Corrupt chunks awaiting repair", stats.corrupt);
     page.counter("triune_mq_chunks_found_corrupt", "Chunks of records that failed their checksum", stats.found);
     page.counter("triune_mq_chunks_repaired", "Chunks of records replaced with another member's copy", stats.repaired);
-    page.counter("triune_mq_scrubbed_bytes", "Bytes of records that the scrub has verified", stats.scrubbed_bytes);
-    page.counter("triune_mq_scrubs", "Completed passes of the scrub over all records", stats.scrubs);
+    page.counter("triune_mq_scrubbed_bytes", "Record bytes verified by scrubbing", stats.scrubbed_bytes);
+    page.counter("triune_mq_scrubs", "Completed scrub passes over all records", stats.scrubs);
 }
 
 fn export_lag(page: &mut Page, report: &LagReport) {
-    page.gauge("triune_mq_lag_truncated", "Whether some topics or groups are left out", u64::from(report.is_truncated));
+    page.gauge(
+        "triune_mq_lag_truncated",
+        "Whether some topics or consumer groups are omitted",
+        u64::from(report.is_truncated),
+    );
     let mut partitions = Vec::new();
     let mut oldest = Vec::new();
     let mut newest = Vec::new();
@@ -120,9 +121,9 @@ fn export_consumer_groups(page: &mut Page, report: &LagReport) {
 
     page.family("kafka_consumergroup_members", "Members of a consumer group", members);
     page.family("kafka_consumergroup_current_offset", "The committed offset in a partition", offsets);
-    page.family("kafka_consumergroup_current_offset_sum", "The committed offsets in a topic, added up", offset_sums);
-    page.family("kafka_consumergroup_lag", "Offsets from the committed one to the end of a partition", lags);
-    page.family("kafka_consumergroup_lag_sum", "The lag in all partitions of a topic", lag_sums);
+    page.family("kafka_consumergroup_current_offset_sum", "Sum of the committed offsets in a topic", offset_sums);
+    page.family("kafka_consumergroup_lag", "Consumer group lag in a partition", lags);
+    page.family("kafka_consumergroup_lag_sum", "Consumer group lag, summed over a topic's partitions", lag_sums);
 }
 
 fn series(labels: &[(&'static str, &String)], value: i64) -> (Vec<(&'static str, String)>, ConstGauge) {

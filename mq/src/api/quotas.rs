@@ -15,7 +15,7 @@ use crate::wire::{
 use crate::{Entity, QuotaChange, QuotaKey};
 
 impl KafkaApi {
-    /// Follows the quotas of the local replica. It never returns.
+    /// Watches the quotas of the local replica. It never returns.
     pub(super) async fn watch_quotas(&self) {
         loop {
             // Without clients, no quota is needed. A new connection reads the quotas itself.
@@ -124,7 +124,7 @@ fn changes(permissions: &Permissions, entry: &QuotaAlteration) -> Result<Vec<Quo
     entry.ops.iter().map(change).collect()
 }
 
-/// Returns `None` if the entity is invalid. A part without a name stands for the default, and gets the empty name.
+/// Returns `None` if the entity is invalid. A part without a name represents the default, and gets the empty name.
 fn from_wire(parts: &[QuotaEntity]) -> Option<Entity> {
     let mut entity = Entity::default();
     for QuotaEntity { entity_type, entity_name } in parts {
@@ -176,5 +176,5 @@ const CONSUMER_RATE: &str = "consumer_byte_rate";
 // The first and the last match type of a filter.
 const EXACT: i8 = 0;
 const ANY: i8 = 2;
-/// The most quotas in one request, which bounds the size of its log entry.
+/// The maximum number of quotas in one request, which bounds the size of its log entry.
 const CHANGES_MAX: usize = 10_000;

@@ -1,8 +1,8 @@
-//! Fills in the [record](triune_listener::requests) of a request, or of a *pipeline* of Produce requests that are
-//! served together.
+//! Fills in the [record](triune_listener::requests) of a request, or of a pipeline of Produce requests that are served
+//! together.
 //!
-//! Kafka has no status for a whole request: each topic or partition has an error code of its own. So a handler leaves
-//! *notes* in its task while it runs, and [`serve`] turns them into the record's outcome and subject.
+//! Kafka has no status for a whole request: each topic or partition has an error code of its own. So a handler collects
+//! task-local annotations while it runs, and [`serve`] turns them into the record's outcome and subject.
 
 use std::cell::RefCell;
 use std::pin::{Pin, pin};
@@ -70,14 +70,14 @@ pub(super) async fn serve(
         Ok(()) => Outcome::Ok,
         Err(_) => Outcome::Unanswered,
     };
-    // The notes do not tell which requests of a pipeline have the errors. This is exact if each request has one
+    // The annotations do not show which requests of a pipeline have the errors. This is exact if each request has one
     // partition.
     record.outcome_count = if result.is_ok() { notes.errors.min(record.count) } else { record.count };
     audit(request, notes.changes);
     result
 }
 
-/// Makes an entry in the audit log for each change of a request that has ended.
+/// Writes an audit log entry for each change of a completed request.
 fn audit(request: &OpenRequest<'_>, changes: Vec<Change>) {
     for change in changes {
         // These changes were allowed, even if another part of the request was not.
@@ -91,12 +91,12 @@ fn audit(request: &OpenRequest<'_>, changes: Vec<Change>) {
     }
 }
 
-/// Notes changes that the current request has sent to the log.
+/// Records changes that the current request has sent to the log.
 pub(super) fn note_changes(changes: impl IntoIterator<Item = Change>) {
     let _outside_a_request = NOTES.try_with(|notes| notes.borrow_mut().changes.extend(changes));
 }
 
-/// Notes an error code in the response to the current request.
+/// Records an error code in the response to the current request.
 pub(super) fn note_error(code: ErrorCode) {
     let _outside_a_request = NOTES.try_with(|notes| {
         let mut notes = notes.borrow_mut();
@@ -114,7 +114,7 @@ pub(super) fn note_topic(recorder: &Recorder, topic: &str, bytes: usize) {
     });
 }
 
-/// Notes a topic that the user may not see, so that the refusal in the audit log names it.
+/// Records a topic that the user may not see, so that the denial in the audit log names it.
 pub(super) fn note_denied_topic(topic: &str) {
     let _outside_a_request = NOTES.try_with(|notes| {
         notes.borrow_mut().first_topic.get_or_insert(Subject::Topic(Name::new(topic.as_bytes())));

@@ -1,9 +1,7 @@
-//! Finds the members that have a group, and refuses what this member cannot do in a data group.
+//! Finds the members that host a group, and rejects data group requests that this member cannot serve.
 //!
-//! A *data group* is a replicated log that has only partitions, and only its voters have a replica. The *placement
-//! table* has a row with the voters of each, and its leader announces itself to all members. This file judges each
-//! group from those two alone, so it wakes no idle group. Metadata calls `data_leader` and `holders`, and the other
-//! handlers call the checks.
+//! This file uses only the placement table and the leaders' announcements, so it does not wake quiescent groups.
+//! Metadata calls `data_leader` and `holders`, and the other handlers call the checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +32,7 @@ impl KafkaApi {
             let id = member.ordinal.cast_signed();
             // Without a row, all members but learners vote.
             let votes = row.map_or(!member.learner, |row| row.voters().any(|voter| voter == node));
-            // A member that a data group is moving to takes no clients until the move has ended, or it leads.
+            // A member that a data group is moving to serves no clients until the move has completed, or it leads.
             let serves = !is_data_group(group) || votes || Some(id) == leader;
             if !serves && !row.is_some_and(|row| row.names(node)) {
                 return None;
@@ -63,8 +61,8 @@ impl KafkaApi {
         Holders::new(leader, holders, topology.members.iter().map(|member| member.ordinal.cast_signed()).collect())
     }
 
-    /// Returns the broker to name for a data group, whose placement is `row`. `listed` has the brokers that Metadata
-    /// lists.
+    /// Returns the broker to advertise for a data group, whose placement is `row`. `listed` has the brokers that
+    /// Metadata lists.
     pub(super) fn data_leader(
         &self,
         topology: &Topology,
@@ -75,8 +73,8 @@ impl KafkaApi {
         let leader =
             topology.leader_of(group).filter(|node| listed.contains_key(node) && self.reaches(topology, *node));
         let running: Vec<_> = row.voters().filter(|voter| listed.contains_key(voter)).collect();
-        // Without a leader, prefer a reachable voter, and among those this member. If that lasts, name the voters in
-        // turn, so that clients try each of them.
+        // Without a leader, prefer a reachable voter, and among those this member. If that lasts, advertise the voters
+        // round-robin, so that clients try each of them.
         let substitute = || {
             if self.is_leaderless(group) {
                 return running.iter().cycle().nth(self.opened.elapsed().as_secs() as usize % DATA_VOTERS).copied();
@@ -88,8 +86,8 @@ impl KafkaApi {
         leader.or_else(substitute).and_then(|node| listed.get(&node).copied())
     }
 
-    /// Refuses at once what would need a replica or a leader that a data group lacks. A request that waited would
-    /// delay its other partitions, and the rest of its connection.
+    /// Fails fast if a data group has no local replica or no leader. A request that waited would delay its other
+    /// partitions, and the rest of its connection.
     pub(super) fn check_data_group(&self, group: GroupId) -> Result<(), RequestError> {
         if !self.hosts(group) {
             Err(RequestError::NotHosted(group))
@@ -128,5 +126,5 @@ impl KafkaApi {
     }
 }
 
-/// How long a data group may be without a leader before its requests are refused at once.
+/// How long a data group may be without a leader before its requests are rejected immediately.
 const ELECTION_MAX: Duration = Duration::from_secs(5);

@@ -1,13 +1,8 @@
-//! Stamps each write with what its connection knew, so that the queue can refuse one that comes too late.
+//! Stamps each write with the progress that its connection had seen, so that the queue can reject a stale one.
 //!
-//! A client that has given up on a member goes on at another. A request that it left behind must not take effect after
-//! its newer ones. [`crate::store::stamping`] has the rules. This file keeps their state in each connection's task, and
-//! looks at the socket for them.
-//!
-//! An applied request leaves sequence numbers. The member's *progress* is the term and the latest sequence number in
-//! each of its replicated logs. A *stamp* has the latest sequence number from a moment when the client still waited,
-//! and a higher sequence number on the same subject, such as the producer's transaction, refuses the write.
-//! `DisconnectSignal` looks at the client's socket.
+//! After a timeout, a client fails over to another member. A request that it abandoned must not take effect after its
+//! newer ones. [`crate::store::stamping`] has the rules. This file keeps their state in each connection's task, and
+//! checks the socket for disconnects.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -60,8 +55,8 @@ pub(super) fn update(change: impl FnOnce(&mut Connection)) {
     _ = CONNECTION.try_with(|connection| change(&mut connection.borrow_mut()));
 }
 
-/// Keeps an idle connection's state current. Run it while the connection waits for a request. It notes that nothing had
-/// arrived when the term changed, so that the next request is not suspected of having waited through the election.
+/// Keeps an idle connection's state current. Run it while the connection waits for a request. It records that nothing
+/// had arrived when the term changed, so that the next request is not suspected of having waited through the election.
 pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
     let mut topology = kafka.member_client.topology();
     while topology.changed().await.is_ok() {
@@ -73,7 +68,8 @@ pub(super) async fn follow_terms(kafka: &KafkaApi) -> Infallible {
     std::future::pending().await
 }
 
-/// Returns the call with its stamp, if it is a write that needs one. Fails if the client has left during a long wait.
+/// Returns the call with its stamp, if it is a write that needs one. Fails if the client has disconnected during a long
+/// wait.
 pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<Call, RequestError> {
     let Call::Write { ops: Ops::One(op), .. } = call else { return Ok(call) };
     let op: Op = op.take().expect("the Kafka API writes only to the queue");
@@ -84,7 +80,7 @@ pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<
     } else {
         now(kafka)
     };
-    // The socket is looked at last: the client must still have been there when these sequence numbers were known.
+    // The socket is checked last: the client must still have been connected when these sequence numbers were known.
     let has_hung_up = client.has_hung_up();
     let stamped = CONNECTION.with(|connection| connection.borrow().stamped(stamp, op, group, &now, has_hung_up));
     Ok(Call::write(stamped))
@@ -93,10 +89,10 @@ pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<
 /// Returns the progress after `catch_up`, for the stamp of a request that a client may send to any member.
 ///
 /// Another member may just have answered the client's previous request. A stamp that has not seen the sequence number
-/// of that request would take it for a later one.
+/// of that request would mistake it for a later one.
 ///
 /// After [`CATCH_UP_MAX`], newer sequence numbers may really be from later requests. So this returns the progress from
-/// before the wait, or fails if the client has left.
+/// before the wait, or fails if the client has disconnected.
 async fn progress_after<P>(
     catch_up: impl Future,
     progress: impl Fn() -> P,
@@ -107,7 +103,7 @@ async fn progress_after<P>(
     // After a failure the stamp has seen a lower number, which is safe.
     _ = timeout_at(deadline, catch_up).await;
     let after = progress();
-    // The clock decides, because a process that was paused can find the answer before it finds the timeout.
+    // The clock decides, because a process that was paused can find the response before it finds the timeout.
     if Instant::now() < deadline {
         Ok(after)
     } else if has_hung_up() {
@@ -117,14 +113,14 @@ async fn progress_after<P>(
     }
 }
 
-/// Tells the current connection's state that a call has failed. After an unknown outcome, the connection takes a new
-/// random id, so that the client's next write can overtake the one that may still be on its way.
+/// Records a failed call in the current connection's state. After an unknown outcome, the connection gets a new random
+/// id, so that the client's next write can overtake the one that may still be in flight.
 pub(super) fn after_failure(error: &RequestError) {
     update(|connection| connection.after_failure(error, || u64::from_le_bytes(random())));
 }
 
-/// The longest wait of a stamp for the log. It is far shorter than the timeouts of clients, because a member that is
-/// cut off cannot see a client give up.
+/// The longest wait of a stamp for the log. It is far shorter than the timeouts of clients, because an isolated member
+/// cannot see a client time out.
 const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 #[cfg(test)]

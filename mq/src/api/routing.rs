@@ -1,8 +1,6 @@
-//! Finds the group, that is the replicated log, for each call.
+//! Routes each call to its group.
 //!
-//! Every member stores every *global* group. A *data group* contains only partitions, and is stored by only some
-//! members; the others refuse calls for it. The *layout* says which groups the queue uses, and a topic's *placement*
-//! which of them has each partition.
+//! A member rejects calls for a data group that it does not host.
 //!
 //! | about | group |
 //! |---|---|
@@ -37,7 +35,7 @@ pub(super) struct Part<T> {
 type PartitionOf<T> = fn(&T) -> (&str, i32);
 
 impl KafkaApi {
-    /// Waits until the queue's groups are known. A new cluster chooses them just after it has formed.
+    /// Waits until the queue's groups are known. A new cluster chooses them just after bootstrap.
     pub(super) async fn learn_layout(&self) {
         while self.layout.get().is_none() {
             match self.call_in(FIRST_GROUP, requests::layout().local(), LEADER_WAIT_MAX).await {
@@ -55,7 +53,7 @@ impl KafkaApi {
         (0..self.layout().count).map(GroupId)
     }
 
-    /// Whether the queue uses more groups than group 0.
+    /// Whether the queue is sharded across several groups.
     pub(super) fn is_spread(&self) -> bool {
         // This `placement` is the cluster's table of which members store which group. It is used once data groups
         // exist.
@@ -86,7 +84,7 @@ impl KafkaApi {
         Ok(self.read_all(query).await?.into_iter().flatten().collect())
     }
 
-    /// Runs `call` in all groups of the items at once, and returns the results in the order of the items.
+    /// Runs `call` in all groups of the items concurrently, and returns the results in the order of the items.
     pub(super) async fn scatter<T, R, F: Future<Output = Results<R>>>(
         &self,
         items: Vec<T>,
@@ -110,8 +108,8 @@ impl KafkaApi {
         let query = requests::describe_topics(names.into_iter().map(str::to_owned).collect());
         let placements: BTreeMap<_, _> = match self.read_local(query).await {
             Ok(topics) => topics.into_iter().flatten().map(|it| (it.name, it.placement)).collect(),
-            // Without placements, all items go to group 0. That is safe: a group refuses a partition that it does not
-            // have, and the client gets NOT_LEADER_OR_FOLLOWER and tries again.
+            // Without placements, all items go to group 0. That is safe: a group rejects a partition that it does not
+            // have, and the client gets NOT_LEADER_OR_FOLLOWER and retries.
             Err(_) => BTreeMap::new(),
         };
 
@@ -136,11 +134,11 @@ impl KafkaApi {
     }
 }
 
-/// Reverses [`KafkaApi::split`], given the places and the results of all parts.
+/// The inverse of [`KafkaApi::split`], given the positions and the results of all parts.
 pub(super) fn in_request_order<R>(places: Vec<usize>, results: Vec<Vec<R>>) -> Vec<R> {
     let mut slots: Vec<_> = places.iter().map(|_| None).collect();
     for (place, result) in places.into_iter().zip(results.into_iter().flatten()) {
-        *slots.get_mut(place).expect("each item has one place") = Some(result);
+        *slots.get_mut(place).expect("each item has one position") = Some(result);
     }
-    slots.into_iter().map(|slot| slot.expect("the store answers every item")).collect()
+    slots.into_iter().map(|slot| slot.expect("the store returns a result for every item")).collect()
 }

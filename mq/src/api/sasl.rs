@@ -113,7 +113,7 @@ impl Exchange {
         Some(ClientLast { signed: [&self.transcript, unproven].join(","), proof: BASE64_STANDARD.decode(proof).ok()? })
     }
 
-    /// Whether the client knows the password that `stored_key` was made from.
+    /// Whether the client knows the password that `stored_key` was derived from.
     fn proves(&self, last: &ClientLast, stored_key: &[u8]) -> bool {
         let algorithm = self.mechanism.hmac();
         // The proof is the client's key, masked with its signature.
@@ -139,7 +139,7 @@ struct ClientLast {
     proof: Vec<u8>,
 }
 
-/// Makes a verifier for an unknown user. It accepts no proof, and its salt is the same at every attempt and member.
+/// Creates a verifier for an unknown user. It accepts no proof, and its salt is the same at every attempt and member.
 pub(super) fn decoy(mechanism: Mechanism, secret: u64, name: &str) -> Scram {
     let draw = |algorithm| hmac::sign(&hmac::Key::new(algorithm, &secret.to_be_bytes()), name.as_bytes());
     let random = draw(mechanism.hmac());

@@ -6,10 +6,11 @@
 //!                        └─▶ ScramFirst ─ name ─▶ ScramFinal ── proof ─┘
 //! ```
 //! 1. At the start, the client is the user named in its certificate, or anonymous.
-//! 2. A connection gets one attempt. It has no rights during the attempt, and is closed if that fails.
-//! 3. The rights are looked up again only when the user table has changed.
-//! 4. After a login with a token of the issuer, the client may start again, as the same subject (KIP-368). Once the token
-//!    has ended, a request that needs a login closes the connection. Until then it stays open, as clients expect.
+//! 2. A connection gets one attempt. It has no permissions during the attempt, and is closed if that fails.
+//! 3. The permissions are looked up again only when the user table has changed.
+//! 4. After a login with a token of the issuer, the client may re-authenticate as the same subject (KIP-368). Once the
+//!    token has expired, a request that needs a login closes the connection. Until then it stays open, as clients
+//!    expect.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -35,13 +36,13 @@ pub(super) struct Session<'a> {
     pub(super) remote: SocketAddr,
     pub(super) connection: ConnectionId,
     pub(super) principal: Principal,
-    /// Whether the client has named itself as librdkafka in ApiVersions.
+    /// Whether the client has identified itself as librdkafka in ApiVersions.
     pub(super) is_librdkafka: bool,
-    /// Whether the client is librdkafka before 2.10, which takes two brokers with one address for one. It also keeps
+    /// Whether the client is librdkafka before 2.10, which merges brokers that have the same address. It also keeps
     /// brokers that have disappeared.
     pub(super) merges_brokers: bool,
     /// How much the member had applied when the last AddPartitionsToTxn failed. An abort that follows carries this, so
-    /// that the queue refuses it if the producer has gone on through another connection. `None` if none has failed
+    /// that the queue rejects it if the producer has continued through another connection. `None` if none has failed
     /// since the last EndTxn.
     pub(super) failed_to_add: Option<crate::store::stamping::Progress>,
     /// Whether the client has sent a TxnOffsetCommit.
@@ -95,7 +96,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Returns the client's current rights, or `None` unless it has a valid login or needs none.
+    /// Returns the client's current permissions, or `None` unless it has a valid login or needs none.
     pub(super) fn permissions(&mut self) -> Option<&Permissions> {
         if self.accounts.has_changed().unwrap_or(true) {
             let accounts = self.accounts.borrow_and_update();
@@ -108,12 +109,13 @@ impl<'a> Session<'a> {
         self.permissions.as_ref().filter(|_| !self.is_logging_in())
     }
 
-    /// Whether the client's token has ended. Ask when a request arrives: one that is waiting is still answered.
+    /// Whether the client's token has expired. Check this when a request arrives: one that is already waiting still
+    /// completes.
     pub(super) fn has_expired(&self) -> bool {
         has_expired(&self.principal)
     }
 
-    /// How long the login holds, for the response that completes it. 0 means that it has no end.
+    /// The session lifetime, for the response that completes the login. 0 means unlimited.
     pub(super) fn lifetime_ms(&self) -> i64 {
         time_left(&self.principal).map_or(0, |left| left.as_millis().max(1) as i64)
     }
@@ -175,12 +177,13 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Kafka answers a bad token with a challenge, which several clients take for success. This fails at once instead.
+    /// Kafka answers a bad token with a challenge, which several clients mistake for success. This fails immediately
+    /// instead.
     async fn bearer(&mut self, message: &[u8]) -> Result<(), Rejection> {
         let (acts_as, token) = sasl::bearer(message).ok_or_else(|| failed("the OAUTHBEARER message is malformed"))?;
         let principal = self.logins.login_with_token(self.address, token.as_bytes()).await.map_err(failed)?;
         if acts_as.is_some_and(|name| principal.name != name && principal.name != format!("{SUBJECT_PREFIX}{name}")) {
-            return Err(failed("the client asks to act as another user than the token's subject"));
+            return Err(failed("the authorization id differs from the token's subject"));
         }
         self.log_in_as_same_subject(principal)
     }
@@ -197,7 +200,7 @@ impl<'a> Session<'a> {
     async fn scram_first(&mut self, mechanism: Mechanism, token: &[u8]) -> Option<String> {
         let first = ClientFirst::parse(token)?;
         let accounts = self.logins.catch_up().await;
-        // An unknown or disabled user gets a made-up verifier, so that the answer does not reveal whether the user
+        // An unknown or disabled user gets a fake verifier, so that the response does not reveal whether the user
         // exists. This member's user table may lag, so it has caught up first.
         let decoy = sasl::decoy(mechanism, accounts.seed(), &first.name);
         let user = accounts.user(&first.name).map(|account| &account.user).filter(|user| !user.disabled);
@@ -230,7 +233,7 @@ fn failed(reason: impl std::fmt::Display) -> Rejection {
     Rejection { code: ErrorCode::SASL_AUTHENTICATION_FAILED, message: format!("Authentication failed: {reason}") }
 }
 
-/// Tells the open connections apart.
+/// Identifies an open connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConnectionId([u8; 16]);
 

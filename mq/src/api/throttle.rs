@@ -58,7 +58,7 @@ impl Throttle {
         self.buckets.lock().len()
     }
 
-    /// Replaces the quotas, and forgets the buckets without debt.
+    /// Replaces the quotas, and drops the buckets without debt.
     pub(super) fn set_quotas(&self, quotas: Quotas) {
         let now = Instant::now();
         self.has_quotas.store(quotas.iter().next().is_some(), Ordering::Relaxed);
@@ -110,7 +110,7 @@ impl Throttle {
         Turn { _first_in_queue: has_waited.then_some(first_in_queue) }
     }
 
-    /// Adds `bytes` to the bucket's debt, and returns the pause in ms that the client owes now.
+    /// Adds `bytes` to the bucket's debt, and returns the throttle time in ms.
     pub(super) fn charge(&self, bucket: Bucket, bytes: usize) -> i32 {
         let cost = Duration::from_secs_f64(bytes as f64 / bucket.bytes_per_second as f64);
         let now = Instant::now();

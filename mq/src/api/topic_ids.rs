@@ -15,7 +15,7 @@ use crate::wire::{
     OffsetCommitResponseTopic,
 };
 
-/// The ids of one request, by the names that stand for them. It is empty for a version with names.
+/// The ids of one request, by the names that represent them. It is empty for a version with names.
 #[derive(Default)]
 pub(super) struct TopicIds(BTreeMap<String, u128>);
 
@@ -127,7 +127,7 @@ pub(super) fn unnamed<'a>(topics: impl Iterator<Item = (u128, &'a mut String)>) 
     topics.filter(|(id, _)| *id != 0).collect()
 }
 
-/// Starts the name that stands for an unknown id. No topic's name can contain it.
+/// Starts the name that represents an unknown id. No topic's name can contain it.
 const UNKNOWN: char = '#';
 /// How long a request waits for the leader to confirm that an id is unknown.
 const CONFIRM_WAIT_MAX: Duration = Duration::from_millis(300);

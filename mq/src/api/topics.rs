@@ -1,7 +1,7 @@
 //! Metadata, CreateTopics and DeleteTopics, and the lookup of topics for the other handlers.
 //!
-//! The topic table is in group 0, the first of the replicated logs. `topic_ids.rs` resolves the ids in DeleteTopics,
-//! `brokers.rs` chooses the leaders, and `listing.rs` the replicas.
+//! The topic table is in group 0. `topic_ids.rs` resolves the ids in DeleteTopics, `brokers.rs` chooses the leaders,
+//! and `listing.rs` the replicas.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,18 +50,17 @@ impl KafkaApi {
         version: i16,
         &Session { is_librdkafka, merges_brokers, .. }: &Session<'_>,
     ) -> Result<MetadataResponse, Closed> {
-        // `brokers` makes a linearizable read to test the leader. If that answers, the local replica is up to date for
-        // the reads below.
+        // `brokers` makes a linearizable read to probe the leader. If that succeeds, the local replica is up to date
+        // for the reads below.
         let brokers = self.brokers().await.ok_or(Closed::NoCluster)?;
 
-        // A *dead* broker is a member that is down, and a *removed* one has left the cluster. Both are normally left
-        // out. But librdkafka looks for a new coordinator for a transaction's offsets only while it still knows the old
-        // one, so they are listed for it. Requests without topics get only the living brokers, because administrative
-        // clients go on to ask each of them.
+        // Brokers that are down or removed are normally omitted. But librdkafka looks for a new coordinator for a
+        // transaction's offsets only while it still knows the old one, so they are listed for it. Requests without
+        // topics get only the live brokers, because admin clients then query each of them.
         let keeps_dead = is_librdkafka && request.topics.as_ref().is_some_and(|topics| !topics.is_empty());
-        // librdkafka asks with an empty list of topics when its new coordinator is a broker that it does not know yet.
+        // librdkafka sends an empty list of topics when its new coordinator is a broker that it does not know yet.
         let keeps_removed = keeps_dead || (is_librdkafka && request.topics.is_some() && brokers.all.len() > 1);
-        // A removed broker is listed with the address of a living one. librdkafka before 2.10 would merge the two.
+        // A removed broker is listed with the address of a live one. librdkafka before 2.10 would merge the two.
         let removed = if keeps_removed && !merges_brokers { self.removed_brokers(&brokers).await } else { Vec::new() };
 
         let describer = self.describer(&brokers);
@@ -126,7 +125,7 @@ impl KafkaApi {
         let mut by_name = BTreeMap::new();
         for topic in &request.topics {
             let checked = if by_name.contains_key(&topic.name) {
-                Err(Rejection::new(ErrorCode::INVALID_REQUEST, "the request names this topic twice"))
+                Err(Rejection::new(ErrorCode::INVALID_REQUEST, "duplicate topic in request"))
             } else {
                 validate(permissions, topic, self.majority(), &capacity)
             };
@@ -166,8 +165,8 @@ impl KafkaApi {
         CreateTopicsResponse { throttle_time_ms: 0, topics: topics.collect() }
     }
 
-    /// Replaces invalid settings or replicas by "already exists" for the topics that do exist. Programs create their
-    /// topics at each start, and ignore only that error.
+    /// Replaces invalid settings or replicas by "already exists" for the topics that do exist. Applications create
+    /// their topics at each start, and ignore only that error.
     async fn prefer_already_exists(&self, names: &[String], results: &mut Results<TopicDescription>) {
         let codes =
             [ErrorCode::INVALID_CONFIG, ErrorCode::INVALID_REPLICATION_FACTOR, ErrorCode::INVALID_REPLICA_ASSIGNMENT];
@@ -210,7 +209,7 @@ impl KafkaApi {
         responses.collect()
     }
 
-    /// Looks topics up locally. It takes a quorum to say that one does not exist, because this replica may lag.
+    /// Looks topics up locally. A missing one is confirmed with a linearizable read, because this replica may lag.
     pub(super) async fn find_topics(&self, permissions: &Permissions, names: &[String]) -> Results<TopicDescription> {
         self.find_or_create_topics(permissions, names, IfMissing::Fail).await
     }
@@ -268,7 +267,7 @@ impl KafkaApi {
         if permissions.topic(Need::Describe, OFFSETS_TOPIC).is_ok() {
             topics.push(TopicDescription::of_offsets(self.layout().count));
         }
-        // Others with all rights must ask for it by name, so that a tool that copies every topic does not take it along.
+        // Superusers must request it by name, so that a tool that copies every topic skips it.
         if matches!(permissions, Permissions::Of(_)) && permissions.topic(Need::Describe, AUDIT_TOPIC).is_ok() {
             topics.push(TopicDescription::of_audit_log());
         }
@@ -277,7 +276,7 @@ impl KafkaApi {
 
     /// Lists the stored topics that the user may describe.
     ///
-    /// A failure closes the connection. Metadata has no place for that error, and an empty list would tell clients that
+    /// A failure closes the connection. Metadata has no field for that error, and an empty list would tell clients that
     /// their topics are gone.
     pub(super) async fn all_topics(&self, permissions: &Permissions) -> Result<Vec<TopicDescription>, Closed> {
         let mut topics = self.read_local(requests::list_topics()).await.map_err(Closed::Rejected)?;
@@ -286,7 +285,7 @@ impl KafkaApi {
     }
 }
 
-/// Removes repeated names, which would let a small request cause a huge response.
+/// Removes duplicate names, which would let a small request cause a huge response.
 pub(super) fn distinct(names: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     names.into_iter().filter(|name| seen.insert(name.clone())).collect()
@@ -334,8 +333,7 @@ fn validate(
     check_topic_name(&topic.name)?;
     let settings = configs::parse(&topic.configs, majority)?;
     if let Some(target) = settings.delay_target() {
-        // A *delay topic* moves its records to a target topic after a delay. Its creator chooses where they go, so the
-        // right to create must not be enough.
+        // The creator of a delay topic chooses its target, so permission to create must not be enough.
         permissions.topic(Need::Read, &topic.name).and(permissions.topic(Need::Write, target))?;
     }
     if settings.overrides(Setting::DelayTarget) && settings.delay_target().is_none() {
@@ -351,5 +349,5 @@ fn validate(
     })
 }
 
-/// The most topics that one entry deletes. Each visits every consumer group, and the log waits meanwhile.
+/// The maximum number of topics that one entry deletes. Each visits every consumer group, and the log waits meanwhile.
 const DELETIONS_PER_ENTRY: usize = 32;

@@ -1,10 +1,8 @@
 //! The requests of transactional producers, and those that describe them. The rules are in [`crate::transaction`].
 //!
-//! A transaction's coordinator is the *global group* that its id hashes to, which is one of the replicated logs that
-//! every member has. `branches.rs` writes to the other groups.
+//! A transaction's coordinator is the global group that its id hashes to. `branches.rs` writes to the other groups.
 //!
-//! `v2` marks a request of the second transaction protocol (KIP-890). *Log time* is the clock of the replicated logs,
-//! which does not jump when the time of day is set.
+//! `v2` marks a request that uses transaction protocol version 2 (KIP-890).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,8 +37,8 @@ impl KafkaApi {
     ) -> InitProducerIdResponse {
         let InitProducerIdRequest { transactional_id, transaction_timeout_ms: timeout_ms, producer_id, producer_epoch } =
             request;
-        // A timeout above the limit is not refused here. It becomes 0, which the coordinator refuses, so that a missing
-        // right is reported first.
+        // A timeout above the limit is not rejected here. It becomes 0, which the coordinator rejects, so that a
+        // missing permission is reported first.
         let is_allowed = u128::from(timeout_ms.unsigned_abs()) <= self.settings.transaction_timeout_max.as_millis();
         let timeout_ms = if is_allowed { timeout_ms } else { 0 };
         let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });
@@ -129,7 +127,7 @@ impl KafkaApi {
 
     /// Commits or aborts a transaction. With `may_cancel`, an abort also succeeds if no transaction is open.
     ///
-    /// librdkafka aborts even if it could not add a partition, and gives up for good if that fails. Other clients abort
+    /// librdkafka aborts even if it could not add a partition, and treats a failed abort as fatal. Other clients abort
     /// after a commit with an unknown outcome, and must not be told that this worked.
     pub(super) async fn end_txn(
         &self,
@@ -160,7 +158,7 @@ impl KafkaApi {
             Ok(states) => states,
             Err(error) => ids.into_iter().map(|id| failed(id, self.metrics.count(rejection_code(&error)))).collect(),
         };
-        // The coordinator keeps log time, and clients expect the time of day.
+        // The coordinator keeps log time, and clients expect the wall-clock time.
         let wall_offset_ms = self.member_client.clock.now().wall_offset_ms;
         for state in &mut transaction_states {
             if state.transaction_start_time_ms > 0 {
@@ -182,7 +180,7 @@ impl KafkaApi {
         let now_ms = self.member_client.clock.now().log_ms.cast_signed();
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
         let mut transaction_states = match self.list_all(|_| requests::list_transactions(before_ms)).await {
-            // Clients ask every broker and concatenate the lists, so only one broker returns any.
+            // Clients query every broker and concatenate the lists, so only one broker returns any.
             Ok(states) if self.answers_lists().await => states,
             Ok(_) => Vec::new(),
             Err(error) => {
@@ -252,7 +250,7 @@ impl KafkaApi {
         }
     }
 
-    /// Checks the rights to the transactional id, and to the consumer group if `op` names one. Then logs `op`.
+    /// Checks the permissions on the transactional id, and to the consumer group if `op` names one. Then logs `op`.
     async fn change_transaction(&self, permissions: &Permissions, op: Op) -> TransactionReply {
         let group = match &op.action {
             Action::AddConsumerGroup(group_id) | Action::CommitOffsets(OffsetCommitRequest { group_id, .. }) => {

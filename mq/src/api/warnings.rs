@@ -29,9 +29,9 @@ impl RecentWarnings {
     }
 }
 
-/// The least time between two warnings with the same reason.
+/// The minimum time between two warnings with the same reason.
 const INTERVAL: Duration = Duration::from_secs(10);
-/// The most warnings in that time. A client can make up any number of APIs and versions.
+/// The maximum number of warnings in that time. A client can invent any number of APIs and versions.
 const REASONS_MAX: usize = 32;
 
 #[cfg(test)]

@@ -146,7 +146,7 @@ fn after_lz4_frame(input: &[u8], accepts: fn(&[u8], usize) -> bool) -> Option<&[
 }
 
 /// Whether the reference decoder accepts the end of an lz4 block. It needs five literals after the last match, and 12
-/// bytes of room from the start of that match.
+/// bytes of space from the start of that match.
 ///
 /// Source: "LZ4 Block Format Description", "End of block conditions".
 fn has_proper_end(mut block: &[u8], bytes_max: usize) -> bool {

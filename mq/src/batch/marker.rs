@@ -3,7 +3,7 @@
 //! A marker is a control batch with one record. Its key is a version (i16) and a type (i16: 0 aborts, 1 commits). Its
 //! value is a version and the coordinator's epoch (i32). Source: Apache Kafka's documentation, "Control Batches".
 //!
-//! A *gap marker* follows the offsets that a partition has skipped after a restore. It commits nothing, and only moves
+//! A gap marker follows the offsets that a partition has skipped after a restore. It commits nothing, and only moves
 //! readers to the end of the gap. Its producer id is one that is never issued, and says where the gap begins.
 
 use std::collections::BTreeSet;
@@ -22,7 +22,7 @@ pub(crate) struct Marker {
 /// Selects the batches that an application sees, from one partition of one `read_committed` fetch.
 #[derive(Debug)]
 pub struct CommittedFilter {
-    /// The producer id and the first offset of each aborted transaction whose marker has not passed yet.
+    /// The producer id and the first offset of each aborted transaction whose marker has not been seen yet.
     aborted: BTreeSet<(i64, i64)>,
 }
 
@@ -45,7 +45,7 @@ impl CommittedFilter {
     }
 }
 
-/// Counts offsets back from the end of a partition, and leaves out the gaps that restores have made.
+/// Counts offsets back from the end of a partition, and omits the gaps that restores have made.
 ///
 /// Fetch at [`Self::offset`], and pass the first batch to [`Self::skip_gap`], until that returns `false`.
 #[derive(Clone, Debug)]
@@ -61,13 +61,13 @@ impl Countback {
         Self { offsets, count }
     }
 
-    /// Returns the result if no further gap is in the way. It is never before the first of the offsets.
+    /// Returns the result if there is no further gap. It is never before the first of the offsets.
     pub fn offset(&self) -> i64 {
         self.offsets.end.saturating_sub_unsigned(self.count).max(self.offsets.start)
     }
 
-    /// Takes the first batch from [`Self::offset`] on. If that ends a gap, it goes on before the gap. Returns whether
-    /// there is more to look at.
+    /// Takes the first batch from [`Self::offset`] on. If that ends a gap, it continues before the gap. Returns whether
+    /// there is more to check.
     pub fn skip_gap(&mut self, first: &Batch) -> bool {
         let offset = self.offset();
         let Some(gap) = first.gap().filter(|gap| gap.contains(&offset)) else { return false };
@@ -122,7 +122,7 @@ impl BatchView<'_> {
         self.attributes() & CONTROL != 0
     }
 
-    /// Returns where the batch before this one has ended. Only a gap marker begins at another offset.
+    /// Returns where the batch before this one ends. Only a gap marker begins at another offset.
     pub(crate) fn previous_end(self) -> i64 {
         match self.sequence() {
             Some(Sequence { producer_id, .. }) if self.is_marker() && producer_id >= GAP_PRODUCER_MIN => {

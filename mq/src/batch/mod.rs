@@ -6,7 +6,7 @@
 //! 12 leader epoch i32     21 attributes i16    35 max timestamp i64        53 base sequence i32
 //! ```
 //! Big-endian. The length counts from byte 12 and the CRC-32C from byte 21, so assigning offsets needs no new checksum.
-//! Compressed records are validated and then stored as they came. Between validation and storage, the leader epoch of a
+//! Compressed records are validated and then stored unchanged. Between validation and storage, the leader epoch of a
 //! compressed batch says whether all records have a key, so that the state machine need not decompress them. A batch
 //! that an [`Admission`](crate::Admission) has rejected is logged as a bare header, with the reason in that field.
 //!
@@ -36,7 +36,7 @@ pub struct Batch(Bytes);
 pub struct Sequence {
     /// The id that the queue has issued to the producer.
     pub producer_id: i64,
-    /// The producer's epoch. It raises it to restart its sequence numbers at 0.
+    /// The producer's epoch. The producer bumps it to restart its sequence numbers at 0.
     pub epoch: i16,
     /// The sequence number of the first record. After `i32::MAX` comes 0.
     pub first: i32,
@@ -80,12 +80,12 @@ impl Batch {
         let mut copy = bytes.to_vec();
         // Some clients leave this field unset. The time index needs it, and Kafka corrects it too.
         overwrite(&mut copy, MAX_TIMESTAMP, max_timestamp_ms.to_be_bytes());
-        // The state machine cannot decompress, so this field tells it whether a compacted topic may take the batch.
+        // The state machine cannot decompress, so this field tells it whether a compacted topic may accept the batch.
         overwrite(&mut copy, LEADER_EPOCH, if has_keys { ALL_KEYS } else { [0; 4] });
         Ok(Self::seal(copy))
     }
 
-    /// Returns whether [`Batch::parse`] can take tens of milliseconds, because the bytes are compressed or many.
+    /// Returns whether [`Batch::parse`] can take tens of milliseconds, because the bytes are compressed or large.
     pub fn is_slow_to_parse(bytes: &[u8]) -> bool {
         BatchView::first(bytes)
             .is_some_and(|view| view.compression() != Compression::None || view.len() > BATCH_BYTES_DEFAULT)
@@ -203,7 +203,7 @@ impl Batch {
         Ok((records, bytes.len()))
     }
 
-    /// Returns the positions of the first records that `fault` objects to. It gets whether a record has a key, and its
+    /// Returns the positions of the first records that `fault` rejects. It gets whether a record has a key, and its
     /// timestamp. This may decompress the records.
     pub(crate) fn faults<E>(&self, count_max: usize, fault: impl Fn(bool, i64) -> Option<E>) -> Vec<(i32, E)> {
         let Ok(inflated) = self.view().inflate() else { return Vec::new() };
@@ -216,7 +216,7 @@ impl Batch {
         self.view().rejection().is_some()
     }
 
-    /// Returns a header without records that stands for this batch. It keeps the producer's sequence numbers.
+    /// Returns a header without records that represents this batch. It keeps the producer's sequence numbers.
     pub(crate) fn rejected(&self, reason: Rejected) -> Self {
         let mut header = self.0.split_at_checked(HEADER_BYTES).expect("the header is whole").0.to_vec();
         overwrite(&mut header, LEADER_EPOCH, reason.to_header_field());
@@ -353,7 +353,7 @@ impl<'a> BatchView<'a> {
         inflated
     }
 
-    /// Returns the reason, if this header stands for a rejected batch. A valid batch has a record, so no producer can
+    /// Returns the reason, if this header represents a rejected batch. A valid batch has a record, so no producer can
     /// forge one.
     pub(crate) fn rejection(self) -> Option<Rejected> {
         Rejected::ALL
@@ -502,7 +502,10 @@ impl Inflated<'_> {
         for record in self.records() {
             let record = record?;
             require(record.offset == base_offset.wrapping_add(count), "the offsets are not consecutive")?;
-            require(record.deliver_at_ms().is_some(), "triune-deliver-at must be ms since 1970, as decimal digits")?;
+            require(
+                record.deliver_at_ms().is_some(),
+                "triune-deliver-at must be a Unix time in ms, as decimal digits",
+            )?;
             max_timestamp_ms = max_timestamp_ms.max(record.timestamp_ms);
             has_keys &= record.key.is_some();
             count += 1;

@@ -8,7 +8,7 @@
 use bytes::Bytes;
 use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 
-/// The header that holds the time at which a record leaves a delay topic: ms since 1970, as decimal digits.
+/// The header that holds the time at which a record leaves a delay topic: Unix time in ms, as decimal digits.
 pub const DELIVER_AT_HEADER: &str = "triune-deliver-at";
 
 /// One message.
@@ -16,18 +16,18 @@ pub const DELIVER_AT_HEADER: &str = "triune-deliver-at";
 pub struct Record {
     /// The record's position in the partition, assigned by the queue.
     pub offset: i64,
-    /// The producer's time since 1970.
+    /// The producer's timestamp, as Unix time in ms.
     pub timestamp_ms: i64,
     /// The key, if any. Producers usually derive the partition from it.
     pub key: Option<Bytes>,
-    /// The value. `None` differs from an empty one: it marks the key as deleted.
+    /// The value. `None` differs from an empty one: it is a tombstone.
     pub value: Option<Bytes>,
     /// Names and values in the producer's order. A name may repeat.
     pub headers: Vec<(Bytes, Option<Bytes>)>,
 }
 
 impl Record {
-    /// Makes a record without a key, headers or a timestamp.
+    /// Creates a record without a key, headers or a timestamp.
     pub fn new(value: impl Into<Bytes>) -> Self {
         Self { value: Some(value.into()), ..Self::default() }
     }

@@ -1,8 +1,8 @@
 //! Why a batch was rejected before it reached the log.
 //!
 //! Some checks need the decompressed records, so `Admission` makes them outside the state machine. A batch that fails
-//! one still goes through the log, as a bare header that carries the reason. It may repeat a batch that is stored
-//! already, and must then succeed. Only the state machine can tell.
+//! one still goes through the log, as a bare header that carries the reason. It may be a duplicate of a stored batch,
+//! and must then succeed. Only the state machine can tell.
 
 use crate::QueueError;
 

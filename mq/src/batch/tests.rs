@@ -1,4 +1,4 @@
-//! Batches against another encoder, and against damage.
+//! Batches against another encoder, and against corruption.
 
 use super::*;
 

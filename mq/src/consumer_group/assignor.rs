@@ -1,5 +1,5 @@
-//! Divides partitions among the consumers of a consumer group (KIP-848). `consumer.rs` calls it for each new epoch,
-//! and numbers the consumers from 0.
+//! Assigns partitions to the consumers of a consumer group (KIP-848). `consumer.rs` calls it for each new epoch, and
+//! numbers the consumers from 0.
 //!
 //! `uniform` evens out the number of partitions per consumer and moves few of them. `range` gives a consumer the same
 //! partition numbers in each topic, which joins across topics need.

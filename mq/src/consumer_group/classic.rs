@@ -1,20 +1,17 @@
 //! The membership of one consumer group under the classic protocol. `coordinator.rs` passes the operations here.
 //!
-//! A *member* is a consumer, and the *leader* is the member that computes the assignment. A *static* member has an
-//! instance id, which lets it restart without a rebalance. A *stage* is a generation together with a phase.
+//! In this file, a member is a consumer, and the leader is the member that computes the assignment.
 //!
 //! ```text
 //!         join                        all have joined                        the group leader syncs
 //! Empty ───────▶ PreparingRebalance ──────────────────▶ CompletingRebalance ───────────────────────▶ Stable
 //!   ▲                │        ▲       generation + 1             │                                     │
 //!   └────────────────┘        └──────────────────────────────────┴─────────────────────────────────────┘
-//!     nobody is left              a member arrives, changes its protocols, leaves or expires
+//!     no members left             a member arrives, changes its protocols, leaves or expires
 //! ```
 //!
-//! Every replica applies the same operations from a replicated log, and `Entry` describes the log entry of one. A *row*
-//! is a stored key and value. Each change is also written to `Rows`, which collects the rows for the next flush and
-//! counts their bytes against the memory limits (`Budget`). A request that must wait for other members gets a `Wait`,
-//! and the caller asks `outcome` about it after each later operation.
+//! Each change is also written to `Rows`. A request that must wait for other members gets a `Wait`, and the caller
+//! checks `outcome` after each later operation.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -59,7 +56,7 @@ messages! {
         leader: String,
         /// The log time at which a group without members is removed. 0 while it has members.
         expires_ms: u64,
-        /// The longest time for which a commit has asked to keep its offsets, or 0. Only versions 2 to 4 can ask.
+        /// The longest offset retention that a commit has requested, or 0. Only versions 2 to 4 can request one.
         retention_ms: u64,
     }
 
@@ -70,8 +67,8 @@ messages! {
         client_host: String,
         session_timeout_ms: i32,
         rebalance_timeout_ms: i32,
-        /// The member's offers, in order of preference. Empty for a *pending* member, which has an id but has not
-        /// joined.
+        /// The member's supported protocols, in order of preference. Empty for a pending member, which has an id but
+        /// has not joined.
         protocols: Vec<JoinGroupRequestProtocol>,
         assignment: Bytes,
         /// The last generation that the member asked to join.
@@ -114,7 +111,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Applies a JoinGroup. It answers at once if the generation can stay, and otherwise starts or joins a rebalance.
+    /// Applies a JoinGroup. It responds immediately if the generation can stay, and otherwise starts or joins a
+    /// rebalance.
     pub(super) fn join(
         &mut self,
         rows: &mut Rows,
@@ -137,7 +135,7 @@ impl ConsumerGroup {
         let id = if is_new { member_id(&join.client_id, entry.unique) } else { request.member_id.clone() };
         let mut member = previous_id.as_ref().and_then(|id| self.remove(rows, id)).unwrap_or_default();
         member.session_timeout_ms = request.session_timeout_ms;
-        // KIP-394: the first step only hands out an id, so that a lost response leaves no member that others wait for.
+        // KIP-394: the first step only assigns an id, so that a lost response leaves no member that others wait for.
         if is_new && join.two_steps && request.group_instance_id.is_none() {
             self.insert(rows, &id, member);
             let error_code = ErrorCode::MEMBER_ID_REQUIRED;
@@ -155,7 +153,7 @@ impl ConsumerGroup {
                 Phase::Stable if is_new => {
                     previous_id.is_some() && request.protocols.iter().any(|offer| offer.name == self.header.protocol)
                 }
-                // The group leader joins again to ask for a rebalance. Others have only missed the response.
+                // The group leader rejoins to trigger a rebalance. Others have only missed the response.
                 Phase::Stable => !leads && member.protocols == request.protocols,
                 Phase::CompletingRebalance => !is_new && member.protocols == request.protocols,
                 Phase::Empty | Phase::PreparingRebalance => false,
@@ -186,7 +184,7 @@ impl ConsumerGroup {
         Ok(self.await_generation(&id, request))
     }
 
-    /// Answers a member that has asked to join the next generation.
+    /// Responds to a member that is joining the next generation.
     pub(super) fn await_generation(&mut self, id: &str, request: &JoinGroupRequest) -> ConsumerGroupReply {
         self.header.protocol_type.clone_from(&request.protocol_type);
         let wait = self.wait(id, request.group_instance_id.clone(), Phase::PreparingRebalance);
@@ -194,7 +192,7 @@ impl ConsumerGroup {
         self.outcome(&wait).unwrap_or(ConsumerGroupReply::Wait(wait))
     }
 
-    /// Applies a SyncGroup. The leader's brings the assignment, and the others wait for that.
+    /// Applies a SyncGroup. The leader's request carries the assignment, and the others wait for that.
     pub(super) fn sync(
         &mut self,
         rows: &mut Rows,
@@ -267,7 +265,7 @@ impl ConsumerGroup {
             let ids: Vec<_> = expire.member_ids.iter().filter(silent).cloned().collect();
             self.evict(rows, &ids);
             self.end_delay(rows);
-            // A static member keeps its partitions until its session ends, even if it misses a rebalance (KIP-345).
+            // A static member keeps its partitions until its session expires, even if it misses a rebalance (KIP-345).
             if expire.is_overdue
                 && self.stage() == (expire.generation, Phase::PreparingRebalance)
                 && self.has_waiting_member()
@@ -292,7 +290,7 @@ impl ConsumerGroup {
             stage if stage == self.stage() => None,
             // A JoinGroup has waited, and the next generation has formed.
             (_, Phase::PreparingRebalance) => Some(ConsumerGroupReply::Joined(self.joined(&wait.member_id))),
-            // A SyncGroup has waited, and the leader has brought the assignment.
+            // A SyncGroup has waited, and the leader has sent the assignment.
             (generation, _) if self.stage() == (generation, Phase::Stable) => {
                 Some(ConsumerGroupReply::Synced(SyncGroupResponse {
                     protocol_type: Some(self.header.protocol_type.clone()),
@@ -324,7 +322,7 @@ impl ConsumerGroup {
             return self.check_consumer_epoch(&request.member_id, request.generation_id);
         }
         self.check_member(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
-        // Commits are allowed while preparing: that is when members give up their partitions.
+        // Commits are allowed while preparing: that is when members revoke their partitions.
         if self.header.phase == Phase::CompletingRebalance { Err(ErrorCode::REBALANCE_IN_PROGRESS) } else { Ok(()) }
     }
 
@@ -383,7 +381,7 @@ impl ConsumerGroup {
         if !is_well_formed(request) || !self.consumers.is_empty() || has_other_type || !has_common_protocol() {
             return Err(ErrorCode::INCONSISTENT_GROUP_PROTOCOL);
         }
-        // A known member whose row does not grow needs no room, so it can rejoin when the budget is used up.
+        // A known member whose row does not grow needs no more memory, so it can rejoin when the budget is used up.
         let size = |offers: &[JoinGroupRequestProtocol]| -> usize {
             offers.iter().map(|offer| offer.name.len() + offer.metadata.len()).sum()
         };
@@ -502,7 +500,7 @@ impl ConsumerGroup {
         Wait { group_id: self.id.clone(), member_id: member_id.to_owned(), instance_id, stage }
     }
 
-    /// Finds a member. If another one has taken over `instance_id`, the sender is told that it is fenced.
+    /// Finds a member. If another one has taken over `instance_id`, the sender is fenced.
     fn member(&self, id: &str, instance_id: Option<&str>) -> Result<&Member, ErrorCode> {
         match self.members.get(id) {
             Some(member) if instance_id.is_none() || member.instance_id.as_deref() == instance_id => Ok(member),
@@ -565,14 +563,15 @@ pub(super) fn update(member: &mut Member, join: &Join) {
     }
 }
 
-/// Makes a new member's id. `unique` comes from the log entry, so all replicas make the same.
+/// Generates a new member's id. `unique` comes from the log entry, so all replicas generate the same id.
 pub(super) fn member_id(client_id: &str, unique: u128) -> String {
     format!("{}-{unique:032x}", shortened(client_id))
 }
 
 /// Kafka's defaults for `group.min.session.timeout.ms` and `group.max.session.timeout.ms`.
 const SESSION_TIMEOUT_MS: RangeInclusive<i32> = 6_000..=1_800_000;
-/// The most members of one consumer group. A join costs time in proportion to the members and their protocols.
+/// The maximum number of members of one consumer group. A join costs time in proportion to the members and their
+/// protocols.
 pub(super) const MEMBERS_MAX: usize = 1_000;
 const PROTOCOLS_MAX: usize = 16;
 /// The longest protocol name or instance id, which is compared with those of all members. Kafka's client has the same

@@ -1,8 +1,8 @@
 //! The commits of all consumer groups of one log in their order, which Kafka clients read as `__consumer_offsets`.
 //!
-//! Every commit and every deletion of an offset gets the next *position*, and a commit gives up the position of the one
+//! Every commit and every deletion of an offset gets the next position, and a commit vacates the position of the one
 //! that it replaces. That is a fully compacted topic. Nothing is stored twice: the position is part of the offset's
-//! row, and the index here is rebuilt from the rows. Only a deletion has a row of its own, its *tombstone*.
+//! row, and the index here is rebuilt from the rows. Only a deletion has a row of its own, its tombstone.
 //!
 //! 1. The record with the highest position is always kept, so no position is issued twice.
 //! 2. Times never decrease with the position.
@@ -48,9 +48,9 @@ messages! {
 /// The last commit of a consumer group in one partition, or the deletion of that offset.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Commit {
-    /// The place among the commits of its log, which readers see as the record's offset.
+    /// The position among the commits of its log, which readers see as the record's offset.
     pub position: i64,
-    /// Whose offset it is.
+    /// The consumer group and partition of the offset.
     pub key: CommitKey,
     /// The log time of the commit. A deletion has the time of the record before it.
     pub time_ms: u64,
@@ -163,7 +163,7 @@ impl CommitIndex {
         self.slots.last_key_value().map_or(0, |(_, slot)| slot.time_ms)
     }
 
-    /// Finds by bisection a position that has only older records below it, and none of them from it on.
+    /// Finds by binary search a position that has only older records below it, and none of them from it on.
     fn first_since(&self, time_ms: u64) -> i64 {
         let mut low = 0;
         let mut high = self.end();
@@ -180,7 +180,7 @@ impl CommitIndex {
 }
 
 impl Commit {
-    /// Encodes the commit as Apache Kafka does. `wall_offset_ms` is the time of day minus the log time.
+    /// Encodes the commit as Apache Kafka does. `wall_offset_ms` is the wall-clock time minus the log time.
     pub fn to_record(&self, wall_offset_ms: i64) -> Record {
         let timestamp_ms = self.time_ms.cast_signed().saturating_add(wall_offset_ms);
         let encode = |(offset, leader_epoch, metadata)| -> Bytes {

@@ -1,4 +1,5 @@
-//! The membership of one consumer group under the consumer protocol (KIP-848), in which the coordinator assigns.
+//! The membership of one consumer group under the consumer protocol (KIP-848), in which the coordinator computes the
+//! assignment.
 //!
 //! Each change of members, subscriptions or topics starts a group epoch with a new target assignment. Each consumer
 //! moves towards its target in its own heartbeats, and keeps reading the partitions that stay with it:
@@ -11,11 +12,8 @@
 //! 3. The header's generation is the group epoch. In a group with both protocols, the classic members are kept as
 //!    consumers too (`migration.rs`).
 //!
-//! `coordinator.rs` passes each ConsumerGroupHeartbeat to `heartbeat`. The *header* is the stored row of the consumer
-//! group itself. `members` has the members under the classic protocol, and `consumers` those under KIP-848.
-//!
-//! A *row* is a stored key and value. Each change is also written to `Rows`, which collects the rows for the next flush
-//! and counts their bytes against the memory limits (`Budget`). `Entry` describes the log entry that is being applied.
+//! `coordinator.rs` passes each ConsumerGroupHeartbeat to `heartbeat`. `members` has the members under the classic
+//! protocol, and `consumers` those under KIP-848.
 
 use std::collections::BTreeMap;
 
@@ -43,9 +41,9 @@ impl ConsumerGroup {
             return self.serve_consumer(rows, entry, heartbeat);
         }
         self.upgrade(rows, entry, heartbeat)?;
-        // The group has changed, so the caller must store its header even if the consumer is refused.
+        // The group has changed, so the caller must store its header even if the consumer is rejected.
         let answer = self.serve_consumer(rows, entry, heartbeat).unwrap_or_else(ConsumerGroupReply::Code);
-        // If the consumer was refused, only classic members remain, and the group returns to their protocol.
+        // If the consumer was rejected, only classic members remain, and the group returns to their protocol.
         self.downgrade(rows);
         Ok(answer)
     }
@@ -61,7 +59,7 @@ impl ConsumerGroup {
         let known_id = self.identify(request)?;
         let id =
             if request.member_id.is_empty() { member_id("consumer", entry.unique) } else { request.member_id.clone() };
-        // A negative epoch means that the consumer leaves: -1 for good, and -2 to restart.
+        // A negative epoch means that the consumer leaves: -1 permanently, and -2 to restart.
         let (member_epoch, assignment) = if request.member_epoch < JOIN {
             self.depart(rows, &id, request.member_epoch);
             (request.member_epoch, None)
@@ -193,7 +191,7 @@ impl ConsumerGroup {
         Ok(Some(id.clone()))
     }
 
-    /// Lets a consumer leave. A static one that restarts keeps its partitions until its session ends.
+    /// Lets a consumer leave. A static one that restarts keeps its partitions until its session expires.
     fn depart(&mut self, rows: &mut Rows, id: &str, epoch: i32) {
         match self.consumers.get_mut(id) {
             Some(consumer) if epoch == RESTART => {
@@ -218,7 +216,7 @@ impl ConsumerGroup {
         if old == Some(&new) && known_id == Some(id) {
             return Ok(false);
         }
-        // Only growth is checked against the limits, so that existing consumers go on when a limit is reached.
+        // Only growth is checked against the limits, so that existing consumers continue when a limit is reached.
         let grows = old.is_none_or(|old| !new.topics.is_subset(&old.topics) || new.extra_bytes() > old.extra_bytes());
         if grows {
             let others = || self.consumers.iter().filter(|(id, _)| Some(id.as_str()) != known_id);
@@ -238,7 +236,7 @@ impl ConsumerGroup {
 
     /// Starts a new epoch if the subscription of consumer `id` has changed, or one of its topics has.
     pub(super) fn update_target(&mut self, rows: &mut Rows, entry: Entry<'_>, id: &str, resubscribed: bool) {
-        // New partitions enlarge the stored assignments, so they wait until there is room.
+        // New partitions enlarge the stored assignments, so they wait until memory is available.
         let has_room = resubscribed || !rows.are_full(&self.id, Budget::Members);
         let topics_changed = if has_room { self.refresh_topics(entry, id) } else { false };
         if topics_changed || resubscribed {
@@ -250,7 +248,7 @@ impl ConsumerGroup {
     fn refresh_topics(&mut self, entry: Entry<'_>, id: &str) -> bool {
         let topics = self.topics.get_or_insert_default();
         let mut changed = false;
-        // Classic heartbeats are not logged, so the first of the other consumers looks after their topics.
+        // Classic heartbeats are not logged, so the first of the other consumers refreshes their topics.
         let is_first =
             self.consumers.iter().find(|(_, it)| it.classic().is_none()).is_some_and(|(first, _)| first == id);
         let classic = self.consumers.values().take_while(|_| is_first).filter(|it| it.classic().is_some());
@@ -274,7 +272,7 @@ impl ConsumerGroup {
         self.header.generation = self.next_generation();
         self.header.phase = if self.consumers.is_empty() { Phase::Empty } else { Phase::Stable };
 
-        // Static members keep their places when their member ids change.
+        // Static members keep their positions when their member ids change.
         let mut consumers: Vec<_> = self.consumers.iter_mut().collect();
         consumers.sort_by(|(_, a), (_, b)| a.instance_id.cmp(&b.instance_id));
         let mut subscribers = BTreeMap::<_, Vec<_>>::new();
@@ -389,7 +387,8 @@ pub(super) const SESSION_TIMEOUT_MS: i32 = 45_000;
 /// Kafka's default for `group.consumer.heartbeat.interval.ms`.
 pub(crate) const HEARTBEAT_INTERVAL_MS: i32 = 5_000;
 /// The interval of a consumer that has not reached its target. A released partition is unread until its next owner
-/// asks.
+/// sends a heartbeat.
 const RECONCILING_INTERVAL_MS: i32 = 1_000;
-/// The most pairs of a consumer and a topic in one consumer group. Each new target costs time in proportion to them.
+/// The maximum number of pairs of a consumer and a topic in one consumer group. Each new target costs time in
+/// proportion to them.
 pub(super) const SUBSCRIPTIONS_MAX: usize = 100_000;

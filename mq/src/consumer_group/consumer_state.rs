@@ -4,7 +4,7 @@
 //! read it, and `revoking` from when the consumer was told to stop until it confirms that.
 //!
 //! A group can have members of both protocols. A member that speaks the classic protocol is then a `Consumer` too, and
-//! keeps the offers of its JoinGroup in `Extras`. A *pattern* is a regular expression that subscribes to topics.
+//! keeps the protocols of its JoinGroup in `Extras`.
 
 use std::collections::BTreeSet;
 
@@ -26,7 +26,7 @@ messages! {
         topics: BTreeSet<String>,
         assignor: Option<String>,
         epoch: i32,
-        /// The epoch in the consumer's last request. It sends that one again if the response was lost.
+        /// The epoch in the consumer's last request. It resends it if the response was lost.
         known_epoch: i32,
         /// The consumer has lost no partition since the end of this epoch, so commits of all later epochs are safe.
         revoked_epoch: i32,
@@ -40,16 +40,16 @@ messages! {
 messages! {
     /// The additional state of a consumer that has a pattern, or that speaks the classic protocol.
     pub(super) struct Extras {
-        /// The topics that the consumer names beside its pattern.
+        /// The topics that the consumer names in addition to its pattern.
         named: BTreeSet<String>,
         matches: Matches,
-        /// The offers of the consumer's JoinGroup. Empty unless it speaks the classic protocol.
+        /// The protocols of the consumer's JoinGroup. Empty unless it speaks the classic protocol.
         protocols: Vec<JoinGroupRequestProtocol>,
         session_timeout_ms: i32,
     }
 }
 
-/// A flag tells whether the extras follow.
+/// A flag indicates whether the extras follow.
 impl Wire for Option<Extras> {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let is_present: bool = reader.read()?;
@@ -105,7 +105,7 @@ impl Consumer {
         self.assigned.contains(partition) || self.revoking.contains(partition)
     }
 
-    /// Returns the consumer after a heartbeat. A field that the request leaves out keeps its value.
+    /// Returns the consumer after a heartbeat. A field that the request omits keeps its value.
     pub(super) fn updated(
         mut self,
         Heartbeat { request, client_id, client_host, matches }: &Heartbeat,
@@ -152,8 +152,8 @@ impl Consumer {
         self.extras = (!matches.pattern.is_empty()).then(|| Extras { named, matches, ..Extras::default() });
     }
 
-    /// Takes away what is not in the target. Returns whether the client has released all of that. `owned` is what the
-    /// client says it has, or `None` if its request leaves that out.
+    /// Revokes the partitions that are not in the target. Returns whether the client has released all of them. `owned`
+    /// is what the client says it has, or `None` if its request leaves that out.
     pub(super) fn revoke(&mut self, owned: Option<&Partitions>) -> bool {
         let is_released =
             |revoking: &Partitions| revoking.is_empty() || owned.is_some_and(|owned| owned.is_disjoint(revoking));
@@ -177,7 +177,7 @@ impl Consumer {
 pub(super) const JOIN: i32 = 0;
 /// The epoch in a request with which a consumer leaves.
 pub(super) const LEAVE: i32 = -1;
-/// The epoch in a request with which a static consumer leaves in order to come back.
+/// The epoch in a request with which a static consumer leaves temporarily.
 pub(super) const RESTART: i32 = -2;
 
 pub(super) const fn has_subscription(request: &Request) -> bool {

@@ -1,11 +1,9 @@
 //! The replicated state of all consumer groups: creates them, passes operations to them, and removes unused ones.
 //!
-//! The queue's store calls it for each log entry and each read. Here a *group* is always a consumer group. Every change
-//! also goes into [`Rows`], from which the store writes the state file. *Log time* (`stamp_ms`) is the time in the
-//! entries. *Waiters* are the requests that wait for a rebalance.
+//! The queue's store calls it for each log entry and each read. Every change also goes into [`Rows`], from which the
+//! store writes the state file.
 //!
-//! A group's `topics` are `Some` exactly if it uses the protocol of KIP-848. Its *header* is the row with its
-//! generation, its phase and its time of removal.
+//! A group's `topics` are `Some` exactly if it uses the protocol of KIP-848.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +52,7 @@ impl Coordinator {
             Op::Leave(request) => self.change(id, stamp_ms, |group, rows| group.leave(rows, &request.members)),
             Op::Commit(request) => self.change(id, stamp_ms, |group, rows| {
                 group.check_commit(request)?;
-                // A negative time asks for the default retention.
+                // A negative time selects the default retention.
                 let asked_ms = u64::try_from(request.retention_time_ms).unwrap_or(0);
                 group.header.retention_ms = group.header.retention_ms.max(asked_ms);
                 let exists =
@@ -86,7 +84,7 @@ impl Coordinator {
         if now != before
             && let Some(Summary { state, generation, members }) = now
         {
-            tracing::debug!(group = id, state, generation, members, cause = cause(op), "a consumer group has changed");
+            tracing::debug!(group = id, state, generation, members, cause = cause(op), "consumer group state changed");
         }
     }
 
@@ -104,8 +102,8 @@ impl Coordinator {
         }
     }
 
-    /// Removes all members after entries were lost. They join again and continue from the committed offsets, and so
-    /// process the records again whose effects are lost too. `ahead_of` returns where the positions of commits continue.
+    /// Removes all members after entries were lost. They rejoin and continue from the committed offsets, and so
+    /// reprocess the records whose effects were also lost. `ahead_of` returns where the positions of commits continue.
     pub(crate) fn rewind(&mut self, ahead_of: &dyn Fn(i64) -> i64, stamp_ms: u64) {
         let in_use: Vec<_> = self.groups.values().filter(|it| !it.is_empty()).map(|it| it.id.clone()).collect();
         for id in in_use {
@@ -119,7 +117,7 @@ impl Coordinator {
         skip_positions(&mut self.rows, ahead_of);
     }
 
-    /// Answers a query. After [`ConsumerGroupReply::Wait`], the store keeps the request among its waiters.
+    /// Serves a query. After [`ConsumerGroupReply::Wait`], the store keeps the request among its waiters.
     pub fn read(&self, query: Query) -> ConsumerGroupReply {
         match query {
             Query::Offsets(request) => {
@@ -178,7 +176,7 @@ impl Coordinator {
     /// Adds a stored row to a new coordinator. Rows may come in any order.
     ///
     /// # Errors
-    /// If the row is damaged or was written by a newer version.
+    /// If the row is corrupt or was written by a newer version.
     pub fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
         let (id, key) = Key::decode(key)?;
         let value = Bytes::copy_from_slice(value);
@@ -229,7 +227,7 @@ impl Coordinator {
         self.rows.digest
     }
 
-    /// Stores the offsets of a Kafka transaction as *pending*. The caller guarantees that a marker will follow, which
+    /// Stores the offsets of a Kafka transaction as pending. The caller guarantees that a marker will follow, which
     /// commits or drops them.
     pub(crate) fn commit_pending(
         &mut self,
@@ -246,7 +244,7 @@ impl Coordinator {
         results.unwrap_or_else(|code| request.results(|_, _| code))
     }
 
-    /// Stores an offset that a transaction across stores has decided. Neither members nor limits can refuse it.
+    /// Stores an offset that a cross-store transaction has decided. Neither members nor limits can reject it.
     pub(crate) fn commit_decided(&mut self, stamp_ms: u64, id: &str, topic: &str, partition: i32, offset: i64) {
         // It fails only for an invalid id, which the transaction's check has ruled out.
         _ = self.change(id, stamp_ms, |group, rows| {
@@ -352,11 +350,13 @@ const EMPTY_RETENTION_MS: u64 = 600_000;
 /// Explains in a log line why a group has changed.
 fn cause(op: &Op) -> String {
     match op {
-        Op::Join(join) => format!("client {} joins as member {:?}", join.client_id, join.request.member_id),
-        Op::Sync(request) => format!("member {} brings the assignment", request.member_id),
-        Op::Heartbeat(it) => format!("member {} reports with epoch {}", it.request.member_id, it.request.member_epoch),
-        Op::Leave(_) => "members leave".into(),
-        Op::Expire(expire) => format!("a wait has ended; timed out: {:?}", expire.member_ids),
+        Op::Join(join) => format!("client {} joined as member {:?}", join.client_id, join.request.member_id),
+        Op::Sync(request) => format!("member {} sent the assignment", request.member_id),
+        Op::Heartbeat(it) => {
+            format!("member {} sent a heartbeat with epoch {}", it.request.member_id, it.request.member_epoch)
+        }
+        Op::Leave(_) => "members left".into(),
+        Op::Expire(expire) => format!("timeout elapsed; expired members: {:?}", expire.member_ids),
         Op::Commit(_) | Op::DeleteOffsets(_) | Op::Delete(_) => "offsets were committed or deleted".into(),
     }
 }

@@ -1,6 +1,6 @@
-//! How far consumer groups are behind the ends of their partitions, for the metrics and the console.
+//! Consumer lag, for the metrics and the console.
 //!
-//! A consumer group and the partitions that it reads may be in different logs. So each log makes a [`LagReport`] of
+//! A consumer group and the partitions that it reads may be in different logs. So each log builds a [`LagReport`] of
 //! what it has, and [`LagReport::merge`] fills in the rest.
 
 use std::collections::BTreeMap;
@@ -15,7 +15,7 @@ pub struct LagReport {
     pub topics: Vec<(String, Vec<Range<i64>>)>,
     /// The consumer groups, including those without members.
     pub groups: Vec<ConsumerGroupLag>,
-    /// Whether topics or consumer groups were left out to bound the cost, or because their log did not answer.
+    /// Whether topics or consumer groups were omitted to bound the cost, or because their log did not respond.
     pub is_truncated: bool,
 }
 
@@ -43,7 +43,7 @@ pub struct PartitionLag {
 }
 
 impl LagReport {
-    /// Combines the reports of all logs, and leaves out the partitions whose end none of them knows.
+    /// Combines the reports of all logs, and omits the partitions whose end none of them knows.
     pub(crate) fn merge(reports: Vec<Self>) -> Self {
         let mut all = Self::default();
         let mut topics = BTreeMap::<_, Vec<Range<i64>>>::new();

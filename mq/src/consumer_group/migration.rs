@@ -14,8 +14,7 @@
 //! Source: KIP-848, "Supporting Online Consumer Group Upgrade".
 //!
 //! The methods belong to `ConsumerGroup`, and `classic.rs` and `consumer.rs` call them. `members` has the members while
-//! the group uses the classic protocol, and `consumers` has all of them under KIP-848. A consumer's *target* is the
-//! partitions that the coordinator has chosen for it. `Rows` collects the changes to store.
+//! the group uses the classic protocol, and `consumers` has all of them under KIP-848.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -117,7 +116,7 @@ impl ConsumerGroup {
             self.subscription_of(request, known_id.as_ref()).ok_or(ErrorCode::INCONSISTENT_GROUP_PROTOCOL)?;
 
         let id = if is_new { member_id(&join.client_id, entry.unique) } else { request.member_id.clone() };
-        // KIP-394: the first step only hands out an id, with which the client joins again.
+        // KIP-394: the first step only assigns an id, with which the client rejoins.
         if is_new && join.two_steps && request.group_instance_id.is_none() {
             let error_code = ErrorCode::MEMBER_ID_REQUIRED;
             return Ok(ConsumerGroupReply::Joined(JoinGroupResponse {
@@ -152,7 +151,7 @@ impl ConsumerGroup {
         }))
     }
 
-    /// Answers a classic SyncGroup with the assignment that the coordinator has made.
+    /// Responds to a classic SyncGroup with the assignment that the coordinator has made.
     pub(super) fn sync_with_consumers(&self, request: &SyncGroupRequest) -> Result<ConsumerGroupReply, ErrorCode> {
         let consumer =
             self.classic_consumer(&request.member_id, request.group_instance_id.as_deref(), request.generation_id)?;
@@ -220,7 +219,7 @@ impl ConsumerGroup {
         };
         let assigned = partitions(&assignment.assigned, entry);
         let epoch = self.header.generation;
-        // A cooperative member releases partitions only after the rebalance that took them away.
+        // A cooperative member releases partitions only after the rebalance that revoked them.
         let revoking = &partitions(&subscription.owned, entry) - &assigned;
         let consumer = Consumer {
             epoch,
@@ -250,8 +249,8 @@ impl ConsumerGroup {
         }
     }
 
-    /// Decodes the subscription of a JoinGroup, or returns `None` if the member does not fit. The classic members must
-    /// keep an assignor in common, for the time when they are alone again.
+    /// Decodes the subscription of a JoinGroup, or returns `None` if the member is incompatible. The classic members
+    /// must keep an assignor in common, for the time when they are alone again.
     fn subscription_of(&self, request: &JoinGroupRequest, known_id: Option<&String>) -> Option<ClassicSubscription> {
         let others =
             || self.consumers.iter().filter(|(id, _)| Some(*id) != known_id).filter_map(|(_, it)| it.classic());
@@ -288,9 +287,10 @@ fn partitions(topics: &[TopicPartitions], entry: Entry<'_>) -> Partitions {
 }
 
 pub(super) const CONSUMER: &str = "consumer";
-/// The assignors of the stock clients. Others, such as that of Kafka Streams, need data that only their leader has.
+/// The assignors of the standard clients. Others, such as that of Kafka Streams, need data that only their leader has.
 const ASSIGNORS: [&str; 5] = ["range", "roundrobin", "sticky", "cooperative-sticky", "RoundRobinAssigner"];
-/// The most bytes of metadata and assignments that are decoded for one consumer group while an entry is applied.
+/// The maximum number of bytes of metadata and assignments that are decoded for one consumer group while an entry is
+/// applied.
 const READABLE_BYTES_MAX: usize = 4 << 20;
 /// The longest member id that is accepted. It is longer than any that the coordinator issues.
 const MEMBER_ID_BYTES_MAX: usize = 512;

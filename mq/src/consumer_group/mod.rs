@@ -1,6 +1,6 @@
 //! Coordinates consumer groups with Kafka's classic protocol or that of KIP-848, and stores their committed offsets.
 //!
-//! In this module a *group* is always a consumer group, and a *member* is one of its consumers.
+//! In this module a group is always a consumer group, and a member is one of its consumers.
 //!
 //! Unlike in Kafka, every step of a rebalance is a log entry. A client's JoinGroup or SyncGroup can therefore wait at
 //! any replica, and a rebalance continues through a change of leader. There are three parts:
@@ -14,7 +14,7 @@
 //! 1. The coordinator's state depends only on the [`Op`]s and their log entries. Its rows are the whole state.
 //! 2. A generation has one set of members, one group leader and one assignment.
 //! 3. While a group has members, only members of its current generation and transactions commit offsets.
-//! 4. A member expires only after one leader has not heard from it for a whole timeout.
+//! 4. A member expires only after one leader has received no heartbeat from it for a whole timeout.
 //!
 //! In the classic protocol the clients run the assignor, and metadata and assignments are opaque. With KIP-848 the
 //! coordinator runs it. Any heartbeat can change the state then, so each is a log entry, like a commit of offsets.

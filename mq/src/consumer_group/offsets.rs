@@ -2,9 +2,6 @@
 //!
 //! An offset that is sent in a transaction is pending until the transaction's marker. As in Kafka, the offset that was
 //! sent last wins, whichever transaction commits last.
-//!
-//! `Rows` gets every change too. It collects the rows for the next flush, and counts their bytes against the memory
-//! limit.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -34,7 +31,7 @@ messages! {
         metadata: String,
         /// The log time of the commit.
         time_ms: u64,
-        /// The place among all commits of this log. A pending offset has none yet.
+        /// The position among all commits of this log. A pending offset has none yet.
         position: i64,
     }
 
@@ -103,7 +100,7 @@ impl Offsets {
             let mut pending =
                 if is_transactional { self.pending.get(&key).cloned().unwrap_or_default() } else { Vec::new() };
             pending.retain(|other| Some(other.producer_id) != producer_id);
-            // Only a commit that needs more memory is checked against the limit, so that consumers go on when it is
+            // Only a commit that needs more memory is checked against the limit, so that consumers continue when it is
             // reached.
             let grows =
                 !pending.is_empty() || self.get(topic, partition).is_none_or(|old| old.metadata.len() < metadata.len());
@@ -147,7 +144,7 @@ impl Offsets {
         }
     }
 
-    /// Answers an OffsetFetch. `None` selects all partitions with an offset, and a repeated one is answered once.
+    /// Serves an OffsetFetch. `None` selects all partitions with an offset, and a duplicate is returned once.
     ///
     /// With `require_stable`, a partition that has a pending offset gets an error instead.
     pub(super) fn fetch(
@@ -268,8 +265,8 @@ fn write_tombstone(rows: &mut Rows, key: CommitKey, old: &Committed) {
     store_tombstone(rows, position, &tombstone);
 }
 
-/// Passes the positions that readers of the commits can have seen before a rewind. The gap ends with the tombstone of
-/// an offset that cannot exist.
+/// Skips the positions that readers of the commits can have seen before a rewind. The gap ends with the tombstone of an
+/// offset that cannot exist.
 pub(super) fn skip_positions(rows: &mut Rows, ahead_of: &dyn Fn(i64) -> i64) {
     let end = rows.commits.end();
     // A coordinator without rows must stay so, or a restored queue could not spread its names over more groups.
@@ -291,7 +288,7 @@ fn all_of(topic: &str) -> RangeInclusive<TopicPartition> {
     TopicPartition::new(topic, 0)..=TopicPartition::new(topic, i32::MAX)
 }
 
-/// The most open transactions with an offset for the same partition. More than one is unusual.
+/// The maximum number of open transactions with an offset for the same partition. More than one is unusual.
 const PENDING_MAX: usize = 16;
 /// Kafka's default for `offset.metadata.max.bytes`.
 const METADATA_BYTES_MAX: usize = 4096;

@@ -16,21 +16,21 @@ use crate::wire::{
 /// A change of one consumer group. It goes through the log.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Applies a JoinGroup. Answered with [`ConsumerGroupReply::Joined`] or [`ConsumerGroupReply::Wait`].
+    /// Applies a JoinGroup. Returns [`ConsumerGroupReply::Joined`] or [`ConsumerGroupReply::Wait`].
     Join(Join),
-    /// Applies a SyncGroup. Answered with [`ConsumerGroupReply::Synced`] or [`ConsumerGroupReply::Wait`].
+    /// Applies a SyncGroup. Returns [`ConsumerGroupReply::Synced`] or [`ConsumerGroupReply::Wait`].
     Sync(SyncGroupRequest),
     /// Removes the request's `members`. Old versions send `member_id` instead, which the handler copies there.
     Leave(LeaveGroupRequest),
     /// Stores offsets.
     Commit(OffsetCommitRequest),
-    /// Removes a group without members, and its offsets.
+    /// Removes an empty group and its offsets.
     Delete(String),
     /// Removes members that have timed out. The leader's timers propose it.
     Expire(Expire),
     /// Joins, leaves or continues under the protocol of KIP-848.
     Heartbeat(Heartbeat),
-    /// Removes offsets of topics that no member subscribes to. Answered with [`ConsumerGroupReply::Committed`].
+    /// Removes offsets of topics that no member subscribes to. Returns [`ConsumerGroupReply::Committed`].
     DeleteOffsets(OffsetDeleteRequest),
 }
 
@@ -57,7 +57,8 @@ messages! {
         matches: Matches,
     }
 
-    /// The topics that a pattern selects. The broker finds them, because that is slow and depends on the user's rights.
+    /// The topics that a pattern selects. The broker finds them, because that is slow and depends on the user's
+    /// permissions.
     pub struct Matches {
         /// The pattern that was matched. The topics are ignored unless it is the consumer's current one.
         pattern: String,
@@ -75,11 +76,11 @@ messages! {
     }
 }
 
-/// A question that any replica answers from its own state.
+/// A read that any replica serves from its own state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
-    /// Committed offsets. Partitions without one get -1. The group is the one in `group_id`. The first
-    /// of `groups` only names the consumer that asks, if any, so that its epoch can be checked (KIP-848).
+    /// Committed offsets. Partitions without one get -1. The group is the one in `group_id`. The first of `groups` only
+    /// names the requesting consumer, if any, so that its epoch can be checked (KIP-848).
     Offsets(OffsetFetchRequest),
     /// All groups.
     List,
@@ -106,7 +107,7 @@ pub struct Wait {
     pub(super) group_id: String,
     pub(super) member_id: String,
     pub(super) instance_id: Option<String>,
-    /// The generation and the phase that the group must leave before the request is answered.
+    /// The generation and the phase that the group must leave before the request completes.
     pub(super) stage: (i32, Phase),
 }
 
@@ -156,7 +157,7 @@ pub enum Phase {
 }
 
 impl Query {
-    /// Returns the consumer group that is asked about, or `None` if the query concerns all of them.
+    /// Returns the queried consumer group, or `None` if the query concerns all of them.
     pub(crate) fn group_id(&self) -> Option<&str> {
         match self {
             Self::Offsets(OffsetFetchRequest { group_id, .. }) | Self::Wait(Wait { group_id, .. }) => Some(group_id),
@@ -186,10 +187,10 @@ impl Op {
         to_stored(self)
     }
 
-    /// Reverses [`Op::to_bytes`].
+    /// The inverse of [`Op::to_bytes`].
     ///
     /// # Errors
-    /// If the bytes are damaged or were written by a newer version.
+    /// If the bytes are corrupt or were written by a newer version.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         from_stored(bytes)
     }
@@ -243,18 +244,18 @@ impl Wire for Phase {
     }
 }
 
-/// What an operation needs to know about its place in the log. It must be equal at all replicas.
+/// What an operation needs to know about its log entry. It must be equal at all replicas.
 #[derive(Clone, Copy)]
 pub struct Entry<'a> {
-    /// The log time: the milliseconds that the leader has put into the entry. It never goes back.
+    /// The entry's log time.
     pub stamp_ms: u64,
-    /// A number that no other entry has. Member ids are made from it.
+    /// A number that no other entry has. Member ids are derived from it.
     pub unique: u128,
     /// Looks up a topic by its name.
     pub topic: &'a dyn Fn(&str) -> Option<Topic>,
 }
 
-/// Cuts a client id to 255 bytes, because it is stored with each member and becomes part of its id.
+/// Truncates a client id to 255 bytes, because it is stored with each member and becomes part of its id.
 pub(super) fn shortened(client_id: &str) -> &str {
     client_id.split_at(client_id.floor_char_boundary(255)).0
 }

@@ -21,7 +21,7 @@ pub struct RosterEntry {
     pub id: String,
     /// The `group.instance.id` of a static member.
     pub instance_id: Option<String>,
-    /// What the client calls itself.
+    /// The `client.id`.
     pub client_id: String,
     /// The address that it has joined from.
     pub host: String,

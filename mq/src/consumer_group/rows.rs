@@ -1,11 +1,9 @@
-//! The coordinator's rows: their keys, the changes that are not stored yet, their total size and their digest.
-//! A *row* is a key and a value in the state file. The *digest* is a checksum of all rows, by which replicas are
-//! compared. The coordinator calls `put` or `delete` for each change, and `check_room` before it lets a group grow.
+//! The coordinator's rows: their keys, the changes that are not stored yet, their total size and their digest. The
+//! coordinator calls `put` or `delete` for each change, and `check_room` before it lets a group grow.
 //!
-//! Here a *group* is a consumer group. Share groups keep rows of the same form in a table of their own.
+//! Share groups keep rows of the same form in a table of their own.
 //!
-//! The limits on bytes are shared among *families*: ids that differ only in generated parts (see [`family`]). So one
-//! application cannot take them all.
+//! The memory limits are shared fairly by name [`family`], so one application cannot exhaust them.
 
 use std::collections::BTreeMap;
 
@@ -102,7 +100,7 @@ struct Footprint {
     bytes: usize,
 }
 
-/// The accounts of all rows. The values themselves are kept only until they are stored.
+/// The accounting for all rows. The values themselves are kept only until they are stored.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct Rows {
     footprints: BTreeMap<Bytes, Footprint>,
@@ -170,7 +168,7 @@ impl Rows {
         encoded
     }
 
-    /// Whether the group's requests that add data must be refused. One request may overshoot the limit.
+    /// Whether the group's requests that add data must be rejected. One request may overshoot the limit.
     pub(crate) fn are_full(&self, group_id: &str, budget: Budget) -> bool {
         // Any error code will do, because it is dropped.
         self.check_room(group_id, budget, ErrorCode::POLICY_VIOLATION).is_err()
@@ -181,7 +179,7 @@ impl Rows {
         let own = self.by_group.get(group_id).copied().unwrap_or_default();
         let taker = family(group_id);
 
-        // A family may have used up its share of the limit. A small group that has committed offsets is at work, so it
+        // A family may have used up its share of the limit. A small group that has committed offsets is active, so it
         // may still grow until the whole limit is reached.
         let has_room = |usage: &UsageByFamily, bytes: usize, max: usize| {
             let is_small_and_working = own.offsets > 0 && bytes < SMALL_GROUP_BYTES;
@@ -207,7 +205,7 @@ impl Rows {
     /// Updates the digest and the sizes for a row that changes from `old` to `new`.
     fn replace(&mut self, group_id: &str, key: Key<'_>, old: Footprint, new: Footprint) {
         self.digest = self.digest.wrapping_sub(old.hash).wrapping_add(new.hash);
-        // Tombstones have a limit of their own, so that deleting offsets always makes room.
+        // Tombstones have a limit of their own, so that deleting offsets always frees memory.
         if old.bytes == new.bytes || matches!(key, Key::Tombstone(_)) {
             return;
         }

@@ -1,11 +1,10 @@
 //! The session and rebalance timeouts of consumer groups.
 //!
-//! Only the leader of the log keeps them, so classic heartbeats never reach the log. When one runs out, the leader
-//! proposes an [`Expire`]. A *stage* is a consumer group's generation together with its phase.
+//! Only the leader of the log keeps them, so classic heartbeats never reach the log. When one expires, the leader
+//! proposes an [`Expire`].
 //!
-//! A *classic* member uses JoinGroup and SyncGroup, and is in the group's `members`. Under KIP-848 all members are in
-//! `consumers`, including classic ones. Such a consumer also times out if it takes too long to give up the partitions
-//! that it is *revoking*.
+//! A classic member is in the group's `members`. Under KIP-848 all members are in `consumers`, including classic ones.
+//! Such a consumer also times out if it takes too long to revoke partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +21,7 @@ use crate::wire::{ErrorCode, HeartbeatRequest};
 #[derive(Debug)]
 pub(crate) struct Timers {
     by_group: BTreeMap<String, GroupTimeouts>,
-    /// When to look at each group next. Heartbeats do not move these times, so they may be early.
+    /// When to check each group next. Heartbeats do not move these times, so they may be early.
     checks: BTreeSet<(Nanos, String)>,
 }
 
@@ -31,7 +30,7 @@ pub(crate) struct Timers {
 struct GroupTimeouts {
     stage: (i32, Phase),
     stage_began: Nanos,
-    /// When each member was last heard from. A member whose request waits is not listed.
+    /// The time of each member's last heartbeat. A member with a waiting request is not listed.
     heard: BTreeMap<String, Nanos>,
     /// What each consumer is revoking, and since when (KIP-848).
     revoking: BTreeMap<String, (Partitions, Nanos)>,
@@ -44,7 +43,7 @@ struct GroupTimeouts {
 }
 
 impl Timers {
-    /// Starts all timeouts in full, because the previous leader may just have heard from every member.
+    /// Starts all timeouts in full, because the previous leader may just have received a heartbeat from every member.
     pub(crate) fn new(now: Nanos, coordinator: &Coordinator) -> Self {
         let mut timers = Self { by_group: BTreeMap::new(), checks: BTreeSet::new() };
         for group in coordinator.groups.values() {
@@ -67,7 +66,8 @@ impl Timers {
         if group.header.phase == Phase::PreparingRebalance { ErrorCode::REBALANCE_IN_PROGRESS } else { ErrorCode::NONE }
     }
 
-    /// Follows an operation that the coordinator has applied. A member's request counts as a heartbeat.
+    /// Updates the timers after an operation that the coordinator has applied. A member's request counts as a
+    /// heartbeat.
     pub(crate) fn applied(&mut self, now: Nanos, coordinator: &Coordinator, op: &Op) {
         match op {
             // A commit changes neither the members nor the stage.
@@ -148,7 +148,7 @@ impl Timers {
     }
 
     /// Handles the heartbeat of a classic member under KIP-848. One that ignores the request to join for a whole
-    /// rebalance timeout lets its session run out.
+    /// rebalance timeout lets its session expire.
     fn mixed_heartbeat(
         &mut self,
         now: Nanos,
@@ -175,7 +175,7 @@ impl Timers {
         }
     }
 
-    /// Brings the group's timeouts in line with its members and its stage.
+    /// Reconciles the group's timeouts with its members and its stage.
     fn follow(&mut self, now: Nanos, group: &ConsumerGroup) {
         let mut timeouts = self.by_group.remove(&group.id).unwrap_or_default();
         self.checks.remove(&(timeouts.check_at, group.id.clone()));
@@ -187,7 +187,7 @@ impl Timers {
             timeouts.stage_began = now;
         }
 
-        // A waiting member has no session. It gets a full one when its request is answered.
+        // A waiting member has no session. It gets a full one when its request completes.
         timeouts.heard.retain(|id, _| {
             group.consumers.contains_key(id) || group.members.get(id).is_some_and(|member| !group.is_waiting(member))
         });
@@ -230,7 +230,7 @@ impl GroupTimeouts {
         }
     }
 
-    /// When each member times out: at the end of its session, or when a rebalance cannot go on with it.
+    /// When each member times out: at the end of its session, or when a rebalance cannot continue with it.
     fn deadlines<'a>(&'a self, group: &'a ConsumerGroup) -> impl Iterator<Item = (Nanos, &'a String)> {
         let stage_ends = self.stage_ends(group);
         let is_preparing = group.header.phase == Phase::PreparingRebalance;
@@ -250,7 +250,7 @@ impl GroupTimeouts {
         }))
     }
 
-    /// When the next member times out, or the waiting joins must be answered.
+    /// When the next member times out, or the waiting joins must be completed.
     fn first_deadline(&self, group: &ConsumerGroup) -> Nanos {
         let delay_ends = group.delay_ms.map(|ms| self.stage_began.after(span(ms)));
         let joins_wait = group.header.phase == Phase::PreparingRebalance && group.has_waiting_member();
@@ -267,5 +267,5 @@ fn span(ms: i32) -> Nanos {
 }
 
 const PROPOSE_AGAIN_AFTER: Nanos = Nanos::from_secs(1);
-/// The most consumer groups that one tick checks. After an election, all are due at the same time.
+/// The maximum number of consumer groups that one tick checks. After an election, all are due at the same time.
 const CHECKS_MAX: usize = 128;

@@ -25,7 +25,7 @@ impl<T: Copy> Waiters<T> {
         self.by_group.entry(wait.group_id.clone()).or_default().push((ticket, wait));
     }
 
-    /// Answers the requests of one group that have an outcome now.
+    /// Completes the requests of one group that have an outcome now.
     pub(crate) fn wake(
         &mut self,
         coordinator: &Coordinator,
@@ -43,7 +43,8 @@ impl<T: Copy> Waiters<T> {
         }
     }
 
-    /// Answers the requests of all consumer groups that have an outcome, after a snapshot has replaced the coordinator.
+    /// Completes the requests of all consumer groups that have an outcome, after a snapshot has replaced the
+    /// coordinator.
     pub(crate) fn wake_all(&mut self, coordinator: &Coordinator, mut answer: impl FnMut(T, ConsumerGroupReply)) {
         for group_id in self.by_group.keys().cloned().collect::<Vec<_>>() {
             self.wake(coordinator, &group_id, &mut answer);

@@ -1,18 +1,17 @@
-//! The queue in a local folder, without a cluster.
+//! The queue in a local directory, without a cluster.
 //!
 //! ```text
-//! <folder>/state-2      topics, the index of the records, and consumers' offsets
-//! <folder>/segments/    the records
+//! <dir>/state-2      topics, the index of the records, and consumers' offsets
+//! <dir>/segments/    the records
 //! ```
-//! There is no log. Each change is a *checkpoint* of its own: it commits the changed rows and the new records. A
-//! deletion only moves a partition's bounds, and the *sweep* then removes the *chunks*, which are the stored runs of
-//! batches.
+//! There is no log. Each change is its own checkpoint, which commits the changed rows and the new records. A deletion
+//! only moves a partition's bounds, and garbage collection then removes the chunks.
 //!
 //! 1. A change that returns `Ok` is durable. After a crash, the one in progress is complete or absent.
-//! 2. If a checkpoint fails, the state in memory is read again from the disk, so reads show nothing that a crash could
-//!    take back.
-//! 3. Chunks are swept only after the rows that release them are committed. A full disk commits removals first, and no
-//!    log could supply those rows afterwards.
+//! 2. If a checkpoint fails, the state in memory is reloaded from the disk, so reads show nothing that a crash could
+//!    undo.
+//! 3. Chunks are garbage-collected only after the rows that release them are committed. A full disk commits removals
+//!    first, and no log could supply those rows afterwards.
 
 use std::ops::Range;
 use std::path::Path;
@@ -33,10 +32,10 @@ use crate::{
     Record, Scheduler, SegmentStore, TopicDescription, tables,
 };
 
-/// A durable queue in a folder, for one process. It needs the feature `local`.
+/// A durable queue in a directory, for one process. It needs the feature `local`.
 ///
 /// Every change is synced before it returns, so append many records in one call for throughput. Nothing runs in the
-/// background: call [`LocalQueue::clean`] now and then if a topic has retention or compaction, and
+/// background: call [`LocalQueue::clean`] periodically if a topic has retention or compaction, and
 /// [`LocalQueue::deliver_due`] if one delays its records.
 ///
 /// ```
@@ -58,9 +57,9 @@ use crate::{
 #[derive(Debug)]
 pub struct LocalQueue {
     store: Arc<SegmentStore<RedbStore>>,
-    /// `None` after a failure that only opening the folder again can resolve.
+    /// `None` after a failure that only reopening the queue can resolve.
     state: Option<State>,
-    /// Returns the time in ms since 1970.
+    /// Returns the Unix time in ms.
     clock: fn() -> u64,
 }
 
@@ -68,28 +67,30 @@ pub struct LocalQueue {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LocalQueueError {
-    /// The request is invalid, or records are damaged. Nothing has changed.
+    /// The request is invalid, or records are corrupt. Nothing has changed.
     #[error(transparent)]
     Queue(#[from] QueueError),
-    /// The records do not make a valid batch. Nothing has changed.
+    /// The records do not form a valid batch. Nothing has changed.
     #[error(transparent)]
     Batch(#[from] BatchError),
     /// The consumer group's name is empty or too long, or there are too many offsets. Nothing has changed.
     #[error("cannot commit the offset: {0:?}")]
     Offset(ErrorCode),
-    /// Nothing has changed. Read the records with the version that wrote them, and append them to a new folder.
-    #[error("the folder has an older format; read its records with the version that wrote it, and use a new folder")]
+    /// Nothing has changed. Read the records with the version that wrote them, and append them to a new directory.
+    #[error(
+        "the directory has an older format; read its records with the version that wrote it, and use a new directory"
+    )]
     OlderFormat,
-    /// Another process has the folder open, or it cannot be created.
+    /// Another process has the directory open, or it cannot be created.
     #[error(transparent)]
     Lock(#[from] LockError),
-    /// After [`DiskError::NoSpace`] the folder remains usable: make room and retry. After any other error the change
-    /// may or may not have been written: drop the folder and open it again.
+    /// After [`DiskError::NoSpace`] the queue remains usable: free some space and retry. After any other error the
+    /// change may or may not have been written: drop the queue and reopen it.
     #[error(transparent)]
     Store(#[from] StoreError),
 }
 
-/// What the folder keeps in memory.
+/// The in-memory state.
 #[derive(Debug)]
 struct State {
     queue: Queue,
@@ -106,16 +107,17 @@ enum Checkpoint {
 }
 
 impl LocalQueue {
-    /// Opens or creates the folder, and locks it until the result is dropped. It reads the index, but no records.
+    /// Opens or creates the directory, and locks it until the result is dropped. It reads the index, but no records.
     ///
     /// # Errors
-    /// If the folder is locked, cannot be written or has an older format, or its index or a segment file is damaged.
+    /// If the directory is locked, cannot be written or has an older format, or its index or a segment file is corrupt.
     pub fn open(path: impl AsRef<Path>) -> Result<Self, LocalQueueError> {
         let disk = FileDisk::open(path)?;
         Self::open_on(Arc::new(disk), || SystemTime::UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64))
     }
 
-    /// Like [`LocalQueue::open`], with another disk, and a clock in ms since 1970. It serves tests and simulations.
+    /// Like [`LocalQueue::open`], with another disk, and a clock that returns Unix time in ms. It serves tests and
+    /// simulations.
     ///
     /// # Errors
     /// As [`LocalQueue::open`].
@@ -149,7 +151,7 @@ impl LocalQueue {
 
     /// Deletes a topic, its files and its consumers' offsets.
     ///
-    /// On a full disk the files are removed first. If the call then fails or is interrupted, repeat it.
+    /// On a full disk the files are removed first. If the call then fails or is interrupted, retry it.
     ///
     /// # Errors
     /// If the topic does not exist, or the disk fails.
@@ -187,7 +189,7 @@ impl LocalQueue {
     /// Continue after the offset of the last one: compaction leaves gaps.
     ///
     /// # Errors
-    /// If the partition does not exist, `offset` is outside [`LocalQueue::offsets`], or the records are damaged.
+    /// If the partition does not exist, `offset` is outside [`LocalQueue::offsets`], or the records are corrupt.
     pub fn read(&self, topic: &str, partition: i32, mut offset: i64) -> Result<Vec<Record>, LocalQueueError> {
         let queue = &self.state()?.queue;
         let mut records = Vec::new();
@@ -237,7 +239,7 @@ impl LocalQueue {
                     .topic(name)
                     .map(|it| consumer_group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
             };
-            // The coordinator's time stands still, so that offsets do not expire.
+            // The coordinator's clock is fixed, so that offsets do not expire.
             let code = match consumer_groups.apply(Entry { stamp_ms: 0, unique: 0, topic }, &op) {
                 ConsumerGroupReply::Committed(mut topics) => topics.remove(0).partitions.remove(0).error_code,
                 ConsumerGroupReply::Code(code) => code,
@@ -268,12 +270,12 @@ impl LocalQueue {
     /// It can take as long as reading the compacted topics twice. Each step is durable, so a crash loses little work.
     ///
     /// # Errors
-    /// If the disk fails. A partition with damaged records is logged and skipped.
+    /// If the disk fails. A partition with corrupt records is logged and skipped.
     pub fn clean(&mut self) -> Result<(), LocalQueueError> {
         let mut next_topic = Some(String::new());
         while let Some(first_topic) = next_topic {
             let now_ms = (self.clock)();
-            // Without a log, one clock serves as both the log time and the time of day.
+            // Without a log, one clock serves as both the log time and the wall-clock time.
             let mut cleaner = self.state()?.queue.cleaner(&first_topic, now_ms, now_ms);
             while let Some(cleanups) = cleaner.step() {
                 let is_current = self.change(|state, _| Ok(state.queue.clean(&cleanups)))?;
@@ -282,7 +284,7 @@ impl LocalQueue {
             }
             next_topic = cleaner.next_topic().map(str::to_owned);
         }
-        // A crash may have interrupted an earlier sweep.
+        // A crash may have interrupted garbage collection.
         self.sweep()?;
         while self.store.reclaim()? {}
         Ok(())
@@ -291,7 +293,7 @@ impl LocalQueue {
     /// Moves the records of delay topics whose time has come to their targets, each exactly once.
     ///
     /// # Errors
-    /// If the disk fails. A partition with damaged records is logged and skipped.
+    /// If the disk fails. A partition with corrupt records is logged and skipped.
     pub fn deliver_due(&mut self) -> Result<(), LocalQueueError> {
         let step = |State { queue, scheduler, .. }: &mut State, now_ms| {
             queue.release(&scheduler.step(queue.due(now_ms)));
@@ -353,7 +355,7 @@ impl State {
         if !rows.ops.is_empty() {
             store.commit(rows)?;
         }
-        // A folder keeps no committed records in memory.
+        // A local queue keeps no committed records in memory.
         self.queue.rows_done(0);
         Ok(())
     }

@@ -1,4 +1,4 @@
-//! A folder on a simulated disk that loses power, fills up and decays.
+//! A local queue on a simulated disk with power loss, exhausted space and bit rot.
 
 use std::collections::BTreeMap;
 

@@ -1,13 +1,11 @@
 //! Fetch: reads whole batches from several partitions within byte limits (KIP-74).
 //!
-//! A *chunk* is a run of one partition's batches. The newest chunks are in memory. Older ones are *evicted*, and only
-//! the *store* on disk has them. It keeps two *series* for a partition: the chunks that compaction has written, and the
-//! original ones. The oldest records of a tiered topic are only in the *bucket*. An *extent* is one partition's part of
-//! an object there, and is read in *blocks*.
+//! The newest chunks are in memory, and evicted ones only in the store on disk. The oldest records of a tiered topic
+//! are only in the bucket.
 //!
-//! `Queue::fetch` takes what is in memory, and returns a [`FetchPlan`] with one [`Part`] for each partition.
-//! Finishing the plan reads the rest from the store or from the bucket, on a thread that may block. It also guesses
-//! what the consumer will ask for next, as a [`Prefetch`].
+//! `Queue::fetch` takes what is in memory, and returns a [`FetchPlan`] with one [`Part`] for each partition. Finishing
+//! the plan reads the rest from the store or from the bucket, on a thread that may block. It also predicts the
+//! consumer's next fetch, as a [`Prefetch`].
 //!
 //! 1. The result starts with the batch that contains the offset, so it may include earlier records.
 //! 2. Partitions use up the request's limit in their order. The first batch of the result may exceed both limits.
@@ -44,7 +42,7 @@ pub struct Fetch {
 pub struct FetchPartition {
     /// The name of an existing topic.
     pub topic: String,
-    /// Counted from 0.
+    /// The partition index.
     pub partition: i32,
     /// The first record wanted. It may equal the high watermark.
     pub offset: i64,
@@ -79,7 +77,7 @@ impl Fetched {
     /// A consumer ends an entry of `aborted` at its marker. But librdkafka 2.16 skips a marker below its position, and
     /// then drops the producer's later batches although they are committed. Its position is past the start of a
     /// response if the partition has moved to another broker and back while the request waited. Kafka fails such a
-    /// request by its leader epoch, but here any member answers. What remains in the list has no marker to miss.
+    /// request by its leader epoch, but here any member serves it. What remains in the list has no marker to miss.
     pub(crate) fn without_ended_aborts(mut self) -> Self {
         if self.aborted.is_empty() {
             return self;
@@ -145,7 +143,7 @@ struct Read {
     bytes: usize,
 }
 
-/// Completes the parts of one fetch from the store, and guesses the reads of the next fetch.
+/// Completes the parts of one fetch from the store, and predicts the reads of the next fetch.
 struct StoreReads {
     store: Store,
     read_bytes: usize,
@@ -193,7 +191,7 @@ impl Queue {
 
         let last_stable_offset = self.last_stable_offset(id);
         let visible_end = if read_committed { last_stable_offset } else { high_watermark };
-        // A partition gets no room if it has nothing to read, or if the request has named it before.
+        // A partition gets no budget if it has nothing to read, or if the request has named it before.
         let mut bytes_max = 0;
         let mut at_least_one = false;
         if wanted.offset < visible_end && budget.served.insert(id) {
@@ -235,7 +233,7 @@ impl FetchPlan {
 
     /// Like [`Plan::finish`], and also returns a guess at the next fetch if this one leaves records on disk.
     pub(crate) fn finish_with_prefetch(self) -> (Vec<Result<Fetched, QueueError>>, Option<Prefetch>) {
-        // Start the first download of every partition now, so that they wait for the bucket together and not in turn.
+        // Start the first download of every partition now, so that they wait for the bucket concurrently.
         let first_blocks: Vec<_> = self.first_blocks().take(BLOCKS_AHEAD_MAX).collect();
         for block in &first_blocks {
             self.store.prefetch_block(block);
@@ -322,7 +320,7 @@ impl StoreReads {
             None => self.read_store(&mut part),
         };
         let records = &mut part.fetched.records;
-        // The records before a damaged or missing chunk are served. The next fetch starts there and gets the error.
+        // The records before a corrupt or missing chunk are served. The next fetch starts there and gets the error.
         if records.is_empty() && !part.cursor.is_done() {
             // A read that has found nothing without an error means that the records are missing.
             read?;
@@ -333,7 +331,7 @@ impl StoreReads {
                 *shared = Bytes::copy_from_slice(shared);
             }
         }
-        // A consumer that has stopped for lack of room, and not of records, comes back for more.
+        // A consumer that has stopped at the size limit will fetch again.
         let is_out_of_room = part.cursor.bytes_left() == 0 && part.cursor.offset < part.visible_end;
         if is_out_of_room && !records.is_empty() && part.tiered.is_none() {
             // The next fetch also reads the chunk in which it reaches its limit, so read ahead twice that limit.
@@ -401,10 +399,11 @@ pub(crate) const FETCH_BYTES_MAX: usize = 16 << 20;
 /// A result keeps the store's buffers alive, which may hold 1 MiB more than it does. A smaller one is therefore copied.
 const SHARED_BYTES_MIN: usize = 512 << 10;
 
-/// The most that one fetch reads ahead: a quarter of the store's buffer, so that one consumer cannot take all of it.
+/// The maximum that one fetch reads ahead: a quarter of the store's buffer, so that one consumer cannot take all of it.
 const PREFETCH_BYTES_MAX: usize = 8 << 20;
 
-/// The most blocks that one fetch reads ahead. A bucket answers slowly, but serves many requests at once.
+/// The maximum number of blocks that one fetch reads ahead. A bucket has high latency, but serves many requests
+/// concurrently.
 const BLOCKS_AHEAD_MAX: usize = 16;
 
 /// A chunk is read whole, however little of it is wanted. After this much, the remaining partitions return nothing.

@@ -1,7 +1,7 @@
 //! What partitions know about Kafka transactions (KIP-98). [`crate::transaction`] decides their outcomes.
 //!
 //! The queue calls `begin` when it appends a transactional batch, and the coordinator calls `write_marker`. Fetches,
-//! the cleaner and the scheduler of delayed records read the result. A *group* is one replicated log of the queue.
+//! the cleaner and the scheduler of delayed records read the result.
 //!
 //! ```text
 //!  a  b  a  ABORT a  c  b  COMMIT b  c          (letters are producers)
@@ -80,7 +80,7 @@ impl Queue {
         }
     }
 
-    /// Lists the idempotent and transactional producers that partitions remember. A repeated partition is left out.
+    /// Lists the idempotent and transactional producers that partitions remember. A duplicate partition is omitted.
     pub(crate) fn describe_producers(&self, topics: Vec<TopicPartitions>) -> Vec<TopicProducers> {
         let mut described = Vec::with_capacity(topics.len());
         let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
@@ -240,6 +240,6 @@ impl Isolation {
     }
 }
 
-/// About the most aborted transactions in one fetch. The list is made before the size of the read is known, and could
-/// otherwise cover the whole partition.
+/// The approximate maximum number of aborted transactions in one fetch. The list is made before the size of the read is
+/// known, and could otherwise cover the whole partition.
 const ABORTED_PER_READ: usize = if cfg!(test) { 3 } else { 500 };

@@ -1,14 +1,11 @@
-//! [`Queue`]: the state machine of one group's topics, partitions and idempotent producers. A *group* is one replicated
-//! log. A queue that is spread over several groups has one `Queue` in each.
+//! [`Queue`]: the state machine of one group's topics, partitions and idempotent producers.
+//! A queue that is sharded across several groups has one `Queue` in each.
 //!
-//! This file has its state, the changes of topics, the append and the checkpoint. Each submodule adds the methods of
-//! one subject. Records are kept in *chunks*, each a run of consecutive batches of one partition. A *checkpoint* writes
-//! the changed rows and the new chunks to the store, and the *digest* is a hash of all changes, by which replicas are
-//! compared.
+//! This file has its state, the topic changes, the append and the checkpoint. Each submodule adds the methods of one
+//! subject. A checkpoint writes the changed rows and the new chunks to the store on disk.
 //!
-//! The embedder, such as `MqStore`, calls the same changing methods in the same order on every replica. Their `now_ms`
-//! is *log time*, which measures elapsed time and never goes back. The *store* is the ordered store on disk, and the
-//! *bucket* is the object storage of tiered topics. The *sweep* removes the rows of deleted records from the store.
+//! The caller, such as `MqStore`, calls the same mutating methods in the same order on every replica. Their `now_ms` is
+//! log time.
 //!
 //! ```text
 //! append ─▶ open chunk ─ full, or take_rows ─▶ sealed chunk ─ rows_done ─▶ recent chunk ─ evicted ─▶ only in the store
@@ -17,7 +14,7 @@
 //! 1. Results and the digest depend only on the sequence of changes and their arguments, not on checkpoints or reads.
 //! 2. Offsets are assigned from 0, and only `rewind` leaves gaps. Only `cleanup` removes records.
 //! 3. Memory holds a suffix of each partition, and the store holds at least the rest.
-//! 4. A change that fails has no effect, except that old producer state may expire, and a refusal be remembered.
+//! 4. A change that fails has no effect, except that old producer state may expire, and a rejection be remembered.
 
 pub(crate) mod cleanup;
 pub(crate) mod delay;
@@ -91,9 +88,9 @@ pub struct Queue {
     outbox: Outbox,
     /// The offsets of the records that group 0 has sent recently. They are not replicated.
     arrivals: Arrivals,
-    /// What recent requests have concerned, so that a client's older request is refused if it arrives after them.
+    /// The subjects of recent requests, so that a client's older request is rejected if it arrives after them.
     request_seqs: RequestSeqs,
-    /// The time of day minus the log time.
+    /// The wall-clock time minus the log time.
     wall_offset_ms: i64,
 }
 
@@ -102,7 +99,7 @@ pub struct Queue {
 pub struct Append {
     /// The name of an existing topic.
     pub topic: String,
-    /// Counted from 0.
+    /// The partition index.
     pub partition: i32,
     /// The records. The batch's base offset is ignored.
     pub batch: Batch,
@@ -121,7 +118,7 @@ pub struct Appended {
     pub append_time_ms: Option<i64>,
 }
 
-/// Figures for monitoring.
+/// Statistics for monitoring.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "replicated", derive(serde::Serialize))]
 pub struct QueueStats {
@@ -181,8 +178,8 @@ struct Totals {
     /// The log time at which a topic last got a new producer state although it had used up its share of the limit.
     #[prost(uint64, tag = "40")]
     paced_ms: u64,
-    /// When a producer's first batch was last refused for lack of room while the list of such refusals was full. `None`
-    /// if that has never happened.
+    /// When a producer's first batch was last rejected at the producer state limit while the list of such rejections
+    /// was full. `None` if that has never happened.
     #[prost(uint64, optional, tag = "41")]
     unremembered_secs: Option<u64>,
 }
@@ -256,7 +253,7 @@ impl Queue {
         if !self.needs_sweep() {
             return Ok(());
         }
-        // The budget grows with the checkpoint, so that rows go at least as fast as they come.
+        // The budget grows with the checkpoint, so that rows are deleted at least as fast as they are added.
         let mut sweep = Sweep { view: self.store.rows.view()?, budget: SWEEP_ROWS + batch.ops.len(), batch };
         while let Some(&id) = self.partitions.unswept.first()
             && sweep.partition(id, self.partitions.get(id))?
@@ -408,7 +405,7 @@ impl Queue {
         Ok(altered)
     }
 
-    /// Deletes a topic. Its name is free at once, and its segment files with the next checkpoint.
+    /// Deletes a topic. Its name is free immediately, and its segment files with the next checkpoint.
     ///
     /// # Errors
     /// If it does not exist.
@@ -439,25 +436,26 @@ impl Queue {
         id
     }
 
-    /// Sets the time of day minus `now_ms`. Call it after loading, and at the same entries on all replicas.
+    /// Sets the wall-clock time minus `now_ms`. Call it after loading, and at the same entries on all replicas.
     ///
-    /// Unless a method says otherwise, `now_ms` is log time: it measures elapsed time and never goes back. Only the
-    /// timestamps that clients see or send are times of day.
+    /// Unless a method says otherwise, `now_ms` is log time. Only the timestamps that clients see or send are
+    /// wall-clock times.
     pub(crate) const fn set_wall_offset(&mut self, offset_ms: i64) {
         self.wall_offset_ms = offset_ms;
     }
 
-    /// Converts a log time to the time of day.
+    /// Converts a log time to the wall-clock time.
     pub(crate) const fn wall_time_ms(&self, now_ms: u64) -> u64 {
         now_ms.saturating_add_signed(self.wall_offset_ms)
     }
 
-    /// Appends a batch. If it repeats one of its producer's last five, returns the earlier result instead.
+    /// Appends a batch. If it duplicates one of its producer's last five, returns the earlier result instead.
     ///
     /// `now_ms` expires idle producers and must be equal on all replicas.
     ///
     /// # Errors
-    /// If the partition does not exist, or the batch is transactional, out of sequence or against the topic's settings.
+    /// If the partition does not exist, or the batch is transactional, out of sequence or violates the topic's
+    /// settings.
     pub fn append(&mut self, append: &Append, now_ms: u64) -> Result<Appended, QueueError> {
         if append.batch.transaction().is_some() {
             return Err(OUTSIDE_TRANSACTION);
@@ -465,13 +463,13 @@ impl Queue {
         self.append_admitted(append, now_ms)
     }
 
-    /// Like [`Queue::append`], and also takes a transactional batch. The caller guarantees that a marker will follow.
+    /// Like [`Queue::append`], and also accepts a transactional batch. The caller guarantees that a marker will follow.
     pub(crate) fn append_admitted(&mut self, append: &Append, now_ms: u64) -> Result<Appended, QueueError> {
         let topic = self.topics.get(&append.topic).ok_or(QueueError::UnknownTopicOrPartition)?;
         let id = topic.partition(append.partition)?;
         let batch = append.batch.view();
         let end_offset = self.partitions.get(id).end_offset();
-        // The target of a delay topic cannot reject a record later, when there is no producer to tell.
+        // The target of a delay topic cannot reject a record later, when there is no producer to notify.
         let target_allows = self.topics.target_of(topic).map_or(Ok(()), |target| target.check_content(batch));
         let allowed = topic.check_batch(batch, self.wall_time_ms(now_ms)).and(target_allows);
         let append_time_ms = topic.settings.append_time(self.wall_time_ms(now_ms));
@@ -518,7 +516,7 @@ impl Queue {
 
     /// Makes sure that an id which a producer uses is not issued later.
     ///
-    /// The id may come from another cluster, and its new owner's batches would then pass for duplicates.
+    /// The id may come from another cluster, and its new owner's batches would then be mistaken for duplicates.
     fn avoid_producer_id(&mut self, producer_id: i64) {
         // A queue with several groups starts its ids at a random number, which keeps them away from those of other
         // clusters. A group then skips ahead only to an id that is near its own, and so was issued by another group.
@@ -574,7 +572,7 @@ impl Queue {
         self.totals.digest.wrapping_add(self.shares.digest())
     }
 
-    /// Returns figures for monitoring, in constant time.
+    /// Returns statistics for monitoring, in constant time.
     pub(crate) fn stats(&self) -> QueueStats {
         let (objects, tiered_bytes) = self.manifest.size();
         QueueStats {
@@ -594,7 +592,7 @@ impl Queue {
         self.shares.rows.limits = limits;
     }
 
-    /// Keeps the next batches of the producer from overtaking one that was refused for lack of room.
+    /// Keeps the next batches of the producer from overtaking one that was rejected at a limit.
     pub(crate) fn await_retry(&mut self, append: &Append, now_ms: u64) {
         if let Ok(id) = self.topics.partition(&append.topic, append.partition)
             && let Some(sequence) = append.batch.view().sequence()
@@ -606,8 +604,8 @@ impl Queue {
 
     /// Checks that the producer has state in the partition, or may get it.
     ///
-    /// A topic that has had its share of the limit still gets a new state now and then. Returns whether this is such a
-    /// *paced* state, after which the next one must wait.
+    /// A topic that has used its share of the limit still gets a new state periodically. Returns whether this is such a
+    /// rate-limited state, after which the next one must wait.
     fn admit_producer(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) -> Result<bool, QueueError> {
         if self.producers.has_state(id, sequence.producer_id) {
             return Ok(false);
@@ -616,14 +614,14 @@ impl Queue {
         let states_max = self.topics.limits.producer_states;
         let has_room = self.producers.has_room(id, states_max);
         let is_admitted = match self.producers.compare_with_rejected(id, sequence, now_ms) {
-            // This batch follows one that was refused. If it were stored, the retry of the refused one would be out of
-            // sequence, and its records lost.
+            // This batch follows one that was rejected. If it were stored, the retry of the rejected one would be out
+            // of sequence, and its records lost.
             Some(AfterRejection::Overtakes) => false,
             Some(AfterRejection::Retries) => {
                 let waited_ms = now_ms.saturating_sub(self.totals.paced_ms);
                 has_room || self.producers.pace_ms(states_max).is_some_and(|pace_ms| waited_ms >= pace_ms)
             }
-            // No refusal is known for this producer. But if a recent one did not fit into the list, it may have been
+            // No rejection is known for this producer. But if a recent one did not fit into the list, it may have been
             // this producer's. Only a batch with sequence number 0 is then sure to overtake nothing.
             None => {
                 let knows_all = self.totals.unremembered_secs.is_none_or(|secs| producers::is_given_up(secs, now_ms));
@@ -637,13 +635,13 @@ impl Queue {
         Err(QueueError::TooManyProducers)
     }
 
-    /// Remembers that a producer without state has had a batch refused, so that its next ones do not overtake it.
+    /// Remembers that a producer without state has had a batch rejected, so that its next ones do not overtake it.
     fn reject_first_batch(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) {
         // Idle states expire only when a batch arrives. This may be the only producer that is still sending, so its
-        // refused batches must expire them too, or there would never be room.
+        // rejected batches must expire them too, or capacity would never be freed.
         self.expire_producers(now_ms);
         if self.producers.compare_with_rejected(id, sequence, now_ms) == Some(AfterRejection::Overtakes) {
-            // The earlier refusal stays.
+            // The earlier rejection stays.
             return;
         }
         let is_remembered = self.producers.await_retry(id, sequence, now_ms);

@@ -1,13 +1,10 @@
 //! ListOffsets: finds the ends of a partition, or the first record at or after a time (KIP-79).
 //!
-//! A *chunk* is a run of one partition's batches. The newest chunks are in memory, and the *store* on disk has the
-//! older ones. Below `local_start`, a tiered topic has its records only in the *bucket*, where *extents* locate them.
-//!
 //! Timestamps come from producers and can be in any order. Their running maximum is sorted, so the search uses that.
-//! The maximum includes records that are gone, so it only tells where to begin.
+//! The maximum includes records that are gone, so it only indicates where to begin.
 //!
-//! [`Queue::list_offsets`] answers at once what needs no records. For a time it returns a [`TimeSearch`], which reads
-//! the bucket, the store and the chunks in memory in that order when the plan is finished.
+//! [`Queue::list_offsets`] immediately resolves the queries that need no records. For a time it returns a
+//! [`TimeSearch`], which reads the bucket, the store and the chunks in memory in that order when the plan is finished.
 
 use std::ops::Range;
 
@@ -26,7 +23,7 @@ use crate::batch::record::RecordView;
 pub struct OffsetQuery {
     /// The name of an existing topic.
     pub topic: String,
-    /// Counted from 0.
+    /// The partition index.
     pub partition: i32,
     /// What to find.
     pub target: OffsetTarget,
@@ -35,9 +32,9 @@ pub struct OffsetQuery {
 /// What an [`OffsetQuery`] looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OffsetTarget {
-    /// The lowest offset.
+    /// The log start offset.
     Earliest,
-    /// The lowest offset that has a local copy.
+    /// The local log start offset.
     EarliestLocal,
     /// The last offset in the bucket.
     LatestTiered,
@@ -49,7 +46,7 @@ pub enum OffsetTarget {
     LastStable,
     /// The first record with the highest timestamp.
     MaxTimestamp,
-    /// The first record whose timestamp is at least this, in ms since 1970.
+    /// The first record whose timestamp is at least this Unix time in ms.
     Time(i64),
 }
 
@@ -69,7 +66,7 @@ pub struct OffsetsPlan {
     searches: Vec<Result<Search, QueueError>>,
 }
 
-/// One query of a plan: answered already, or still to be searched for.
+/// One query of a plan: resolved already, or still to be searched for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Search {
     Done { offset: i64 },
@@ -100,8 +97,8 @@ struct TimeSearch {
 }
 
 impl Queue {
-    /// Looks up offsets. It may *seal* the newest chunk, so that later appends begin another one. That changes no
-    /// result. Each search by time can read 1 MiB from disk.
+    /// Looks up offsets. It may seal the newest chunk, so that later appends begin another one. That changes no result.
+    /// Each search by time can read 1 MiB from disk.
     pub fn list_offsets(&mut self, queries: &[OffsetQuery]) -> OffsetsPlan {
         OffsetsPlan { searches: queries.iter().map(|query| self.search(query)).collect(), store: self.store.clone() }
     }
@@ -151,7 +148,7 @@ impl Queue {
         if !has_reached_time {
             return Ok(Search::Done { offset: -1 });
         }
-        // `evicted` describes the records that have left memory.
+        // `evicted` describes the records that were evicted from memory.
         let evicted = partition.evicted();
         let in_store = evicted.max_timestamp_ms.is_some_and(|ms| ms >= timestamp_ms);
         // The plan can share a sealed chunk, but would have to copy the open one.
@@ -271,6 +268,6 @@ impl TimeSearch {
     }
 }
 
-/// The most that one search reads. A deleted record with a timestamp far ahead makes the time index useless. The search
-/// then gives up and returns an earlier record, so that a consumer misses nothing.
+/// The maximum that one search reads. A deleted record with a timestamp far ahead makes the time index useless. The
+/// search then stops and returns an earlier record, so that a consumer misses nothing.
 const READ_BYTES_MAX: usize = 32 << 20;

@@ -1,12 +1,12 @@
 //! The total order of all records in one group, so that a consumer can read several partitions in the order of the
 //! appends.
 //!
-//! A *group* is one replicated log. Each append calls `RunStarts::note`. The request FetchOrder calls
-//! `Queue::total_order`, and finishes the resulting `OrderPlan` on a thread that may read the disk.
+//! Each append calls `RunStarts::note`. The request FetchOrder calls `Queue::total_order`, and finishes the resulting
+//! `OrderPlan` on a thread that may read the disk.
 //!
-//! A record's *position* is the number of records that the group had appended before it. A *run* is a series of records
-//! with consecutive positions in one partition. The difference between position and offset, its *shift*, is constant
-//! within a run, so a partition stores one *run start* of a few bytes for each run:
+//! A record's position is the number of records that the group had appended before it. A run is a series of records
+//! with consecutive positions in one partition. The difference between position and offset, its shift, is constant
+//! within a run, so a partition stores one run start of a few bytes for each run:
 //!
 //! ```text
 //! position      0  1  2  3  4  5
@@ -35,7 +35,7 @@ use crate::QueueError;
 pub struct OrderQuery {
     /// The name of an existing topic.
     pub topic: String,
-    /// Counted from 0.
+    /// The partition index.
     pub partition: i32,
     /// The offset of the record. It may equal the high watermark.
     pub offset: i64,
@@ -84,7 +84,7 @@ pub(super) struct RunStarts {
 }
 
 impl Queue {
-    /// Finds the order in which the next records of these partitions were appended. A repeated partition is ignored.
+    /// Finds the order in which the next records of these partitions were appended. A duplicate partition is ignored.
     ///
     /// # Errors
     /// If a partition is not in this group, or an offset is outside its partition.
@@ -112,7 +112,7 @@ impl Queue {
 impl OrderPlan {
     /// Returns the next runs in order, and reads the store for it.
     ///
-    /// The list is bounded, so ask again from where it ends. It also ends before the first record of an open Kafka
+    /// The list is bounded, so query again from where it ends. It also ends before the first record of an open Kafka
     /// transaction. It is empty only if no record follows, or such a record is next.
     ///
     /// # Errors
@@ -134,7 +134,7 @@ impl OrderPlan {
 impl Part {
     /// Appends about `runs_max` runs at most to `out`, each with its position.
     ///
-    /// Returns a position below which it has left out no record: `u64::MAX` if it has listed all.
+    /// Returns a position below which it has omitted no record: `u64::MAX` if it has listed all.
     fn list_runs(
         mut self,
         store: &Store,
@@ -146,7 +146,7 @@ impl Part {
         if self.unread.start < next {
             out.push((0, OrderedRange { query: self.query, offsets: self.unread.start..next }));
         }
-        // A run start takes at least two bytes, which bounds the runs in a row. One more row is read because the first
+        // A run start takes at least two bytes, which bounds the runs per row. One more row is read because the first
         // may end just after `next`.
         let rows_max = runs_max.div_ceil(ROW_BYTES / 2).min(ROWS_MAX - 1) + 1;
         self.recent.extend(store.read_run_starts(self.id, next, rows_max)?);
@@ -180,7 +180,8 @@ impl Part {
 impl RunStarts {
     pub(super) const NONE: Self = Self { encoded: Vec::new(), last_offset: 0, last_shift: 0 };
 
-    /// Notes the position of the next batch. Returns the earlier run starts if they fill a row, which ends at `offset`.
+    /// Records the position of the next batch. Returns the earlier run starts if they fill a row, which ends at
+    /// `offset`.
     pub(super) fn note(&mut self, offset: i64, position: u64) -> Option<Bytes> {
         let offset = offset.cast_unsigned();
         let shift = position.wrapping_sub(offset);
@@ -213,9 +214,9 @@ fn decode(mut run_starts: &[u8], end: i64) -> impl Iterator<Item = (i64, u64)> {
 pub(super) const GAP_POSITION: u64 = 1 << 63;
 /// About the most that the run starts add to a partition's row and to its memory.
 const ROW_BYTES: usize = if cfg!(test) { 8 } else { 256 };
-/// The most rows of run starts that a plan reads for one partition.
+/// The maximum number of rows of run starts that a plan reads for one partition.
 const ROWS_MAX: usize = 16;
-/// About the most runs in one plan.
+/// The approximate maximum number of runs in one plan.
 const RUNS_MAX: usize = if cfg!(test) { 12 } else { 1 << 16 };
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! One partition: its end, and its newest batches in memory.
 //!
-//! A *chunk* is a run of consecutive batches, and one row in the *store* on disk. The *open* chunk takes appends. It is
-//! *sealed* when it is full or a checkpoint needs it, and *evicted* from memory some time after the store has it.
-//! `partitions.rs` decides when.
+//! Each chunk is one row in the store. The open chunk receives appends. It is sealed when it is full or a checkpoint
+//! needs it, and evicted from memory some time after the store has it. `partitions.rs` decides when.
 //!
 //! ```text
 //! 0 ── only in the store ──┬── sealed chunks ──┬── open chunk ──┐
@@ -27,7 +26,7 @@ use crate::batch::BatchView;
 /// The state of one partition. A [`Prefix`] describes all its records below some offset.
 #[derive(Debug)]
 pub(super) struct Partition {
-    /// The records that have left memory.
+    /// The records that were evicted from memory.
     evicted: Prefix,
     /// Each chunk with the prefix that it ends.
     sealed: VecDeque<(Prefix, Bytes)>,
@@ -35,9 +34,9 @@ pub(super) struct Partition {
     open: Vec<u8>,
     /// All records that were ever appended.
     end: Prefix,
-    /// How far retention and compaction have come. `None` before the first of them.
+    /// The progress of retention and compaction. `None` before the first of them.
     progress: Option<Box<Progress>>,
-    /// Where the newest records stand in the order of appends across partitions (`order.rs`).
+    /// The positions of the newest records in the order of appends across partitions (`order.rs`).
     pub(super) run_starts: RunStarts,
     /// Which records have been moved to the target. Only a delay topic has it.
     pub(super) schedule: Option<Box<Schedule>>,
@@ -67,7 +66,7 @@ pub(super) struct Row {
 impl Partition {
     pub(super) const EMPTY: Self = Self::ending_at(Prefix { end_offset: 0, bytes: 0, max_timestamp_ms: None });
 
-    /// Makes a partition whose records are all in the store.
+    /// Creates a partition whose records are all in the store.
     pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, run_starts, schedule }: Row) -> Self {
         Self { run_starts, schedule, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
     }
@@ -228,7 +227,7 @@ impl Partition {
     }
 }
 
-/// Whether a batch is too large to share its chunk. Such a chunk is sealed at once, so fetches need not copy it.
+/// Whether a batch is too large to share its chunk. Such a chunk is sealed immediately, so fetches need not copy it.
 pub(super) const fn is_chunk_of_its_own(batch: BatchView<'_>) -> bool {
     batch.len() >= 64 << 10
 }

@@ -1,14 +1,12 @@
 //! All partitions that have records: their rows, the time index, and the memory that their chunks share.
 //!
-//! A *chunk* is a run of one partition's batches. It is *sealed* when it gets no more, *taken* when `take_rows` has put
-//! it into a checkpoint, and *committed* when `rows_done` reports that checkpoint as durable.
+//! A chunk is sealed when it accepts no more batches, taken when `take_rows` has put it into a checkpoint, and
+//! committed when `rows_done` reports that checkpoint as durable.
 //!
-//! `Queue` calls this file for each append, cleanup and checkpoint. A *checkpoint* writes the changed rows to the
-//! store. The *time index* (`TIMES`) has a row for each MiB of a partition, with the highest timestamp so far. *Run
-//! starts* (`ORDER`) record the order of appends across partitions. The *sweep* deletes the rows of records that are
-//! gone.
+//! `Queue` calls this file for each append, cleanup and checkpoint. The time index (`TIMES`) has a row for each MiB of
+//! a partition, with the highest timestamp so far. Run starts (`ORDER`) record the order of appends across partitions.
 //!
-//! Chunks leave memory in the order in which they were sealed, and only after they are committed.
+//! Chunks are evicted in the order in which they were sealed, and only after they are committed.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::take;
@@ -61,7 +59,7 @@ struct Chunks {
     rows: BTreeMap<u64, StoreBatch>,
 }
 
-/// What `take_rows` has handed out since the last `rows_done`.
+/// What `take_rows` has returned since the last `rows_done`.
 #[derive(Debug, Default)]
 struct Taken {
     bytes: usize,
@@ -87,7 +85,7 @@ impl Partitions {
             all.set_progress(id, progress);
             Ok(())
         })?;
-        // `set_progress` has noted the loaded rows as changed, but the store has them.
+        // `set_progress` has marked the loaded rows as changed, but the store has them.
         all.cleaned.clear();
         Ok(all)
     }
@@ -126,8 +124,7 @@ impl Partitions {
         self.unstored_run_starts.range((id, offset + 1)..=(id, i64::MAX)).map(|((_, end), row)| (*end, row.clone()))
     }
 
-    /// Appends a batch, and returns the offsets of its records. `position` is the place of the first in the total
-    /// order.
+    /// Appends a batch, and returns the offsets of its records. `position` is that of the first in the total order.
     pub(super) fn append(&mut self, id: PartitionId, batch: BatchView<'_>, position: u64) -> Range<i64> {
         self.append_from(id, batch, 0, position)
     }
@@ -220,9 +217,9 @@ impl Partitions {
         }
         self.topic_deleted = true;
         self.unstored_run_starts.retain(|(id, _), _| id.topic != topic);
-        // The sweep deletes only the rows that it finds in the store. A checkpoint that a full disk has rejected is
-        // committed later, perhaps after the sweep, and would leave rows of this topic forever. So each taken row gets
-        // a removal here.
+        // Garbage collection deletes only the rows that it finds in the store. A checkpoint that a full disk has
+        // rejected is committed later, perhaps after garbage collection, and would leave rows of this topic forever. So
+        // each taken row gets a removal here.
         let keys = self.taken.keys.remove(&topic).unwrap_or_default();
         let ops = keys.into_iter().map(|(table, key)| (table, key, None)).collect();
         self.chunks.rows.insert(topic, StoreBatch { ops });
@@ -257,7 +254,7 @@ impl Partitions {
         self.taken.chunks = self.chunks.order.len();
     }
 
-    /// Notes that all taken rows are committed, and evicts committed chunks until `recent_bytes_max` remain.
+    /// Records that all taken rows are committed, and evicts committed chunks until `recent_bytes_max` remain.
     pub(super) fn rows_done(&mut self, recent_bytes_max: usize) {
         let taken = take(&mut self.taken);
         self.unwritten_bytes -= taken.bytes;
@@ -272,7 +269,7 @@ impl Partitions {
                 partition.committed_compacted_end = start;
                 partition.end_at_compaction = end;
             }
-            // The earlier sweep could not see the chunks of this checkpoint.
+            // The previous garbage collection pass could not see the chunks of this checkpoint.
             self.unswept.insert(id);
         }
         for _ in 0..taken.chunks {

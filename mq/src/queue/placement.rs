@@ -1,5 +1,4 @@
-//! Which *group*, that is which replicated log, has which partition of a topic. Data groups, which have only
-//! partitions, are numbered from 2000.
+//! Maps the partitions of a topic to groups. Data groups are numbered from 2000.
 //!
 //! A topic gets its [`Placement`] when it is created, and keeps it. With `first` 1, `cycle` 3 and `base` 2000, the
 //! partitions 0, 1, 2 and 3 are in the groups 2001, 2002, 2000 and 2001.
@@ -10,7 +9,7 @@ pub struct Placement {
     /// The group of partition 0, counted from `base`.
     #[prost(uint32, tag = "1")]
     pub(super) first: u32,
-    /// The partitions go round this many groups. With 0, all are in `first`.
+    /// The partitions are assigned round-robin to this many groups. With 0, all are in `first`.
     #[prost(uint32, tag = "2")]
     pub(super) cycle: u32,
     /// The lowest group of the cycle: 0, or the first data group.

@@ -1,11 +1,11 @@
 //! Reads in two steps, so that the thread that owns the queue never waits for a disk.
 //!
-//! The queue decides a read and returns a [`Plan`]. Another thread finishes it, and gets the records that have left
-//! memory through [`Store`], which this file also has.
+//! The queue decides a read and returns a [`Plan`]. Another thread finishes it, and gets the evicted records through
+//! [`Store`].
 //!
-//! A *chunk* is a run of one partition's batches. The store keeps a partition as two *series* of chunks, each chunk
-//! under its end offset: those that compaction has written, and after them the original ones. The oldest records of a
-//! tiered topic are in the *bucket* instead, and are read in *blocks*.
+//! The store keeps a partition as two series of chunks, each chunk under its end offset: those that compaction has
+//! written, and after them the original ones. The oldest records of a tiered topic are in the bucket instead, and are
+//! read in blocks.
 
 use std::fmt;
 use std::sync::Arc;
@@ -83,9 +83,8 @@ impl Store {
         }
     }
 
-    /// Visits the rows of the time index that state a size, oldest first, while `visit` returns true. The *time index*
-    /// has a row for each MiB of a partition. Each gives the size and the highest timestamp of all records below an
-    /// offset.
+    /// Visits the rows of the time index that state a size, oldest first, while `visit` returns true. Each row gives
+    /// the size and the highest timestamp of all records below an offset.
     pub(super) fn scan_time_index(
         &self,
         id: PartitionId,
@@ -174,7 +173,7 @@ type Visit<'a> = dyn FnMut(&Bytes) -> bool + 'a;
 /// Why a scan ended.
 #[derive(PartialEq)]
 enum End {
-    /// The visitor has had enough.
+    /// The visitor stopped the scan.
     Stopped,
     /// No chunk follows.
     LastChunk,
@@ -202,6 +201,6 @@ fn missing(id: PartitionId, offset: i64) -> QueueError {
 }
 
 fn failed(id: PartitionId, error: &StoreError) -> QueueError {
-    tracing::error!(?id, %error, "cannot read records from disk");
+    tracing::error!(?id, %error, "failed to read records from disk");
     QueueError::Storage
 }

@@ -1,7 +1,7 @@
-//! Long polls: fetches that wait for records. They are local to one replica.
+//! Long polls: fetches that wait for records, like Kafka's delayed fetches. They are local to one replica.
 //!
-//! `MqStore` passes each fetch to `Polls::fetch`, and calls `Polls::wake` in each turn. A *ticket* identifies the
-//! request, so that it can be answered later.
+//! `MqStore` passes each fetch to `Polls::fetch`, and calls `Polls::wake` in each turn. A ticket identifies the
+//! request, so that it can be completed later.
 //!
 //! A waiting fetch holds no records, and an append costs time only for the fetches on its partition.
 
@@ -18,7 +18,7 @@ use super::rows::PartitionId;
 pub(crate) struct Polls<T> {
     by_ticket: BTreeMap<T, Poll>,
     by_deadline: BTreeSet<(Nanos, T)>,
-    /// The fetches that wait on each partition, with how far the partition had come when they last counted it.
+    /// The fetches that wait on each partition, with the partition's end when they last counted it.
     by_partition: BTreeMap<PartitionId, BTreeMap<T, Counted>>,
 }
 
@@ -41,7 +41,7 @@ struct Poll {
 }
 
 impl<T: Copy + Ord> Polls<T> {
-    /// Answers a fetch, or returns `None` and keeps it for [`Polls::wake`].
+    /// Completes a fetch, or returns `None` and keeps it for [`Polls::wake`].
     pub(crate) fn fetch(&mut self, queue: &Queue, now: Nanos, ticket: T, fetch: Fetch) -> Option<FetchPlan> {
         let plan = queue.fetch(&fetch);
         // A fetch that has an error or leaves records unread gains nothing by waiting, so it lacks 0 bytes.
@@ -58,8 +58,8 @@ impl<T: Copy + Ord> Polls<T> {
         None
     }
 
-    /// Answers the fetches that have enough records or have reached their deadline. Call it after changing the queue
-    /// and at [`Polls::next_deadline`]. With [`Nanos::MAX`], or after a topic was deleted, it answers all.
+    /// Completes the fetches that have enough records or have reached their deadline. Call it after changing the queue
+    /// and at [`Polls::next_deadline`]. With [`Nanos::MAX`], or after a topic was deleted, it completes all.
     pub(crate) fn wake(&mut self, queue: &mut Queue, now: Nanos, mut answer: impl FnMut(T, FetchPlan)) {
         let (grown, topic_deleted) = queue.partitions.take_changes();
         let due = self.by_deadline.iter().take_while(|(deadline, _)| topic_deleted || *deadline <= now);

@@ -1,7 +1,7 @@
 //! Idempotent producers: for each producer and partition, the epoch and the last five batches (KIP-98, KIP-360).
 //!
-//! `Queue` calls `check` before it appends a batch with sequence numbers, and `record` afterwards. A *state* is what
-//! one partition remembers of one producer. All topics share a limit on the number of states.
+//! `Queue` calls `check` before it appends a batch with sequence numbers, and `record` afterwards. All topics share a
+//! limit on the number of producer states.
 //!
 //! | the batch | result |
 //! |--|--|
@@ -16,8 +16,8 @@
 //! been dropped, any sequence number is accepted. State is dropped only after a day without appends, or with its
 //! topic. When there is too much of it, the topic that has most accepts further producers only slowly.
 //!
-//! A first batch that is refused for lack of room is *awaited* for a while: the producer's next batch may be on its
-//! way, find room, and overtake it.
+//! A first batch that is rejected at the limit is remembered for a while. Otherwise the producer's next batch, which
+//! may be in flight, could be admitted and overtake it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -39,7 +39,7 @@ pub(super) struct Producers {
     by_age: BTreeSet<(u64, Key)>,
     /// The number of states, by the topic's number.
     counts: UsageByFamily,
-    /// The refused first batch of pairs that have no state.
+    /// The rejected first batch of pairs that have no state.
     awaited: BTreeMap<Key, Producer>,
     awaited_by_age: BTreeSet<(u64, Key)>,
     dirty: BTreeSet<Key>,
@@ -56,7 +56,7 @@ struct Producer {
     /// The log time of the last append. Whole seconds spare most appends an update of `by_age`.
     #[prost(uint64, tag = "3")]
     used_secs: u64,
-    /// Set in the row of a refusal: a batch with this first sequence number was refused at `used_secs`.
+    /// Set in the row of a rejection: a batch with this first sequence number was rejected at `used_secs`.
     #[prost(int32, optional, tag = "4")]
     awaited: Option<i32>,
     /// The producer's batches after `batches` may have been lost in a rewind, although they were acknowledged.
@@ -64,7 +64,7 @@ struct Producer {
     may_skip: bool,
 }
 
-/// The sequence numbers of a batch, and its place in the partition.
+/// The sequence numbers of a batch, and its offset in the partition.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(super) struct Span {
     #[prost(int32, tag = "1")]
@@ -80,12 +80,12 @@ pub(super) struct Span {
     precedes_abort: bool,
 }
 
-/// How a batch relates to the refused first batch of its producer.
+/// How a batch relates to the rejected first batch of its producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AfterRejection {
-    /// The batch follows the refused one, and must not be stored before it.
+    /// The batch follows the rejected one, and must not be stored before it.
     Overtakes,
-    /// The batch is the refused one or an earlier one, or it begins another epoch.
+    /// The batch is the rejected one or an earlier one, or it begins another epoch.
     Retries,
 }
 
@@ -112,7 +112,7 @@ impl Producers {
         let ages =
             |all: &BTreeMap<Key, Producer>| BTreeSet::from_iter(all.iter().map(|(key, it)| (it.used_secs, *key)));
         assert_eq!(ages(&self.by_key), self.by_age, "a producer would expire at the wrong time");
-        assert_eq!(ages(&self.awaited), self.awaited_by_age, "a refused batch would be forgotten at the wrong time");
+        assert_eq!(ages(&self.awaited), self.awaited_by_age, "a rejected batch would be forgotten at the wrong time");
         for ((id, _), producer) in &self.by_key {
             let offsets = producer.batches.iter().map(|span| span.base_offset).chain([end_offset(*id)]);
             assert!(offsets.is_sorted_by(|a, b| a < b), "a repeated batch would get an offset that it never had");
@@ -159,14 +159,14 @@ impl Producers {
         self.counts.has_room(id.topic, 1, states_max)
     }
 
-    /// Returns the time between new states of topics that have had their share, or `None` if nothing is free. At this
-    /// pace, the free states last until old ones expire.
+    /// Returns the time between new states of topics that have used their share, or `None` if nothing is free. At this
+    /// rate, the free states last until old ones expire.
     pub(super) fn pace_ms(&self, states_max: usize) -> Option<u64> {
         let free = states_max.saturating_sub(self.len());
         (IDLE_SECS_MAX * 1000).checked_div(free as u64)
     }
 
-    /// Compares a batch with its producer's refused first batch. Returns `None` if no refusal is remembered.
+    /// Compares a batch with its producer's rejected first batch. Returns `None` if no rejection is remembered.
     pub(super) fn compare_with_rejected(
         &self,
         id: PartitionId,
@@ -184,7 +184,7 @@ impl Producers {
         Some(if overtakes { AfterRejection::Overtakes } else { AfterRejection::Retries })
     }
 
-    /// Remembers a refused first batch. Returns false if there are too many.
+    /// Remembers a rejected first batch. Returns false if there are too many.
     pub(super) fn await_retry(&mut self, id: PartitionId, sequence: Sequence, now_ms: u64) -> bool {
         let key = (id, sequence.producer_id);
         let used_secs = now_ms / 1000;
@@ -200,7 +200,7 @@ impl Producers {
         true
     }
 
-    /// Checks a batch by the table in the header. Returns the earlier batch if this one repeats it.
+    /// Checks a batch by the table in the header. Returns the earlier batch if this one duplicates it.
     ///
     /// `remembered` says that no state of this producer was ever dropped.
     pub(super) fn check(
@@ -219,8 +219,8 @@ impl Producers {
             Some(producer) if epoch > producer.epoch => 0,
             Some(Producer { batches, may_skip, .. }) => {
                 // An abort makes librdkafka drop a batch that waits for its retry, and give its numbers to the next
-                // records. If the first attempt was stored, they would pass for a duplicate and be lost, or be out of
-                // order, which is fatal. After this error it aborts once more and starts a new epoch.
+                // records. If the first attempt was stored, they would be mistaken for a duplicate and be lost, or be
+                // out of order, which is fatal. After this error it aborts once more and starts a new epoch.
                 if batches.iter().any(|old| old.precedes_abort && old.contains(span.first)) {
                     return Err(QueueError::Transaction(ErrorCode::UNKNOWN_PRODUCER_ID));
                 }
@@ -268,7 +268,7 @@ impl Producers {
         }
     }
 
-    /// Notes that the producer has aborted a transaction in the partition.
+    /// Records that the producer has aborted a transaction in the partition.
     pub(super) fn on_abort(&mut self, id: PartitionId, producer_id: i64) {
         if let Some(producer) = self.by_key.get_mut(&(id, producer_id)) {
             for span in &mut producer.batches {
@@ -333,7 +333,7 @@ impl Producers {
     }
 }
 
-/// Whether a producer would have repeated a refused batch by now.
+/// Whether a producer would have retried a rejected batch by now.
 pub(super) const fn is_given_up(rejected_secs: u64, now_ms: u64) -> bool {
     (now_ms / 1000).saturating_sub(rejected_secs) > AWAITED_SECS_MAX
 }
@@ -353,7 +353,7 @@ const BATCHES_MAX: usize = 5;
 /// How long a state outlives its last append: the default of Kafka's `producer.id.expiration.ms`.
 const IDLE_SECS_MAX: u64 = 24 * 60 * 60;
 
-/// How long a refusal is remembered: far longer than a request can be on its way.
+/// How long a rejection is remembered: far longer than a request can be in flight.
 const AWAITED_SECS_MAX: u64 = 15 * 60;
-/// The most refusals that are remembered. They take roughly 20 MB.
+/// The maximum number of rejections that are remembered. They take roughly 20 MB.
 const AWAITED_MAX: usize = 100_000;

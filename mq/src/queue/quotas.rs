@@ -1,6 +1,6 @@
 //! Client quotas: the rates that users and client ids may produce and consume (KIP-13, KIP-55).
 //!
-//! The queue only stores them. Each broker measures and delays its own clients.
+//! The queue only stores them. Each broker measures and throttles its own clients.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use triune_storage::{StoreError, StoreView};
 use super::rows::{self, Malformed};
 use crate::tables;
 
-/// Whom a quota applies to. An empty name is the default, which applies to each name separately.
+/// The clients that a quota applies to. An empty name is the default, which applies to each name separately.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Entity {
     /// The user's name. With `None`, all users share the quota.
@@ -25,7 +25,7 @@ pub struct Entity {
 /// An entity and a direction of its traffic.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct QuotaKey {
-    /// Whose traffic it is. At least one of the two parts is set.
+    /// The clients. At least one of the two parts is set.
     #[prost(message, required, tag = "1")]
     pub entity: Entity,
     /// True for fetched records, and false for produced ones.
@@ -54,7 +54,7 @@ impl Quotas {
         self.0.iter()
     }
 
-    /// Returns the most specific quota for a client. As in Kafka, the user counts before the client id.
+    /// Returns the most specific quota for a client. As in Kafka, the user takes precedence over the client id.
     pub(crate) fn find(&self, user: &str, client_id: &str, consumes: bool) -> Option<(&QuotaKey, &u64)> {
         let candidates = |name| [Some(name), Some(""), None].into_iter().map(|name| name.map(String::from));
         let mut entities = candidates(user)

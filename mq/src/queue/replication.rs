@@ -1,8 +1,8 @@
-//! The replicas that clients have asked for: a topic's replication factor, and their choice of brokers.
+//! A topic's requested replication factor and replica assignments.
 //!
-//! Neither decides where records are stored. A partition has a copy on every member that has its *group*, that is its
-//! replicated log. The Kafka port only uses them to select which of those copies it lists, because tools compare that
-//! list with their configuration, and some replace a topic that differs.
+//! Neither decides where records are stored. A partition has a copy on every member that hosts its group. The Kafka
+//! port only uses them to select which of those copies it lists, because tools compare that list with their
+//! configuration, and some replace a topic that differs.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ use crate::QueueError;
 /// How many replicas each partition of a topic is listed with, and on which brokers.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Replication {
-    /// The number of replicas of a partition without an [`Assignment`]. 0 stands for the cluster's default.
+    /// The number of replicas of a partition without an [`Assignment`]. 0 means the cluster's default.
     #[prost(uint32, tag = "1")]
     factor: u32,
     /// The encoded [`Assignments`]. Most requests copy a topic's description, and this copy takes constant time.

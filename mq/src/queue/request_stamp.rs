@@ -1,21 +1,21 @@
-//! Refuses a request that a later one of the same client may have overtaken.
+//! Rejects a request that a later one of the same client may have overtaken.
 //!
 //! In Kafka only the coordinator serves a request, so one that is stuck at a former coordinator fails. Here any member
-//! forwards it, however late. So requests name their *subjects*, such as one producer's transaction, and leave
-//! sequence numbers on them. A request also says which number was the latest at some moment before its client can have
-//! given up on it. Whatever that client did next has a higher number, and the request is refused if it finds one.
+//! forwards it, however late. So requests name their subjects, such as one producer's transaction, and leave sequence
+//! numbers on them. A request also says which number was the latest at some moment before its client could have
+//! abandoned it. Whatever that client did next has a higher number, and the request is rejected if it finds one.
 //!
 //! A `RequestStamp` travels with the request through the log. Every replica calls `is_overtaken` before it applies the
 //! request, and `sequence_request` if it does apply it.
 //!
 //! ```text
-//! member A:  sees seq 7   ─ abort arrives ─ paused ······················ forwards it: seq 9 > 7, refused
+//! member A:  sees seq 7   ─ abort arrives ─ paused ······················ forwards it: seq 9 > 7, rejected
 //! member B:                                    abort: seq 8 ─ next transaction begins: seq 9
 //! ```
-//! 1. A refusal changes nothing. A client that still waits repeats the request, which has then seen the sequence
+//! 1. A rejection changes nothing. A client that still waits retries the request, which has then seen the sequence
 //!    number.
-//! 2. The requests of one connection reach the log in order, so they do not refuse each other.
-//! 3. The oldest sequence numbers are forgotten. A request that is older than all remaining ones is then refused.
+//! 2. The requests of one connection reach the log in order, so they do not reject each other.
+//! 3. The oldest sequence numbers are evicted. A request that is older than all remaining ones is then rejected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound::{Excluded, Included};
@@ -30,17 +30,17 @@ use crate::tables;
 /// Accompanies a client's request through the log. Subjects are hashes that the caller chooses.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RequestStamp {
-    /// The latest sequence number at a moment when the client had not given up on the request.
+    /// The latest sequence number at a moment when the client had not abandoned the request.
     #[prost(uint64, tag = "1")]
     pub seen: u64,
-    /// A random number for the client's connection. Requests may share it only if each was applied or refused before
+    /// A random number for the client's connection. Requests may share it only if each was applied or rejected before
     /// the next was sent.
     #[prost(fixed64, tag = "2")]
     pub connection: u64,
-    /// The request is refused if one of these subjects has a sequence number that it has not seen.
+    /// The request is rejected if one of these subjects has a sequence number that it has not seen.
     #[prost(fixed64, repeated, tag = "3")]
     pub checked: Vec<u64>,
-    /// The subjects that the request sequences unless it is refused, whatever its result.
+    /// The subjects that the request sequences unless it is rejected, whatever its result.
     #[prost(fixed64, repeated, tag = "4")]
     pub sequenced: Vec<u64>,
 }
@@ -63,12 +63,12 @@ struct RequestSeq {
 }
 
 impl Queue {
-    /// Returns the latest sequence number of this replicated log.
+    /// Returns the latest sequence number of this group.
     pub(crate) fn last_request_seq(&self) -> u64 {
         self.request_seqs.by_number.last_key_value().map_or(0, |(number, _)| *number)
     }
 
-    /// Returns whether the request must be refused, because a later one may have been applied.
+    /// Returns whether the request must be rejected, because a later one may have been applied.
     pub(crate) fn is_overtaken(&self, stamp: &RequestStamp) -> bool {
         let RequestSeqs { by_subject, by_number, .. } = &self.request_seqs;
         // Only a full table has forgotten sequence numbers. They were all lower than its oldest one.
@@ -128,8 +128,8 @@ impl RequestSeqs {
 }
 
 const KEY_PREFIX: u8 = b'm';
-/// The most sequence numbers that are remembered, in about 5 MB. It decides the result of entries, so it is part of the
-/// log's format.
+/// The maximum number of sequence numbers that are remembered, in about 5 MB. It decides the result of entries, so it
+/// is part of the log's format.
 const SUBJECTS_MAX: usize = 1 << 16;
 
 #[cfg(test)]

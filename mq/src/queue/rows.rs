@@ -8,7 +8,7 @@ use bytes::{Buf, Bytes};
 use prost::Message;
 use triune_storage::{KeyRange, StoreError, StoreView, Table};
 
-/// Names a partition for all time: a topic that is deleted and created again has a new number.
+/// Identifies a partition permanently: a topic that is deleted and recreated has a new number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PartitionId {
     /// The topic's number.
@@ -41,7 +41,7 @@ impl PartitionId {
         Some(Self { topic: key.try_get_u64().ok()?, index: key.try_get_i32().ok()? })
     }
 
-    /// Reverses [`Self::key_with`].
+    /// The inverse of [`Self::key_with`].
     pub(super) fn from_key_with(key: &[u8]) -> Option<(Self, i64)> {
         let (id, number) = key.split_last_chunk()?;
         Some((Self::from_key(id)?, i64::from_be_bytes(*number) ^ i64::MIN))

@@ -1,8 +1,4 @@
-//! The sweep removes the rows of records that are gone: deleted, expired, compacted or left to the bucket.
-//!
-//! Records are stored in *chunks*, each a run of batches under its end offset. A partition has the original chunks, and
-//! those that compaction has written. Its records are removed below `trimmed_end`, and are only in the bucket of tiered
-//! storage below `local_start`. A *checkpoint* writes the queue's changed rows to the store.
+//! Garbage collection: removes the rows of records that were deleted, expired, compacted or offloaded to the bucket.
 //!
 //! A cleanup only moves a partition's bounds. `Queue::sweep` later adds the removals to a checkpoint, a bounded number
 //! at a time. This is local to a replica, because replicas end their chunks at different offsets.
@@ -14,7 +10,7 @@ use super::partition::Partition;
 use super::rows::{self, PartitionId};
 use crate::tables::{ORDER, RECORDS, TIMES};
 
-/// One sweep. Its methods return false if the budget ran out, so that the next sweep must continue.
+/// One garbage collection pass. Its methods return false if the budget ran out, so that the next pass must continue.
 pub(super) struct Sweep<'a> {
     pub(super) view: Box<dyn StoreView>,
     pub(super) batch: &'a mut StoreBatch,
@@ -38,8 +34,8 @@ impl Sweep<'_> {
     /// Removes the rows that a partition no longer needs.
     pub(super) fn partition(&mut self, id: PartitionId, partition: &Partition) -> Result<bool, StoreError> {
         let trimmed_end = partition.progress().trimmed_end;
-        // On a full disk, the store commits the removals before the rest of the checkpoint. So an original chunk goes
-        // only when the compacted chunk that replaces it is already committed.
+        // On a full disk, the store commits the removals before the rest of the checkpoint. So an original chunk is
+        // removed only when the compacted chunk that replaces it is already committed.
         let original_end = trimmed_end.max(partition.committed_compacted_end);
         // The time index (`TIMES`) and the order of appends (`ORDER`) still serve the records in the bucket, so
         // `local_start` applies only to `RECORDS`.
@@ -81,5 +77,5 @@ fn remove(table: Table, key: &[u8], batch: &mut StoreBatch, budget: &mut usize) 
     *budget > 0
 }
 
-/// The least budget of a sweep. It bounds the time that a sweep takes on the thread that owns the queue.
+/// The minimum budget of a pass. It bounds the time that a pass takes on the thread that owns the queue.
 pub(super) const SWEEP_ROWS: usize = 4096;

@@ -218,7 +218,7 @@ fn a_first_batch_that_is_rejected_at_the_limit_is_not_overtaken() {
         crowd(&mut queue, 0);
         (0..rejections_before)
             .for_each(|n| assert_eq!(send(&mut queue, sequence(1_000 + n, 0, 0), wall_time_ms - 1_000), no_room));
-        // The refusal itself lets old state expire.
+        // The rejection itself lets old state expire.
         assert_eq!(send(&mut queue, sequence(id, 0, first), wall_time_ms), no_room);
         restart(&mut queue);
         assert_eq!(send(&mut queue, sequence(id, 0, second), wall_time_ms), no_room);

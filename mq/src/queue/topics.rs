@@ -1,12 +1,10 @@
 //! The topic table: names, ids, numbers of partitions and settings.
 //!
-//! A *group* is one replicated log of the queue. Group 0 changes the table, and every other group has a copy. A topic's
-//! *number* is never reused, and is in the key of every row of its partitions. So a deleted topic frees its name at
-//! once, while its rows wait for the *sweep*, which deletes them bit by bit.
+//! Group 0 changes the table, and every other group has a copy. A topic's number is never reused, and is in the key of
+//! every row of its partitions. So a deleted topic frees its name immediately, while its rows wait for incremental
+//! garbage collection.
 //!
-//! `Queue` calls it for each change of a topic, and to look up partitions. The limits are counted by *family*: names
-//! that differ only in generated parts share their part of a limit. A *delay topic* keeps each record until it is due,
-//! and then moves it to a target topic.
+//! `Queue` calls it for each change of a topic, and to look up partitions. The limits are counted by name family.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -51,7 +49,7 @@ impl NewTopic {
     }
 }
 
-/// A change to a topic, which happens as a whole or not at all.
+/// An atomic change to a topic.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct TopicChange {
     /// The name of an existing topic.
@@ -68,7 +66,7 @@ pub struct TopicChange {
     pub assignments: Vec<Assignment>,
 }
 
-/// What clients know of a topic.
+/// A topic's metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicDescription {
     /// The name, which is unique among the existing topics.
@@ -166,7 +164,7 @@ pub(crate) struct Topic {
 }
 
 impl Topic {
-    /// Checks a batch against the topic's settings. `now_ms` is the time of day.
+    /// Checks a batch against the topic's settings. `now_ms` is the wall-clock time.
     pub(super) fn check_batch(&self, batch: BatchView<'_>, now_ms: u64) -> Result<(), QueueError> {
         if let Some(reason) = batch.rejection() {
             return Err(reason.error());
@@ -236,7 +234,7 @@ impl Topics {
     pub(super) fn load(view: &dyn StoreView) -> Result<Self, StoreError> {
         let mut topics = Self::default();
         rows::load(view, tables::TOPICS, |key, topic: Topic| {
-            // The row of a deleted topic is empty until its records are swept.
+            // The row of a deleted topic is empty until its records are garbage-collected.
             if topic == Topic::default() {
                 topics.deleted.insert(u64::from_be_bytes(key.try_into().or(Err(Malformed))?));
             } else {
@@ -327,7 +325,7 @@ impl Topics {
             new if new.get(Setting::Group) == pin => new,
             new if new.overrides(Setting::Group) => return Err(QueueError::PlacementFixed),
             // A topic that is pinned to a group stays there. AlterConfigs resets every setting that it does not name,
-            // so a reset of this one is ignored instead of refused.
+            // so a reset of this one is ignored instead of rejected.
             new => new.pinned(pin),
         };
         let settings = match (old.settings.delay_target(), settings.delay_target()) {
@@ -363,7 +361,7 @@ impl Topics {
         Ok(topic)
     }
 
-    /// Chooses a partition by the key's hash or, without a key, in turn.
+    /// Chooses a partition by the key's hash or, without a key, round-robin.
     pub(super) fn choose_partition(&mut self, name: &str, key: Option<&[u8]>) -> Result<i32, QueueError> {
         let topic = self.by_name.get_mut(name).ok_or(QueueError::UnknownTopicOrPartition)?;
         if let Some(key) = key {

@@ -1,9 +1,7 @@
 //! The directory of segment files: appends and syncs, reads of chunks, and the removal of files.
 //!
-//! A *chunk* is a run of one partition's batches, with a checksum.
-//!
 //! This is the part of `SegmentStore` that touches the disk. It knows nothing of rows: the store decides where each
-//! chunk goes, and passes its [`Location`] to read it. A read that fails its checksum is noted for `repair`.
+//! chunk goes, and passes its [`Location`] to read it. A read that fails its checksum is recorded for `repair`.
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -61,8 +59,8 @@ impl Files {
             }
             results.into_iter().filter_map(Result::err).collect()
         });
-        // Any other error goes before a full disk. The caller retries after a full disk, which must not happen after a
-        // failed sync.
+        // Any other error takes precedence over a full disk. The caller retries after a full disk, which must not
+        // happen after a failed sync.
         errors.into_iter().min_by_key(|error| matches!(error, DiskError::NoSpace { .. })).map_or(Ok(()), Err)
     }
 
@@ -118,7 +116,7 @@ impl Files {
         Reader { files: self, open: None, buffer: Bytes::new() }
     }
 
-    /// Notes a damaged chunk for `repair`, by its key.
+    /// Records a corrupt chunk for `repair`, by its key.
     pub(super) fn report_corruption(&self, key: &[u8]) {
         let mut corrupt = lock(&self.corrupt);
         if corrupt.len() < CORRUPT_MAX {
@@ -143,13 +141,13 @@ pub(super) struct Reader<'a> {
 }
 
 impl Reader<'_> {
-    /// Returns the chunk with this key, if it matches its checksum. Otherwise it logs and reports the damage.
+    /// Returns the chunk with this key, if it matches its checksum. Otherwise it logs and reports the corruption.
     pub(super) fn read(&mut self, key: &[u8], id: SegmentId, location: Location) -> Result<&Bytes, StoreError> {
         let files = self.files;
         let Location { position, len, .. } = location;
         let (chunk, is_intact) = self.read_unchecked(id, location)?;
         if !is_intact {
-            tracing::error!(path = files.path(id), position, len, "a segment file fails its checksum");
+            tracing::error!(path = files.path(id), position, len, "checksum mismatch in segment file");
             files.report_corruption(key);
             return Err(CORRUPT);
         }
@@ -164,9 +162,9 @@ impl Reader<'_> {
             _ => self.open.insert((id, self.files.disk.open(&self.files.path(id), OpenMode::Read)?)),
         };
         let mut buffer = vec![0; location.len as usize];
-        // An unreadable sector is damage like any other.
+        // An unreadable sector is corruption like any other.
         if let Err(error) = file.read_at(location.position, &mut buffer) {
-            tracing::error!(%error, "cannot read a segment file");
+            tracing::error!(%error, "failed to read segment file");
         }
         self.buffer = buffer.into();
         Ok((&self.buffer, location.matches(&self.buffer)))
@@ -178,9 +176,10 @@ pub(super) fn is_compacted(key: &[u8]) -> bool {
     key.get(8).is_some_and(|byte| byte & 0x80 != 0)
 }
 
-/// The most threads of one commit, and so the most files that it has open.
+/// The maximum number of threads of one commit, and so the most files that it has open.
 const SYNC_THREADS_MAX: usize = 64;
 const FILES_PER_THREAD_MIN: usize = 4;
 
-/// The most damaged chunks that are remembered. Further damage is found again by a later read or scrub.
+/// The maximum number of corrupt chunks that are remembered. Further corruption is found again by a later read or
+/// scrub.
 pub(super) const CORRUPT_MAX: usize = 1 << 16;

@@ -1,9 +1,8 @@
 //! Decides which chunks of a snapshot a lagging replica already has, and hands them to its successor without a copy.
 //!
-//! A *chunk* is a run of one partition's batches in a segment file. It is *original* unless compaction has written it.
-//! The *successor* is the new store into which the snapshot is loaded, and shares the old store's directory. The
-//! receiver calls `keep` for each chunk that the snapshot lists, `missing_part` for each that is sent, and `hand_over`
-//! at the end.
+//! A chunk is original unless compaction has written it. The successor is the new store into which the snapshot is
+//! loaded, and shares the old store's directory. The receiver calls `keep` for each chunk that the snapshot lists,
+//! `missing_part` for each that is sent, and `hand_over` at the end.
 //!
 //! ```text
 //! the sender's chunks     │     │     │  b  │  c  │      b and c are sent, and the first batches of b are dropped
@@ -13,9 +12,9 @@
 //! 1. The receiver's state is an earlier state of the sender's log, and a topic's number is never reused. So the two
 //!    have the same batch at each offset of a partition, wherever their chunks end.
 //! 2. A replica removes only chunks that no later state needs. So it has every needed batch below its last chunk's end,
-//!    and may go on committing while the snapshot arrives.
+//!    and may continue committing while the snapshot arrives.
 //! 3. Compaction writes new contents under old keys. Its chunks are kept only if their length and checksum are equal.
-//! 4. No segment file is read. Damage stays where it is, for `repair`.
+//! 4. No segment file is read. Corruption stays where it is, for `repair`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -76,7 +75,7 @@ impl KeptChunks {
     }
 
     /// Lists the kept chunks and their files in `successor`, and returns their size. It must hold all other rows of the
-    /// snapshot. Afterwards, commit to neither store until one of them is given up.
+    /// snapshot. Afterwards, commit to neither store until one of them is discarded.
     ///
     /// # Errors
     /// If an inner store fails, or `old` has lost a compacted chunk that it had. [`StoreError::Corrupt`] if one of the

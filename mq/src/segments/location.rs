@@ -1,7 +1,6 @@
-//! The name of a segment file, and the place of a chunk in it.
+//! The name of a segment file, and the location of a chunk in it.
 //!
-//! A *chunk* is a run of one partition's batches. `SegmentStore` appends it to a file of its topic, and keeps a
-//! [`Location`] as its row.
+//! `SegmentStore` appends each chunk to a file of its topic, and keeps a [`Location`] as its row.
 
 use bytes::{Buf as _, Bytes};
 use prost::Message;
@@ -9,7 +8,7 @@ use triune_storage::StoreError;
 
 use crate::tables::RECORDS;
 
-/// Names a segment file.
+/// Identifies a segment file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SegmentId {
     pub(super) topic: u64,

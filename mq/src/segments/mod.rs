@@ -7,23 +7,22 @@
 //!
 //! commit: append chunks ─▶ sync files and directory ─▶ commit the inner store ─▶ remove unused files
 //! ```
-//! A *chunk* is a run of one partition's batches, and one row to the queue. The *inner store* is the wrapped one, which
-//! keeps only the chunk's location. Each flush of the queue is one commit. A *view* reads the state as of one commit,
-//! and a *pinned* view keeps its files on disk, for a snapshot or a backup.
+//! The inner store is the wrapped one, which keeps only the chunk's location. Each flush of the queue is one commit. A
+//! view reads the state as of one commit, and a pinned view keeps its files on disk, for a snapshot or a backup.
 //!
 //! A topic's partitions share its files, so a commit costs one sync per topic, however many partitions it touches. The
 //! syncs of many topics run concurrently. No file stays open between calls.
 //!
 //! 1. The inner store is the only commit point. Bytes and files that it does not list have no meaning, so a torn write
-//!    is never mistaken for damage.
-//! 2. Committed bytes are never overwritten, and a chunk is returned only if it matches its checksum. `repair`
-//!    writes a damaged chunk again, in a new place.
+//!    is never mistaken for corruption.
+//! 2. Committed bytes are never overwritten, and a chunk is returned only if it matches its checksum. `repair` rewrites
+//!    a corrupt chunk at a new location.
 //! 3. A file is removed with its last chunk. An older view then fails to read that chunk, unless it is pinned.
 //! 4. A commit is atomic, with one exception: on a full disk, removals of chunks are committed first. Otherwise
-//!    deleting records could not make room for the commit that deletes them. A compacted chunk waits for its
+//!    deleting records could not free space for the commit that deletes them. A compacted chunk waits for its
 //!    replacement.
-//! 5. A commit that empties a topic's row in [`TOPICS`] removes all its files at once. Its rows in [`RECORDS`] then
-//!    appear only in `scan_keys`, until the queue has swept them.
+//! 5. A commit that empties a topic's row in [`TOPICS`] removes all its files immediately. Its rows in [`RECORDS`] then
+//!    appear only in `scan_keys`, until the queue has garbage-collected them.
 //!
 //! Source: Lu et al., "WiscKey: Separating Keys from Values in SSD-conscious Storage" (FAST 2016).
 
@@ -55,21 +54,21 @@ use self::pins::Pins;
 use self::view::PinnedView;
 use crate::tables::{RECORDS, SEGMENTS, TOPICS};
 
-/// Wraps an ordered store and keeps the queue's records in files beside it. Other tables pass through.
+/// Wraps an ordered store and keeps the queue's records in separate files. Other tables pass through.
 #[derive(Debug)]
 pub struct SegmentStore<S: ?Sized> {
     files: Arc<Files>,
     pins: Pins,
-    /// The topics that have lost chunks since `reclaim` last looked at them. It moves the remaining chunks out of files
+    /// The topics that have lost chunks since `reclaim` last checked them. It moves the remaining chunks out of files
     /// that are mostly unused.
     shrunk: Mutex<Topics>,
     /// The files that had unused bytes when a purge began. They get no more chunks, and `reclaim` empties them.
     purging: Mutex<BTreeSet<SegmentId>>,
     /// The unused bytes of all files.
     dead_bytes: AtomicU64,
-    /// The run of `reclaim` that is under way.
+    /// The run of `reclaim` that is in progress.
     reclaiming: Mutex<Option<reclaim::ReclaimPass>>,
-    /// The number of the next file. It is shared with a *successor*, the store that is to replace this one in the same
+    /// The number of the next file. It is shared with a successor, the store that is to replace this one in the same
     /// directory.
     next_segment: Arc<AtomicU64>,
     /// Set after a commit with an unknown outcome, or when a successor has taken over. No commit is accepted then.
@@ -122,7 +121,7 @@ impl<S: OrderedStore> SegmentStore<S> {
     /// Starts a replacement for this store on an empty `inner`, for example to import a snapshot.
     ///
     /// It writes new files into the same directory, so replacing the inner store replaces everything atomically. This
-    /// store may take commits meanwhile. Only when one of the two is given up, [clean up](Self::clean_up) the other.
+    /// store may accept commits meanwhile. Only when one of the two is discarded, [clean up](Self::clean_up) the other.
     ///
     /// # Errors
     /// If this store is poisoned. It may be unknown then which files a restart needs.
@@ -135,7 +134,7 @@ impl<S: OrderedStore> SegmentStore<S> {
 
     /// Returns a view whose files stay on disk until it is dropped. Call it between commits, and read it on any thread.
     ///
-    /// Its reads can still fail: a full disk, [`SegmentStore::clean_up`] and the end of this store remove the files.
+    /// Its reads can still fail: a full disk, [`SegmentStore::clean_up`] and dropping this store remove the files.
     ///
     /// # Errors
     /// If the inner store fails.
@@ -164,7 +163,7 @@ impl<S: OrderedStore> SegmentStore<S> {
         Ok(())
     }
 
-    /// Rejects all later commits. Call it before a successor takes this store's place.
+    /// Rejects all later commits. Call it before a successor replaces this store.
     pub(crate) fn poison(&self) {
         self.poisoned.store(true, Ordering::Release);
         self.pins.release_files();
@@ -192,7 +191,7 @@ impl<S: OrderedStore> SegmentStore<S> {
 }
 
 impl<S: OrderedStore + ?Sized> SegmentStore<S> {
-    /// Returns an ordinary view, which also tells where the chunks are. It does not keep their files.
+    /// Returns an ordinary view, which also shows where the chunks are. It does not keep their files.
     ///
     /// # Errors
     /// If the inner store fails.
@@ -200,7 +199,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         Ok(PinnedView { inner: self.inner.view()?, files: Arc::clone(&self.files), _pin: None })
     }
 
-    /// Frees the records that were read ahead, and that no consumer has asked for in 30 s.
+    /// Frees the records that were read ahead, and that no consumer has requested in 30 s.
     ///
     /// Call it every few seconds, with the time of any monotonic clock.
     pub(crate) fn free_idle_buffer(&self, now: Nanos) {
@@ -218,7 +217,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         }
         let mut chunks = Chunks::new();
         chunks.extend(batch.ops.extract_if(.., |(table, ..)| *table == RECORDS).map(|(_, key, chunk)| (key, chunk)));
-        // The queue deletes a topic by emptying its row, and removes the row after the sweep.
+        // The queue deletes a topic by emptying its row, and removes the row after garbage collection.
         let deleted =
             batch.ops.iter().filter(|(table, _, row)| *table == TOPICS && row.as_ref().is_none_or(Bytes::is_empty));
         let deleted: Topics = deleted.map(|(_, key, _)| topic_of(key)).collect();
@@ -231,8 +230,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         result
     }
 
-    /// Commits. On a full disk it frees what it can, commits the removals of chunks alone, and then tries the rest
-    /// again.
+    /// Commits. On a full disk it frees what it can, commits the removals of chunks alone, and then retries the rest.
     fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
         let full = match self.commit_atomically(rows.clone(), chunks, deleted) {
             Err(error) if error.is_full() => error,
@@ -356,7 +354,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
         for id in ids {
             let committed = self.inner.view().and_then(|view| segment(&*view, id));
             if let Err(error) = committed.and_then(|segment| Ok(self.files.trim(id, segment.len)?)) {
-                tracing::warn!(%error, "cannot free the unused space of a segment file");
+                tracing::warn!(%error, "failed to free the unused space of a segment file");
             }
         }
     }
@@ -385,7 +383,7 @@ impl<S: OrderedStore + ?Sized> OrderedStore for SegmentStore<S> {
 }
 
 impl Segment {
-    /// Whether new chunks may be appended. A *sparse* file is mostly unused, and waits to be emptied.
+    /// Whether new chunks may be appended. A sparse file is mostly unused, and waits to be emptied.
     const fn takes_chunks(&self) -> bool {
         self.len < SEGMENT_BYTES && !self.is_sparse()
     }

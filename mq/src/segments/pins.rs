@@ -1,8 +1,7 @@
 //! Pins: they delay the removal of segment files for views that are read for a long time.
 //!
-//! A *view* reads the store as of one commit, and needs the files that had its records then. A snapshot or a backup
-//! takes a pinned view. A file that loses its last records is shared by the pins that can see it, and the last of them
-//! removes it.
+//! A snapshot or a backup takes a pinned view. A file that loses its last records is shared by the pins that can see
+//! it, and the last of them removes it.
 
 use std::sync::{Arc, Mutex, Weak};
 
@@ -74,7 +73,7 @@ impl Drop for Unused {
     fn drop(&mut self) {
         // A length of 0 removes the file.
         if let Err(error) = self.files.trim(self.id, 0) {
-            tracing::warn!(%error, "cannot remove an unused segment file; the next start removes it");
+            tracing::warn!(%error, "failed to remove an unused segment file; it will be removed at the next start");
         }
     }
 }

@@ -1,16 +1,15 @@
-//! The chunks that were read for consumers of old records, in a buffer of fixed size.
+//! A fixed-size read-ahead buffer for consumers of old records.
 //!
-//! Large writes and reads of segment files bypass the page cache. This buffer takes its place: it is filled while a
+//! Large writes and reads of segment files bypass the page cache. This buffer replaces it: it is filled while a
 //! consumer still works on its last response, and consumers at about the same offset share it.
 //!
-//! A *chunk* is consecutive batches of one partition. A *run* is a series of adjacent chunks in one file, which takes
-//! one read. A view's `prefetch` calls `admit` and loads the runs. Its later scan calls `find` and `fetch`.
+//! A view's `prefetch` calls `admit` and loads the runs. Its later scan calls `find` and `fetch`.
 //!
 //! 1. A run is read once. A second thread that needs it waits for the first.
 //! 2. Only chunks that match their checksums are kept. Any failure is left to an ordinary read, which reports it.
-//! 3. A new run never displaces one that a consumer is still expected to fetch. Too many consumers therefore lose
-//!    the read-ahead, but do not make the disk read everything twice.
-//! 4. A run is freed when no consumer has asked for it for [`IDLE_MAX`].
+//! 3. A new run never evicts one that a consumer is still expected to fetch. Too many consumers therefore lose the
+//!    read-ahead, but do not make the disk read everything twice.
+//! 4. A run is freed when no consumer has requested it for [`IDLE_MAX`].
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,7 +38,7 @@ struct BufferedRun {
     idle_since: Option<Nanos>,
 }
 
-/// Chunks that follow each other in one file.
+/// Adjacent chunks in one file, which are loaded with one read.
 #[derive(Debug)]
 pub(super) struct ChunkRun {
     id: SegmentId,
@@ -60,7 +59,7 @@ impl ReadAhead {
         Some(Arc::clone(&found.run))
     }
 
-    /// Makes room for the chunks that are not here yet. Returns their runs, which are still to be loaded.
+    /// Reserves space for the chunks that are not here yet. Returns their runs, which are still to be loaded.
     pub(super) fn admit(&mut self, chunks: Vec<(SegmentId, Location)>) -> Vec<Arc<ChunkRun>> {
         let mut runs = Vec::<ChunkRun>::new();
         for (id, location) in chunks {
@@ -87,7 +86,7 @@ impl ReadAhead {
         self.bytes = self.runs.iter().map(|it| it.run.len()).sum();
     }
 
-    /// Adds a run in place of fetched or abandoned ones. Returns `None` if those leave too little room.
+    /// Adds a run in place of fetched or abandoned ones. Returns `None` if those leave too little space.
     fn insert(&mut self, run: ChunkRun) -> Option<Arc<ChunkRun>> {
         self.offered_bytes += run.len();
         while self.bytes + run.len() > BUFFER_BYTES {
@@ -107,7 +106,7 @@ impl ReadAhead {
 }
 
 impl ChunkRun {
-    /// Reads the run unless it has been read. Returns the chunks before the first one that is damaged or unreadable.
+    /// Reads the run unless it has been read. Returns the chunks before the first one that is corrupt or unreadable.
     pub(super) fn load(&self, read: &ReadBulk<'_>) -> &[Bytes] {
         self.chunks.get_or_init(|| {
             let mut rest = read(self.id, self.start(), self.len() as usize).unwrap_or_default();

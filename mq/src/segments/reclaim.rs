@@ -1,14 +1,13 @@
 //! Moves the last chunks out of files that are mostly unused.
 //!
 //! Retention usually empties whole files. But partitions share files, so a quiet partition or a compacted chunk could
-//! keep each of them alive. Such a file is *sparse*. A [`ReclaimPass`] scans one topic's rows and commits the chunks of
+//! keep each of them alive. Such a file is sparse. A [`ReclaimPass`] scans one topic's rows and commits the chunks of
 //! its sparse files again, which moves them to the newest file.
 //!
-//! A *chunk* is a run of one partition's batches in a segment file. The embedder calls `reclaim` between commits, for
-//! as long as it returns true. A *pinned* view keeps its files on disk, for a snapshot or a backup.
+//! The caller runs `reclaim` between commits, for as long as it returns true.
 //!
-//! Chunks are moved only while more than half of their topic's bytes are unused. That bounds the space, but not the time
-//! for which a deleted record stays. So a *purge* empties every file that has unused bytes.
+//! Chunks are moved only while more than half of their topic's bytes are unused. That bounds the space, but not the
+//! time for which a deleted record stays. So a purge empties every file that has unused bytes.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Unbounded};
@@ -36,7 +35,7 @@ impl<S: OrderedStore> SegmentStore<S> {
     /// It counts as a commit.
     ///
     /// # Errors
-    /// As [`OrderedStore::commit`], or if a chunk is damaged. A full disk is not an error.
+    /// As [`OrderedStore::commit`], or if a chunk is corrupt. A full disk is not an error.
     pub fn reclaim(&self) -> Result<bool, StoreError> {
         // A pinned view would keep the old files, so moving chunks would only take more space.
         if !self.pins.is_empty() {
@@ -50,7 +49,7 @@ impl<S: OrderedStore> SegmentStore<S> {
         };
         let mut moves = StoreBatch::default();
         let has_more = self.read_slice(&mut pass, &mut moves)?;
-        // Writing a chunk again gives it a place at the end of the topic's newest file.
+        // Rewriting a chunk moves it to the end of the topic's newest file.
         if !moves.ops.is_empty() {
             match self.commit(moves) {
                 Err(error) if error.is_full() => return Ok(false),

@@ -1,4 +1,4 @@
-//! Segment files under power loss, full disks and damage. The inner store is in memory and survives every crash.
+//! Segment files under power loss, full disks and corruption. The inner store is in memory and survives every crash.
 
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;

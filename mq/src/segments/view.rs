@@ -44,7 +44,7 @@ impl PinnedView {
         visit: &mut Visit<'_>,
     ) -> Result<(), StoreError> {
         let mut more = Ok(true);
-        // The last segment that is known to have a row. It spares a look-up for each of its chunks.
+        // The last segment that is known to have a row. It saves a lookup for each of its chunks.
         let mut listed = None;
         self.inner.scan_directed(RECORDS, range, direction, &mut |key, row| {
             more = Location::from_row(key, row).and_then(|(id, location)| {

@@ -13,7 +13,7 @@ use crate::{Batch, Compression, INFLATED_BYTES_MAX};
 pub(crate) struct Admission<'a> {
     /// The settings of the batch's topic.
     pub settings: &'a Settings,
-    /// The time of day.
+    /// The wall-clock time.
     pub now_ms: u64,
 }
 
@@ -25,8 +25,8 @@ impl Admission<'_> {
 
     /// Returns the batch to append in place of a producer's.
     ///
-    /// If the settings reject it, that is only its header. Append it all the same: it may repeat
-    /// a batch that is stored, and then its producer must learn that instead of the error.
+    /// If the settings reject it, that is only its header. Append it anyway: it may be a duplicate of a stored batch,
+    /// and then its producer must learn that instead of the error.
     pub(crate) fn admit(self, batch: &Batch) -> Batch {
         self.try_admit(batch).unwrap_or_else(|reason| batch.rejected(reason))
     }

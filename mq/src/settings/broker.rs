@@ -1,4 +1,4 @@
-//! The settings of brokers that can be changed while the cluster runs. They are replicated with the topics.
+//! The dynamic broker settings. They are replicated with the topics.
 
 use std::collections::BTreeMap;
 

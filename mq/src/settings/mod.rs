@@ -150,7 +150,7 @@ impl SettingEdit {
         let mut elements = Vec::new();
         let mut bytes = 0;
         for element in old.chain(self.text.split(',')).map(str::trim) {
-            // `left_out` also collects the elements so far, which removes repetitions.
+            // `left_out` also collects the elements so far, which removes duplicates.
             let is_new = left_out.insert(element);
             if is_new && bytes + element.len() <= REPLICAS_BYTES_MAX {
                 bytes += element.len() + 1;
@@ -227,7 +227,7 @@ impl Settings {
         for (local, total) in
             [(Setting::LocalRetentionBytes, Setting::RetentionBytes), (Setting::LocalRetentionMs, Setting::RetentionMs)]
         {
-            // A local limit of -1 is no limit, and -2 stands for the total one.
+            // A local limit of -1 is no limit, and -2 means the total one.
             let exceeds = |max| self.get(local) == -1 || self.get(local) > max;
             if self.is_tiered() && self.retention(total).is_some_and(exceeds) {
                 return Err(local.expects(format!("a limit of at most {}", total.name())));
@@ -241,7 +241,7 @@ impl Settings {
         Some(self.delay_target.as_str()).filter(|target| !target.is_empty())
     }
 
-    /// Returns why the topic rejects a record with this timestamp, if it does. `now_ms` is the time of day.
+    /// Returns why the topic rejects a record with this timestamp, if it does. `now_ms` is the wall-clock time.
     pub(crate) fn timestamp_fault(&self, timestamp_ms: i64, now_ms: u64) -> Option<QueueError> {
         let ahead_ms = timestamp_ms.saturating_sub_unsigned(now_ms);
         // -1 means that the record has no timestamp.
@@ -263,7 +263,7 @@ impl Settings {
         Self { delay_target: target.into(), ..self }
     }
 
-    /// Sets `triune.group`, the replicated log that has all partitions.
+    /// Sets `triune.group`, the group that has all partitions.
     pub(crate) fn pinned(mut self, group: i64) -> Self {
         self.overrides.insert(Setting::Group as u32, group);
         self

@@ -1,6 +1,6 @@
 //! The table of topic settings: their names, notation and defaults.
 //!
-//! Every value is stored as an integer, in a way that its [`Kind`] defines. Two kinds keep a text beside that.
+//! Every value is stored as an integer, in a way that its [`Kind`] defines. Two kinds also store a string.
 
 use crate::sizes::{BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, DATA_GROUPS_MAX, FIRST_DATA_GROUP};
 use crate::{SettingError, check_topic_name};
@@ -68,7 +68,7 @@ table! {
     /// Whether share groups may use the topic for dead letters.
     TakesDeadLetters = 29, "errors.deadletterqueue.group.enable", "", Boolean, 0;
     FileDeleteDelayMs = 16, "file.delete.delay.ms", "log.segment.delete.delay.ms", Long(0), 0;
-    /// The most acknowledged records that are not synced. There are none, so every value is met.
+    /// The maximum number of acknowledged records that are not synced. There are none, so every value is met.
     FlushMessages = 14, "flush.messages", "log.flush.interval.messages", Long(1), 1;
     /// Like [`Setting::FlushMessages`], as a time.
     FlushMs = 15, "flush.ms", "log.flush.interval.ms", Long(0), 0;
@@ -100,7 +100,7 @@ table! {
     MinCleanableDirtyRatio = 4, "min.cleanable.dirty.ratio", "log.cleaner.min.cleanable.ratio", Ratio, RATIO_ONE / 2;
     /// Younger records are not compacted.
     MinCompactionLagMs = 5, "min.compaction.lag.ms", "log.cleaner.min.compaction.lag.ms", Long(0), 0;
-    /// The fewest copies of an acknowledged record. The embedder must accept only what it guarantees.
+    /// The fewest copies of an acknowledged record. The caller must accept only what it guarantees.
     MinInsyncReplicas = 13, "min.insync.replicas", "min.insync.replicas", Int(1, i32::MAX), 1;
     Preallocate = 28, "preallocate", "log.preallocate", Boolean, 0;
     RemoteCopyLagBytes = 30, "remote.copy.lag.bytes", "log.remote.copy.lag.bytes", Long(-1), -1;
@@ -124,13 +124,12 @@ table! {
     /// The topic to which a `Scheduler` moves each record when it is due, or empty. It is fixed
     /// when the topic is created.
     DelayTarget = 41, "triune.delay.target", "", Topic, 0;
-    /// The group, that is the replicated log, of all partitions. -1 spreads them. It is fixed when the topic is
-    /// created.
+    /// The group of all partitions. -1 spreads them. It is fixed when the topic is created.
     Group = 40, "triune.group", "", Int(-1, (FIRST_DATA_GROUP + DATA_GROUPS_MAX) as i32 - 1), -1;
     UncleanLeaderElection = 37, "unclean.leader.election.enable", "unclean.leader.election.enable", Boolean, 0;
 }
 
-/// The values that a setting takes, and how they are stored in an integer.
+/// The values that a setting accepts, and how they are stored in an integer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A 32-bit integer, with its lowest and its highest value.
@@ -178,7 +177,7 @@ impl Setting {
         }
     }
 
-    /// Reverses [`Setting::parse`]. Returns `None` for a kind that is stored as text.
+    /// The inverse of [`Setting::parse`]. Returns `None` for a kind that is stored as text.
     pub(super) fn format(self, value: i64) -> Option<String> {
         Some(match self.kind() {
             Kind::Int(..) | Kind::Long(_) => value.to_string(),

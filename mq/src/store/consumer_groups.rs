@@ -1,13 +1,10 @@
 //! Connects the coordinator of consumer groups (`crate::consumer_group`) to the member.
 //!
-//! A *group* alone is one replicated log, and the *member* is this server. A *ticket* identifies a request of one of
-//! its clients, so that it can be answered later.
-//!
 //! Every replica applies the operations, and keeps its own clients' requests that wait for a rebalance. Only the leader
 //! has timers: it gets the classic heartbeats, which are not logged, and proposes the removal of silent consumers.
 //!
-//! A store has one `LeaderState`, so this file also drives the timers of Kafka transactions, and receives *questions*:
-//! reads that the leader does for a member without a replica of the group (`remote.rs`).
+//! A store has one `LeaderState`, so this file also drives the timers of Kafka transactions, and serves the leader's
+//! reads for a member without a replica of the group (`remote.rs`).
 
 use std::collections::BTreeSet;
 
@@ -50,7 +47,7 @@ pub struct Request {
     query: Option<RemoteQuery>,
 }
 
-/// The Kafka error code for a heartbeat, or the answer to a query.
+/// The Kafka error code for a heartbeat, or the response to a query.
 #[derive(prost::Message)]
 pub struct Response {
     #[prost(int32, tag = "1")]
@@ -59,7 +56,7 @@ pub struct Response {
     answer: Option<RemoteReply>,
 }
 
-/// Refuses an encoded operation of any coordinator if it is too large.
+/// Rejects an encoded operation of any coordinator if it is too large.
 pub(super) const fn admit(op: &[u8]) -> Result<(), RequestError> {
     let bytes = op.len();
     if bytes > OP_BYTES_MAX { Err(RequestError::TooLarge { bytes, bytes_max: OP_BYTES_MAX }) } else { Ok(()) }
@@ -79,7 +76,7 @@ impl ConsumerGroups {
         self.waiters.wake_all(&self.coordinator, |ticket, answer| cx.answer(ticket, Ok(answer.into())));
     }
 
-    /// Applies a logged operation, and answers the requests that have waited for it.
+    /// Applies a logged operation, and completes the requests that have waited for it.
     pub(super) fn apply(
         &mut self,
         cx: &mut Context<MqStore>,
@@ -98,8 +95,8 @@ impl ConsumerGroups {
             },
         };
         let mut answer = self.coordinator.apply(entry, op);
-        // The coordinator answers with the default interval, which the consumer group's own setting replaces. A
-        // consumer that waits for partitions gets a shorter interval from the coordinator, and keeps it.
+        // The coordinator returns the default interval, which the consumer group's own setting replaces. A consumer
+        // that waits for partitions gets a shorter interval from the coordinator, and keeps it.
         if let consumer_group::ConsumerGroupReply::Heartbeat(response) = &mut answer
             && response.heartbeat_interval_ms == consumer_group::HEARTBEAT_INTERVAL_MS
         {
@@ -112,7 +109,7 @@ impl ConsumerGroups {
         answer.into()
     }
 
-    /// Answers a query, or returns `None` and answers the ticket when the rebalance has moved on.
+    /// Serves a query, or returns `None` and completes the ticket when the rebalance has moved on.
     pub(super) fn read(&mut self, ticket: Ticket, query: consumer_group::Query) -> Option<QueueReply> {
         match self.coordinator.read(query) {
             consumer_group::ConsumerGroupReply::Wait(wait) => {
@@ -188,7 +185,7 @@ impl LeaderState for MqStore {
         let session_ms = |id: &str| self.queue.group_setting(id, GroupSetting::ConsumerSessionMs);
         timers.tick(cx.now, &self.consumer_groups.coordinator, session_ms, |op| {
             if matches!(&op, consumer_group::Op::Expire(expire) if !expire.member_ids.is_empty()) {
-                tracing::info!(group = op.group_id(), "removing consumers that have timed out");
+                tracing::info!(group = op.group_id(), "removing consumers whose sessions timed out");
             }
             cx.propose(op.into());
         });

@@ -1,15 +1,12 @@
-//! Holds back the operations and answers of one `MqStore` that depend on the queue's other groups.
+//! Delays the operations and responses of one `MqStore` that depend on the queue's other groups.
 //!
-//! A *group* is one replicated log. Group 0 changes topics, and sends each change to all others. Every member has the
-//! *global* groups. A *data group* has only partitions, and only some members have it. The store calls `check_in_group`
-//! before it applies an operation, and one of the `after_` methods afterwards.
+//! Group 0 changes topics, and sends each change to all others. The store calls `check_in_group` before it applies an
+//! operation, and one of the `after_` methods afterwards.
 //!
-//! An operation can *send* messages to other groups through the queue's outbox, and `relay` carries them. *Receipts*
-//! say how many of them the other groups have applied. A client must find the effect of its request in every group, so
-//! its answer waits here until the receipts cover what was sent.
+//! An operation can send messages to other groups through the queue's outbox, and `relay` carries them. A client must
+//! find the effect of its request in every group, so its response waits here until the receipts cover what was sent.
 //!
-//! Nothing in this file is replicated. A *ticket* identifies a request of this member's own clients. Only the member
-//! that the client called has one for an entry.
+//! Nothing in this file is replicated. Only the member that the client called has a ticket for an entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,7 +21,7 @@ use crate::queue::groups::outbox::TOPICS;
 use crate::transaction::{Action, LocalState};
 use crate::{Delivery, GLOBAL_GROUPS_MAX, GroupLayout, Positions, consumer_group};
 
-/// The place of one store among the groups, and its answers that wait for other groups.
+/// The role of one store among the groups, and its responses that wait for other groups.
 #[derive(Debug)]
 pub(super) struct CrossGroup {
     pub(super) kind: GroupKind,
@@ -32,7 +29,7 @@ pub(super) struct CrossGroup {
     pub(super) hosted: usize,
     /// The number of global groups that the queue should use. The queue learns it through the log.
     pub(super) count: u32,
-    /// Each waiting answer, with what had been sent when its operation was applied.
+    /// Each waiting response, with what had been sent when its operation was applied.
     undelivered: BTreeMap<Ticket, (Positions, QueueReply)>,
     /// The tickets in `undelivered` that have changed topics, if the queue has data groups.
     topic_changes: BTreeMap<Ticket, TopicWait>,
@@ -53,14 +50,14 @@ pub(super) enum GroupKind {
     Unused,
 }
 
-/// Lets a change of topics be answered before all groups have it. A data group without a quorum must delay only the
-/// changes of its own topics.
+/// Lets a topic change complete before all groups have it. A data group without a quorum must delay only the changes of
+/// its own topics.
 #[derive(Debug)]
 struct TopicWait {
-    /// Until this time, the answer waits for all groups, because any of them may have to send dead letters to the
+    /// Until this time, the response waits for all groups, because any of them may have to send dead letters to the
     /// topic. `None` once the time has passed.
     all_until: Option<Nanos>,
-    /// The groups that the answer waits for in any case: the global ones, and those with a partition of the topics.
+    /// The groups that the response waits for in any case: the global ones, and those with a partition of the topics.
     concerned: BTreeSet<u32>,
 }
 
@@ -112,14 +109,14 @@ impl MqStore {
         !self.cross_group.undelivered.is_empty()
     }
 
-    /// Lists the groups that the waiting changes of topics concern.
+    /// Lists the groups that the waiting topic changes concern.
     pub(super) fn concerned_groups(&self) -> impl Iterator<Item = u32> {
         self.cross_group.topic_changes.values().flat_map(|wait| wait.concerned.iter().copied())
     }
 
-    /// Sends the answers whose messages have arrived.
+    /// Sends the responses whose messages have arrived.
     ///
-    /// `topics` tells how many changes of topics each [concerned group](Self::concerned_groups) has received.
+    /// `topics` says how many topic changes each [concerned group](Self::concerned_groups) has received.
     pub(crate) fn on_receipts(&mut self, cx: &mut Context<Self>, receipts: &Positions, topics: &BTreeMap<u32, u64>) {
         let CrossGroup { undelivered, topic_changes, .. } = &mut self.cross_group;
         for wait in topic_changes.values_mut() {
@@ -128,8 +125,8 @@ impl MqStore {
             }
         }
 
-        // An answer is due when all its messages have arrived. After the wait for all groups, a change of topics is
-        // also due when the groups that it concerns have it.
+        // A response is due when all its messages have arrived. After the wait for all groups, a topic change is also
+        // due when the groups that it concerns have it.
         let is_due = |ticket: &Ticket, (sent, _): &mut (Positions, QueueReply)| {
             let has_arrived = |group: &u32| topics.get(group).is_some_and(|count| *count >= sent.get(TOPICS));
             let is_enough = |wait: &TopicWait| wait.all_until.is_none() && wait.concerned.iter().all(has_arrived);
@@ -142,7 +139,7 @@ impl MqStore {
         }
     }
 
-    /// Answers a query that waits for the messages up to `sent`, or returns `None` and answers it later.
+    /// Completes a query that waits for the messages up to `sent`, or returns `None` and completes it later.
     pub(super) fn await_receipts(&mut self, ticket: Ticket, sent: Positions) -> Option<QueueReply> {
         // Messages leave the outbox only after they have arrived, so an empty one leaves nothing to wait for.
         if !self.queue.has_messages() {
@@ -152,8 +149,8 @@ impl MqStore {
         None
     }
 
-    /// Answers a query for a *subtransaction*, which is this group's part of a transaction across stores. `position` is
-    /// its place among the messages from group 0. Returns `None` and answers later if it has not arrived.
+    /// Completes a query for the subtransaction at `position` in the stream from group 0. If that has not arrived,
+    /// returns `None` and responds later.
     pub(super) fn await_arrival(&mut self, ticket: Ticket, position: u64) -> Option<QueueReply> {
         let offsets = self.queue.arrival(position);
         if offsets.is_none() {
@@ -162,7 +159,7 @@ impl MqStore {
         offsets.map(QueueReply::Arrival)
     }
 
-    /// Answers the queries whose subtransactions have arrived by now.
+    /// Completes the queries whose subtransactions have arrived by now.
     pub(super) fn answer_arrivals(&mut self, cx: &mut Context<Self>) {
         self.cross_group.arrivals.retain(|ticket, position| {
             let Some(offsets) = self.queue.arrival(*position) else { return true };
@@ -171,7 +168,7 @@ impl MqStore {
         });
     }
 
-    /// Checks that this group can apply the operation now. The Kafka API repeats one that is refused as `Busy`.
+    /// Checks that this group can apply the operation now. The Kafka API retries one that is rejected as `Busy`.
     pub(super) fn check_in_group(&self, origin: &Origin, op: &Op) -> Result<(), RequestError> {
         let queue = &self.queue;
         let is_first = self.cross_group.kind == GroupKind::First;
@@ -187,8 +184,8 @@ impl MqStore {
             {
                 return Err(RequestError::Invalid("only group 0 changes topics".into()));
             }
-            // A backup *freezes* the queue, so that its views of all groups fit together. The operations in this arm
-            // and the next go on meanwhile. For a transaction across stores that depends on its steps, so `check_txn`
+            // A backup freezes the queue, so that its views of all groups are consistent. The operations in this arm
+            // and the next continue meanwhile. For a cross-store transaction that depends on its steps, so `check_txn`
             // decides.
             Op::Produce(_) | Op::ProduceAs(..) | Op::Txn(_) | Op::Clean(_) | Op::Freeze { .. } => false,
             Op::Tier(_) => false,
@@ -213,8 +210,8 @@ impl MqStore {
         if must_wait { Err(RequestError::Busy) } else { Ok(()) }
     }
 
-    /// Delays the answer until the other groups have applied all messages so far. Earlier messages count too, because
-    /// the operation may repeat one whose answer was lost.
+    /// Delays the response until the other groups have applied all messages so far. Earlier messages count too, because
+    /// the operation may be a retry of one whose response was lost.
     pub(super) fn after_delivery(&mut self, origin: &Origin, answer: QueueReply) -> Step<QueueReply> {
         self.after_receipts(origin, self.queue.sent(), answer)
     }
@@ -244,14 +241,14 @@ impl MqStore {
         self.after_delivery(origin, answer)
     }
 
-    /// Delays the answer until the other groups have applied these messages.
+    /// Delays the response until the other groups have applied these messages.
     pub(super) fn after_receipts(&mut self, origin: &Origin, sent: Positions, answer: QueueReply) -> Step<QueueReply> {
         let Some(ticket) = origin.ticket.filter(|_| !sent.is_empty()) else { return Step::Done(answer) };
         self.cross_group.undelivered.insert(ticket, (sent, answer));
         Step::Deferred
     }
 
-    /// Tells the members without a replica what this data group has received.
+    /// Publishes to the members without a replica what this data group has received.
     pub(super) fn publish_receipts(&self, cx: &mut Context<Self>) {
         if self.cross_group.kind == GroupKind::Data {
             cx.publish(self.queue.all_received().encode_to_vec().into());
@@ -291,6 +288,6 @@ pub(crate) fn has_queue(group: GroupId) -> bool {
     group.0 < GLOBAL_GROUPS_MAX || is_data_group(group)
 }
 
-/// How long a change of topics waits for the groups that it does not concern. A delivery to a group that has a leader
-/// takes far less.
+/// How long a topic change waits for the groups that it does not concern. A delivery to a group that has a leader takes
+/// far less.
 const UNCONCERNED_WAIT_MAX: Nanos = Nanos::from_secs(1);

@@ -1,15 +1,8 @@
-//! What the caller of a transaction across stores does for the queue's other groups.
+//! What the caller of a cross-store transaction does for the queue's other groups.
 //!
-//! Group 0 decides the transaction, and sends each other group its steps as a message, which that group cannot refuse.
+//! Group 0 decides the transaction, and sends each other group its steps as a message, which that group cannot reject.
 //! So the caller runs [`check_room`] before the commit, and [`delivered`] after it. Both are asynchronous, and reach
 //! the member through its `MemberClient`.
-//!
-//! A *group* is one replicated log. Every member has the *global* groups. A *data group* has only partitions, and only
-//! some members have it. A transaction has two *branches* of steps, of which its compares select one. The steps for one
-//! group are a *subtransaction*, identified by its *position* among group 0's messages to that group.
-//!
-//! The *topology* is what this member knows of the cluster. It has the leaders, the *placement* table with a row for
-//! each data group, and the data groups that are `short` of disk space.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -34,22 +27,23 @@ pub fn default_replication_factor(member_client: &MemberClient) -> u32 {
     started.min(DATA_VOTERS) as u32
 }
 
-/// Checks that the other groups can take the records and new offsets of both branches.
+/// Checks that the other groups can accept the records and new offsets of both branches.
 ///
 /// Call it before the commit. Group 0 cannot see their limits, and they must accept what it has decided. The
 /// transactions that these replicas have not applied yet can therefore exceed a limit.
 ///
 /// # Errors
-/// [`RequestError::Exhausted`] if a group has no room for offsets, [`RequestError::NoSpace`] if a data group has none for
-/// records, [`RequestError::NoLeader`] if it has no leader for 8 s, or the refusal of a read. Nothing has changed.
+/// [`RequestError::Exhausted`] if a group has no capacity for offsets, [`RequestError::NoSpace`] if a data group has
+/// none for records, [`RequestError::NoLeader`] if it has no leader for 8 s, or the error of a read. Nothing has
+/// changed.
 pub async fn check_room(member_client: &MemberClient, txn: &Txn) -> Result<(), RequestError> {
     check_data_groups(member_client, txn).await?;
     let offsets: Vec<_> = txn.all_steps().filter_map(Step::as_commit).collect();
     if offsets.is_empty() {
         return Ok(());
     }
-    // Until the queue is spread over several groups, the layout is `None`. Group 0 then has all offsets and checks them
-    // itself.
+    // Until the queue is sharded across several groups, the layout is `None`. Group 0 then has all offsets and checks
+    // them itself.
     let Some(layout) = requests::layout().local().send(member_client).await? else { return Ok(()) };
     let mut by_group = BTreeMap::<_, Vec<_>>::new();
     for offset in offsets {
@@ -88,7 +82,7 @@ async fn check_data_groups(member_client: &MemberClient, txn: &Txn) -> Result<()
     if has_space { Ok(()) } else { Err(RequestError::NoSpace) }
 }
 
-/// Whether every data group has a leader and disk space. The usual transaction then needs no look at its topics.
+/// Whether every data group has a leader and disk space. The usual transaction then need not check its topics.
 fn are_all_ready(topology: &Topology) -> bool {
     topology.short.is_empty() && topology.placement.data_rows().all(|(group, _)| is_led(topology, group))
 }
@@ -105,25 +99,25 @@ fn possible_groups(record: &Publish, topic: &TopicDescription) -> impl Iterator<
         Some(index) => index..=index,
         None => 0..=topic.partitions - 1,
     };
-    // Partitions go round the groups, so further ones add no group.
+    // Partitions are assigned round-robin, so further ones add no group.
     let partitions = partitions.filter(|index| *index >= 0).take(DATA_GROUPS_MAX as usize);
     partitions.map(|index| GroupId(topic.placement.group_of(index)))
 }
 
 /// Waits until every client can read the records and offsets of a committed transaction. Returns one result for each
-/// record, in the order of the steps. If all steps were in group 0, it returns at once.
+/// record, in the order of the steps. If all steps were in group 0, it returns immediately.
 ///
 /// # Errors
-/// [`RequestError::TimedOut`] if a group has not applied its steps within 8 s, and [`RequestError::Unknown`] if this member
-/// cannot tell. The transaction is committed all the same, and its steps will arrive. Do not repeat it.
+/// [`RequestError::TimedOut`] if a group has not applied its steps within 8 s, and [`RequestError::Unknown`] if this
+/// member cannot tell. The transaction is committed anyway, and its steps will arrive. Do not retry it.
 ///
 /// # Cancel safety
 /// Dropping the future ends only the wait.
 pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Result<Vec<Published>, RequestError> {
     while let Some((group, position)) = decided.awaited() {
         let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(member_client, group, position)).await;
-        // The transaction is committed. Passing on the read's own refusal could tell the caller that nothing has
-        // changed, so every refusal becomes `Unknown`.
+        // The transaction is committed. Passing on the read's own error could tell the caller that nothing has changed,
+        // so every error becomes `Unknown`.
         let offsets = reply.or(Err(RequestError::TimedOut))?.or(Err(RequestError::Unknown))?;
         decided.arrived(&offsets);
     }
@@ -133,7 +127,7 @@ pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Re
 /// Reads the offset of a partition's next record linearizably. Returns `None` if the partition does not exist.
 ///
 /// # Errors
-/// [`RequestError::NotHosted`] if this member has no replica of the partition's data group, or the refusal of a read.
+/// [`RequestError::NotHosted`] if this member has no replica of the partition's data group, or the error of a read.
 pub async fn end_offset(
     member_client: &MemberClient,
     topic: &str,
@@ -149,8 +143,8 @@ pub async fn end_offset(
 }
 
 /// Returns the two calls that replace [`Query::Arrival`](super::Query::Arrival) on a member without a replica of the
-/// group. Make them in turn: the first waits until group 0 knows that the message has arrived, and the second asks the
-/// group's leader for the offsets.
+/// group. Make them sequentially: the first waits until group 0 knows that the message has arrived, and the second asks
+/// the group's leader for the offsets.
 pub fn remote_arrival(group: u32, position: u64) -> (QueueCall<()>, QueueCall<Option<RecordOffsets>>) {
     (
         requests::await_delivery(group, position).local(),

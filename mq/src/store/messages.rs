@@ -1,13 +1,9 @@
 //! The queries that an API sends to [`MqStore`](super::MqStore), the store's replies and events, and its local
 //! settings.
 //!
-//! A *group* is one replicated log, and each query goes to one of them. *Log time* is the time in the entries: it
-//! measures elapsed time and never goes back. The *time of day* is what the timestamps of records are compared with.
+//! Each query goes to one group.
 //!
-//! Groups send each other messages, and a message's *position* is its number among those to one receiver. Every member
-//! has group 0, but only some have a given *data group*, which has only partitions.
-//!
-//! Writes are in [`Op`](super::Op). A list of results is in the order of the request. A *plan* is a read whose records
+//! Writes are in [`Op`](super::Op). A list of results is in the order of the request. A plan is a read whose records
 //! may still be on disk: the caller finishes it on another thread.
 
 use std::convert::Infallible;
@@ -26,7 +22,7 @@ use crate::{
 /// A read. Unless it is linearizable, a lagging member may report an existing topic or offset as unknown.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
-    /// Asks how the queue is spread over the groups.
+    /// Reads how the queue is sharded across the groups.
     Layout,
     /// Describes the named topics, or all but the views, such as [`OFFSETS_TOPIC`](crate::OFFSETS_TOPIC).
     Topics(Option<Vec<String>>),
@@ -48,12 +44,12 @@ pub enum Query {
     Cleaner {
         /// The topic to begin with. Earlier names are skipped.
         first_topic: String,
-        /// The current log time and time of day.
+        /// The current log time and wall-clock time.
         time: Time,
     },
     /// Finds the delayed records that are new or due.
     Due {
-        /// The time of day.
+        /// The wall-clock time.
         now_ms: u64,
     },
     /// Finds the work for tiered storage.
@@ -69,7 +65,7 @@ pub enum Query {
     Order(Vec<OrderQuery>),
     /// Reports offsets for monitoring.
     Lag,
-    /// Reads records, and waits for them as long as it asks.
+    /// Reads records, and waits for them up to the requested time.
     Fetch(Fetch),
     /// Finds the ends of partitions, or offsets by time.
     Offsets(Vec<OffsetQuery>),
@@ -81,7 +77,7 @@ pub enum Query {
     Transaction(transaction::Query),
     /// Lists the producers that these partitions remember.
     Producers(Vec<TopicPartitions>),
-    /// Waits until this group has applied its steps of a transaction across stores, without a time limit. The number is
+    /// Waits until this group has applied its steps of a cross-store transaction, without a time limit. The number is
     /// their position among the messages from group 0, as [`Decided::awaited`] returns it.
     Arrival(u64),
     /// Waits until the other groups have applied all that this one has sent so far, without a time limit.
@@ -93,7 +89,7 @@ pub enum Query {
         /// The position of the message, from [`Decided::awaited`].
         position: u64,
     },
-    /// Checks that this group has room for those of the offsets that are new. Otherwise it is refused.
+    /// Checks that this group has capacity for those of the offsets that are new. Otherwise it is rejected.
     Room(Vec<CommitOffset>),
 }
 
@@ -103,8 +99,8 @@ pub enum QueueReply {
     /// The queue's groups, or `None` until this group knows of the others. Later only the number of data groups
     /// changes.
     Layout(Option<GroupLayout>),
-    /// Answers `Op::Freeze`, which pauses the group for a backup. False if another backup has paused it, or if the
-    /// pause to end has already run out.
+    /// The response to `Op::Freeze`, which pauses the group for a backup. False if another backup has paused it, or if
+    /// the pause to end has already expired.
     Frozen(bool),
     /// One result for each batch. Each succeeds or fails on its own.
     Produce(Vec<Result<Appended, QueueError>>),
@@ -140,14 +136,14 @@ pub enum QueueReply {
     BrokerSettings(Box<BrokerSettings>),
     /// A new producer id.
     Producer(i64),
-    /// The result of a transaction across stores. Its steps for other groups may still be on their way.
+    /// The result of a cross-store transaction. Its steps for other groups may still be in flight.
     Txn(Decided),
-    /// The offsets that this group has given the records of a transaction across stores. `None` for a record whose
-    /// topic was deleted. Pass them to [`Decided::arrived`].
+    /// The offsets that this group has given the records of a cross-store transaction. `None` for a record whose topic
+    /// was deleted. Pass them to [`Decided::arrived`].
     Arrival(Vec<Option<i64>>),
-    /// Answers [`Query::AwaitDeliveries`] and [`Query::AwaitDelivery`].
+    /// The response to [`Query::AwaitDeliveries`] and [`Query::AwaitDelivery`].
     Delivered,
-    /// Answers [`Query::Room`].
+    /// The response to [`Query::Room`].
     HasRoom,
     /// The plan of a fetch. The API finishes it, so that the member never reads segment files.
     Fetch(FetchPlan),
@@ -157,26 +153,26 @@ pub enum QueueReply {
     ConsumerGroup(Box<consumer_group::ConsumerGroupReply>),
     /// The result of an operation on a share group, or of [`ShareQuery::State`].
     Share(Box<share::ShareReply>),
-    /// Answers [`ShareQuery::Outlook`].
+    /// The response to [`ShareQuery::Outlook`].
     Outlook(Box<share::Outlook>),
-    /// Answers [`ShareQuery::Copies`].
+    /// The response to [`ShareQuery::Copies`].
     Copies(share::CopyPlan),
     /// The result of an operation or a query of a Kafka transaction.
     Transaction(transaction::TransactionReply),
-    /// Answers [`Query::Producers`].
+    /// The response to [`Query::Producers`].
     Producers(Vec<TopicProducers>),
 }
 
-/// The queue takes no one-way messages.
+/// The queue accepts no one-way messages.
 pub type Input = Infallible;
 
 /// A one-way message from the queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// The latest sequence number. Applied requests get one, so that late ones can be refused. The API puts it into
-    /// each [`RequestStamp`](crate::RequestStamp). The event precedes the answers that depend on it.
+    /// The latest sequence number. Applied requests get one, so that late ones can be rejected. The API puts it into
+    /// each [`RequestStamp`](crate::RequestStamp). The event precedes the responses that depend on it.
     RequestSeq(u64),
-    /// The settings of a topic may have changed, or it may be gone. It precedes the answers that depend on it.
+    /// The settings of a topic may have changed, or it may be gone. It precedes the responses that depend on it.
     TopicsChanged,
 }
 
@@ -185,11 +181,11 @@ pub enum Event {
 pub struct Limits {
     /// The partitions of a topic that is created without a number. Default 1, as in Kafka.
     pub partitions_default: i32,
-    /// Whether a transaction across stores creates the topics that it lacks. Default true.
+    /// Whether a cross-store transaction creates missing topics. Default true.
     pub auto_create_topics: bool,
     /// The retention and the timestamp limit of new topics. By default there are none.
     pub topic_defaults: TopicDefaults,
-    /// While more records than this wait for a flush, producers wait for their answers. Default 64 MiB.
+    /// While more records than this wait for a flush, producers wait for their responses. Default 64 MiB.
     pub unwritten_bytes_max: usize,
     /// The newest records stay in memory up to this size, for consumers that keep up. Default 32 MiB.
     pub recent_bytes_max: usize,

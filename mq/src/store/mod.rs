@@ -1,25 +1,20 @@
 //! [`MqStore`]: the queue as a replicated store of the member.
 //!
-//! The member keeps one `MqStore` for each *group*, that is each replicated log, and calls it through the traits
-//! `Engine` and `LeaderState`. An API sends it an [`Op`] through the log or a [`Query`] directly, and gets a
-//! [`QueueReply`]. The store passes them on to the `Queue` and to the coordinators of consumer groups and of Kafka
-//! transactions, which know nothing of the member.
+//! The member keeps one `MqStore` for each group, and calls it through the traits `Engine` and `LeaderState`. An API
+//! sends it an [`Op`] through the log or a [`Query`] directly, and gets a [`QueueReply`]. The store passes them on to
+//! the `Queue` and to the coordinators of consumer groups and of Kafka transactions, which know nothing of the member.
 //!
-//! For an operation, the member calls `admit` before it is logged. Every replica then calls `check`, which may refuse
-//! it, and `execute`. `turn` answers the requests whose wait has ended. A flush calls `take_rows`, and `rows_done` when
-//! it has ended.
+//! For an operation, the member calls `admit` before it is logged. Every replica then calls `check`, which may reject
+//! it, and `execute`. `turn` completes the requests whose wait has ended. A flush calls `take_rows`, and `rows_done`
+//! when it has ended.
 //!
-//! Group 0 has the topic table, and the other groups have copies. Every member has the *global* groups, which also
-//! coordinate consumer groups and transactions. A *data group* has only partitions, and only some members have it.
-//! Groups send each other messages, and a *receipt* says how many of them have arrived.
+//! Group 0 has the topic table, and the other groups have copies.
 //!
-//! The log makes a record durable, and applying it makes it readable. A *flush* writes the applied state to the state
-//! file, and is the queue's checkpoint. A *ticket* identifies a request of this member's own clients, so that it can be
-//! answered later.
+//! The log makes a record durable, and applying it makes it readable. A flush is the queue's checkpoint.
 //!
 //! 1. Only applied records are served, so no consumer sees a record that a new leader could drop.
-//! 2. While too many records wait for a flush, answers to producers are *throttled*: they wait too. An API has one
-//!    produce operation per connection in flight, so this stops the producers and nobody else.
+//! 2. While too many records wait for a flush, responses to producers are delayed. An API has one produce operation per
+//!    connection in flight, so this throttles only the producers.
 
 mod consumer_groups;
 mod cross_group;
@@ -87,12 +82,11 @@ pub struct MqStore {
     shared_limits: SharedLimits,
     /// The fetches that wait for records.
     polls: Polls<Ticket>,
-    /// Answers to producers that wait for a flush.
+    /// Responses to producers that wait for a flush.
     throttled: BTreeMap<Ticket, QueueReply>,
-    /// When the throttled answers are sent at the latest. A timeout would make producers repeat stored records.
+    /// When the throttled responses are sent at the latest. A timeout would make producers resend stored records.
     release_at: Option<Nanos>,
-    /// A failure of the last sweep, which removes the rows of deleted records. `take_rows` cannot return it, so the
-    /// next turn does.
+    /// A failure of the last garbage collection pass. `take_rows` cannot return it, so the next turn does.
     sweep_error: Option<StoreError>,
     /// The number in the last [`Event::RequestSeq`]. An applied request leaves sequence numbers, by which the queue
     /// recognizes an older request of the same client that arrives late.
@@ -209,7 +203,7 @@ impl Engine for MqStore {
         if corrupt && !matches!(query, Query::Layout) { Err(RequestError::Corrupt) } else { Ok(()) }
     }
 
-    /// Selects the queries that are served during a shutdown. They fetch the result of a transaction across stores that
+    /// Selects the queries that are served during a shutdown. They fetch the result of a cross-store transaction that
     /// is already committed.
     fn is_continuation(query: &Query) -> bool {
         matches!(query, Query::Arrival(_) | Query::AwaitDelivery { .. })
@@ -238,7 +232,7 @@ impl Engine for MqStore {
         Ok(())
     }
 
-    /// The Kafka API checks rights itself. Only a transaction across stores names its user.
+    /// The Kafka API checks permissions itself. Only a cross-store transaction names its user.
     fn may_apply(&self, account: &Account, op: &Op) -> Result<(), RequestError> {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
         for step in txn.all_steps() {
@@ -277,12 +271,12 @@ impl Engine for MqStore {
             cx.emit(Event::TopicsChanged);
         }
 
-        // An arm that returns early decides itself when to answer. The other arms answer at once, unless they have
-        // changed topics: that answer waits until the other groups have the change.
+        // An arm that returns early decides itself when to respond. The other arms respond immediately, unless they
+        // have changed topics: that response waits until the other groups have the change.
         let answer = match op {
             Op::Stamped(stamped) => {
                 let (stamp, op) = *stamped;
-                // Leave sequence numbers on what the request concerns, so that `check` refuses the client's older
+                // Leave sequence numbers on what the request concerns, so that `check` rejects the client's older
                 // requests about it.
                 queue.sequence_request(&stamp.sequenced, stamp.connection);
                 if let Op::Transaction(op) = &op {
@@ -351,8 +345,8 @@ impl Engine for MqStore {
                 let local = LocalState { queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
                 let answer = self.transactions.apply(cx.now, local, &op);
                 if awaits_delivery && origin.ticket.is_some() {
-                    // The answer waits only for the groups that this transaction has messages for. Otherwise one group
-                    // without a leader would hold up all transactions.
+                    // The response waits only for the groups that this transaction has messages for. Otherwise one
+                    // group without a leader would block all transactions.
                     let sent = self.queue.sent_for_transaction(&op.transactional_id, &before);
                     return Ok(self.after_receipts(origin, sent, answer));
                 }
@@ -458,7 +452,7 @@ impl Engine for MqStore {
 
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
         match notice {
-            // `Nanos::MAX` answers all waiting fetches now.
+            // `Nanos::MAX` completes all waiting fetches now.
             Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
             Notice::Stalled(span) => self.consumer_groups.stalled(cx.now, span),
             Notice::DayOffset(time) => self.queue.set_wall_offset(time.wall_offset_ms),
@@ -483,7 +477,7 @@ impl Engine for MqStore {
         let deadlines = [
             self.polls.next_deadline(),
             self.release_at,
-            // `Nanos::ZERO` asks for a turn at once.
+            // `Nanos::ZERO` requests a turn immediately.
             has_unreported_request_seq.then_some(Nanos::ZERO),
             self.cross_group.next_deadline(),
             self.relay.next_deadline(),
@@ -510,7 +504,7 @@ impl Engine for MqStore {
             self.release_producers(cx);
         }
         if self.queue.needs_sweep() {
-            // Each flush sweeps only some rows, so another one must follow even if no entry is applied.
+            // Each flush garbage-collects only some rows, so another one must follow even if no entry is applied.
             cx.request_flush(FlushPriority::Background);
         }
     }
@@ -552,7 +546,7 @@ impl Engine for MqStore {
         self.queue.stats().stored_bytes
     }
 
-    /// Takes the receipts that the leader of a data group has published to all members.
+    /// Records the receipts that the leader of a data group has published to all members.
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
         if let Ok(received) = prost::Message::decode(gossip) {
             self.relay.heard.insert(group, received);
@@ -574,7 +568,8 @@ impl Engine for MqStore {
 }
 
 impl MqStore {
-    /// Tells the API the latest sequence number if it has changed. The API needs it for each [`crate::RequestStamp`].
+    /// Notifies the API of the latest sequence number if it has changed. The API needs it for each
+    /// [`crate::RequestStamp`].
     fn report_request_seq(&mut self, cx: &mut Context<Self>) {
         let request_seq = self.queue.last_request_seq();
         if self.request_seq_reported != request_seq {
@@ -587,7 +582,8 @@ impl MqStore {
         self.consumer_groups.coordinator.topic_deleted(&topic.name);
     }
 
-    /// Answers an operation that has appended records: at once, or after a flush if too many records wait for one.
+    /// Completes an operation that has appended records: immediately, or after a flush if too many records wait for
+    /// one.
     fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: QueueReply) -> Step<QueueReply> {
         let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(answer) };
         self.throttled.insert(ticket, answer);
@@ -601,7 +597,7 @@ impl MqStore {
         self.queue.unwritten_bytes() > self.limits.unwritten_bytes_max
     }
 
-    /// Sends all throttled answers.
+    /// Sends all throttled responses.
     fn release_producers(&mut self, cx: &mut Context<Self>) {
         self.release_at = None;
         for (ticket, answer) in std::mem::take(&mut self.throttled) {
@@ -609,7 +605,7 @@ impl MqStore {
         }
     }
 
-    /// Answers the fetches that have enough records, or a deadline of at most `deadline_max`.
+    /// Completes the fetches that have enough records, or a deadline of at most `deadline_max`.
     fn wake_polls(&mut self, cx: &mut Context<Self>, deadline_max: Nanos) {
         self.polls.wake(&mut self.queue, deadline_max, |ticket, plan| cx.answer(ticket, Ok(QueueReply::Fetch(plan))));
     }
@@ -630,7 +626,7 @@ const fn with_limit_rows(amounts: &mut SharedLimits) -> [(Limit, &mut usize); 9]
     ]
 }
 
-/// Translates a failed check of a transaction across stores. `Invalid` tells the caller that a retry cannot help.
+/// Translates a failed check of a cross-store transaction. `Invalid` tells the caller that a retry cannot help.
 fn rejection(failed: TxnError) -> RequestError {
     match failed {
         TxnError::Paused => RequestError::Busy,
@@ -644,11 +640,11 @@ fn rejection(failed: TxnError) -> RequestError {
 #[cfg(test)]
 mod tests;
 
-/// The most rows in a report of the lag. It keeps a scrape to a few milliseconds of the member's thread.
+/// The maximum number of rows in a report of the lag. It keeps a scrape to a few milliseconds of the member's thread.
 const LAG_ROWS_MAX: usize = 20_000;
-/// The longest delay of a throttled answer. It is half of the time that a request may wait.
+/// The longest delay of a throttled response. It is half of the time that a request may wait.
 const THROTTLE_MAX: Nanos = Nanos::from_secs(4);
-/// The most topics that one request deletes. Each deleted topic visits every consumer group.
+/// The maximum number of topics that one request deletes. Each deleted topic visits every consumer group.
 const DELETIONS_MAX: usize = 1_000;
 /// A member has about this many data groups, and they share its memory.
 const DATA_GROUPS_EXPECTED: usize = 8;

@@ -1,18 +1,13 @@
 //! [`Op`]: the queue's operations, and their encoding in the log.
 //!
-//! An API or a background task makes an operation, the member logs it in one *group* (a replicated log), and `MqStore`
-//! applies it. Every member has the *global* groups, and a *data group* has only partitions. Groups send each other
-//! messages, and keep them until they have arrived.
+//! An API or a background task creates an operation, the member logs it in one group, and `MqStore` applies it.
 //!
-//! An entry has a *head*, which is one protobuf field with the number of the operation, and any number of payload
-//! *sections*. The small messages in this file exist only to give a list or a pair its protobuf tags.
+//! An entry has a head, which is one protobuf field with the number of the operation, and any number of payload
+//! sections. The small messages in this file exist only to give a list or a pair its protobuf tags.
 //!
 //! A produce operation lists its destinations in the head. Its batches follow in the same order as payload sections.
 //! A large batch is a section of its own and is not copied. Consecutive small ones are copied into one section, because
 //! each section costs a checksum and a place in the log's index.
-//!
-//! A *delay topic* keeps each record until it is due. A *dead letter* is the record that a share group appends to
-//! another topic when a record has failed for good.
 
 use std::ops::RangeInclusive;
 
@@ -30,17 +25,17 @@ use crate::{
 /// A change to the queue.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Spreads the queue over this many global groups. The leader of group 0 proposes it once.
+    /// Shards the queue across this many global groups. The leader of group 0 proposes it once.
     Spread(u32),
     /// Raises the number of data groups that the queue uses. The leader of group 0 proposes it when the cluster has
     /// them.
     Grow(u32),
     /// Applies messages from another group.
     Deliver(Delivery),
-    /// Forgets the messages that other groups have applied.
+    /// Drops the messages that other groups have applied.
     Trim(Positions),
-    /// Pauses this group for a backup, so that views of the groups from different moments fit together. Appends,
-    /// cleaning and tiered storage go on.
+    /// Pauses this group for a backup, so that views of the groups from different moments are consistent. Appends,
+    /// cleaning and tiered storage continue.
     Freeze {
         /// A random number that identifies the backup.
         id: u64,
@@ -69,7 +64,7 @@ pub enum Op {
     Tier(tier::Op),
     /// Issues an id for an idempotent producer.
     InitProducer,
-    /// The queue's part of a transaction across stores. It is the only operation that may share an entry with other
+    /// The queue's part of a cross-store transaction. It is the only operation that may share an entry with other
     /// stores. The member fills in the defaults for new topics.
     Txn(Txn),
     /// Changes a consumer group. It is accepted on a full disk, so that consumers continue.
@@ -78,9 +73,9 @@ pub enum Op {
     Share(Box<share::Op>),
     /// Like `Produce`, from a producer with a transactional id.
     ProduceAs(Box<Sender>, Vec<Append>),
-    /// Changes a Kafka transaction. It can end on a full disk, because an open transaction holds consumers back.
+    /// Changes a Kafka transaction. It can end on a full disk, because an open transaction blocks consumers.
     Transaction(Box<transaction::Op>),
-    /// A client's request with its *stamp*, which says how much the group had applied while the client still waited. It
+    /// A client's request with its stamp, which says how much the group had applied while the client still waited. It
     /// fails with `RequestError::Late` if a later request may have overtaken it.
     Stamped(Box<(RequestStamp, Self)>),
 }
@@ -153,7 +148,7 @@ impl Op {
     pub(crate) fn appends_records(&self) -> bool {
         match self.unstamped() {
             Self::Share(op) => op.may_append(),
-            // Each added partition gets a marker when the transaction ends. That cannot be refused, so the quota
+            // Each added partition gets a marker when the transaction ends. That cannot be rejected, so the quota
             // applies now.
             Self::Transaction(op) => matches!(op.action, transaction::Action::AddPartitions(_)),
             Self::Txn(txn) => txn.all_steps().any(|step| matches!(step, Step::Publish(_))),
@@ -268,7 +263,7 @@ impl Operation for Op {
         match self.unstamped() {
             // The groups catch up with each other, and a backup can be taken.
             Self::Spread(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => true,
-            // A producer would retry a refusal of this without a message. It reports that of its first batch.
+            // A producer would silently retry a rejection of this, but reports the rejection of its first batch.
             Self::InitProducer => true,
             Self::ConsumerGroup(op) => {
                 !matches!(**op, consumer_group::Op::Delete(_) | consumer_group::Op::DeleteOffsets(_))
@@ -277,7 +272,7 @@ impl Operation for Op {
         }
     }
 
-    /// Tells the member which alarms refuse the operation. A full disk refuses only the growing ones.
+    /// Tells the member which alarms reject the operation. A full disk rejects only the growing ones.
     fn weight(&self) -> Weight {
         match self {
             Self::Stamped(stamped) => stamped.1.weight(),
@@ -297,7 +292,7 @@ impl Operation for Op {
         }
     }
 
-    /// An operation that appends records must leave disk space for the other stores, and is refused at the quota.
+    /// An operation that appends records must leave disk space for the other stores, and is rejected at the quota.
     fn space(&self) -> Space {
         if self.appends_records() { Space::Spare } else { Space::Any }
     }

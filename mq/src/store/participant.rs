@@ -1,4 +1,4 @@
-//! Lets a [`Txn`] take part in a transaction across stores.
+//! Lets a [`Txn`] take part in a cross-store transaction.
 //!
 //! The coordinator in `triune_txn::global` knows each store only through the trait `Participant`. It uses it to add
 //! steps to either branch, to put them into the log entry, and to take the queue's results out of the reply.

@@ -1,7 +1,8 @@
-//! What a user may do in the queue. The Kafka API asks for each request, and the store for a transaction across stores.
+//! What a user may do in the queue. The Kafka API checks each request, and the store checks each cross-store
+//! transaction.
 //!
-//! A user's roles hold permissions to read or write keys. Those below `.triune/` stand for rights in the queue, in
-//! either of two ways:
+//! A user's roles hold permissions to read or write keys. Those below `.triune/` grant access to the queue, in either
+//! of two ways:
 //!
 //! | key of the permission                     | grants                                                    |
 //! |-------------------------------------------|-----------------------------------------------------------|
@@ -13,7 +14,7 @@
 use triune_member::api::RequestError;
 use triune_member::users::{Access, Account, Resource};
 
-/// What a right is about: Kafka's resource types, with their numbers.
+/// Kafka's resource types, with their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Target {
     Topic = 2,
@@ -23,7 +24,7 @@ pub(crate) enum Target {
     TransactionalId = 5,
 }
 
-/// What a request needs to be allowed: Kafka's operations, with their numbers.
+/// Kafka's ACL operations, with their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Need {
     All = 2,
@@ -57,7 +58,7 @@ impl Target {
         (Self::TransactionalId, "transaction"),
     ];
 
-    /// Returns the target's namespace in the first form of key. The cluster has none: only root and ACLs have rights to
+    /// Returns the target's namespace in the first form of key. The cluster has none: only root and ACLs give access to
     /// it.
     pub(crate) const fn namespace(self) -> Option<&'static str> {
         match self {
@@ -68,20 +69,20 @@ impl Target {
         }
     }
 
-    /// Whether an ACL can allow the operation on this target. Changing the cluster includes changing rights, which only
-    /// root may do.
+    /// Whether an ACL can allow the operation on this target. Changing the cluster includes changing permissions, which
+    /// only root may do.
     pub(crate) const fn takes(self, need: Need) -> bool {
         !matches!(self, Self::Cluster)
             || matches!(need, Need::Create | Need::Describe | Need::DescribeConfigs | Need::IdempotentWrite)
     }
 
-    /// Whether the rights to read and to write a name allow the operation.
+    /// Whether the permissions to read and to write a name allow the operation.
     pub(crate) fn follows_from(self, need: Need, has: impl Fn(Access) -> bool) -> bool {
         match (self, need) {
             (_, Need::Describe | Need::DescribeConfigs) => has(Access::Read) || has(Access::Write),
             (_, Need::Read) => has(Access::Read),
             (_, Need::Write | Need::Create) | (Self::Group, Need::Delete) => has(Access::Write),
-            // All else needs both rights, so that a producer cannot destroy the records of others.
+            // All else needs both permissions, so that a producer cannot destroy the records of others.
             _ => has(Access::Read) && has(Access::Write),
         }
     }
@@ -138,7 +139,7 @@ pub(crate) fn acls(account: &Account, need: Need, target: Target) -> impl Iterat
 
 /// Whether the user may do the operation on this name, by either form of key.
 pub(crate) fn allows(account: &Account, need: Need, target: Target, name: &str) -> bool {
-    // A right to all topics, which many programs have, must not include the audit log.
+    // A permission on all topics, which many applications have, must not include the audit log.
     if target == Target::Topic && name == crate::AUDIT_TOPIC {
         return account.has_role(AUDITOR_ROLE) && matches!(need, Need::Read | Need::Describe | Need::DescribeConfigs);
     }
@@ -146,7 +147,7 @@ pub(crate) fn allows(account: &Account, need: Need, target: Target, name: &str) 
     target.follows_from(need, has) || acls(account, need, target).any(|acl| acl.covers(name))
 }
 
-/// Like [`allows`] for reading or writing, with a refusal that names the missing permission.
+/// Like [`allows`] for reading or writing, with an error that names the missing permission.
 pub(super) fn require(account: &Account, need: Need, target: Target, name: &str) -> Result<(), RequestError> {
     if allows(account, need, target, name) {
         return Ok(());

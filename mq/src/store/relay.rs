@@ -1,18 +1,16 @@
-//! Carries the queue's messages between *groups*, which are its replicated logs. A group keeps what it has sent in its
-//! replicated *outbox*. `Deliver` logs messages in the receiver, and `Trim` removes them from the outbox once
-//! *receipts* show that the receiver has applied them.
+//! Carries the queue's messages between groups. A group keeps what it has sent in its replicated outbox. `Deliver` logs
+//! messages in the receiver, and `Trim` removes them from the outbox once receipts show that the receiver has applied
+//! them.
 //!
 //! ```text
 //! group A applies an entry ─▶ A's outbox ─▶ B's leader proposes Deliver ─▶ B applies the messages
-//!          A's leader proposes Trim, and the member that the client called answers ◀──┘
+//!          A's leader proposes Trim, and the member that the client called replies ◀──┘
 //! ```
-//! Every member has the *global* groups, so B's leader finds their messages in its own memory. Only some members have a
-//! *data group*. Its leader therefore *offers* its messages, that is asks B's leader to propose them. It also tells all
-//! members how many messages it has received.
+//! Every member has the global groups, so B's leader finds their messages in its own memory. Only some members have a
+//! data group. Its leader therefore asks B's leader to propose its messages. It also tells all members how many
+//! messages it has received.
 //!
-//! At the end of a turn with work, the member calls [`run`] with the stores of all its groups. One such call is a
-//! *round*. A *stream* is the sequence of messages from one group to another, and `TOPICS` is the stream of topic
-//! changes from group 0 to all others.
+//! At the end of a turn with work, the member calls [`run`] with the stores of all its groups.
 //!
 //! Nothing here is durable: after a crash or an election, the next leader finds the same messages.
 
@@ -32,7 +30,7 @@ const _: () = assert!(FIRST_DATA_GROUP.0 == crate::FIRST_DATA_GROUP && DATA_GROU
 /// What this member remembers between two rounds. The store of group 0 keeps it.
 #[derive(Debug, Default)]
 pub(super) struct Relay {
-    /// The recent proposals, which are not repeated yet.
+    /// The recent proposals, which are not retried yet.
     proposed: BTreeMap<Route, Attempt>,
     /// What each data group has received, according to its leader.
     pub(super) heard: BTreeMap<GroupId, Positions>,
@@ -66,11 +64,11 @@ struct Findings {
     receipts: Vec<Receipts>,
 }
 
-/// How far the messages of a group have arrived, for its answers that wait.
+/// How far the messages of a group have arrived, for its responses that wait.
 struct Receipts {
     sender: GroupId,
     positions: Positions,
-    /// How many changes of topics have arrived, in each group that a waiting change of topics must reach.
+    /// How many topic changes have arrived, in each group that a waiting topic change must reach.
     topics: BTreeMap<u32, u64>,
 }
 
@@ -80,7 +78,7 @@ impl Relay {
     }
 }
 
-/// Proposes what this member can for each outbox, and answers the clients whose messages have arrived.
+/// Proposes what this member can for each outbox, and responds to the clients whose messages have arrived.
 pub(super) fn run(groups: &mut impl Groups<MqStore>) {
     let Some(first) = groups.get(FIRST_GROUP) else { return };
     let now = groups.now();
@@ -157,11 +155,11 @@ impl<G: Groups<MqStore>> Round<'_, G> {
         }
     }
 
-    /// Adds the operation that `make` returns, unless an earlier proposal on this route may still be on its way.
+    /// Adds the operation that `make` returns, unless an earlier proposal on this route may still be in flight.
     fn propose(&mut self, from: GroupId, to: GroupId, make: impl FnOnce(&Self) -> Option<Op>) {
         let route = (from, to);
-        // `progress` rises when a proposal has taken effect, and the next one may then follow at once. A delivery can
-        // also carry topic changes. A route from a group to itself stands for a trim, or for a change of the layout.
+        // `progress` rises when a proposal has taken effect, and the next one may then follow immediately. A delivery
+        // can also carry topic changes. A route from a group to itself represents a trim, or a change of the layout.
         let topic_changes = if from == to { 0 } else { self.received(to.0, TOPICS) };
         let progress = self.received(to.0, from.0) + topic_changes;
         let earlier = || self.relay.proposed.get(&route).filter(|attempt| attempt.again_at > self.now);

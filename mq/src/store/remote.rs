@@ -1,11 +1,8 @@
-//! What a member asks about a data group of which it has no replica. Asking changes nothing.
+//! Read-only queries about a data group of which this member has no replica.
 //!
 //! A [`RemoteQuery`] travels to the group's leader in a [`Request`](super::Request), and its [`RemoteReply`] comes back
 //! in a [`Response`](super::Response). The protobuf tags continue those of these two messages. [`TopicRanges`] is what
 //! monitoring gets from any voter of the group.
-//!
-//! A *data group* is a replicated log that has only partitions, and that only some members store. A *subtransaction* is
-//! its part of a transaction across stores.
 
 use std::ops::Range;
 
@@ -19,7 +16,7 @@ use crate::wire::{ErrorCode, from_stored, to_stored};
 /// A read that the leader of a data group does for another member.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub(crate) enum RemoteQuery {
-    /// Like [`Query::Arrival`](super::Query::Arrival). It is repeated until the steps have arrived.
+    /// Like [`Query::Arrival`](super::Query::Arrival). It is retried until the steps have arrived.
     #[prost(uint64, tag = "5")]
     Arrival(u64),
     /// Like [`share::Query::Offsets`], for the share group with this id.
@@ -27,7 +24,7 @@ pub(crate) enum RemoteQuery {
     ShareOffsets(String),
 }
 
-/// The answer to the [`RemoteQuery`] of the same name.
+/// The response to the [`RemoteQuery`] of the same name.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub(crate) enum RemoteReply {
     #[prost(message, tag = "2")]
@@ -37,7 +34,7 @@ pub(crate) enum RemoteReply {
     ShareOffsets(Bytes),
 }
 
-/// The offsets of a subtransaction's records. -1 stands for a record that has none.
+/// The offsets of a subtransaction's records. -1 represents a record that has none.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Offsets(#[prost(sint64, repeated, tag = "1")] Vec<i64>);
 
@@ -112,7 +109,7 @@ impl MqStore {
         (!partitions.is_empty()).then_some(TopicRanges { name, partitions })
     }
 
-    /// Answers another member's query. Returns `None` if the query must be repeated.
+    /// Serves another member's query. Returns `None` if the query must be retried.
     pub(super) fn answer(&self, query: RemoteQuery) -> Option<RemoteReply> {
         Some(match query {
             RemoteQuery::Arrival(position) => {

@@ -58,7 +58,7 @@ pub struct QueueRead<T> {
 /// One result for each item of a request, in order.
 pub type ItemResults<T> = Vec<Result<T, QueueError>>;
 
-/// The offsets of the records of a transaction across stores. A record whose topic was deleted has none.
+/// The offsets of the records of a cross-store transaction. A record whose topic was deleted has none.
 pub type RecordOffsets = Vec<Option<i64>>;
 
 impl<T> QueueCall<T> {
@@ -74,10 +74,10 @@ impl<T> QueueCall<T> {
     /// Sends the call, and waits for its response.
     ///
     /// # Errors
-    /// If the member refuses the call.
+    /// If the member rejects the call.
     pub async fn send(self, member: &MemberClient) -> Result<T, RequestError> {
         let reply = member.ask(self.call).await?;
-        Ok((self.response)(reply.answer().expect("the queue answers its own calls")))
+        Ok((self.response)(reply.answer().expect("the queue responds to its own calls")))
     }
 }
 
@@ -114,7 +114,7 @@ macro_rules! unpack {
 
 // Topics and settings
 
-/// Reads how the queue is spread over the groups. The response is `None` until the group knows of the others.
+/// Reads how the queue is sharded across the groups. The response is `None` until the group knows of the others.
 pub fn layout() -> QueueRead<Option<GroupLayout>> {
     QueueRead::new(Query::Layout, |reply| unpack!(reply, QueueReply::Layout(layout) => layout))
 }
@@ -337,7 +337,7 @@ pub(crate) fn list_transactions(before_ms: i64) -> QueueRead<Vec<ListedTransacti
     )
 }
 
-// Transactions across stores
+// Cross-store transactions
 
 pub(crate) fn check_room(offsets: Vec<CommitOffset>) -> QueueRead<()> {
     QueueRead::new(Query::Room(offsets), drop)

@@ -1,7 +1,7 @@
-//! Passes a *rewind*, which is a restore or a forced recovery, to the queue and its coordinators.
+//! Passes a rewind to the queue and its coordinators.
 //!
-//! Each *group*, that is each replicated log, learns of it by itself. A *data group* has only partitions. It can also be
-//! recovered alone, and group 0 then sends it what it may have lost.
+//! Each group learns of it by itself. A data group can also be recovered alone, and group 0 then sends it what it may
+//! have lost.
 
 use triune_member::store::{Context, Jump, Rewound};
 
@@ -31,7 +31,7 @@ impl MqStore {
         }
     }
 
-    /// Makes a data group agree with the others again after it was recovered by force, and may have lost entries.
+    /// Makes a data group agree with the others again after a forced recovery, in which it may have lost entries.
     pub(super) fn on_group_recovered(&mut self, group: u32, stamp_ms: u64, jump: Jump) {
         let mut local =
             LocalState { queue: &mut self.queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };

@@ -1,8 +1,8 @@
-//! Finds the *group*, that is the replicated log, for a call, and leads a transactional write into a group other than
-//! its coordinator's. The Kafka API and the simulator make the calls; this file only decides them.
+//! Finds the group for a call, and routes a transactional write to a group other than its coordinator's. The Kafka API
+//! and the simulator make the calls; this file only decides them.
 //!
-//! Such a group is a *branch* of the Kafka transaction. It accepts batches and offsets only after they have *joined*
-//! the transaction. Older clients ask the coordinator for that themselves. In version 2 of the protocol (KIP-890) the
+//! Such a group is a branch of the Kafka transaction. It accepts batches and offsets only after they have joined the
+//! transaction. Older clients ask the coordinator for that themselves. In version 2 of the protocol (KIP-890) the
 //! member does it, as a Kafka broker does.
 //!
 //! ```text
@@ -22,7 +22,7 @@ use crate::transaction::{self, Action, Producer, Sender, TransactionReply};
 use crate::wire::{ErrorCode, TopicPartitions};
 use crate::{Append, GroupLayout};
 
-/// How a group refuses a write that has not joined its transaction.
+/// How a group rejects a write that has not joined its transaction.
 pub const NOT_JOINED: ErrorCode = ErrorCode::INVALID_TXN_STATE;
 
 /// Returns the group for a call that is not about partitions.
@@ -37,7 +37,7 @@ pub struct Join {
     coordinator: GroupId,
     /// The operation that joins the partitions or the consumer group.
     op: transaction::Op,
-    /// Whether `op` was sent to the coordinator. Before that, an answer is that of the local read.
+    /// Whether `op` was sent to the coordinator. Before that, a response is that of the local read.
     is_logged: bool,
 }
 
@@ -50,14 +50,14 @@ pub enum JoinStep {
     Joined,
     /// Nothing has joined, because these partitions do not exist. The others can join without them.
     Unknown(BTreeSet<(String, i32)>),
-    /// The coordinator refuses.
+    /// The coordinator rejected the join.
     Failed(ErrorCode),
-    /// The coordinator's group refuses, or has not answered.
+    /// The coordinator's group rejected the call, or did not respond.
     Rejected(RequestError),
 }
 
 impl Join {
-    /// Makes the join for batches that all belong to `branch`. Returns `None` if none of them is transactional.
+    /// Creates the join for batches that all belong to `branch`. Returns `None` if none of them is transactional.
     pub fn of_appends(layout: GroupLayout, branch: GroupId, sender: &Sender, appends: &[Append]) -> Option<Self> {
         let producer = appends.iter().find_map(|append| Producer::of(&append.batch))?;
         let action = Action::AddPartitions(by_topic(appends, |it| (&it.topic, it.partition)));
@@ -65,7 +65,7 @@ impl Join {
         Some(Self::new(layout, branch, transaction::Op { transactional_id, producer, v2: sender.v2, action }))
     }
 
-    /// Makes the join for a commit of offsets. Returns `None` if `op` goes to its coordinator's group, as all others
+    /// Creates the join for a commit of offsets. Returns `None` if `op` goes to its coordinator's group, as all others
     /// do.
     pub fn of_op(layout: GroupLayout, op: &transaction::Op) -> Option<Self> {
         let transactional_id = op.transactional_id.clone();

@@ -1,12 +1,12 @@
-//! Gives each write of a client connection its [`RequestStamp`], so that the write is refused if it comes too late. The
-//! Kafka API and the simulator keep a [`Connection`] for each connection, and one [`Progress`] for the member.
+//! Gives each write of a client connection its [`RequestStamp`], so that the write is rejected if it comes too late.
+//! The Kafka API and the simulator keep a [`Connection`] for each connection, and one [`Progress`] for the member.
 //!
-//! The danger is a request that is stuck at one member while its client gives up and continues at another. So a request
-//! that is applied leaves sequence numbers on what it concerns, such as a producer's transaction. Each group, that is
-//! each replicated log, has its own sequence. A stamp has the latest number that its request has *seen*. The request is
-//! refused if it finds a higher sequence number from another connection.
+//! The danger is a request that is stuck at one member while its client fails over to another. So a request that is
+//! applied leaves sequence numbers on what it concerns, such as a producer's transaction. Each group has its own
+//! sequence. A stamp has the latest number that its request has seen. The request is rejected if it finds a higher
+//! sequence number from another connection.
 //!
-//! The stamp needs the latest sequence number at a moment when the client had not given up on the request. Two such
+//! The stamp needs the latest sequence number at a moment when the client had not abandoned the request. Two such
 //! moments exist:
 //!
 //! - **Before the last response**, if the client had sent nothing else by then. This holds wherever the request was
@@ -23,7 +23,7 @@ use triune_transport::GroupId;
 use super::{Event, MqStore, Op};
 use crate::RequestStamp;
 
-/// How far a member has come in each group. A copy shares the memory until the next change.
+/// A member's progress in each group. A copy shares the memory until the next change.
 #[derive(Clone, Debug, Default)]
 pub struct Progress(Arc<BTreeMap<GroupId, Position>>);
 
@@ -36,7 +36,7 @@ struct Position {
 }
 
 impl Progress {
-    /// Takes the member's outputs in order, so the sequence numbers of a new term never appear before that term.
+    /// Processes the member's outputs in order, so the sequence numbers of a new term never appear before that term.
     pub fn observe(&mut self, output: &Output) {
         match output {
             Output::Role { group, epoch, .. } => self.update(*group, |position| position.epoch = *epoch),
@@ -61,25 +61,25 @@ impl Progress {
 /// What the writes of one client connection have in common.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    /// The stamp's `connection`. Writes with the same id do not refuse each other.
+    /// The stamp's `connection`. Writes with the same id do not reject each other.
     id: u64,
     /// The progress before the last response, or when the connection was accepted.
     before: Progress,
     /// Whether `before` was taken while the client waited for a response.
     is_answered: bool,
-    /// The progress at a moment when the next request had not arrived here, but may have been on its way.
+    /// The progress at a moment when the next request had not arrived here, but may have been in flight.
     idle: Progress,
 }
 
 impl Connection {
-    /// Makes the state of a connection that has just been accepted. `id` is a random number.
+    /// Creates the state of a connection that has just been accepted. `id` is a random number.
     pub fn new(id: u64, now: Progress) -> Self {
         Self { id, idle: now.clone(), before: now, is_answered: false }
     }
 
-    /// Notes the progress just before a response is written. `is_quiet` tells whether no further request has arrived.
+    /// Records the progress just before a response is written. `is_quiet` says whether no further request has arrived.
     pub fn before_response(&mut self, now: Progress, is_quiet: impl FnOnce() -> bool) {
-        // Asking the socket costs a system call, which is needless if nothing has changed.
+        // Checking the socket costs a system call, which is needless if nothing has changed.
         let is_unchanged = self.is_answered && Arc::ptr_eq(&now.0, &self.before.0);
         if !is_unchanged && is_quiet() {
             self.idle = now.clone();
@@ -88,32 +88,33 @@ impl Connection {
         }
     }
 
-    /// Notes that no request had arrived when `now` was taken.
+    /// Records that no request had arrived when `now` was taken.
     pub(crate) fn still_idle(&mut self, now: Progress) {
         self.idle = now;
     }
 
-    /// Goes back to an earlier moment, so that the current EndTxn request is refused if its producer has used another
+    /// Goes back to an earlier moment, so that the current EndTxn request is rejected if its producer has used another
     /// connection since.
     pub(crate) fn rewind(&mut self, then: Progress) {
         self.before = then;
     }
 
-    /// Takes a new id after a write with an unknown outcome. That write may still be on its way, and the client's next
-    /// one must be able to overtake it.
+    /// Switches to a new id after a write with an unknown outcome. That write may still be in flight, and the client's
+    /// next one must be able to overtake it.
     pub fn after_failure(&mut self, error: &RequestError, random: impl FnOnce() -> u64) {
         if matches!(error, RequestError::TimedOut | RequestError::Unknown) {
             self.id = random();
         }
     }
 
-    /// Completes the [stamp of an operation](Op::stamp) for `group`. Find out `has_hung_up` after taking `now`.
+    /// Completes the [stamp of an operation](Op::stamp) for `group`. Determine `has_hung_up` after taking `now`.
     pub fn stamped(&self, mut stamp: RequestStamp, op: Op, group: GroupId, now: &Progress, has_hung_up: bool) -> Op {
         let now = now.of(group);
         stamp.connection = self.id;
         stamp.seen = match has_hung_up {
-            // The client has left without any response. Its connection may have waited in the listener's queue for any
-            // time, so not even the sequence numbers at its acceptance are safe. With 0, the request has seen none.
+            // The client has disconnected without any response. Its connection may have waited in the listener's queue
+            // for any time, so not even the sequence numbers at its acceptance are safe. With 0, the request has seen
+            // none.
             true if !self.is_answered => 0,
             // The client still waits, and no election has passed since the request can have been sent.
             false if now.epoch == self.idle.of(group).epoch && !op.has_one_connection() => now.request_seq,

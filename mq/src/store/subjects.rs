@@ -1,10 +1,10 @@
 //! Says which requests of Kafka clients must not overtake each other.
 //!
-//! A request can be stuck at one member while its client gives up and continues at another. It must not take effect
-//! after the client's newer requests. The Kafka API calls `Op::stamp` before it logs a write, and every replica checks
-//! the stamp when it applies the entry.
+//! A request can be stuck at one member while its client fails over to another. It must not take effect after the
+//! client's newer requests. The Kafka API calls `Op::stamp` before it logs a write, and every replica checks the stamp
+//! when it applies the entry.
 //!
-//! A *subject* is the hash of a [`Kind`] and a name. A request *checks* some subjects: it is refused if a later request
+//! A subject is the hash of a [`Kind`] and a name. A request checks some subjects: it is rejected if a later request
 //! has sequenced one. Requests that both check and sequence a subject stay in order.
 //!
 //! Some requests need no subject, because the protocol fences them: the batches of an idempotent producer by their
@@ -74,8 +74,8 @@ impl Op {
                 share::Op::Reset(_) | share::Op::Delete(_) => order(&mut stamp, Kind::Offsets, op.group_id()),
                 share::Op::Start(_) | share::Op::Acquire(_) | share::Op::Settle(_) => {}
             },
-            // Creations do not refuse each other: many clients may create a topic at once, and must all learn that it
-            // exists. Only a later deletion refuses a creation.
+            // Creations do not reject each other: many clients may create a topic concurrently, and must all learn that
+            // it exists. Only a later deletion rejects a creation.
             Self::CreateTopics(topics) => {
                 stamp.checked.extend(topics.iter().map(|topic| subject(Kind::Deletion, &topic.name)));
                 stamp.sequenced.extend(topics.iter().map(|topic| subject(Kind::Topic, &topic.name)));
@@ -98,7 +98,7 @@ impl Op {
                     order(&mut stamp, Kind::Records, (&deletion.topic, deletion.partition));
                 }
             }
-            // The empty name stands for the brokers, because no topic has it.
+            // The empty name represents the brokers, because no topic has it.
             Self::AlterBrokers(_) => order(&mut stamp, Kind::TopicSettings, ""),
             Self::AlterQuotas(changes) => {
                 for change in changes {
@@ -118,7 +118,7 @@ impl Op {
     }
 
     /// Whether Kafka accepts this request at every broker, so that a client may send each one to another member. The
-    /// other requests go to a coordinator or a partition's leader, and clients repeat those after a refusal.
+    /// other requests go to a coordinator or a partition's leader, and clients retry those after a rejection.
     pub(crate) fn goes_to_any_broker(&self) -> bool {
         match self {
             Self::CreateTopics(_)
@@ -148,8 +148,8 @@ fn of_transaction(stamp: &mut RequestStamp, op: &transaction::Op) {
         _ if op.v2 => {}
         _ => {
             order(stamp, Kind::Transaction, producer);
-            // Only an abort must refuse the batches and offsets that are still on their way. Before a commit, the
-            // client has waited for all of them.
+            // Only an abort must reject the batches and offsets that are still in flight. Before a commit, the client
+            // has waited for all of them.
             if op.aborts() {
                 stamp.sequenced.push(subject(Kind::Abort, producer));
             }
@@ -190,7 +190,7 @@ fn of_member(stamp: &mut RequestStamp, consumer_group: &str, member_id: &str, in
 fn of_commit(stamp: &mut RequestStamp, OffsetCommitRequest { group_id, member_id, topics, .. }: &OffsetCommitRequest) {
     if !member_id.is_empty() {
         // A commit does not share the subject of the member's heartbeats. Some clients send those through another
-        // connection, and the two would refuse each other.
+        // connection, and the two would reject each other.
         return order(stamp, Kind::Offset, (group_id, member_id));
     }
     // The commit comes from outside the consumer group, as from an administrator. An older deletion of offsets must not
@@ -233,6 +233,6 @@ impl Hasher for Sha256 {
     }
 }
 
-/// The most sequence numbers of one request, which must not displace those of all other clients. It covers the largest
-/// deletion of topics.
+/// The maximum number of sequence numbers of one request, which must not displace those of all other clients. It covers
+/// the largest deletion of topics.
 const SEQUENCED_MAX: usize = 2048;

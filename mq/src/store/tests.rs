@@ -1,4 +1,4 @@
-//! The queue as a store: conformance, and the answers that it defers.
+//! The queue as a store: conformance, and the responses that it defers.
 
 use triune_member::api::{CommandId, RequestId};
 use triune_member::store::{Effect, conformance};
@@ -233,7 +233,7 @@ fn store_with_topic() -> (MqStore, Context<MqStore>) {
     (store, Context::new(Nanos::ZERO))
 }
 
-/// Appends 68 bytes, and returns whether the answer is deferred.
+/// Appends 68 bytes, and returns whether the response is deferred.
 fn produce(store: &mut MqStore, cx: &mut Context<MqStore>, seq: u64) -> bool {
     let (command, ticket) = (CommandId { session: 1, seq }, Some(Ticket::Command(seq)));
     let origin = Origin { index: Index(seq), stamp_ms: 0, seed: 0, command, ticket };

@@ -1,5 +1,5 @@
 //! Connects the coordinator of Kafka transactions (`crate::transaction`) to the member. Each `MqStore` has one, for the
-//! transactional ids that hash to its *group*, that is its replicated log.
+//! transactional ids that hash to its group.
 //!
 //! Every replica applies the operations. Only the leader has timers, and proposes the abort of a transaction that has
 //! timed out. `LocalState` lends the coordinator the queue and the consumer groups, in which it writes its markers.
@@ -52,7 +52,7 @@ impl Transactions {
     pub(super) fn tick(&mut self, cx: &mut Context<MqStore>) {
         let Some(timers) = &mut self.timers else { return };
         timers.tick(cx.now, |op| {
-            tracing::info!(id = op.transactional_id, "aborting a Kafka transaction that has timed out");
+            tracing::info!(id = op.transactional_id, "aborting a Kafka transaction that timed out");
             cx.propose(Op::Transaction(op.into()));
         });
     }

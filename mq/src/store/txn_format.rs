@@ -1,4 +1,4 @@
-//! The encoding of a [`Txn`], the queue's part of a transaction across stores, as a protobuf message in the log.
+//! The encoding of a [`Txn`], the queue's part of a cross-store transaction, as a protobuf message in the log.
 //!
 //! `op` calls it for `Op::Txn`. The messages are separate types because protobuf needs a tag for each field, and a
 //! flat message in place of the enum [`Step`].

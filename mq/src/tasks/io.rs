@@ -46,7 +46,7 @@ pub trait TaskIo {
     /// Deletes an object from the bucket. It need not exist.
     fn delete_object(&self, key: String) -> impl Future<Output = Result<(), TaskError>>;
 
-    /// Tells the operator what a check of the bucket has found.
+    /// Reports to the operator what a check of the bucket has found.
     fn report(&self, finding: Finding);
 }
 
@@ -58,7 +58,7 @@ pub enum Finding {
         /// The object's name.
         key: String,
     },
-    /// The group's token is missing, so this member sees another bucket than the one that has the group's objects.
+    /// The group's token is missing, so this member sees a different bucket from the one that has the group's objects.
     WrongBucket {
         /// The name of the token's object.
         key: String,
@@ -73,7 +73,7 @@ pub enum Finding {
 /// Why a task cannot continue a piece of work. A later attempt starts that piece again.
 #[derive(Clone, Debug, PartialEq, thiserror::Error)]
 pub enum TaskError {
-    /// The member refused a call. A write may still take effect.
+    /// The member rejected a call. A write may still take effect.
     #[error(transparent)]
     Rejected(#[from] RequestError),
     /// A request to the bucket failed, and may still have taken effect. The bucket's client has logged the cause.
@@ -86,12 +86,12 @@ pub enum TaskError {
     #[error("the member is not ready to lead the group")]
     NotLeading,
     /// The state has changed since the task read it, so a write had no effect.
-    #[error("the state has changed meanwhile")]
+    #[error("the state changed concurrently")]
     Outdated,
 }
 
 impl TaskError {
-    /// Logs that `work` failed. Only a refusal is a warning: the other errors are routine, or already logged.
+    /// Logs that `work` failed. Only a rejection is a warning: the other errors are routine, or already logged.
     pub(super) fn log(&self, work: &str) {
         match self {
             Self::Rejected(reason) => tracing::warn!(%reason, "{work} failed; retrying"),

@@ -1,11 +1,11 @@
-//! The queue's work beside the member, which [`add_store`] starts.
+//! The queue's background tasks, which [`add_store`] starts.
 //!
 //! | work | decisions | I/O |
 //! |---|---|---|
 //! | retention and compaction | `cleaner.rs` | `shell.rs` |
 //! | delayed records | `scheduler.rs` | `shell.rs` |
 //! | tiered storage | `tier/` | `shell.rs`, `bucket/` |
-//! | repair of damaged records | `segments/repair` | `repair.rs` |
+//! | repair of corrupt records | `segments/repair` | `repair.rs` |
 //! | reads from segment files and the bucket | the queue's plans | `reads.rs` |
 //!
 //! The first three are `async fn`s over the trait in `io.rs`, so the simulator runs them too.
@@ -43,7 +43,7 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// Returns the damage that the member has found and repaired so far.
+    /// Returns the corruption that the member has found and repaired so far.
     pub(crate) fn repair_stats(&self) -> RepairStats {
         self.repair.stats()
     }
@@ -67,7 +67,7 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
         directory: creation_time(&host.settings().data_dir),
     };
     host.spawn(shell.clone().run_bucket_monitor());
-    // The member would refuse their entries, but tiering and the probe change the bucket without asking it.
+    // The member would reject their entries, but tiering and the probe change the bucket without asking it.
     if !host.is_read_only {
         host.spawn(shell.clone().run_cleaner(interval));
         host.spawn(shell.clone().run_tiering(interval, settings.bucket_delete_delay.as_millis() as u64));

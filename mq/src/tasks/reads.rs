@@ -1,7 +1,7 @@
 //! Finishes the queue's reads for the API.
 //!
-//! The member answers a read with a [`Plan`]. A plan that needs segment files or the bucket runs on a thread that may
-//! block, and semaphores bound the number of these threads.
+//! The member responds to a read with a [`Plan`]. A plan that needs segment files or the bucket runs on a thread that
+//! may block, and semaphores bound the number of these threads.
 
 use tokio::sync::Semaphore;
 
@@ -9,7 +9,7 @@ use crate::{FetchPlan, Fetched, Plan, QueueError};
 
 /// Bounds the threads and open files that consumers of old records take in this process.
 static READERS: Semaphore = Semaphore::const_new(8);
-/// Bounds the reads from the bucket separately, so that a slow bucket holds up no local read.
+/// Bounds the reads from the bucket separately, so that a slow bucket does not block local reads.
 static BUCKET_READERS: Semaphore = Semaphore::const_new(32);
 /// Bounds the threads that read ahead. Reading ahead is skipped when all are busy.
 static PREFETCHERS: Semaphore = Semaphore::const_new(4);

@@ -1,9 +1,7 @@
-//! Connects the [`Repairer`], which finds damaged records and fetches good copies, to a timer and to the other members.
+//! Connects the [`Repairer`], which finds corrupt records and fetches good copies, to a timer and to the other members.
 //!
-//! The repairer runs on the member's *store thread*, which writes the state files, between two of its flushes. Its
-//! frames bypass the log, because a repair changes no replicated state. They share the connection of snapshots.
-//!
-//! A *group* is one replicated log, with its own state file and segment files. The *member client* gives access to the member.
+//! The repairer runs on the member's store thread, which writes the state files, between two of its flushes. Its frames
+//! bypass the log, because a repair changes no replicated state. They share the connection of snapshots.
 
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
@@ -20,7 +18,7 @@ use triune_transport::{Channel, GroupId, NodeId, Service, ServiceId};
 use crate::store::has_queue;
 use crate::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer, SegmentStore};
 
-/// The repair of one member's damaged records. A clone shares it.
+/// The repair of one member's corrupt records. A clone shares it.
 #[derive(Clone, Debug)]
 pub(super) struct Repair {
     /// The state machine. It is locked only on the store thread.
@@ -40,7 +38,7 @@ impl Repair {
         repair
     }
 
-    /// Returns the damage that was found and repaired so far.
+    /// Returns the corruption that was found and repaired so far.
     pub(super) fn stats(&self) -> RepairStats {
         *self.stats.lock()
     }

@@ -18,7 +18,7 @@ pub async fn schedule(io: &impl TaskIo) {
     }
 }
 
-/// Runs a new [`Scheduler`] while the time is known and the group has delay topics. Returns when to try again.
+/// Runs a new [`Scheduler`] while the time is known and the group has delay topics. Returns when to retry.
 async fn release_due_records(io: &impl TaskIo) -> Result<Duration, TaskError> {
     let mut scheduler = Scheduler::default();
     loop {
@@ -59,8 +59,8 @@ async fn replicate(io: &impl TaskIo, releases: Vec<Release>) {
 
 /// Returns the time until log time reaches the next multiple of `interval`.
 ///
-/// The idle schedulers of all groups then ask at the same moment, and the member wakes once for all of them. Log
-/// time must be running. It stands still only on a read-only member, which has no schedulers.
+/// The idle schedulers of all groups then poll at the same moment, and the member wakes once for all of them. Log time
+/// must be running. It is frozen only on a read-only member, which has no schedulers.
 fn until_next(interval: Duration, now: Option<Time>) -> Duration {
     let elapsed_ms = now.map_or(0, |time| time.log_ms % interval.as_millis() as u64);
     interval - Duration::from_millis(elapsed_ms)

@@ -52,7 +52,7 @@ struct Visited {
 }
 
 impl Shell {
-    /// Pauses for `interval`, cleans one group after the other, and repeats.
+    /// Pauses for `interval`, cleans the groups sequentially, and repeats.
     pub(super) async fn run_cleaner(self, interval: Duration) {
         loop {
             sleep(interval).await;
@@ -154,7 +154,7 @@ impl Shell {
         }
     }
 
-    /// Runs one scheduler in each group, all at once, because a slow group must not delay the records of others.
+    /// Runs one scheduler in each group, concurrently, because a slow group must not delay the records of others.
     pub(super) async fn run_schedulers(self) {
         // Groups can be added later, so there is a future for every number that one can have. Each waits until this
         // member leads its group.

@@ -1,6 +1,6 @@
-//! The *branches* of one *group* (a replicated log): its parts of the transactions that other groups coordinate.
+//! The branches of one group: its parts of the transactions that other groups coordinate.
 //!
-//! The coordinator sends a *join* for the partitions and consumer groups that the transaction adds here, and a *marker*
+//! The coordinator sends a join for the partitions and consumer groups that the transaction adds here, and a marker
 //! with the outcome. A branch exists from the first join to the marker, and only then does this group accept batches
 //! and offsets for it. Joins and markers arrive in one ordered stream, so a marker follows everything that was
 //! accepted. The coordinators' limits also bound the branches.
@@ -48,7 +48,7 @@ impl Branches {
 
     /// Checks that `sender` has a branch here with all of `wanted`.
     ///
-    /// Only the coordinator can tell whether a refused producer is fenced, so the API then asks it with
+    /// Only the coordinator can tell whether a rejected producer is fenced, so the API then asks it with
     /// [`Query::Check`](super::Query::Check).
     pub(super) fn check(&self, id: &str, sender: Producer, wanted: &[Participant]) -> Result<(), ErrorCode> {
         let branch = self.by_id.get(id).filter(|branch| branch.producer == sender);

@@ -1,13 +1,12 @@
 //! The replicated state of all transactional ids: checks requests, keeps the limits, and removes unused ids.
 //!
-//! Each id is coordinated by the *group*, that is the replicated log, that it hashes to. `state.rs` has the rules for
-//! one id. The *participants* of a transaction are its partitions, its consumer groups, and the other groups that have
-//! some of those. Such a group accepts the transaction's writes through a *branch* (`branches.rs`), which a *join*
-//! message creates. The limits are counted by *family*: ids that differ only in generated parts share their part of a
-//! limit.
+//! Each id is coordinated by the group that it hashes to. `state.rs` has the rules for one id. The participants of a
+//! transaction are its partitions, its consumer groups, and the other groups that have some of those. Such a group
+//! accepts the transaction's writes through a branch (`branches.rs`), which a join message creates. The limits are
+//! counted by name family.
 //!
 //! The queue's store calls it for each log entry and each read. `LocalState` lends it this group's partitions and
-//! consumer groups, and the *log time* of the entry (`stamp_ms`).
+//! consumer groups, and the log time of the entry (`stamp_ms`).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -81,9 +80,9 @@ impl Coordinator {
         local.queue.append_admitted(append, local.stamp_ms)
     }
 
-    /// Before an abort, sends its subjects to the other groups of the transaction. A sequence number makes a
-    /// group refuse the producer's older requests that arrive late. A batch or an offset that is still on its way there
-    /// could otherwise enter the next transaction.
+    /// Before an abort, sends its subjects to the other groups of the transaction. A sequence number makes a group
+    /// reject the producer's older requests that arrive late. A batch or an offset that is still on its way there could
+    /// otherwise enter the next transaction.
     pub(crate) fn sequence_in_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
         let Some(transaction) = self.by_id.get(&op.transactional_id) else { return };
         if !op.aborts() || transaction.producer != op.producer {
@@ -97,7 +96,7 @@ impl Coordinator {
         }
     }
 
-    /// Answers a query. It takes time in proportion to the answer, or to all ids for [`Query::List`].
+    /// Serves a query. It takes time in proportion to the response, or to all ids for [`Query::List`].
     pub(crate) fn read(&self, query: Query) -> TransactionReply {
         match query {
             Query::Check(id, sender) => {
@@ -144,7 +143,7 @@ impl Coordinator {
     /// Adds a stored row to a new coordinator.
     ///
     /// # Errors
-    /// If the row is damaged or was written by a newer version.
+    /// If the row is corrupt or was written by a newer version.
     pub fn load_row(&mut self, key: &[u8], value: &[u8]) -> Result<(), DecodeError> {
         let branch = key.strip_prefix(branches::KEY_PREFIX);
         let value = Bytes::copy_from_slice(value);
@@ -172,7 +171,7 @@ impl Coordinator {
     /// Gives every id a new producer id, after this group has lost entries. No transaction may be ongoing.
     ///
     /// The producer in the row may have been replaced in those entries, and must not return. Other groups may also have
-    /// batches of the lost epochs. Issuing such an epoch again would make new batches pass for duplicates.
+    /// batches of the lost epochs. Issuing such an epoch again would make new batches look like duplicates.
     pub(crate) fn replace_producers(&mut self, local: &mut LocalState<'_>) {
         for id in self.by_id.keys().cloned().collect::<Vec<_>>() {
             let producer = Producer { id: local.queue.init_producer(), epoch: 0 };
@@ -278,7 +277,7 @@ impl Coordinator {
 
     /// Adds participants to the transaction, and sends a join to the other groups that have some of them.
     ///
-    /// A join is sent even for known participants, because a topic may have been created again in other groups.
+    /// A join is sent even for known participants, because a topic may have been recreated in other groups.
     fn add(&mut self, local: &mut LocalState<'_>, op: &Op, mut wanted: Vec<Participant>) -> Result<(), ErrorCode> {
         let id = &op.transactional_id;
         let producer = op.producer;
@@ -381,5 +380,5 @@ const UNKNOWN_ID: ErrorCode = ErrorCode::INVALID_PRODUCER_ID_MAPPING;
 /// Kafka's default for `transactional.id.expiration.ms`.
 pub(super) const IDLE_MS_MAX: u64 = 7 * 24 * 3_600_000;
 const ID_BYTES_MAX: usize = 1024;
-/// The most participants of one transaction. One entry writes all their markers.
+/// The maximum number of participants of one transaction. One entry writes all their markers.
 const PARTICIPANTS_MAX: usize = 10_000;

@@ -1,12 +1,10 @@
-//! Applies what other groups send, and continues after a *rewind*, which is a restore or a forced recovery. A *group*
-//! is one replicated log, and each sends the others an ordered stream of messages through its outbox.
+//! Applies the messages from other groups, and continues after a rewind.
 //!
-//! A *forced recovery* continues the cluster from one surviving member. Each group may then have lost the end of its
-//! log, at a different point. A receiver may lack messages that its sender has trimmed, or have messages that its
-//! sender has forgotten. So every stream skips ahead, and continues with messages that do not depend on earlier ones.
+//! In a forced recovery, each group may have lost the end of its log, at a different point. A receiver may lack
+//! messages that its sender has trimmed, or have messages that its sender has lost. So every stream skips ahead, and
+//! continues with messages that do not depend on earlier ones.
 //!
-//! A *data group*, which has only partitions, can also be recovered alone, or lose everything. So it learns of either
-//! kind of recovery from group 0.
+//! A data group can also be recovered alone, or lose everything. So it learns of either kind of recovery from group 0.
 //!
 //! The queue's store calls this file. `LocalState` is this group's partitions and consumer groups.
 
@@ -52,7 +50,7 @@ impl Delivery {
                 }
                 Some(Message::Join(id, branch)) => transactions.branches.join(id, branch),
                 Some(Message::End(id, marker)) => transactions.branches.end(local, id, marker),
-                Some(_) => unreachable!("the queue takes its own messages"),
+                Some(_) => unreachable!("the queue applies its own messages"),
                 // The queue has applied the message itself, or had received it before.
                 None => {}
             }
@@ -62,8 +60,8 @@ impl Delivery {
 }
 
 impl LocalState<'_> {
-    /// Continues after a rewind, so that no client takes something new for what it has seen. Call it in every group but
-    /// the data groups, at the first entry after the loss. `ahead_of` returns where a number continues.
+    /// Continues after a rewind, so that no client mistakes something new for what it has seen. Call it in every group
+    /// but the data groups, at the first entry after the loss. `ahead_of` returns where a number continues.
     ///
     /// Open transactions are aborted, because they may lack records.
     pub(crate) fn rewind(&mut self, transactions: &mut Coordinator, ahead_of: &dyn Fn(i64) -> i64, cause: RewindCause) {
@@ -83,8 +81,7 @@ impl LocalState<'_> {
         transactions.replace_producers(self);
     }
 
-    /// Tells a data group that has lost entries what it needs. Call it in group 0, before that group gets another
-    /// message.
+    /// Resynchronizes a data group that has lost entries. Call it in group 0, before that group gets another message.
     pub(crate) fn resynchronize_data_group(
         &mut self,
         transactions: &mut Coordinator,

@@ -12,11 +12,11 @@
 //! 3. The coordinator decides. The partitions and consumer groups learn the decision only through markers.
 //! 4. With [`Op::v2`], each transaction has its own epoch, so a delayed request cannot enter the next one (KIP-890).
 //!
-//! The entry that decides also writes the markers of its own [group](crate::GroupLayout), that is its replicated log.
-//! It puts those for other groups into the *outbox*, the replicated list of messages to them. The next transaction
-//! queues behind them, so Kafka's states PrepareCommit and PrepareAbort are not needed.
+//! The entry that decides also writes the markers of its own [group](crate::GroupLayout). It puts those for other
+//! groups into the outbox. The next transaction queues behind them, so Kafka's states PrepareCommit and PrepareAbort
+//! are not needed.
 //!
-//! These are not the transactions across stores ([`Txn`](crate::Txn)), which take one entry and need no markers.
+//! These are not the cross-store transactions ([`Txn`](crate::Txn)), which take one entry and need no markers.
 
 mod branches;
 pub(crate) mod coordinator;

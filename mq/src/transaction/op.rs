@@ -1,7 +1,6 @@
 //! The operations, queries and replies of the transaction coordinator, and the encoding of the operations.
 //!
-//! The Kafka API makes them, and the queue's store passes them to the `Coordinator`. A *group* alone is one replicated
-//! log. *Log time* is the time in its entries.
+//! The Kafka API creates them, and the queue's store passes them to the `Coordinator`.
 
 use bytes::Bytes;
 
@@ -16,14 +15,13 @@ messages! {
     pub struct Op {
         transactional_id: String,
         producer: Producer,
-        /// Version 2 of the protocol (KIP-890): participants are added when they are used, and the end raises the
-        /// epoch.
+        /// Version 2 of the protocol (KIP-890): participants are added when they are used, and the end bumps the epoch.
         v2: bool,
         action: Action = Action::End { commit: false },
     }
 }
 
-/// What an [`Op`] does. The answer is [`TransactionReply::Producer`] unless the variant names another.
+/// What an [`Op`] does. The response is [`TransactionReply::Producer`] unless the variant names another.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Action {
     /// Fences earlier producers and aborts their transaction.
@@ -31,13 +29,13 @@ pub enum Action {
         /// The timeout of each transaction of the new producer.
         timeout_ms: i32,
     },
-    /// Adds all partitions or none. Answered with [`TransactionReply::Partitions`].
+    /// Adds all partitions or none. Returns [`TransactionReply::Partitions`].
     AddPartitions(Vec<TopicPartitions>),
     /// Allows [`Action::CommitOffsets`] for this consumer group.
     AddConsumerGroup(String),
-    /// Stores offsets that take effect if the transaction commits. Answered with [`TransactionReply::Partitions`].
+    /// Stores offsets that take effect if the transaction commits. Returns [`TransactionReply::Partitions`].
     CommitOffsets(OffsetCommitRequest),
-    /// Decides the transaction. It is safe to repeat.
+    /// Decides the transaction. It is safe to retry.
     End {
         /// True to commit, false to abort.
         commit: bool,
@@ -47,7 +45,7 @@ pub enum Action {
     Cancel,
     /// Aborts a transaction that has timed out. The leader's timers propose it.
     Expire {
-        /// The transaction's number, which tells it from later ones in the same epoch.
+        /// The transaction's number, which distinguishes it from later ones in the same epoch.
         number: u64,
     },
 }
@@ -63,7 +61,7 @@ pub struct Sender {
     pub v2: bool,
 }
 
-/// A question that any replica answers from its own state.
+/// A read that any replica serves from its own state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
     /// The current or last transaction of each of these ids.
@@ -107,10 +105,10 @@ impl Op {
         to_stored(self)
     }
 
-    /// Reverses [`Op::to_bytes`].
+    /// The inverse of [`Op::to_bytes`].
     ///
     /// # Errors
-    /// If the bytes are damaged or were written by a newer version.
+    /// If the bytes are corrupt or were written by a newer version.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         from_stored(bytes)
     }

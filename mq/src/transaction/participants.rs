@@ -1,6 +1,6 @@
 //! Carries a decision to the partitions and consumer groups of its transaction.
 //!
-//! Those in this group, that is this replicated log, get their marker at once. Other groups get a message.
+//! Those in this group get their marker immediately. Other groups get a message.
 
 use std::collections::BTreeSet;
 

@@ -1,10 +1,9 @@
 //! One transactional id: its producer, and that producer's current or last transaction.
 //!
-//! `mod.rs` draws the states. A producer is an id with an epoch, and raising the epoch *fences* the requests that still
-//! have the old one. `v2` is version 2 of the protocol (KIP-890), in which every transaction raises it.
+//! `mod.rs` draws the states. A producer is an id with an epoch, and bumping the epoch fences the requests that still
+//! have the old one. `v2` is version 2 of the protocol (KIP-890), in which every transaction bumps it.
 //!
-//! `coordinator.rs` calls it for each operation. A transaction's *participants* are what it has written to: partitions,
-//! consumer groups, and other replicated logs. Each gets a *marker* with the outcome.
+//! `coordinator.rs` calls it for each operation.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -36,7 +35,7 @@ messages! {
 /// What a transaction needs to send its markers.
 pub(super) struct Scope<'a, 'b> {
     pub(super) id: &'a str,
-    /// The partitions and consumer groups of this replicated log, and its messages to the other logs.
+    /// The partitions and consumer groups of this group, and its messages to the other groups.
     pub(super) local: &'a mut LocalState<'b>,
 }
 
@@ -87,8 +86,8 @@ impl Transaction {
         sender: Producer,
         timeout_ms: i32,
     ) -> Result<(), ErrorCode> {
-        // A sender with the previous identity repeats this request, or its transaction has timed out. The epoch was
-        // raised for it already, so it is not raised again.
+        // A sender with the previous identity retries this request, or its transaction has timed out. The epoch was
+        // bumped for it already, so it is not bumped again.
         if !self.is_previous(sender) {
             // An id of -1 means none: the client is new, or the transactional id is.
             let both_have_ids = sender.id >= 0 && self.producer.id >= 0;
@@ -115,7 +114,7 @@ impl Transaction {
         self.participants.insert(participant);
     }
 
-    /// Commits or aborts. A repeated request succeeds if it asks for the same outcome.
+    /// Commits or aborts. A retried request succeeds if it requests the same outcome.
     pub(super) fn end(
         &mut self,
         scope: &mut Scope<'_, '_>,
@@ -139,7 +138,7 @@ impl Transaction {
 
     /// Aborts, and also succeeds if no transaction is ongoing or if it has timed out.
     pub(super) fn cancel(&mut self, scope: &mut Scope<'_, '_>, sender: Producer) -> Result<(), ErrorCode> {
-        // After a timeout, the producer asks for the new epoch with `init`.
+        // After a timeout, the producer requests the new epoch with `init`.
         let has_timed_out = self.is_previous(sender) && self.state == State::CompleteAbort;
         if !has_timed_out {
             self.check(sender)?;

@@ -1,6 +1,6 @@
 //! Transaction timeouts. Only the leader of the log keeps them, on its monotonic clock.
 //!
-//! When one runs out, the leader proposes [`Action::Expire`], and all replicas abort the transaction at that entry.
+//! When one expires, the leader proposes [`Action::Expire`], and all replicas abort the transaction at that entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,7 +1,4 @@
 //! Messages about access control lists.
-//!
-//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
-//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use super::codec::broker_messages;
 use super::error_code::ErrorCode;

@@ -1,7 +1,4 @@
 //! Messages that change existing topics, and OffsetForLeaderEpoch.
-//!
-//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
-//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use super::cluster::CreatableTopicConfig;
 use super::codec::{broker_messages, messages};
@@ -70,7 +67,7 @@ impl From<CreatableTopicConfig> for AlterableConfig {
 
 /// The `resource_type` of a topic's settings.
 pub const RESOURCE_TOPIC: i8 = 2;
-/// The `resource_type` of a broker's settings. The empty name stands for all brokers.
+/// The `resource_type` of a broker's settings. The empty name represents all brokers.
 pub const RESOURCE_BROKER: i8 = 4;
 /// The `resource_type` of a group's settings.
 pub const RESOURCE_GROUP: i8 = 32;

@@ -22,7 +22,7 @@ use super::transactions::*;
 pub trait Api: Wire {
     /// The API's key, which goes into the request's header.
     const KEY: ApiKey;
-    /// What the broker answers.
+    /// The type of the response.
     type Response: Wire;
 }
 
@@ -155,7 +155,7 @@ apis! {
 }
 
 impl ApiKey {
-    /// Returns the newest version in which a client names its topics, and asks for the offsets of one consumer group.
+    /// Returns the newest version in which a client names its topics, and requests the offsets of one consumer group.
     pub const fn version_by_name(self) -> i16 {
         match self {
             Self::Produce | Self::Fetch => 12,
@@ -174,9 +174,9 @@ pub struct RequestHeader {
     pub key: ApiKey,
     /// The version of the request and of its response.
     pub version: i16,
-    /// The client's number for the request, which the response repeats.
+    /// The client's id for the request, which the response echoes.
     pub correlation_id: i32,
-    /// The client's name for itself. Empty if null; not checked for UTF-8.
+    /// The `client.id`. Empty if null; not checked for UTF-8.
     pub client_id: Bytes,
 }
 
@@ -201,7 +201,8 @@ impl RequestHeader {
 }
 
 impl Request {
-    /// The most array elements in one request. It bounds the work and the response that a request can cause.
+    /// The maximum number of array elements in one request. It bounds the work and the response that a request can
+    /// cause.
     pub(crate) const ELEMENTS_MAX: usize = 100_000;
 
     /// Decodes a frame without its size prefix. Like Kafka, it ignores bytes after the body.

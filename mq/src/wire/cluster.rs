@@ -1,7 +1,4 @@
 //! Messages about brokers, topics and their settings.
-//!
-//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
-//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use super::codec::{DecodeError, Reader, Wire, Writer, broker_messages, messages};
 use super::error_code::ErrorCode;
@@ -49,7 +46,7 @@ impl Wire for ApiVersionsResponse {
         if writer.version >= 1 {
             throttle_time_ms.encode(writer);
         }
-        // librdkafka asks for version 3, and its older releases misread some tagged fields.
+        // librdkafka requests version 3, and its older releases misread some tagged fields.
         if writer.version < 4 {
             writer.empty_tags();
             return;

@@ -3,7 +3,7 @@
 //! Lengths have two encodings. Classic versions use a signed integer, with -1 for null. Flexible versions (KIP-482) use
 //! a varint of the length plus one, and end each structure with a list of tagged fields.
 //!
-//! The queue also uses the classic encoding for its own log entries and rows: the *stored* values.
+//! The queue also uses the classic encoding for its own log entries and rows: the stored values.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ pub trait Wire: Sized {
     /// # Errors
     /// If the input is malformed or exceeds the reader's limits.
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError>;
-    /// Appends the value in the writer's version. Strings are cut at 32,767 bytes, the protocol's limit.
+    /// Appends the value in the writer's version. Strings are truncated at 32,767 bytes, the protocol's limit.
     fn encode(&self, writer: &mut Writer);
 }
 
@@ -33,14 +33,14 @@ pub enum DecodeError {
     /// Decoding would take too much memory.
     #[error("the message has too many array elements")]
     TooManyElements,
-    /// For ApiVersions, answer with the supported versions in a version 0 response.
+    /// For ApiVersions, respond with the supported versions in a version 0 response.
     #[error("version {version} of API {key} is not supported")]
     Unsupported {
         /// The API's number, which may be unknown.
         key: i16,
-        /// The version that the client has asked for.
+        /// The version that the client has requested.
         version: i16,
-        /// Identifies the request in the answer.
+        /// Identifies the request in the response.
         correlation_id: i32,
     },
 }
@@ -250,7 +250,7 @@ impl Writer {
     }
 }
 
-/// Record batches in pieces that are concatenated on the wire. Decoding gives at most one piece.
+/// Record batches in parts that are concatenated on the wire. Decoding gives at most one part.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Records(pub Vec<Bytes>);
 
@@ -331,14 +331,14 @@ pub(crate) fn to_versioned(version: i16, value: &impl Wire) -> Bytes {
     writer.to_bytes()
 }
 
-/// Reverses [`to_versioned`]. The fields that a later version appends are ignored.
+/// The inverse of [`to_versioned`]. The fields that a later version appends are ignored.
 pub(crate) fn from_versioned<T: Wire>(bytes: &Bytes) -> Option<T> {
     let mut reader = Reader::new(bytes.clone());
     reader.version = reader.read().ok()?;
     reader.read().ok()
 }
 
-/// Reverses [`to_stored`].
+/// The inverse of [`to_stored`].
 pub(crate) fn from_stored<T: Wire>(bytes: Bytes) -> Result<T, DecodeError> {
     let mut reader = Reader::new(bytes);
     reader.version = reader.read()?;

@@ -1,7 +1,4 @@
 //! Messages of the consumer group protocol of KIP-848.
-//!
-//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
-//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use super::codec::{DecodeError, Reader, Wire, Writer, broker_messages, messages};
 use super::error_code::ErrorCode;

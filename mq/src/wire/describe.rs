@@ -1,7 +1,4 @@
-//! Messages with which administrative tools look at a cluster.
-//!
-//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
-//! messages in `broker_messages!` are public only with the feature `testing`.
+//! Admin messages that describe a cluster.
 
 use super::codec::{DecodeError, Reader, Wire, Writer, broker_messages};
 use super::error_code::ErrorCode;
@@ -214,7 +211,7 @@ broker_messages! {
         throttle_time_ms: i32,
         error_code: ErrorCode,
         error_message: Option<String>,
-        /// Always empty, so the type of its elements is left out.
+        /// Always empty, so the type of its elements is omitted.
         topics: Vec<i8>,
     }
 }

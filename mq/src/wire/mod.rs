@@ -10,7 +10,8 @@
 //! 3. Tagged fields are skipped when decoding. Only the features in ApiVersions are written.
 //!
 //! Messages and fields have the names of Apache Kafka's protocol guide, which describes them. To add an API, declare
-//! its two messages and add a line to the table in `api.rs`.
+//! its two messages and add a line to the table in `api.rs`. A field is declared as `name [versions]: Type = default`,
+//! from which the macros in `codec.rs` derive its encoding.
 //!
 //! This module has the messages that a simple client needs, and those that the store's messages contain.
 //! `testing::wire` has all others, and the broker's decoder.

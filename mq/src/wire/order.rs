@@ -1,6 +1,4 @@
 //! FetchOrder, an API that only Triune has. It tells a consumer in which order to read the records that it fetches.
-//!
-//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that.
 
 use super::codec::messages;
 use super::error_code::ErrorCode;
@@ -24,7 +22,7 @@ messages! {
     }
 
     pub struct FetchOrderRun {
-        /// A place in the request's list, counted from 0.
+        /// An index into the request's list, zero-based.
         index: i32,
         /// The consumer reads that partition up to here before it turns to the next run.
         end_offset: i64,

@@ -1,7 +1,4 @@
 //! Messages about client quotas (KIP-546). A value is kept as the bits of an `f64`.
-//!
-//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
-//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use super::codec::broker_messages;
 use super::error_code::ErrorCode;
@@ -32,7 +29,7 @@ broker_messages! {
 
     struct QuotaEntity {
         entity_type: String,
-        /// Null stands for the default.
+        /// Null means the default.
         entity_name: Option<String>,
     }
 

@@ -1,6 +1,4 @@
 //! Messages that write and read records.
-//!
-//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that.
 
 use bytes::Bytes;
 

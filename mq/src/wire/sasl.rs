@@ -1,7 +1,4 @@
 //! Messages that log in and that manage SCRAM credentials.
-//!
-//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
-//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use bytes::Bytes;
 

@@ -1,7 +1,4 @@
 //! Messages of share groups (KIP-932), with the additions of KIP-1206, KIP-1222 and KIP-1226.
-//!
-//! A field reads `name [versions]: Type = default`. The macros in `codec.rs` derive the encoding from that. The
-//! messages in `broker_messages!` are public only with the feature `testing`.
 
 use super::codec::{Records, broker_messages, messages};
 use super::consumers::{AssignedTopic, DescribedAssignment};
@@ -185,7 +182,7 @@ broker_messages! {
 
     struct ShareOffsetsOfGroup {
         group_id: String,
-        /// Null asks for all.
+        /// Null requests all.
         topics: Option<Vec<TopicPartitions>>,
     }
 

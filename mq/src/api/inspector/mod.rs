@@ -1,10 +1,9 @@
-//! Shows the queue to a person, with the rights of the Kafka port. The web console uses it.
+//! Read-only access to the queue for the web console, with the permissions of the Kafka port.
 //!
-//! The console calls an `Inspector` with the *visitor*, its logged-in user. The inspector checks that user's rights,
-//! and reads through a `Monitor`. That asks another member if this one has no replica of a partition's *group*, that is
-//! its replicated log.
+//! An `Inspector` checks the permissions of the logged-in user, and reads through a `Monitor`, which queries another
+//! member if this one has no replica of a partition's group.
 //!
-//! This file has the names, offsets and sizes. `records.rs` reads one partition, and `search.rs` looks through all.
+//! This file has the names, offsets and sizes. `records.rs` reads one partition, and `search.rs` searches all of them.
 
 mod rates;
 mod records;
@@ -34,7 +33,7 @@ use crate::{BatchError, QueueError, TopicDescription};
 /// Reads the queue on behalf of users, from this member's replicas or else from another's. It needs no leader, so it
 /// may see old state.
 ///
-/// The role `monitor` sees all names and offsets, as it does in the metrics. Records need the right to read their
+/// The role `monitor` sees all names and offsets, as it does in the metrics. Records need permission to read their
 /// topic.
 #[derive(Debug)]
 pub struct Inspector {
@@ -45,23 +44,23 @@ pub struct Inspector {
     search_turn: Mutex<()>,
 }
 
-/// Why an [`Inspector`] has no answer.
+/// The error of an [`Inspector`] call.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InspectError {
-    /// Grant the right. This does not tell whether the topic exists.
+    /// Grant the permission. This does not reveal whether the topic exists.
     #[error("the user may not read this topic")]
     Denied,
-    /// Grant the right. This does not tell whether the consumer group exists.
+    /// Grant the permission. This does not reveal whether the consumer group exists.
     #[error("the user may not describe this consumer group")]
     ConsumerGroupDenied,
-    /// Try again, or at another member.
-    #[error("the member does not answer")]
+    /// Retry, possibly on another member.
+    #[error("the member is not responding")]
     Unavailable,
     /// Start the members that have the partition's group.
-    #[error("no replica of a partition answers; `triune group list` shows their members")]
+    #[error("no replica of a partition is responding; `triune group list` shows their members")]
     NoReplica,
-    /// The offset does not exist, or its records are damaged. The text is from the member that has them.
+    /// The offset does not exist, or its records are corrupt. The text is from the member that has them.
     #[error("{0}")]
     Unreadable(String),
     /// The topic or the partition does not exist.
@@ -73,10 +72,11 @@ pub enum InspectError {
 }
 
 impl Inspector {
-    /// The most headers that an inspector returns of each record.
+    /// The maximum number of headers that an inspector returns of each record.
     pub const HEADERS_MAX: usize = 20;
 
-    /// Adds an inspector to `host`, which must have the queue. Every member needs one, because it answers the others.
+    /// Adds an inspector to `host`, which must have the queue. Every member needs one, because it serves the other
+    /// members' requests.
     ///
     /// Call the methods only while the member's [users are current](triune_listener::login::Logins::is_ready).
     pub fn add(host: &mut Host) -> Self {
@@ -131,11 +131,11 @@ impl Inspector {
         Ok((topic, offsets))
     }
 
-    /// Returns the bytes that one replica of each partition has on disk, by topic. It leaves out the topics that do
-    /// not exist, or that the user may not describe.
+    /// Returns the bytes that one replica of each partition has on disk, by topic. It omits the topics that do not
+    /// exist, or that the user may not describe.
     ///
     /// # Errors
-    /// If no replica of one of the partitions answers.
+    /// If no replica of one of the partitions responds.
     pub async fn sizes(
         &self,
         visitor: &Visitor,
@@ -214,7 +214,7 @@ fn permissions_to_describe(visitor: &Visitor) -> Permissions {
     if visitor.may_monitor() { Permissions::All } else { permissions(visitor) }
 }
 
-/// Limits the threads for decoding and filtering. Only people wait for this work, so one is enough.
+/// Limits the threads for decoding and filtering. Only console users wait for this work, so one is enough.
 static THREADS: Semaphore = Semaphore::const_new(1);
 /// The service between inspectors. It uses the bulk channel because one batch can have 32 MiB.
 const SERVICE: ServiceId = ServiceId { number: 0x111, channel: Channel::Bulk };

@@ -1,4 +1,4 @@
-//! Derives the rates of topics from the reports that visitors have asked for. Nothing is measured while nobody looks.
+//! Derives topic rates from the reports that console users request. Nothing is measured while the console is unused.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ impl Reports {
         let mut readings = self.0.iter().filter_map(|(at, report)| Some((*at, end_sum(report, topic)?)));
         let (began, first) = readings.next()?;
         let (ended, last) = readings.next_back()?;
-        // The offsets fall if the topic was deleted and created again.
+        // The offsets fall if the topic was deleted and recreated.
         (last >= first).then(|| (last - first) as f64 / (ended - began).as_secs_f64())
     }
 }

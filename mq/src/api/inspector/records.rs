@@ -1,6 +1,6 @@
 //! Reads the records of one partition, a page at a time, and counts its offsets.
 //!
-//! A restore leaves a *gap* of offsets that no record has ever had. Neither a page nor a count includes it.
+//! A restore leaves a gap of offsets that no record has ever had. Neither a page nor a count includes it.
 
 use std::ops::Range;
 

@@ -1,13 +1,13 @@
 //! Searches all partitions of a topic for records with a key, a text or a time.
 //!
-//! There is no index, so a search reads the records: one partition after the other, each from old to new. It goes in
-//! *steps*. Each returns what it has found, and a [`Cursor`] for the next.
+//! There is no index, so a search reads the records: one partition at a time, each from old to new. It runs in steps.
+//! Each returns what it has found, and a [`Cursor`] for the next.
 //!
 //! 1. A step begins no further read after [`STEP_BYTES_MAX`], [`STEP_TIME_MAX`] or [`STEP_MATCHES_MAX`].
-//! 2. A member keeps nothing between steps. To cancel a search, drop the step or ask for no other.
+//! 2. A member keeps nothing between steps. To cancel a search, drop the step or do not request the next.
 //! 3. The searches of a member take turns, a read at a time, and pause after each for as long as it took. Together they
-//!    use at most half a processor, and one of the threads that read segment files.
-//! 4. Records are decoded and compared on another thread than the member's.
+//!    use at most half a CPU core, and one of the threads that read segment files.
+//! 4. Records are decoded and compared off the member's thread.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
@@ -24,14 +24,14 @@ use crate::names::is_view;
 use crate::tasks::reads::blocking;
 use crate::{Batch, BatchError, Record};
 
-/// What a record must have to be found. The default finds every committed record.
+/// The search criteria. The default matches every committed record.
 #[derive(Clone, Debug, Default)]
 pub struct Search {
     /// The whole key.
     pub key: Option<Bytes>,
     /// A part of the key, of the value, or of a header's name or value.
     pub text: Option<Bytes>,
-    /// The lowest timestamp, in ms since 1970.
+    /// The lowest timestamp, as Unix time in ms.
     pub from_ms: Option<i64>,
     /// The highest timestamp. The search leaves a partition after a whole read, 512 KiB or more, of later records.
     pub until_ms: Option<i64>,

@@ -1,9 +1,8 @@
 //! ShareAcknowledge, the acknowledgements in a ShareFetch, and the end of a session.
 //!
-//! To *settle* is to log the acknowledgements in their partition's *group*, that is its replicated log. This ends the
-//! records' locks. A record that has failed for good goes to the dead-letter topic. What one entry could not finish
-//! comes back as the *rest*, and is logged again, with *copies* of the records if their dead letters need them. A
-//! record is *exhausted* when the lock of its last delivery has ended.
+//! Acknowledgements are logged in their partition's group, which releases the acquisition locks. A record that has
+//! failed permanently goes to the dead-letter topic. What one entry could not finish is returned as a remainder and
+//! logged again, with copies of the records if their dead letters need them.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -27,7 +26,7 @@ use crate::wire::{
 };
 use crate::{QueueError, TopicDescription};
 
-/// Whether a consumer's session goes on after a settlement. The end of a session releases its remaining locks.
+/// Whether a consumer's session continues after its acknowledgements. Closing a session releases its remaining locks.
 #[derive(Clone, Copy, PartialEq)]
 enum SessionState {
     Open,
@@ -65,7 +64,7 @@ impl KafkaApi {
         })
     }
 
-    /// Ends the share sessions of a connection that has closed. A lock that is not released in time ends by itself.
+    /// Closes the share sessions of a connection that has closed. A lock that is not released in time expires.
     pub(in crate::api) async fn close_share_sessions(&self, connection: ConnectionId) {
         let names = self.share_sessions.of_connection(connection);
         let mut consumers = Vec::new();
@@ -97,7 +96,7 @@ impl KafkaApi {
         Topics(ids.into_iter().zip(found).collect())
     }
 
-    /// Settles the acknowledgements in `topics`, and returns a result for each partition that has any.
+    /// Applies the acknowledgements in `topics`, and returns a result for each partition that has any.
     pub(super) async fn acknowledge(
         &self,
         consumer: &Consumer,
@@ -168,7 +167,7 @@ impl KafkaApi {
         })
     }
 
-    /// Releases the locks that a consumer has left when its session has ended.
+    /// Releases the remaining locks of a consumer whose session has closed.
     async fn release_locks(&self, consumer: &Consumer) {
         let known = self.share_topics(consumer.partitions.iter().map(|(id, _)| *id)).await;
         let mut parts = BTreeMap::<_, Vec<_>>::new();
@@ -181,7 +180,7 @@ impl KafkaApi {
         join_all(parts.into_iter().map(release)).await;
     }
 
-    /// Logs the settlements in `group`, finishes their rests, and wakes the consumers that wait for records.
+    /// Logs the acknowledgements in `group`, finishes their remainders, and wakes the consumers that wait for records.
     async fn settle(
         &self,
         consumer: &Consumer,
@@ -193,7 +192,7 @@ impl KafkaApi {
         let may_fail = settlements.iter().any(Settlement::may_fail);
         let rules = match self.share_settings(&consumer.name.0, Consistency::linearizable_if(may_fail)).await {
             Ok((settings, _)) if may_fail => settings.rules(),
-            // No record can fail here, so the dead-letter topic is left out. An operation that names one may send to
+            // No record can fail here, so the dead-letter topic is omitted. An operation that names one may send to
             // other groups, and would have to wait while too many such messages are undelivered.
             Ok((settings, _)) => Rules { dead_letter_topic: String::new(), ..settings.rules() },
             Err(error) => return all_rejected(settlements.len(), &error, Kind::Read),
@@ -202,7 +201,7 @@ impl KafkaApi {
         let group_id = consumer.name.0.clone();
         let holder = consumer.holder;
         let ends_session = session == SessionState::Ended;
-        // All entries of this settlement have these fields in common.
+        // All entries for these acknowledgements have these fields in common.
         let template = Settle { group_id, holder, rules, ends_session, settlements: Vec::new() };
         let partitions = settlements.iter().map(|it| it.partition).collect::<Vec<_>>();
         let mut results = Vec::new();
@@ -217,7 +216,7 @@ impl KafkaApi {
         results
     }
 
-    /// Logs the rest again, with copies of its records if the dead letters need them.
+    /// Logs the remainder again, with copies of its records if the dead letters need them.
     async fn settle_rest(
         &self,
         group: GroupId,
@@ -254,7 +253,7 @@ impl KafkaApi {
         let count = settle.settlements.len();
         let group_id = settle.group_id.clone();
         let topic = settle.rules.dead_letter_topic.clone();
-        // The queue answers INVALID_CONFIG if the dead-letter topic cannot take a record.
+        // The queue returns INVALID_CONFIG if the dead-letter topic cannot accept a record.
         let explain = |code| {
             if code != ErrorCode::INVALID_CONFIG {
                 return Rejection::from(code);
@@ -267,8 +266,9 @@ impl KafkaApi {
         let fallback = (!settle.rules.copies_records).then(|| settle.clone());
         let mut outcome = self.write_share(group, Op::Settle(settle)).await;
         if let (Err(RequestError::NoSpace | RequestError::NoMemory), Some(mut settle)) = (&outcome, fallback) {
-            // A full disk refuses an operation that can append dead letters. So ask for copies without supplying any:
-            // the failed records are then left as the rest, nothing is appended, and all other records are settled.
+            // A full disk rejects an operation that can append dead letters. So ask for copies without supplying any:
+            // the failed records are then left as the remainder, nothing is appended, and all other records are
+            // acknowledged.
             settle.rules.copies_records = true;
             outcome = self.write_share(group, Op::Settle(settle)).await;
             if let Ok(ShareReply::Settled(rests)) = &mut outcome {
@@ -285,7 +285,7 @@ impl KafkaApi {
     }
 }
 
-/// Checks the two ids of a request, and the right to its share group.
+/// Checks the two ids of a request, and the permission on its share group.
 pub(super) fn name_of(
     permissions: &Permissions,
     group_id: Option<String>,
@@ -314,5 +314,5 @@ fn without_acks(partitions: Vec<Partition>) -> Vec<Settlement> {
 
 /// The time limit for releasing a closed connection's locks. It is short, because a stopping member waits for it.
 const RELEASE_WAIT_MAX: Duration = Duration::from_secs(2);
-const UNUSABLE: &str = "the dead-letter topic cannot take a failed record; it must exist, have \
+const UNUSABLE: &str = "the dead-letter topic cannot accept a failed record; it must exist, have \
     errors.deadletterqueue.group.enable=true, and not be compacted";

@@ -1,10 +1,7 @@
 //! The requests about the members and the start offsets of share groups.
 //!
-//! A *group* alone is one replicated log. Every server has the *global* groups. A *data group* has only partitions, and
-//! only some servers have it.
-//!
 //! The members are in the global group that the share group's id hashes to. Each start offset is in the group of its
-//! partition, so a description of the offsets asks all groups.
+//! partition, so a description of the offsets queries all groups.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -125,7 +122,7 @@ impl KafkaApi {
         let group_id = request.group_id;
         let names = distinct(request.topics.into_iter().map(|it| it.topic_name));
         let topics = self.readable_topics(permissions, &names).await;
-        // A `Reset` forgets the offsets of these topics. The share group's coordinator passes it on to their groups.
+        // A `Reset` deletes the offsets of these topics. The share group's coordinator passes it on to their groups.
         let forgotten = topics.iter().flatten().map(id_of).collect();
         let code = match permissions.consumer_group(Need::Delete, &group_id) {
             Ok(()) => code_in(&self.coordinate(Op::Reset(Reset { group_id, forgotten, ..Reset::default() })).await),
@@ -153,7 +150,7 @@ impl KafkaApi {
     /// Returns all start offsets of a share group, by the names of their topics.
     async fn share_offsets(&self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
         let global = self.read_all(|_| requests::share_offsets(id.into())).await.map_err(coordinator_code)?;
-        // This member may lack a replica of a data group, so it asks their leaders.
+        // This member may lack a replica of a data group, so it queries their leaders.
         let table = self.member_client.topology().borrow().placement.clone();
         let call = requests::share_offsets_from_leader(id.into());
         let calls = table.data_rows().map(|(group, _)| self.call_in(group, call.clone(), LEADER_WAIT_MAX));
@@ -220,7 +217,7 @@ impl KafkaApi {
         }
 
         // The coordinator passes the offsets on to the groups of their partitions. A group that has reached its limit
-        // on offsets drops a new one, and cannot tell the coordinator. So the result is read back.
+        // on offsets drops a new one, and cannot notify the coordinator. So the result is read back.
         let stored = self.share_offsets(&group_id).await?;
         let results = topics.into_iter().zip(&found).map(|(topic, found)| {
             let partitions = topic.partitions.iter().map(|it| {

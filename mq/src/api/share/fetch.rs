@@ -1,9 +1,8 @@
 //! ShareFetch: applies the acknowledgements, then acquires records or waits for them.
 //!
-//! Each round of the search takes an *outlook* of a *group* (a replicated log): a local read of what is available. It
-//! then reads the records as an *offer*, and logs an acquisition that locks them for this consumer. Only the records
-//! that it got are returned. Before that, it gives *unstarted* partitions their start offset, and *settles* the
-//! *exhausted* records, whose last delivery has timed out.
+//! Each round reads which records are available from the local replica of a group, reads those records, and logs an
+//! acquisition that locks them for this consumer. Only the acquired records are returned. Before that, it initializes
+//! the start offsets of new partitions, and archives the records whose last delivery attempt has timed out.
 //!
 //! 1. A poll that finds nothing reads only the local replica, and logs nothing.
 //! 2. A response has the records of one replicated group, and at most 1 MiB of them beyond its first batch.
@@ -45,7 +44,7 @@ struct Found<'k> {
 enum AcquireOutcome {
     /// The records are in [`Search::found`].
     Records,
-    /// There were none. `fetch` waits for new records, and locks may have ended after `retry`.
+    /// There were none. `fetch` waits for new records, and locks may have expired after `retry`.
     Nothing { fetch: Fetch, retry: Duration },
 }
 
@@ -55,7 +54,7 @@ struct Search<'a, 'k> {
     topics: &'a Topics,
     /// A poll for each replicated group, in the order in which they are tried.
     polls: Vec<(GroupId, Poll)>,
-    /// The groups whose exhausted records were settled. That happens once, as the dead-letter topic may refuse them.
+    /// The groups whose exhausted records were archived. That happens once, as the dead-letter topic may reject them.
     has_settled: Vec<GroupId>,
     found: &'a mut Found<'k>,
 }
@@ -114,7 +113,7 @@ impl KafkaApi {
         } else if is_unavailable {
             found.fail(&consumer.partitions, unavailable(RequestError::NoLeader));
         } else if !request.is_renew_ack && request.max_records > 0 {
-            // Only this case acquires records. A request that renews locks, or asks for 0 records, only acknowledges.
+            // Only this case acquires records. A request that renews locks, or requests 0 records, only acknowledges.
             let poll = Poll {
                 group_id: consumer.name.0.clone(),
                 rules,
@@ -130,7 +129,7 @@ impl KafkaApi {
                 .await;
         }
 
-        // A long poll must not deliver records that were written after its user lost the right to them.
+        // A long poll must not deliver records that were written after its user lost access.
         let permissions = session.permissions().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
         *room = found.room;
         for (partition, slot) in &mut found.partitions {
@@ -197,7 +196,7 @@ impl KafkaApi {
             if wait.is_zero() {
                 return;
             }
-            // Look again after an append, after an acknowledgement at this member, or after the pause.
+            // Check again after an append, after an acknowledgement at this member, or after the pause.
             let appends = idle.into_iter().filter(|(_, fetch)| !fetch.partitions.is_empty());
             let appends =
                 appends.map(|(group, it)| self.plan(group, Fetch { wait: wait.into(), ..it }).map(drop).boxed());
@@ -213,7 +212,7 @@ impl KafkaApi {
         poll: Poll,
     ) -> Result<AcquireOutcome, ErrorCode> {
         let consumer = search.consumer;
-        // The consumers of one share group at this member take turns. Otherwise all of them would acquire the same
+        // The consumers of one share group at this member are serialized. Otherwise all of them would acquire the same
         // records.
         let _turn = consumer.peers.turn_in(group).lock_owned().await;
         let mut outlook = self.outlook(group, &poll).await?;
@@ -229,7 +228,7 @@ impl KafkaApi {
             outlook = self.outlook(group, &poll).await?;
         }
 
-        // `idle` has the ends of the partitions in which a new record could be delivered at once. `plan` reads the
+        // `idle` has the ends of the partitions in which a new record could be delivered immediately. `plan` reads the
         // records that are available now.
         let Outlook { idle, next_expiry_ms, plan, .. } = outlook;
         let mut retry = next_expiry_ms.map_or(PAUSE_MAX, |at| {
@@ -279,8 +278,8 @@ impl KafkaApi {
             starts.insert(*partition, offset);
         }
         let answer = self.write_share(group, Op::Start(Start { group_id, starts })).await.map_err(unavailable)?;
-        // The queue refuses with POLICY_VIOLATION if it has no room for the offsets. A consumer would give up after
-        // that code, but retries after this one.
+        // The queue returns POLICY_VIOLATION at its limit on offsets. Consumers treat that code as fatal, but retry
+        // after this one.
         code_in(&answer).into_result().or(Err(ErrorCode::KAFKA_STORAGE_ERROR))
     }
 
@@ -304,14 +303,14 @@ impl KafkaApi {
             return Ok(false);
         }
 
-        // Once the records are locked they must be sent, so their room is reserved first.
+        // Once the records are locked they must be sent, so their memory is reserved first.
         if !self.reserve_after_read(offers.iter().map(Offer::bytes).max().unwrap_or(0), &mut search.found.room) {
             sleep(ERROR_DELAY).await;
             return Ok(false);
         }
         let Consumer { name, holder, .. } = search.consumer;
-        // The session notes the partitions first, so that its end releases the locks even if the acquisition's outcome
-        // is unknown.
+        // The session records the partitions first, so that closing it releases the locks even if the acquisition's
+        // outcome is unknown.
         self.share_sessions.will_lock(name, offers.iter().map(|offer| offer.acquisition.partition));
         let acquisitions = offers.iter().map(|offer| offer.acquisition.clone()).collect();
         let acquire = Acquire { group_id: name.0.clone(), holder: *holder, rules: poll.rules.clone(), acquisitions };
@@ -371,13 +370,13 @@ fn unavailable(error: RequestError) -> ErrorCode {
     code_of(&error, Kind::Read)
 }
 
-/// Up to this size, a response needs no room in the budget of fetches. Only its first batch can exceed it.
+/// Up to this size, a response needs no reservation in the budget of fetches. Only its first batch can exceed it.
 const BYTES_MAX: i32 = 1 << 20;
 /// The longest poll. It bounds how long a poll runs with the settings and topics that it has read.
 const WAIT_MAX: Duration = Duration::from_secs(10);
-/// The longest pause between two looks. A poll notices within it that another member has released records.
+/// The longest pause between two checks. A poll notices within it that another member has released records.
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The pause after an acquisition that got nothing.
 const ACQUIRE_PAUSE: Duration = Duration::from_millis(10);
-/// The delay before a ShareFetch fails. Consumers repeat a failed one at once.
+/// The delay before a ShareFetch fails. Consumers retry a failed one immediately.
 const ERROR_DELAY: Duration = Duration::from_millis(100);

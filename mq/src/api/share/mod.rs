@@ -1,7 +1,5 @@
 //! The requests of share groups. The rules are in [`crate::share`].
 //!
-//! A *group* alone is one replicated log, and the *global* groups are those that every server has.
-//!
 //! A share group's members and settings are in the global group that its id hashes to. Its locks on records are in the
 //! group of each partition. A member that serves the partition has both, so it reads the settings and puts them into
 //! each operation on records.

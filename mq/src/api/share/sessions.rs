@@ -1,8 +1,7 @@
 //! Share sessions: the partitions that each consumer fetches from this member.
 //!
-//! The handlers of ShareFetch and ShareAcknowledge call `open`, then `advance` for each request, and `close`. A *group*
-//! alone is one replicated log. The sessions' memory is counted by *family*: share groups whose ids differ only in
-//! generated parts share their part of the limit.
+//! The handlers of ShareFetch and ShareAcknowledge call `open`, then `advance` for each request, and `close`. Session
+//! memory is accounted by the name family of the share group's id.
 //!
 //! 1. A session belongs to the connection that opened it and ends with it. Other connections can use it.
 //! 2. Sessions are local. The locks that they have acquired are replicated, and outlive this member.
@@ -162,7 +161,7 @@ impl Sessions {
         Ok(Consumer { name, holder: session.holder, partitions, peers: Arc::clone(&session.peers) })
     }
 
-    /// Remembers where locks must be released when the session ends. Without room, they are left to time out.
+    /// Remembers where locks must be released when the session ends. At the memory limit, they are left to time out.
     pub(super) fn will_lock(&self, name: &Name, partitions: impl Iterator<Item = Partition>) {
         let Table { by_name, sizes, size_max, .. } = &mut *self.0.lock();
         let Some(session) = by_name.get_mut(name) else { return };
@@ -177,7 +176,7 @@ impl Sessions {
         }
     }
 
-    /// Ends a session, and returns its consumer with the partitions in which it may have locks.
+    /// Closes a session, and returns its consumer with the partitions in which it may have locks.
     pub(super) fn close(&self, name: Name) -> Option<Consumer> {
         let Session { holder, used, peers, .. } = self.0.lock().remove(&name)?;
         Some(Consumer { name, holder, partitions: used.into_iter().collect(), peers })
@@ -218,9 +217,9 @@ const PARTITION_BYTES: usize = 50;
 /// The size of a session without partitions.
 const EMPTY_SIZE: usize = 100;
 const SESSION_PARTITIONS_MAX: usize = 50_000;
-/// The most sessions of one connection. A consumer needs one.
+/// The maximum number of sessions of one connection. A consumer needs one.
 const CONNECTION_SESSIONS_MAX: usize = 4;
-/// The most partitions of a session that were missing or forbidden when it added them.
+/// The maximum number of partitions of a session that were missing or forbidden when it added them.
 const UNUSABLE_MAX: usize = 100;
 
 #[cfg(test)]

@@ -1,8 +1,7 @@
 //! The settings of share groups in DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
 //!
 //! The handlers in `configs.rs` call this file for a resource of Kafka's type `GROUP`. The settings are kept in the
-//! replicated log that the id hashes to, which `group_of_name` returns. `Kind` selects the Kafka error code for a
-//! refusal of the member.
+//! group that the id hashes to, which `group_of_name` returns. `Kind` selects the Kafka error code for a request error.
 
 use std::collections::BTreeMap;
 use triune_member::api::Consistency;

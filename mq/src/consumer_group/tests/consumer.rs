@@ -6,7 +6,7 @@ use triune_sim::Rng;
 
 use super::*;
 
-/// Like the stock clients, it sends only what has changed, and everything after a failure.
+/// Like the standard clients, it sends only what has changed, and everything after a failure.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Client {
     id: String,

@@ -12,7 +12,7 @@ use triune_transport::Nanos;
 use super::*;
 use crate::wire::*;
 
-/// One replica that leads, with a log that commits at once.
+/// One replica that leads, with a log that commits immediately.
 struct Broker {
     session_ms: i32,
     now: Nanos,
@@ -440,7 +440,7 @@ fn a_program_with_a_new_group_for_each_start_leaves_room_for_others() {
     let codes: Vec<_> = (0..100).map(|n| commit_widely(broker, &format!("console-consumer-{n}"), 4)).collect();
     assert_eq!([codes[50], codes[99]], [ErrorCode::NONE, ErrorCode::COORDINATOR_LOAD_IN_PROGRESS]);
     assert_eq!(commit_widely(broker, "billing", 4), ErrorCode::NONE);
-    assert_eq!(commit_widely(broker, "console-consumer-0", 5), ErrorCode::NONE, "it is small and at work");
+    assert_eq!(commit_widely(broker, "console-consumer-0", 5), ErrorCode::NONE, "it is small and active");
     assert_eq!(joined(broker.apply(Op::Join(join("")))).generation_id, 1);
 }
 

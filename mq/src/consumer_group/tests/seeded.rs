@@ -1,4 +1,4 @@
-//! Consumers that crash, pause and repeat requests, against a coordinator that fails over to a copy made from its rows.
+//! Consumers that crash, pause and retry requests, against a coordinator that fails over to a copy made from its rows.
 
 use std::collections::BTreeMap;
 

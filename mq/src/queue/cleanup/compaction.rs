@@ -1,16 +1,16 @@
-//! Compaction: keeps the last record of each key. A *tombstone*, a record without a value, is itself removed later.
+//! Log compaction: keeps the last record of each key. Tombstones are removed later.
 //!
 //! ```text
 //! Mapping: the last offset of each key above compacted_end ─▶ Rewriting: from the start, a chunk per step ─▶ Done
 //! ```
-//! The cleaner makes a [`Pass`] for a partition whose [`Job`] needs compaction, and logs each rewritten chunk as a
-//! [`Cleanup`]. A *chunk* is a run of batches that is stored as one row. Earlier passes have compacted the records
-//! below `compacted_end`, and those above it are *dirty*. Retention has removed those below `trimmed_end`. A `Job` is a
-//! copy of the partition's state, and its `Progress` has these bounds.
+//! The cleaner creates a [`Pass`] for a partition whose [`Job`] needs compaction, and logs each rewritten chunk as a
+//! [`Cleanup`]. Earlier passes have compacted the records below `compacted_end`, and those above it are dirty.
+//! Retention has removed those below `trimmed_end`. A `Job` is a copy of the partition's state, and its `Progress` has
+//! these bounds.
 //!
 //! 1. Records keep their offsets, their order and their bytes. The newest record of a pass always stays.
 //! 2. Rewriting goes from the oldest record to the newest. So wherever a pass is abandoned, no record below
-//!    `compacted_end` has an older one with its key, and removing a tombstone there brings no value back.
+//!    `compacted_end` has an older one with its key, and removing a tombstone there cannot resurrect a value.
 //! 3. A compacted chunk keeps its last batch, if need be without records, so that consumers reach its end.
 //! 4. A compressed batch that loses records is compressed again. It is skipped if it cannot be decoded or would grow
 //!    too much. The tombstones after a skipped batch stay.
@@ -35,11 +35,11 @@ pub(super) struct Pass {
     last_offsets: BTreeMap<Vec<u8>, i64>,
     /// An estimate of the memory of `last_offsets`.
     map_bytes: usize,
-    /// Where mapping has come. The pass ends there.
+    /// The end of the mapped offsets. The pass ends there.
     mapped_end: i64,
     /// The size of the dirty batches that were mapped.
     mapped_bytes: u64,
-    /// Where rewriting has come.
+    /// The end of the rewritten offsets.
     rewritten_end: i64,
     /// The end of the last batch that this or an earlier pass has skipped.
     skipped_end: i64,
@@ -78,8 +78,7 @@ impl Job {
     pub(super) fn needs_compaction(&self) -> bool {
         let progress = &self.progress;
         let settings = self.settings();
-        // Extents are the partition's ranges in the bucket of tiered storage. Compaction would change records that the
-        // bucket has.
+        // Compaction would change records that the bucket has.
         if !settings.compacts() || !self.extents.is_empty() {
             return false;
         }
@@ -151,7 +150,7 @@ impl Pass {
         self.rewrite()
     }
 
-    /// Notes the keys of the next dirty batches, and chooses the next phase when there are no more.
+    /// Records the keys of the next dirty batches, and chooses the next phase when there are no more.
     fn map(&mut self) -> Result<(), QueueError> {
         let mut read_bytes = 0;
         let mut ended = false;
@@ -178,7 +177,7 @@ impl Pass {
         Ok(())
     }
 
-    /// Notes the keys of a batch. Returns false if the pass must end before this batch.
+    /// Records the keys of a batch. Returns false if the pass must end before this batch.
     fn map_batch(&mut self, batch: BatchView<'_>, read_bytes: &mut usize) -> bool {
         if self.is_map_full() || !self.job.may_compact(batch) {
             return false;
@@ -239,7 +238,7 @@ impl Pass {
         next.removed_bytes += step.read_bytes.saturating_sub(step.chunk.len()) as u64;
         next.grown_bytes += step.chunk.len().saturating_sub(step.read_bytes) as u64;
         next.skipped_end = self.skipped_end;
-        // The first batch may be another one now, so retention must look again.
+        // The first batch may be another one now, so retention must check again.
         next.oldest_ms = None;
         next.first_bytes = 0;
         Ok(Some(Cleanup { replaced: step.replaced, chunk: step.chunk.into(), ..self.job.advance(next) }))
@@ -269,7 +268,7 @@ impl Pass {
     /// Returns the batch without its replaced records, or `None` if it must be skipped.
     fn filter(&mut self, batch: BatchView<'_>, step: &mut Rewrite) -> Option<Batch> {
         // An earlier pass may have skipped this batch, and left records in it that newer ones replace. This pass has
-        // not mapped those keys, so removing a later tombstone could bring an old value back.
+        // not mapped those keys, so removing a later tombstone could resurrect an old value.
         let may_have_been_skipped = batch.compression() != Compression::None && batch.base_offset() < self.skipped_end;
         if may_have_been_skipped {
             self.passed_skipped = true;
@@ -298,7 +297,7 @@ impl Pass {
         keeps || is_newest
     }
 
-    /// Ends the pass, and notes in `next` when the next one is due.
+    /// Ends the pass, and records in `next` when the next one is due.
     fn finish(&mut self, next: &mut Progress) {
         self.phase = Phase::Done;
         // A pass with a full map has left dirty records, so it does not restart the wait for the next pass.

@@ -1,8 +1,7 @@
 //! Removes records from partitions: on request, by retention and by compaction.
 //!
-//! A *chunk* is a run of one partition's batches, stored as one row. The *start offset* is the lowest that consumers
-//! see. A tiered topic also has *extents*, which are ranges of batches in the bucket, and no local copy below
-//! `local_start`. The *sweep* later deletes the rows that a cleanup has made unreachable.
+//! A tiered partition has no local copy below `local_start`. Garbage collection later deletes the rows that a cleanup
+//! has made unreachable.
 //!
 //! ```text
 //! 0 ── removed ──┬── compacted chunks ──┬── original chunks ──┐      consumers see nothing below the start offset,
@@ -12,8 +11,8 @@
 //! ```
 //! One replica reads the records and decides. The others only apply the result, so they agree without reading a disk.
 //!
-//! 1. A [`Cleanup`] takes effect only if the partition's progress and the topic's settings are those it was made from.
-//!    So any replica may run a cleaner, however far it lags.
+//! 1. A [`Cleanup`] takes effect only if the partition's progress and the topic's settings are those it was computed
+//!    from. So any replica may run a cleaner, however far it lags.
 //! 2. A cleaner does not pass the last stable offset, except to free what a client has deleted.
 //! 3. Chunks below `trimmed_end`, and original chunks below `compacted_end`, are left to [`Queue::sweep`].
 //! 4. A cleaner never reads the bucket. Below `local_start`, it removes whole extents by their rows.
@@ -44,7 +43,7 @@ pub struct DeleteRecords {
     /// The name of an existing topic.
     #[prost(string, tag = "1")]
     pub topic: String,
-    /// Counted from 0.
+    /// The partition index.
     #[prost(int32, tag = "2")]
     pub partition: i32,
     /// The first offset to keep, or `None` to keep nothing.
@@ -57,10 +56,10 @@ pub struct DeleteRecords {
 pub struct Cleanup {
     #[prost(string, tag = "1")]
     topic: String,
-    /// Tells the topic from an earlier or later one of the same name.
+    /// Distinguishes the topic from an earlier or later one of the same name.
     #[prost(uint64, tag = "2")]
     topic_number: u64,
-    /// The number of the topic's changes when the step was made.
+    /// The topic's version when the step was computed.
     #[prost(uint64, tag = "3")]
     topic_version: u64,
     #[prost(int32, tag = "4")]
@@ -89,13 +88,13 @@ pub(super) struct Progress {
     /// Counts the partition's cleanups.
     #[prost(uint64, tag = "1")]
     version: u64,
-    /// The lowest offset that consumers see.
+    /// The log start offset.
     #[prost(int64, tag = "2")]
     pub(super) start_offset: i64,
     /// The records below this offset are removed.
     #[prost(int64, tag = "3")]
     pub(super) trimmed_end: i64,
-    /// How much is gone of all bytes that were ever appended, and of `grown_bytes`.
+    /// The removed bytes, out of all appended bytes and `grown_bytes`.
     #[prost(uint64, tag = "4")]
     pub(super) removed_bytes: u64,
     /// The time of the first remaining batch, if known. It saves reading partitions in which nothing has expired.
@@ -143,13 +142,13 @@ impl Progress {
     }
 }
 
-/// Works out the cleanups of some topics. It does not borrow the queue, and belongs on a thread that may block.
+/// Computes the cleanups of some topics. It does not borrow the queue, and belongs on a thread that may block.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cleaner {
-    /// The partitions that wait for retention. Each may go on to `to_compact`.
+    /// The partitions that wait for retention. Each may move on to `to_compact`.
     to_trim: VecDeque<Job>,
     to_compact: VecDeque<Job>,
-    /// The compaction that is under way.
+    /// The compaction that is in progress.
     pass: Option<Pass>,
     next_topic: Option<String>,
 }
@@ -168,14 +167,14 @@ struct Job {
     /// The aborted transactions that compaction has not passed yet.
     aborted: AbortedRanges,
     extents: Extents,
-    /// The log time, which measures elapsed time and never goes back.
+    /// The log time.
     now_ms: i64,
-    /// The time of day, which is compared with the records' timestamps.
+    /// The wall-clock time, which is compared with the records' timestamps.
     wall_time_ms: i64,
 }
 
 impl Queue {
-    /// Hides records at once, and returns the partition's start offset. A [`Cleaner`] frees their space.
+    /// Hides records immediately, and returns the partition's start offset. A [`Cleaner`] frees their space.
     ///
     /// # Errors
     /// If the partition does not exist, the offset is beyond its end, or the topic is only compacted.
@@ -196,7 +195,8 @@ impl Queue {
 
     /// Finds the work in about 1,000 partitions, from `first_topic` on. Start with an empty name.
     ///
-    /// The age of a record is measured by the time of day, `wall_time_ms`, and the time since a compaction by `now_ms`.
+    /// The age of a record is measured by the wall-clock time, `wall_time_ms`, and the time since a compaction by
+    /// `now_ms`.
     pub fn cleaner(&self, first_topic: &str, now_ms: u64, wall_time_ms: u64) -> Cleaner {
         let mut topics = self.topics.iter_from(first_topic);
         let mut visited = 0;
@@ -221,7 +221,7 @@ impl Queue {
         are_all_applied
     }
 
-    /// Applies one cleanup, or returns false if the topic or the partition has changed since it was made.
+    /// Applies one cleanup, or returns false if the topic or the partition has changed since it was computed.
     fn clean_partition(&mut self, cleanup: &Cleanup) -> bool {
         let progress = cleanup.progress;
         let Some(topic) = self.topics.get(&cleanup.topic) else { return false };
@@ -232,8 +232,8 @@ impl Queue {
             return false;
         }
 
-        // After tiering is turned off, all extents go as soon as every remaining record has a local copy. Trimming to
-        // `i64::MAX` drops them all.
+        // After tiering is turned off, all extents are dropped as soon as every remaining record has a local copy.
+        // Trimming to `i64::MAX` drops them all.
         let is_detached = !topic.settings.is_tiered() && progress.trimmed_end >= progress.local_start;
         self.partitions.clean(id, cleanup);
         self.manifest.trim(id, if is_detached { i64::MAX } else { progress.trimmed_end });

@@ -1,11 +1,8 @@
-//! Retention: finds the batches at the front of a partition that are too old, too many, or deleted by a client.
+//! Retention: finds the batches at the front of a partition that are too old, beyond the size limit, or deleted by a
+//! client.
 //!
 //! The cleaner calls [`Job::trim`] for each partition. The records below `trimmed_end` count as removed, and `trim`
 //! advances it in three stages: over whole extents, over rows of the time index, and then batch by batch.
-//!
-//! An *extent* is a range of a tiered partition in the bucket. Below `local_start`, the records are only there. The
-//! *time index* has a row for about each MiB of a partition. A `Prefix` describes all records below an offset, by their
-//! size and a timestamp.
 //!
 //! The time index skips most batches, so about 1 MiB is read however much is removed. A batch without a timestamp
 //! expires with the next batch that has one.
@@ -47,7 +44,7 @@ impl Job {
         }
         let mut next = Progress { oldest_ms: None, first_bytes: 0, ..self.progress };
         self.skip_extents(&mut next);
-        // Local records can go only after all that are only in the bucket.
+        // Local records can be removed only after all that are only in the bucket.
         if next.trimmed_end >= next.local_start {
             self.skip_by_index(&mut next)?;
             let mut bytes = next.removed_bytes;
@@ -65,7 +62,7 @@ impl Job {
         }
         // `first_bytes` is 0 until the search finds a batch or an extent that stays, and then has its size.
         if next.first_bytes > 0 {
-            // If no timestamp was found, look again after the retention time.
+            // If no timestamp was found, check again after the retention time.
             next.oldest_ms.get_or_insert(self.wall_time_ms);
             // The start offset may lie inside the first batch or extent.
             next.trimmed_end = next.trimmed_end.max(next.start_offset);
@@ -108,7 +105,7 @@ impl Job {
     /// Advances `next` over the rows of the time index whose records are all removable.
     fn skip_by_index(&self, next: &mut Progress) -> Result<(), QueueError> {
         self.store.scan_time_index(self.id, &mut |prefix| {
-            // The index counts appended bytes. They tell what remains only above the compacted part.
+            // The index counts appended bytes. They show what remains only above the compacted part.
             if prefix.end_offset <= next.trimmed_end.max(next.compacted_end) {
                 return true;
             }

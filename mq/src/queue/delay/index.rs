@@ -1,8 +1,8 @@
 //! The earliest records that wait in one partition of a delay topic, ordered by their slot: due time, then offset.
 //!
 //! The scheduler fills it while it reads the partition, and takes records out when they are due. Its size is bounded.
-//! Records that do not fit *spill*, and only their earliest slot and lowest offset are remembered. When all listed
-//! records have left, the scheduler reads the partition again. The index is not replicated.
+//! Records that do not fit spill, and only their earliest slot and lowest offset are remembered. When all listed
+//! records have been delivered, the scheduler reads the partition again. The index is not replicated.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -21,7 +21,7 @@ pub(super) struct Index {
 impl Index {
     /// Adds a record, and spills the latest ones beyond `len_max`.
     pub(super) fn insert(&mut self, slot: Slot, bytes: usize, len_max: usize) {
-        // Listing it would let it leave before an earlier record that has spilled.
+        // Listing it would let it be delivered before an earlier record that has spilled.
         if self.overflow.is_some_and(|(earliest, _)| earliest < slot) {
             return self.spill(slot);
         }

@@ -1,18 +1,17 @@
-//! Delayed messages. A *delay topic* keeps each record until it is due, and then moves it to its target topic.
+//! Delayed messages. A delay topic keeps each record until it is due, and then moves it to its target topic.
 //!
-//! A record names its due time in a header, as a time of day. On the leader, a background task runs the `Scheduler` and
-//! logs its results. The target's partitions may be in other *groups*, which are other replicated logs. Records for
-//! those go through the *outbox*, the replicated list of messages to other groups.
+//! A record names its due time in a header, as a wall-clock time. On the leader, a background task runs the `Scheduler`
+//! and logs its results. The target's partitions may be in other groups. Records for those go through the outbox.
 //!
 //! ```text
 //! Queue::due ─▶ Scheduler::step, reads the store ─▶ Release ─▶ the log ─▶ Queue::release, on every replica
 //! ```
-//! A record's *slot* is its due time and its offset. Records leave in the order of their slots, so two bounds describe
-//! a partition, however many records wait in it:
+//! A record's slot is its due time and its offset. Records are delivered in the order of their slots, so two bounds
+//! describe a partition, however many records wait in it:
 //!
 //! 1. A record has been moved if, and only if, its offset is below `scanned_end` and its slot is at most `released`.
 //! 2. A [`Release`] raises these bounds and appends the records that this moves, in one change. It takes effect only if
-//!    the bounds are still those it was made from. So any replica may run a scheduler, however far it lags.
+//!    the bounds are still those it was computed from. So any replica may run a scheduler, however far it lags.
 //! 3. A scheduler does not pass the last stable offset, and skips aborted records.
 //! 4. The start offset follows the first record that still waits. The cleaner frees what lies below it.
 
@@ -54,13 +53,13 @@ pub struct Release {
     partition: i32,
     #[prost(uint64, tag = "4")]
     target_number: u64,
-    /// The schedule that the step was made from.
+    /// The schedule that the step was computed from.
     #[prost(message, required, tag = "5")]
     before: Schedule,
     #[prost(message, required, tag = "6")]
     after: Schedule,
-    /// The start offset that the step was made from. A client that has deleted records since then expects that they are
-    /// not delivered.
+    /// The start offset that the step was computed from. A client that has deleted records since then expects that they
+    /// are not delivered.
     #[prost(int64, tag = "7")]
     start_before: i64,
     #[prost(int64, tag = "8")]
@@ -84,8 +83,8 @@ pub(super) struct Schedule {
     /// The scheduler has seen all records below this offset.
     #[prost(int64, tag = "1")]
     scanned_end: i64,
-    /// The highest slot that has left, or `None` before the first. A record that arrives with a lower slot moves as
-    /// soon as it is scanned.
+    /// The highest slot that has been delivered, or `None` before the first. A record that arrives with a lower slot
+    /// moves as soon as it is scanned.
     #[prost(message, optional, tag = "2")]
     released: Option<Slot>,
     /// The earliest time among the scanned records that wait. Until then, a new leader need not read them.
@@ -93,7 +92,7 @@ pub(super) struct Schedule {
     next_due_ms: Option<i64>,
 }
 
-/// The place of a record in the order in which records leave.
+/// A record's position in the delivery order: its due time, then its offset.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 struct Slot {
     #[prost(int64, tag = "1")]
@@ -114,9 +113,9 @@ struct Job {
     /// The last stable offset.
     stable_end: i64,
     aborted: AbortedRanges,
-    /// The records below this offset have left memory, and are read from the store.
+    /// The records below this offset have been evicted from memory, and are read from the store.
     evicted_end: i64,
-    /// The runs of batches from `evicted_end` on, each with its end offset.
+    /// The chunks from `evicted_end` on, each with its end offset.
     in_memory: Vec<(i64, Bytes)>,
 }
 
@@ -160,7 +159,7 @@ impl Queue {
         }
     }
 
-    /// Applies one release, unless the topics or the partition have changed since it was made.
+    /// Applies one release, unless the topics or the partition have changed since it was computed.
     fn release_partition(&mut self, release: &Release) {
         let Some(topic) = self.topics.get(&release.topic) else { return };
         let Ok(id) = topic.partition(release.partition) else { return };
@@ -217,8 +216,7 @@ impl Queue {
 }
 
 impl Topics {
-    /// Returns the target of a delay topic, if it exists. A delay topic is never a target, so no record travels in a
-    /// circle.
+    /// Returns the target of a delay topic, if it exists. A delay topic is never a target, so there are no cycles.
     pub(super) fn target_of(&self, topic: &Topic) -> Option<&Topic> {
         self.usable_target(topic.settings.delay_target()?)
     }
@@ -233,7 +231,7 @@ impl Topics {
         self.check_delay_topic(name, settings, *partitions)
     }
 
-    /// Checks the settings of a delay topic, and the room for `added` more partitions. Any other topic passes.
+    /// Checks the settings of a delay topic, and the capacity for `added` more partitions. Any other topic passes.
     pub(super) fn check_delay_topic(&self, name: &str, settings: &Settings, added: i32) -> Result<(), QueueError> {
         let has_retention =
             settings.retention(Setting::RetentionMs).is_some() || settings.retention(Setting::RetentionBytes).is_some();

@@ -1,11 +1,10 @@
-//! Reads delay topics and decides which records move next. A *delay topic* keeps each record until it is due, and then
-//! moves it to its *target* topic. The task in `tasks/scheduler.rs` calls `Scheduler::step` on the leader.
+//! Reads delay topics and decides which records move next. The task in `tasks/scheduler.rs` calls `Scheduler::step` on
+//! the leader.
 //!
-//! A record's *slot* is its due time and its offset. A partition's [`Schedule`] says which records have moved: those
-//! below `scanned_end` whose slot is at most `released`. For each partition with work, a step does three things:
+//! A partition's [`Schedule`] says which records have moved: those below `scanned_end` whose slot is at most
+//! `released`. For each partition with work, a step does three things:
 //!
-//! 1. It *scans* the records that its [`Index`] does not cover yet. After a restart or an election, that is all of
-//!    them.
+//! 1. It scans the records that its [`Index`] does not cover yet. After a restart or an election, that is all of them.
 //! 2. It takes the due records out of the index, and reads them again for their contents.
 //! 3. It returns a [`Release`] with the new schedule and the batches for the target. The caller logs that.
 
@@ -21,7 +20,7 @@ use crate::batch::record::RecordView;
 use crate::queue::rows::PartitionId;
 use crate::{Batch, Compression, QueueError, Setting, partition_for_key};
 
-/// Works out the [`Release`]s of one replicated log. It belongs on a thread that may block.
+/// Computes the [`Release`]s of one group. It belongs on a thread that may block.
 ///
 /// It remembers up to a million waiting records, in about 50 MB. With more, it reads their partitions repeatedly.
 #[derive(Debug, Default)]
@@ -71,7 +70,7 @@ impl Scheduler {
         self.partitions.retain(|id, _| partitions.contains(id));
         let index_len_max = INDEXED_MAX.div_ceil(partitions.len().max(1));
         let mut step = StepBudget { now_ms, index_len_max, read_bytes: 0, moved_bytes: 0, is_behind: false };
-        // The partitions up to the last one served go to the end of the line.
+        // The partitions up to the last one served go to the back of the queue.
         let had_its_turn = |id: PartitionId| self.last_served.is_some_and(|last| id <= last);
         jobs.sort_by_key(|job| (had_its_turn(job.id), job.id));
         let mut releases = Vec::new();
@@ -100,8 +99,8 @@ impl Scheduler {
 impl Waiting {
     /// Does one step in one partition, and returns the release if its schedule changes.
     fn advance(&mut self, job: &Job, step: &mut StepBudget) -> Result<Option<Release>, QueueError> {
-        // The partition pauses after a failed read. The range has a lower bound because the time of day may have been
-        // set back since, which would otherwise prolong the pause.
+        // The partition pauses after a failed read. The range has a lower bound because the wall-clock time may have
+        // been set back since, which would otherwise prolong the pause.
         if (self.retry_at_ms - RETRY_MS..self.retry_at_ms).contains(&step.now_ms) {
             return Ok(None);
         }
@@ -132,14 +131,14 @@ impl Waiting {
         }))
     }
 
-    /// Indexes the records that wait. A new record whose slot has already passed moves at once.
+    /// Indexes the records that wait. A new record whose slot has already passed moves immediately.
     fn scan(&mut self, job: &Job, step: &mut StepBudget, moved: &mut Vec<Moved>) -> Result<(), QueueError> {
         let Schedule { scanned_end, released, .. } = self.schedule;
         self.indexed_end = self.indexed_end.max(job.start_offset);
         while self.indexed_end < job.stable_end && !step.is_full() {
             let mut stopped_at = None;
             let (end, read_bytes) = job.visit_chunk(self.indexed_end..job.stable_end, &mut |codec, record| {
-                // A record without a due time is due at once.
+                // A record without a due time is due immediately.
                 let slot = Slot { due_ms: record.deliver_at_ms().unwrap_or(0), offset: record.offset };
                 let still_waits = released.is_none_or(|released| slot > released);
                 if still_waits {
@@ -209,7 +208,7 @@ impl Waiting {
 }
 
 impl StepBudget {
-    /// Whether the step has reached a limit. Only a caller with more work asks, so a yes also sets `is_behind`.
+    /// Whether the step has reached a limit. Only a caller with more work calls this, so `true` also sets `is_behind`.
     const fn is_full(&mut self) -> bool {
         let is_full = self.read_bytes >= READ_BYTES_MAX || self.moved_bytes >= MOVED_BYTES_MAX;
         self.is_behind |= is_full;
@@ -237,7 +236,7 @@ impl Job {
                 read_bytes += batch.len();
                 continue;
             }
-            // The batch was decompressed before it was accepted, so a failure now means damage.
+            // The batch was decompressed before it was accepted, so a failure now means corruption.
             let inflated = batch.inflate().or(Err(QueueError::Storage))?;
             read_bytes += inflated.len();
             for record in inflated.records().flatten().filter(|record| offsets.contains(&record.offset)) {
@@ -249,8 +248,8 @@ impl Job {
         if end > offsets.start { Ok((end, read_bytes)) } else { Err(QueueError::Storage) }
     }
 
-    /// Returns the *chunk*, a stored run of batches, that has this offset. It is in memory from `evicted_end` on, and
-    /// otherwise in the store on disk.
+    /// Returns the chunk that contains this offset. It is in memory from `evicted_end` on, and otherwise in the store
+    /// on disk.
     fn chunk_at(&self, offset: i64) -> Result<Bytes, QueueError> {
         if offset >= self.evicted_end {
             let at = self.in_memory.partition_point(|(end, _)| *end <= offset);
@@ -274,7 +273,7 @@ impl Job {
 
 /// Packs the moved records into batches for the target.
 ///
-/// The records get the time of the move. With their old one, the target's retention could remove them at once.
+/// The records get the time of the move. With their old one, the target's retention could remove them immediately.
 ///
 /// Only a batch of one record can exceed `bytes_max`, if it compresses worse than it did for its producer.
 fn into_batches(mut moved: Vec<Moved>, bytes_max: usize, now_ms: i64) -> Vec<TargetBatch> {
@@ -296,12 +295,12 @@ fn into_batches(mut moved: Vec<Moved>, bytes_max: usize, now_ms: i64) -> Vec<Tar
     batches.collect()
 }
 
-/// The most records in the indexes of all partitions together.
+/// The maximum number of records in the indexes of all partitions together.
 const INDEXED_MAX: usize = if cfg!(test) { 16 } else { 1_000_000 };
 const READ_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 32 << 20 };
 /// A step moves at most three times as much, and one more record.
 const MOVED_BYTES_MAX: usize = if cfg!(test) { 400 } else { 512 << 10 };
-/// The most due records in one step of a partition. Each may lie in another chunk.
+/// The maximum number of due records in one step of a partition. Each may lie in another chunk.
 const TAKEN_MAX: usize = 2048;
 /// What a moved record costs beyond its content. It covers a batch header, because each may go to another partition.
 const RECORD_OVERHEAD_BYTES: usize = 80;

@@ -185,7 +185,7 @@ fn settings_and_records_that_could_not_be_delivered_are_rejected() {
     }
 }
 
-/// Two schedulers with different clocks work from old views, and their releases are lost, delayed and repeated.
+/// Two schedulers with different clocks work from stale views, and their releases are lost, delayed and duplicated.
 #[test]
 #[ignore = "slow: .ci/run has it"]
 fn each_committed_record_moves_exactly_once_under_faults() {

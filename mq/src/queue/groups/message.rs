@@ -1,7 +1,4 @@
-//! What the queue's *groups*, which are replicated logs, send each other, and what the receiver does with it.
-//!
-//! A *stream* is the ordered messages from one group to another, and a *position* is a message's number in it. One more
-//! stream carries the changes of topics from group 0 to all groups.
+//! The messages between the queue's groups, and how the receiver applies them.
 //!
 //! The sender's outbox keeps each [`Message`] in encoded form. A [`Delivery`] carries some of them through the
 //! receiver's log. The messages about topics and records are applied here. Those that need a coordinator go back to the
@@ -35,9 +32,8 @@ pub(crate) enum Message {
     KeepTopics(BTreeSet<u64>),
     /// Aborts all transactions that the sender coordinates.
     AbortAll,
-    /// The data group with this number, or [`ALL_GROUPS`], was recovered by force and may have lost any of its entries.
-    /// Group 0 sends the topic table again before this message. A *data group* has only partitions, and a forced
-    /// recovery continues it from one surviving replica.
+    /// The data group with this number, or [`ALL_GROUPS`], went through a forced recovery and may have lost any of its
+    /// entries. Group 0 resends the topic table before this message.
     Recovered(u32),
     /// The sender has been through a rewind, and its producer ids continue with this one.
     Rewound(i64),
@@ -45,12 +41,12 @@ pub(crate) enum Message {
     Join(String, Branch),
     /// Ends the transaction of this transactional id with the marker.
     End(String, Marker),
-    /// Makes the receiver refuse a producer's requests that were sent before its abort and arrive late. Each number is
+    /// Makes the receiver reject a producer's requests that were sent before its abort and arrive late. Each number is
     /// the hash of something that the abort concerns, and gets a sequence number (see `request_stamp.rs`).
     Sequence(Vec<u64>),
     /// Appends a batch to the topic with this number, and not to a later one of the same name.
     Append(u64, Append),
-    /// The steps of a transaction across stores that concern the receiver.
+    /// The steps of a cross-store transaction that concern the receiver.
     Subtransaction(Subtransaction),
     /// The coordinator of a share group has changed its start offsets.
     ResetShare(Reset),
@@ -61,7 +57,7 @@ pub(crate) enum Message {
 /// Consecutive messages of one stream, to be logged by their receiver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
-    /// The number of the sending group, or that of the stream of topics.
+    /// The number of the sending group, or that of the topic stream.
     pub(super) stream: u32,
     /// The receiving group.
     pub(super) to: u32,
@@ -115,7 +111,7 @@ impl Delivery {
                 }
             }
             Message::Append(number, Append { topic, partition, batch }) => {
-                // The batch is dropped if its topic was deleted while the message was on its way.
+                // The batch is dropped if its topic was deleted while the message was in flight.
                 if let Ok(id) = queue.topics.partition(&topic, partition)
                     && id.topic == number
                 {
@@ -132,7 +128,7 @@ impl Delivery {
                 }
             }
             Message::Sequence(subjects) => {
-                // The request came through no connection to this group, so its sequence numbers refuse those of every
+                // The request came through no connection to this group, so its sequence numbers reject those of every
                 // connection.
                 queue.sequence_request(&subjects, NO_CONNECTION);
             }
@@ -152,10 +148,10 @@ impl Delivery {
         crate::wire::to_stored(self)
     }
 
-    /// Reverses [`Delivery::to_bytes`].
+    /// The inverse of [`Delivery::to_bytes`].
     ///
     /// # Errors
-    /// If the bytes are damaged or were written by a newer version.
+    /// If the bytes are corrupt or were written by a newer version.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         from_stored(bytes)
     }
@@ -257,7 +253,7 @@ impl Wire for Message {
     }
 }
 
-/// Returns a test for the encoded messages about the transactions of this id.
+/// Returns a predicate for the encoded messages about the transactions of this id.
 pub(super) fn is_about_transaction(id: &str) -> impl Fn(&[u8]) -> bool {
     let id = crate::wire::to_stored(&id.to_owned()).split_off(VERSION_BYTES);
     move |message| matches!(kind_of(message), (JOIN | END, fields) if fields.starts_with(&id))
@@ -279,7 +275,7 @@ fn read_row<M: prost::Message + Default>(reader: &mut Reader, is_valid: fn(&M) -
 const MALFORMED: DecodeError = DecodeError::Malformed("invalid message between groups");
 
 messages! {
-    /// Sets start offsets of a share group. It forgets all locks and delivery counts of the partitions that it names.
+    /// Sets start offsets of a share group. It drops all locks and delivery counts of the partitions that it names.
     pub struct Reset {
         group_id: String,
         /// The new start offsets, by topic id and index.
@@ -289,7 +285,7 @@ messages! {
     }
 }
 
-/// Stands for every group in [`Message::Recovered`].
+/// Represents every group in [`Message::Recovered`].
 pub(crate) const ALL_GROUPS: u32 = u32::MAX;
 
 // The first byte of each kind of message.
@@ -311,5 +307,5 @@ const DELETE_SHARE: i8 = 21;
 /// The size of the version that [`to_stored`](crate::wire::to_stored) puts before a message.
 const VERSION_BYTES: usize = 2;
 
-/// Stands for the connection of a request that came from another group.
+/// Represents the connection of a request that came from another group.
 const NO_CONNECTION: u64 = 0;

@@ -1,10 +1,8 @@
-//! Several queues that act as one. Each *group* is a replicated log with its own [`Queue`], which has some of the
-//! partitions and some of the coordinators. Groups talk through *messages*, in one ordered *stream* for each receiver.
+//! Shards the queue across groups. Each group has its own [`Queue`], with some of the partitions and some of the
+//! coordinators. Groups exchange messages in one ordered stream per receiver.
 //!
-//! Every member has the *global* groups, numbered from 0. *Data groups* can be added later, and only some members have
-//! each. The *coordinators* are those of consumer groups, share groups and Kafka transactions. A queue is *spread* once
-//! it knows of other groups. A sender keeps its messages in its replicated *outbox* until *receipts* show that they
-//! have arrived.
+//! Global groups are numbered from 0, and coordinate consumer groups, share groups and Kafka transactions. Data groups
+//! can be added later. A sender keeps its messages in its replicated outbox until receipts show that they have arrived.
 //!
 //! ```text
 //! group 0: the topic table ── one stream to all ──▶ every other group: a copy of the table
@@ -14,11 +12,11 @@
 //! 1. Only group 0 changes topics. A partition, a consumer group and a transactional id never change their group.
 //! 2. The entry that causes a message also puts it into the outbox, so no crash separates the two.
 //! 3. A group applies each message of a stream once and in order, however often it is delivered.
-//! 4. A group gets a message only after all changes of topics that its sender knew.
-//! 5. A *data group* has no coordinators. Its first message is `Open`, although it may be added long after the others.
+//! 4. A group gets a message only after all topic changes that its sender knew.
+//! 5. A data group has no coordinators. Its first message is `Open`, although it may be added long after the others.
 //!
-//! The embedder moves the messages. It logs [`Queue::delivery_for`] in the receiver, and later [`Queue::receipts`] in
-//! the sender. Both may be computed from replicas that lag, and may be lost or repeated.
+//! The caller transports the messages. It logs [`Queue::delivery_for`] in the receiver, and later [`Queue::receipts`]
+//! in the sender. Both may be computed from replicas that lag, and may be lost or duplicated.
 
 pub(crate) mod message;
 pub(crate) mod outbox;
@@ -45,7 +43,7 @@ pub struct GroupLayout {
     #[prost(uint32, tag = "2", default = "1")]
     pub count: u32,
     /// Whether group 0 coordinates every consumer group, share group and transactional id. It is set if some existed
-    /// before the queue was spread, as in the backup of a cluster with one group. Coordinators never move.
+    /// before the queue was sharded, as in the backup of a cluster with one group. Coordinators never move.
     #[prost(bool, tag = "3")]
     pub first_coordinates_all: bool,
     /// The number of data groups, which are numbered from `FIRST_DATA_GROUP` on. If there are any, they get the new
@@ -79,13 +77,13 @@ impl GroupLayout {
 }
 
 impl Queue {
-    /// Returns this queue's place among the groups. It is the only group until it is spread, or gets its first
+    /// Returns this queue's position among the groups. It is the only group until it is sharded, or gets its first
     /// delivery.
     pub(crate) fn layout(&self) -> GroupLayout {
         self.totals.layout.unwrap_or_default()
     }
 
-    /// Makes this queue group 0 of `count`, unless it is spread already. Existing topics stay here.
+    /// Makes this queue group 0 of `count`, unless it is already sharded. Existing topics stay here.
     ///
     /// The random `seed` selects where producer ids continue. The group that issues an id does not see the batches of
     /// the others, so it could not avoid an id that a producer has brought from another cluster.
@@ -102,8 +100,8 @@ impl Queue {
         }
     }
 
-    /// Whether the number of data groups can rise to `data_count` now. A new group begins with the oldest change of
-    /// topics that is kept, so the others must have applied them all.
+    /// Whether the number of data groups can rise to `data_count` now. A new group begins with the oldest topic change
+    /// that is kept, so the others must have applied them all.
     pub(crate) fn can_grow_to(&self, data_count: u32) -> bool {
         (self.layout().data_count + 1..=DATA_GROUPS_MAX).contains(&data_count) && !self.outbox.keeps(outbox::TOPICS)
     }
@@ -113,7 +111,7 @@ impl Queue {
         self.totals.layout.is_some()
     }
 
-    /// Takes the layout as group 0, and sends it to all groups together with the topics.
+    /// Adopts the layout as group 0, and sends it to all groups together with the topics.
     fn become_first(&mut self, layout: GroupLayout, seed: u64) {
         if !self.is_spread() {
             // Far above the ids of a queue that counts from 0, and below those that follow a rewind.
@@ -125,9 +123,9 @@ impl Queue {
     }
 
     /// Freezes the queue for `span_ms` on behalf of the backup `id`, or ends its freeze if that is 0. Returns false if
-    /// another backup has frozen it, or if the freeze to end has run out.
+    /// another backup has frozen it, or if the freeze to end has expired.
     ///
-    /// While all groups are frozen, checkpoints from different moments fit together.
+    /// While all groups are frozen, checkpoints from different moments are consistent.
     pub(crate) fn freeze(&mut self, id: u64, span_ms: u64, now_ms: u64) -> bool {
         // Only its own backup may extend or end a freeze. Without one, there is nothing to end.
         let is_allowed = if self.is_frozen(now_ms) { self.totals.freeze_id == id } else { span_ms > 0 };
@@ -139,7 +137,7 @@ impl Queue {
         is_allowed
     }
 
-    /// Whether a backup has frozen the queue. The embedder must then refuse all changes except appends.
+    /// Whether a backup has frozen the queue. The caller must then reject all changes except appends.
     pub(crate) const fn is_frozen(&self, now_ms: u64) -> bool {
         now_ms < self.totals.frozen_until_ms
     }
@@ -148,7 +146,7 @@ impl Queue {
     /// unless the topic is deleted first. Do not call it while the outbox is full.
     ///
     /// # Errors
-    /// If the partition does not exist, or the batch is against the topic's settings.
+    /// If the partition does not exist, or the batch violates the topic's settings.
     pub fn forward(&mut self, topic: &str, partition: i32, batch: Batch) -> Result<(), QueueError> {
         let found = self.topics.get(topic).ok_or(QueueError::UnknownTopicOrPartition)?;
         found.check_content(batch.view())?;
@@ -193,7 +191,7 @@ impl Queue {
         }
     }
 
-    /// Checks that all groups have room for `new` more topics with such a name.
+    /// Checks that all groups have capacity for `new` more topics with such a name.
     pub(super) fn check_copies(&self, name: &str, new: usize) -> Result<(), QueueError> {
         let topics_max = self.topics.limits.topic_copies / self.layout().total();
         let fits = self.topics.count.has_room(family(name), new, topics_max);
@@ -218,11 +216,12 @@ impl Queue {
         }
     }
 
-    /// Takes a topic's row that group 0 has sent.
+    /// Stores a topic's row that group 0 has sent.
     fn copy_topic(&mut self, mut copy: Topic) {
         let known = self.topics.get(&copy.name).map(|old| old.remembered_from);
         // This group has deleted the topic, but group 0 has lost that deletion in a forced recovery and sends the topic
-        // again. It is ignored: the sweep removes a deleted topic's rows by its number, so a number must never return.
+        // again. It is ignored: garbage collection removes a deleted topic's rows by its number, so a number must never
+        // be reused.
         if known.is_none() && copy.number < self.totals.next_topic {
             return;
         }

@@ -1,19 +1,16 @@
 //! The outbox: the messages that a group has sent and must still keep, and how many it has received.
 //!
-//! A *group* is one replicated log of the queue, and its outbox is part of its replicated state. A *delivery* is an
-//! entry in the receiver's log with some of the messages. *Receipts* say how many the receivers have applied.
-//! `store/relay.rs` proposes both.
+//! The outbox is part of its group's replicated state. `store/relay.rs` proposes the deliveries to the receivers, and
+//! the receipts, which say how many messages they have applied.
 //!
 //! ```text
 //! send ─▶ kept ─ delivery_for, through the receiver's log ─▶ receive ─ receipts, through the sender's log ─▶ trim
 //! ```
-//! A *stream* has the number of the group at its other end, or [`TOPICS`]. Its messages have rising *positions*.
-//! `TOPICS` carries the changes of topics from group 0 to all others. A *data group* has only partitions, and
-//! coordinates no transactions.
+//! A stream has the number of the group at its other end, or [`TOPICS`]. Its messages have increasing positions.
+//! `TOPICS` carries the topic changes from group 0 to all others.
 //!
-//! A *forced recovery* continues a group from one surviving replica. It can lose entries, so a group may have sent more
-//! than its state shows. It then *skips* far ahead in each stream, so that no receiver takes a new message for one that
-//! it already has. Positions have no other gaps.
+//! A forced recovery can lose entries, so a group may have sent more than its state shows. It then skips far ahead in
+//! each stream, so that no receiver mistakes a new message for a duplicate. Positions have no other gaps.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -89,14 +86,13 @@ impl Queue {
         self.outbox.bytes > 0
     }
 
-    /// Whether too many messages are kept. The embedder must then not change topics or add participants to
-    /// transactions.
+    /// Whether too many messages are kept. The caller must then not change topics or add participants to transactions.
     pub(crate) const fn outbox_is_full(&self) -> bool {
         self.outbox.bytes > OUTBOX_BYTES_MAX
     }
 
-    /// Returns whether a group may still have a deleted topic with one of these names. The embedder must not create
-    /// them yet, or that group could acknowledge records for the new topic and then delete them with the old one.
+    /// Returns whether a group may still have a deleted topic with one of these names. The caller must not create them
+    /// yet, or that group could acknowledge records for the new topic and then delete them with the old one.
     pub(crate) fn is_deleting(&self, topics: &[NewTopic]) -> bool {
         let Some(stream) = self.outbox.streams.get(&TOPICS) else { return false };
         let deletions: BTreeSet<_> =
@@ -124,7 +120,7 @@ impl Queue {
         if stream == TOPICS { self.outbox.topics_version() } else { self.outbox.received(stream) }
     }
 
-    /// Returns [`Queue::received`] for all streams, for the senders that have no replica of this group at hand.
+    /// Returns [`Queue::received`] for all streams, for the senders that have no local replica of this group.
     pub(crate) fn all_received(&self) -> Positions {
         let all = self.outbox.streams.keys().map(|stream| (*stream, self.received(*stream)));
         Positions(all.filter(|(_, count)| *count > 0).collect())
@@ -212,11 +208,11 @@ impl Queue {
         }
     }
 
-    /// Replaces the changes of topics that are on their way with the whole table. Call it in group 0. `recovered` is
-    /// the data group that has lost entries, or `ALL_GROUPS`.
+    /// Replaces the topic changes that are in flight with the whole table. Call it in group 0. `recovered` is the data
+    /// group that has lost entries, or `ALL_GROUPS`.
     pub(crate) fn announce_again(&mut self, recovered: u32) {
-        // The table does not show deletions and recoveries, so those that are on their way are sent again. While the
-        // outbox has a deletion, `is_deleting` keeps a new topic from taking its name.
+        // The table does not show deletions and recoveries, so those that are in flight are resent. While the outbox
+        // has a deletion, `is_deleting` keeps a new topic from taking its name.
         let has_data_groups = self.layout().data_count > 0;
         let kept = self.outbox.streams.get(&TOPICS).filter(|_| has_data_groups).map(|it| it.kept.values());
         let kept = kept.into_iter().flatten().filter_map(|message| from_stored(message.clone()).ok());
@@ -257,8 +253,8 @@ impl Queue {
         }
 
         self.bound_forgotten_producers();
-        // A data group that has lost everything has also forgotten its earlier skips. The stream of topics has skipped
-        // at each recovery too, so its position makes up for them.
+        // A data group that has lost everything has also forgotten its earlier skips. The topic stream has skipped at
+        // each recovery too, so its position compensates for them.
         let skipped = self.outbox.received(TOPICS);
         for other in layout.others() {
             let stream = self.outbox.streams.entry(other).or_default();
@@ -267,7 +263,7 @@ impl Queue {
         }
     }
 
-    /// Sends a message on the stream of topics. It does nothing unless this is the first of several groups.
+    /// Sends a message on the topic stream. It does nothing unless this is the first of several groups.
     pub(super) fn broadcast(&mut self, message: &Message) {
         if self.totals.layout.is_some_and(|layout| layout.index == 0) {
             self.send(TOPICS, message);
@@ -354,8 +350,7 @@ impl Outbox {
         self.streams.get(&number).map_or(0, |stream| stream.received)
     }
 
-    /// Returns how many changes of topics this group knows. Group 0 only sends on that stream, and the others only
-    /// receive.
+    /// Returns how many topic changes this group knows. Group 0 only sends on that stream, and the others only receive.
     fn topics_version(&self) -> u64 {
         self.streams.get(&TOPICS).map_or(0, |stream| stream.end.max(stream.received))
     }

@@ -1,9 +1,9 @@
-//! A *subtransaction*: what a transaction across stores has decided for one group, that is for one of the queue's
-//! replicated logs. The group applies it in one entry, and cannot refuse it.
+//! The part of a cross-store transaction that belongs to one group. The group applies it in one entry, and cannot
+//! reject it.
 //!
-//! Group 0 builds it with a [`Packer`], and applies it at once or sends it as a message. The receiver keeps the
-//! resulting offsets in [`Arrivals`], where the waiting client finds them by the message's *position*: its number among
-//! group 0's messages to that group.
+//! Group 0 builds it with a [`Packer`], and applies it immediately or sends it as a message. The receiver keeps the
+//! resulting offsets in [`Arrivals`], where the waiting client finds them by the message's position in the stream from
+//! group 0.
 //!
 //! A topic is named by its number, so that nothing reaches a later topic of the same name.
 
@@ -39,7 +39,7 @@ messages! {
 
 impl Subtransaction {
     /// Appends the records and commits the offsets. Returns the offset of each record, or `None` if its topic is gone.
-    /// `now_ms` is log time, which only measures elapsed time. `wall_time_ms` turns it into the time of day for timestamps.
+    /// `now_ms` is log time. `wall_time_ms` turns it into the wall-clock time for timestamps.
     pub(crate) fn apply(self, queue: &mut Queue, consumer_groups: &mut Coordinator, now_ms: u64) -> Vec<Option<i64>> {
         let mut offsets = Vec::new();
         for Append { topic, partition, batch } in self.appends {
@@ -117,7 +117,7 @@ impl Packer {
     }
 }
 
-/// The offsets that the records of the newest subtransactions got, by position. It is no part of the replicated state.
+/// The offsets that the records of the newest subtransactions got, by position. It is not part of the replicated state.
 ///
 /// A member applies each group independently, so it may apply a subtransaction before the entry of group 0 that sent
 /// it. It does not know yet whether one of its own clients will ask, and so keeps the offsets of all.
@@ -128,7 +128,7 @@ pub(crate) struct Arrivals {
 }
 
 impl Arrivals {
-    /// Returns the offsets, or an empty list if they are forgotten. The client then gets its records without offsets.
+    /// Returns the offsets, or an empty list if they were evicted. The client then gets its records without offsets.
     pub(crate) fn get(&self, position: u64) -> Vec<Option<i64>> {
         self.offsets.get(&position).cloned().unwrap_or_default()
     }
@@ -178,7 +178,7 @@ impl Wire for Append {
 const OFFSET_DELTA_BYTES_MAX: usize = 5;
 /// What a record can take in addition if its timestamp differs from that of the first record of its batch.
 const TIMESTAMP_DELTA_BYTES_MAX: usize = 10;
-/// The most records whose offsets are remembered. Together with `ARRIVED_SUBTRANSACTIONS_MAX`, this keeps [`Arrivals`]
-/// at about 2 MiB. A client asks within milliseconds.
+/// The maximum number of records whose offsets are remembered. Together with `ARRIVED_SUBTRANSACTIONS_MAX`, this keeps
+/// [`Arrivals`] at about 2 MiB. A client asks within milliseconds.
 const ARRIVED_RECORDS_MAX: usize = 64 << 10;
 const ARRIVED_SUBTRANSACTIONS_MAX: usize = 8 << 10;

@@ -1,7 +1,8 @@
-//! What one group's partitions do after a *rewind*: a restore or a forced recovery, which has lost entries.
+//! How one group's partitions continue after a rewind has lost entries.
 //!
 //! Consumers have offsets beyond the end of a partition, and producers have ids and sequence numbers that the group has
-//! forgotten. If these were issued again, consumers would skip new records, and new batches would pass for duplicates.
+//! lost. If these were issued again, consumers would skip new records, and new batches would be mistaken for
+//! duplicates.
 //!
 //! ```text
 //! 0 ── kept records ──┬── lost records ── never issued ──┬─ marker ─┬── new records ──▶
@@ -12,8 +13,8 @@
 //! 3. A partition that the group does not know yet gets its gap when it appears: see `skip_to_offset_min`.
 //! 4. A producer from before the rewind may skip sequence numbers once in each partition.
 //!
-//! `ahead_of` returns where a number continues, past all that clients can have seen. A *group* is one replicated log.
-//! The *global* groups issue producer ids, and a *data group* has only partitions.
+//! `ahead_of` returns where a number continues, past all that clients can have seen. Only global groups issue producer
+//! ids.
 
 use super::Queue;
 use super::groups::message::Message;
@@ -53,7 +54,7 @@ impl Queue {
 
     /// Tells the other groups where this one's producer ids continue.
     ///
-    /// Each group jumps at its own moment. The one that was first must catch up, or the others would take its new
+    /// Each group jumps at its own moment. The one that was first must catch up, or the others would mistake its new
     /// producers for old ones, and accept a first batch of theirs that is out of order.
     pub(crate) fn announce_producer_ids(&mut self) {
         for other in self.layout().others() {

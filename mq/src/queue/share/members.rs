@@ -1,10 +1,10 @@
 //! The members of share groups: heartbeats, by which they join, stay and leave, and their descriptions.
 //!
-//! Each member gets all partitions of its topics, so nobody waits for a rebalance. A member gets a new *epoch* when
-//! that assignment changes. Every heartbeat is a log entry.
+//! Each member gets all partitions of its topics, so there are no rebalances. A member gets a new epoch when that
+//! assignment changes. Every heartbeat is a log entry.
 //!
-//! A session ends by *log time*, the time that the leader puts into each entry, so no timer is needed. After a long
-//! outage all members have expired and join again, which costs them nothing.
+//! A session expires by log time, so no timer is needed. After a long outage all members have expired and rejoin, which
+//! costs them nothing.
 
 use super::op::{Heartbeat, ShareReply};
 use super::settings::GroupSetting;
@@ -38,7 +38,7 @@ impl Queue {
                 group = group_id,
                 member = member_id,
                 epoch = member.epoch,
-                "a share consumer has a new assignment"
+                "share consumer assignment changed"
             );
         }
         // The assignment is sent if the epoch has just changed, and also if the member still has an older epoch,
@@ -56,7 +56,7 @@ impl Queue {
         Ok(ShareReply::Heartbeat(response))
     }
 
-    /// Describes a share group with the members whose sessions have not ended, if it exists.
+    /// Describes a share group with the members whose sessions have not expired, if it exists.
     pub(super) fn describe_share(&self, id: &str, now_ms: u64) -> Option<DescribedShareGroup> {
         let share_group = self.shares.share_groups.get(id)?;
         let mut members = Vec::new();
@@ -107,7 +107,7 @@ impl ShareGroup {
 }
 
 impl Shares {
-    /// Removes the members of all share groups whose sessions have ended.
+    /// Removes the members of all share groups whose sessions have expired.
     pub(super) fn expire_members(&mut self, now_ms: u64) {
         while let Some((_, group_id, id)) = self.expiries.first().filter(|first| first.0 <= now_ms).cloned() {
             self.remove_member(&group_id, &id);
@@ -139,7 +139,7 @@ impl Shares {
             member.topics = names.iter().filter(|name| check_topic_name(name).is_ok()).cloned().collect();
         }
         member.rack_id = rack_id.clone().or(member.rack_id);
-        // A heartbeat that changes nothing needs no room, so members stay while the memory is full.
+        // A heartbeat that changes nothing needs no more memory, so members stay while the memory is full.
         if old != Some(&member) {
             self.check_room(group_id)?;
         }
@@ -179,10 +179,10 @@ impl Shares {
 const JOIN: i32 = 0;
 /// The epoch in the heartbeat of a member that leaves.
 const LEAVE: i32 = -1;
-/// The most members of a share group, which is the most that Kafka can be set to.
+/// The maximum number of members of a share group, which is the most that Kafka can be set to.
 pub(super) const MEMBERS_MAX: usize = 1_000;
 const MEMBER_ID_BYTES_MAX: usize = 255;
-/// The most topics of a member. Each heartbeat looks all of them up.
+/// The maximum number of topics of a member. Each heartbeat looks all of them up.
 const TOPICS_MAX: usize = 1_000;
-/// Every member lists every partition. A description leaves out what exceeds this in all.
+/// Every member lists every partition. A description omits what exceeds this in total.
 const DESCRIBED_PARTITIONS_MAX: i32 = 1_000_000;

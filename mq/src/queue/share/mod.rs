@@ -1,5 +1,5 @@
-//! Share groups (KIP-932): consumers take single records under a lock, and a record that fails moves to a dead-letter
-//! topic (KIP-1191).
+//! Share groups (KIP-932): consumers acquire individual records under a lock, and a record that fails moves to a
+//! dead-letter topic (KIP-1191).
 //!
 //! ```text
 //!               ┌── release, or the lock ends ──┐
@@ -8,21 +8,21 @@
 //!               │                               ├─ reject, or release of the last delivery ─▶ done, and a dead letter
 //!               └─ marker, aborted, gone ─▶ done └─ the last lock ends ─▶ exhausted ─────────▶ done, and a dead letter
 //! ```
-//! The state is part of the `Queue`. A *group* alone is one replicated log of the queue. With several
-//! groups, a share group's members and settings are in the group that its name selects. Its progress in a partition, a
-//! *window*, is in the group of that partition.
+//! The state is part of the `Queue`. With several groups, a share group's members and settings are in the group that
+//! its name selects. Its progress in a partition, a window, is in the group of that partition.
 //!
-//! 1. The state depends only on the [`Op`]s and the times in their entries (*log time*). Locks end by log time, so no
-//!    timer is needed.
-//! 2. A record has at most one lock that has not ended, and only its holder can acknowledge the record.
-//! 3. With a dead-letter topic, a failed record becomes done in the entry that appends its letter, and in no other.
+//! 1. The state depends only on the [`Op`]s and the log time of their entries. Acquisition locks expire by log time, so
+//!    no timer is needed.
+//! 2. A record has at most one unexpired lock, and only its holder can acknowledge the record.
+//! 3. With a dead-letter topic, a failed record becomes done in the entry that appends its dead letter, and in no
+//!    other.
 //! 4. Applying reads no records. The proposer reads them, and logs what it has found.
 //! 5. Every member gets every partition of its topics, so membership has no effect on records.
 //!
-//! To serve a consumer, the embedder asks for an [`Outlook`], a read of what is available. It logs the resulting
-//! [`Acquisition`]s, which list the offsets to lock, and sends the records that [`Op::Acquire`] has locked. It logs
-//! acknowledgements as [`Op::Settle`]. The reply's [`Rest`] names the records whose dead letters are still missing. The
-//! embedder reads [`Copies`] of those, and settles again until none is left.
+//! To serve a consumer, the caller reads the [`Outlook`]. It logs the resulting [`Acquisition`]s, which list the
+//! offsets to lock, and sends the records that [`Op::Acquire`] has locked. It logs acknowledgements as [`Op::Settle`].
+//! The reply's [`Rest`] names the records whose dead letters are still missing. The caller reads [`Copies`] of those,
+//! and acknowledges again until none is left.
 
 mod members;
 mod offer;
@@ -73,7 +73,7 @@ impl Queue {
         }
     }
 
-    /// Answers a query about share groups.
+    /// Serves a query about share groups.
     pub fn read_share(&self, query: &Query) -> ShareReply {
         let Shares { share_groups, settings, .. } = &self.shares;
         match query {
@@ -116,7 +116,7 @@ impl Queue {
         self.shares.forget(group_id, |topic| names.contains(topic));
         for (partition, offset) in starts {
             let Some(place) = self.place_of(*partition) else { continue };
-            // Replacing a window needs no more memory. A new one is left out if the share group has no room.
+            // Replacing a window needs no more memory. A new one is omitted if the share group is at its memory limit.
             if self.shares.window(group_id, &place).is_some() || self.shares.has_room(group_id) {
                 self.shares.put_window(group_id, place.name, Window::new(*offset));
             }
@@ -137,7 +137,7 @@ impl Queue {
             if !self.shares.has_room(group_id) {
                 return Err(ErrorCode::POLICY_VIOLATION);
             }
-            // A negative offset stands for the end of the partition.
+            // A negative offset means the end of the partition.
             self.shares.put_window(group_id, name, Window::new(if *offset < 0 { offsets.end } else { *offset }));
         }
         Ok(())
@@ -155,7 +155,7 @@ impl Queue {
         Ok(())
     }
 
-    /// Removes a share group without members here, and tells the other groups.
+    /// Removes a share group without members here, and notifies the other groups.
     fn delete_share(&mut self, id: &str) -> Result<(), ErrorCode> {
         self.shares.check_empty(id)?;
         self.shares.share_groups.remove(id);

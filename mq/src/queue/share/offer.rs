@@ -1,18 +1,12 @@
 //! What a server reads before it logs an operation of a share group: records to acquire, and copies for dead letters.
 //!
-//! The ShareFetch handler calls it for one *group*, that is one replicated log. An *outlook* says what a consumer could
-//! get there. An *offer* has the batches, and an acquisition lists the offsets that the log entry should lock.
-//!
-//! A *window* is the share group's progress in one partition, and consists of *spans* of records in the same state. A
-//! partition without one is *unstarted*. A record is *exhausted* when the lock of its last delivery has ended. It must
-//! then be *settled*, which makes it done and may append a *dead letter* for it to another topic.
+//! The ShareFetch handler calls it for one group at a time.
 //!
 //! ```text
 //! Poll ─ share_outlook ─▶ Outlook ─ finish its plan ─▶ Offer: batches, and an Acquisition for the log
 //! ```
-//! Applying an operation reads no records, so the acquisition says which offsets have some. A *vacancy* is a range of
-//! offsets that are available for delivery. Any replica can do these reads. One that lags only proposes what has no
-//! effect.
+//! Applying an operation reads no records, so the acquisition says which offsets have some. Any replica can do these
+//! reads. One that lags only proposes what has no effect.
 
 use std::ops::Range;
 
@@ -39,7 +33,7 @@ pub struct Poll {
     pub rules: Rules,
     /// The partitions, which use up the limits in this order. Those of other groups are ignored.
     pub partitions: Vec<Partition>,
-    /// The most records, for all partitions together.
+    /// The maximum number of records, for all partitions together.
     pub records_max: usize,
     /// Whether `records_max` may be exceeded to finish a batch.
     pub whole_batches: bool,
@@ -52,13 +46,14 @@ pub struct Poll {
 /// What a [`Poll`] finds. If `plan` is empty and nothing is unstarted or exhausted, there is nothing to log.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Outlook {
-    /// The partitions that need an [`Op::Start`](super::Op::Start).
+    /// The partitions without a start offset, which need an [`Op::Start`](super::Op::Start).
     pub unstarted: Vec<Partition>,
-    /// The partitions that need an [`Op::Settle`](super::Op::Settle) without acknowledgements.
+    /// The partitions with records whose last delivery attempt has timed out. They need an
+    /// [`Op::Settle`](super::Op::Settle) without acknowledgements.
     pub exhausted: Vec<Partition>,
-    /// The ends of the partitions in which a new record could be delivered at once.
+    /// The ends of the partitions in which a new record could be delivered immediately.
     pub idle: Vec<FetchPartition>,
-    /// When the next lock ends.
+    /// When the next lock expires.
     pub next_expiry_ms: Option<u64>,
     /// Reads the available records.
     pub plan: OfferPlan,
@@ -76,7 +71,7 @@ pub struct OfferPlan {
 /// Records that a consumer can get.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Offer {
-    /// What to log. It has no pieces if earlier partitions have used up the limits.
+    /// What to log. It has no ranges if earlier partitions have used up the limits.
     pub acquisition: Acquisition,
     batches: Vec<Batch>,
 }
@@ -92,7 +87,7 @@ pub struct CopyPlan {
 #[derive(Clone, Debug, PartialEq)]
 struct Vacancies {
     partition: Partition,
-    /// The vacancies in ascending order, each with whether its records must be delivered one at a time.
+    /// The ranges in ascending order, each with whether its records must be delivered one at a time.
     ranges: Vec<(Range<i64>, bool)>,
 }
 
@@ -117,7 +112,7 @@ impl Queue {
             };
             let with = |state| window.stored().filter(move |(_, span)| span.state(rules, *now_ms) == state);
             next_expiry_ms = with(State::Locked).map(|(_, span)| span.locked_until_ms).chain(next_expiry_ms).min();
-            // Without a usable dead-letter topic, each poll would log a settlement that fails.
+            // Without a usable dead-letter topic, each poll would log an acknowledgement that fails.
             if can_settle && with(State::Exhausted).next().is_some() {
                 exhausted.push(partition);
             }
@@ -154,7 +149,7 @@ impl Queue {
         Outlook { unstarted, exhausted, idle, next_expiry_ms, plan }
     }
 
-    /// Reads records for the [`Rest`](super::Rest) of a settlement.
+    /// Reads records for the [`Rest`](super::Rest) of an acknowledgement.
     pub(crate) fn share_copies(&self, partition: Partition, offsets: &[Range<i64>]) -> CopyPlan {
         let wanted: Vec<_> = offsets.iter().cloned().flatten().take(LETTERS_MAX).collect();
         // For an unknown partition the name is empty, so the fetch has the error.
@@ -165,9 +160,9 @@ impl Queue {
     }
 }
 
-/// Lists the vacancies below `end`, each with whether its records must be delivered one at a time.
+/// Lists the available ranges below `end`, each with whether its records must be delivered one at a time.
 ///
-/// As in Kafka, a record is alone in its last delivery, so that it does not fail for another record's fault.
+/// As in Kafka, a record is delivered alone in its last attempt, so that it does not fail because of another record.
 fn available(window: &Window, end: i64, Poll { rules, now_ms, .. }: &Poll) -> Vec<(Range<i64>, bool)> {
     let spans = window.spans(0..end).filter(|(_, span)| span.state(rules, *now_ms) == State::Available);
     // With a limit of two deliveries, no record is delivered alone.
@@ -201,7 +196,7 @@ impl Plan for OfferPlan {
 }
 
 impl Vacancies {
-    /// Offers the available offsets of the batches, and takes the number of records from `left`.
+    /// Offers the available offsets of the batches, and subtracts the number of records from `left`.
     fn offer(&self, fetched: &Fetched, left: &mut i64, whole_batches: bool) -> Offer {
         let mut offer =
             Offer { acquisition: Acquisition { partition: self.partition, pieces: Vec::new() }, batches: Vec::new() };
@@ -209,7 +204,7 @@ impl Vacancies {
         let mut offset = fetched.log_start_offset;
         // Retention has removed the records below the start offset.
         self.offer_gap(0..offset, &mut offer);
-        // The fetch began at the first vacancy, so whatever is missing before a batch is a gap.
+        // The fetch began at the first available offset, so whatever is missing before a batch is a gap.
         for batch in fetched.batches() {
             if *left <= 0 || offer.acquisition.pieces.len() >= PIECES_MAX {
                 break;
@@ -248,7 +243,7 @@ impl Vacancies {
         }
     }
 
-    /// Lists the parts of the vacancies that lie in `offsets`.
+    /// Lists the parts of the available ranges that lie in `offsets`.
     fn within(&self, offsets: Range<i64>) -> impl Iterator<Item = (Range<i64>, bool)> {
         let later = self.ranges.iter().skip(self.ranges.partition_point(|(range, _)| range.end <= offsets.start));
         let clipped =
@@ -284,7 +279,7 @@ impl Offer {
         self.batches.iter().filter(is_needed).map(|batch| batch.bytes().clone()).collect()
     }
 
-    /// Adds offsets to the acquisition, and joins them with the last piece if it is of the same kind.
+    /// Adds offsets to the acquisition, and merges them with the last range if it is of the same kind.
     fn push(&mut self, Piece { offsets, has_records }: Piece) {
         let pieces = &mut self.acquisition.pieces;
         match pieces.last_mut().filter(|last| last.offsets.end == offsets.start && last.has_records == has_records) {

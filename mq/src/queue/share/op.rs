@@ -1,9 +1,7 @@
 //! The operations and queries of share groups, their replies, and their encoding in the log.
 //!
-//! A consumer *acquires* records, which locks them, and *settles* them with a verdict. A record that is rejected or has
-//! used up its deliveries *fails*, and may get a *dead letter* in another topic. A record is *exhausted* when the lock
-//! of its last delivery has ended. `group_id` always names the share group, but a *group* alone is one replicated log.
-//! The *proposer* is the server that has read the records and logs the operation.
+//! A consumer acquires records, which locks them, and then acknowledges them. A record fails if it is rejected or
+//! reaches the delivery count limit, and may then go to the dead-letter topic. `group_id` always names the share group.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -38,7 +36,7 @@ pub enum Op {
     Start(Start),
     /// Locks records for a consumer.
     Acquire(Acquire),
-    /// Ends or renews locks, and appends dead letters.
+    /// Releases or renews locks, and appends dead letters.
     Settle(Settle),
 }
 
@@ -63,7 +61,7 @@ messages! {
         starts: BTreeMap<Partition, i64>,
     }
 
-    /// Takes the requested records that are still available.
+    /// Acquires the requested records that are still available.
     pub struct Acquire {
         group_id: String,
         holder: Holder,
@@ -87,18 +85,18 @@ messages! {
         group_id: String,
         holder: Holder,
         rules: Rules,
-        /// Ends the locks of the holder's session, in the partitions without acknowledgements.
+        /// Releases the locks of the holder's session, in the partitions without acknowledgements.
         ends_session: bool,
         settlements: Vec<Settlement>,
     }
-    /// The acknowledgements for one partition. Without any, it settles the partition's exhausted records.
+    /// The acknowledgements for one partition. Without any, it archives the partition's exhausted records.
     pub struct Settlement {
         partition: Partition,
-        /// The verdicts in ascending order. If the holder lacks one of the locks, none has an effect.
+        /// The acknowledgements in ascending order. If the holder lacks one of the locks, none has an effect.
         acks: Vec<Ack>,
         copies: Copies,
     }
-    /// One verdict on consecutive records.
+    /// The acknowledgement of consecutive records.
     pub struct Ack {
         offsets: Range<i64>,
         verdict: Verdict,
@@ -113,7 +111,7 @@ pub struct Holder {
     pub(super) session: u64,
 }
 
-/// What a consumer says about a record. The numbers are the protocol's.
+/// How a consumer acknowledges a record. The numbers are the protocol's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Verdict {
     /// The record is processed.
@@ -123,7 +121,7 @@ pub enum Verdict {
     Release = 2,
     /// The record cannot be processed.
     Reject = 3,
-    /// The lock starts again.
+    /// The acquisition lock is extended.
     Renew = 4,
 }
 
@@ -132,11 +130,11 @@ pub enum Verdict {
 pub struct Rest {
     /// The acknowledgements to log again.
     pub acks: Vec<Ack>,
-    /// The records that wait for their dead letters. If it is empty, the settlement is complete.
+    /// The records that wait for their dead letters. If it is empty, the acknowledgement is complete.
     pub offsets: Vec<Range<i64>>,
 }
 
-/// A question that any replica answers from its own state.
+/// A read that any replica serves from its own state.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Query {
     /// The settings of a share group or consumer group.
@@ -160,12 +158,12 @@ pub enum ShareReply {
     Heartbeat(ConsumerGroupHeartbeatResponse),
     /// The locked records of each acquisition.
     Acquired(Vec<Vec<AcquiredRecords>>),
-    /// One result for each settlement. `INVALID_CONFIG` means that the dead-letter topic has refused a record, which
+    /// One result for each partition. `INVALID_CONFIG` means that the dead-letter topic has rejected a record, which
     /// keeps its lock. The other acknowledgements have taken effect then.
     Settled(Vec<Result<Rest, ErrorCode>>),
     /// The settings, and whether the share group exists.
     Settings(GroupSettings, bool),
-    /// Answers [`Query::Describe`].
+    /// The response to [`Query::Describe`].
     Described(DescribedShareGroup),
     /// The share groups, sorted by id.
     Listed(Vec<ListedGroup>),
@@ -209,17 +207,17 @@ impl Op {
         to_stored(self)
     }
 
-    /// Reverses [`Op::to_bytes`].
+    /// The inverse of [`Op::to_bytes`].
     ///
     /// # Errors
-    /// If the bytes are damaged or were written by a newer version.
+    /// If the bytes are corrupt or were written by a newer version.
     pub fn from_bytes(bytes: Bytes) -> Result<Self, DecodeError> {
         from_stored(bytes)
     }
 }
 
 impl Settlement {
-    /// Returns whether the settlement can make a record fail. A release does that after the last delivery.
+    /// Returns whether these acknowledgements can make a record fail. A release does that after the last delivery.
     pub(crate) fn may_fail(&self) -> bool {
         self.acks.is_empty() || self.acks.iter().any(|ack| matches!(ack.verdict, Verdict::Release | Verdict::Reject))
     }

@@ -18,7 +18,7 @@ pub(crate) enum GroupSetting {
     DeadLetterTopic,
     /// Where the share group begins in a partition: `earliest`, `latest`, or `by_duration:` and an ISO 8601 duration.
     OffsetReset,
-    /// A record fails after this many deliveries.
+    /// A record fails after this many delivery attempts.
     DeliveriesMax,
     /// How often members send a heartbeat.
     HeartbeatMs,
@@ -26,11 +26,11 @@ pub(crate) enum GroupSetting {
     Isolation,
     /// How far deliveries can be ahead of a partition's oldest unfinished record.
     WindowMax,
-    /// How long a consumer has for a record.
+    /// The duration of an acquisition lock.
     LockMs,
     /// Whether consumers can renew a lock.
     Renews,
-    /// A silent member is removed after this time.
+    /// The session timeout.
     SessionMs,
     /// Like `HeartbeatMs`, for a consumer group with `group.protocol=consumer`.
     ConsumerHeartbeatMs,
@@ -40,7 +40,7 @@ pub(crate) enum GroupSetting {
     Stored {
         /// Kafka's name for the setting.
         name: &'static str,
-        /// A setting whose default is a number takes only numbers.
+        /// A setting whose default is a number accepts only numbers.
         default: &'static str,
     },
 }
@@ -50,8 +50,8 @@ pub(crate) enum GroupSetting {
 pub struct GroupSettings(pub(super) BTreeMap<String, String>);
 
 messages! {
-    /// The settings that decide about records. Each operation carries them, because the settings and the partition may
-    /// be in different replicated logs.
+    /// The settings that control record delivery. Each operation carries them, because the settings and the partition
+    /// may be in different groups.
     pub struct Rules {
         lock_ms: i32,
         deliveries_max: i16,

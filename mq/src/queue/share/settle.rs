@@ -1,14 +1,10 @@
-//! Applies the two operations of a share group on records: `Acquire` locks them, and `Settle` ends their locks.
+//! Applies the two operations of a share group on records: `Acquire` locks them, and `Settle` releases their locks.
 //!
-//! Each changes a copy of the partition's [`Window`] and then stores it. A record that *fails*, because it is rejected
-//! or has had its last delivery, becomes done in the entry that appends its *dead letter*, a record about it in the
-//! share group's dead-letter topic. If the letter needs a copy of the record that the operation lacks, the record stays
-//! as it is. The reply's [`Rest`] then names it for another try.
+//! Each changes a copy of the partition's [`Window`] and then stores it. A failed record becomes done in the entry that
+//! appends its dead letter. If the dead letter needs a copy of the record that the operation lacks, the record stays as
+//! it is. The reply's [`Rest`] then lists it for a retry.
 //!
-//! `Queue::apply_share` calls it on every replica. An acquisition lists the offsets that a server has read for a
-//! consumer, and a *settlement* has the acknowledgements for one partition. A *window* is the share group's progress in
-//! a partition, and consists of *spans* of records in the same state. A record is *exhausted* when the lock of its last
-//! delivery has ended.
+//! `Queue::apply_share` calls it on every replica.
 
 use std::ops::Range;
 
@@ -21,7 +17,7 @@ use super::window::{Span, State, Window};
 use crate::wire::{AcquiredRecords, ErrorCode};
 use crate::{Batch, Compression, Queue, QueueError, Record, Setting};
 
-/// The settlement of one partition while it is applied.
+/// The state of one partition while its acknowledgements are applied.
 struct Settling<'a> {
     op: &'a Settle,
     settlement: &'a Settlement,
@@ -29,7 +25,7 @@ struct Settling<'a> {
     place: Place,
     window: Window,
     rest: Rest,
-    /// Whether the dead-letter topic has refused a record.
+    /// Whether the dead-letter topic has rejected a record.
     is_rejected: bool,
     /// How many more dead letters the entry may append.
     letters_left: &'a mut usize,
@@ -41,7 +37,7 @@ impl Queue {
         op.acquisitions.iter().map(|acquisition| self.lock_available(op, acquisition, now_ms)).collect()
     }
 
-    /// Applies a [`Settle`], and returns the result of each settlement.
+    /// Applies an [`Settle`], and returns the result for each partition.
     pub(super) fn settle_records(&mut self, op: &Settle, now_ms: u64) -> Vec<Result<Rest, ErrorCode>> {
         let mut letters_left = LETTERS_MAX;
         let mut results = Vec::with_capacity(op.settlements.len());
@@ -51,10 +47,10 @@ impl Queue {
         results
     }
 
-    /// Returns the number of partitions of the dead-letter topic, if it exists and takes dead letters.
+    /// Returns the number of partitions of the dead-letter topic, if it exists and accepts dead letters.
     pub(super) fn dead_letter_partitions(&self, rules: &Rules) -> Option<i32> {
         let topic = self.topic(&rules.dead_letter_topic)?;
-        // Compaction would remove letters, and refuse those without a key. So could the target of a delay topic.
+        // Compaction would remove letters, and reject those without a key. So could the target of a delay topic.
         let keeps_letters = !topic.settings.compacts() && topic.settings.delay_target().is_none();
         (topic.settings.get(Setting::TakesDeadLetters) != 0 && keeps_letters).then_some(topic.partitions)
     }
@@ -87,13 +83,13 @@ impl Queue {
     fn lock_available(&mut self, op: &Acquire, acquisition: &Acquisition, now_ms: u64) -> Vec<AcquiredRecords> {
         let Some(place) = self.place_of(acquisition.partition) else { return Vec::new() };
         let Some(mut window) = self.shares.window(&op.group_id, &place).cloned() else { return Vec::new() };
-        // A share group that has used up its memory may deliver records again, but its window does not grow.
+        // A share group that has used up its memory may redeliver records, but its window does not grow.
         let has_room = self.shares.has_room(&op.group_id);
         let mut acquired = Vec::new();
         let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
         let mut limit = window.limit(&op.rules, has_room);
         for piece in &acquisition.pieces {
-            // Another consumer may have taken some of the records since the proposer saw them.
+            // Another consumer may have acquired some of the records since the proposer saw them.
             let spans = window.spans(piece.offsets.start..piece.offsets.end.min(place.offsets.end));
             let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();
             for (offsets, span) in spans {
@@ -174,7 +170,7 @@ impl Settling<'_> {
         }
     }
 
-    /// Fails the records whose last lock has ended. If the session ends, it first releases that session's locks.
+    /// Fails the records whose last lock has expired. If the session closes, it first releases that session's locks.
     fn settle_exhausted(&mut self, queue: &mut Queue) {
         for (offsets, mut span) in self.window.stored().collect::<Vec<_>>() {
             // `locked_until_ms` is 0 in a span without a lock.
@@ -188,7 +184,7 @@ impl Settling<'_> {
         }
     }
 
-    /// Makes records done, each together with its dead letter. Returns the offsets that stay as they are.
+    /// Archives records, each together with its dead letter. Returns the offsets that stay as they are.
     fn fail(&mut self, queue: &mut Queue, offsets: Range<i64>, span: Span, cause: &'static str) -> Vec<Range<i64>> {
         let rules = &self.op.rules;
         if rules.dead_letter_topic.is_empty() {
@@ -221,7 +217,7 @@ impl Settling<'_> {
         left
     }
 
-    /// Makes a dead letter without the record's content. The headers and their texts are Kafka's.
+    /// Creates a dead letter without the record's content. The headers and their texts are Kafka's.
     fn letter(&self, offset: i64, span: Span, cause: &str, wall_time_ms: u64) -> Record {
         let headers = [
             ("__dlq.errors.topic", self.place.name.topic.clone()),
@@ -244,7 +240,8 @@ fn extend(ranges: &mut Vec<Range<i64>>, offset: i64) {
     }
 }
 
-/// The most dead letters of one entry. It bounds the time that the entry takes, and what it adds to the outbox.
+/// The maximum number of dead letters of one entry. It bounds the time that the entry takes, and what it adds to the
+/// outbox.
 pub(super) const LETTERS_MAX: usize = if cfg!(test) { 4 } else { 1_000 };
 const REJECTED: &str = "Offset rejected by client.";
 const EXHAUSTED: &str = "Offset delivery count exceeded the threshold.";

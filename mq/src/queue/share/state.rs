@@ -1,8 +1,7 @@
-//! The state of share groups in one *group*, that is in one replicated log: members, settings and windows, and their
-//! rows.
+//! The state of share groups in one group: members, settings and windows, and their rows.
 //!
-//! A *window* is a share group's progress in one partition. The members and settings are in the group that coordinates
-//! the share group, and each window is in the group of its partition. So a window can be here without its share group.
+//! The members and settings are in the group that coordinates the share group, and each window is in the group of its
+//! partition. So a window can be here without its share group.
 //!
 //! Every change also goes to [`Rows`], which keeps the changed rows, the digest and the use of the memory limits.
 
@@ -95,7 +94,7 @@ impl Shares {
     }
 
     /// Stores a window. It reserves the most memory that acknowledgements can need, so that none of them must be
-    /// refused.
+    /// rejected.
     pub(super) fn put_window(&mut self, group_id: &str, name: TopicPartition, mut window: Window) {
         window.merge();
         self.rows.put_reserving(group_id, Key::Offset(&name.topic, name.index), &window, window.bytes_max());

@@ -4,13 +4,13 @@
 //!          start                                  end                   limit
 //! ── done ───┼─ locked ─┬─ done ─┬─ available ─┬─ locked ─┼── never delivered ──┼──▶ offsets
 //! ```
-//! A *span* is a run of records in the same state. A record is *done* when it will not be delivered again. `settle.rs`
-//! changes a window, and `offer.rs` reads it to find records for a consumer.
+//! A record is done when it is acknowledged or archived. `acknowledge.rs` changes a window, and `offer.rs` reads it to
+//! find records for a consumer.
 //!
 //! 1. Spans cover the offsets from the start to the end without gaps, and the first one is not done.
-//! 2. A lock that has ended stays in its span. The time decides how the span is read.
-//! 3. Nothing is delivered from the *limit* on. At most `window_max` records below it are not done. Kafka counts the
-//!    done ones too, which lets the slowest consumer set the pace of the whole partition.
+//! 2. An expired lock stays in its span. The time decides how the span is read.
+//! 3. Nothing is delivered from the limit on. At most `window_max` records below it are not done. Kafka counts the done
+//!    ones too, which lets the slowest consumer set the pace of the whole partition.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -21,7 +21,7 @@ use crate::wire::{DecodeError, Reader, Wire, Writer};
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Window {
-    /// All records below this offset are done.
+    /// The share-partition start offset (SPSO). All records below it are done.
     start: i64,
     /// The spans, each by the offset after it.
     spans: BTreeMap<i64, Span>,
@@ -33,7 +33,7 @@ pub(super) struct Span {
     pub(super) is_done: bool,
     pub(super) deliveries: i16,
     pub(super) holder: Holder,
-    /// The log time at which the lock ends, or 0 without a lock.
+    /// The log time at which the lock expires, or 0 without a lock.
     pub(super) locked_until_ms: u64,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct Span {
 pub(super) enum State {
     Available,
     Locked,
-    /// The lock of the last delivery has ended.
+    /// The lock of the last delivery attempt has expired.
     Exhausted,
     Done,
 }
@@ -81,7 +81,7 @@ impl Window {
         self.spans.last_key_value().map_or(self.start, |(end, _)| *end)
     }
 
-    /// Returns the offset from which nothing is delivered. Without room in memory, the window does not grow.
+    /// Returns the offset from which nothing is delivered. At the memory limit, the window does not grow.
     ///
     /// It takes time linear in the number of spans.
     pub(super) fn limit(&self, rules: &Rules, has_room: bool) -> i64 {
@@ -91,7 +91,7 @@ impl Window {
         if has_room { limit } else { limit.min(self.end().max(self.start + 1)) }
     }
 
-    /// Visits the spans within `offsets`, including what lies beyond the end. Offsets below the start are left out.
+    /// Visits the spans within `offsets`, including what lies beyond the end. Offsets below the start are omitted.
     pub(super) fn spans(&self, offsets: Range<i64>) -> impl Iterator<Item = (Range<i64>, Span)> {
         let mut first = offsets.start.max(self.start);
         let stored = self.spans.range(first.saturating_add(1)..).map(|(end, span)| (*end, *span));
@@ -122,7 +122,7 @@ impl Window {
         }
     }
 
-    /// Joins equal neighbours.
+    /// Merges equal neighbours.
     pub(super) fn merge(&mut self) {
         let pairs = self.spans.iter().zip(self.spans.values().skip(1));
         let redundant: Vec<_> = pairs.filter(|((_, span), next)| span == next).map(|((end, _), _)| *end).collect();
@@ -142,7 +142,7 @@ impl Wire for Window {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         let window = Self { start: reader.read()?, spans: reader.read()? };
         let is_valid = window.start >= 0 && window.spans.keys().all(|end| *end > window.start);
-        // The bound lies above `OFFSET_MAX`, and leaves room so that sums of offsets cannot overflow.
+        // The bound lies above `OFFSET_MAX`, and leaves headroom so that sums of offsets cannot overflow.
         let is_valid = is_valid && window.end() < i64::MAX / 4 * 3;
         if is_valid { Ok(window) } else { Err(DecodeError::Malformed("invalid offsets of a share group")) }
     }

@@ -1,10 +1,10 @@
 //! What a replica checks in the bucket, and what follows from the result.
 //!
-//! An *extent* is one partition's part of an *object* in the bucket. When the local retention has passed an extent, a
-//! member *reads it back*, and compares it with the checksums in the rows. Only then is the local copy *released*. An
-//! extent that fails the check is *withdrawn*, so that its records are uploaded again.
+//! When the local retention has passed an extent, a member reads it back, and compares it with the checksums in the
+//! rows. Only then is the local copy released. An extent that fails the check is withdrawn, so that its records are
+//! uploaded again.
 //!
-//! The *audit* goes round all objects in use, and checks that each exists and has its full length.
+//! The audit cycles through all objects in use, and checks that each exists and has its full length.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -17,14 +17,14 @@ use crate::Setting;
 use crate::queue::Queue;
 use crate::queue::rows::PartitionId;
 
-/// Which checks a member asks for.
+/// Which checks a member requests.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CheckQuery {
     /// The log time.
     pub now_ms: u64,
     /// The member's ordinal, if the group has other members. It then does not read back its own uploads.
     pub reader: Option<u32>,
-    /// Where the member's audit stands, or `None` for no audit.
+    /// The position of the member's audit, or `None` for no audit.
     pub audit: Option<Audit>,
 }
 
@@ -44,10 +44,10 @@ pub struct Checks {
     pub ownership: PrefixOwnership,
     /// Whether objects of that prefix are in use, so that the bucket must have its token.
     pub expects_token: bool,
-    /// Objects of earlier prefixes whose local copies are due to go. Another cluster may delete these objects at any
-    /// time, so log [`Op::Withdraw`](super::Op::Withdraw) for them.
+    /// Objects of earlier prefixes whose local copies are due for deletion. Another cluster may delete these objects at
+    /// any time, so log [`Op::Withdraw`](super::Op::Withdraw) for them.
     pub inherited: Keys,
-    /// Some of the ranges whose local copies are due to go.
+    /// Some of the ranges whose local copies are due for deletion.
     pub read_backs: Vec<ReadBack>,
     /// The next few objects in use, in the order of their keys, each with its length.
     pub audits: Vec<(String, u64)>,
@@ -132,7 +132,8 @@ impl Queue {
         })
     }
 
-    /// Raises `local_start` over the verified extents, so that the sweep removes their chunks. Returns whether it did.
+    /// Raises `local_start` over the verified extents, so that garbage collection removes their chunks. Returns whether
+    /// it did.
     pub(super) fn release_local_copies(&mut self, verified: &Verified, now_ms: u64) -> bool {
         // The prefix or the retention may have changed since the read, or another member may have been faster.
         if !self.manifest.ownership().owns(&verified.key) {
@@ -154,8 +155,8 @@ impl Queue {
         has_released
     }
 
-    /// Drops the extents of these objects that still have a local copy. The later extents of their partitions go too,
-    /// because there must be no gap.
+    /// Drops the extents of these objects that still have a local copy. The later extents of their partitions are
+    /// dropped too, because there must be no gap.
     pub(super) fn withdraw(&mut self, Keys(keys): &Keys) {
         let first_withdrawn = self.manifest.partitions().filter_map(|(id, extents)| {
             let local_start = self.partitions.get(id).progress().local_start;
@@ -188,7 +189,7 @@ impl Queue {
     }
 }
 
-/// Joins the extents that follow each other in one object, up to the limits for one [`Checks`].
+/// Merges adjacent extents in one object, up to the limits for one [`Checks`].
 fn join_adjacent(mut due: Vec<(PartitionId, &Extent)>) -> Vec<ReadBack> {
     due.sort_by_key(|&(_, extent)| (&extent.key, extent.position));
     let are_adjacent = |a: &Extent, b: &Extent| a.key == b.key && a.end_position() == b.position;
@@ -205,7 +206,7 @@ fn join_adjacent(mut due: Vec<(PartitionId, &Extent)>) -> Vec<ReadBack> {
     read_backs
 }
 
-/// The most objects to withdraw, and the most ranges to read back, in one [`Checks`].
+/// The maximum number of objects to withdraw, and the most ranges to read back, in one [`Checks`].
 const KEYS_MAX: usize = 100;
 /// One [`Checks`] gets no more ranges once it has this much to read.
 const READ_BACK_BYTES: u64 = 256 << 20;

@@ -1,8 +1,8 @@
 //! The manifest: the rows that say which objects the bucket has, and which records they hold.
 //!
-//! An *object* has batches of one topic. An *extent* is its part for one partition, and consists of *blocks*, which are
-//! read and verified one at a time. An object is *reserved* before its upload, *in use* while it has extents, and
-//! *retired* when it may be deleted. A retired object never gets an extent.
+//! An object has batches of one topic. An extent is its part for one partition, and consists of blocks, which are read
+//! and verified one at a time. An object is reserved before its upload, in use while it has extents, and retired when
+//! it may be deleted. A retired object never gets an extent.
 //!
 //! The manifest is replicated state of the queue. The operations of tiered storage and retention change it, and fetches
 //! use it to find the records that have no local copy.
@@ -80,7 +80,7 @@ struct Object {
     /// The log time at which the object was retired.
     #[prost(uint64, optional, tag = "2")]
     retired_ms: Option<u64>,
-    /// The ordinal of the member that has put the object.
+    /// The ordinal of the member that uploaded the object.
     #[prost(uint32, tag = "3")]
     uploader: u32,
     /// Where the last extent that the object ever had ends.
@@ -121,7 +121,7 @@ impl Manifest {
         self.objects.is_empty()
     }
 
-    /// Returns the ordinal of the member that has put an object.
+    /// Returns the ordinal of the member that uploaded an object.
     pub(super) fn uploader(&self, key: &str) -> Option<u32> {
         Some(self.objects.get(key)?.uploader)
     }
@@ -159,7 +159,7 @@ impl Manifest {
         self.unused.iter().filter_map(|key| Some((key, self.objects.get(key)?.retired_ms)))
     }
 
-    /// Makes the row for a new object. Returns false if the key is taken.
+    /// Creates the row for a new object. Returns false if the key is taken.
     pub(super) fn reserve(&mut self, key: &str, uploader: u32) -> bool {
         let is_free = !self.objects.contains_key(key);
         if is_free {

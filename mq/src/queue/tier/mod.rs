@@ -9,16 +9,13 @@
 //! an extent:  in both ─ local retention, read back ─▶ Release ─▶ only in the bucket ─ retention ─▶ gone
 //!                └─ lost, or of an earlier prefix ─▶ Withdraw ─▶ gone, and its records are only local again
 //! ```
-//! The embedder asks for the [`Work`] and the [`Checks`], does them, and logs each [`Op`]. An *object* in the bucket
-//! has batches of one topic, and an *extent* is its part for one partition. Retention has removed the records below
-//! `trimmed_end`, and those below `local_start` have no local copy. An object without extents is *retired*, and deleted
-//! after a delay. The [`PrefixOwnership`] says which objects are the group's own. `now_ms` is the time in the log
-//! entry, and `wall_time_ms` the time of day.
+//! The caller reads the [`Work`] and the [`Checks`], performs them, and logs each [`Op`]. An object has batches of one
+//! topic, and an extent is its part for one partition. The [`PrefixOwnership`] says which objects belong to the group.
 //!
-//! 1. An object has its row before it is put, and until it is deleted. So the bucket is never listed.
-//! 2. A key is reserved once, and gets one content.
+//! 1. An object has its row before it is uploaded, and until it is deleted. So the bucket is never listed.
+//! 2. A key is reserved once, and its content never changes.
 //! 3. Only a retired object of the current prefix, or one that it has inherited, is deleted. A retired object never
-//!    comes into use. So any replica may do the work, however far it lags, and several may do it at once.
+//!    comes into use. So any replica may do the work, however far it lags, and several may do it concurrently.
 //! 4. A partition's extents have no gaps, and cover all offsets from `trimmed_end` to `local_start`.
 //! 5. A partition with extents is not compacted.
 //! 6. `local_start` passes only an extent of the current prefix that has just been read back. The reader is not the
@@ -43,23 +40,23 @@ pub use self::upload::{Upload, Uploaded};
 use super::Queue;
 use super::rows;
 
-/// A step of tiered storage in the log. Some steps return a text.
+/// A step of tiered storage in the log. Some steps return a string.
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub enum Op {
-    /// Makes the row for a new object, and returns its key.
+    /// Creates the row for a new object, and returns its key.
     #[prost(message, tag = "1")]
     Reserve(Reservation),
     /// The object is in the bucket. Each extent is skipped if it is outdated. Returns the key if the object is now in
     /// use.
     #[prost(message, tag = "2")]
     Commit(Uploaded),
-    /// Retires all objects that are not in use. An upload that is under way then fails.
+    /// Retires all objects that are not in use. An upload that is in progress then fails.
     #[prost(message, tag = "3")]
     Retire(()),
     /// Removes the rows of retired objects.
     #[prost(message, tag = "4")]
     Forget(Keys),
-    /// Drops the local copies of extents that were read back. Returns an empty text if there were any.
+    /// Drops the local copies of extents that were read back. Returns an empty string if there were any.
     #[prost(message, tag = "5")]
     Release(Verified),
     /// Drops the extents of these objects that still have a local copy, so that their records are uploaded again.
@@ -72,7 +69,7 @@ pub enum Op {
     /// Issues a new token for the prefix, and returns it.
     #[prost(message, tag = "8")]
     Renew(Renewal),
-    /// Gives up the prefix with this name.
+    /// Abandons the prefix with this name.
     #[prost(string, tag = "9")]
     Abandon(String),
     /// A second member has found the token of the prefix with this name.
@@ -86,7 +83,7 @@ pub struct Reservation {
     /// The start of the key.
     #[prost(string, tag = "1")]
     pub prefix: String,
-    /// The ordinal of the member that puts the object.
+    /// The ordinal of the member that uploads the object.
     #[prost(uint32, tag = "2")]
     pub uploader: u32,
 }
@@ -107,7 +104,7 @@ pub struct Work {
     pub is_relied_on: bool,
     /// Whether the group has any objects, in use or not.
     pub has_objects: bool,
-    /// The objects to build and put, at most one for each topic.
+    /// The objects to build and upload, at most one for each topic.
     pub uploads: Vec<Upload>,
     /// Whether [`Op::Retire`] would have an effect.
     pub needs_retire: bool,
@@ -122,7 +119,7 @@ impl Op {
         rows::encode(&Logged(Some(self.clone())))
     }
 
-    /// Reverses [`Op::to_bytes`]. Returns `None` if the bytes are malformed.
+    /// The inverse of [`Op::to_bytes`]. Returns `None` if the bytes are malformed.
     pub(crate) fn from_bytes(bytes: Bytes) -> Option<Self> {
         Logged::decode(bytes).ok()?.0
     }
@@ -251,5 +248,5 @@ impl Queue {
     }
 }
 
-/// The most objects to delete in one [`Work`].
+/// The maximum number of objects to delete in one [`Work`].
 const GARBAGE_MAX: usize = 100;

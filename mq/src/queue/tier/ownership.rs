@@ -1,8 +1,8 @@
 //! Prefix ownership: a group's proof that some objects in the bucket are its own, and no other cluster's.
 //!
 //! Any disk may have been copied. The copy has the same cluster ID and the same rows, so neither proves anything. So a
-//! group puts its objects under a random key prefix. It deletes only the objects under its current prefix, and abandons
-//! that prefix at any sign of a copy. It then still reads these objects, but never deletes them.
+//! group uploads its objects under a random key prefix. It deletes only the objects under its current prefix, and
+//! abandons that prefix at any indication of a copy. It then still reads these objects, but never deletes them.
 //!
 //! | the copy | is noticed because | and then |
 //! |---|---|---|
@@ -10,26 +10,25 @@
 //! | files in new directories | the group records the members' directories | the copy abandons the prefix |
 //! | a snapshot of whole disks | the bucket has a token that only the other log knows | both abandon it |
 //!
-//! A promoted standby is no copy, because the old cluster is gone for good. It founds a prefix of its own too, which
-//! *inherits* the old one: it deletes those objects in due course. A copy of the promoted cluster inherits nothing.
+//! A promoted standby is not a copy, because the old cluster is gone permanently. It creates its own prefix too, which
+//! inherits the old one: it deletes those objects when they expire. A copy of the promoted cluster inherits nothing.
 //!
-//! A *token* is a random number. Before the leader uploads or retires objects, it logs a new token, and puts it into
-//! the object `<name>.token`. Whichever cluster finds a token there that is not in its log puts `<name>.shared`, which
+//! A token is a random number. Before the leader uploads or retires objects, it logs a new token, and writes it to the
+//! object `<name>.token`. Whichever cluster finds a token there that is not in its log writes `<name>.shared`, which
 //! stops the other one too. Neither can know that it is the original. An object is deleted only a delay after it was
-//! retired, so the other cluster has that long to notice. All puts are plain, because servers disagree on conditional
-//! ones.
+//! retired, so the other cluster has that long to notice. All writes are unconditional, because servers disagree on
+//! conditional ones.
 //!
-//! The token also ties the group to its bucket: a member that does not find it sees another bucket. A prefix
-//! has its token in one bucket only, because each renewal but the first must have found it. The first may have gone to
-//! a mount point without its volume, so the bucket is *confirmed* only when a second member finds the token. Until
-//! then, a leader that does not find it abandons the prefix. Afterwards, such a leader does nothing, unless the group
-//! has no objects.
+//! The token also ties the group to its bucket: a member that does not find it sees another bucket. A prefix has its
+//! token in one bucket only, because each renewal but the first must have found it. The first may have gone to a mount
+//! point without its volume, so the bucket is confirmed only when a second member finds the token. Until then, a leader
+//! that does not find it abandons the prefix. Afterwards, such a leader does nothing, unless the group has no objects.
 
 use std::collections::BTreeMap;
 
 use prost::Message;
 
-/// A group's right to delete the objects whose keys begin with its name.
+/// A group's authority to delete the objects whose keys begin with its name.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct PrefixOwnership {
     /// `<cluster ID>/<group>/<random number>`, or empty if the group has no prefix.
@@ -44,7 +43,7 @@ pub struct PrefixOwnership {
     /// A member that has come back in another directory. It was either moved, or copied with all others.
     #[prost(message, optional, tag = "4")]
     doubted: Option<Registration>,
-    /// The ordinal of the member that has put the first token.
+    /// The ordinal of the member that uploaded the first token.
     #[prost(uint32, tag = "5")]
     first_uploader: u32,
     /// Whether another member has found the token too, or that member itself if there is no other.
@@ -64,7 +63,7 @@ pub struct Registration {
     /// The member's disk ID.
     #[prost(fixed64, tag = "2")]
     pub disk: u64,
-    /// A number for the member's data directory that a copy of its files does not have.
+    /// A fingerprint of the member's data directory, which differs in a copy of its files.
     #[prost(fixed64, tag = "3")]
     pub directory: u64,
     /// Whether no other member has a replica of the group.
@@ -78,10 +77,10 @@ pub struct Renewal {
     /// The name of the prefix.
     #[prost(string, tag = "1")]
     pub name: String,
-    /// The token that the bucket has now. It stays known, however many puts of newer ones fail.
+    /// The token that the bucket has now. It stays known, however many uploads of newer ones fail.
     #[prost(string, optional, tag = "2")]
     pub found: Option<String>,
-    /// The ordinal of the member that puts the token.
+    /// The ordinal of the member that uploads the token.
     #[prost(uint32, tag = "3")]
     pub uploader: u32,
 }
@@ -105,7 +104,7 @@ impl PrefixOwnership {
         format!("{}.shared", self.name)
     }
 
-    /// Returns the key of the object that is deleted to make room for a token in a full bucket.
+    /// Returns the key of the object that is deleted to free space for a token in a full bucket.
     pub fn ballast_key(&self) -> String {
         format!("{}.ballast", self.name)
     }
@@ -165,13 +164,13 @@ impl PrefixOwnership {
             return None;
         }
         if self.admits(member) {
-            // One member is still in its place, so this is the original cluster, and the doubted member has moved.
+            // One member is still in its directory, so this is the original cluster, and the suspect member has moved.
             if let Some(moved) = self.doubted.take() {
                 self.directories.insert(moved.disk, moved.directory);
             }
             return None;
         }
-        // A disk that is not recorded could vouch for a copy, so it counts as copied too while there is a doubt.
+        // A disk that is not recorded could vouch for a copy, so it counts as copied too while a member is suspect.
         if self.doubted.is_none() && !self.directories.contains_key(&member.disk) {
             self.directories.insert(member.disk, member.directory);
             return None;
@@ -193,7 +192,7 @@ impl PrefixOwnership {
         if !self.has_tokens() {
             self.first_uploader = renewal.uploader;
         }
-        // Old tokens stay for a while, because the put of a former leader may arrive late.
+        // Old tokens stay for a while, because the upload of a former leader may arrive late.
         if self.tokens.len() >= TOKENS_MAX {
             let is_oldest_found = self.tokens.first() == renewal.found.as_ref();
             self.tokens.remove(usize::from(is_oldest_found));
@@ -208,14 +207,14 @@ impl PrefixOwnership {
         self.is_confirmed |= name == self.name;
     }
 
-    /// Gives up the prefix if it has this name. The next registration founds a new one.
+    /// Abandons the prefix if it has this name. The next registration creates a new one.
     pub(super) fn abandon(&mut self, name: &str) {
         if name == self.name {
             *self = Self::default();
         }
     }
 
-    /// Gives up the prefix after a promotion. The next registration founds a new one, which inherits its objects.
+    /// Abandons the prefix after a promotion. The next registration creates a new one, which inherits its objects.
     pub(super) fn inherit(&mut self) {
         let Self { name, mut inherited, .. } = std::mem::take(self);
         if !name.is_empty() {

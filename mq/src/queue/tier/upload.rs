@@ -1,8 +1,7 @@
 //! Decides when a tiered topic gets its next object, and builds it.
 //!
-//! An object is nothing but batches, back to back. It takes the *tail* of each partition, which is what the bucket does
-//! not have yet, and that part becomes an *extent*. An extent is divided into *blocks*, which are read and verified one
-//! at a time. The caller puts the object into the bucket, and logs [`Uploaded`].
+//! An object consists of concatenated batches. It contains the tail of each partition, which becomes an extent. The
+//! caller uploads the object, and logs [`Uploaded`].
 
 use std::cmp::Reverse;
 
@@ -57,7 +56,7 @@ struct Tail {
 
 impl Upload {
     /// Returns the topic's next upload, if it is due. Each object costs a request and rows, so records wait until they
-    /// fill one or until their local copy should go.
+    /// fill one or until their local copy is due for deletion.
     pub(super) fn if_due(queue: &Queue, topic: &Topic, wall_time_ms: i64) -> Option<Self> {
         let settings = &topic.settings;
         if !settings.is_tiered() || settings.get(Setting::RemoteCopyDisable) != 0 {
@@ -159,7 +158,7 @@ impl Tail {
     }
 }
 
-/// The size limit of an object with more than one batch. It is built in memory, and put with one request.
+/// The size limit of an object with more than one batch. It is built in memory, and uploaded with one request.
 const OBJECT_BYTES: usize = if cfg!(test) { 4 << 10 } else { 64 << 20 };
 /// The size limit of a block with more than one batch. Consumers fetch this much from a partition by default, and each
 /// block costs 16 bytes of memory.

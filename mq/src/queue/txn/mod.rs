@@ -1,18 +1,17 @@
-//! The queue's part of a transaction over several stores: records and offsets that take effect all or not at all.
+//! The queue's part of a transaction over several stores: records and offsets that take effect atomically.
 //!
-//! The transaction's compares select one of two *branches*, each a list of steps. The queue's partitions and consumer
-//! groups are spread over *groups*, which are replicated logs. A *subtransaction* is the steps for one group. It
-//! travels through the *outbox*, group 0's replicated list of messages, in which it has a *position*.
+//! The transaction's compares select one of two branches, each a list of steps. The steps for one group form a
+//! subtransaction, which is sent through group 0's outbox.
 //!
 //! ```text
-//! check_txn ─▶ execute_txn ─┬─ this group's subtransaction ──▶ applied at once
+//! check_txn ─▶ execute_txn ─┬─ this group's subtransaction ──▶ applied immediately
 //!   in group 0              └─ each other subtransaction ────▶ outbox ─▶ applied by its group ─▶ Decided::arrived
 //! ```
 //! Group 0 has the topic table, so it can check every step, and the other groups need no vote.
 //!
 //! 1. Each group applies its steps once, in the order of the transactions and of their steps.
 //! 2. Groups do not wait for each other. A reader may see one group's records or offsets before another's.
-//! 3. If a topic is deleted while a subtransaction is on its way, its steps are dropped, as if they had come first.
+//! 3. If a topic is deleted while a subtransaction is in flight, its steps are dropped, as if they had come first.
 //!
 //! This is not a Kafka transaction. The records are in ordinary batches, and there are no markers.
 
@@ -35,7 +34,7 @@ pub struct Txn {
     pub success: Vec<Step>,
     /// The steps that run otherwise.
     pub failure: Vec<Step>,
-    /// Whether a record for a missing topic is refused. Otherwise it creates the topic.
+    /// Whether a record for a missing topic is rejected. Otherwise it creates the topic.
     pub requires_topics: bool,
     /// The number of partitions for each topic that the transaction creates.
     pub partitions_default: i32,
@@ -49,9 +48,9 @@ pub struct Txn {
 /// One change of a [`Txn`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Appends a record. It needs the right to write the topic.
+    /// Appends a record. It needs permission to write the topic.
     Publish(Publish),
-    /// Commits an offset. It needs the rights to read the consumer group and the topic, like Kafka's OffsetCommit.
+    /// Commits an offset. It needs permission to read the consumer group and the topic, like Kafka's OffsetCommit.
     Commit(CommitOffset),
 }
 
@@ -60,7 +59,7 @@ pub enum Step {
 pub struct Publish {
     /// The name of the topic. A missing topic is created, unless [`Txn::requires_topics`] is set.
     pub topic: String,
-    /// If `None`, the key's hash decides, and records without a key take turns.
+    /// If `None`, the key's hash decides, and records without a key are distributed round-robin.
     pub partition: Option<i32>,
     /// `None` is Kafka's null key.
     pub key: Option<Bytes>,
@@ -68,7 +67,7 @@ pub struct Publish {
     pub value: Option<Bytes>,
     /// The names and values of the record's headers, in order. A name may repeat.
     pub headers: Vec<(Bytes, Option<Bytes>)>,
-    /// The record's time since 1970. The commit's time takes the place of `None` and of a later time.
+    /// The record's timestamp, as Unix time in ms. The commit's time replaces `None` and a later time.
     ///
     /// A topic with `LogAppendTime` replaces it. The topic's limits on timestamps do not apply: the time may come from
     /// a database's clock, and a wrong clock must not make a transaction fail.
@@ -84,13 +83,13 @@ pub struct CommitOffset {
     pub consumer_group: String,
     /// The name of an existing topic.
     pub topic: String,
-    /// Counted from 0.
+    /// The partition index.
     pub partition: i32,
     /// The next record to read. It must not be negative.
     pub offset: i64,
 }
 
-/// The result of a [`Txn`], whose steps for other groups may still be on their way.
+/// The result of a [`Txn`], whose steps for other groups may still be in flight.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Decided {
     /// One for each [`Step::Publish`] of the branch that ran.
@@ -119,7 +118,7 @@ struct Sent {
 /// The steps of a transaction, divided among the groups.
 struct Shares {
     own_group: u32,
-    /// Most transactions have no other share, and so need no map.
+    /// Most transactions have no steps for other groups, and so need no map.
     own: Share,
     others: BTreeMap<u32, Share>,
 }
@@ -143,13 +142,12 @@ impl Shares {
 }
 
 impl Decided {
-    /// Returns the group and the position of a subtransaction that is on its way, or `None` once everything has
-    /// arrived.
+    /// Returns the group and the position of a subtransaction that is in flight, or `None` once everything has arrived.
     pub fn awaited(&self) -> Option<(u32, u64)> {
         self.sent.last().map(|sent| (sent.group, sent.position))
     }
 
-    /// Takes the answer for [`Decided::awaited`].
+    /// Records the response for [`Decided::awaited`].
     pub fn arrived(&mut self, offsets: &[Option<i64>]) {
         if let Some(sent) = self.sent.pop() {
             self.set_offsets(&sent.records, offsets);
@@ -208,7 +206,7 @@ impl Queue {
         }
     }
 
-    /// Runs the branch. The commit's time is the time of day at `now_ms`. `seed` is for [`Queue::create_topic`].
+    /// Runs the branch. The commit's time is the wall-clock time at `now_ms`. `seed` is for [`Queue::create_topic`].
     ///
     /// # Panics
     /// May panic if [`Queue::check_txn`] rejects the branch.
@@ -334,7 +332,7 @@ impl Queue {
     /// Whether the record stays in this group. A step without a partition needs all partitions here, so that success
     /// does not depend on its key.
     fn is_local(&self, step: &Publish) -> bool {
-        // If a topic has several groups, its first two partitions are in different ones. So these two stand for all.
+        // If a topic has several groups, its first two partitions are in different ones. So these two represent all.
         let partitions = step.partition.map_or([0, 1], |index| [index; 2]);
         partitions.iter().all(|index| self.check_local(&step.topic, *index) != Err(QueueError::OtherGroup))
     }
@@ -383,7 +381,7 @@ impl Step {
 }
 
 impl Publish {
-    /// Makes a record without a key or headers.
+    /// Creates a record without a key or headers.
     pub fn new(topic: &str, value: impl Into<Bytes>) -> Self {
         Self { topic: topic.into(), value: Some(value.into()), ..Self::default() }
     }
@@ -411,8 +409,8 @@ impl From<CommitOffset> for Step {
     }
 }
 
-/// The most steps in one subtransaction. A tiny record can cost a whole batch header, and this keeps a subtransaction
-/// within 320 KiB of the size of its transaction.
+/// The maximum number of steps in one subtransaction. A tiny record can cost a whole batch header, and this keeps a
+/// subtransaction within 320 KiB of the size of its transaction.
 const SUBTRANSACTION_STEPS_MAX: usize = 4096;
 
 #[cfg(test)]

@@ -100,7 +100,7 @@ impl Cluster {
         *queue = Queue::load(queue.store.rows.clone()).unwrap();
     }
 
-    /// Returns `None` while a subtransaction is on its way.
+    /// Returns `None` while a subtransaction is in flight.
     fn offsets(&self, mut decided: Decided) -> Option<Vec<Option<i64>>> {
         while let Some((group, position)) = decided.awaited() {
             decided.arrived(&self.queues[group as usize].arrival(position)?);
@@ -304,7 +304,7 @@ fn a_decided_offset_is_stored_above_the_limit() {
     assert_eq!(Vec::from_iter(c.committed(&other).into_values()), [2, 1, 1]);
 }
 
-/// Deliveries are late, lost and repeated, groups restart, and topics are deleted and created again.
+/// Deliveries are late, lost and repeated, groups restart, and topics are deleted and recreated.
 #[test]
 fn every_step_takes_effect_once_and_in_order() {
     for seed in 0..20 {

@@ -1,7 +1,7 @@
-//! The peer's side of a repair: cuts the requested bytes out of its own chunks.
+//! The peer's side of a repair: extracts the requested bytes from its own chunks.
 //!
-//! A *chunk* is a run of one partition's batches. Its key is the partition (12 bytes) and its end offset (8 bytes, with
-//! the sign bit flipped). The `Repairer` calls `read` when another member asks for a chunk that it has found damaged.
+//! A chunk's key is the partition (12 bytes) and its end offset (8 bytes, with the sign bit flipped). The `Repairer`
+//! calls `read` when another member requests a chunk that it has found corrupt.
 //!
 //! Replicas have the same bytes for a partition, but end their chunks at different offsets. So the requested bytes can
 //! end inside one of the peer's chunks, and reach back over several more.
@@ -21,7 +21,7 @@ pub(super) struct ChunkCopy {
     /// The bytes. They are fewer than requested if the sender has removed the older ones.
     #[prost(bytes = "bytes", tag = "1")]
     pub(super) bytes: Bytes,
-    /// Whether they come from chunks that match their checksums. A damaged copy may still have the missing bytes.
+    /// Whether they come from chunks that match their checksums. A corrupt copy may still have the missing bytes.
     #[prost(bool, tag = "2")]
     pub(super) is_intact: bool,
 }
@@ -66,7 +66,7 @@ pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Opti
 
 /// Finds where the batches below `offset` end.
 fn position_of(offset: i64, chunk: &[u8], is_intact: bool) -> Option<usize> {
-    // A walk from batch to batch follows their lengths, so one damaged length hides all later batches. A damaged chunk
+    // A walk from batch to batch follows their lengths, so one corrupt length hides all later batches. A corrupt chunk
     // is therefore searched first.
     if !is_intact && let Some(position) = BatchView::search(chunk, offset) {
         return Some(position);
@@ -82,5 +82,5 @@ fn position_of(offset: i64, chunk: &[u8], is_intact: bool) -> Option<usize> {
     None
 }
 
-/// The size limit of a copy, whatever a peer asks for. No chunk is as large.
+/// The size limit of a copy, whatever a peer requests. No chunk is as large.
 const COPY_BYTES_MAX: u64 = crate::BATCH_BYTES_MAX as u64 + (8 << 20);

@@ -1,20 +1,18 @@
-//! Replaces damaged chunks with bytes from other replicas.
+//! Replaces corrupt chunks with bytes from other replicas.
 //!
-//! A *chunk* is a run of one partition's batches in a segment file, and its row has its checksum. The *scrub* reads all
-//! chunks in the background. A member has one store for each *group*, that is for each replicated log.
 //! `tasks/repair.rs` calls `tick` on a timer and `receive` for each message, and sends what they return.
 //!
 //! ```text
-//! a read or the scrub fails ─▶ damaged ─ request to a peer ─▶ its copy ─ rebuild ─▶ an ordinary commit of the chunk
-//!                                 ▲──────── no answer, or no match: the next peer ───────┘
+//! a read or the scrub fails ─▶ corrupt ─ request to a peer ─▶ its copy ─ rebuild ─▶ an ordinary commit of the chunk
+//!                                 ▲──────── no response, or no match: the next peer ─────┘
 //! ```
 //! Replicas end their chunks at different offsets, but hold the same bytes for a partition. A request therefore names
 //! the chunk's end offset and its length, and a peer returns that many bytes from below that offset.
 //!
-//! 1. A chunk is written only if it matches the checksum in its row. The one exception is in `rebuild::needed_part`.
-//!    So a peer may lag, lead or be damaged itself, and messages may be lost, repeated or late.
+//! 1. A chunk is written only if it matches the checksum in its row. The one exception is in `rebuild::needed_part`. So
+//!    a peer may lag, lead or be corrupt itself, and messages may be lost, duplicated or late.
 //! 2. A repair is local. It changes no replicated state, and needs no leader.
-//! 3. Nothing here is durable. After a restart, the scrub finds the damage again.
+//! 3. Nothing here is durable. After a restart, the scrub finds the corruption again.
 //!
 //! Source: Alagappan et al., "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018), §3.5.
 
@@ -38,7 +36,7 @@ use crate::queue::cleanup::needed_offsets;
 use crate::queue::topics::describe_chunk;
 use crate::tables::RECORDS;
 
-/// Finds and repairs damage in one replica's segment files, and supplies the other replicas.
+/// Finds and repairs corruption in one replica's segment files, and supplies the other replicas.
 ///
 /// Its methods take the stores of all groups that are here. They read files and may commit, so call them between
 /// commits.
@@ -56,7 +54,7 @@ pub type AnySegmentStore = SegmentStore<dyn OrderedStore>;
 /// The stores of one member, by the numbers of their groups.
 pub type GroupStores<'a> = BTreeMap<u32, &'a AnySegmentStore>;
 
-/// Passes between the [`Repairer`]s of two replicas: a request for a chunk, or the answer.
+/// A message between the [`Repairer`]s of two replicas: a request for a chunk, or the response.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct RepairMessage {
     #[prost(uint32, tag = "1")]
@@ -65,20 +63,20 @@ pub struct RepairMessage {
     key: Bytes,
     #[prost(uint64, tag = "3")]
     len: u64,
-    /// The answer, or `None` in a request.
+    /// The response, or `None` in a request.
     #[prost(message, optional, tag = "4")]
     copy: Option<ChunkCopy>,
 }
 
-/// Figures for monitoring. The counts begin with [`Repairer::new`].
+/// Statistics for monitoring. The counts begin with [`Repairer::new`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[cfg_attr(feature = "replicated", derive(serde::Serialize))]
 pub struct RepairStats {
-    /// Chunks that are damaged now.
+    /// Chunks that are corrupt now.
     pub corrupt: u64,
-    /// Chunks that were found damaged, including those that were repaired or removed since.
+    /// Chunks that were found corrupt, including those that were repaired or removed since.
     pub found: u64,
-    /// Chunks that were written again.
+    /// Chunks that were rewritten.
     pub repaired: u64,
     /// What the scrub has read.
     pub scrubbed_bytes: u64,
@@ -89,7 +87,7 @@ pub struct RepairStats {
 /// The attempts to repair one chunk.
 #[derive(Debug)]
 struct Corruption {
-    /// 0 until a read has confirmed the damage.
+    /// 0 until a read has confirmed the corruption.
     attempts: u64,
     ask_at: Nanos,
 }
@@ -98,7 +96,8 @@ impl Repairer {
     /// The pause between two calls of [`Repairer::tick`].
     pub(crate) const TICK: Nanos = Nanos::from_millis(200);
 
-    /// A scrub starts with the first tick, and then once in each `scrub_interval`. With `None`, only reads find damage.
+    /// A scrub starts with the first tick, and then once in each `scrub_interval`. With `None`, only reads find
+    /// corruption.
     pub fn new(scrub_interval: Option<Nanos>) -> Self {
         Self { scrub: Scrub::new(scrub_interval), corrupt: BTreeMap::new(), stats: RepairStats::default() }
     }
@@ -111,7 +110,7 @@ impl Repairer {
         peers: impl Fn(u32) -> Vec<NodeId>,
     ) -> Vec<(NodeId, RepairMessage)> {
         self.scrub.step(now, stores, &mut self.stats);
-        // The damage of a group is forgotten when this member no longer has a replica of it.
+        // The corruption of a group is forgotten when this member no longer has a replica of it.
         self.corrupt.retain(|(group, _), _| stores.contains_key(group));
         for (&group, store) in stores {
             for key in store.files.take_corrupt() {
@@ -119,7 +118,7 @@ impl Repairer {
             }
         }
         let mut due: Vec<_> = self.corrupt.iter().filter(|(_, corruption)| corruption.ask_at <= now).collect();
-        // Chunks that no peer has must not hold up the others.
+        // Chunks that no peer has must not block the others.
         due.sort_by_key(|(_, corruption)| corruption.ask_at);
         let due: Vec<_> = due.into_iter().take(REQUESTS_MAX).map(|(chunk, _)| chunk.clone()).collect();
 
@@ -140,7 +139,7 @@ impl Repairer {
         requests
     }
 
-    /// Handles a peer's message, and returns the answer for that peer.
+    /// Handles a peer's message, and returns the response for that peer.
     pub fn receive(&mut self, stores: &GroupStores<'_>, message: RepairMessage) -> Option<RepairMessage> {
         let RepairMessage { group, key, len, .. } = &message;
         let store = stores.get(group)?;
@@ -149,7 +148,7 @@ impl Repairer {
                 Ok(Some(copy)) => Some(RepairMessage { copy: Some(copy), ..message }),
                 Ok(None) => None,
                 Err(error) => {
-                    tracing::warn!(%error, "cannot read the records that a peer needs");
+                    tracing::warn!(%error, "failed to read records for a peer's repair");
                     None
                 }
             };
@@ -158,17 +157,17 @@ impl Repairer {
         let (location, own) = self.still_corrupt(stores, *group, key)?;
         match replace(store, key, location, &own, copy) {
             Ok(true) => {
-                tracing::info!(group, bytes = location.len, "repaired damaged records with another member's copy");
+                tracing::info!(group, bytes = location.len, "repaired corrupt records with another member's copy");
                 self.corrupt.remove(&(*group, key.clone()));
                 self.stats.repaired += 1;
             }
-            Ok(false) => tracing::debug!(group, "a peer's copy does not repair the damaged records"),
-            Err(error) => tracing::warn!(group, %error, "cannot write repaired records; it will be retried"),
+            Ok(false) => tracing::debug!(group, "a peer's copy does not repair the corrupt records"),
+            Err(error) => tracing::warn!(group, %error, "failed to write repaired records; retrying"),
         }
         None
     }
 
-    /// Returns figures for monitoring, in constant time.
+    /// Returns statistics for monitoring, in constant time.
     pub fn stats(&self) -> RepairStats {
         RepairStats { corrupt: self.corrupt.len() as u64, ..self.stats }
     }
@@ -181,7 +180,7 @@ impl Repairer {
         }
     }
 
-    /// Returns what a known damaged chunk holds now. Forgets one that was removed or replaced.
+    /// Returns what a known corrupt chunk holds now. Forgets one that was removed or replaced.
     fn still_corrupt(&mut self, stores: &GroupStores<'_>, group: u32, key: &Bytes) -> Option<(Location, Vec<u8>)> {
         let store = stores.get(&group)?;
         let chunk = (group, key.clone());
@@ -199,7 +198,7 @@ impl Repairer {
                 partition,
                 end_offset,
                 bytes = location.len,
-                "records are damaged; asking the other members for a copy"
+                "found corrupt records; requesting a copy from other members"
             );
             corruption.attempts = 1;
             self.stats.found += 1;
@@ -209,7 +208,7 @@ impl Repairer {
 }
 
 impl Corruption {
-    /// Asks the peers in turn, and more slowly with each round.
+    /// Selects the peers round-robin, with backoff after each round.
     fn next_peer(&mut self, now: Nanos, peers: &[NodeId]) -> Option<NodeId> {
         let count = peers.len().max(1) as u64;
         self.attempts += 1;
@@ -233,7 +232,7 @@ fn read_if_corrupt(store: &AnySegmentStore, key: &[u8]) -> Result<Option<Corrupt
     Ok((!is_intact).then(|| CorruptChunk { path: store.files.path(id), location, bytes: bytes.to_vec() }))
 }
 
-/// Rebuilds the chunk from its damaged bytes and a peer's copy, and commits it. Returns whether the copy was of use.
+/// Rebuilds the chunk from its corrupt bytes and a peer's copy, and commits it. Returns whether the copy was usable.
 fn replace(
     store: &AnySegmentStore,
     key: &Bytes,
@@ -249,7 +248,7 @@ fn replace(
     store.commit(StoreBatch { ops: vec![(RECORDS, key.clone(), Some(chunk))] }).map(|()| true)
 }
 
-/// The most requests in one tick. Each repair is a commit.
+/// The maximum number of requests in one tick. Each repair is a commit.
 const REQUESTS_MAX: usize = 16;
 const REQUESTED_BYTES_MAX: u64 = 4 << 20;
 const RETRY: Nanos = Nanos::from_millis(400);

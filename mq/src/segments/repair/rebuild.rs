@@ -1,4 +1,4 @@
-//! Makes an intact chunk from a damaged one and a peer's copy. A *chunk* is a run of one partition's batches.
+//! Rebuilds an intact chunk from a corrupt one and a peer's copy.
 //!
 //! The `Repairer` tries [`whole`] first, and then [`needed_part`]. The chunk's [`Location`] has the length and the
 //! checksum that it was written with.
@@ -12,7 +12,7 @@ use super::copy::ChunkCopy;
 use crate::batch::BatchView;
 use crate::segments::location::Location;
 
-/// Returns the chunk as it was written. `copy` covers the end of `own`, and may be damaged in other places.
+/// Returns the chunk as it was written. `copy` covers the end of `own`, and may be corrupt in other places.
 ///
 /// Where the two differ, one of them is wrong. This tries each way to choose between them, the whole copy first.
 pub(super) fn whole(own: &[u8], copy: &[u8], location: Location) -> Option<Bytes> {
@@ -66,5 +66,5 @@ fn are_whole_batches(chunk: &[u8]) -> bool {
     BatchView::all(chunk).take_while(|batch| batch.is_intact()).map(BatchView::len).sum::<usize>() == chunk.len()
 }
 
-/// The most regions to choose in. Each further one doubles the attempts.
+/// The maximum number of regions to choose in. Each further one doubles the attempts.
 const REGIONS_MAX: usize = 6;

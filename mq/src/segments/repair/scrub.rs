@@ -1,8 +1,7 @@
-//! The scrub reads every chunk now and then, so that damage is found while the other replicas still have the records.
+//! The scrub reads every chunk periodically, so that corruption is found while the other replicas still have the
+//! records.
 //!
-//! A *chunk* is a run of one partition's batches, with a checksum. A member has one store for each *group*, that is for
-//! each replicated log. A *pass* goes through all of them in order. The `Repairer` advances it by one slice in each
-//! tick.
+//! A pass covers the stores of all groups in order. The `Repairer` advances it by one slice in each tick.
 
 use std::ops::Bound::{Excluded, Unbounded};
 
@@ -25,7 +24,7 @@ impl Scrub {
         Self { interval, next_pass_at: Nanos::ZERO, cursor: None }
     }
 
-    /// Reads one slice. Damage is reported like that which any other read finds.
+    /// Reads one slice. Corruption is reported like that which any other read finds.
     pub(super) fn step(&mut self, now: Nanos, stores: &GroupStores<'_>, stats: &mut RepairStats) {
         let is_pass_due = self.cursor.is_none() && self.next_pass_at <= now;
         if is_pass_due && let Some(interval) = self.interval {
@@ -40,7 +39,7 @@ impl Scrub {
         let mut budget = SLICE_BYTES;
         for (&group, store) in stores.range(first..) {
             if let Err(error) = read_slice(store, &mut last_key, &mut budget, stats) {
-                tracing::error!(group, %error, "cannot scrub the queue's index; restart this member to check its files");
+                tracing::error!(group, %error, "failed to scrub the queue's index; restart this member to check its files");
             } else if budget == 0 {
                 self.cursor = Some((group, last_key));
                 return;
@@ -64,7 +63,9 @@ fn read_slice(
         match reader.read_unchecked(id, location) {
             Ok((_, true)) => {}
             Ok((_, false)) => store.files.report_corruption(key),
-            Err(error) => tracing::error!(%error, "cannot open a segment file; restart this member to check its files"),
+            Err(error) => {
+                tracing::error!(%error, "failed to open a segment file; restart this member to check its files")
+            }
         }
         key.clone_into(last_key);
         stats.scrubbed_bytes += location.len;

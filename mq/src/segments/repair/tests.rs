@@ -112,7 +112,8 @@ impl Cluster {
         self.replicas.iter_mut().for_each(|replica| (0..3).for_each(|_| replica.checkpoint()));
     }
 
-    /// Runs the repairers of the first `running` replicas. A quarter of the requests is lost, and each answer arrives twice.
+    /// Runs the repairers of the first `running` replicas. A quarter of the requests is lost, and each response arrives
+    /// twice.
     fn run(&mut self, running: usize, ticks: usize) {
         for from in (0..ticks).flat_map(|_| 0..running) {
             self.now = self.now.after(Repairer::TICK);
@@ -250,7 +251,7 @@ fn corruption_on_all_replicas_loses_nothing_while_they_append_and_clean() {
     assert!(repaired >= 20);
 }
 
-/// Each replica gets one damaged byte. A replica's reads may fail meanwhile, but return only what was written.
+/// Each replica gets one corrupt byte. A replica's reads may fail meanwhile, but return only what was written.
 fn work(cluster: &mut Cluster, seed: u64) {
     let mut intact = vec![0, 1, 2];
     for _ in 0..60 {

@@ -1,10 +1,11 @@
 //! One member's access to the bucket of tiered storage: requests, a cache of blocks, counters and log messages.
 //!
-//! The tasks of tiering put, get and delete objects through [`Client`]. The queue's fetch plans read *blocks*, which
-//! are byte ranges of objects, through the trait [`Bucket`]. An [`ObjectStore`] makes the requests, to a folder or to S3.
+//! The tasks of tiering upload, download and delete objects through [`Client`]. The queue's fetch plans read blocks,
+//! which are byte ranges of objects, through the trait [`Bucket`]. An [`ObjectStore`] makes the requests, to a
+//! directory or to S3.
 //!
-//! Requests run on a separate pool of threads. So a bucket that hangs holds up neither the member's runtime nor its
-//! shutdown, and a download continues after its reader has given up.
+//! Requests run on a separate pool of threads. So a bucket that hangs blocks neither the member's runtime nor its
+//! shutdown, and a download continues after its reader has timed out.
 
 #[cfg(test)]
 mod tests;
@@ -26,15 +27,15 @@ use crate::{Block, Bucket, QueueError};
 /// One member's traffic with the bucket since it started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct BucketStats {
-    /// The total size of the objects that the member has put.
+    /// The total size of the objects that the member has uploaded.
     pub(crate) uploaded_bytes: u64,
     /// The total size of the blocks that the member has downloaded for its clients.
     pub(crate) fetched_bytes: u64,
     /// The total size of what the member has downloaded for its checks: read-backs, audits and tokens.
     pub(crate) checked_bytes: u64,
-    /// Requests that have failed or were too slow.
+    /// Requests that failed or timed out.
     pub(crate) errors: u64,
-    /// Reads and checks that found their object missing or damaged.
+    /// Reads and checks that found their object missing or corrupt.
     pub(crate) lost_reads: u64,
 }
 
@@ -55,7 +56,7 @@ struct State {
     /// The cache: running and finished downloads, by the object's key and the block's offset.
     blocks: BTreeMap<(String, u64), Download>,
     stats: BucketStats,
-    /// The tasks' requests that are under way: when each counts as hanging, and its object's key.
+    /// The tasks' requests that are in progress: when each counts as hanging, and its object's key.
     requests: BTreeSet<(Instant, String)>,
     /// What has gone wrong since [`Client::take_problems`] was last called.
     problems: BTreeSet<&'static str>,
@@ -95,7 +96,7 @@ impl Client {
 
     /// Stores an object. A failure is counted and logged here, and the object may then exist or not.
     pub(super) async fn put(&self, key: String, object: Bytes) -> Result<(), TaskError> {
-        const FAILED: &str = "cannot upload records to the bucket; they stay on the members' disks";
+        const FAILED: &str = "failed to upload records to the bucket; they stay on the members' disks";
         let bytes = object.len() as u64;
         self.request(FAILED, key, bytes, |backend, key| backend.put(key, object)).await?;
         self.0.state.lock().stats.uploaded_bytes += bytes;
@@ -105,7 +106,7 @@ impl Client {
     /// Reads a part of an object, without the cache. Returns `None` if the object is missing or too short. A failure is
     /// counted and logged here.
     pub(super) async fn get(&self, key: String, range: Range<u64>) -> Result<Option<Bytes>, TaskError> {
-        const FAILED: &str = "cannot check an object in the bucket; records stay on the members' disks";
+        const FAILED: &str = "failed to check an object in the bucket; records stay on the members' disks";
         let bytes = range.end - range.start;
         let found = self.request(FAILED, key, bytes, |backend, key| get_if_present(backend, key, range)).await?;
         self.0.state.lock().stats.checked_bytes += found.as_ref().map_or(0, |_| bytes);
@@ -118,12 +119,12 @@ impl Client {
             Err(ObjectError::Missing) => Ok(()),
             result => result,
         };
-        self.request("cannot delete an object from the bucket; it will be retried", key, 0, delete).await
+        self.request("failed to delete an object from the bucket; retrying", key, 0, delete).await
     }
 
     /// Tries every request that tiering needs, on an object with this key. A failure is counted and logged here.
     pub(super) async fn probe(&self, key: String) -> Result<(), TaskError> {
-        self.request("the bucket has failed its probe; tiered topics cannot use it", key, 0, probe).await
+        self.request("the bucket probe failed; tiered topics cannot use it", key, 0, probe).await
     }
 
     /// Counts and logs what a task has found.
@@ -136,8 +137,8 @@ impl Client {
                 if state.may_log(OBJECT_LOST) {
                     tracing::error!(
                         key,
-                        "a check has found an object missing from the bucket or damaged; records that are still \
-                         local will be uploaded again; for others, put a good copy back"
+                        "a check found a missing or corrupt object in the bucket; records that are still \
+                         local will be uploaded again; for others, restore the object from a copy"
                     );
                 }
             }
@@ -147,9 +148,9 @@ impl Client {
                 if state.may_log(WRONG_BUCKET) {
                     tracing::error!(
                         key,
-                        "this member's bucket lacks an object that the cluster has put; check that all members have \
-                         the same bucket, and that its volume is mounted; if the bucket is lost, put any text of 16 \
-                         bytes at this key"
+                        "this member's bucket is missing an object that the cluster uploaded; check that all members have \
+                         the same bucket, and that its volume is mounted; if the bucket is lost, write any 16 \
+                         bytes to this key"
                     );
                 }
             }
@@ -172,13 +173,13 @@ impl Client {
             state.stats.errors += 1;
             state.problems.insert(HANGS);
             if state.may_log(HANGS) {
-                tracing::error!(key, "a request to the bucket hangs; check its server or volume, and the network");
+                tracing::error!(key, "a request to the bucket is stalled; check its server or volume, and the network");
             }
         }
         std::mem::take(&mut state.problems)
     }
 
-    /// Drops the cached blocks that nobody has read for a while.
+    /// Drops the cached blocks that have not been read for a while.
     pub(super) fn free_idle_blocks(&self) {
         self.0.state.lock().blocks.retain(|_, download| download.result.is_none() || download.at.elapsed() < IDLE_MAX);
     }
@@ -206,9 +207,9 @@ impl Client {
         task.await.unwrap_or(Err(TaskError::Bucket))
     }
 
-    /// Starts a download, unless the block has one or too many are under way.
+    /// Starts a download, unless the block has one or too many are in progress.
     fn download(&self, state: &mut State, block: &Block, downloads_max: usize) {
-        // A failed download is repeated only after a pause.
+        // A failed download is retried only after a backoff.
         let is_usable = |it: &Download| !matches!(it.result, Some(Err(_))) || it.at.elapsed() < RETRY_PAUSE;
         let under_way = || state.blocks.values().filter(|it| it.result.is_none()).count();
         if state.blocks.get(&cache_key(block)).is_some_and(is_usable) || under_way() >= downloads_max {
@@ -235,7 +236,7 @@ impl Bucket for Client {
         loop {
             self.download(&mut state, block, DOWNLOADS_MAX);
             // An overdue download means that the bucket hangs, so this read does not wait at all. One request may read
-            // many blocks in turn, and would otherwise wait the full time for each.
+            // many blocks sequentially, and would otherwise wait the full time for each.
             if state.blocks.values().any(Download::is_overdue) {
                 deadline = Instant::now();
             }
@@ -252,7 +253,7 @@ impl Bucket for Client {
                 None => {}
             }
             if self.0.downloaded.wait_until(&mut state, deadline).timed_out() {
-                let cause = format!("no answer within {READ_WAIT_MAX:?}; check the server and the network");
+                let cause = format!("no response within {READ_WAIT_MAX:?}; check the server and the network");
                 state.fail(READ_FAILED, &block.key, &ObjectError::Failed(cause));
                 return Err(QueueError::BucketUnavailable);
             }
@@ -266,7 +267,7 @@ impl Bucket for Client {
 
     fn reject(&self, block: &Block) {
         let mut state = self.0.state.lock();
-        let error = state.report_lost(block, "an object in the bucket is damaged");
+        let error = state.report_lost(block, "an object in the bucket is corrupt");
         if let Some(download) = state.blocks.get_mut(&cache_key(block)) {
             download.result = Some(Err(error));
         }
@@ -286,7 +287,7 @@ impl Shared {
 }
 
 impl State {
-    /// Evicts finished downloads until `size` more bytes fit. Blocks that still wait for their reader go last.
+    /// Evicts finished downloads until `size` more bytes fit. Blocks that still wait for their reader are evicted last.
     fn make_room(&mut self, size: usize) {
         while self.blocks.len() >= CACHE_BLOCKS_MAX
             || self.blocks.values().map(|it| it.size).sum::<usize>() + size > CACHE_BYTES
@@ -329,7 +330,7 @@ impl State {
         }
     }
 
-    /// Counts and logs an object that is missing or damaged, and returns the error for its reader.
+    /// Counts and logs an object that is missing or corrupt, and returns the error for its reader.
     fn report_lost(
         &mut self,
         Block { key, partition, object_end_offset, .. }: &Block,
@@ -340,7 +341,7 @@ impl State {
         if self.may_log(message) {
             tracing::error!(
                 key,
-                "{message}; put a good copy back, or move the consumers of partition {partition} to offset \
+                "{message}; restore the object from a copy, or move the consumers of partition {partition} to offset \
                  {object_end_offset}"
             );
         }
@@ -374,18 +375,18 @@ static POOL: LazyLock<Runtime> = LazyLock::new(|| {
 });
 
 // The problems that `triune status` shows.
-const FAILS: &str = "The bucket fails, or --mq-bucket is missing";
-const HANGS: &str = "An upload or another request to the bucket hangs";
-const OBJECT_LOST: &str = "An object in the bucket is missing or damaged";
+const FAILS: &str = "Bucket requests are failing, or --mq-bucket is missing";
+const HANGS: &str = "An upload or another request to the bucket is stalled";
+const OBJECT_LOST: &str = "An object in the bucket is missing or corrupt";
 const WRONG_BUCKET: &str = "The members do not all see the bucket that has the cluster's objects";
 const COPIED: &str = "The cluster's disks were copied, so its older objects in the bucket will never be deleted";
 
-const READ_FAILED: &str = "cannot read records from the bucket; consumers will retry";
+const READ_FAILED: &str = "failed to read records from the bucket; consumers will retry";
 /// How long a read waits for its download. This is far below the request timeout of common clients.
 const READ_WAIT_MAX: Duration = Duration::from_secs(5);
 /// A task's request hangs if it takes longer than `READ_WAIT_MAX`, and the time for its bytes at this rate.
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
-/// A failed download answers the reads of its block for this long.
+/// How long a failed download is cached.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const LOG_PAUSE: Duration = Duration::from_secs(10);
 const DOWNLOADS_MAX: usize = 32;

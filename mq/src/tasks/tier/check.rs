@@ -3,17 +3,17 @@
 //!
 //! ```text
 //! register    log Register, if the group does not know this member's directory or doubts another's
-//! inherit     log Withdraw for the objects of earlier prefixes whose local copies are due to go
-//! look        get the prefix's token, to learn whether this member sees the group's bucket ─▶ log Confirm, once
+//! inherit     log Withdraw for the objects of earlier prefixes whose local copies are due for deletion
+//! locate      get the prefix's token, to learn whether this member sees the group's bucket ─▶ log Confirm, once
 //! read back   for each range that is due:  get it ─▶ verify it ─▶ log Release
 //! audit       for a lost object and the next few:  get its last byte
 //! ```
 //!
-//! 1. `Release` directly follows the read that it rests on, and that read passes no cache.
+//! 1. `Release` directly follows the read that it rests on, and that read bypasses the cache.
 //! 2. A lost object is withdrawn only by a member that finds the newest token. If the members see different buckets,
 //!    the same records would otherwise be uploaded again and again.
-//! 3. The audit goes on after a loss. It remembers one lost object, so every visit reports that one until it is back or
-//!    no longer in use.
+//! 3. The audit continues after a loss. It remembers one lost object, so every visit reports that one until it is back
+//!    or no longer in use.
 
 use super::{Backlog, Visitor, get_token};
 use crate::store::requests::{self, QueueRead};
@@ -128,7 +128,7 @@ fn query_checks(
 /// Checks single objects, once the token has shown that the member sees the right bucket.
 struct ObjectChecker<'a, Io> {
     io: &'a Io,
-    /// Whether this member's bucket has the token that the leader has put last.
+    /// Whether this member's bucket has the token that the leader uploaded last.
     sees_newest_token: bool,
     /// A lost object that is not worth withdrawing, because none of its records are local.
     irreparable: Option<String>,

@@ -1,23 +1,23 @@
 //! The leader's visit of a group for tiered storage.
 //!
-//! The log lists every object, from before its upload until after its deletion. One that no partition uses is
-//! *retired*, and becomes *garbage* after a delay. A visit has four phases:
+//! The log lists every object, from before its upload until after its deletion. One that no partition uses is retired,
+//! and becomes garbage after a delay. A visit has four phases:
 //!
 //! ```text
-//! prove    get the prefix's token ─▶ get the mark of a shared prefix;  at a sign of a copy, log Abandon and end
+//! prove    get the prefix's token ─▶ get the marker of a shared prefix;  if a copy is detected, log Abandon and end
 //! delete   for each object of the garbage:  delete it;  then log Forget for all that are gone
 //! renew    log Renew ─▶ put the new token ─▶ log Retire for the objects that are not in use ─▶ put a missing ballast
 //! upload   for each topic that is due:  build the object ─▶ log Reserve ─▶ put it ─▶ log Commit
 //! ```
 //!
 //! 1. An object is deleted only if the group owns or has inherited it, and the same visit has proved that ownership.
-//! 2. Objects are retired only after the same visit has put a new token, which a copy of the cluster will notice.
-//! 3. An object is put only after its key is reserved, and committed only after its put has succeeded.
+//! 2. Objects are retired only after the same visit has uploaded a new token, which a copy of the cluster will notice.
+//! 3. An object is uploaded only after its key is reserved, and committed only after the upload has succeeded.
 //! 4. A key is forgotten only after its object was deleted, or if the object belongs to an earlier prefix.
 //! 5. Deletions come first, because they empty a bucket that is full. A failed one ends only their phase. Any other
 //!    failed request ends the visit, so a bucket that hangs costs one timeout for all uploads.
-//! 6. The exception is a put that retiring waits for, or that marks a prefix as shared. The bucket may be full, so the
-//!    visit deletes the *ballast*, an object that only reserves room, and starts over once.
+//! 6. The exception is an upload that retiring waits for, or that marks a prefix as shared. The bucket may be full, so
+//!    the visit deletes the ballast, an object that only reserves space, and starts over once.
 
 use std::sync::LazyLock;
 
@@ -49,7 +49,7 @@ struct Visit<'a, Io> {
 /// How an attempt at the four phases has ended.
 enum Attempt {
     Finished,
-    /// An essential put has failed, perhaps because the bucket is full (invariant 6).
+    /// An essential upload failed, perhaps because the bucket is full (invariant 6).
     NeedsRoom {
         ballast_key: String,
     },
@@ -88,8 +88,8 @@ impl<Io: TaskIo> Visit<'_, Io> {
                 self.io.report(Finding::WrongBucket { key: ownership.token_key() });
                 return Ok(Attempt::Finished);
             }
-            // The first put has failed, or nobody can tell yet which bucket is the right one. With a token in both, the
-            // group would delete in the wrong one, and take the older token for that of a copy.
+            // The first upload failed, or it is not yet known which bucket is the right one. With a token in both, the
+            // group would delete in the wrong one, and mistake the older token for that of a copy.
             None if ownership.has_tokens() => {
                 self.replicate(Op::Abandon(ownership.name().into())).await?;
                 return Ok(Attempt::Finished);
@@ -113,7 +113,7 @@ impl<Io: TaskIo> Visit<'_, Io> {
             self.replicate(Op::Retire(())).await?;
         }
 
-        // A failure ends the visit, so that no upload takes the room of the ballast.
+        // A failure ends the visit, so that no upload takes the space of the ballast.
         self.ensure_ballast(&ownership).await?;
         for upload in uploads.into_iter().rev() {
             self.upload(&ownership, upload).await?;
@@ -201,7 +201,7 @@ impl<Io: TaskIo> Visit<'_, Io> {
 const SHARED_MARK: &[u8] = b"Two copies of a cluster have used the objects under this name. Neither deletes them.\n";
 
 const BALLAST_BYTES: u64 = 1 << 20;
-/// The content of the ballast. It is pseudorandom, because zeros take no room on a file system that compresses.
+/// The content of the ballast. It is pseudorandom, because zeros take no space on a file system that compresses.
 static BALLAST: LazyLock<Bytes> = LazyLock::new(|| {
     let word = |index: u64| index.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_le_bytes();
     let words: Vec<_> = (0..BALLAST_BYTES / 8).map(word).collect();

@@ -36,7 +36,7 @@ pub struct Visitor {
     pub ordinal: u32,
     /// The member's disk ID.
     pub disk: u64,
-    /// A number for the member's data directory that a copy of its files does not have.
+    /// A fingerprint of the member's data directory, which differs in a copy of its files.
     pub directory: u64,
     /// Whether no other member has a replica of the group.
     pub is_alone: bool,
@@ -48,7 +48,7 @@ impl Visitor {
         Registration { prefix: format!("{cluster_id:016x}/{}/", group.0), disk, directory, is_alone }
     }
 
-    /// Returns the member's ordinal if it must leave the check of its own puts to another member.
+    /// Returns the member's ordinal if it must leave the check of its own uploads to another member.
     fn reader(self) -> Option<u32> {
         (!self.is_alone).then_some(self.ordinal)
     }

@@ -17,7 +17,7 @@ use crate::{
     Setting, TopicChange, consumer_group,
 };
 
-/// One replica that leads, with a log that commits at once. It has the topic `t` with two partitions.
+/// One replica that leads, with a log that commits immediately. It has the topic `t` with two partitions.
 struct Broker {
     now: Nanos,
     /// Which protocol its clients use.

@@ -63,7 +63,7 @@ fn the_scrub_repairs_one_batch_that_is_corrupt_on_all_members() {
     for member in 0..3 {
         await_metric(&cluster, member, "triune_mq_chunks_repaired_total", 1.0);
         await_metric(&cluster, member, "triune_mq_corrupt_chunks", 0.0);
-        cluster.await_log(member, "records are damaged");
+        cluster.await_log(member, "found corrupt records");
         cluster.await_log(member, r#"topic="t" partition=0 end_offset="#);
         assert!(read(&mut connect(&cluster, member), "t", values.len()) == values, "member {member}");
     }
@@ -99,7 +99,7 @@ fn consumers_backups_and_snapshots_get_past_corruption_that_they_find() {
     (0..2).for_each(|member| flip_record(&cluster, member, "value 11", 100 + member));
     restart_and_read(&mut cluster, 2, &values);
     assert!(cluster.log_text(2).contains("moved a corrupt state file aside"));
-    let repairs = (0..2).map(|member| cluster.log_text(member).matches("repaired damaged records").count());
+    let repairs = (0..2).map(|member| cluster.log_text(member).matches("repaired corrupt records").count());
     assert!(repairs.sum::<usize>() >= 2);
     cluster.check_running();
 }

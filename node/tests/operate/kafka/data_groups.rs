@@ -161,7 +161,7 @@ fn corruption_is_repaired_from_a_voter(cluster: &mut Cluster, voter: usize) {
     cluster.kill(voter);
     bit_rot::flip_record(cluster, voter, "to be damaged", 1);
     cluster.launch(voter);
-    until("the scrub has repaired it", || cluster.log_text(voter).contains("repaired damaged").then_some(()));
+    until("the scrub has repaired it", || cluster.log_text(voter).contains("repaired corrupt").then_some(()));
     assert_eq!(storage::read(&mut connect(cluster, voter), "t", 4)[2], "to be damaged");
 }
 

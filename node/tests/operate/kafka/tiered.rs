@@ -59,13 +59,13 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     let intact = fs::read(&object).unwrap();
     fs::write(&object, [&[1], &intact[1..]].concat()).unwrap();
     assert_eq!(client.fetch("tiered", 6, 0), Err(ErrorCode::KAFKA_STORAGE_ERROR));
-    await_log(&cluster, "is damaged; put a good copy back, or move the consumers of partition 0 to offset 7");
-    until("the console says so", || page(&cluster, "/").find("An object in the bucket is missing or damaged"));
+    await_log(&cluster, "is corrupt; restore the object from a copy, or move the consumers of partition 0 to offset 7");
+    until("the console says so", || page(&cluster, "/").find("An object in the bucket is missing or corrupt"));
     fs::remove_file(&object).unwrap();
     until("it is missed", || {
         client.fetch("tiered", 6, 0).err().filter(|_| cluster.log_text(0).contains("is missing from"))
     });
-    assert!(page(&cluster, "/topic?name=tiered&offset=6").contains("missing from the bucket or damaged"));
+    assert!(page(&cluster, "/topic?name=tiered&offset=6").contains("missing from the bucket or corrupt"));
     assert!(!page(&cluster, "/metrics").contains("triune_mq_bucket_lost_reads_total 0\n"));
     fs::write(&object, intact).unwrap();
     assert_eq!(read(&mut client, "tiered", 7)[6], value(6));
@@ -236,7 +236,7 @@ fn two_snapshots_of_one_disk_delete_no_object_that_both_know() {
 fn the_status_shows_a_missing_object_that_no_consumer_reads() {
     let (cluster, bucket) = start_with_objects();
     fs::remove_file(&objects(&bucket)[0]).unwrap();
-    await_problem(&cluster, "An object in the bucket is missing or damaged");
+    await_problem(&cluster, "An object in the bucket is missing or corrupt");
     assert_eq!(fetched_bytes(&cluster), 0, "read-backs count as fetches");
 }
 
@@ -245,8 +245,8 @@ fn the_status_shows_a_bucket_that_fails_its_probe_before_any_topic_needs_it() {
     let mut cluster = Cluster::prepare_sized(SERVER, 1);
     flags(&cluster.dir().join("missing")).into_iter().for_each(|flag| cluster.flag(flag));
     relaunch(&mut cluster);
-    await_problem(&cluster, "The bucket fails");
-    assert!(cluster.log_text(0).contains("the bucket has failed its probe"));
+    await_problem(&cluster, "Bucket requests are failing");
+    assert!(cluster.log_text(0).contains("the bucket probe failed"));
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn the_status_shows_a_bucket_that_hangs() {
     output(Command::new("mkfifo").arg(&pipe)).unwrap();
     fs::rename(pipe, token).unwrap();
     write(&cluster, 3..4);
-    await_problem(&cluster, "request to the bucket hangs");
+    await_problem(&cluster, "request to the bucket is stalled");
 }
 
 /// Returns a cluster of one member, and its bucket.

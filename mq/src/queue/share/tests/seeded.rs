@@ -1,4 +1,4 @@
-//! Consumers under delayed, repeated and lost operations, ended sessions, restarts, transactions and cleanup.
+//! Consumers under delayed, duplicated and lost operations, closed sessions, restarts, transactions and cleanup.
 //!
 //! A record never has two live locks. It ends accepted or as one dead letter, and never as both. Only an aborted record,
 //! or one that cleanup has removed, may end as neither.
@@ -106,7 +106,7 @@ impl World {
         self.all.restart(group);
     }
 
-    /// The member does not know that a lock has ended.
+    /// The member does not know that a lock has expired.
     fn acknowledge(&mut self, member: &'static str, group: usize) {
         let mut acks = Vec::<Ack>::new();
         let mut verdict = Accept;

@@ -385,7 +385,7 @@ impl World {
             Step::Put(mut object, uploaded, _) => {
                 if self.rng.below(8) == 0 {
                     object.truncate(object.len() / 2);
-                    self.counters.hit("upload damaged");
+                    self.counters.hit("upload corrupt");
                 }
                 assert_eq!(self.bucket.objects.lock().unwrap().insert(uploaded.key.clone(), object), None);
                 Step::Log(Op::Commit(uploaded))
@@ -489,6 +489,6 @@ fn consumers_get_the_written_records_and_the_bucket_ends_equal_to_the_rows() {
     });
     assert!(summary.failure.is_none(), "{summary}");
     let seen =
-        ["bucket read", "compacted records read", "read failed", "upload outdated", "upload damaged", "object deleted"];
+        ["bucket read", "compacted records read", "read failed", "upload outdated", "upload corrupt", "object deleted"];
     summary.counters.require(&seen).unwrap();
 }

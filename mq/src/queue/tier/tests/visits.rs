@@ -22,7 +22,7 @@ struct Group {
     queue: Queue,
     /// What the visiting member sees as its bucket.
     objects: Objects,
-    /// The bucket refuses every put while it holds this much.
+    /// The bucket rejects every put while it holds this much.
     quota_bytes: usize,
     findings: Vec<Finding>,
     /// The number of log entries, which is also their source of randomness.

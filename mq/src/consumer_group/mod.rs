@@ -29,7 +29,7 @@ mod lag;
 mod migration;
 mod offsets;
 pub(crate) mod op;
-mod roster;
+mod description;
 pub(crate) mod rows;
 #[cfg(test)]
 mod tests;
@@ -43,6 +43,6 @@ pub(crate) use consumer::HEARTBEAT_INTERVAL_MS;
 pub(crate) use coordinator::{Coordinator, check_id};
 pub use lag::{ConsumerGroupLag, LagReport, PartitionLag};
 pub use op::{ConsumerGroupReply, Expire, Heartbeat, Join, Matches, Op, Phase, Query, Wait};
-pub use roster::{Roster, RosterEntry};
+pub use description::{Roster, RosterEntry};
 pub(crate) use timers::Timers;
 pub(crate) use waiters::Waiters;

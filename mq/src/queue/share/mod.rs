@@ -28,7 +28,7 @@ mod members;
 mod offer;
 mod op;
 mod settings;
-mod settle;
+mod acknowledge;
 mod state;
 #[cfg(test)]
 mod tests;

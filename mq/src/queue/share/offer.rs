@@ -14,7 +14,7 @@ use bytes::Bytes;
 
 use super::op::{Acquisition, Copies, Partition, Piece};
 use super::settings::Rules;
-use super::settle::LETTERS_MAX;
+use super::acknowledge::LETTERS_MAX;
 use super::state::Place;
 use super::window::{State, Window};
 use crate::names::TopicPartition;

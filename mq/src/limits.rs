@@ -55,7 +55,7 @@ impl Default for SharedLimits {
 /// How much of one limit each tenant uses. A tenant is a [`family`] of names, or the number of a topic.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct UsageByFamily {
-    by_taker: BTreeMap<u64, usize>,
+    by_tenant: BTreeMap<u64, usize>,
     total: usize,
 }
 
@@ -66,22 +66,22 @@ impl UsageByFamily {
     }
 
     /// Returns whether the tenant may add `more` under the limit `max`.
-    pub(crate) fn has_room(&self, taker: u64, more: usize, max: usize) -> bool {
+    pub(crate) fn has_capacity(&self, tenant: u64, more: usize, max: usize) -> bool {
         let Some(free) = max.checked_sub(self.total + more) else { return false };
         // This is rule 2 of the header. A tenant that uses nothing yet gets whatever fits.
-        self.by_taker.get(&taker).is_none_or(|own| (own + more).div_ceil(SHARE) <= free.saturating_add(1))
+        self.by_tenant.get(&tenant).is_none_or(|own| (own + more).div_ceil(SHARE) <= free.saturating_add(1))
     }
 
     /// Records that something of the tenant has changed its size from `old` to `new`.
-    pub(crate) fn resize(&mut self, taker: u64, old: usize, new: usize) {
+    pub(crate) fn resize(&mut self, tenant: u64, old: usize, new: usize) {
         if old == new {
             return;
         }
-        let own = self.by_taker.entry(taker).or_default();
+        let own = self.by_tenant.entry(tenant).or_default();
         *own = *own + new - old;
         self.total = self.total + new - old;
         if *own == 0 {
-            self.by_taker.remove(&taker);
+            self.by_tenant.remove(&tenant);
         }
     }
 }
@@ -124,21 +124,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_greedy_taker_leaves_room_for_the_next() {
+    fn each_greedy_tenant_leaves_capacity_for_the_next() {
         let mut usage = UsageByFamily::default();
-        let taken = [1, 2, 3].map(|taker| {
+        let taken = [1, 2, 3].map(|tenant| {
             (0..)
                 .take_while(|_| {
-                    usage.has_room(taker, 1, 9_000) && {
-                        usage.resize(taker, 0, 1);
+                    usage.has_capacity(tenant, 1, 9_000) && {
+                        usage.resize(tenant, 0, 1);
                         true
                     }
                 })
                 .count()
         });
         assert_eq!(taken, [8_182, 744, 68]);
-        assert!(usage.has_room(4, 6, 9_000) && !usage.has_room(4, 7, 9_000) && !usage.has_room(4, 1, 10));
-        assert!(UsageByFamily::default().has_room(1, 1_000, 1_000), "a first request may take all");
+        assert!(usage.has_capacity(4, 6, 9_000) && !usage.has_capacity(4, 7, 9_000) && !usage.has_capacity(4, 1, 10));
+        assert!(UsageByFamily::default().has_capacity(1, 1_000, 1_000), "a first request may take all");
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use axum::http::StatusCode;
 use axum::response::Response;
 use maud::{Markup, Render as _, html};
-use triune_mq::consumer_group::{ConsumerGroupLag, PartitionLag, Roster, RosterEntry};
+use triune_mq::consumer_group::{ConsumerGroupDescription, ConsumerGroupLag, MemberDescription, PartitionLag};
 
 use super::queue::{RecordsAt, consumer_group_link, inspector, records_url, topic_link, total_lag, truncation};
 use super::request::{Failure, Page, PageRequest, ROWS_MAX, text_field};
@@ -52,27 +52,27 @@ async fn content(request: &PageRequest, id: &str) -> Result<Markup, Failure> {
     let unknown = || Failure(StatusCode::NOT_FOUND, "Consumer group not found.".into());
     let group = report.groups.iter().find(|group| group.id == id).ok_or_else(unknown)?;
     // The role `monitor` sees the offsets, but not the members.
-    let roster = inspector.roster(&request.visitor, id).await.map_err(Failure::from);
+    let description = inspector.describe_consumer_group(&request.visitor, id).await.map_err(Failure::from);
 
     let mut summary = vec![("Lag", count(lag(group))), ("Members", count(group.members as u64))];
-    if let Ok(Roster { state, assignor, .. }) = &roster {
+    if let Ok(ConsumerGroupDescription { state, assignor, .. }) = &description {
         summary.push(("State", state.clone()));
         summary.extend((!assignor.is_empty()).then(|| ("Assignor", preview(assignor.as_bytes()))));
     }
     Ok(html! {
         (stats(summary))
         h2 { "Members" }
-        @match &roster {
-            Ok(roster) => (members(&roster.members)),
+        @match &description {
+            Ok(description) => (members(&description.members)),
             Err(failure) => (failure.markup()),
         }
         h2 { "Committed offsets" }
-        (offsets(request, group, roster.as_ref().map_or(&[], |roster| &roster.members)))
+        (offsets(request, group, description.as_ref().map_or(&[], |description| &description.members)))
     })
 }
 
-fn members(members: &[RosterEntry]) -> Markup {
-    let row = |member: &RosterEntry| {
+fn members(members: &[MemberDescription]) -> Markup {
+    let row = |member: &MemberDescription| {
         let assignment = html! {
             @for (topic, partitions) in member.assignment.iter().take(ROWS_MAX) {
                 div { (topic_link(topic)) " " (runs(partitions)) }
@@ -105,7 +105,7 @@ fn runs(partitions: &[i32]) -> String {
 }
 
 /// Lists the partitions with the most lag first, each with the member that reads it.
-fn offsets(request: &PageRequest, group: &ConsumerGroupLag, members: &[RosterEntry]) -> Markup {
+fn offsets(request: &PageRequest, group: &ConsumerGroupLag, members: &[MemberDescription]) -> Markup {
     let mut readers = BTreeMap::new();
     for member in members {
         for (topic, partitions) in &member.assignment {

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use triune_mq::share::{
-    Ack, Acquire, Acquisition, Configure, GroupSettings, Heartbeat, Holder, Op, Piece, Reset, Rules, Settle,
-    Settlement, Start, Verdict,
+    Ack, Acknowledge, AcknowledgeType, Acquire, Acquisition, Configure, GroupSettings, Heartbeat, LockHolder,
+    OffsetRange, Op, PartitionAcks, Reset, Rules, Start,
 };
 use triune_mq::testing::Queue;
 use triune_mq::wire::ShareGroupHeartbeatRequest;
@@ -33,20 +33,23 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let partition = (queue(Arc::new(MemStore::new())).1, 0);
     let id = || "g".to_owned();
     let rules = Rules { dead_letter_topic: "t".into(), copies_records: true, ..GroupSettings::default().rules() };
-    let holder = Holder::new("m", 1);
+    let holder = LockHolder::new("m", 1);
     let subscribed_topic_names = Some(vec!["t".into()]);
     let request =
         ShareGroupHeartbeatRequest { group_id: id(), member_id: id(), subscribed_topic_names, ..Default::default() };
     let edits = [("share.auto.offset.reset".into(), Some("by_duration:P1DT2H3.5S".into()))].into();
-    let acquisitions = vec![Acquisition { partition, pieces: vec![Piece { offsets: 0..5, has_records: true }] }];
-    let acks = vec![Ack { offsets: 1..2, verdict: Verdict::Reject }, Ack { offsets: 3..5, verdict: Verdict::Release }];
+    let acquisitions = vec![Acquisition { partition, ranges: vec![OffsetRange { offsets: 0..5, has_records: true }] }];
+    let acks = vec![
+        Ack { offsets: 1..2, ack_type: AcknowledgeType::Reject },
+        Ack { offsets: 3..5, ack_type: AcknowledgeType::Release },
+    ];
     let copies = [(1, Batch::build(&[Record::default()], None).bytes().clone())].into();
-    let settlements = vec![Settlement { partition, acks, copies }];
+    let acknowledgements = vec![PartitionAcks { partition, acks, copies }];
     let ops = [
         Op::Configure(Configure { group_id: id(), edits }),
         Op::Start(Start { group_id: id(), starts: [(partition, 0)].into() }),
         Op::Acquire(Acquire { group_id: id(), holder, rules: rules.clone(), acquisitions }),
-        Op::Settle(Settle { group_id: id(), holder, rules, ends_session: false, settlements }),
+        Op::Acknowledge(Acknowledge { group_id: id(), holder, rules, ends_session: false, acknowledgements }),
         Op::Reset(Reset { group_id: id(), starts: [(partition, 2)].into(), forgotten: vec![partition.0] }),
         Op::Delete(id()),
         Op::Heartbeat(Heartbeat { request, ..Heartbeat::default() }),

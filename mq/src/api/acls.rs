@@ -17,9 +17,9 @@ use triune_member::users::{Access, Accounts, Op, Permission, Principal, Role, Us
 use super::KafkaApi;
 use super::auditing::{change_of_permissions, describe_acl};
 use super::errors::Rejection;
-use super::permissions::{CLUSTER_NAME, Need, Permissions};
-use super::recording::note_changes;
-use crate::store::permissions::{ACL_NAMESPACE, Acl, Target};
+use super::permissions::{AclOperation, CLUSTER_NAME, Permissions};
+use super::recording::record_changes;
+use crate::store::permissions::{ACL_NAMESPACE, Acl, ResourceType};
 use crate::wire::{
     AclBinding, AclDescription, AclFilter, AclResult, CreateAclsRequest, CreateAclsResponse, DeleteAclsFilterResult,
     DeleteAclsRequest, DeleteAclsResponse, DeletedAcl, DescribeAclsResource, DescribeAclsResponse, ErrorCode,
@@ -69,7 +69,7 @@ impl KafkaApi {
     }
 
     pub(super) async fn describe_acls(&self, permissions: &Permissions, filter: AclFilter) -> DescribeAclsResponse {
-        let accounts = self.read_accounts(permissions, Need::Describe).await;
+        let accounts = self.read_accounts(permissions, AclOperation::Describe).await;
         let mut resources = BTreeMap::<_, BTreeSet<_>>::new();
         for entry in accounts.iter().flat_map(|accounts| find(accounts, &filter)) {
             let AclBinding { resource_type, resource_name, pattern_type, principal, operation, .. } = entry.binding();
@@ -96,7 +96,7 @@ impl KafkaApi {
         by: &Principal,
         request: DeleteAclsRequest,
     ) -> DeleteAclsResponse {
-        let accounts = self.read_accounts(permissions, Need::Alter).await;
+        let accounts = self.read_accounts(permissions, AclOperation::Alter).await;
         let matching = |filter| accounts.iter().flat_map(|accounts| find(accounts, filter)).collect();
         let found: Vec<Vec<_>> = request.filters.iter().map(matching).collect();
         let mut by_user = BTreeMap::<_, BTreeSet<_>>::new();
@@ -149,18 +149,18 @@ impl KafkaApi {
         permissions: &Permissions,
         binding: &'a AclBinding,
     ) -> Result<(&'a str, Acl), Rejection> {
-        self.check_acl_access(permissions, Need::Alter)?;
+        self.check_acl_access(permissions, AclOperation::Alter)?;
         to_acl(binding).map_err(|reason| Rejection::new(ErrorCode::INVALID_REQUEST, reason))
     }
 
     /// Checks the cluster permission, and that authentication is enabled.
-    fn check_acl_access(&self, permissions: &Permissions, need: Need) -> Result<(), ErrorCode> {
+    fn check_acl_access(&self, permissions: &Permissions, need: AclOperation) -> Result<(), ErrorCode> {
         permissions.cluster(need)?;
         // Kafka gives the same response when it has no authorizer. MirrorMaker then skips copying ACLs.
         if self.logins.accounts().is_enabled() { Ok(()) } else { Err(ErrorCode::SECURITY_DISABLED) }
     }
 
-    async fn read_accounts(&self, permissions: &Permissions, need: Need) -> Result<Arc<Accounts>, Rejection> {
+    async fn read_accounts(&self, permissions: &Permissions, need: AclOperation) -> Result<Arc<Accounts>, Rejection> {
         self.check_acl_access(permissions, need)?;
         Ok(self.logins.read().await?.1)
     }
@@ -192,7 +192,7 @@ impl KafkaApi {
 fn audit(binding: &AclBinding, code: ErrorCode) {
     let AclBinding { principal, operation, resource_type, resource_name, pattern_type, .. } = binding;
     let target = describe_acl(principal, *operation, *resource_type, resource_name, *pattern_type == PREFIXED);
-    note_changes(change_of_permissions(target, code));
+    record_changes(change_of_permissions(target, code));
 }
 
 impl Entry<'_> {
@@ -256,13 +256,15 @@ fn to_acls(Permission { kind, key, range_end }: &Permission) -> (Vec<Acl>, bool)
         return (Acl::parse(rest, is_prefix).into_iter().filter(|_| has(Access::Read)).collect(), true);
     }
 
-    let named = Target::ALL.into_iter().find_map(|(target, _)| Some((target, key_within(target.namespace()?)?)));
+    let named = ResourceType::ALL.into_iter().find_map(|(target, _)| Some((target, key_within(target.namespace()?)?)));
     let Some((target, name)) = named else { return (Vec::new(), false) };
-    let needs: &[Need] = match target {
-        _ if *kind == Permission::READ_WRITE => &[Need::All],
-        Target::Topic => &[Need::Read, Need::Write, Need::Create, Need::DescribeConfigs],
-        Target::Group => &[Need::Read, Need::Delete, Need::DescribeConfigs],
-        _ => &[Need::Write, Need::Describe],
+    let needs: &[AclOperation] = match target {
+        _ if *kind == Permission::READ_WRITE => &[AclOperation::All],
+        ResourceType::Topic => {
+            &[AclOperation::Read, AclOperation::Write, AclOperation::Create, AclOperation::DescribeConfigs]
+        }
+        ResourceType::Group => &[AclOperation::Read, AclOperation::Delete, AclOperation::DescribeConfigs],
+        _ => &[AclOperation::Write, AclOperation::Describe],
     };
     let needs = needs.iter().filter(|need| target.follows_from(**need, has));
     (needs.map(|&need| Acl { target, name: String::from_utf8_lossy(name).into(), is_prefix, need }).collect(), false)
@@ -271,9 +273,9 @@ fn to_acls(Permission { kind, key, range_end }: &Permission) -> (Vec<Acl>, bool)
 /// Returns the user and the ACL, or why it cannot be honoured.
 fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
     let AclBinding { resource_name: name, pattern_type, .. } = binding;
-    let target = Target::ALL.into_iter().find(|(target, _)| *target as i8 == binding.resource_type);
+    let target = ResourceType::ALL.into_iter().find(|(target, _)| *target as i8 == binding.resource_type);
     let (target, _) = target.ok_or("an ACL must be for a topic, a group, a transactional id or the cluster")?;
-    let need = Need::ALL.into_iter().find(|(need, _)| *need as i8 == binding.operation);
+    let need = AclOperation::ALL.into_iter().find(|(need, _)| *need as i8 == binding.operation);
     let (need, _) = need.ok_or("the operation is not supported")?;
     let user = binding.principal.strip_prefix(USER).filter(|user| !user.is_empty());
     let user = user.ok_or("the principal must have the form User:<name>")?;
@@ -285,7 +287,7 @@ fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
         (user.contains("CN="), "a certificate's user is its common name alone, as in User:ann"),
         (![LITERAL, PREFIXED].contains(pattern_type), "the pattern type must be LITERAL or PREFIXED"),
         (name.is_empty(), "the name of the resource is empty"),
-        (target == Target::Cluster && name != CLUSTER_NAME, "the name of the cluster is kafka-cluster"),
+        (target == ResourceType::Cluster && name != CLUSTER_NAME, "the name of the cluster is kafka-cluster"),
         (!target.takes(need), "this operation on the cluster needs the role root; grant it with etcdctl"),
     ];
     if let Some((_, reason)) = rejections.into_iter().find(|(applies, _)| *applies) {
@@ -299,8 +301,8 @@ fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
 
 /// Encodes an ACL as a permission on the key `.triune/<namespace>/<target>/<need>/<name>`, or on that prefix.
 fn to_permission(Acl { target, name, is_prefix, need }: &Acl) -> Permission {
-    let target = Target::ALL.iter().find(|(it, _)| it == target).map_or("", |(_, word)| word);
-    let need = Need::ALL.iter().find(|(it, _)| it == need).map_or("", |(_, word)| word);
+    let target = ResourceType::ALL.iter().find(|(it, _)| it == target).map_or("", |(_, word)| word);
+    let need = AclOperation::ALL.iter().find(|(it, _)| it == need).map_or("", |(_, word)| word);
     let key = format!(".triune/{ACL_NAMESPACE}/{target}/{need}/{name}").into_bytes();
     // No byte of UTF-8 is 255, so the addition cannot overflow.
     let successor = key.split_last().map(|(last, rest)| [rest, &[last + 1]].concat());

@@ -26,10 +26,10 @@ use crate::{Admission, Append, BATCH_BYTES_DEFAULT, Batch, Setting, Settings};
 
 /// A cache of topic settings, which saves each Produce a call. Any topic change invalidates it.
 #[derive(Debug, Default)]
-pub(super) struct TopicSettings(Mutex<Known>);
+pub(super) struct TopicSettings(Mutex<SettingsCache>);
 
 #[derive(Debug, Default)]
-struct Known {
+struct SettingsCache {
     /// Counts invalidations, so that a response from before one is not cached after it.
     generation: u64,
     by_name: ByName,

@@ -11,7 +11,7 @@ use triune_member::placement::DATA_VOTERS;
 use super::KafkaApi;
 use super::errors::Rejection;
 use super::partitions::AlterMode;
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use crate::wire::{
     AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, CreatableTopic, CreatePartitionsTopic,
     ErrorCode, ReassignablePartition, ReassignedPartition, ReassignedTopic,
@@ -142,7 +142,7 @@ impl KafkaApi {
         let allow_replication_factor_change = request.allow_replication_factor_change;
         let mut response =
             AlterPartitionReassignmentsResponse { allow_replication_factor_change, ..Default::default() };
-        if let Err(code) = permissions.cluster(Need::Alter) {
+        if let Err(code) = permissions.cluster(AclOperation::Alter) {
             response.error_code = self.metrics.count(code);
             return response;
         }

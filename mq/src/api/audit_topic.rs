@@ -11,7 +11,7 @@ use triune_member::api::{Consistency, FIRST_GROUP, RequestError};
 use super::KafkaApi;
 use super::errors::{Kind, Rejection};
 use super::offsets_topic::ViewFetch;
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use crate::wire::{FetchPartition, FetchResponse, FetchableTopicResponse};
 use crate::{AUDIT_TOPIC, Batch, Fetched, FoundOffset, OffsetTarget, QueueError, Record};
 
@@ -58,7 +58,7 @@ impl KafkaApi {
         wanted: &FetchPartition,
         share: usize,
     ) -> Result<Fetched, Rejection> {
-        permissions.topic(Need::Read, AUDIT_TOPIC)?;
+        permissions.topic(AclOperation::Read, AUDIT_TOPIC)?;
         let offset = u64::try_from(wanted.fetch_offset).or(Err(QueueError::OffsetOutOfRange))?;
         let bytes_max = share.min(wanted.partition_max_bytes.try_into().unwrap_or(0));
         let read = |consistency| self.audit_page(wanted.partition, AuditFrom::Offset(offset), bytes_max, consistency);

@@ -15,7 +15,7 @@ use triune_member::store::Ops;
 
 use crate::consumer_group::ConsumerGroupReply;
 use crate::share::ShareReply;
-use crate::store::permissions::{Need, Target};
+use crate::store::permissions::{AclOperation, ResourceType};
 use crate::store::{Op, QueueReply};
 use crate::wire::{ErrorCode, OffsetCommitRequest, OffsetCommitResponseTopic};
 use crate::{DeleteRecords, NewTopic, QuotaChange, Setting, SettingEdit, TopicChange, consumer_group, share};
@@ -126,8 +126,10 @@ pub(super) fn change_of_permissions(target: String, code: ErrorCode) -> Option<C
 
 /// Describes an ACL. The name of a prefix ends with `*`.
 pub(super) fn describe_acl(principal: &str, operation: i8, resource_type: i8, name: &str, is_prefix: bool) -> String {
-    let need = Need::ALL.into_iter().find(|(need, _)| *need as i8 == operation).map_or("unknown", |(_, word)| word);
-    let target = Target::ALL.into_iter().find(|(it, _)| *it as i8 == resource_type).map_or("unknown", |(_, word)| word);
+    let need =
+        AclOperation::ALL.into_iter().find(|(need, _)| *need as i8 == operation).map_or("unknown", |(_, word)| word);
+    let target =
+        ResourceType::ALL.into_iter().find(|(it, _)| *it as i8 == resource_type).map_or("unknown", |(_, word)| word);
     format!("{need} on {target} {name}{} for {principal}", if is_prefix { "*" } else { "" })
 }
 

@@ -10,8 +10,8 @@ use triune_member::api::RequestError;
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Results, all_rejected, merge};
-use super::produce::Author;
-use super::transactions::transaction_answer;
+use super::produce::BatchSource;
+use super::transactions::transaction_result;
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::requests;
 use crate::store::routing::{Join, JoinStep, NOT_JOINED};
@@ -34,7 +34,7 @@ impl KafkaApi {
         }
         // There is no join if none of the batches is transactional. They are then appended without a sender.
         let Some(mut join) = Join::of_appends(self.layout(), group, sender, &appends) else {
-            return self.append(group, Author::Alone(None), appends).await;
+            return self.append(group, BatchSource::Alone(None), appends).await;
         };
 
         match self.join_branch(&mut join).await {
@@ -53,7 +53,7 @@ impl KafkaApi {
             failure => return vec![Err(for_produce(code_of(failure)).into()); appends.len()],
         }
 
-        let mut results = self.append(group, Author::Alone(Some(sender)), appends).await;
+        let mut results = self.append(group, BatchSource::Alone(Some(sender)), appends).await;
         let rejected = results.iter_mut().filter_map(|result| result.as_mut().err());
         let rejected: Vec<_> = rejected.filter(|rejection| rejection.code == NOT_JOINED).collect();
         if !rejected.is_empty() {
@@ -80,8 +80,8 @@ impl KafkaApi {
     /// Makes the calls that `join` requires, and returns its first step that is not a call.
     async fn join_branch(&self, join: &mut Join) -> JoinStep {
         let mut step = join.start();
-        while let JoinStep::Ask(group, call) = step {
-            step = join.answered(self.call_in(group, call, LEADER_WAIT_MAX).await);
+        while let JoinStep::Call(group, call) = step {
+            step = join.on_response(self.call_in(group, call, LEADER_WAIT_MAX).await);
         }
         step
     }
@@ -93,7 +93,7 @@ impl KafkaApi {
     }
 
     async fn log_transaction(&self, op: Op) -> TransactionReply {
-        transaction_answer(self.write(requests::change_transaction(op)).await)
+        transaction_result(self.write(requests::change_transaction(op)).await)
     }
 }
 
@@ -108,7 +108,7 @@ fn code_of(failure: JoinStep) -> ErrorCode {
 
 /// Returns the error in the coordinator's response. If it has none, the producer is valid and has only failed to join.
 fn failure_of(result: Result<TransactionReply, RequestError>) -> ErrorCode {
-    if let TransactionReply::Failed(code) = transaction_answer(result) { code } else { NOT_JOINED }
+    if let TransactionReply::Failed(code) = transaction_result(result) { code } else { NOT_JOINED }
 }
 
 /// Producers do not expect a coordinator's errors in a Produce response.

@@ -14,7 +14,7 @@ use super::KafkaApi;
 use super::configs::{Described, Omitted, Source, Type, check_request, describe_setting, described, edit};
 use super::errors::{Rejection, Results};
 use super::partitions::AlterMode;
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use crate::store::{limits, requests};
 use crate::wire::{AlterableConfig, ErrorCode, IncrementalAlterConfigsResource};
 use crate::{BrokerChange, BrokerSettings, NewTopic, Setting, Settings};
@@ -35,7 +35,7 @@ impl KafkaApi {
         permissions: &Permissions,
         broker: &str,
     ) -> Result<Vec<Described>, Rejection> {
-        permissions.cluster(Need::DescribeConfigs)?;
+        permissions.cluster(AclOperation::DescribeConfigs)?;
         self.check_broker(broker)?;
         let all = self.broker_settings().await?;
 
@@ -66,7 +66,7 @@ impl KafkaApi {
         omitted: Omitted,
     ) -> Result<BrokerChange, Rejection> {
         let broker = &resource.resource_name;
-        permissions.cluster(Need::AlterConfigs)?;
+        permissions.cluster(AclOperation::AlterConfigs)?;
         self.check_broker(broker)?;
         check_request(&resource.configs)?;
 

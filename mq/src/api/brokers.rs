@@ -21,8 +21,8 @@ use triune_transport::{GroupId, NodeId};
 
 use super::errors::Rejection;
 use super::frames::Closed;
-use super::listing::Holders;
-use super::permissions::{Need, Permissions};
+use super::listing::ReplicaHosts;
+use super::permissions::{AclOperation, Permissions};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::requests;
 use crate::wire::{
@@ -56,12 +56,12 @@ impl Brokers {
 
 impl KafkaApi {
     /// Returns the members that host each group, with the leaders that `brokers` names.
-    pub(super) fn all_holders(&self, brokers: &Brokers) -> BTreeMap<GroupId, Holders> {
+    pub(super) fn all_replica_hosts(&self, brokers: &Brokers) -> BTreeMap<GroupId, ReplicaHosts> {
         let global = self.global_groups().map(|group| (group, Some(brokers.leader_of(group).node_id)));
         let leaders = global.chain(brokers.data_leaders.clone());
         let topology = self.member_client.topology();
         let topology = topology.borrow();
-        leaders.map(|(group, leader)| (group, self.holders(&topology, group, leader, &brokers.silent))).collect()
+        leaders.map(|(group, leader)| (group, self.replica_hosts(&topology, group, leader, &brokers.silent))).collect()
     }
 
     /// Waits until the member runs and knows the users, the queue's groups and itself. The port opens before that.
@@ -91,8 +91,8 @@ impl KafkaApi {
         let mut candidates = all.iter().filter(|(node, _)| !topology.stuck.contains(node)).cycle();
         // The substitute of an isolated member changes every second, so that a client tries each member.
         let turn = self.opened.elapsed().as_secs() as usize % all.len();
-        let is_cut_off = self.global_groups().any(|group| topology.not_following.contains(&group));
-        let substitute = if is_cut_off { candidates.nth(turn).unwrap_or(own) } else { own };
+        let is_isolated = self.global_groups().any(|group| topology.not_following.contains(&group));
+        let substitute = if is_isolated { candidates.nth(turn).unwrap_or(own) } else { own };
 
         // A probed leader is advertised if it responded. Groups in which this member may lag are not probed, because
         // the read would fail anyway. For those, a connection to the leader is enough.
@@ -129,11 +129,11 @@ impl KafkaApi {
         // asks every broker would get those lists twice.
         let other = brokers.all.iter().find(|broker| broker.node_id != brokers.preferred.node_id);
         let alias = |node_id| MetadataResponseBroker { node_id, ..other.unwrap_or(&brokers.preferred).clone() };
-        self.removed_lately().await.into_iter().map(alias).collect()
+        self.recently_removed().await.into_iter().map(alias).collect()
     }
 
     /// Lists the ids of the brokers whose removal this member learned of within [`REMOVED_LISTED_FOR`].
-    pub(super) async fn removed_lately(&self) -> Vec<i32> {
+    pub(super) async fn recently_removed(&self) -> Vec<i32> {
         let Ok(ordinals) = self.member_client.ask(calls::removed_ordinals()).await else {
             return Vec::new();
         };
@@ -151,7 +151,7 @@ impl KafkaApi {
 
     /// Whether this is the one member that lists consumer groups and transactions. Clients query every broker and
     /// concatenate the responses, so the others must return empty lists.
-    pub(super) async fn answers_lists(&self) -> bool {
+    pub(super) async fn serves_lists(&self) -> bool {
         self.brokers().await.is_none_or(|brokers| brokers.preferred.node_id == brokers.own_id)
     }
 
@@ -217,8 +217,8 @@ impl KafkaApi {
         let brokers = self.brokers().await;
         let broker = |key: &str| {
             match request.key_type {
-                CONSUMER_GROUP => permissions.consumer_group(Need::Describe, key)?,
-                TRANSACTION => permissions.transactional_id(Need::Describe, key)?,
+                CONSUMER_GROUP => permissions.consumer_group(AclOperation::Describe, key)?,
+                TRANSACTION => permissions.transactional_id(AclOperation::Describe, key)?,
                 _ => return Err(ErrorCode::INVALID_REQUEST.into()),
             }
             let brokers = brokers.as_ref().ok_or(ErrorCode::COORDINATOR_NOT_AVAILABLE)?;
@@ -260,7 +260,7 @@ impl KafkaApi {
             let leader = leader?;
             // Any query will do, because a linearizable read needs a response from the leader.
             let probe = requests::layout().linearizable();
-            Some((leader, self.call_in(group, probe, LEADER_ANSWERS_WITHIN).await.is_ok()))
+            Some((leader, self.call_in(group, probe, PROBE_TIMEOUT).await.is_ok()))
         });
         join_all(probes).await.into_iter().flatten().collect()
     }
@@ -319,7 +319,7 @@ fn cluster_id(topology: &Topology) -> String {
 
 /// How long a probe waits before this member advertises itself instead of the leader. A mistake only costs the client a
 /// hop.
-const LEADER_ANSWERS_WITHIN: Duration = Duration::from_millis(300);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a removed broker is listed. By default, librdkafka forgets a coordinator that is unused for 15 minutes.
 const REMOVED_LISTED_FOR: Duration = Duration::from_secs(20 * 60);
 // The key types of FindCoordinator.

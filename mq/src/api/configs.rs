@@ -9,7 +9,7 @@ use futures_util::stream::{self, StreamExt as _};
 use super::KafkaApi;
 use super::errors::{Kind, Rejection, Results, lookup_name, topics_of};
 use super::partitions::AlterMode;
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use crate::store::requests;
 use crate::wire::{
     AlterConfigsRequest, AlterConfigsResourceResponse, AlterConfigsResponse, AlterableConfig, CreatableTopicConfig,
@@ -72,7 +72,7 @@ impl KafkaApi {
         let synonyms = request.include_synonyms;
         let results: Vec<_> =
             resources.map(|(it, topic)| self.describe_resource(permissions, it, topic, synonyms)).collect();
-        let results = stream::iter(results).buffered(READS_AT_ONCE).collect().await;
+        let results = stream::iter(results).buffered(CONCURRENT_READS_MAX).collect().await;
         DescribeConfigsResponse { throttle_time_ms: 0, results }
     }
 
@@ -133,7 +133,7 @@ impl KafkaApi {
     ) -> DescribeConfigsResult {
         let DescribeConfigsResource { resource_type, resource_name, configuration_keys } = resource;
         let found = match resource_type {
-            RESOURCE_TOPIC => check_topic(permissions, Need::DescribeConfigs, &resource_name)
+            RESOURCE_TOPIC => check_topic(permissions, AclOperation::DescribeConfigs, &resource_name)
                 .and(topic)
                 .map(|it| describe(&it.settings)),
             RESOURCE_GROUP => Box::pin(self.describe_group_configs(permissions, &resource_name)).await,
@@ -165,7 +165,7 @@ impl KafkaApi {
         if resource.resource_type != RESOURCE_TOPIC {
             return Err(no_settings());
         }
-        check_topic(permissions, Need::AlterConfigs, &resource.resource_name)?;
+        check_topic(permissions, AclOperation::AlterConfigs, &resource.resource_name)?;
         check_request(&resource.configs)?;
         let mut all = Vec::new();
         if omitted == Omitted::Reset {
@@ -292,7 +292,7 @@ fn describe(settings: &Settings) -> Vec<Described> {
     Setting::ALL.iter().map(|setting| describe_setting(setting.name(), *setting, settings)).collect()
 }
 
-fn check_topic(permissions: &Permissions, need: Need, name: &str) -> Result<(), Rejection> {
+fn check_topic(permissions: &Permissions, need: AclOperation, name: &str) -> Result<(), Rejection> {
     permissions.topic(need, name)?;
     Ok(check_topic_name(name)?)
 }
@@ -318,4 +318,4 @@ fn no_settings() -> Rejection {
 
 /// The maximum number of resources that are described concurrently. Each share group and each broker takes a
 /// linearizable read.
-const READS_AT_ONCE: usize = 64;
+const CONCURRENT_READS_MAX: usize = 64;

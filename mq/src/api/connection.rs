@@ -31,9 +31,9 @@ use super::errors::without_storage_error;
 use super::frames::{Closed, Frames, frame_bytes_max};
 use super::offsets_topic::ViewFetch;
 use super::permissions::Permissions;
-use super::pipeline_order::{Line, PipelineOrder};
+use super::pipeline_order::{PipelineChain, PipelineOrder};
 use super::session::Session;
-use super::throttle::{Bucket, Turn, WAIT_MAX};
+use super::throttle::{QuotaBucket, QuotaPermit, WAIT_MAX};
 use super::topic_ids::unnamed;
 use super::{KafkaApi, recording, request_stamp};
 use crate::store::limits;
@@ -54,8 +54,8 @@ pub(super) struct Connection<'a, S> {
     /// any request other than a Fetch or a login.
     members_down: Option<Vec<NodeId>>,
     /// The current request's turn under its quota. A large request waits for it before it is read.
-    turn: Option<Turn>,
-    pipelines: Line,
+    turn: Option<QuotaPermit>,
+    pipelines: PipelineChain,
     stop: watch::Receiver<bool>,
 }
 
@@ -64,7 +64,7 @@ pub(super) struct Connection<'a, S> {
 struct Output<'a> {
     writer: Writer,
     /// The responses' share of the budget for fetched records.
-    room: Option<SemaphorePermit<'a>>,
+    reservation: Option<SemaphorePermit<'a>>,
 }
 
 /// Produce requests that are served together.
@@ -110,7 +110,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             slot: client.slot.clone(),
             members_down: Some(Vec::new()),
             turn: None,
-            pipelines: Line::default(),
+            pipelines: PipelineChain::default(),
             stop,
         }
     }
@@ -183,7 +183,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             connection.before_response(request_stamp::now(self.kafka), || self.frames.is_quiet())
         });
 
-        let sent = self.frames.write(&self.output.writer, self.output.room.take()).await?;
+        let sent = self.frames.write(&self.output.writer, self.output.reservation.take()).await?;
         self.kafka.metrics.sent_bytes.inc_by(sent as u64);
         self.output.writer.clear();
         outcome
@@ -336,7 +336,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         has_lost_member
     }
 
-    async fn wait_for_quota(&mut self, header: &RequestHeader, request: &Request) -> Result<Turn, Closed> {
+    async fn wait_for_quota(&mut self, header: &RequestHeader, request: &Request) -> Result<QuotaPermit, Closed> {
         // With acks=0, a producer may close its connection as soon as it has sent its records.
         let awaits_response = !matches!(request, Request::Produce(ProduceRequest { acks: 0, .. }));
         tokio::select! {
@@ -352,7 +352,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         &mut self,
         header: RequestHeader,
         request: ProduceRequest,
-        bucket: Option<Bucket>,
+        bucket: Option<QuotaBucket>,
     ) -> Result<(), Closed> {
         // An error closes the connection only after the responses to the requests before it.
         let mut ending = Ok(());
@@ -360,7 +360,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         let first = self.gather_pipeline(header.clone(), request, bucket.as_ref(), &mut ending)?;
         pipelines.push(first.bytes, first.serve(self.kafka));
         loop {
-            let may_overlap = ending.is_ok() && bucket.is_none() && self.is_unhindered(&header);
+            let may_overlap = ending.is_ok() && bucket.is_none() && self.can_skip_checks(&header);
             let due = pipelines.next_pipeline_due().filter(|_| may_overlap);
             let served = tokio::select! {
                 biased;
@@ -402,7 +402,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         &mut self,
         header: RequestHeader,
         request: ProduceRequest,
-        bucket: Option<&Bucket>,
+        bucket: Option<&QuotaBucket>,
         ending: &mut Result<(), Closed>,
     ) -> Result<ProducePipeline, Closed> {
         let permissions = authorize(&mut self.session, ApiKey::Produce);
@@ -461,14 +461,14 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     }
 
     /// Whether a further request like this one may skip `serve_next`, which handles quotas, shutdown and token expiry.
-    fn is_unhindered(&self, header: &RequestHeader) -> bool {
+    fn can_skip_checks(&self, header: &RequestHeader) -> bool {
         !*self.stop.borrow()
             && !self.session.has_expired()
             && self.kafka.throttle.bucket(&self.session.principal.name, header).is_none()
     }
 
     /// Counts a request's records against its quota, if it has one. Returns the throttle time in ms.
-    fn charge_produce(&self, bucket: Option<&Bucket>, request: &ProduceRequest) -> i32 {
+    fn charge_produce(&self, bucket: Option<&QuotaBucket>, request: &ProduceRequest) -> i32 {
         let Some(bucket) = bucket else { return 0 };
         self.kafka.charge(bucket.clone(), record_bytes(request))
     }
@@ -517,8 +517,8 @@ impl<F: Future<Output = ServedPipeline>> PipelineQueue<F> {
 
     /// When the next pipeline may start. `None` while the queue is full.
     fn next_pipeline_due(&self) -> Option<Instant> {
-        let has_room = self.serving.len() < PIPELINES_MAX && self.bytes < PIPELINES_BYTES_MAX;
-        has_room.then(|| self.newest_began + OVERLAP_AFTER)
+        let has_capacity = self.serving.len() < PIPELINES_MAX && self.bytes < PIPELINES_BYTES_MAX;
+        has_capacity.then(|| self.newest_began + OVERLAP_AFTER)
     }
 
     /// Serves the pipelines until the oldest has its responses, and removes it. Cancel safe.
@@ -557,8 +557,8 @@ fn record_bytes(request: &ProduceRequest) -> usize {
 }
 
 /// Waits until the quota of `user` lets this request pass.
-async fn wait_for_turn(kafka: &KafkaApi, user: &[u8], header: &RequestHeader) -> Result<Turn, Closed> {
-    let Some(bucket) = kafka.throttle.bucket(user, header) else { return Ok(Turn::default()) };
+async fn wait_for_turn(kafka: &KafkaApi, user: &[u8], header: &RequestHeader) -> Result<QuotaPermit, Closed> {
+    let Some(bucket) = kafka.throttle.bucket(user, header) else { return Ok(QuotaPermit::default()) };
     let applies = || kafka.throttle.bucket(user, header).as_ref() == Some(&bucket);
     timeout(WAIT_MAX, kafka.throttle.wait(&bucket, applies)).await.or(Err(Closed::OverQuota))
 }
@@ -569,7 +569,7 @@ async fn dispatch<'a>(
     session: &mut Session<'_>,
     header: &RequestHeader,
     request: Request,
-    Output { writer: out, room }: &mut Output<'a>,
+    Output { writer: out, reservation }: &mut Output<'a>,
 ) -> Result<(), Closed> {
     let began = Instant::now();
     let version = header.version;
@@ -616,7 +616,7 @@ async fn dispatch<'a>(
             // TxnOffsetCommit fails, which makes it look for the real one.
             let is_first = !session.has_sent_offsets;
             session.has_sent_offsets = true;
-            let redirects = is_first && session.is_librdkafka && !kafka.removed_lately().await.is_empty();
+            let redirects = is_first && session.is_librdkafka && !kafka.recently_removed().await.is_empty();
             out.response(header, &kafka.txn_offset_commit(permissions, request, version, redirects).await)
         }
         Request::EndTxn(request) => {
@@ -646,7 +646,7 @@ async fn dispatch<'a>(
             out.response(header, &kafka.init_transactions(permissions, request, version).await)
         }
         Request::InitProducerId(_) => out.response(header, &kafka.init_producer_id(permissions).await),
-        Request::Fetch(request) => out.response(header, &fetch(kafka, session, header, request, room).await?),
+        Request::Fetch(request) => out.response(header, &fetch(kafka, session, header, request, reservation).await?),
         Request::FetchOrder(request) => out.response(header, &kafka.fetch_order(permissions, request).await),
         Request::ListOffsets(request) => out.response(header, &kafka.list_offsets(permissions, request).await),
         Request::JoinGroup(request) => {
@@ -717,7 +717,7 @@ async fn dispatch<'a>(
         // The futures of these two are large, and are boxed. Otherwise the task of every connection would grow to their
         // size.
         Request::ShareFetch(request) => {
-            out.response(header, &Box::pin(share_fetch(kafka, session, header, request, room)).await)
+            out.response(header, &Box::pin(share_fetch(kafka, session, header, request, reservation)).await)
         }
         Request::ShareAcknowledge(request) => {
             out.response(header, &Box::pin(kafka.share_acknowledge(permissions, request)).await)
@@ -742,7 +742,7 @@ async fn fetch<'a>(
     session: &mut Session<'_>,
     header: &RequestHeader,
     mut request: FetchRequest,
-    room: &mut Option<SemaphorePermit<'a>>,
+    reservation: &mut Option<SemaphorePermit<'a>>,
 ) -> Result<FetchResponse, Closed> {
     let bucket = kafka.throttle.bucket(&session.principal.name, header);
     if let Some(bucket) = &bucket {
@@ -753,7 +753,7 @@ async fn fetch<'a>(
     let ids = kafka.name_topics(unnamed(request.topics.iter_mut().map(|it| (it.topic_id, &mut it.topic)))).await;
     let view = ViewFetch::take(&mut request, crate::OFFSETS_TOPIC);
     let audit_view = ViewFetch::take(&mut request, crate::AUDIT_TOPIC);
-    let response = kafka.fetch(&authorize(session, header.key)?, request, room).await;
+    let response = kafka.fetch(&authorize(session, header.key)?, request, reservation).await;
     let permissions = authorize(session, header.key)?;
     let mut response = kafka.without_revoked(&permissions, response);
     if let Some(view) = view.filter(|_| response.error_code == ErrorCode::NONE) {
@@ -765,7 +765,7 @@ async fn fetch<'a>(
     for topic in &response.responses {
         let bytes = topic.partitions.iter().flat_map(|partition| &partition.records.0).map(Bytes::len).sum();
         if bytes > 0 {
-            recording::note_topic(&kafka.recorder, &topic.topic, bytes);
+            recording::record_topic(&kafka.recorder, &topic.topic, bytes);
         }
     }
     ids.restore_fetched(&mut response);
@@ -787,9 +787,9 @@ async fn share_fetch<'a>(
     session: &mut Session<'_>,
     header: &RequestHeader,
     request: ShareFetchRequest,
-    room: &mut Option<SemaphorePermit<'a>>,
+    reservation: &mut Option<SemaphorePermit<'a>>,
 ) -> ShareFetchResponse {
-    let mut response = kafka.share_fetch(session, request, room).await;
+    let mut response = kafka.share_fetch(session, request, reservation).await;
     if let Some(bucket) = kafka.throttle.bucket(&session.principal.name, header) {
         let records = response.responses.iter().flat_map(|topic| &topic.partitions).flat_map(|it| &it.records.0);
         response.throttle_time_ms = kafka.charge(bucket, records.map(Bytes::len).sum());
@@ -987,7 +987,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pipeline_goes_on_while_the_client_does_not_read_an_earlier_response() {
+    async fn a_pipeline_continues_while_the_client_does_not_read_an_earlier_response() {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let (port, mut writes) = mpsc::unbounded_channel();
         kafka.member_client.connect(Box::new(Writes(port)));

@@ -13,8 +13,8 @@ use triune_member::api::RequestError;
 
 use super::auditing::OffsetResets;
 use super::errors::{Kind, code_of};
-use super::permissions::{Need, Permissions};
-use super::recording::note_changes;
+use super::permissions::{AclOperation, Permissions};
+use super::recording::record_changes;
 use super::topic_ids::unnamed;
 use super::topics::distinct;
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
@@ -69,16 +69,18 @@ impl KafkaApi {
     /// generation.
     pub(super) async fn heartbeat(&self, permissions: &Permissions, request: HeartbeatRequest) -> HeartbeatResponse {
         let group = self.group_of_name(&request.group_id);
-        let error_code = if let Err(code) = permissions.consumer_group(Need::Read, &request.group_id) {
+        let error_code = if let Err(code) = permissions.consumer_group(AclOperation::Read, &request.group_id) {
             self.metrics.count(code)
         } else if self.known_leader(group).is_some() {
             // A separate task, so that a slow leader still gets the heartbeat after the client has its response.
             let member_client = Arc::clone(&self.member_client);
             let QueueCall { call, response } = requests::heartbeat(request);
             let task =
-                tokio::spawn(async move { super::call_patiently(&member_client, group, call, LEADER_WAIT_MAX).await });
+                tokio::spawn(
+                    async move { super::call_with_retries(&member_client, group, call, LEADER_WAIT_MAX).await },
+                );
             match timeout(HEARTBEAT_WAIT_MAX, task).await {
-                Ok(Ok(answer)) => self.count_reply_code(&consumer_group_answer(answer.map(response))),
+                Ok(Ok(answer)) => self.count_reply_code(&consumer_group_result(answer.map(response))),
                 // The leader is slow. That counts as success, as a missing leader does.
                 _ => ErrorCode::NONE,
             }
@@ -124,7 +126,7 @@ impl KafkaApi {
         request: ConsumerGroupDescribeRequest,
     ) -> ConsumerGroupDescribeResponse {
         let answers = self.for_each_consumer_group(request.group_ids, |id| {
-            permissions.consumer_group(Need::Describe, &id)?;
+            permissions.consumer_group(AclOperation::Describe, &id)?;
             Ok(requests::read_consumer_group(Query::DescribeConsumers(id)).linearizable())
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| {
@@ -137,7 +139,8 @@ impl KafkaApi {
                     let assignments = group.members.iter().flat_map(|it| [&it.assignment, &it.target_assignment]);
                     let assigned = assignments.flat_map(|it| &it.topic_partitions).map(|topic| &topic.topic_name);
                     let named = group.members.iter().flat_map(|it| &it.subscribed_topic_names);
-                    let allowed = named.chain(assigned).try_for_each(|name| permissions.topic(Need::Describe, name));
+                    let allowed =
+                        named.chain(assigned).try_for_each(|name| permissions.topic(AclOperation::Describe, name));
                     let Err(code) = allowed else {
                         return group;
                     };
@@ -183,7 +186,7 @@ impl KafkaApi {
             ConsumerGroupReply::Committed(topics) => topics,
             other => request.results(|_, _| self.count_reply_code(&other)),
         };
-        note_changes(resets.find(&request, &topics));
+        record_changes(resets.find(&request, &topics));
         topics.extend(denied);
         ids.restore_committed(&mut topics);
         OffsetCommitResponse { throttle_time_ms: 0, topics }
@@ -195,9 +198,11 @@ impl KafkaApi {
         permissions: &Permissions,
         request: &mut OffsetCommitRequest,
     ) -> Vec<OffsetCommitResponseTopic> {
-        let group = permissions.consumer_group(Need::Read, &request.group_id);
-        let topics =
-            request.topics.extract_if(.., |topic| permissions.topic(Need::Read, &topic.name).is_err()).collect();
+        let group = permissions.consumer_group(AclOperation::Read, &request.group_id);
+        let topics = request
+            .topics
+            .extract_if(.., |topic| permissions.topic(AclOperation::Read, &topic.name).is_err())
+            .collect();
         let code = group.err().unwrap_or(ErrorCode::TOPIC_AUTHORIZATION_FAILED);
         OffsetCommitRequest { topics, ..Default::default() }.results(|_, _| self.metrics.count(code))
     }
@@ -264,7 +269,7 @@ impl KafkaApi {
 
     /// Reads the committed offsets of one consumer group.
     async fn offsets_of(&self, permissions: &Permissions, request: OffsetFetchRequest) -> OffsetFetchResponse {
-        let answer = match permissions.consumer_group(Need::Describe, &request.group_id) {
+        let answer = match permissions.consumer_group(AclOperation::Describe, &request.group_id) {
             Ok(()) => self.read_consumer_group(Query::Offsets(request.clone())).await,
             Err(code) => ConsumerGroupReply::Code(code),
         };
@@ -272,11 +277,12 @@ impl KafkaApi {
             ConsumerGroupReply::Offsets(topics) => (topics, ErrorCode::NONE),
             other => (Vec::new(), self.count_reply_code(&other)),
         };
-        topics.retain(|topic| permissions.topic(Need::Describe, &topic.name).is_ok());
+        topics.retain(|topic| permissions.topic(AclOperation::Describe, &topic.name).is_ok());
 
         for topic in request.topics.into_iter().flatten() {
             // Version 1 has no code for the whole response, so an error is repeated for each partition.
-            let Err(error_code) = error_code.into_result().and(permissions.topic(Need::Describe, &topic.name)) else {
+            let Err(error_code) = error_code.into_result().and(permissions.topic(AclOperation::Describe, &topic.name))
+            else {
                 continue;
             };
             let failed = |partition_index| OffsetFetchResponsePartition {
@@ -296,11 +302,13 @@ impl KafkaApi {
         permissions: &Permissions,
         mut request: OffsetDeleteRequest,
     ) -> OffsetDeleteResponse {
-        let denied: Vec<_> =
-            request.topics.extract_if(.., |topic| permissions.topic(Need::Read, &topic.name).is_err()).collect();
-        let answer = match permissions.consumer_group(Need::Delete, &request.group_id) {
+        let denied: Vec<_> = request
+            .topics
+            .extract_if(.., |topic| permissions.topic(AclOperation::Read, &topic.name).is_err())
+            .collect();
+        let answer = match permissions.consumer_group(AclOperation::Delete, &request.group_id) {
             Ok(()) => {
-                consumer_group_answer(self.write(requests::change_consumer_group(Op::DeleteOffsets(request))).await)
+                consumer_group_result(self.write(requests::change_consumer_group(Op::DeleteOffsets(request))).await)
             }
             Err(code) => ConsumerGroupReply::Code(code),
         };
@@ -333,10 +341,10 @@ impl KafkaApi {
         }
 
         // Clients query every broker and concatenate the lists, so only one broker returns any.
-        if !self.answers_lists().await {
+        if !self.serves_lists().await {
             groups.clear();
         }
-        groups.retain(|group| permissions.consumer_group(Need::Describe, &group.group_id).is_ok());
+        groups.retain(|group| permissions.consumer_group(AclOperation::Describe, &group.group_id).is_ok());
         let states: BTreeSet<_> = request.states_filter.iter().map(|state| state.to_lowercase()).collect();
         groups.retain(|group| states.is_empty() || states.contains(&group.group_state.to_lowercase()));
         let types: BTreeSet<_> = request.types_filter.iter().map(|name| name.to_lowercase()).collect();
@@ -351,7 +359,7 @@ impl KafkaApi {
         version: i16,
     ) -> DescribeGroupsResponse {
         let answers = self.for_each_consumer_group(request.groups, |id| {
-            permissions.consumer_group(Need::Describe, &id)?;
+            permissions.consumer_group(AclOperation::Describe, &id)?;
             Ok(requests::read_consumer_group(Query::Describe(id)).linearizable())
         });
         let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
@@ -374,7 +382,7 @@ impl KafkaApi {
         request: DeleteGroupsRequest,
     ) -> DeleteGroupsResponse {
         let answers = self.for_each_consumer_group(request.groups_names, |id| {
-            permissions.consumer_group(Need::Delete, &id)?;
+            permissions.consumer_group(AclOperation::Delete, &id)?;
             Ok(requests::change_consumer_group(Op::Delete(id)))
         });
         let result = |(group_id, answer)| DeletableGroupResult { group_id, error_code: self.count_reply_code(&answer) };
@@ -384,19 +392,19 @@ impl KafkaApi {
     /// Logs the operation. A join or a sync may have to wait for the other consumers. The queue then returns `Wait`,
     /// and a read of the local replica waits for the outcome.
     async fn change_consumer_group(&self, permissions: &Permissions, op: Op) -> ConsumerGroupReply {
-        if let Err(code) = permissions.consumer_group(Need::Read, op.group_id()) {
+        if let Err(code) = permissions.consumer_group(AclOperation::Read, op.group_id()) {
             return ConsumerGroupReply::Code(code);
         }
         let group = self.group_of_name(op.group_id());
-        let wait = match consumer_group_answer(self.write(requests::change_consumer_group(op)).await) {
+        let wait = match consumer_group_result(self.write(requests::change_consumer_group(op)).await) {
             ConsumerGroupReply::Wait(wait) => requests::read_consumer_group(Query::Wait(wait)),
             answer => return answer,
         };
-        consumer_group_answer(self.member_client.while_following(group, self.read_local(wait)).await)
+        consumer_group_result(self.member_client.while_following(group, self.read_local(wait)).await)
     }
 
     async fn read_consumer_group(&self, query: Query) -> ConsumerGroupReply {
-        consumer_group_answer(self.read(requests::read_consumer_group(query)).await)
+        consumer_group_result(self.read(requests::read_consumer_group(query)).await)
     }
 
     /// Makes one call for each consumer group. After one that finds no leader, the others fail without a call.
@@ -410,7 +418,7 @@ impl KafkaApi {
             let answer = match answers.last() {
                 Some((_, ConsumerGroupReply::Code(UNAVAILABLE))) => ConsumerGroupReply::Code(UNAVAILABLE),
                 _ => match call(id.clone()) {
-                    Ok(call) => consumer_group_answer(self.call(call, LEADER_WAIT_MAX).await),
+                    Ok(call) => consumer_group_result(self.call(call, LEADER_WAIT_MAX).await),
                     Err(code) => ConsumerGroupReply::Code(code),
                 },
             };
@@ -435,7 +443,7 @@ fn log_reason(what: &str, group: &str, reason: Option<&str>) {
     }
 }
 
-pub(super) fn consumer_group_answer(answer: Result<ConsumerGroupReply, RequestError>) -> ConsumerGroupReply {
+pub(super) fn consumer_group_result(answer: Result<ConsumerGroupReply, RequestError>) -> ConsumerGroupReply {
     answer.unwrap_or_else(|error| ConsumerGroupReply::Code(code_of(&error, Kind::ConsumerGroup)))
 }
 

@@ -11,7 +11,7 @@ use triune_storage::layout;
 use triune_transport::GroupId;
 
 use super::frames::Closed;
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::TopicDescription;
 use crate::store::requests;
@@ -118,7 +118,7 @@ impl KafkaApi {
         permissions: &Permissions,
         request: DescribeLogDirsRequest,
     ) -> Result<DescribeLogDirsResponse, Closed> {
-        if let Err(code) = permissions.cluster(Need::Describe) {
+        if let Err(code) = permissions.cluster(AclOperation::Describe) {
             return Ok(DescribeLogDirsResponse { error_code: self.metrics.count(code), ..Default::default() });
         }
 
@@ -152,7 +152,7 @@ impl KafkaApi {
         permissions: &Permissions,
         request: ElectLeadersRequest,
     ) -> ElectLeadersResponse {
-        if let Err(code) = permissions.cluster(Need::Alter) {
+        if let Err(code) = permissions.cluster(AclOperation::Alter) {
             return ElectLeadersResponse { error_code: self.metrics.count(code), ..Default::default() };
         }
         let topics = request.topic_partitions.unwrap_or_default();
@@ -180,7 +180,7 @@ impl KafkaApi {
         version: i16,
     ) -> Result<ListConfigResourcesResponse, Closed> {
         let mut response = ListConfigResourcesResponse {
-            error_code: self.metrics.count(permissions.cluster(Need::DescribeConfigs).into()),
+            error_code: self.metrics.count(permissions.cluster(AclOperation::DescribeConfigs).into()),
             ..Default::default()
         };
         if version == 0 || response.error_code != ErrorCode::NONE {
@@ -211,7 +211,7 @@ impl KafkaApi {
 
     pub(super) fn list_reassignments(&self, permissions: &Permissions) -> ListPartitionReassignmentsResponse {
         ListPartitionReassignmentsResponse {
-            error_code: self.metrics.count(permissions.cluster(Need::Describe).into()),
+            error_code: self.metrics.count(permissions.cluster(AclOperation::Describe).into()),
             ..Default::default()
         }
     }
@@ -225,7 +225,7 @@ impl KafkaApi {
         let is_known = matches!(&request.topics[..], [topic] if topic.topic_name == METADATA_TOPIC
             && topic.partitions == [QuorumRequestPartition::default()]);
         let known = if is_known { Ok(()) } else { Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION) };
-        let allowed = permissions.cluster(Need::Describe).and(known);
+        let allowed = permissions.cluster(AclOperation::Describe).and(known);
         let status = if allowed.is_ok() { self.member_client.status().await } else { None };
         let Some((header, status)) = status.filter(|(_, status)| status.has_leader) else {
             let code = allowed.err().unwrap_or(ErrorCode::LEADER_NOT_AVAILABLE);
@@ -247,7 +247,7 @@ impl KafkaApi {
             let mut state = ReplicaState { replica_id, ..Default::default() };
             if let Some(replica) = reported(member.node()) {
                 state.log_end_offset = replica.applied.cast_signed();
-                state.last_fetch_timestamp = to_ms(replica.heard_at);
+                state.last_fetch_timestamp = to_ms(replica.reported_at);
                 state.last_caught_up_timestamp = replica.caught_up_at.map_or(-1, to_ms);
             }
             // The leader has every committed entry, and tools measure the lag of the others against it.

@@ -21,7 +21,7 @@ use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_transport::{GroupId, Nanos};
 
 use super::errors::{Kind, Rejection, Results, all_rejected, each, lookup_name, merge, topics_of};
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use super::routing::{Part, in_request_order};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::{limits, requests};
@@ -51,12 +51,12 @@ impl IsolationLevel {
 }
 
 impl KafkaApi {
-    /// Serves a Fetch. The caller keeps `room` until the response is written.
+    /// Serves a Fetch. The caller keeps `reservation` until the response is written.
     pub(super) async fn fetch<'a>(
         &'a self,
         permissions: &Permissions,
         mut request: FetchRequest,
-        room: &mut Option<SemaphorePermit<'a>>,
+        reservation: &mut Option<SemaphorePermit<'a>>,
     ) -> FetchResponse {
         // An epoch above 0 continues a fetch session.
         if request.session_epoch > 0 {
@@ -65,8 +65,10 @@ impl KafkaApi {
         }
 
         drop_repeats(&mut request);
-        let denied: Vec<_> =
-            request.topics.extract_if(.., |topic| permissions.topic(Need::Read, &topic.topic).is_err()).collect();
+        let denied: Vec<_> = request
+            .topics
+            .extract_if(.., |topic| permissions.topic(AclOperation::Read, &topic.topic).is_err())
+            .collect();
         if request.topics.is_empty() && !denied.is_empty() {
             tokio::time::sleep(ERROR_DELAY).await;
         }
@@ -82,7 +84,7 @@ impl KafkaApi {
         }
 
         let bytes = memory_bytes(&request);
-        let _request_room = if bytes > SMALL_BYTES_MAX {
+        let _request_reservation = if bytes > SMALL_BYTES_MAX {
             request.max_wait_ms = request.max_wait_ms.min(LARGE_WAIT_MS_MAX);
             let bytes = bytes.min(self.member_client.gauges().max(limits::FETCH_REQUEST_BYTES));
             self.fetch_requests.acquire_many(bytes as u32).await.ok()
@@ -90,8 +92,8 @@ impl KafkaApi {
             None
         };
 
-        let mut results = self.fetch_partitions(&request, room).await;
-        if !self.reserve_after_read(results.iter().flatten().map(size).sum(), room) {
+        let mut results = self.fetch_partitions(&request, reservation).await;
+        if !self.reserve_after_read(results.iter().flatten().map(size).sum(), reservation) {
             // There is no memory for the largest batch. The consumer will fetch it again.
             if let Some(largest) = results.iter_mut().flatten().max_by_key(|fetched| size(fetched)) {
                 drop_records(largest);
@@ -116,7 +118,7 @@ impl KafkaApi {
     /// after its user lost access.
     pub(super) fn without_revoked(&self, permissions: &Permissions, mut response: FetchResponse) -> FetchResponse {
         for topic in &mut response.responses {
-            let Err(code) = permissions.topic(Need::Read, &topic.topic) else { continue };
+            let Err(code) = permissions.topic(AclOperation::Read, &topic.topic) else { continue };
             for partition in topic.partitions.iter_mut().filter(|partition| partition.error_code != code) {
                 *partition = self.fetched(partition.partition_index, Err(code.into()));
             }
@@ -139,7 +141,7 @@ impl KafkaApi {
         let mut checks = Vec::new();
         let mut seen = BTreeSet::new();
         for topic in &request.topics {
-            if let Err(code) = permissions.topic(Need::Describe, &topic.name) {
+            if let Err(code) = permissions.topic(AclOperation::Describe, &topic.name) {
                 checks.resize(checks.len() + topic.partitions.len(), Err(code.into()));
                 continue;
             }
@@ -238,10 +240,10 @@ impl KafkaApi {
         let capacity = self.capacity();
         let topology = self.member_client.topology();
         let topology = topology.borrow();
-        let holders_of = |group| {
+        let replica_hosts_of = |group| {
             let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader_of(group));
             let leader = leader.filter(|member| self.reaches(&topology, member.node()));
-            self.holders(&topology, group, leader.map(|member| member.ordinal.cast_signed()), &[])
+            self.replica_hosts(&topology, group, leader.map(|member| member.ordinal.cast_signed()), &[])
         };
 
         let mut by_group = BTreeMap::new();
@@ -254,8 +256,11 @@ impl KafkaApi {
             let assigned = topic.replication.assigned();
             for partition in wanted.partitions.iter().map(|it| it.partition) {
                 let group = GroupId(topic.placement.group_of(partition));
-                let holders = by_group.entry(group).or_insert_with(|| holders_of(group));
-                nearer.push(holders.in_rack(&holders.list(capacity.factor_of(&topic), assigned.get(&partition)), rack));
+                let replica_hosts = by_group.entry(group).or_insert_with(|| replica_hosts_of(group));
+                nearer.push(
+                    replica_hosts
+                        .in_rack(&replica_hosts.list(capacity.factor_of(&topic), assigned.get(&partition)), rack),
+                );
             }
         }
         nearer
@@ -265,17 +270,17 @@ impl KafkaApi {
     async fn fetch_partitions<'a>(
         &'a self,
         request: &FetchRequest,
-        room: &mut Option<SemaphorePermit<'a>>,
+        reservation: &mut Option<SemaphorePermit<'a>>,
     ) -> Results<Fetched> {
         let fetch = to_fetch(request);
         let began = Instant::now();
-        let (mut results, cut_off) = if self.is_spread() {
-            Box::pin(self.fetch_from_groups(fetch, room)).await
+        let (mut results, isolated) = if self.is_sharded() {
+            Box::pin(self.fetch_from_groups(fetch, reservation)).await
         } else {
-            let results = self.fetch_in(FIRST_GROUP, fetch, || to_fetch(request), room).await;
-            let cut_off =
+            let results = self.fetch_in(FIRST_GROUP, fetch, || to_fetch(request), reservation).await;
+            let isolated =
                 if self.member_client.is_following(FIRST_GROUP) { Vec::new() } else { (0..results.len()).collect() };
-            (results, cut_off)
+            (results, isolated)
         };
 
         if results.iter().any(may_be_lag) {
@@ -283,7 +288,7 @@ impl KafkaApi {
         }
         check_epochs(request, &mut results);
         // An empty response would keep a consumer on an isolated member, so it becomes an error.
-        for position in cut_off {
+        for position in isolated {
             let result = results.get_mut(position).expect("each position has a result");
             if result.as_ref().map_or(0, size) == 0 {
                 *result = Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
@@ -296,18 +301,18 @@ impl KafkaApi {
         results
     }
 
-    /// Grows `room` to cover the records. If the budget is exhausted, runs the smaller fetch that `again` builds.
+    /// Grows `reservation` to cover the records. If the budget is exhausted, runs the smaller fetch that `again` builds.
     async fn fetch_in<'a>(
         &'a self,
         group: GroupId,
         fetch: Fetch,
         again: impl FnOnce() -> Fetch,
-        room: &mut Option<SemaphorePermit<'a>>,
+        reservation: &mut Option<SemaphorePermit<'a>>,
     ) -> Results<Fetched> {
         let count = fetch.partitions.len();
         let mut answer = self.plan_or_redirect(group, fetch).await;
         if let Ok(plan) = &answer
-            && !self.reserve(plan.bytes_max(), room)
+            && !self.reserve(plan.bytes_max(), reservation)
         {
             drop(answer);
             answer =
@@ -321,7 +326,7 @@ impl KafkaApi {
     async fn fetch_from_groups<'a>(
         &'a self,
         mut fetch: Fetch,
-        room: &mut Option<SemaphorePermit<'a>>,
+        reservation: &mut Option<SemaphorePermit<'a>>,
     ) -> (Results<Fetched>, Vec<usize>) {
         let parts = self.split(std::mem::take(&mut fetch.partitions), |it| (&it.topic, it.partition)).await;
         fetch.bytes_min = fetch.bytes_min.div_ceil(parts.len().max(1));
@@ -333,13 +338,18 @@ impl KafkaApi {
         }
 
         let fetch_of = |part: &Part<FetchPartition>| Fetch { partitions: part.items.clone(), ..fetch.clone() };
-        let cut_off = || {
+        let isolated = || {
             Vec::from_iter(
-                parts.iter().filter(|it| !self.member_client.is_following(it.group)).flat_map(|it| it.places.clone()),
+                parts
+                    .iter()
+                    .filter(|it| !self.member_client.is_following(it.group))
+                    .flat_map(|it| it.positions.clone()),
             )
         };
         match parts.as_slice() {
-            [only] => return (self.fetch_in(only.group, fetch_of(only), || fetch_of(only), room).await, cut_off()),
+            [only] => {
+                return (self.fetch_in(only.group, fetch_of(only), || fetch_of(only), reservation).await, isolated());
+            }
             _ if hosted.is_empty() => {}
             // This only waits. The plans are made again below, within the limit that is left for each.
             _ => {
@@ -362,14 +372,14 @@ impl KafkaApi {
             };
             let mut answer = self.plan_or_redirect(part.group, rest(bytes_max)).await;
             if let Ok(plan) = &answer
-                && !self.reserve(used + plan.bytes_max(), room)
+                && !self.reserve(used + plan.bytes_max(), reservation)
             {
                 bytes_max = bytes_max.min(SMALL_BYTES_MAX);
                 answer = self.plan_or_redirect(part.group, rest(bytes_max)).await;
             }
 
             let mut results = finished(part.items.len(), answer).await;
-            for ((wanted, place), result) in part.items.iter().zip(&part.places).zip(&mut results) {
+            for ((wanted, place), result) in part.items.iter().zip(&part.positions).zip(&mut results) {
                 let Some(fetched) = result.as_mut().ok().filter(|fetched| size(fetched) > 0) else { continue };
                 // Each group lets its first batch exceed the limits, but a response may have only one such batch. It
                 // belongs to the first partition with records, because consumers move the served ones to the end.
@@ -389,7 +399,7 @@ impl KafkaApi {
             }
             all.push(results);
         }
-        (in_request_order(parts.iter().flat_map(|part| part.places.clone()).collect(), all), cut_off())
+        (in_request_order(parts.iter().flat_map(|part| part.positions.clone()).collect(), all), isolated())
     }
 
     /// Asks the local replica of `group` for the plan of a fetch. It waits as long as `fetch` says, but only while this
@@ -408,31 +418,35 @@ impl KafkaApi {
         self.plan(group, fetch).await
     }
 
-    /// Grows `room` for a response of this size. Returns false if the budget is used up.
-    fn reserve<'a>(&'a self, bytes: usize, room: &mut Option<SemaphorePermit<'a>>) -> bool {
+    /// Grows `reservation` for a response of this size. Returns false if the budget is used up.
+    fn reserve<'a>(&'a self, bytes: usize, reservation: &mut Option<SemaphorePermit<'a>>) -> bool {
         if bytes <= SMALL_BYTES_MAX {
             return true;
         }
-        let missing = bytes.saturating_sub(room.as_ref().map_or(0, SemaphorePermit::num_permits));
+        let missing = bytes.saturating_sub(reservation.as_ref().map_or(0, SemaphorePermit::num_permits));
         let Ok(mut more) = self.fetch_responses.try_acquire_many(missing as u32) else {
             self.metrics.shortened_fetches.inc();
             return false;
         };
-        if let Some(reserved) = room.take() {
+        if let Some(reserved) = reservation.take() {
             more.merge(reserved);
         }
-        *room = Some(more);
+        *reservation = Some(more);
         true
     }
 
-    /// Grows `room` for the `bytes` that were really read, and returns whether that succeeded. A first batch may exceed
+    /// Grows `reservation` for the `bytes` that were really read, and returns whether that succeeded. A first batch may exceed
     /// all limits, so its size is known only once it is read.
-    pub(super) fn reserve_after_read<'a>(&'a self, bytes: usize, room: &mut Option<SemaphorePermit<'a>>) -> bool {
-        let reserved = room.as_ref().map_or(SMALL_BYTES_MAX, SemaphorePermit::num_permits);
+    pub(super) fn reserve_after_read<'a>(
+        &'a self,
+        bytes: usize,
+        reservation: &mut Option<SemaphorePermit<'a>>,
+    ) -> bool {
+        let reserved = reservation.as_ref().map_or(SMALL_BYTES_MAX, SemaphorePermit::num_permits);
         let budget = self.member_client.gauges().max(limits::FETCH_RESPONSE_BYTES);
         // One batch of the default size may exceed the reservation. A response that is larger than the whole budget
         // takes all of it, or it could never be sent.
-        bytes <= reserved + BATCH_BYTES_DEFAULT || self.reserve(bytes.min(budget), room)
+        bytes <= reserved + BATCH_BYTES_DEFAULT || self.reserve(bytes.min(budget), reservation)
     }
 
     /// Retries, as a linearizable read, the partitions whose error may come from lag.
@@ -451,7 +465,7 @@ impl KafkaApi {
         };
 
         let mut confirmed = self.scatter(partitions, |it| (&it.topic, it.partition), confirm).await;
-        if has_records(results) || self.is_spread() {
+        if has_records(results) || self.is_sharded() {
             // Even a limit of 0 lets a first batch through. It is dropped, because the other partitions or groups may
             // have used up the request's limit.
             for fetched in confirmed.iter_mut().flatten() {

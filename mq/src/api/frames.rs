@@ -187,9 +187,13 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         elapsed.into()
     }
 
-    /// Writes `output`, and returns its size. A response that occupies `room` in a shared budget times out sooner.
-    pub(super) async fn write(&mut self, output: &Writer, room: Option<SemaphorePermit<'_>>) -> Result<usize, Closed> {
-        let wait_max = if room.is_some() { STALL_MAX } else { IDLE_MAX };
+    /// Writes `output`, and returns its size. A response that occupies `reservation` in a shared budget times out sooner.
+    pub(super) async fn write(
+        &mut self,
+        output: &Writer,
+        reservation: Option<SemaphorePermit<'_>>,
+    ) -> Result<usize, Closed> {
+        let wait_max = if reservation.is_some() { STALL_MAX } else { IDLE_MAX };
         let mut slices: Vec<_> = output.slices().into_iter().map(IoSlice::new).collect();
         let mut rest = slices.as_mut_slice();
         let mut total = 0;
@@ -301,7 +305,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_unread_response_gives_its_room_back() {
+    async fn an_unread_response_releases_its_reservation() {
         let budget = Semaphore::new(1);
         let (_client, server) = duplex(1);
         let mut output = Writer::default();

@@ -42,7 +42,7 @@ impl KafkaMetrics {
     pub(super) fn count(&self, code: ErrorCode) -> ErrorCode {
         if code != ErrorCode::NONE {
             self.errors.lock().entry(code).or_default().inc();
-            recording::note_error(code);
+            recording::record_error(code);
         }
         code
     }

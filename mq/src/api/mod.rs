@@ -304,10 +304,10 @@ impl KafkaApi {
         }
         let changes = auditing::changes_of_call(&call);
         let result = match request_stamp::add(self, group, call).await {
-            Ok(call) => call_patiently(&self.member_client, group, call, wait_max).await,
+            Ok(call) => call_with_retries(&self.member_client, group, call, wait_max).await,
             Err(error) => Err(error),
         };
-        recording::note_changes(auditing::with_outcomes(changes, &result));
+        recording::record_changes(auditing::with_outcomes(changes, &result));
         if let Err(error) = &result {
             request_stamp::after_failure(error);
         }
@@ -316,7 +316,7 @@ impl KafkaApi {
 }
 
 /// Makes a call, and retries it while the member is busy: Kafka applies backpressure instead of failing requests.
-async fn call_patiently(
+async fn call_with_retries(
     member_client: &MemberClient,
     group: GroupId,
     call: Call,

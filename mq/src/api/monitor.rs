@@ -127,13 +127,13 @@ impl Monitor {
     }
 
     /// Reads this member's replica of group 0.
-    pub(super) async fn ask_first<T>(&self, query: QueueRead<T>) -> Option<T> {
+    pub(super) async fn query_first_group<T>(&self, query: QueueRead<T>) -> Option<T> {
         ask(&self.member_client, 0, query).await
     }
 
     /// Returns the input of [`LagReport::merge`]. It lacks the topics of a data group whose replicas are all down.
     pub(super) async fn lag(&self) -> Option<Vec<LagReport>> {
-        let layout = self.ask_first(requests::layout()).await??;
+        let layout = self.query_first_group(requests::layout()).await??;
         let mut reports = Vec::new();
         // These are the global groups. Every member has them, and they hold the consumer groups.
         for group in 0..layout.count {
@@ -152,7 +152,7 @@ impl Monitor {
         }
         // A topic with unknown offsets would show a wrong lag, so it is omitted.
         if !silent.is_empty() {
-            let topics = self.ask_first(requests::list_topics()).await?;
+            let topics = self.query_first_group(requests::list_topics()).await?;
             let unknown = topics.into_iter().filter(|it| it.groups().any(|group| silent.contains(&group)));
             let unknown: BTreeSet<_> = unknown.map(|topic| topic.name).collect();
             for report in &mut reports {
@@ -185,7 +185,7 @@ impl Monitor {
 
     /// Describes a consumer group. An unknown one has the state `Dead`.
     pub(super) async fn consumer_group(&self, id: &str) -> Option<DescribedGroup> {
-        let layout = self.ask_first(requests::layout()).await??;
+        let layout = self.query_first_group(requests::layout()).await??;
         let query = requests::read_consumer_group(consumer_group::Query::Describe(id.into()));
         let reply = ask(&self.member_client, layout.of_name(id), query).await?;
         let ConsumerGroupReply::Described(group) = reply else { return None };

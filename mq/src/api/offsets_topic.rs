@@ -12,7 +12,7 @@ use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection};
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::consumer_group::{Commit, CommitPage, CommitsFrom};
 use crate::store::requests;
@@ -105,7 +105,7 @@ impl KafkaApi {
         wanted: &FetchPartition,
         share: usize,
     ) -> Result<Fetched, Rejection> {
-        permissions.topic(Need::Read, OFFSETS_TOPIC)?;
+        permissions.topic(AclOperation::Read, OFFSETS_TOPIC)?;
         let from = CommitsFrom::Position(wanted.fetch_offset);
         let bytes_max = share.min(wanted.partition_max_bytes.try_into().unwrap_or(0));
         let read = |consistency| self.commit_page(wanted.partition, from, bytes_max, consistency);
@@ -150,8 +150,8 @@ impl KafkaApi {
 fn to_batches(permissions: &Permissions, commits: &[Commit], wall_offset_ms: i64) -> Vec<u8> {
     let is_visible = |Commit { key, .. }: &Commit| {
         permissions
-            .consumer_group(Need::Describe, &key.group_id)
-            .and(permissions.topic(Need::Describe, &key.topic))
+            .consumer_group(AclOperation::Describe, &key.group_id)
+            .and(permissions.topic(AclOperation::Describe, &key.topic))
             .is_ok()
     };
     let mut out = Vec::new();

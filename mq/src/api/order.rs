@@ -6,7 +6,7 @@
 use tokio::sync::Semaphore;
 
 use super::errors::{Kind, Rejection};
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::requests;
 use crate::tasks::reads::blocking;
@@ -35,7 +35,7 @@ impl KafkaApi {
             let message = format!("a total order can be read from at most {PARTITIONS_MAX} partitions");
             return Err(Rejection::new(ErrorCode::INVALID_REQUEST, message));
         }
-        wanted.iter().try_for_each(|partition| permissions.topic(Need::Read, &partition.topic))?;
+        wanted.iter().try_for_each(|partition| permissions.topic(AclOperation::Read, &partition.topic))?;
 
         let queries =
             wanted.into_iter().map(|it| OrderQuery { topic: it.topic, partition: it.partition, offset: it.offset });

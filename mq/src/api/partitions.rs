@@ -10,7 +10,7 @@ use triune_transport::GroupId;
 use super::errors::{
     Kind, Rejection, Results, all_rejected, check_writable, each, lookup_name, merge, passed, topics_of,
 };
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::store::requests;
 use crate::wire::{
@@ -45,7 +45,7 @@ impl KafkaApi {
         let found = topics_of(self.read(requests::describe_topics(names)).await, request.topics.len(), Kind::Admin);
         let capacity = self.capacity();
         let changes = request.topics.iter().zip(found).map(|(topic, found)| {
-            permissions.topic(Need::Alter, &topic.name)?;
+            permissions.topic(AclOperation::Alter, &topic.name)?;
             // For an unknown topic, the change reports the error.
             let assignments = match found {
                 Err(rejection) if rejection.code == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION => Vec::new(),
@@ -70,7 +70,8 @@ impl KafkaApi {
         let mut deletions = Vec::new();
         for topic in &request.topics {
             let name = lookup_name(&topic.name);
-            let right = permissions.topic(Need::Delete, &topic.name).map_err(Rejection::from).and(check_writable(name));
+            let right =
+                permissions.topic(AclOperation::Delete, &topic.name).map_err(Rejection::from).and(check_writable(name));
             for wanted in &topic.partitions {
                 let below = Some(wanted.offset).filter(|offset| *offset != END);
                 deletions.push(match right.clone() {

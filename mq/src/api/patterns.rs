@@ -12,8 +12,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::KafkaApi;
-use super::consumer_groups::consumer_group_answer;
-use super::permissions::{Need, Permissions};
+use super::consumer_groups::consumer_group_result;
+use super::permissions::{AclOperation, Permissions};
 use crate::Pattern;
 use crate::consumer_group::{ConsumerGroupReply, Matches, Query};
 use crate::store::requests;
@@ -29,14 +29,18 @@ impl KafkaApi {
         permissions: &Permissions,
         request: &ConsumerGroupHeartbeatRequest,
     ) -> Result<Matches, ErrorCode> {
-        permissions.consumer_group(Need::Read, &request.group_id)?;
-        request.subscribed_topic_names.iter().flatten().try_for_each(|name| permissions.topic(Need::Describe, name))?;
+        permissions.consumer_group(AclOperation::Read, &request.group_id)?;
+        request
+            .subscribed_topic_names
+            .iter()
+            .flatten()
+            .try_for_each(|name| permissions.topic(AclOperation::Describe, name))?;
         if let Some(pattern) = &request.subscribed_topic_regex {
             return self.match_topics(permissions, pattern).await;
         }
         let query = Query::Matches(request.group_id.clone(), request.member_id.clone());
         let ConsumerGroupReply::Matches(known) =
-            consumer_group_answer(self.read_local(requests::read_consumer_group(query)).await)
+            consumer_group_result(self.read_local(requests::read_consumer_group(query)).await)
         else {
             return Err(ErrorCode::NOT_COORDINATOR);
         };

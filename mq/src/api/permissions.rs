@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use triune_member::users::{Access, Account};
 
-pub(super) use crate::store::permissions::Need;
-use crate::store::permissions::{self, Target};
+pub(super) use crate::store::permissions::AclOperation;
+use crate::store::permissions::{self, ResourceType};
 use crate::wire::{ApiKey, ErrorCode};
 
 /// The permissions of one request. Each check fails with the code that Kafka uses for its kind of resource.
@@ -49,54 +49,56 @@ impl Permissions {
     }
 
     /// Checks a permission on a topic. Permission to create on the cluster covers every topic.
-    pub(super) fn topic(&self, need: Need, name: &str) -> Result<(), ErrorCode> {
-        let allowed = self.allows(need, Target::Topic, name) || (need == Need::Create && self.cluster(need).is_ok());
+    pub(super) fn topic(&self, need: AclOperation, name: &str) -> Result<(), ErrorCode> {
+        let allowed = self.allows(need, ResourceType::Topic, name)
+            || (need == AclOperation::Create && self.cluster(need).is_ok());
         require(allowed, ErrorCode::TOPIC_AUTHORIZATION_FAILED)
     }
 
     /// Checks a permission on a consumer group or a share group.
-    pub(super) fn consumer_group(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
-        require(self.allows(need, Target::Group, id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
+    pub(super) fn consumer_group(&self, need: AclOperation, id: &str) -> Result<(), ErrorCode> {
+        require(self.allows(need, ResourceType::Group, id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
     }
 
-    pub(super) fn transactional_id(&self, need: Need, id: &str) -> Result<(), ErrorCode> {
-        let allowed = self.allows(need, Target::TransactionalId, id);
+    pub(super) fn transactional_id(&self, need: AclOperation, id: &str) -> Result<(), ErrorCode> {
+        let allowed = self.allows(need, ResourceType::TransactionalId, id);
         require(allowed, ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     }
 
-    pub(super) fn cluster(&self, need: Need) -> Result<(), ErrorCode> {
-        require(self.allows(need, Target::Cluster, CLUSTER_NAME), ErrorCode::CLUSTER_AUTHORIZATION_FAILED)
+    pub(super) fn cluster(&self, need: AclOperation) -> Result<(), ErrorCode> {
+        require(self.allows(need, ResourceType::Cluster, CLUSTER_NAME), ErrorCode::CLUSTER_AUTHORIZATION_FAILED)
     }
 
     /// Checks permission to get a producer id, which follows from permission to write to any topic (KIP-679).
     pub(super) fn producer_id(&self) -> Result<(), ErrorCode> {
         let Self::Of(account) = self else { return Ok(()) };
         let has_topic_permission =
-            Target::Topic.namespace().is_some_and(|it| account.names(Access::Write, it).next().is_some());
-        if has_topic_permission || permissions::acls(account, Need::Write, Target::Topic).next().is_some() {
+            ResourceType::Topic.namespace().is_some_and(|it| account.names(Access::Write, it).next().is_some());
+        if has_topic_permission || permissions::acls(account, AclOperation::Write, ResourceType::Topic).next().is_some()
+        {
             return Ok(());
         }
-        self.cluster(Need::IdempotentWrite)
+        self.cluster(AclOperation::IdempotentWrite)
     }
 
     /// Returns a bit for each of Kafka's operations that is allowed (KIP-430).
     pub(super) fn topic_operations(&self, name: &str) -> i32 {
-        use Need::*;
+        use AclOperation::*;
         bits([Read, Write, Create, Delete, Alter, Describe, DescribeConfigs, AlterConfigs], |it| self.topic(it, name))
     }
 
     pub(super) fn group_operations(&self, id: &str) -> i32 {
-        use Need::*;
+        use AclOperation::*;
         bits([Read, Delete, Describe, DescribeConfigs, AlterConfigs], |need| self.consumer_group(need, id))
     }
 
     pub(super) fn cluster_operations(&self) -> i32 {
-        use Need::*;
+        use AclOperation::*;
         bits([Create, Alter, Describe, ClusterAction, DescribeConfigs, AlterConfigs], |need| self.cluster(need))
             | bits([IdempotentWrite], |_| self.producer_id())
     }
 
-    fn allows(&self, need: Need, target: Target, name: &str) -> bool {
+    fn allows(&self, need: AclOperation, target: ResourceType, name: &str) -> bool {
         match self {
             Self::All => true,
             Self::Of(account) => permissions::allows(account, need, target, name),
@@ -108,7 +110,7 @@ const fn require(is_allowed: bool, denial: ErrorCode) -> Result<(), ErrorCode> {
     if is_allowed { Ok(()) } else { Err(denial) }
 }
 
-fn bits<const N: usize>(needs: [Need; N], check: impl Fn(Need) -> Result<(), ErrorCode>) -> i32 {
+fn bits<const N: usize>(needs: [AclOperation; N], check: impl Fn(AclOperation) -> Result<(), ErrorCode>) -> i32 {
     needs.into_iter().filter(|need| check(*need).is_ok()).map(|need| 1 << need as i32).sum()
 }
 

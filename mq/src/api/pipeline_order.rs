@@ -30,12 +30,12 @@ use crate::{Append, Appended};
 
 /// Orders the pipelines of one connection.
 #[derive(Default)]
-pub(super) struct Line {
+pub(super) struct PipelineChain {
     /// The announcements of the newest pipeline.
     newest: Option<watch::Receiver<LastCalls>>,
 }
 
-/// One pipeline's position in its [`Line`].
+/// One pipeline's position in its [`PipelineChain`].
 pub(super) struct PipelineOrder {
     ahead: Option<watch::Receiver<LastCalls>>,
     own: watch::Sender<LastCalls>,
@@ -44,7 +44,7 @@ pub(super) struct PipelineOrder {
 /// The announced call in each group.
 type LastCalls = BTreeMap<GroupId, RequestId>;
 
-impl Line {
+impl PipelineChain {
     /// Adds a pipeline behind all others.
     pub(super) fn join(&mut self) -> PipelineOrder {
         let (own, announcements) = watch::channel(LastCalls::new());

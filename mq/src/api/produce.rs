@@ -14,7 +14,7 @@ use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection, Results, all_rejected, check_writable, code_of, merge, without_storage_error};
 use super::frames::Closed;
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use super::pipeline_order::PipelineOrder;
 use super::topic_ids::unnamed;
 use super::{KafkaApi, LEADER_WAIT_MAX, recording};
@@ -29,9 +29,9 @@ use crate::{Append, Appended, Batch, BatchError, Compression, QueueError, check_
 
 /// Where the batches of an entry come from.
 #[derive(Clone, Copy)]
-pub(super) enum Author<'a> {
+pub(super) enum BatchSource<'a> {
     /// A pipeline without transactions. Earlier pipelines of its connection may still be in flight.
-    InLine(&'a PipelineOrder),
+    Chained(&'a PipelineOrder),
     /// A pipeline whose earlier pipelines have ended, with its transaction if it has one.
     Alone(Option<&'a Sender>),
 }
@@ -52,7 +52,7 @@ impl KafkaApi {
         let ids = self.name_topics(by_id).await;
         for topic in pipeline.iter().flat_map(|(_, request)| &request.topic_data) {
             let bytes = topic.partition_data.iter().map(|partition| partition.records.len()).sum();
-            recording::note_topic(&self.recorder, &topic.name, bytes);
+            recording::record_topic(&self.recorder, &topic.name, bytes);
         }
         let mut results = Vec::with_capacity(pipeline.len());
         // An entry names one sender, and the version tells which transaction protocol that sender uses.
@@ -140,8 +140,9 @@ impl KafkaApi {
         });
         // No transaction has an empty id.
         let sender = sender.filter(|sender| !sender.transactional_id.is_empty());
-        let may_send =
-            sender.as_ref().map_or(Ok(()), |it| permissions.transactional_id(Need::Write, &it.transactional_id));
+        let may_send = sender
+            .as_ref()
+            .map_or(Ok(()), |it| permissions.transactional_id(AclOperation::Write, &it.transactional_id));
 
         let mut appends = Vec::with_capacity(pipeline.len());
         let mut checks = Vec::with_capacity(pipeline.len());
@@ -149,7 +150,7 @@ impl KafkaApi {
             // All batches of one request share this limit on their decompressed size.
             let mut budget_bytes = REQUEST_INFLATED_BYTES_MAX;
             for topic in &request.topic_data {
-                let allowed = may_send.and(permissions.topic(Need::Write, &topic.name));
+                let allowed = may_send.and(permissions.topic(AclOperation::Write, &topic.name));
                 for partition in &topic.partition_data {
                     let batch = match allowed.map_err(Rejection::from).and_then(|()| validate(request, &topic.name)) {
                         Ok(()) => parse(&partition.records, &mut budget_bytes).await.map_err(Rejection::from),
@@ -182,7 +183,9 @@ impl KafkaApi {
             let results = match sender.filter(|sender| self.group_of_name(&sender.transactional_id) != group) {
                 Some(_) if appends.is_empty() => Vec::new(),
                 Some(sender) => Box::pin(self.append_to_branch(group, sender, appends)).await,
-                None => self.append(group, order.map_or(Author::Alone(sender), Author::InLine), appends).await,
+                None => {
+                    self.append(group, order.map_or(BatchSource::Alone(sender), BatchSource::Chained), appends).await
+                }
             };
             merge(checks, results).collect::<Results<Appended>>()
         };
@@ -190,7 +193,12 @@ impl KafkaApi {
     }
 
     /// Logs the batches in as few entries as their size allows. After a rejection, later entries are not tried.
-    pub(super) async fn append(&self, group: GroupId, author: Author<'_>, appends: Vec<Append>) -> Results<Appended> {
+    pub(super) async fn append(
+        &self,
+        group: GroupId,
+        author: BatchSource<'_>,
+        appends: Vec<Append>,
+    ) -> Results<Appended> {
         let total = appends.len();
         let mut admitter = self.admitter(&appends).await;
         let mut results = Vec::with_capacity(total);
@@ -215,9 +223,9 @@ impl KafkaApi {
 
             let count = entry.len();
             let result = match author {
-                Author::InLine(order) => self.produce_in_order(order, group, entry, overflow.is_none()).await,
-                Author::Alone(None) => self.call_in(group, requests::produce(entry), LEADER_WAIT_MAX).await,
-                Author::Alone(Some(sender)) => {
+                BatchSource::Chained(order) => self.produce_in_order(order, group, entry, overflow.is_none()).await,
+                BatchSource::Alone(None) => self.call_in(group, requests::produce(entry), LEADER_WAIT_MAX).await,
+                BatchSource::Alone(Some(sender)) => {
                     self.call_in(group, requests::produce_as(sender.clone(), entry), LEADER_WAIT_MAX).await
                 }
             };

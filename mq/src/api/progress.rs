@@ -33,7 +33,7 @@ pub(super) struct Replica {
     /// The last index that it has applied.
     pub(super) applied: u64,
     /// When its last report arrived.
-    pub(super) heard_at: Instant,
+    pub(super) reported_at: Instant,
     /// The latest moment of which it is known to have all committed entries.
     pub(super) caught_up_at: Option<Instant>,
     goal: CommitSample,
@@ -53,8 +53,8 @@ impl Progress {
     }
 
     /// Whether a report of the member's replica of `group` has arrived within [`SILENCE_MAX`].
-    pub(super) fn has_reported_lately(&self, node: NodeId, group: GroupId) -> bool {
-        self.replica(node, group).is_some_and(|replica| replica.heard_at.elapsed() < SILENCE_MAX)
+    pub(super) fn has_reported_recently(&self, node: NodeId, group: GroupId) -> bool {
+        self.replica(node, group).is_some_and(|replica| replica.reported_at.elapsed() < SILENCE_MAX)
     }
 
     /// Returns `None` if the member's last report, if any, did not have the group.
@@ -107,7 +107,8 @@ impl Table {
 impl Replica {
     /// Returns what is known after a report. `current` is the group's commit index at its arrival.
     fn after(before: Option<&Self>, position: &ReplicaProgress, current: CommitSample) -> Self {
-        let mut replica = Self { applied: position.applied, heard_at: current.at, caught_up_at: None, goal: current };
+        let mut replica =
+            Self { applied: position.applied, reported_at: current.at, caught_up_at: None, goal: current };
         if position.is_starting {
             return replica;
         }

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::KafkaApi;
 use super::errors::{Rejection, passed};
-use super::permissions::{Need, Permissions};
-use super::throttle::{Bucket, NAME_BYTES_MAX, REFRESH_INTERVAL};
+use super::permissions::{AclOperation, Permissions};
+use super::throttle::{NAME_BYTES_MAX, QuotaBucket, REFRESH_INTERVAL};
 use crate::store::requests;
 use crate::wire::{
     AlterClientQuotasRequest, AlterClientQuotasResponse, AlteredQuota, DescribeClientQuotasRequest,
@@ -33,7 +33,7 @@ impl KafkaApi {
     }
 
     /// Counts bytes against a quota, and returns the response's `throttle_time_ms`.
-    pub(super) fn charge(&self, bucket: Bucket, bytes: usize) -> i32 {
+    pub(super) fn charge(&self, bucket: QuotaBucket, bytes: usize) -> i32 {
         let pause_ms = self.throttle.charge(bucket, bytes);
         if pause_ms > 0 {
             self.metrics.throttled_requests.inc();
@@ -83,7 +83,7 @@ impl KafkaApi {
         permissions: &Permissions,
         request: &DescribeClientQuotasRequest,
     ) -> Result<Vec<QuotaEntry>, Rejection> {
-        permissions.cluster(Need::DescribeConfigs)?;
+        permissions.cluster(AclOperation::DescribeConfigs)?;
         let filters = &request.components;
         if filters.len() > 2 || filters.iter().any(|filter| !(EXACT..=ANY).contains(&filter.match_type)) {
             return Err(invalid("a filter has at most two components, each with a known match type"));
@@ -105,7 +105,7 @@ impl KafkaApi {
 
 /// Checks the changes for one entity, and returns them as the queue logs them.
 fn changes(permissions: &Permissions, entry: &QuotaAlteration) -> Result<Vec<QuotaChange>, Rejection> {
-    permissions.cluster(Need::AlterConfigs)?;
+    permissions.cluster(AclOperation::AlterConfigs)?;
     let entity = from_wire(&entry.entity).ok_or_else(|| {
         invalid("a quota applies to a user, a client-id or both, and their names have 1 to 255 bytes")
     })?;

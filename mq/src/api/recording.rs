@@ -18,7 +18,7 @@ use crate::wire::{ApiKey, ErrorCode, ProduceRequest, RequestHeader};
 
 /// What a handler has reported about its request.
 #[derive(Default)]
-struct Notes {
+struct Annotations {
     /// The error codes in the response.
     errors: u64,
     is_denied: bool,
@@ -27,7 +27,7 @@ struct Notes {
 }
 
 tokio::task_local! {
-    static NOTES: RefCell<Notes>;
+    static ANNOTATIONS: RefCell<Annotations>;
 }
 
 /// Describes the sender of a request.
@@ -58,22 +58,22 @@ pub(super) async fn serve(
     request: &mut OpenRequest<'_>,
     handler: Pin<&mut impl Future<Output = Result<(), Closed>>>,
 ) -> Result<(), Closed> {
-    let noting = NOTES.scope(RefCell::default(), async { (handler.await, NOTES.with(RefCell::take)) });
-    let (result, notes) = request.stopwatch.time(pin!(noting)).await;
+    let annotated = ANNOTATIONS.scope(RefCell::default(), async { (handler.await, ANNOTATIONS.with(RefCell::take)) });
+    let (result, annotations) = request.stopwatch.time(pin!(annotated)).await;
 
     let record = &mut request.record;
-    record.subject = notes.first_topic;
+    record.subject = annotations.first_topic;
     record.outcome = match &result {
         Err(Closed::Unauthorized(_) | Closed::LoginFailed(_)) => Outcome::Denied,
-        Ok(()) | Err(Closed::UnacknowledgedFailure) if notes.is_denied => Outcome::Denied,
-        Ok(()) | Err(Closed::UnacknowledgedFailure) if notes.errors > 0 => Outcome::Failed,
+        Ok(()) | Err(Closed::UnacknowledgedFailure) if annotations.is_denied => Outcome::Denied,
+        Ok(()) | Err(Closed::UnacknowledgedFailure) if annotations.errors > 0 => Outcome::Failed,
         Ok(()) => Outcome::Ok,
         Err(_) => Outcome::Unanswered,
     };
     // The annotations do not show which requests of a pipeline have the errors. This is exact if each request has one
     // partition.
-    record.outcome_count = if result.is_ok() { notes.errors.min(record.count) } else { record.count };
-    audit(request, notes.changes);
+    record.outcome_count = if result.is_ok() { annotations.errors.min(record.count) } else { record.count };
+    audit(request, annotations.changes);
     result
 }
 
@@ -92,32 +92,32 @@ fn audit(request: &OpenRequest<'_>, changes: Vec<Change>) {
 }
 
 /// Records changes that the current request has sent to the log.
-pub(super) fn note_changes(changes: impl IntoIterator<Item = Change>) {
-    let _outside_a_request = NOTES.try_with(|notes| notes.borrow_mut().changes.extend(changes));
+pub(super) fn record_changes(changes: impl IntoIterator<Item = Change>) {
+    let _outside_a_request = ANNOTATIONS.try_with(|annotations| annotations.borrow_mut().changes.extend(changes));
 }
 
 /// Records an error code in the response to the current request.
-pub(super) fn note_error(code: ErrorCode) {
-    let _outside_a_request = NOTES.try_with(|notes| {
-        let mut notes = notes.borrow_mut();
-        notes.errors += 1;
-        notes.is_denied |= DENIALS.contains(&code);
+pub(super) fn record_error(code: ErrorCode) {
+    let _outside_a_request = ANNOTATIONS.try_with(|annotations| {
+        let mut annotations = annotations.borrow_mut();
+        annotations.errors += 1;
+        annotations.is_denied |= DENIALS.contains(&code);
     });
 }
 
 /// Counts that the current request writes or reads this many bytes of a topic's records.
-pub(super) fn note_topic(recorder: &Recorder, topic: &str, bytes: usize) {
+pub(super) fn record_topic(recorder: &Recorder, topic: &str, bytes: usize) {
     let subject = Subject::Topic(Name::new(topic.as_bytes()));
     recorder.count_use(&subject, Load { requests: 1, bytes: bytes as u64 });
-    let _outside_a_request = NOTES.try_with(|notes| {
-        notes.borrow_mut().first_topic.get_or_insert(subject);
+    let _outside_a_request = ANNOTATIONS.try_with(|annotations| {
+        annotations.borrow_mut().first_topic.get_or_insert(subject);
     });
 }
 
 /// Records a topic that the user may not see, so that the denial in the audit log names it.
-pub(super) fn note_denied_topic(topic: &str) {
-    let _outside_a_request = NOTES.try_with(|notes| {
-        notes.borrow_mut().first_topic.get_or_insert(Subject::Topic(Name::new(topic.as_bytes())));
+pub(super) fn record_denied_topic(topic: &str) {
+    let _outside_a_request = ANNOTATIONS.try_with(|annotations| {
+        annotations.borrow_mut().first_topic.get_or_insert(Subject::Topic(Name::new(topic.as_bytes())));
     });
 }
 

@@ -1,7 +1,7 @@
 //! Finds the members that host a group, and rejects data group requests that this member cannot serve.
 //!
 //! This file uses only the placement table and the leaders' announcements, so it does not wake quiescent groups.
-//! Metadata calls `data_leader` and `holders`, and the other handlers call the checks.
+//! Metadata calls `data_leader` and `replica_hosts`, and the other handlers call the checks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,20 +14,20 @@ use triune_member::system::MemberRecord;
 use triune_transport::{GroupId, NodeId};
 
 use super::KafkaApi;
-use super::listing::{Holder, Holders, State};
+use super::listing::{ReplicaHost, ReplicaHosts, State};
 
 impl KafkaApi {
     /// Describes the members that have a replica of `group`. `leader` is the broker that clients are sent to.
     /// `silent` has the members whose probe has failed.
-    pub(super) fn holders(
+    pub(super) fn replica_hosts(
         &self,
         topology: &Topology,
         group: GroupId,
         leader: Option<i32>,
         silent: &[NodeId],
-    ) -> Holders {
+    ) -> ReplicaHosts {
         let row = topology.placement.rows.get(&group);
-        let holder = |member: &MemberRecord| {
+        let host = |member: &MemberRecord| {
             let node = member.node();
             let id = member.ordinal.cast_signed();
             // Without a row, all members but learners vote.
@@ -47,8 +47,8 @@ impl KafkaApi {
             let broker = self.broker(topology, member).map(|(_, broker)| broker);
             let is_responsive = !silent.contains(&node)
                 && !topology.slow.contains(&node)
-                && self.replica_progress.has_reported_lately(node, group);
-            Some(Holder {
+                && self.replica_progress.has_reported_recently(node, group);
+            Some(ReplicaHost {
                 id,
                 votes,
                 is_broker: broker.is_some(),
@@ -57,8 +57,12 @@ impl KafkaApi {
                 state,
             })
         };
-        let holders = topology.members.iter().filter(|member| member.is_started()).filter_map(holder).collect();
-        Holders::new(leader, holders, topology.members.iter().map(|member| member.ordinal.cast_signed()).collect())
+        let replica_hosts = topology.members.iter().filter(|member| member.is_started()).filter_map(host).collect();
+        ReplicaHosts::new(
+            leader,
+            replica_hosts,
+            topology.members.iter().map(|member| member.ordinal.cast_signed()).collect(),
+        )
     }
 
     /// Returns the broker to advertise for a data group, whose placement is `row`. `listed` has the brokers that

@@ -27,7 +27,7 @@ use crate::store::routing::group_of;
 pub(super) struct Part<T> {
     pub(super) group: GroupId,
     /// The position of each item in the request.
-    pub(super) places: Vec<usize>,
+    pub(super) positions: Vec<usize>,
     pub(super) items: Vec<T>,
 }
 
@@ -54,7 +54,7 @@ impl KafkaApi {
     }
 
     /// Whether the queue is sharded across several groups.
-    pub(super) fn is_spread(&self) -> bool {
+    pub(super) fn is_sharded(&self) -> bool {
         // This `placement` is the cluster's table of which members store which group. It is used once data groups
         // exist.
         self.layout().count > 1 || self.member_client.topology().borrow().placement.has_data_groups()
@@ -91,12 +91,13 @@ impl KafkaApi {
         partition_of: PartitionOf<T>,
         call: impl Fn(GroupId, Vec<T>) -> F,
     ) -> Results<R> {
-        if !self.is_spread() {
+        if !self.is_sharded() {
             return call(FIRST_GROUP, items).await;
         }
         let parts = self.split(items, partition_of).await.into_iter();
-        let (places, calls): (Vec<_>, Vec<_>) = parts.map(|part| (part.places, call(part.group, part.items))).unzip();
-        in_request_order(places.concat(), join_all(calls).await)
+        let (positions, calls): (Vec<_>, Vec<_>) =
+            parts.map(|part| (part.positions, call(part.group, part.items))).unzip();
+        in_request_order(positions.concat(), join_all(calls).await)
     }
 
     /// Divides `items` by group, and returns the parts in the order of their first items.
@@ -119,10 +120,10 @@ impl KafkaApi {
             let group = GroupId(placements.get(topic).map_or(0, |placement| placement.group_of(partition)));
             match parts.iter_mut().find(|part| part.group == group) {
                 Some(part) => {
-                    part.places.push(place);
+                    part.positions.push(place);
                     part.items.push(item);
                 }
-                None => parts.push(Part { group, places: vec![place], items: vec![item] }),
+                None => parts.push(Part { group, positions: vec![place], items: vec![item] }),
             }
         }
         parts
@@ -135,9 +136,9 @@ impl KafkaApi {
 }
 
 /// The inverse of [`KafkaApi::split`], given the positions and the results of all parts.
-pub(super) fn in_request_order<R>(places: Vec<usize>, results: Vec<Vec<R>>) -> Vec<R> {
-    let mut slots: Vec<_> = places.iter().map(|_| None).collect();
-    for (place, result) in places.into_iter().zip(results.into_iter().flatten()) {
+pub(super) fn in_request_order<R>(positions: Vec<usize>, results: Vec<Vec<R>>) -> Vec<R> {
+    let mut slots: Vec<_> = positions.iter().map(|_| None).collect();
+    for (place, result) in positions.into_iter().zip(results.into_iter().flatten()) {
         *slots.get_mut(place).expect("each item has one position") = Some(result);
     }
     slots.into_iter().map(|slot| slot.expect("the store returns a result for every item")).collect()

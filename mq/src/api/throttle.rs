@@ -1,6 +1,6 @@
 //! Limits this member's clients to their quotas.
 //!
-//! The clients that share a quota are one [`Bucket`]. A connection waits for its [`Turn`], and then charges the
+//! The clients that share a quota are one [`QuotaBucket`]. A connection waits for its [`QuotaPermit`], and then charges the
 //! request.
 //!
 //! Each bucket has a debt in bytes, which shrinks at the quota's rate. A debt of up to one second is free. Beyond that,
@@ -25,7 +25,7 @@ pub(super) struct Throttle {
     has_quotas: AtomicBool,
     quotas: Mutex<Quotas>,
     /// The debt of each bucket. A new rate starts a new bucket.
-    buckets: Mutex<BTreeMap<Bucket, Debt>>,
+    buckets: Mutex<BTreeMap<QuotaBucket, Debt>>,
 }
 
 #[derive(Debug)]
@@ -38,13 +38,13 @@ struct Debt {
 
 /// Keeps the next request of the bucket waiting. Drop it when this request is charged.
 #[derive(Default)]
-pub(super) struct Turn {
+pub(super) struct QuotaPermit {
     _first_in_queue: Option<OwnedMutexGuard<()>>,
 }
 
 /// The clients that share a quota.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Bucket {
+pub(super) struct QuotaBucket {
     key: QuotaKey,
     pub(super) bytes_per_second: u64,
 }
@@ -67,7 +67,7 @@ impl Throttle {
     }
 
     /// Returns the bucket of a request, or `None` if no quota applies to it.
-    pub(super) fn bucket(&self, user: &[u8], header: &RequestHeader) -> Option<Bucket> {
+    pub(super) fn bucket(&self, user: &[u8], header: &RequestHeader) -> Option<QuotaBucket> {
         let has_byte_rate = matches!(header.key, ApiKey::Produce | ApiKey::Fetch | ApiKey::ShareFetch);
         if !self.has_quotas.load(Ordering::Relaxed) || !has_byte_rate {
             return None;
@@ -84,19 +84,19 @@ impl Throttle {
             user: key.entity.user.as_ref().map(|_| user.into()),
             client_id: key.entity.client_id.as_ref().map(|_| client_id.into()),
         };
-        let own = Bucket { key: QuotaKey { entity, consumes }, bytes_per_second };
+        let own = QuotaBucket { key: QuotaKey { entity, consumes }, bytes_per_second };
 
         let buckets = self.buckets.lock();
         // When there are `buckets_max` buckets, further clients of a default quota share one bucket instead of getting
         // their own.
-        let has_room = buckets.len() < self.buckets_max || buckets.contains_key(&own);
-        Some(if has_room { own } else { Bucket { key: key.clone(), bytes_per_second } })
+        let has_capacity = buckets.len() < self.buckets_max || buckets.contains_key(&own);
+        Some(if has_capacity { own } else { QuotaBucket { key: key.clone(), bytes_per_second } })
     }
 
     /// Waits until the debt is paid, or `applies` says that the quota has changed. Requests pass in order of arrival.
-    pub(super) async fn wait(&self, bucket: &Bucket, applies: impl Fn() -> bool) -> Turn {
+    pub(super) async fn wait(&self, bucket: &QuotaBucket, applies: impl Fn() -> bool) -> QuotaPermit {
         let Some(queue) = self.buckets.lock().get(bucket).map(|debt| Arc::clone(&debt.queue)) else {
-            return Turn::default();
+            return QuotaPermit::default();
         };
         let first_in_queue = queue.lock_owned().await;
         let mut has_waited = false;
@@ -107,11 +107,11 @@ impl Throttle {
         }
         // Only a request that had to wait keeps the queue locked until it is charged. Otherwise clients within their
         // rate would wait for each other's large requests to arrive.
-        Turn { _first_in_queue: has_waited.then_some(first_in_queue) }
+        QuotaPermit { _first_in_queue: has_waited.then_some(first_in_queue) }
     }
 
     /// Adds `bytes` to the bucket's debt, and returns the throttle time in ms.
-    pub(super) fn charge(&self, bucket: Bucket, bytes: usize) -> i32 {
+    pub(super) fn charge(&self, bucket: QuotaBucket, bytes: usize) -> i32 {
         let cost = Duration::from_secs_f64(bytes as f64 / bucket.bytes_per_second as f64);
         let now = Instant::now();
         let mut buckets = self.buckets.lock();
@@ -139,7 +139,7 @@ pub(super) mod tests {
     const BUCKETS_MAX: usize = 100;
 
     /// Limits every producer to 1,000 bytes per second, and returns the bucket of one client id.
-    pub(in crate::api) fn limited(throttle: &Throttle, id: usize) -> Bucket {
+    pub(in crate::api) fn limited(throttle: &Throttle, id: usize) -> QuotaBucket {
         if !throttle.has_quotas.load(Ordering::Relaxed) {
             let mut queue = Queue::load(Arc::new(MemStore::new())).unwrap();
             let key = QuotaKey { entity: Entity { user: None, client_id: Some(String::new()) }, consumes: false };

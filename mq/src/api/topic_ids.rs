@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::KafkaApi;
 use super::errors::{Kind, Rejection, Results, topics_of};
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use crate::TopicDescription;
 use crate::store::requests;
 use crate::wire::{
@@ -100,7 +100,9 @@ impl KafkaApi {
         if !ids.is_empty() {
             let answer = self.read(requests::describe_topics_by_id(ids.clone())).await;
             for (found, id) in topics_of(answer, ids.len(), Kind::Admin).into_iter().zip(ids) {
-                match found.and_then(|topic| Ok(permissions.topic(Need::Delete, &topic.name).and(Ok(topic.name))?)) {
+                match found
+                    .and_then(|topic| Ok(permissions.topic(AclOperation::Delete, &topic.name).and(Ok(topic.name))?))
+                {
                     Ok(name) => {
                         by_name.insert(name, id);
                     }

@@ -11,8 +11,8 @@ use super::assignments::{Capacity, DEFAULT};
 use super::brokers::Brokers;
 use super::errors::{Kind, Rejection, Results, check_writable, lookup_name, merge, passed, topics_of};
 use super::frames::Closed;
-use super::listing::{Holders, Replicas};
-use super::permissions::{Need, Permissions};
+use super::listing::{ReplicaHosts, Replicas};
+use super::permissions::{AclOperation, Permissions};
 use super::session::Session;
 use super::{KafkaApi, configs, recording};
 use crate::store::requests;
@@ -26,7 +26,7 @@ use crate::{
 
 /// Describes topics with the state of the cluster at one moment.
 pub(super) struct Describer {
-    holders: BTreeMap<GroupId, Holders>,
+    replica_hosts: BTreeMap<GroupId, ReplicaHosts>,
     capacity: Capacity,
 }
 
@@ -40,7 +40,7 @@ enum IfMissing {
 
 impl KafkaApi {
     pub(super) fn describer(&self, brokers: &Brokers) -> Describer {
-        Describer { holders: self.all_holders(brokers), capacity: self.capacity() }
+        Describer { replica_hosts: self.all_replica_hosts(brokers), capacity: self.capacity() }
     }
 
     pub(super) async fn metadata(
@@ -151,7 +151,7 @@ impl KafkaApi {
                 replication_factor: capacity.factor_of(&topic) as i16,
                 configs: Some(
                     permissions
-                        .topic(Need::DescribeConfigs, &topic.name)
+                        .topic(AclOperation::DescribeConfigs, &topic.name)
                         .map(|()| configs::of_new_topic(&topic.settings))
                         .unwrap_or_default(),
                 ),
@@ -190,7 +190,7 @@ impl KafkaApi {
     ) -> Vec<DeletableTopicResult> {
         let names = distinct(names);
         let check = |name: &String| -> Result<String, Rejection> {
-            permissions.topic(Need::Delete, name)?;
+            permissions.topic(AclOperation::Delete, name)?;
             check_writable(name)?;
             Ok(lookup_name(name).into())
         };
@@ -226,8 +226,8 @@ impl KafkaApi {
         let mut missing = Vec::new();
         let mut slots = Vec::new();
         for (name, result) in names.iter().zip(&mut results) {
-            if let Err(code) = permissions.topic(Need::Describe, name) {
-                recording::note_denied_topic(name);
+            if let Err(code) = permissions.topic(AclOperation::Describe, name) {
+                recording::record_denied_topic(name);
                 *result = Err(code.into());
             } else if let Err(error) = check_topic_name(name) {
                 *result = Err(error.into());
@@ -243,7 +243,7 @@ impl KafkaApi {
         let found = if if_missing == IfMissing::Create && self.settings.auto_create_topics {
             let replication = Replication::of_factor(self.capacity().default_factor() as u32);
             let to_new = |name: &String| -> Result<NewTopic, Rejection> {
-                permissions.topic(Need::Create, name)?;
+                permissions.topic(AclOperation::Create, name)?;
                 Ok(NewTopic { replication: replication.clone(), ..NewTopic::new(name, DEFAULT) })
             };
             let (checks, new) = passed(missing.iter().map(to_new).collect());
@@ -264,11 +264,11 @@ impl KafkaApi {
     /// Like [`Self::all_topics`], with the views at the end.
     pub(super) async fn all_topics_and_view(&self, permissions: &Permissions) -> Result<Vec<TopicDescription>, Closed> {
         let mut topics = self.all_topics(permissions).await?;
-        if permissions.topic(Need::Describe, OFFSETS_TOPIC).is_ok() {
+        if permissions.topic(AclOperation::Describe, OFFSETS_TOPIC).is_ok() {
             topics.push(TopicDescription::of_offsets(self.layout().count));
         }
         // Superusers must request it by name, so that a tool that copies every topic skips it.
-        if matches!(permissions, Permissions::Of(_)) && permissions.topic(Need::Describe, AUDIT_TOPIC).is_ok() {
+        if matches!(permissions, Permissions::Of(_)) && permissions.topic(AclOperation::Describe, AUDIT_TOPIC).is_ok() {
             topics.push(TopicDescription::of_audit_log());
         }
         Ok(topics)
@@ -280,7 +280,7 @@ impl KafkaApi {
     /// their topics are gone.
     pub(super) async fn all_topics(&self, permissions: &Permissions) -> Result<Vec<TopicDescription>, Closed> {
         let mut topics = self.read_local(requests::list_topics()).await.map_err(Closed::Rejected)?;
-        topics.retain(|topic| permissions.topic(Need::Describe, &topic.name).is_ok());
+        topics.retain(|topic| permissions.topic(AclOperation::Describe, &topic.name).is_ok());
         Ok(topics)
     }
 }
@@ -298,10 +298,11 @@ impl Describer {
         let factor = self.capacity.factor_of(topic);
         let assigned = topic.replication.assigned();
         // The topic can be newer than this view of the groups.
-        let unknown = Holders::default();
+        let unknown = ReplicaHosts::default();
         let partitions = (0..topic.partitions).map(|partition_index| {
-            let holders = self.holders.get(&GroupId(topic.placement.group_of(partition_index))).unwrap_or(&unknown);
-            let Replicas { leader, all, in_sync, offline } = holders.list(factor, assigned.get(&partition_index));
+            let replica_hosts =
+                self.replica_hosts.get(&GroupId(topic.placement.group_of(partition_index))).unwrap_or(&unknown);
+            let Replicas { leader, all, in_sync, offline } = replica_hosts.list(factor, assigned.get(&partition_index));
             MetadataResponsePartition {
                 error_code: if leader.is_some() { ErrorCode::NONE } else { ErrorCode::LEADER_NOT_AVAILABLE },
                 partition_index,
@@ -329,12 +330,12 @@ fn validate(
     majority: usize,
     capacity: &Capacity,
 ) -> Result<NewTopic, Rejection> {
-    permissions.topic(Need::Create, &topic.name)?;
+    permissions.topic(AclOperation::Create, &topic.name)?;
     check_topic_name(&topic.name)?;
     let settings = configs::parse(&topic.configs, majority)?;
     if let Some(target) = settings.delay_target() {
         // The creator of a delay topic chooses its target, so permission to create must not be enough.
-        permissions.topic(Need::Read, &topic.name).and(permissions.topic(Need::Write, target))?;
+        permissions.topic(AclOperation::Read, &topic.name).and(permissions.topic(AclOperation::Write, target))?;
     }
     if settings.overrides(Setting::DelayTarget) && settings.delay_target().is_none() {
         return Err(QueueError::NoDelayTarget.into());

@@ -11,7 +11,7 @@ use triune_transport::GroupId;
 
 use super::errors::{Kind, Results, all_rejected, code_of};
 use super::patterns::select;
-use super::permissions::{Need, Permissions};
+use super::permissions::{AclOperation, Permissions};
 use super::topic_ids::unnamed;
 use super::topics::distinct;
 use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
@@ -54,7 +54,7 @@ impl KafkaApi {
         version: i16,
     ) -> TxnPartitionsResponse {
         let AddPartitionsToTxnRequest { transactional_id, producer_id, producer_epoch, topics } = request;
-        let denial = |topic: &str| permissions.topic(Need::Write, topic).err();
+        let denial = |topic: &str| permissions.topic(AclOperation::Write, topic).err();
         let op = op(transactional_id, producer_id, producer_epoch, Action::AddPartitions(topics.clone()));
         let code = if topics.iter().any(|topic| denial(&topic.name).is_some()) {
             ErrorCode::OPERATION_NOT_ATTEMPTED
@@ -164,8 +164,8 @@ impl KafkaApi {
             if state.transaction_start_time_ms > 0 {
                 state.transaction_start_time_ms += wall_offset_ms;
             }
-            match permissions.transactional_id(Need::Describe, &state.transactional_id) {
-                Ok(()) => state.topics.retain(|topic| permissions.topic(Need::Describe, &topic.name).is_ok()),
+            match permissions.transactional_id(AclOperation::Describe, &state.transactional_id) {
+                Ok(()) => state.topics.retain(|topic| permissions.topic(AclOperation::Describe, &topic.name).is_ok()),
                 Err(code) => *state = failed(state.transactional_id.clone(), self.metrics.count(code)),
             }
         }
@@ -181,7 +181,7 @@ impl KafkaApi {
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
         let mut transaction_states = match self.list_all(|_| requests::list_transactions(before_ms)).await {
             // Clients query every broker and concatenate the lists, so only one broker returns any.
-            Ok(states) if self.answers_lists().await => states,
+            Ok(states) if self.serves_lists().await => states,
             Ok(_) => Vec::new(),
             Err(error) => {
                 return ListTransactionsResponse {
@@ -196,7 +196,7 @@ impl KafkaApi {
         transaction_states.retain(|found| {
             (states.is_empty() || states.contains(&found.transaction_state))
                 && (producers.is_empty() || producers.contains(&found.producer_id))
-                && permissions.transactional_id(Need::Describe, &found.transactional_id).is_ok()
+                && permissions.transactional_id(AclOperation::Describe, &found.transactional_id).is_ok()
         });
         if let Some(pattern) = request.transactional_id_pattern.filter(|pattern| !pattern.is_empty()) {
             transaction_states = match select(pattern, transaction_states, |found| &found.transactional_id).await {
@@ -222,7 +222,7 @@ impl KafkaApi {
         let mut topics = Vec::new();
         for TopicPartitions { name, partitions } in request.topics {
             let is_valid = check_topic_name(&name).or(Err(ErrorCode::INVALID_TOPIC_EXCEPTION));
-            if let Err(code) = is_valid.and_then(|()| permissions.topic(Need::Read, &name)) {
+            if let Err(code) = is_valid.and_then(|()| permissions.topic(AclOperation::Read, &name)) {
                 let partitions = partitions.into_iter().map(|index| failed(index, code)).collect();
                 topics.push(TopicProducers { name, partitions });
             } else {
@@ -254,11 +254,11 @@ impl KafkaApi {
     async fn change_transaction(&self, permissions: &Permissions, op: Op) -> TransactionReply {
         let group = match &op.action {
             Action::AddConsumerGroup(group_id) | Action::CommitOffsets(OffsetCommitRequest { group_id, .. }) => {
-                permissions.consumer_group(Need::Read, group_id)
+                permissions.consumer_group(AclOperation::Read, group_id)
             }
             _ => Ok(()),
         };
-        match permissions.transactional_id(Need::Write, &op.transactional_id).and(group) {
+        match permissions.transactional_id(AclOperation::Write, &op.transactional_id).and(group) {
             Ok(()) => self.write_transaction(op).await,
             Err(code) => TransactionReply::Failed(code),
         }
@@ -295,7 +295,7 @@ fn to_commit(request: TxnOffsetCommitRequest) -> OffsetCommitRequest {
     OffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, ..Default::default() }
 }
 
-pub(super) fn transaction_answer(answer: Result<TransactionReply, RequestError>) -> TransactionReply {
+pub(super) fn transaction_result(answer: Result<TransactionReply, RequestError>) -> TransactionReply {
     answer.unwrap_or_else(|error| TransactionReply::Failed(rejection_code(&error)))
 }
 

@@ -13,8 +13,8 @@ use super::KafkaApi;
 use super::acls::role_of;
 use super::auditing::change_of_permissions;
 use super::errors::{Kind, Rejection, code_of};
-use super::permissions::{Need, Permissions};
-use super::recording::note_changes;
+use super::permissions::{AclOperation, Permissions};
+use super::recording::record_changes;
 use super::topics::distinct;
 use crate::wire::{
     AlterUserScramCredentialsRequest, AlterUserScramCredentialsResponse, AlterUserScramCredentialsResult,
@@ -32,7 +32,7 @@ impl KafkaApi {
         request: DescribeUserScramCredentialsRequest,
     ) -> DescribeUserScramCredentialsResponse {
         let read = async {
-            permissions.cluster(Need::Describe)?;
+            permissions.cluster(AclOperation::Describe)?;
             self.logins.read().await.map_err(|error| code_of(&error, Kind::Admin))
         };
         let mut response = DescribeUserScramCredentialsResponse::default();
@@ -73,13 +73,13 @@ impl KafkaApi {
                 }
                 Ok(alter(&mut user.passwords, &changes)?)
             };
-            let edited = match permissions.cluster(Need::Alter) {
+            let edited = match permissions.cluster(AclOperation::Alter) {
                 Ok(()) => self.logins.edit_user(by, name, edit).await,
                 Err(code) => Err(Rejection::from(code)),
             };
             let (error_code, error_message) = self.outcome(edited);
             let action = if changes.iter().any(|(_, new)| new.is_some()) { "set" } else { "delete" };
-            note_changes(change_of_permissions(format!("{action} the password of {name}"), error_code));
+            record_changes(change_of_permissions(format!("{action} the password of {name}"), error_code));
             results.push(AlterUserScramCredentialsResult { user: name.clone(), error_code, error_message });
         }
         AlterUserScramCredentialsResponse { throttle_time_ms: 0, results }

@@ -388,7 +388,7 @@ impl ConsumerGroup {
         match previous_id.and_then(|id| self.members.get(id)) {
             Some(member) if size(&request.protocols) <= size(&member.protocols) => {}
             None if self.members.len() >= MEMBERS_MAX => return Err(ErrorCode::GROUP_MAX_SIZE_REACHED),
-            _ => rows.check_room(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?,
+            _ => rows.check_capacity(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?,
         }
         Ok(previous_id.cloned())
     }

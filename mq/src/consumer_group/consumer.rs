@@ -224,7 +224,7 @@ impl ConsumerGroup {
             if others().count() >= MEMBERS_MAX || subscriptions > SUBSCRIPTIONS_MAX {
                 return Err(ErrorCode::GROUP_MAX_SIZE_REACHED);
             }
-            rows.check_room(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
+            rows.check_capacity(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
         }
 
         let resubscribed = old.is_none_or(|old| (&old.topics, &old.assignor) != (&new.topics, &new.assignor));
@@ -237,8 +237,8 @@ impl ConsumerGroup {
     /// Starts a new epoch if the subscription of consumer `id` has changed, or one of its topics has.
     pub(super) fn update_target(&mut self, rows: &mut Rows, entry: Entry<'_>, id: &str, resubscribed: bool) {
         // New partitions enlarge the stored assignments, so they wait until memory is available.
-        let has_room = resubscribed || !rows.are_full(&self.id, Budget::Members);
-        let topics_changed = if has_room { self.refresh_topics(entry, id) } else { false };
+        let has_capacity = resubscribed || !rows.are_full(&self.id, Budget::Members);
+        let topics_changed = if has_capacity { self.refresh_topics(entry, id) } else { false };
         if topics_changed || resubscribed {
             self.retarget(rows);
         }

@@ -53,8 +53,8 @@ impl Coordinator {
             Op::Commit(request) => self.change(id, stamp_ms, |group, rows| {
                 group.check_commit(request)?;
                 // A negative time selects the default retention.
-                let asked_ms = u64::try_from(request.retention_time_ms).unwrap_or(0);
-                group.header.retention_ms = group.header.retention_ms.max(asked_ms);
+                let requested_ms = u64::try_from(request.retention_time_ms).unwrap_or(0);
+                group.header.retention_ms = group.header.retention_ms.max(requested_ms);
                 let exists =
                     |name: &str, index| (entry.topic)(name).is_some_and(|it| (0..it.partitions).contains(&index));
                 let sent = Sent { stamp_ms, producer_id: None };
@@ -255,7 +255,7 @@ impl Coordinator {
     }
 
     /// Returns whether the limits allow the group an offset for this partition.
-    pub(crate) fn has_room(&self, id: &str, topic: &str, partition: i32) -> bool {
+    pub(crate) fn has_capacity(&self, id: &str, topic: &str, partition: i32) -> bool {
         self.has_offset(id, topic, partition) || !self.rows.are_full(id, Budget::Offsets)
     }
 

@@ -5,18 +5,18 @@ use crate::wire::{DescribedGroup, DescribedGroupMember, from_versioned};
 
 /// The members of one consumer group, under either protocol.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Roster {
+pub struct ConsumerGroupDescription {
     /// Kafka's name for the state, such as `Stable`.
     pub state: String,
     /// The name of the assignor. It is empty during a rebalance.
     pub assignor: String,
     /// The members, in the order of their ids.
-    pub members: Vec<RosterEntry>,
+    pub members: Vec<MemberDescription>,
 }
 
-/// One member in a [`Roster`].
+/// One member in a [`ConsumerGroupDescription`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RosterEntry {
+pub struct MemberDescription {
     /// The id that it has in the consumer group.
     pub id: String,
     /// The `group.instance.id` of a static member.
@@ -29,7 +29,7 @@ pub struct RosterEntry {
     pub assignment: Vec<(String, Vec<i32>)>,
 }
 
-impl Roster {
+impl ConsumerGroupDescription {
     /// Decodes the assignments, which clients have written. One that is malformed counts as empty.
     pub(crate) fn new(group: DescribedGroup) -> Self {
         let has_consumers = group.protocol_type == CONSUMER;
@@ -37,7 +37,7 @@ impl Roster {
             let decoded: Option<ClassicAssignment> =
                 if has_consumers { from_versioned(&member.member_assignment) } else { None };
             let topics = decoded.unwrap_or_default().assigned.into_iter();
-            RosterEntry {
+            MemberDescription {
                 id: member.member_id,
                 instance_id: member.group_instance_id,
                 client_id: member.client_id,

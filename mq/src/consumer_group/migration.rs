@@ -69,7 +69,7 @@ impl ConsumerGroup {
         if consumers.len() >= MEMBERS_MAX || subscriptions >= SUBSCRIPTIONS_MAX {
             return Err(ErrorCode::GROUP_MAX_SIZE_REACHED);
         }
-        rows.check_room(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
+        rows.check_capacity(&self.id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)?;
         for id in std::mem::take(&mut self.members).keys() {
             rows.delete(&self.id, Key::Member(id));
         }

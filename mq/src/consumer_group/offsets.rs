@@ -107,7 +107,7 @@ impl Offsets {
             let too_large = ErrorCode::INVALID_COMMIT_OFFSET_SIZE;
             if pending.len() >= PENDING_MAX {
                 return too_large;
-            } else if grows && let Err(code) = rows.check_room(&request.group_id, Budget::Offsets, too_large) {
+            } else if grows && let Err(code) = rows.check_capacity(&request.group_id, Budget::Offsets, too_large) {
                 return code;
             }
 

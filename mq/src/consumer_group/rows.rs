@@ -1,5 +1,5 @@
 //! The coordinator's rows: their keys, the changes that are not stored yet, their total size and their digest. The
-//! coordinator calls `put` or `delete` for each change, and `check_room` before it lets a group grow.
+//! coordinator calls `put` or `delete` for each change, and `check_capacity` before it lets a group grow.
 //!
 //! Share groups keep rows of the same form in a table of their own.
 //!
@@ -171,27 +171,27 @@ impl Rows {
     /// Whether the group's requests that add data must be rejected. One request may overshoot the limit.
     pub(crate) fn are_full(&self, group_id: &str, budget: Budget) -> bool {
         // Any error code will do, because it is dropped.
-        self.check_room(group_id, budget, ErrorCode::POLICY_VIOLATION).is_err()
+        self.check_capacity(group_id, budget, ErrorCode::POLICY_VIOLATION).is_err()
     }
 
     /// Fails with `too_large` if the group has reached its own limit. At the shared limit, clients retry the error.
-    pub(crate) fn check_room(&self, group_id: &str, budget: Budget, too_large: ErrorCode) -> Result<(), ErrorCode> {
+    pub(crate) fn check_capacity(&self, group_id: &str, budget: Budget, too_large: ErrorCode) -> Result<(), ErrorCode> {
         let own = self.by_group.get(group_id).copied().unwrap_or_default();
-        let taker = family(group_id);
+        let tenant = family(group_id);
 
         // A family may have used up its share of the limit. A small group that has committed offsets is active, so it
         // may still grow until the whole limit is reached.
-        let has_room = |usage: &UsageByFamily, bytes: usize, max: usize| {
+        let has_capacity = |usage: &UsageByFamily, bytes: usize, max: usize| {
             let is_small_and_working = own.offsets > 0 && bytes < SMALL_GROUP_BYTES;
-            usage.has_room(taker, 1, max) || (is_small_and_working && usage.total() < max)
+            usage.has_capacity(tenant, 1, max) || (is_small_and_working && usage.total() < max)
         };
-        let fits_members = has_room(&self.members, own.members, self.limits.member_bytes);
+        let fits_members = has_capacity(&self.members, own.members, self.limits.member_bytes);
         let (is_too_large, fits) = match budget {
             Budget::Members => (own.members >= GROUP_MEMBER_BYTES_MAX, fits_members),
             Budget::Offsets => {
                 // A new group also needs a header.
                 let has_header = own.members > 0 || fits_members;
-                let fits_offsets = has_room(&self.offsets, own.offsets, self.limits.offset_bytes);
+                let fits_offsets = has_capacity(&self.offsets, own.offsets, self.limits.offset_bytes);
                 (own.offsets >= GROUP_OFFSET_BYTES_MAX, has_header && fits_offsets)
             }
         };

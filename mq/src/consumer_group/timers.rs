@@ -31,7 +31,7 @@ struct GroupTimeouts {
     stage: (i32, Phase),
     stage_began: Nanos,
     /// The time of each member's last heartbeat. A member with a waiting request is not listed.
-    heard: BTreeMap<String, Nanos>,
+    last_heartbeat: BTreeMap<String, Nanos>,
     /// What each consumer is revoking, and since when (KIP-848).
     revoking: BTreeMap<String, (Partitions, Nanos)>,
     /// Since when each classic member under KIP-848 has been asked to join.
@@ -62,7 +62,7 @@ impl Timers {
         if let Err(code) = group.check_member(member_id, group_instance_id.as_deref(), *generation_id) {
             return code;
         }
-        self.hear(now, group_id, member_id);
+        self.renew_session(now, group_id, member_id);
         if group.header.phase == Phase::PreparingRebalance { ErrorCode::REBALANCE_IN_PROGRESS } else { ErrorCode::NONE }
     }
 
@@ -72,20 +72,20 @@ impl Timers {
         match op {
             // A commit changes neither the members nor the stage.
             Op::Commit(request) => {
-                self.hear(now, op.group_id(), &request.member_id);
+                self.renew_session(now, op.group_id(), &request.member_id);
                 return;
             }
             Op::Join(join) => {
-                self.hear(now, op.group_id(), &join.request.member_id);
+                self.renew_session(now, op.group_id(), &join.request.member_id);
                 if let Some(timeouts) = self.by_group.get_mut(op.group_id()) {
                     timeouts.asked.remove(&join.request.member_id);
                 }
             }
-            Op::Sync(request) => self.hear(now, op.group_id(), &request.member_id),
+            Op::Sync(request) => self.renew_session(now, op.group_id(), &request.member_id),
             Op::Heartbeat(heartbeat) => {
                 let group_id = op.group_id();
                 let id = &heartbeat.request.member_id;
-                self.hear(now, group_id, id);
+                self.renew_session(now, group_id, id);
                 if let Some(timeouts) = self.by_group.get(group_id)
                     && let Some(group) = coordinator.groups.get(group_id)
                     && timeouts.is_current_for(group, id)
@@ -102,9 +102,9 @@ impl Timers {
 
     /// Extends all timeouts by a time during which the leader could not serve requests.
     pub(crate) fn extend(&mut self, now: Nanos, span: Nanos) {
-        for GroupTimeouts { stage_began, heard, revoking, asked, .. } in self.by_group.values_mut() {
+        for GroupTimeouts { stage_began, last_heartbeat, revoking, asked, .. } in self.by_group.values_mut() {
             let revocations = revoking.values_mut().map(|(_, since)| since);
-            for time in heard.values_mut().chain(asked.values_mut()).chain(revocations).chain([stage_began]) {
+            for time in last_heartbeat.values_mut().chain(asked.values_mut()).chain(revocations).chain([stage_began]) {
                 *time = time.after(span).min(now);
             }
         }
@@ -141,7 +141,7 @@ impl Timers {
                 let (generation, phase) = group.stage();
                 let is_overdue = timeouts.stage_ends(group) <= now;
                 propose(Op::Expire(Expire { group_id: id.clone(), generation, phase, member_ids, is_overdue }));
-                timeouts.check_at = now.after(PROPOSE_AGAIN_AFTER);
+                timeouts.check_at = now.after(PROPOSAL_RETRY_INTERVAL);
             }
             self.checks.insert((timeouts.check_at, id));
         }
@@ -163,15 +163,17 @@ impl Timers {
             _ => now,
         };
         if now <= asked.after(span(consumer.rebalance_timeout_ms)) {
-            self.hear(now, &group.id, id);
+            self.renew_session(now, &group.id, id);
         }
         if must_join { Err(ErrorCode::REBALANCE_IN_PROGRESS) } else { Ok(()) }
     }
 
     /// Restarts the session of a member, if it has one.
-    fn hear(&mut self, now: Nanos, group_id: &str, member_id: &str) {
-        if let Some(heard) = self.by_group.get_mut(group_id).and_then(|timeouts| timeouts.heard.get_mut(member_id)) {
-            *heard = now;
+    fn renew_session(&mut self, now: Nanos, group_id: &str, member_id: &str) {
+        if let Some(last_heartbeat) =
+            self.by_group.get_mut(group_id).and_then(|timeouts| timeouts.last_heartbeat.get_mut(member_id))
+        {
+            *last_heartbeat = now;
         }
     }
 
@@ -188,12 +190,12 @@ impl Timers {
         }
 
         // A waiting member has no session. It gets a full one when its request completes.
-        timeouts.heard.retain(|id, _| {
+        timeouts.last_heartbeat.retain(|id, _| {
             group.consumers.contains_key(id) || group.members.get(id).is_some_and(|member| !group.is_waiting(member))
         });
         for (id, member) in &group.members {
-            if !group.is_waiting(member) && !timeouts.heard.contains_key(id) {
-                timeouts.heard.insert(id.clone(), now);
+            if !group.is_waiting(member) && !timeouts.last_heartbeat.contains_key(id) {
+                timeouts.last_heartbeat.insert(id.clone(), now);
             }
         }
 
@@ -202,7 +204,7 @@ impl Timers {
             .retain(|id, (partitions, _)| group.consumers.get(id).is_some_and(|it| it.revoking == *partitions));
         timeouts.asked.retain(|id, _| group.consumers.contains_key(id));
         for (id, consumer) in &group.consumers {
-            timeouts.heard.entry(id.clone()).or_insert(now);
+            timeouts.last_heartbeat.entry(id.clone()).or_insert(now);
             timeouts.revoking.entry(id.clone()).or_insert_with(|| (consumer.revoking.clone(), now));
         }
 
@@ -237,12 +239,12 @@ impl GroupTimeouts {
         let consumers = group.consumers.iter().filter_map(move |(id, consumer)| {
             let own_ms = consumer.classic().map(|extras| extras.session_timeout_ms);
             let session_ms = own_ms.or(self.session_ms).unwrap_or(SESSION_TIMEOUT_MS);
-            let session_ends = self.heard.get(id)?.after(span(session_ms));
+            let session_ends = self.last_heartbeat.get(id)?.after(span(session_ms));
             let revocation_ends = self.revoking.get(id)?.1.after(span(consumer.rebalance_timeout_ms));
             Some((if consumer.revoking.is_empty() { session_ends } else { session_ends.min(revocation_ends) }, id))
         });
         consumers.chain(group.members.iter().filter_map(move |(id, member)| {
-            let session_ends = self.heard.get(id)?.after(span(member.session_timeout_ms));
+            let session_ends = self.last_heartbeat.get(id)?.after(span(member.session_timeout_ms));
             // A pending member has only been given an id, and a static one keeps its partitions through a rebalance
             // that it misses (KIP-345). The end of the stage removes neither.
             let may_be_absent = member.is_pending() || (is_preparing && member.instance_id.is_some());
@@ -266,6 +268,6 @@ fn span(ms: i32) -> Nanos {
     Nanos::from_millis(ms.unsigned_abs().into())
 }
 
-const PROPOSE_AGAIN_AFTER: Nanos = Nanos::from_secs(1);
+const PROPOSAL_RETRY_INTERVAL: Nanos = Nanos::from_secs(1);
 /// The maximum number of consumer groups that one tick checks. After an election, all are due at the same time.
 const CHECKS_MAX: usize = 128;

@@ -103,7 +103,7 @@ struct State {
 enum Checkpoint {
     Changes,
     /// Also the removal of some rows of deleted records.
-    ChangesAndSweep,
+    ChangesAndGc,
 }
 
 impl LocalQueue {
@@ -161,7 +161,7 @@ impl LocalQueue {
             state.consumer_groups.topic_deleted(topic);
             Ok(())
         })?;
-        self.sweep()
+        self.collect_garbage()
     }
 
     /// Lists the topics by name.
@@ -280,12 +280,12 @@ impl LocalQueue {
             while let Some(cleanups) = cleaner.step() {
                 let is_current = self.change(|state, _| Ok(state.queue.clean(&cleanups)))?;
                 assert!(is_current, "nothing else changes the queue during a cleanup");
-                self.sweep()?;
+                self.collect_garbage()?;
             }
             next_topic = cleaner.next_topic().map(str::to_owned);
         }
         // A crash may have interrupted garbage collection.
-        self.sweep()?;
+        self.collect_garbage()?;
         while self.store.reclaim()? {}
         Ok(())
     }
@@ -318,9 +318,9 @@ impl LocalQueue {
     }
 
     /// Removes the rows and files of all records that are gone.
-    fn sweep(&mut self) -> Result<(), LocalQueueError> {
-        while self.state()?.queue.needs_sweep() {
-            self.checkpoint(Checkpoint::ChangesAndSweep)?;
+    fn collect_garbage(&mut self) -> Result<(), LocalQueueError> {
+        while self.state()?.queue.needs_gc() {
+            self.checkpoint(Checkpoint::ChangesAndGc)?;
         }
         Ok(())
     }
@@ -348,8 +348,8 @@ impl State {
     fn save(&mut self, store: &dyn OrderedStore, kind: Checkpoint) -> Result<(), StoreError> {
         let mut rows = StoreBatch::default();
         self.queue.take_rows(&mut rows);
-        if kind == Checkpoint::ChangesAndSweep {
-            self.queue.sweep(&mut rows)?;
+        if kind == Checkpoint::ChangesAndGc {
+            self.queue.collect_garbage(&mut rows)?;
         }
         rows.ops.extend(self.consumer_groups.take_rows().map(|(key, row)| (tables::CONSUMER_GROUPS, key, row)));
         if !rows.ops.is_empty() {

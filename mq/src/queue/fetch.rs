@@ -332,8 +332,8 @@ impl StoreReads {
             }
         }
         // A consumer that has stopped at the size limit will fetch again.
-        let is_out_of_room = part.cursor.bytes_left() == 0 && part.cursor.offset < part.visible_end;
-        if is_out_of_room && !records.is_empty() && part.tiered.is_none() {
+        let is_at_limit = part.cursor.bytes_left() == 0 && part.cursor.offset < part.visible_end;
+        if is_at_limit && !records.is_empty() && part.tiered.is_none() {
             // The next fetch also reads the chunk in which it reaches its limit, so read ahead twice that limit.
             let bytes = (2 * wanted_bytes).min(PREFETCH_BYTES_MAX - self.next_bytes);
             self.next_bytes += bytes;
@@ -358,7 +358,7 @@ impl StoreReads {
     fn read_bucket(&mut self, part: &mut Part, extents: &Extents, local_start: i64) -> Result<(), QueueError> {
         for block in extents.blocks(part.cursor.offset, local_start) {
             let is_first = part.fetched.records.is_empty();
-            if part.cursor.is_done() || !(is_first || part.cursor.has_room_for(block.size())) {
+            if part.cursor.is_done() || !(is_first || part.cursor.has_space_for(block.size())) {
                 break;
             }
             self.read_bytes += block.size();

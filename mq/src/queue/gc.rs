@@ -1,6 +1,6 @@
 //! Garbage collection: removes the rows of records that were deleted, expired, compacted or offloaded to the bucket.
 //!
-//! A cleanup only moves a partition's bounds. `Queue::sweep` later adds the removals to a checkpoint, a bounded number
+//! A cleanup only moves a partition's bounds. `Queue::collect_garbage` later adds the removals to a checkpoint, a bounded number
 //! at a time. This is local to a replica, because replicas end their chunks at different offsets.
 
 use bytes::Bytes;
@@ -11,14 +11,14 @@ use super::rows::{self, PartitionId};
 use crate::tables::{ORDER, RECORDS, TIMES};
 
 /// One garbage collection pass. Its methods return false if the budget ran out, so that the next pass must continue.
-pub(super) struct Sweep<'a> {
+pub(super) struct GcPass<'a> {
     pub(super) view: Box<dyn StoreView>,
     pub(super) batch: &'a mut StoreBatch,
     /// The work that is left. Each scan and each row costs 1.
     pub(super) budget: usize,
 }
 
-impl Sweep<'_> {
+impl GcPass<'_> {
     /// Removes the rows of a deleted topic.
     pub(super) fn topic(&mut self, topic: u64) -> Result<bool, StoreError> {
         let from = topic.to_be_bytes();
@@ -78,4 +78,4 @@ fn remove(table: Table, key: &[u8], batch: &mut StoreBatch, budget: &mut usize) 
 }
 
 /// The minimum budget of a pass. It bounds the time that a pass takes on the thread that owns the queue.
-pub(super) const SWEEP_ROWS: usize = 4096;
+pub(super) const GC_ROWS: usize = 4096;

@@ -19,6 +19,7 @@
 pub(crate) mod cleanup;
 pub(crate) mod delay;
 pub(crate) mod fetch;
+mod gc;
 pub(crate) mod groups;
 pub(crate) mod isolation;
 pub(crate) mod offsets;
@@ -35,7 +36,6 @@ pub(crate) mod request_stamp;
 mod rewind;
 mod rows;
 pub mod share;
-mod gc;
 pub mod tier;
 pub(crate) mod topics;
 pub(crate) mod txn;
@@ -47,6 +47,7 @@ use bytes::Bytes;
 use prost::Message;
 use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView};
 
+use self::gc::{GC_ROWS, GcPass};
 use self::groups::GroupLayout;
 use self::groups::outbox::Outbox;
 use self::groups::subtransaction::Arrivals;
@@ -58,7 +59,6 @@ use self::quotas::{QuotaChange, QuotaKey, Quotas};
 use self::request_stamp::RequestSeqs;
 use self::rows::PartitionId;
 use self::share::Shares;
-use self::gc::{SWEEP_ROWS, Sweep};
 use self::tier::Manifest;
 use self::topics::{NewTopic, TopicChange, TopicDescription, Topics};
 use crate::batch::BatchView;
@@ -241,29 +241,29 @@ impl Queue {
     }
 
     /// Returns whether the store may still hold records that were deleted, have expired or were compacted.
-    pub(crate) fn needs_sweep(&self) -> bool {
-        self.topics.first_deleted().is_some() || !self.partitions.unswept.is_empty()
+    pub(crate) fn needs_gc(&self) -> bool {
+        self.topics.first_deleted().is_some() || !self.partitions.pending_gc.is_empty()
     }
 
     /// Appends removals for a bounded number of records that are gone. Call it directly after [`Queue::take_rows`].
     ///
     /// # Errors
     /// If the store cannot be read.
-    pub fn sweep(&mut self, batch: &mut StoreBatch) -> Result<(), StoreError> {
-        if !self.needs_sweep() {
+    pub fn collect_garbage(&mut self, batch: &mut StoreBatch) -> Result<(), StoreError> {
+        if !self.needs_gc() {
             return Ok(());
         }
         // The budget grows with the checkpoint, so that rows are deleted at least as fast as they are added.
-        let mut sweep = Sweep { view: self.store.rows.view()?, budget: SWEEP_ROWS + batch.ops.len(), batch };
-        while let Some(&id) = self.partitions.unswept.first()
-            && sweep.partition(id, self.partitions.get(id))?
+        let mut pass = GcPass { view: self.store.rows.view()?, budget: GC_ROWS + batch.ops.len(), batch };
+        while let Some(&id) = self.partitions.pending_gc.first()
+            && pass.partition(id, self.partitions.get(id))?
         {
-            self.partitions.unswept.remove(&id);
+            self.partitions.pending_gc.remove(&id);
         }
         while let Some(topic) = self.topics.first_deleted()
-            && sweep.topic(topic)?
+            && pass.topic(topic)?
         {
-            self.topics.swept(topic, sweep.batch);
+            self.topics.finish_deletion(topic, pass.batch);
         }
         Ok(())
     }
@@ -277,8 +277,8 @@ impl Queue {
     /// [limit](crate::SharedLimits::quotas).
     pub(crate) fn alter_quotas(&mut self, changes: Vec<QuotaChange>) -> bool {
         let is_new = |change: &&QuotaChange| change.bytes_per_second > 0 && !self.quotas.0.contains_key(&change.key);
-        let room = self.topics.limits.quotas.saturating_sub(self.quotas.0.len());
-        if changes.iter().filter(is_new).count() > room {
+        let capacity = self.topics.limits.quotas.saturating_sub(self.quotas.0.len());
+        if changes.iter().filter(is_new).count() > capacity {
             return false;
         }
         for QuotaChange { key, bytes_per_second } in changes {
@@ -612,24 +612,24 @@ impl Queue {
         }
 
         let states_max = self.topics.limits.producer_states;
-        let has_room = self.producers.has_room(id, states_max);
+        let has_capacity = self.producers.has_capacity(id, states_max);
         let is_admitted = match self.producers.compare_with_rejected(id, sequence, now_ms) {
             // This batch follows one that was rejected. If it were stored, the retry of the rejected one would be out
             // of sequence, and its records lost.
             Some(AfterRejection::Overtakes) => false,
             Some(AfterRejection::Retries) => {
                 let waited_ms = now_ms.saturating_sub(self.totals.paced_ms);
-                has_room || self.producers.pace_ms(states_max).is_some_and(|pace_ms| waited_ms >= pace_ms)
+                has_capacity || self.producers.pace_ms(states_max).is_some_and(|pace_ms| waited_ms >= pace_ms)
             }
             // No rejection is known for this producer. But if a recent one did not fit into the list, it may have been
             // this producer's. Only a batch with sequence number 0 is then sure to overtake nothing.
             None => {
-                let knows_all = self.totals.unremembered_secs.is_none_or(|secs| producers::is_given_up(secs, now_ms));
-                has_room && (knows_all || sequence.first == 0)
+                let knows_all = self.totals.unremembered_secs.is_none_or(|secs| producers::is_abandoned(secs, now_ms));
+                has_capacity && (knows_all || sequence.first == 0)
             }
         };
         if is_admitted {
-            return Ok(!has_room);
+            return Ok(!has_capacity);
         }
         self.reject_first_batch(id, sequence, now_ms);
         Err(QueueError::TooManyProducers)

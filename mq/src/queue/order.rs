@@ -1,7 +1,7 @@
 //! The total order of all records in one group, so that a consumer can read several partitions in the order of the
 //! appends.
 //!
-//! Each append calls `RunStarts::note`. The request FetchOrder calls `Queue::total_order`, and finishes the resulting
+//! Each append calls `RunStarts::record`. The request FetchOrder calls `Queue::total_order`, and finishes the resulting
 //! `OrderPlan` on a thread that may read the disk.
 //!
 //! A record's position is the number of records that the group had appended before it. A run is a series of records
@@ -182,7 +182,7 @@ impl RunStarts {
 
     /// Records the position of the next batch. Returns the earlier run starts if they fill a row, which ends at
     /// `offset`.
-    pub(super) fn note(&mut self, offset: i64, position: u64) -> Option<Bytes> {
+    pub(super) fn record(&mut self, offset: i64, position: u64) -> Option<Bytes> {
         let offset = offset.cast_unsigned();
         let shift = position.wrapping_sub(offset);
         // No other partition was appended to since the last batch, so the run continues.

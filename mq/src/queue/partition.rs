@@ -161,7 +161,7 @@ impl Partition {
     }
 
     /// Whether the batch can join the open chunk.
-    pub(super) const fn has_room_for(&self, batch: BatchView<'_>) -> bool {
+    pub(super) const fn has_space_for(&self, batch: BatchView<'_>) -> bool {
         self.open.len() + batch.len() <= CHUNK_BYTES && !is_chunk_of_its_own(batch)
     }
 
@@ -252,7 +252,7 @@ impl Cursor {
         self.bytes_left
     }
 
-    pub(super) const fn has_room_for(&self, bytes: usize) -> bool {
+    pub(super) const fn has_space_for(&self, bytes: usize) -> bool {
         self.at_least_one || bytes <= self.bytes_left
     }
 
@@ -275,7 +275,7 @@ impl Cursor {
                 start += batch.len();
                 continue;
             }
-            if self.has_room_for(batch.len()) {
+            if self.has_space_for(batch.len()) {
                 // A batch that compaction has emptied is no progress for a consumer that advances only by records.
                 if batch.count() != 0 {
                     self.at_least_one = false;

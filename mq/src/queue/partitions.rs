@@ -37,7 +37,7 @@ pub(super) struct Partitions {
     /// The rows of `ORDER` that are not committed yet, by partition and end offset.
     unstored_run_starts: BTreeMap<(PartitionId, i64), Bytes>,
     /// The partitions for which the store may have chunks that are no longer needed.
-    pub(super) unswept: BTreeSet<PartitionId>,
+    pub(super) pending_gc: BTreeSet<PartitionId>,
     /// Whether a topic was deleted since the last `take_changes`.
     topic_deleted: bool,
     /// The size of the batches that are not committed yet.
@@ -138,11 +138,11 @@ impl Partitions {
         position: u64,
     ) -> Range<i64> {
         let partition = self.by_id.entry(id).or_insert(Partition::EMPTY);
-        if !partition.has_room_for(batch) {
+        if !partition.has_space_for(batch) {
             self.chunks.seal(id, partition);
         }
         let before = partition.end();
-        if let Some(row) = partition.run_starts.note(before.end_offset, position) {
+        if let Some(row) = partition.run_starts.record(before.end_offset, position) {
             self.unstored_run_starts.insert((id, before.end_offset), row.clone());
             self.chunks.put(tables::ORDER, id, before.end_offset, Some(row));
         }
@@ -180,7 +180,7 @@ impl Partitions {
         partition.set_progress(progress);
         self.stored_bytes += partition.local_bytes();
         self.cleaned.entry(id).or_default();
-        self.unswept.insert(id);
+        self.pending_gc.insert(id);
     }
 
     pub(super) fn set_schedule(&mut self, id: PartitionId, schedule: Schedule) {
@@ -270,7 +270,7 @@ impl Partitions {
                 partition.end_at_compaction = end;
             }
             // The previous garbage collection pass could not see the chunks of this checkpoint.
-            self.unswept.insert(id);
+            self.pending_gc.insert(id);
         }
         for _ in 0..taken.chunks {
             if self.chunks.bytes <= recent_bytes_max {

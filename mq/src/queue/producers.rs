@@ -155,8 +155,8 @@ impl Producers {
     }
 
     /// Whether the partition's topic may get another state under the limit.
-    pub(super) fn has_room(&self, id: PartitionId, states_max: usize) -> bool {
-        self.counts.has_room(id.topic, 1, states_max)
+    pub(super) fn has_capacity(&self, id: PartitionId, states_max: usize) -> bool {
+        self.counts.has_capacity(id.topic, 1, states_max)
     }
 
     /// Returns the time between new states of topics that have used their share, or `None` if nothing is free. At this
@@ -173,7 +173,8 @@ impl Producers {
         sequence: Sequence,
         now_ms: u64,
     ) -> Option<AfterRejection> {
-        let rejected = self.awaited.get(&(id, sequence.producer_id)).filter(|it| !is_given_up(it.used_secs, now_ms))?;
+        let rejected =
+            self.awaited.get(&(id, sequence.producer_id)).filter(|it| !is_abandoned(it.used_secs, now_ms))?;
         let awaited = rejected.awaited?;
         let overtakes = if rejected.epoch == i32::from(sequence.epoch) {
             is_later(sequence.first, awaited)
@@ -281,7 +282,7 @@ impl Producers {
     /// Drops up to two states, one more than an append adds. Returns the highest producer id among them.
     pub(super) fn expire(&mut self, now_ms: u64) -> Option<i64> {
         for _ in 0..2 {
-            if let Some(&(_, key)) = self.awaited_by_age.first().filter(|(secs, _)| is_given_up(*secs, now_ms)) {
+            if let Some(&(_, key)) = self.awaited_by_age.first().filter(|(secs, _)| is_abandoned(*secs, now_ms)) {
                 self.stop_awaiting(key);
             }
         }
@@ -334,7 +335,7 @@ impl Producers {
 }
 
 /// Whether a producer would have retried a rejected batch by now.
-pub(super) const fn is_given_up(rejected_secs: u64, now_ms: u64) -> bool {
+pub(super) const fn is_abandoned(rejected_secs: u64, now_ms: u64) -> bool {
     (now_ms / 1000).saturating_sub(rejected_secs) > AWAITED_SECS_MAX
 }
 

@@ -26,7 +26,7 @@ fn create(queue: &mut Queue, name: &str, partitions: i32) -> Result<TopicDescrip
 pub(super) fn take(queue: &mut Queue) -> StoreBatch {
     let mut rows = StoreBatch::default();
     queue.take_rows(&mut rows);
-    queue.sweep(&mut rows).unwrap();
+    queue.collect_garbage(&mut rows).unwrap();
     rows
 }
 
@@ -213,15 +213,15 @@ fn crowd(queue: &mut Queue, now_ms: u64) {
 #[ignore = "slow: .ci/long has it"]
 fn a_first_batch_that_is_rejected_at_the_limit_is_not_overtaken() {
     for (first, rejections_before) in [(0, 0), (i32::MAX, 0), (0, 100_000)] {
-        let ((mut queue, _), wall_time_ms, no_room) = (setup(), 86_401_000, Err(QueueError::TooManyProducers));
+        let ((mut queue, _), wall_time_ms, at_capacity) = (setup(), 86_401_000, Err(QueueError::TooManyProducers));
         let (id, second) = (queue.init_producer(), first.wrapping_add(2) & i32::MAX);
         crowd(&mut queue, 0);
         (0..rejections_before)
-            .for_each(|n| assert_eq!(send(&mut queue, sequence(1_000 + n, 0, 0), wall_time_ms - 1_000), no_room));
+            .for_each(|n| assert_eq!(send(&mut queue, sequence(1_000 + n, 0, 0), wall_time_ms - 1_000), at_capacity));
         // The rejection itself lets old state expire.
-        assert_eq!(send(&mut queue, sequence(id, 0, first), wall_time_ms), no_room);
+        assert_eq!(send(&mut queue, sequence(id, 0, first), wall_time_ms), at_capacity);
         restart(&mut queue);
-        assert_eq!(send(&mut queue, sequence(id, 0, second), wall_time_ms), no_room);
+        assert_eq!(send(&mut queue, sequence(id, 0, second), wall_time_ms), at_capacity);
         assert_eq!(
             [first, second].map(|first| send(&mut queue, sequence(id, 0, first), wall_time_ms)),
             [Ok(182), Ok(184)]
@@ -231,17 +231,17 @@ fn a_first_batch_that_is_rejected_at_the_limit_is_not_overtaken() {
 
 #[test]
 fn at_the_limit_a_crowded_topic_takes_new_producers_slowly() {
-    let ((mut queue, _), now_ms, no_room) = (setup(), 1 << 40, Err(QueueError::TooManyProducers));
+    let ((mut queue, _), now_ms, at_capacity) = (setup(), 1 << 40, Err(QueueError::TooManyProducers));
     crowd(&mut queue, now_ms);
     let (one, other) = (queue.init_producer(), queue.init_producer());
     assert_eq!(
         [one, one, other, other].map(|id| send(&mut queue, sequence(id, 0, 0), now_ms)),
-        [no_room, Ok(182), no_room, no_room]
+        [at_capacity, Ok(182), at_capacity, at_capacity]
     );
     let turn_ms = now_ms + 86_400_000 / 8;
     assert_eq!(
         [turn_ms - 1, turn_ms].map(|now_ms| send(&mut queue, sequence(other, 0, 0), now_ms)),
-        [no_room, Ok(184)]
+        [at_capacity, Ok(184)]
     );
 }
 
@@ -364,14 +364,14 @@ fn a_transaction_is_checked_as_a_whole() {
 #[test]
 fn a_deleted_topic_frees_its_space_across_restarts_and_rejected_rows() {
     let (mut queue, disk) = setup();
-    for _ in 0..SWEEP_ROWS + 100 {
+    for _ in 0..GC_ROWS + 100 {
         append(&mut queue, 0, &[record(1)]);
         queue.partitions.seal(PartitionId { topic: 0, index: 0 });
     }
     restart(&mut queue);
     queue.delete_topic("t").unwrap();
     restart(&mut queue);
-    assert!(queue.needs_sweep() && disk.used() == 0, "the files go before the last row");
+    assert!(queue.needs_gc() && disk.used() == 0, "the files go before the last row");
 
     create(&mut queue, "t", 1).unwrap();
     append(&mut queue, 0, &[record(1)]);
@@ -381,7 +381,7 @@ fn a_deleted_topic_frees_its_space_across_restarts_and_rejected_rows() {
     let rows = rejected.followed_by(take(&mut queue));
     queue.store.rows.commit(rows).unwrap();
     restart(&mut queue);
-    assert_eq!((queue.needs_sweep(), disk.used(), queue.stats().stored_bytes), (false, 0, 0));
+    assert_eq!((queue.needs_gc(), disk.used(), queue.stats().stored_bytes), (false, 0, 0));
 }
 
 #[test]

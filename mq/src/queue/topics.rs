@@ -289,7 +289,7 @@ impl Topics {
     pub(super) fn check_new_with_reserved(&self, name: &str, partitions: i32, reserved: i32) -> Result<(), QueueError> {
         self.check_name(name)?;
         check_count(partitions)?;
-        self.check_room(name, partitions.saturating_add(reserved))
+        self.check_capacity(name, partitions.saturating_add(reserved))
     }
 
     fn check_name(&self, name: &str) -> Result<(), QueueError> {
@@ -297,8 +297,8 @@ impl Topics {
         if is_view(name) || self.by_name.contains_key(name) { Err(QueueError::TopicExists) } else { Ok(()) }
     }
 
-    fn check_room(&self, name: &str, added: i32) -> Result<(), QueueError> {
-        let fits = added == 0 || self.partitions.has_room(family(name), added as usize, self.limits.partitions);
+    fn check_capacity(&self, name: &str, added: i32) -> Result<(), QueueError> {
+        let fits = added == 0 || self.partitions.has_capacity(family(name), added as usize, self.limits.partitions);
         if fits { Ok(()) } else { Err(QueueError::TooManyPartitions) }
     }
 
@@ -318,7 +318,7 @@ impl Topics {
         }
         let partitions = change.partitions.unwrap_or(old.partitions);
         check_count(partitions)?;
-        self.check_room(&old.name, partitions - old.partitions)?;
+        self.check_capacity(&old.name, partitions - old.partitions)?;
         // `triune.group` pins all partitions to one group, or is -1 if they are spread.
         let pin = old.settings.get(Setting::Group);
         let settings = match old.settings.clone().with(&change.edits) {
@@ -383,7 +383,7 @@ impl Topics {
     }
 
     /// Forgets a deleted topic. `batch` must remove its last records.
-    pub(super) fn swept(&mut self, number: u64, batch: &mut StoreBatch) {
+    pub(super) fn finish_deletion(&mut self, number: u64, batch: &mut StoreBatch) {
         self.deleted.remove(&number);
         batch.ops.push((tables::TOPICS, key(number), None));
     }
@@ -401,12 +401,12 @@ impl Topics {
 
     /// Updates the use of the limits. The topic was counted `old` times, and is counted `new` times from now on.
     fn account(&mut self, topic: &Topic, old: usize, new: usize) {
-        let taker = family(&topic.name);
+        let tenant = family(&topic.name);
         let partitions = topic.partitions as usize;
-        self.count.resize(taker, old, new);
-        self.partitions.resize(taker, old * partitions, new * partitions);
+        self.count.resize(tenant, old, new);
+        self.partitions.resize(tenant, old * partitions, new * partitions);
         if topic.settings.delay_target().is_some() {
-            self.delay_partitions.resize(taker, old * partitions, new * partitions);
+            self.delay_partitions.resize(tenant, old * partitions, new * partitions);
         }
     }
 }

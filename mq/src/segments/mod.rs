@@ -231,7 +231,7 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
     }
 
     /// Commits. On a full disk it frees what it can, commits the removals of chunks alone, and then retries the rest.
-    fn commit_making_room(&self, rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
+    fn commit_freeing_space(&self, rows: StoreBatch, chunks: &Chunks, deleted: &Topics) -> Result<(), StoreError> {
         let full = match self.commit_atomically(rows.clone(), chunks, deleted) {
             Err(error) if error.is_full() => error,
             result => return result,
@@ -368,11 +368,11 @@ impl<S: OrderedStore + ?Sized> OrderedStore for SegmentStore<S> {
     fn commit(&self, batch: StoreBatch) -> Result<(), StoreError> {
         self.with_parts(batch, |rows, chunks, deleted| {
             // A commit without chunks or deleted topics touches no file. If there are pins, it still goes through
-            // `commit_making_room`, which can free their files on a full disk.
+            // `commit_freeing_space`, which can free their files on a full disk.
             if chunks.is_empty() && deleted.is_empty() && self.pins.is_empty() {
                 self.inner.commit(rows)
             } else {
-                self.commit_making_room(rows, chunks, deleted)
+                self.commit_freeing_space(rows, chunks, deleted)
             }
         })
     }

@@ -80,12 +80,12 @@ impl<S: OrderedStore> SegmentStore<S> {
         }
         segments.sort_by_key(|(_, segment)| segment.used());
         // The sparse files may all remain until the end of the pass. Their copies must not fill the disk.
-        let room = self.files.free_bytes()? / 4;
+        let capacity = self.files.free_bytes()? / 4;
         let mut needed = 0;
         let mut sparse_files = BTreeSet::new();
         for (id, segment) in &segments {
             needed += segment.used();
-            if needed > room {
+            if needed > capacity {
                 break;
             }
             sparse_files.insert(*id);

@@ -160,7 +160,7 @@ impl MqStore {
     }
 
     /// Completes the queries whose subtransactions have arrived by now.
-    pub(super) fn answer_arrivals(&mut self, cx: &mut Context<Self>) {
+    pub(super) fn complete_arrivals(&mut self, cx: &mut Context<Self>) {
         self.cross_group.arrivals.retain(|ticket, position| {
             let Some(offsets) = self.queue.arrival(*position) else { return true };
             cx.answer(*ticket, Ok(QueueReply::Arrival(offsets)));
@@ -178,7 +178,7 @@ impl MqStore {
             | Op::AlterTopics(_)
             | Op::DeleteTopics(_)
             | Op::Txn(_)
-            | Op::Spread(_)
+            | Op::Shard(_)
             | Op::Grow(_)
                 if !is_first =>
             {
@@ -193,7 +193,7 @@ impl MqStore {
             // A group other than group 0 learns its own number from the first messages that are delivered to it. All
             // other operations wait until then.
             Op::Deliver(_) => false,
-            _ if !is_first && !queue.is_spread() => true,
+            _ if !is_first && !queue.is_sharded() => true,
             // The remaining operations wait only if they would add to a full outbox.
             Op::CreateTopics(topics) => queue.outbox_is_full() || queue.is_deleting(topics),
             Op::AlterTopics(_) | Op::DeleteTopics(_) | Op::Release(_) => queue.outbox_is_full(),
@@ -255,15 +255,15 @@ impl MqStore {
         }
     }
 
-    /// Applies [`Op::Spread`].
-    pub(super) fn spread(&mut self, count: u32, seed: u64) -> QueueReply {
+    /// Applies [`Op::Shard`].
+    pub(super) fn shard(&mut self, count: u32, seed: u64) -> QueueReply {
         // A consumer group or a transactional id is normally coordinated by the group that its name hashes to. Existing
         // state cannot move there, so if there is any, group 0 keeps coordinating all names. A digest of 0 means that a
         // coordinator has no state.
         let has_names = self.consumer_groups.coordinator.digest() != 0
             || self.transactions.coordinator.digest() != 0
             || self.queue.has_shares();
-        self.queue.spread(count, has_names, seed);
+        self.queue.shard(count, has_names, seed);
         QueueReply::Layout(self.layout())
     }
 

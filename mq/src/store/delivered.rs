@@ -1,7 +1,7 @@
 //! What the caller of a cross-store transaction does for the queue's other groups.
 //!
 //! Group 0 decides the transaction, and sends each other group its steps as a message, which that group cannot reject.
-//! So the caller runs [`check_room`] before the commit, and [`delivered`] after it. Both are asynchronous, and reach
+//! So the caller runs [`check_capacity`] before the commit, and [`delivered`] after it. Both are asynchronous, and reach
 //! the member through its `MemberClient`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -36,7 +36,7 @@ pub fn default_replication_factor(member_client: &MemberClient) -> u32 {
 /// [`RequestError::Exhausted`] if a group has no capacity for offsets, [`RequestError::NoSpace`] if a data group has
 /// none for records, [`RequestError::NoLeader`] if it has no leader for 8 s, or the error of a read. Nothing has
 /// changed.
-pub async fn check_room(member_client: &MemberClient, txn: &Txn) -> Result<(), RequestError> {
+pub async fn check_capacity(member_client: &MemberClient, txn: &Txn) -> Result<(), RequestError> {
     check_data_groups(member_client, txn).await?;
     let offsets: Vec<_> = txn.all_steps().filter_map(Step::as_commit).collect();
     if offsets.is_empty() {
@@ -52,7 +52,7 @@ pub async fn check_room(member_client: &MemberClient, txn: &Txn) -> Result<(), R
     // Group 0 checks its own offsets when it applies the transaction.
     by_group.remove(&0);
     for (index, offsets) in by_group {
-        requests::check_room(offsets).local().in_group(GroupId(index)).send(member_client).await?;
+        requests::check_capacity(offsets).local().in_group(GroupId(index)).send(member_client).await?;
     }
     Ok(())
 }

@@ -90,7 +90,7 @@ pub enum Query {
         position: u64,
     },
     /// Checks that this group has capacity for those of the offsets that are new. Otherwise it is rejected.
-    Room(Vec<CommitOffset>),
+    CheckCapacity(Vec<CommitOffset>),
 }
 
 /// The result of an operation or a query. [`requests`](super::requests) has each request with its own response type.
@@ -143,8 +143,8 @@ pub enum QueueReply {
     Arrival(Vec<Option<i64>>),
     /// The response to [`Query::AwaitDeliveries`] and [`Query::AwaitDelivery`].
     Delivered,
-    /// The response to [`Query::Room`].
-    HasRoom,
+    /// The response to [`Query::CheckCapacity`].
+    HasCapacity,
     /// The plan of a fetch. The API finishes it, so that the member never reads segment files.
     Fetch(FetchPlan),
     /// The plan of a search for offsets.
@@ -153,8 +153,8 @@ pub enum QueueReply {
     ConsumerGroup(Box<consumer_group::ConsumerGroupReply>),
     /// The result of an operation on a share group, or of [`ShareQuery::State`].
     Share(Box<share::ShareReply>),
-    /// The response to [`ShareQuery::Outlook`].
-    Outlook(Box<share::Outlook>),
+    /// The response to [`ShareQuery::Availability`].
+    Availability(Box<share::Availability>),
     /// The response to [`ShareQuery::Copies`].
     Copies(share::CopyPlan),
     /// The result of an operation or a query of a Kafka transaction.

@@ -53,10 +53,10 @@ use self::consumer_groups::ConsumerGroups;
 pub use self::consumer_groups::{Request, Response};
 pub(crate) use self::cross_group::has_queue;
 use self::cross_group::{CrossGroup, GroupKind};
-pub use self::delivered::{check_room, default_replication_factor, delivered, end_offset};
+pub use self::delivered::{check_capacity, default_replication_factor, delivered, end_offset};
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
-use self::permissions::{Need, Target};
+use self::permissions::{AclOperation, ResourceType};
 use self::relay::Relay;
 pub use self::remote::TopicRanges;
 pub use self::shares::ShareQuery;
@@ -87,7 +87,7 @@ pub struct MqStore {
     /// When the throttled responses are sent at the latest. A timeout would make producers resend stored records.
     release_at: Option<Nanos>,
     /// A failure of the last garbage collection pass. `take_rows` cannot return it, so the next turn does.
-    sweep_error: Option<StoreError>,
+    gc_error: Option<StoreError>,
     /// The number in the last [`Event::RequestSeq`]. An applied request leaves sequence numbers, by which the queue
     /// recognizes an older request of the same client that arrives late.
     request_seq_reported: u64,
@@ -169,7 +169,7 @@ impl Engine for MqStore {
             polls: Polls::default(),
             throttled: BTreeMap::new(),
             release_at: None,
-            sweep_error: None,
+            gc_error: None,
             request_seq_reported: 0,
         }
     }
@@ -182,7 +182,7 @@ impl Engine for MqStore {
         self.transactions.install(cx.now, transactions);
         // The snapshot may contain whatever the waiting requests wait for. `Nanos::MAX` ends all waiting fetches.
         self.wake_polls(cx, Nanos::MAX);
-        self.answer_arrivals(cx);
+        self.complete_arrivals(cx);
         self.release_producers(cx);
     }
 
@@ -237,10 +237,12 @@ impl Engine for MqStore {
         let Op::Txn(txn) = op else { return Err(AuthError::PermissionDenied.into()) };
         for step in txn.all_steps() {
             match step {
-                crate::Step::Publish(step) => permissions::require(account, Need::Write, Target::Topic, &step.topic)?,
+                crate::Step::Publish(step) => {
+                    permissions::require(account, AclOperation::Write, ResourceType::Topic, &step.topic)?
+                }
                 crate::Step::Commit(step) => {
-                    permissions::require(account, Need::Read, Target::Group, &step.consumer_group)?;
-                    permissions::require(account, Need::Read, Target::Topic, &step.topic)?;
+                    permissions::require(account, AclOperation::Read, ResourceType::Group, &step.consumer_group)?;
+                    permissions::require(account, AclOperation::Read, ResourceType::Topic, &step.topic)?;
                 }
             }
         }
@@ -285,7 +287,7 @@ impl Engine for MqStore {
                 self.report_request_seq(cx);
                 return self.execute(cx, origin, op, branch);
             }
-            Op::Spread(count) => self.spread(count, seed),
+            Op::Shard(count) => self.shard(count, seed),
             Op::Grow(data_count) => {
                 queue.grow_to(data_count, seed);
                 QueueReply::Layout(self.layout())
@@ -421,16 +423,16 @@ impl Engine for MqStore {
             Query::AwaitDelivery { group, position } => {
                 return Ok(self.await_receipts(ticket, Positions::after(group, position)));
             }
-            Query::Room(offsets) => {
+            Query::CheckCapacity(offsets) => {
                 let coordinator = &self.consumer_groups.coordinator;
                 for offset in offsets {
-                    if !coordinator.has_room(&offset.consumer_group, &offset.topic, offset.partition) {
+                    if !coordinator.has_capacity(&offset.consumer_group, &offset.topic, offset.partition) {
                         return Err(
                             rejection(TxnError::TooManyOffsets { consumer_group: offset.consumer_group }).into()
                         );
                     }
                 }
-                QueueReply::HasRoom
+                QueueReply::HasCapacity
             }
             Query::Arrival(position) => return Ok(self.await_arrival(ticket, position)),
             Query::ConsumerGroup(query) => return Ok(self.consumer_groups.read(ticket, *query)),
@@ -465,11 +467,11 @@ impl Engine for MqStore {
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
         self.report_request_seq(cx);
         self.wake_polls(cx, cx.now);
-        self.answer_arrivals(cx);
+        self.complete_arrivals(cx);
         if self.release_at.is_some_and(|at| at <= cx.now) {
             self.release_producers(cx);
         }
-        self.sweep_error.take().map_or(Ok(()), Err)
+        self.gc_error.take().map_or(Ok(()), Err)
     }
 
     fn next_turn(&self) -> Option<Nanos> {
@@ -489,7 +491,7 @@ impl Engine for MqStore {
         self.queue.take_rows(batch);
         self.consumer_groups.take_rows(batch);
         self.transactions.take_rows(batch);
-        self.sweep_error = self.queue.sweep(batch).err();
+        self.gc_error = self.queue.collect_garbage(batch).err();
     }
 
     fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {
@@ -503,7 +505,7 @@ impl Engine for MqStore {
         if outcome == FlushOutcome::DiskFull || !self.is_backlogged() {
             self.release_producers(cx);
         }
-        if self.queue.needs_sweep() {
+        if self.queue.needs_gc() {
             // Each flush garbage-collects only some rows, so another one must follow even if no entry is applied.
             cx.request_flush(FlushPriority::Background);
         }
@@ -549,7 +551,7 @@ impl Engine for MqStore {
     /// Records the receipts that the leader of a data group has published to all members.
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
         if let Ok(received) = prost::Message::decode(gossip) {
-            self.relay.heard.insert(group, received);
+            self.relay.reported.insert(group, received);
         }
     }
 

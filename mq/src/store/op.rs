@@ -26,7 +26,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
     /// Shards the queue across this many global groups. The leader of group 0 proposes it once.
-    Spread(u32),
+    Shard(u32),
     /// Raises the number of data groups that the queue uses. The leader of group 0 proposes it when the cluster has
     /// them.
     Grow(u32),
@@ -167,7 +167,7 @@ impl Operation for Op {
                 let head = body.nested(|body| op.encode(body));
                 body.put_field(STAMPED, &Stamped(stamp, head));
             }
-            Self::Spread(count) => body.put_field(SPREAD, &count),
+            Self::Shard(count) => body.put_field(SHARD, &count),
             Self::Grow(count) => body.put_field(GROW, &count),
             Self::Deliver(delivery) => {
                 body.put_field(DELIVER, &());
@@ -226,7 +226,7 @@ impl Operation for Op {
                 }
             }
             GROW => Self::Grow(u32::decode(field)?),
-            SPREAD => Self::Spread(u32::decode(field)?),
+            SHARD => Self::Shard(u32::decode(field)?),
             DELIVER => Self::Deliver(Delivery::from_bytes(next_section(payload)?).or(Err(CommandError::Malformed))?),
             TRIM => Self::Trim(Positions::decode(field)?),
             FREEZE => Freeze::decode(field).map(|Freeze(id, ms)| Self::Freeze { id, ms })?,
@@ -262,7 +262,7 @@ impl Operation for Op {
     fn passes_read_only(&self) -> bool {
         match self.unstamped() {
             // The groups catch up with each other, and a backup can be taken.
-            Self::Spread(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => true,
+            Self::Shard(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => true,
             // A producer would silently retry a rejection of this, but reports the rejection of its first batch.
             Self::InitProducer => true,
             Self::ConsumerGroup(op) => {
@@ -276,7 +276,7 @@ impl Operation for Op {
     fn weight(&self) -> Weight {
         match self {
             Self::Stamped(stamped) => stamped.1.weight(),
-            Self::Spread(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => {
+            Self::Shard(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => {
                 Weight::Essential
             }
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
@@ -344,7 +344,7 @@ const CLEAN: u32 = 103;
 const ALTER_QUOTAS: u32 = 104;
 const RELEASE: u32 = 105;
 const TXN: u32 = 106;
-const SPREAD: u32 = 108;
+const SHARD: u32 = 108;
 const DELIVER: u32 = 109;
 const TRIM: u32 = 110;
 const FREEZE: u32 = 111;

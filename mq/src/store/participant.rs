@@ -9,7 +9,7 @@ use triune_txn::global::{Branch, Participant};
 use super::{Op, QueueReply};
 use crate::{Decided, Step, Txn};
 
-/// Pass the transaction to [`check_room`](super::check_room) first, and the results to
+/// Pass the transaction to [`check_capacity`](super::check_capacity) first, and the results to
 /// [`delivered`](super::delivered()).
 impl Participant for Txn {
     type Step = Step;

@@ -16,7 +16,7 @@ use triune_member::users::{Access, Account, Resource};
 
 /// Kafka's resource types, with their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Target {
+pub(crate) enum ResourceType {
     Topic = 2,
     /// A consumer group or a share group.
     Group = 3,
@@ -26,7 +26,7 @@ pub(crate) enum Target {
 
 /// Kafka's ACL operations, with their numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Need {
+pub(crate) enum AclOperation {
     All = 2,
     Read = 3,
     Write = 4,
@@ -43,13 +43,13 @@ pub(crate) enum Need {
 /// Allows one operation on one name, or on all names with a prefix.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Acl {
-    pub(crate) target: Target,
+    pub(crate) target: ResourceType,
     pub(crate) name: String,
     pub(crate) is_prefix: bool,
-    pub(crate) need: Need,
+    pub(crate) need: AclOperation,
 }
 
-impl Target {
+impl ResourceType {
     /// Each target with its word in the key of an ACL.
     pub(crate) const ALL: [(Self, &str); 4] = [
         (Self::Topic, "topic"),
@@ -71,24 +71,30 @@ impl Target {
 
     /// Whether an ACL can allow the operation on this target. Changing the cluster includes changing permissions, which
     /// only root may do.
-    pub(crate) const fn takes(self, need: Need) -> bool {
+    pub(crate) const fn takes(self, need: AclOperation) -> bool {
         !matches!(self, Self::Cluster)
-            || matches!(need, Need::Create | Need::Describe | Need::DescribeConfigs | Need::IdempotentWrite)
+            || matches!(
+                need,
+                AclOperation::Create
+                    | AclOperation::Describe
+                    | AclOperation::DescribeConfigs
+                    | AclOperation::IdempotentWrite
+            )
     }
 
     /// Whether the permissions to read and to write a name allow the operation.
-    pub(crate) fn follows_from(self, need: Need, has: impl Fn(Access) -> bool) -> bool {
+    pub(crate) fn follows_from(self, need: AclOperation, has: impl Fn(Access) -> bool) -> bool {
         match (self, need) {
-            (_, Need::Describe | Need::DescribeConfigs) => has(Access::Read) || has(Access::Write),
-            (_, Need::Read) => has(Access::Read),
-            (_, Need::Write | Need::Create) | (Self::Group, Need::Delete) => has(Access::Write),
+            (_, AclOperation::Describe | AclOperation::DescribeConfigs) => has(Access::Read) || has(Access::Write),
+            (_, AclOperation::Read) => has(Access::Read),
+            (_, AclOperation::Write | AclOperation::Create) | (Self::Group, AclOperation::Delete) => has(Access::Write),
             // All else needs both permissions, so that a producer cannot destroy the records of others.
             _ => has(Access::Read) && has(Access::Write),
         }
     }
 }
 
-impl Need {
+impl AclOperation {
     /// Each operation with its word in the key of an ACL.
     pub(crate) const ALL: [(Self, &str); 11] = [
         (Self::All, "all"),
@@ -119,8 +125,8 @@ impl Acl {
     pub(crate) fn parse(key: &[u8], is_prefix: bool) -> Option<Self> {
         let (target, rest) = str::from_utf8(key).ok()?.split_once('/')?;
         let (need, name) = rest.split_once('/')?;
-        let (target, _) = Target::ALL.into_iter().find(|(_, word)| *word == target)?;
-        let (need, _) = Need::ALL.into_iter().find(|(_, word)| *word == need)?;
+        let (target, _) = ResourceType::ALL.into_iter().find(|(_, word)| *word == target)?;
+        let (need, _) = AclOperation::ALL.into_iter().find(|(_, word)| *word == need)?;
         target.takes(need).then(|| Self { target, name: name.to_owned(), is_prefix, need })
     }
 
@@ -130,7 +136,7 @@ impl Acl {
 }
 
 /// Lists the user's ACLs that allow the operation on some name.
-pub(crate) fn acls(account: &Account, need: Need, target: Target) -> impl Iterator<Item = &Acl> {
+pub(crate) fn acls(account: &Account, need: AclOperation, target: ResourceType) -> impl Iterator<Item = &Acl> {
     let all: &Vec<Acl> = account.derived(|account| {
         account.names(Access::Read, ACL_NAMESPACE).filter_map(|it| Acl::parse(&it.name, it.is_prefix)).collect()
     });
@@ -138,21 +144,27 @@ pub(crate) fn acls(account: &Account, need: Need, target: Target) -> impl Iterat
 }
 
 /// Whether the user may do the operation on this name, by either form of key.
-pub(crate) fn allows(account: &Account, need: Need, target: Target, name: &str) -> bool {
+pub(crate) fn allows(account: &Account, need: AclOperation, target: ResourceType, name: &str) -> bool {
     // A permission on all topics, which many applications have, must not include the audit log.
-    if target == Target::Topic && name == crate::AUDIT_TOPIC {
-        return account.has_role(AUDITOR_ROLE) && matches!(need, Need::Read | Need::Describe | Need::DescribeConfigs);
+    if target == ResourceType::Topic && name == crate::AUDIT_TOPIC {
+        return account.has_role(AUDITOR_ROLE)
+            && matches!(need, AclOperation::Read | AclOperation::Describe | AclOperation::DescribeConfigs);
     }
     let has = |access| target.namespace().is_some_and(|space| account.allows(access, Resource::Named(space, name)));
     target.follows_from(need, has) || acls(account, need, target).any(|acl| acl.covers(name))
 }
 
 /// Like [`allows`] for reading or writing, with an error that names the missing permission.
-pub(super) fn require(account: &Account, need: Need, target: Target, name: &str) -> Result<(), RequestError> {
+pub(super) fn require(
+    account: &Account,
+    need: AclOperation,
+    target: ResourceType,
+    name: &str,
+) -> Result<(), RequestError> {
     if allows(account, need, target, name) {
         return Ok(());
     }
-    let access = if need == Need::Read { Access::Read } else { Access::Write };
+    let access = if need == AclOperation::Read { Access::Read } else { Access::Write };
     account.require(access, Resource::Named(target.namespace().unwrap_or_default(), name))
 }
 

@@ -33,7 +33,7 @@ pub(super) struct Relay {
     /// The recent proposals, which are not retried yet.
     proposed: BTreeMap<Route, Attempt>,
     /// What each data group has received, according to its leader.
-    pub(super) heard: BTreeMap<GroupId, Positions>,
+    pub(super) reported: BTreeMap<GroupId, Positions>,
 }
 
 /// A sender and a receiver. A group's proposals about its own outbox have its number twice.
@@ -43,7 +43,7 @@ type Route = (GroupId, GroupId);
 #[derive(Clone, Copy, Debug)]
 struct Attempt {
     /// The time for another proposal, unless `progress` changes first.
-    again_at: Nanos,
+    retry_at: Nanos,
     /// How many messages the receiver had when it was made.
     progress: u64,
 }
@@ -74,7 +74,7 @@ struct Receipts {
 
 impl Relay {
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        self.proposed.values().map(|attempt| attempt.again_at).min()
+        self.proposed.values().map(|attempt| attempt.retry_at).min()
     }
 }
 
@@ -96,10 +96,10 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
     }
     let Findings { proposals, attempts, receipts } = round.findings;
 
-    let has_expired_attempts = first.relay.next_deadline().is_some_and(|again_at| again_at <= now);
+    let has_expired_attempts = first.relay.next_deadline().is_some_and(|retry_at| retry_at <= now);
     if !attempts.is_empty() || has_expired_attempts {
         groups.update(FIRST_GROUP, |first, _| {
-            first.relay.proposed.retain(|_, attempt| attempt.again_at > now);
+            first.relay.proposed.retain(|_, attempt| attempt.retry_at > now);
             first.relay.proposed.extend(attempts);
         });
     }
@@ -122,7 +122,7 @@ impl<G: Groups<MqStore>> Round<'_, G> {
     fn add_groups(&mut self, first: &MqStore, global_count: u32) {
         let data_count = self.groups.data_groups();
         if global_count > 1 && first.layout().is_none() {
-            self.propose(FIRST_GROUP, FIRST_GROUP, |_| Some(Op::Spread(global_count)));
+            self.propose(FIRST_GROUP, FIRST_GROUP, |_| Some(Op::Shard(global_count)));
         } else if first.queue.can_grow_to(data_count) {
             self.propose(FIRST_GROUP, FIRST_GROUP, |_| Some(Op::Grow(data_count)));
         }
@@ -162,14 +162,14 @@ impl<G: Groups<MqStore>> Round<'_, G> {
         // can also carry topic changes. A route from a group to itself represents a trim, or a change of the layout.
         let topic_changes = if from == to { 0 } else { self.received(to.0, TOPICS) };
         let progress = self.received(to.0, from.0) + topic_changes;
-        let earlier = || self.relay.proposed.get(&route).filter(|attempt| attempt.again_at > self.now);
+        let earlier = || self.relay.proposed.get(&route).filter(|attempt| attempt.retry_at > self.now);
         let last = self.findings.attempts.get(&route).or_else(earlier);
         if last.is_some_and(|attempt| attempt.progress == progress) {
             return;
         }
 
         let Some(op) = make(self) else { return };
-        self.findings.attempts.insert(route, Attempt { again_at: self.now.after(retry_interval(&op)), progress });
+        self.findings.attempts.insert(route, Attempt { retry_at: self.now.after(retry_interval(&op)), progress });
         self.findings.proposals.push((to, op));
     }
 
@@ -177,9 +177,9 @@ impl<G: Groups<MqStore>> Round<'_, G> {
     fn received(&self, group: u32, stream: u32) -> u64 {
         let group = GroupId(group);
         // A local replica of a data group may be far behind, but a leader's is never.
-        let heard = self.relay.heard.get(&group).filter(|_| !self.groups.leads(group));
+        let reported = self.relay.reported.get(&group).filter(|_| !self.groups.leads(group));
         let own = self.groups.get(group).map_or(0, |store| store.queue.received(stream));
-        own.max(heard.map_or(0, |heard| heard.get(stream)))
+        own.max(reported.map_or(0, |reported| reported.get(stream)))
     }
 }
 

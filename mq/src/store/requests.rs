@@ -25,7 +25,7 @@ use triune_transport::GroupId;
 use super::remote::RemoteQuery;
 use super::{MqStore, Op, Query, QueueReply, ShareQuery, TopicRanges};
 use crate::consumer_group::{self, CommitPage, CommitsFrom, ConsumerGroupReply, LagReport};
-use crate::share::{self, CopyPlan, GroupSettings, Outlook, Partition, Poll, ShareReply};
+use crate::share::{self, Availability, CopyPlan, GroupSettings, Partition, Poll, ShareReply};
 use crate::transaction::{self, Sender, TransactionReply};
 use crate::wire::{
     DescribedShareGroup, DescribedTransaction, ErrorCode, HeartbeatRequest, ListedGroup, ListedTransaction,
@@ -299,10 +299,10 @@ pub(crate) fn share_offsets_from_leader(id: String) -> QueueCall<Result<Vec<Shar
     QueueCall { call: Call::ask::<MqStore>(&RemoteQuery::ShareOffsets(id).into()), response: share_offsets_result }
 }
 
-pub(crate) fn share_outlook(poll: Poll) -> QueueRead<Outlook> {
+pub(crate) fn share_availability(poll: Poll) -> QueueRead<Availability> {
     QueueRead::new(
-        Query::Share(ShareQuery::Outlook(poll).into()),
-        |reply| unpack!(reply, QueueReply::Outlook(outlook) => *outlook),
+        Query::Share(ShareQuery::Availability(poll).into()),
+        |reply| unpack!(reply, QueueReply::Availability(availability) => *availability),
     )
 }
 
@@ -339,8 +339,8 @@ pub(crate) fn list_transactions(before_ms: i64) -> QueueRead<Vec<ListedTransacti
 
 // Cross-store transactions
 
-pub(crate) fn check_room(offsets: Vec<CommitOffset>) -> QueueRead<()> {
-    QueueRead::new(Query::Room(offsets), drop)
+pub(crate) fn check_capacity(offsets: Vec<CommitOffset>) -> QueueRead<()> {
+    QueueRead::new(Query::CheckCapacity(offsets), drop)
 }
 
 pub(crate) fn await_delivery(group: u32, position: u64) -> QueueRead<()> {

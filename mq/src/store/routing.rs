@@ -44,8 +44,8 @@ pub struct Join {
 /// What follows in a [`Join`].
 #[derive(Debug)]
 pub enum JoinStep {
-    /// Make this call in this group, and pass its result to [`Join::answered`].
-    Ask(GroupId, QueueCall<TransactionReply>),
+    /// Make this call in this group, and pass its result to [`Join::on_response`].
+    Call(GroupId, QueueCall<TransactionReply>),
     /// The write may go ahead. If it fails with [`NOT_JOINED`], only the coordinator can tell why.
     Joined,
     /// Nothing has joined, because these partitions do not exist. The others can join without them.
@@ -89,17 +89,17 @@ impl Join {
             return JoinStep::Joined;
         }
         let query = transaction::Query::Joined(self.op.clone().into());
-        JoinStep::Ask(self.branch, requests::read_transaction(query).local())
+        JoinStep::Call(self.branch, requests::read_transaction(query).local())
     }
 
-    /// Takes the result of the last [`JoinStep::Ask`], and returns the next step.
-    pub fn answered(&mut self, result: Result<TransactionReply, RequestError>) -> JoinStep {
+    /// Takes the result of the last [`JoinStep::Call`], and returns the next step.
+    pub fn on_response(&mut self, result: Result<TransactionReply, RequestError>) -> JoinStep {
         match result {
             Ok(TransactionReply::Producer(_)) => JoinStep::Joined,
             // Whatever else the local read has returned, the coordinator decides.
             _ if !self.is_logged => {
                 self.is_logged = true;
-                JoinStep::Ask(self.coordinator, requests::change_transaction(self.op.clone()))
+                JoinStep::Call(self.coordinator, requests::change_transaction(self.op.clone()))
             }
             Ok(TransactionReply::Failed(code)) => JoinStep::Failed(code),
             Ok(TransactionReply::Partitions(topics)) => {

@@ -26,7 +26,7 @@ pub enum ShareQuery {
     State(share::Query),
     /// Plans a share fetch without acquiring anything. The result says which records are available, which partitions
     /// need a logged operation first, and when the next lock expires.
-    Outlook(Poll),
+    Availability(Poll),
     /// Plans a read of the records at these offsets, so that their dead letters can contain them.
     Copies(Partition, Vec<Range<i64>>),
 }
@@ -35,7 +35,7 @@ impl ShareQuery {
     pub(super) fn read(&self, queue: &Queue) -> QueueReply {
         match self {
             Self::State(query) => QueueReply::Share(queue.read_share(query).into()),
-            Self::Outlook(poll) => QueueReply::Outlook(queue.share_outlook(poll).into()),
+            Self::Availability(poll) => QueueReply::Availability(queue.share_availability(poll).into()),
             Self::Copies(partition, offsets) => QueueReply::Copies(queue.share_copies(*partition, offsets)),
         }
     }

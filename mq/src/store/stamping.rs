@@ -66,7 +66,7 @@ pub struct Connection {
     /// The progress before the last response, or when the connection was accepted.
     before: Progress,
     /// Whether `before` was taken while the client waited for a response.
-    is_answered: bool,
+    has_responded: bool,
     /// The progress at a moment when the next request had not arrived here, but may have been in flight.
     idle: Progress,
 }
@@ -74,17 +74,17 @@ pub struct Connection {
 impl Connection {
     /// Creates the state of a connection that has just been accepted. `id` is a random number.
     pub fn new(id: u64, now: Progress) -> Self {
-        Self { id, idle: now.clone(), before: now, is_answered: false }
+        Self { id, idle: now.clone(), before: now, has_responded: false }
     }
 
     /// Records the progress just before a response is written. `is_quiet` says whether no further request has arrived.
     pub fn before_response(&mut self, now: Progress, is_quiet: impl FnOnce() -> bool) {
         // Checking the socket costs a system call, which is needless if nothing has changed.
-        let is_unchanged = self.is_answered && Arc::ptr_eq(&now.0, &self.before.0);
+        let is_unchanged = self.has_responded && Arc::ptr_eq(&now.0, &self.before.0);
         if !is_unchanged && is_quiet() {
             self.idle = now.clone();
             self.before = now;
-            self.is_answered = true;
+            self.has_responded = true;
         }
     }
 
@@ -115,7 +115,7 @@ impl Connection {
             // The client has disconnected without any response. Its connection may have waited in the listener's queue
             // for any time, so not even the sequence numbers at its acceptance are safe. With 0, the request has seen
             // none.
-            true if !self.is_answered => 0,
+            true if !self.has_responded => 0,
             // The client still waits, and no election has passed since the request can have been sent.
             false if now.epoch == self.idle.of(group).epoch && !op.has_one_connection() => now.request_seq,
             // Only the moment before the last response is safe. The same holds for the operations of a Kafka

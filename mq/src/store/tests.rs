@@ -100,7 +100,7 @@ fn draw_transaction_op(rng: &mut Rng) -> Op {
 /// One member joins a share group, and two take turns with the first records of a partition.
 fn draw_share_op(rng: &mut Rng, topic_id: u128) -> share::Op {
     let (group_id, partition, first) = ("shared".to_owned(), (topic_id, 0), i64::from(below(rng, 4)));
-    let holder = share::Holder::new(&below(rng, 2).to_string(), 0);
+    let holder = share::LockHolder::new(&below(rng, 2).to_string(), 0);
     let rules = share::Rules { dead_letter_topic: "b".into(), ..share::GroupSettings::default().rules() };
     match below(rng, 8) {
         0 => {
@@ -115,19 +115,27 @@ fn draw_share_op(rng: &mut Rng, topic_id: u128) -> share::Op {
         }
         1 => share::Op::Start(share::Start { group_id, starts: [(partition, 0)].into() }),
         2..5 => {
-            let pieces = vec![share::Piece { offsets: first..first + 2, has_records: true }];
+            let ranges = vec![share::OffsetRange { offsets: first..first + 2, has_records: true }];
             share::Op::Acquire(share::Acquire {
                 group_id,
                 holder,
                 rules,
-                acquisitions: vec![share::Acquisition { partition, pieces }],
+                acquisitions: vec![share::Acquisition { partition, ranges }],
             })
         }
         kind => {
-            let verdict = [share::Verdict::Accept, share::Verdict::Release, share::Verdict::Reject][kind as usize - 5];
-            let acks = vec![share::Ack { offsets: first..first + 1, verdict }];
-            let settlements = vec![share::Settlement { partition, acks, ..Default::default() }];
-            share::Op::Settle(share::Settle { group_id, holder, rules, ends_session: false, settlements })
+            let ack_type =
+                [share::AcknowledgeType::Accept, share::AcknowledgeType::Release, share::AcknowledgeType::Reject]
+                    [kind as usize - 5];
+            let acks = vec![share::Ack { offsets: first..first + 1, ack_type }];
+            let acknowledgements = vec![share::PartitionAcks { partition, acks, ..Default::default() }];
+            share::Op::Acknowledge(share::Acknowledge {
+                group_id,
+                holder,
+                rules,
+                ends_session: false,
+                acknowledgements,
+            })
         }
     }
 }

@@ -76,7 +76,7 @@ impl Shell {
             while !due.is_empty() {
                 let groups = std::mem::take(&mut due).into_iter();
                 let visits: Vec<_> = groups.map(|(group, audit)| self.visit(group, audit, delete_delay_ms)).collect();
-                let mut visits = stream::iter(visits).buffer_unordered(TIER_VISITS_AT_ONCE);
+                let mut visits = stream::iter(visits).buffer_unordered(CONCURRENT_TIER_VISITS_MAX);
                 while let Some(Visited { group, audit, backlog }) = visits.next().await {
                     audits.extend(audit.map(|audit| (group, audit)));
                     if backlog == Backlog::Pending {
@@ -231,4 +231,4 @@ pub(super) fn creation_time(dir: &Path) -> u64 {
 }
 
 /// Bounds the memory of tiering, because each visit keeps one object in memory.
-const TIER_VISITS_AT_ONCE: usize = 2;
+const CONCURRENT_TIER_VISITS_MAX: usize = 2;

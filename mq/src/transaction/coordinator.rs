@@ -69,12 +69,12 @@ impl Coordinator {
         };
 
         // The producer retries this batch, and its later batches must not overtake it.
-        if admitted == Err(NO_ROOM) {
+        if admitted == Err(AT_CAPACITY) {
             local.queue.await_retry(append, local.stamp_ms);
         }
         admitted.map_err(|code| match code {
             ErrorCode::PRODUCER_FENCED => QueueError::StaleProducerEpoch,
-            NO_ROOM => QueueError::TooManyParticipants,
+            AT_CAPACITY => QueueError::TooManyParticipants,
             code => QueueError::Transaction(code),
         })?;
         local.queue.append_admitted(append, local.stamp_ms)
@@ -229,8 +229,8 @@ impl Coordinator {
                 self.dirty.insert(oldest);
             }
         }
-        if !self.ids.has_room(family(id), weight(id), self.limits.transactional_ids) {
-            return Err(NO_ROOM);
+        if !self.ids.has_capacity(family(id), weight(id), self.limits.transactional_ids) {
+            return Err(AT_CAPACITY);
         }
         self.insert(id, Transaction::default());
         Ok(())
@@ -316,8 +316,8 @@ impl Coordinator {
             return Ok(());
         } else if present.len() + wanted.len() > PARTICIPANTS_MAX {
             return Err(ErrorCode::POLICY_VIOLATION);
-        } else if !self.participants.has_room(family(id), wanted.len(), self.limits.participants) {
-            return Err(NO_ROOM);
+        } else if !self.participants.has_capacity(family(id), wanted.len(), self.limits.participants) {
+            return Err(AT_CAPACITY);
         }
         let add = |transaction: &mut Transaction| {
             for participant in wanted {
@@ -375,7 +375,7 @@ const fn weight(id: &str) -> usize {
 }
 
 /// The code at a shared limit. Producers retry it.
-const NO_ROOM: ErrorCode = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
+const AT_CAPACITY: ErrorCode = ErrorCode::COORDINATOR_LOAD_IN_PROGRESS;
 const UNKNOWN_ID: ErrorCode = ErrorCode::INVALID_PRODUCER_ID_MAPPING;
 /// Kafka's default for `transactional.id.expiration.ms`.
 pub(super) const IDLE_MS_MAX: u64 = 7 * 24 * 3_600_000;

@@ -90,7 +90,7 @@ impl LocalState<'_> {
     ) {
         if self.queue.layout().data_count > 0 {
             self.queue.raise_offsets_min_in(group, ahead_of);
-            self.queue.announce_again(group);
+            self.queue.reannounce(group);
             self.on_recovered(transactions);
         }
     }

@@ -52,7 +52,7 @@ impl Timers {
         let due = self.by_deadline.iter().take_while(|(deadline, _)| *deadline <= now).take(ABORTS_PER_TICK);
         for (_, transactional_id) in due.cloned().collect::<Vec<_>>() {
             let number = self.stop(&transactional_id).expect("both indexes hold the same ids");
-            self.start(&transactional_id, now.after(PROPOSE_AGAIN_AFTER), number);
+            self.start(&transactional_id, now.after(PROPOSAL_RETRY_INTERVAL), number);
             propose(Op { transactional_id, action: Action::Expire { number }, ..Op::default() });
         }
     }
@@ -70,5 +70,5 @@ impl Timers {
     }
 }
 
-const PROPOSE_AGAIN_AFTER: Nanos = Nanos::from_secs(1);
+const PROPOSAL_RETRY_INTERVAL: Nanos = Nanos::from_secs(1);
 const ABORTS_PER_TICK: usize = 128;

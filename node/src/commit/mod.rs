@@ -154,7 +154,7 @@ impl Commits {
             queue.replication_factor = triune_mq::store::default_replication_factor(&self.member_client);
             // The partitions may be in other replicated logs, which cannot reject a transaction once it is decided. So
             // their limits are checked first.
-            triune_mq::store::check_room(&self.member_client, queue).await.map_err(Error::Rejected)?;
+            triune_mq::store::check_capacity(&self.member_client, queue).await.map_err(Error::Rejected)?;
         }
 
         attempt.outcome = Outcome::Unknown;

@@ -173,7 +173,7 @@ fn a_queue_that_was_used_before_it_is_spread_keeps_its_names_in_group_0() {
     let c = &mut Cluster::ready(1);
     let init = change(Producer::default(), Action::Init { timeout_ms: 1 });
     write(c, 0, init.clone()).unwrap();
-    write(c, 0, Op::Spread(3)).unwrap();
+    write(c, 0, Op::Shard(3)).unwrap();
     // There are no other groups here, so the response would never come.
     c.ask(0, Call::write(init));
     let check = transaction::Query::Check(ID.into(), Producer { id: 0, epoch: 1 });

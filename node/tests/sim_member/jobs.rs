@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use triune_mq::Record;
-use triune_mq::share::{Rules, Verdict};
+use triune_mq::share::{AcknowledgeType, Rules};
 use triune_sim::Counters;
 
 use crate::pipeline::{Pipeline, Place, RowsByGroup, group_of, number_in};
@@ -25,7 +25,7 @@ pub struct Job {
     /// By delivery count. A delivery whose answer was lost is missing.
     locks: BTreeMap<i16, Lock>,
     /// The confirmed acknowledgement that has ended the job, with its delivery count.
-    end: Option<(i16, Verdict)>,
+    end: Option<(i16, AcknowledgeType)>,
     /// Acceptances that were sent and have no response.
     accepts_in_doubt: u32,
     may_be_rejected: bool,
@@ -111,31 +111,31 @@ impl Job {
     }
 
     /// The holder of this delivery sends an acknowledgement, which may take effect from now on.
-    pub fn sent(&mut self, count: i16, verdict: Verdict) {
-        match verdict {
-            Verdict::Accept => self.accepts_in_doubt += 1,
-            Verdict::Reject => self.may_be_rejected = true,
-            Verdict::Release => self.lock(count).until_ms_min = 0,
-            Verdict::Renew => {}
+    pub fn sent(&mut self, count: i16, ack_type: AcknowledgeType) {
+        match ack_type {
+            AcknowledgeType::Accept => self.accepts_in_doubt += 1,
+            AcknowledgeType::Reject => self.may_be_rejected = true,
+            AcknowledgeType::Release => self.lock(count).until_ms_min = 0,
+            AcknowledgeType::Renew => {}
         }
     }
 
     /// An acknowledgement was rejected, and had no effect.
-    pub fn rejected(&mut self, verdict: Verdict) {
-        self.accepts_in_doubt -= u32::from(verdict == Verdict::Accept);
+    pub fn rejected(&mut self, ack_type: AcknowledgeType) {
+        self.accepts_in_doubt -= u32::from(ack_type == AcknowledgeType::Accept);
     }
 
     /// An acknowledgement has taken effect. A renewed lock lasts at least until `until_ms`.
-    pub fn confirmed(&mut self, count: i16, verdict: Verdict, until_ms: u64) -> Result<(), String> {
-        match verdict {
-            Verdict::Release => {}
-            Verdict::Renew => self.lock(count).until_ms_min = until_ms,
-            Verdict::Accept | Verdict::Reject => {
+    pub fn confirmed(&mut self, count: i16, ack_type: AcknowledgeType, until_ms: u64) -> Result<(), String> {
+        match ack_type {
+            AcknowledgeType::Release => {}
+            AcknowledgeType::Renew => self.lock(count).until_ms_min = until_ms,
+            AcknowledgeType::Accept | AcknowledgeType::Reject => {
                 if self.end.is_some() || self.last_count() > count {
-                    return Err(format!("delivery {count} has no lock for its {verdict:?} of {self:?}"));
+                    return Err(format!("delivery {count} has no lock for its {ack_type:?} of {self:?}"));
                 }
-                self.accepts_in_doubt -= u32::from(verdict == Verdict::Accept);
-                self.end = Some((count, verdict));
+                self.accepts_in_doubt -= u32::from(ack_type == AcknowledgeType::Accept);
+                self.end = Some((count, ack_type));
             }
         }
         Ok(())
@@ -146,11 +146,11 @@ impl Job {
         let has_cause = self.may_be_rejected || count == rules.deliveries_max;
         has_cause
             && (self.last_count()..=rules.deliveries_max).contains(&count)
-            && self.end.is_none_or(|end| end == (count, Verdict::Reject))
+            && self.end.is_none_or(|end| end == (count, AcknowledgeType::Reject))
     }
 
     fn may_be_accepted(&self) -> bool {
-        self.end.map_or(self.accepts_in_doubt > 0, |(_, verdict)| verdict == Verdict::Accept)
+        self.end.map_or(self.accepts_in_doubt > 0, |(_, ack_type)| ack_type == AcknowledgeType::Accept)
     }
 
     fn last_count(&self) -> i16 {

@@ -17,10 +17,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 use triune_member::api::{Call, Consistency, RequestError, RequestId};
-use triune_mq::share::Verdict::{Accept, Reject, Release, Renew};
+use triune_mq::share::AcknowledgeType::{Accept, Reject, Release, Renew};
 use triune_mq::share::{
-    self, Ack, Acquire, Copies, GroupSettings, Holder, Offer, Op, Outlook, Poll, Rest, Rules, Settle, Settlement,
-    Start, Verdict,
+    self, Ack, Acknowledge, AcknowledgeType, Acquire, Availability, Copies, GroupSettings, LockHolder, Offer, Op,
+    PartitionAcks, Poll, Remainder, Rules, Start,
 };
 use triune_mq::store::{self as mq, Query, QueueReply, ShareQuery};
 use triune_mq::wire::{AcquiredRecords, ErrorCode};
@@ -100,7 +100,7 @@ enum Step {
     Poll,
     Start,
     Acquire(Offer),
-    Settle(Copies),
+    Acknowledge(Copies),
     Copy(Vec<Range<i64>>),
     Vanish,
     Done,
@@ -226,7 +226,7 @@ impl ShareClients {
         if self.rng.below(if self.is_finishing { 2 } else { 8 }) == 0
             && let Some(worker) = self.vanished.pop_front()
         {
-            return Worker { step: Step::Settle(Copies::new()), acks: Vec::new(), ends_session: true, ..worker };
+            return Worker { step: Step::Acknowledge(Copies::new()), acks: Vec::new(), ends_session: true, ..worker };
         }
         self.sessions += 1;
         let partition = self.rng.below(SOURCE_PARTITIONS as u64) as i32;
@@ -244,14 +244,14 @@ impl ShareClients {
     fn next_call(&mut self, worker: &mut Worker, now_ms: u64) -> Call {
         let partition = (u128::from_be_bytes(self.pipeline.source().id), worker.partition);
         let (group_id, rules) = (GROUP.into(), Rules { lock_ms: worker.lock_ms, ..self.rules.clone() });
-        let holder = Holder::new(&worker.session.to_string(), worker.session);
+        let holder = LockHolder::new(&worker.session.to_string(), worker.session);
         let read = |query: ShareQuery| read_call(Query::Share(query.into()), Consistency::Local);
         let op = match &worker.step {
             Step::Poll => {
                 let (records_max, whole_batches) = (self.rng.range(1, 4) as usize, self.rng.coin());
                 let partitions = vec![partition];
                 let poll = Poll { group_id, rules, partitions, records_max, whole_batches, bytes_max: 600, now_ms };
-                return read(ShareQuery::Outlook(poll));
+                return read(ShareQuery::Availability(poll));
             }
             Step::Copy(offsets) => return read(ShareQuery::Copies(partition, offsets.clone())),
             Step::Start => Op::Start(Start { group_id, starts: [(partition, 0)].into() }),
@@ -259,10 +259,17 @@ impl ShareClients {
                 worker.may_acquire = true;
                 Op::Acquire(Acquire { group_id, holder, rules, acquisitions: vec![offer.acquisition.clone()] })
             }
-            Step::Settle(copies) => {
-                let settlements = vec![Settlement { partition, acks: worker.acks.clone(), copies: copies.clone() }];
+            Step::Acknowledge(copies) => {
+                let acknowledgements =
+                    vec![PartitionAcks { partition, acks: worker.acks.clone(), copies: copies.clone() }];
                 self.record_settlement(worker);
-                Op::Settle(Settle { group_id, holder, rules, ends_session: worker.ends_session, settlements })
+                Op::Acknowledge(Acknowledge {
+                    group_id,
+                    holder,
+                    rules,
+                    ends_session: worker.ends_session,
+                    acknowledgements,
+                })
             }
             Step::Vanish | Step::Done => unreachable!("such a worker is not idle"),
         };
@@ -272,10 +279,10 @@ impl ShareClients {
     /// Reports to the checker what the worker's settlement may change.
     fn record_settlement(&mut self, worker: &mut Worker) {
         let mut until_ms = if worker.is_repeating { 0 } else { u64::MAX };
-        for (offset, verdict) in verdicts(&worker.acks) {
+        for (offset, ack_type) in ack_types(&worker.acks) {
             let (job, count) = (self.jobs.at((worker.partition, offset)), worker.counts[&offset]);
             until_ms = until_ms.min(job.locked_until_ms(count));
-            job.sent(count, verdict);
+            job.sent(count, ack_type);
         }
         worker.locked_until_ms = until_ms;
         for (offset, count) in worker.counts.iter().filter(|_| worker.ends_session) {
@@ -292,9 +299,9 @@ impl ShareClients {
         counters: &mut Counters,
     ) -> Result<Step, String> {
         match answer {
-            QueueReply::Outlook(outlook) => self.polled(worker.partition, *outlook),
+            QueueReply::Availability(availability) => self.polled(worker.partition, *availability),
             QueueReply::Copies(plan) => match plan.finish().remove(0) {
-                Ok(copies) => Ok(Step::Settle(copies)),
+                Ok(copies) => Ok(Step::Acknowledge(copies)),
                 // The member may lag.
                 Err(QueueError::OffsetOutOfRange | QueueError::UnknownTopicOrPartition) => {
                     Ok(worker.after_lost_answer())
@@ -305,12 +312,12 @@ impl ShareClients {
             QueueReply::Share(answer) => match *answer {
                 share::ShareReply::Code(ErrorCode::NONE) => Ok(Step::Poll),
                 share::ShareReply::Acquired(all) => self.acquired(worker, &all[0], clocks, counters),
-                share::ShareReply::Settled(mut all) => match all.remove(0) {
+                share::ShareReply::Acknowledged(mut all) => match all.remove(0) {
                     Ok(rest) => self.settled(worker, rest, clocks, counters),
                     Err(ErrorCode::INVALID_RECORD_STATE) if worker.locked_until_ms <= clocks.log_ms_max() => {
                         counters.hit("job acknowledged without a lock");
-                        for (offset, verdict) in verdicts(&worker.acks) {
-                            self.jobs.at((worker.partition, offset)).rejected(verdict);
+                        for (offset, ack_type) in ack_types(&worker.acks) {
+                            self.jobs.at((worker.partition, offset)).rejected(ack_type);
                         }
                         Ok(Step::Vanish)
                     }
@@ -322,13 +329,13 @@ impl ShareClients {
         }
     }
 
-    fn polled(&mut self, partition: i32, outlook: Outlook) -> Result<Step, String> {
-        let Outlook { unstarted, exhausted, idle, next_expiry_ms, plan } = outlook;
+    fn polled(&mut self, partition: i32, availability: Availability) -> Result<Step, String> {
+        let Availability { unstarted, exhausted, idle, next_expiry_ms, plan } = availability;
         if !unstarted.is_empty() {
             return Ok(Step::Start);
         }
         if !exhausted.is_empty() {
-            return Ok(Step::Settle(Copies::new()));
+            return Ok(Step::Acknowledge(Copies::new()));
         }
         if let ([end], None) = (&idle[..], next_expiry_ms) {
             let below = &mut self.done_below[partition as usize];
@@ -367,17 +374,17 @@ impl ShareClients {
     fn settled(
         &mut self,
         worker: &mut Worker,
-        rest: Rest,
+        rest: Remainder,
         clocks: &Clocks,
         counters: &mut Counters,
     ) -> Result<Step, String> {
-        let left: BTreeMap<_, _> = verdicts(&rest.acks).collect();
+        let left: BTreeMap<_, _> = ack_types(&rest.acks).collect();
         let until_ms = worker.lock_end_ms_min(clocks);
-        for (offset, verdict) in verdicts(&worker.acks).filter(|(offset, _)| !left.contains_key(offset)) {
-            self.jobs.at((worker.partition, offset)).confirmed(worker.counts[&offset], verdict, until_ms)?;
-            worker.renewed.extend((verdict == Renew).then_some(offset));
-            counters.add("job accepted", (verdict == Accept).into());
-            counters.add("job's lock renewed", (verdict == Renew).into());
+        for (offset, ack_type) in ack_types(&worker.acks).filter(|(offset, _)| !left.contains_key(offset)) {
+            self.jobs.at((worker.partition, offset)).confirmed(worker.counts[&offset], ack_type, until_ms)?;
+            worker.renewed.extend((ack_type == Renew).then_some(offset));
+            counters.add("job accepted", (ack_type == Accept).into());
+            counters.add("job's lock renewed", (ack_type == Renew).into());
             counters.add("job's lock outlived an election", worker.has_seen_election.into());
         }
         counters.add("share session ended", worker.ends_session.into());
@@ -403,20 +410,20 @@ impl ShareClients {
         }
         (worker.acks, worker.is_repeating) = (Vec::new(), false);
         for offset in offsets {
-            let verdict = *self.rng.pick(&[Accept, Accept, Reject, Reject, Release, Release, Renew]).unwrap();
-            match worker.acks.last_mut().filter(|last| (last.offsets.end, last.verdict) == (offset, verdict)) {
+            let ack_type = *self.rng.pick(&[Accept, Accept, Reject, Reject, Release, Release, Renew]).unwrap();
+            match worker.acks.last_mut().filter(|last| (last.offsets.end, last.ack_type) == (offset, ack_type)) {
                 Some(last) => last.offsets.end += 1,
-                None => worker.acks.push(Ack { offsets: offset..offset + 1, verdict }),
+                None => worker.acks.push(Ack { offsets: offset..offset + 1, ack_type }),
             }
         }
-        Step::Settle(Copies::new())
+        Step::Acknowledge(Copies::new())
     }
 }
 
 impl Worker {
     /// Any call is retried, except an acquisition.
     fn after_lost_answer(&mut self) -> Step {
-        self.is_repeating |= matches!(self.step, Step::Settle(_));
+        self.is_repeating |= matches!(self.step, Step::Acknowledge(_));
         if matches!(self.step, Step::Acquire(_)) { Step::Vanish } else { std::mem::take(&mut self.step) }
     }
 
@@ -426,6 +433,6 @@ impl Worker {
     }
 }
 
-fn verdicts(acks: &[Ack]) -> impl Iterator<Item = (i64, Verdict)> {
-    acks.iter().flat_map(|ack| ack.offsets.clone().map(|offset| (offset, ack.verdict)))
+fn ack_types(acks: &[Ack]) -> impl Iterator<Item = (i64, AcknowledgeType)> {
+    acks.iter().flat_map(|ack| ack.offsets.clone().map(|offset| (offset, ack.ack_type)))
 }

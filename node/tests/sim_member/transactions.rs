@@ -123,7 +123,7 @@ impl TransactionalClient {
             self.join = join_before(&write, layout).map(|join| (join.clone(), join.start()));
         }
         let (call, is_first_try) = match &self.join {
-            Some((_, JoinStep::Ask(group, ask))) => (ask.call.clone().in_group(*group), false),
+            Some((_, JoinStep::Call(group, ask))) => (ask.call.clone().in_group(*group), false),
             _ => (write, std::mem::take(&mut self.is_first_try)),
         };
         if matches!(self.step, Step::Create | Step::Locate) || rng.below(12) > 0 {
@@ -191,8 +191,8 @@ impl TransactionalClient {
             result.as_ref().err().inspect(|error| connection.after_failure(error, || rng.below(u64::MAX)));
             connection.before_response(self.progress.get(member).cloned().unwrap_or_default(), || true);
         }
-        if let Some((mut join, JoinStep::Ask(_, ask))) = self.join.take() {
-            match join.answered(result.map(ask.response)) {
+        if let Some((mut join, JoinStep::Call(_, ask))) = self.join.take() {
+            match join.on_response(result.map(ask.response)) {
                 JoinStep::Failed(_) => {
                     counters.hit(SOMETIMES[2]);
                     self.step = Step::Init;

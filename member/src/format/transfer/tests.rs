@@ -50,7 +50,7 @@ impl Replica {
     fn flush(&mut self) {
         let mut rows = StoreBatch { ops: vec![AppliedState::default().row()] };
         self.queue.take_rows(&mut rows);
-        self.queue.sweep(&mut rows).unwrap();
+        self.queue.collect_garbage(&mut rows).unwrap();
         self.store.commit(rows).unwrap();
         self.queue.rows_done(0);
         self.flushed = self.applied;

@@ -24,8 +24,8 @@ use self::rates::Reports;
 pub use self::records::{PageAt, RecordPage};
 pub use self::search::{Cursor, Findings, Search};
 use super::monitor::{Monitor, Sizes};
-use super::permissions::{Need, Permissions};
-use crate::consumer_group::{LagReport, Roster};
+use super::permissions::{AclOperation, Permissions};
+use crate::consumer_group::{ConsumerGroupDescription, LagReport};
 use crate::store::requests;
 use crate::tasks::reads::blocking;
 use crate::{BatchError, QueueError, TopicDescription};
@@ -92,11 +92,11 @@ impl Inspector {
         let permissions = permissions_to_describe(visitor);
         let filter = move || {
             let mut report = (*all).clone();
-            let is_visible = |topic: &str| permissions.topic(Need::Describe, topic).is_ok();
+            let is_visible = |topic: &str| permissions.topic(AclOperation::Describe, topic).is_ok();
             report.topics.retain(|(topic, _)| is_visible(topic));
-            report
-                .groups
-                .retain(|consumer_group| permissions.consumer_group(Need::Describe, &consumer_group.id).is_ok());
+            report.groups.retain(|consumer_group| {
+                permissions.consumer_group(AclOperation::Describe, &consumer_group.id).is_ok()
+            });
             for consumer_group in &mut report.groups {
                 consumer_group.topics.retain(|(topic, _)| is_visible(topic));
             }
@@ -114,10 +114,10 @@ impl Inspector {
         visitor: &Visitor,
         name: &str,
     ) -> Result<(TopicDescription, Vec<Range<i64>>), InspectError> {
-        permissions_to_describe(visitor).topic(Need::Describe, name).or(Err(InspectError::Denied))?;
+        permissions_to_describe(visitor).topic(AclOperation::Describe, name).or(Err(InspectError::Denied))?;
         let mut topics = self
             .monitor
-            .ask_first(requests::describe_topics(vec![name.into()]))
+            .query_first_group(requests::describe_topics(vec![name.into()]))
             .await
             .ok_or(InspectError::Unavailable)?;
         let topic = topics.pop().ok_or(InspectError::Unavailable)??;
@@ -142,8 +142,9 @@ impl Inspector {
         mut names: Vec<String>,
     ) -> Result<BTreeMap<String, Vec<u64>>, InspectError> {
         let permissions = permissions_to_describe(visitor);
-        names.retain(|name| permissions.topic(Need::Describe, name).is_ok());
-        let topics = self.monitor.ask_first(requests::describe_topics(names)).await.ok_or(InspectError::Unavailable)?;
+        names.retain(|name| permissions.topic(AclOperation::Describe, name).is_ok());
+        let topics =
+            self.monitor.query_first_group(requests::describe_topics(names)).await.ok_or(InspectError::Unavailable)?;
         let topics = Vec::from_iter(topics.into_iter().flatten());
         let names = Vec::from_iter(topics.iter().map(|topic| topic.name.clone()));
         let groups = BTreeSet::from_iter(topics.iter().flat_map(TopicDescription::groups));
@@ -162,7 +163,7 @@ impl Inspector {
     /// Returns the offsets that a topic has gained per second, between the recent calls of [`Self::lag`]. That is
     /// `None` after the first call, and if the user may not describe the topic.
     pub async fn rate(&self, visitor: &Visitor, topic: &str) -> Option<f64> {
-        permissions_to_describe(visitor).topic(Need::Describe, topic).ok()?;
+        permissions_to_describe(visitor).topic(AclOperation::Describe, topic).ok()?;
         self.reports.lock().await.rate(topic)
     }
 
@@ -170,28 +171,32 @@ impl Inspector {
     ///
     /// # Errors
     /// If the user may not describe the consumer group. The role `monitor` is not enough, because the list has hosts.
-    pub async fn roster(&self, visitor: &Visitor, id: &str) -> Result<Roster, InspectError> {
+    pub async fn describe_consumer_group(
+        &self,
+        visitor: &Visitor,
+        id: &str,
+    ) -> Result<ConsumerGroupDescription, InspectError> {
         let permissions = permissions(visitor);
-        permissions.consumer_group(Need::Describe, id).or(Err(InspectError::ConsumerGroupDenied))?;
+        permissions.consumer_group(AclOperation::Describe, id).or(Err(InspectError::ConsumerGroupDenied))?;
         let described = self.monitor.consumer_group(id).await.ok_or(InspectError::Unavailable)?;
         let decode = move || {
-            let mut roster = Roster::new(described);
-            for member in &mut roster.members {
-                member.assignment.retain(|(topic, _)| permissions.topic(Need::Describe, topic).is_ok());
+            let mut description = ConsumerGroupDescription::new(described);
+            for member in &mut description.members {
+                member.assignment.retain(|(topic, _)| permissions.topic(AclOperation::Describe, topic).is_ok());
             }
-            roster
+            description
         };
         Ok(blocking(&THREADS, decode).await)
     }
 
     /// Whether the user may read the records of a topic.
     pub fn may_read(visitor: &Visitor, topic: &str) -> bool {
-        permissions(visitor).topic(Need::Read, topic).is_ok()
+        permissions(visitor).topic(AclOperation::Read, topic).is_ok()
     }
 
     /// Whether the user may see the settings of a topic.
     pub fn may_see_settings(visitor: &Visitor, topic: &str) -> bool {
-        permissions_to_describe(visitor).topic(Need::DescribeConfigs, topic).is_ok()
+        permissions_to_describe(visitor).topic(AclOperation::DescribeConfigs, topic).is_ok()
     }
 
     async fn shared_report(&self) -> Result<Arc<LagReport>, InspectError> {

@@ -7,7 +7,7 @@ use std::ops::Range;
 use triune_listener::http::Visitor;
 
 use super::super::monitor::{RECORD_BYTES_MAX, Response, Start};
-use super::super::permissions::Need;
+use super::super::permissions::AclOperation;
 use super::{InspectError, Inspector, THREADS, permissions_to_describe};
 use crate::tasks::reads::blocking;
 use crate::{Batch, BatchError, CommittedFilter, Countback, Record, TopicDescription};
@@ -86,7 +86,7 @@ impl Inspector {
         partition: i32,
         offsets: Range<i64>,
     ) -> Result<i64, InspectError> {
-        permissions_to_describe(visitor).topic(Need::Describe, &topic.name).or(Err(InspectError::Denied))?;
+        permissions_to_describe(visitor).topic(AclOperation::Describe, &topic.name).or(Err(InspectError::Denied))?;
         let mut count = 0;
         let mut ranges = vec![offsets];
         while let Some(Range { start, end }) = ranges.pop() {

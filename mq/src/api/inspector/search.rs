@@ -92,8 +92,8 @@ impl Inspector {
                 cursor = Cursor { partition: partition + 1, offset: 0 };
                 continue;
             }
-            let room = STEP_MATCHES_MAX - findings.matches.len();
-            if room == 0 || bytes >= STEP_BYTES_MAX || began.elapsed() >= STEP_TIME_MAX {
+            let capacity = STEP_MATCHES_MAX - findings.matches.len();
+            if capacity == 0 || bytes >= STEP_BYTES_MAX || began.elapsed() >= STEP_TIME_MAX {
                 findings.next = Some(cursor);
                 break;
             }
@@ -101,7 +101,7 @@ impl Inspector {
             // Only the first read of a partition can skip records by their time.
             let time_ms = search.from_ms.filter(|_| cursor.offset <= start);
             let start = Start { topic: &topic, partition, offset: cursor.offset.max(start), time_ms };
-            let scan = self.scan_in_turn(visitor, start, search.clone(), room).await?;
+            let scan = self.scan_in_turn(visitor, start, search.clone(), capacity).await?;
             findings.matches.extend(scan.matches.into_iter().map(|record| (partition, record)));
             findings.compared += scan.compared;
             findings.blocked += u64::from(scan.is_blocked);
@@ -160,21 +160,21 @@ impl Search {
                 continue;
             }
 
-            let mut room = matches_max - scan.matches.len();
+            let mut capacity = matches_max - scan.matches.len();
             let is_wanted = |record: &RecordView<'_>| {
-                if record.offset < offset || room == 0 {
+                if record.offset < offset || capacity == 0 {
                     return false;
                 }
                 scan.compared += 1;
                 earliest_ms = earliest_ms.min(record.timestamp_ms);
                 let is_match = self.matches(record, finder.as_ref());
-                room -= usize::from(is_match);
+                capacity -= usize::from(is_match);
                 is_match
             };
             let (matches, bytes) = batch.some_records(is_wanted, Inspector::HEADERS_MAX)?;
             scan.matches.extend(matches);
             scan.bytes += bytes;
-            if room == 0 {
+            if capacity == 0 {
                 scan.next = scan.matches.last().map(|last| last.offset + 1);
                 break;
             }

@@ -13,11 +13,11 @@ use triune_member::api::{Consistency, RequestError};
 use triune_transport::GroupId;
 
 use super::super::errors::{Kind, Rejection, Results, all_rejected};
-use super::super::permissions::{Need, Permissions};
+use super::super::permissions::{AclOperation, Permissions};
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
 use crate::api::session::ConnectionId;
 use crate::api::{KafkaApi, LEADER_WAIT_MAX};
-use crate::share::{Ack, Copies, Op, Partition, Rest, Rules, Settle, Settlement, ShareReply};
+use crate::share::{Ack, Acknowledge, Copies, Op, Partition, PartitionAcks, Remainder, Rules, ShareReply};
 use crate::store::requests;
 use crate::tasks::reads::finish;
 use crate::wire::{
@@ -45,7 +45,7 @@ impl Topics {
     /// Returns the replicated group of a partition that exists and that the user may read.
     pub(super) fn group_of(&self, permissions: &Permissions, (id, index): Partition) -> Result<GroupId, ErrorCode> {
         let topic = self.0.get(&id).ok_or(ErrorCode::UNKNOWN_TOPIC_ID)?.as_ref().map_err(|code| *code)?;
-        permissions.topic(Need::Read, &topic.name)?;
+        permissions.topic(AclOperation::Read, &topic.name)?;
         let group = (0..topic.partitions).contains(&index).then(|| GroupId(topic.placement.group_of(index)));
         group.ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)
     }
@@ -114,7 +114,7 @@ impl KafkaApi {
         for (partition, batches) in batches {
             match group_of(partition).and_then(|group| Ok((group, Ack::parse(&batches)?))) {
                 Ok((group, acks)) => {
-                    parts.entry(group).or_default().push(Settlement { partition, acks, copies: Copies::new() })
+                    parts.entry(group).or_default().push(PartitionAcks { partition, acks, copies: Copies::new() })
                 }
                 Err(code) => {
                     results.insert(partition, Err(code.into()));
@@ -122,17 +122,17 @@ impl KafkaApi {
             }
         }
 
-        let calls = parts.into_iter().map(|(group, settlements)| async move {
-            let partitions: Vec<_> = settlements.iter().map(|it| it.partition).collect();
-            partitions.into_iter().zip(self.settle(consumer, group, settlements, SessionState::Open).await)
+        let calls = parts.into_iter().map(|(group, acknowledgements)| async move {
+            let partitions: Vec<_> = acknowledgements.iter().map(|it| it.partition).collect();
+            partitions.into_iter().zip(self.apply_acks(consumer, group, acknowledgements, SessionState::Open).await)
         });
         results.extend(join_all(calls).await.into_iter().flatten());
         results
     }
 
     /// Moves exhausted records to the dead-letter topic. After a failure, the next fetch finds them again.
-    pub(super) async fn settle_exhausted(&self, consumer: &Consumer, group: GroupId, partitions: Vec<Partition>) {
-        self.settle(consumer, group, without_acks(partitions), SessionState::Open).await;
+    pub(super) async fn archive_exhausted(&self, consumer: &Consumer, group: GroupId, partitions: Vec<Partition>) {
+        self.apply_acks(consumer, group, without_acks(partitions), SessionState::Open).await;
     }
 
     async fn try_share_acknowledge(
@@ -176,53 +176,53 @@ impl KafkaApi {
                 parts.entry(group).or_default().push(*partition);
             }
         }
-        let release = |(group, all)| self.settle(consumer, group, without_acks(all), SessionState::Ended);
+        let release = |(group, all)| self.apply_acks(consumer, group, without_acks(all), SessionState::Ended);
         join_all(parts.into_iter().map(release)).await;
     }
 
     /// Logs the acknowledgements in `group`, finishes their remainders, and wakes the consumers that wait for records.
-    async fn settle(
+    async fn apply_acks(
         &self,
         consumer: &Consumer,
         group: GroupId,
-        settlements: Vec<Settlement>,
+        acknowledgements: Vec<PartitionAcks>,
         session: SessionState,
     ) -> Results<()> {
         // With old settings, a failed record could miss a dead-letter topic that was just configured.
-        let may_fail = settlements.iter().any(Settlement::may_fail);
+        let may_fail = acknowledgements.iter().any(PartitionAcks::may_fail);
         let rules = match self.share_settings(&consumer.name.0, Consistency::linearizable_if(may_fail)).await {
             Ok((settings, _)) if may_fail => settings.rules(),
             // No record can fail here, so the dead-letter topic is omitted. An operation that names one may send to
             // other groups, and would have to wait while too many such messages are undelivered.
             Ok((settings, _)) => Rules { dead_letter_topic: String::new(), ..settings.rules() },
-            Err(error) => return all_rejected(settlements.len(), &error, Kind::Read),
+            Err(error) => return all_rejected(acknowledgements.len(), &error, Kind::Read),
         };
 
         let group_id = consumer.name.0.clone();
         let holder = consumer.holder;
         let ends_session = session == SessionState::Ended;
         // All entries for these acknowledgements have these fields in common.
-        let template = Settle { group_id, holder, rules, ends_session, settlements: Vec::new() };
-        let partitions = settlements.iter().map(|it| it.partition).collect::<Vec<_>>();
+        let template = Acknowledge { group_id, holder, rules, ends_session, acknowledgements: Vec::new() };
+        let partitions = acknowledgements.iter().map(|it| it.partition).collect::<Vec<_>>();
         let mut results = Vec::new();
-        let rests = self.log_settle(group, Settle { settlements, ..template.clone() }).await;
+        let rests = self.log_acknowledge(group, Acknowledge { acknowledgements, ..template.clone() }).await;
         for (partition, rest) in partitions.into_iter().zip(rests) {
             results.push(match rest {
-                Ok(rest) => self.settle_rest(group, &template, partition, rest).await,
+                Ok(rest) => self.acknowledge_remainder(group, &template, partition, rest).await,
                 Err(rejection) => Err(rejection),
             });
         }
-        consumer.peers.settled.notify_waiters();
+        consumer.peers.acknowledged.notify_waiters();
         results
     }
 
     /// Logs the remainder again, with copies of its records if the dead letters need them.
-    async fn settle_rest(
+    async fn acknowledge_remainder(
         &self,
         group: GroupId,
-        template: &Settle,
+        template: &Acknowledge,
         partition: Partition,
-        mut rest: Rest,
+        mut rest: Remainder,
     ) -> Result<(), Rejection> {
         while !rest.offsets.is_empty() {
             let copies = if template.rules.copies_records {
@@ -230,8 +230,9 @@ impl KafkaApi {
             } else {
                 Copies::new()
             };
-            let settlements = vec![Settlement { partition, acks: rest.acks.clone(), copies }];
-            let next = self.log_settle(group, Settle { settlements, ..template.clone() }).await.remove(0)?;
+            let acknowledgements = vec![PartitionAcks { partition, acks: rest.acks.clone(), copies }];
+            let next =
+                self.log_acknowledge(group, Acknowledge { acknowledgements, ..template.clone() }).await.remove(0)?;
             // Without progress, this loop would never end.
             if next == rest {
                 return Err(QueueError::Storage.into());
@@ -241,7 +242,7 @@ impl KafkaApi {
         Ok(())
     }
 
-    async fn read_copies(&self, group: GroupId, partition: Partition, rest: &Rest) -> Result<Copies, Rejection> {
+    async fn read_copies(&self, group: GroupId, partition: Partition, rest: &Remainder) -> Result<Copies, Rejection> {
         let call = requests::share_copies(partition, rest.offsets.clone()).local();
         match self.call_in(group, call, LEADER_WAIT_MAX).await {
             Ok(plan) => Ok(finish(plan).await.remove(0)?),
@@ -249,10 +250,10 @@ impl KafkaApi {
         }
     }
 
-    async fn log_settle(&self, group: GroupId, settle: Settle) -> Results<Rest> {
-        let count = settle.settlements.len();
-        let group_id = settle.group_id.clone();
-        let topic = settle.rules.dead_letter_topic.clone();
+    async fn log_acknowledge(&self, group: GroupId, ack_op: Acknowledge) -> Results<Remainder> {
+        let count = ack_op.acknowledgements.len();
+        let group_id = ack_op.group_id.clone();
+        let topic = ack_op.rules.dead_letter_topic.clone();
         // The queue returns INVALID_CONFIG if the dead-letter topic cannot accept a record.
         let explain = |code| {
             if code != ErrorCode::INVALID_CONFIG {
@@ -263,22 +264,22 @@ impl KafkaApi {
         };
 
         // A second attempt is prepared for a full disk. It needs an operation that does not ask for copies already.
-        let fallback = (!settle.rules.copies_records).then(|| settle.clone());
-        let mut outcome = self.write_share(group, Op::Settle(settle)).await;
-        if let (Err(RequestError::NoSpace | RequestError::NoMemory), Some(mut settle)) = (&outcome, fallback) {
+        let fallback = (!ack_op.rules.copies_records).then(|| ack_op.clone());
+        let mut outcome = self.write_share(group, Op::Acknowledge(ack_op)).await;
+        if let (Err(RequestError::NoSpace | RequestError::NoMemory), Some(mut ack_op)) = (&outcome, fallback) {
             // A full disk rejects an operation that can append dead letters. So ask for copies without supplying any:
             // the failed records are then left as the remainder, nothing is appended, and all other records are
             // acknowledged.
-            settle.rules.copies_records = true;
-            outcome = self.write_share(group, Op::Settle(settle)).await;
-            if let Ok(ShareReply::Settled(rests)) = &mut outcome {
+            ack_op.rules.copies_records = true;
+            outcome = self.write_share(group, Op::Acknowledge(ack_op)).await;
+            if let Ok(ShareReply::Acknowledged(rests)) = &mut outcome {
                 for rest in rests.iter_mut().filter(|rest| rest.as_ref().is_ok_and(|it| !it.offsets.is_empty())) {
                     *rest = Err(ErrorCode::KAFKA_STORAGE_ERROR);
                 }
             }
         }
         match outcome {
-            Ok(ShareReply::Settled(rests)) => rests.into_iter().map(|rest| rest.map_err(explain)).collect(),
+            Ok(ShareReply::Acknowledged(rests)) => rests.into_iter().map(|rest| rest.map_err(explain)).collect(),
             Ok(other) => vec![Err(super::code_in(&other).into()); count],
             Err(error) => all_rejected(count, &error, Kind::Produce),
         }
@@ -292,7 +293,7 @@ pub(super) fn name_of(
     member_id: Option<String>,
 ) -> Result<Name, ErrorCode> {
     let name = group_id.zip(member_id).ok_or(ErrorCode::INVALID_REQUEST)?;
-    permissions.consumer_group(Need::Read, &name.0)?;
+    permissions.consumer_group(AclOperation::Read, &name.0)?;
     if crate::share::are_valid_ids(&name.0, &name.1) { Ok(name) } else { Err(ErrorCode::INVALID_REQUEST) }
 }
 
@@ -308,8 +309,8 @@ pub(super) fn by_topic<T>(items: impl Iterator<Item = (u128, T)>) -> impl Iterat
     topics.into_iter()
 }
 
-fn without_acks(partitions: Vec<Partition>) -> Vec<Settlement> {
-    partitions.into_iter().map(|partition| Settlement { partition, ..Default::default() }).collect()
+fn without_acks(partitions: Vec<Partition>) -> Vec<PartitionAcks> {
+    partitions.into_iter().map(|partition| PartitionAcks { partition, ..Default::default() }).collect()
 }
 
 /// The time limit for releasing a closed connection's locks. It is short, because a stopping member waits for it.

@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use futures_util::future::try_join_all;
 
 use super::super::errors::{Rejection, Results};
-use super::super::permissions::{Need, Permissions};
+use super::super::permissions::{AclOperation, Permissions};
 use super::super::topics::distinct;
 use super::super::{KafkaApi, LEADER_WAIT_MAX};
 use super::{code_in, coordinator_code};
@@ -35,14 +35,15 @@ impl KafkaApi {
         let client_id = String::from_utf8_lossy(&header.client_id).into();
         let client_host = format!("/{address}");
         let mut names = request.subscribed_topic_names.iter().flatten();
-        let allowed = permissions.consumer_group(Need::Read, &request.group_id);
-        let code = match allowed.and_then(|()| names.try_for_each(|name| permissions.topic(Need::Describe, name))) {
-            Ok(()) => match self.coordinate(Op::Heartbeat(Heartbeat { request, client_id, client_host })).await {
-                ShareReply::Heartbeat(response) => return response,
-                other => code_in(&other),
-            },
-            Err(code) => code,
-        };
+        let allowed = permissions.consumer_group(AclOperation::Read, &request.group_id);
+        let code =
+            match allowed.and_then(|()| names.try_for_each(|name| permissions.topic(AclOperation::Describe, name))) {
+                Ok(()) => match self.coordinate(Op::Heartbeat(Heartbeat { request, client_id, client_host })).await {
+                    ShareReply::Heartbeat(response) => return response,
+                    other => code_in(&other),
+                },
+                Err(code) => code,
+            };
         let message = match code {
             ErrorCode::GROUP_ID_NOT_FOUND => "this id belongs to a consumer group; choose another one".into(),
             code => code.to_string(),
@@ -124,7 +125,7 @@ impl KafkaApi {
         let topics = self.readable_topics(permissions, &names).await;
         // A `Reset` deletes the offsets of these topics. The share group's coordinator passes it on to their groups.
         let forgotten = topics.iter().flatten().map(id_of).collect();
-        let code = match permissions.consumer_group(Need::Delete, &group_id) {
+        let code = match permissions.consumer_group(AclOperation::Delete, &group_id) {
             Ok(()) => code_in(&self.coordinate(Op::Reset(Reset { group_id, forgotten, ..Reset::default() })).await),
             Err(code) => code,
         };
@@ -139,11 +140,11 @@ impl KafkaApi {
     }
 
     async fn describe_share(&self, permissions: &Permissions, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
-        permissions.consumer_group(Need::Describe, id)?;
+        permissions.consumer_group(AclOperation::Describe, id)?;
         let call = requests::describe_share_group(id.into(), self.member_client.clock.now().log_ms).linearizable();
         let group = self.call_in(self.group_of_name(id), call, LEADER_WAIT_MAX).await.map_err(coordinator_code)??;
         let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
-        names.try_for_each(|name| permissions.topic(Need::Describe, name))?;
+        names.try_for_each(|name| permissions.topic(AclOperation::Describe, name))?;
         Ok(group)
     }
 
@@ -173,13 +174,13 @@ impl KafkaApi {
         permissions: &Permissions,
         wanted: &ShareOffsetsOfGroup,
     ) -> Result<Vec<ShareOffsetsTopic>, ErrorCode> {
-        permissions.consumer_group(Need::Describe, &wanted.group_id)?;
+        permissions.consumer_group(AclOperation::Describe, &wanted.group_id)?;
         let mut all = self.share_offsets(&wanted.group_id).await?;
-        all.retain(|name, _| permissions.topic(Need::Describe, name).is_ok());
+        all.retain(|name, _| permissions.topic(AclOperation::Describe, name).is_ok());
         let Some(topics) = &wanted.topics else { return Ok(all.into_values().collect()) };
         let topics = topics.iter().map(|topic| {
             let known = all.get(&topic.name);
-            let error_code = permissions.topic(Need::Describe, &topic.name).into();
+            let error_code = permissions.topic(AclOperation::Describe, &topic.name).into();
             let partitions = topic.partitions.iter().map(|&partition_index| {
                 let blank = ShareOffsetsPartition { partition_index, error_code, ..Default::default() };
                 find(known, partition_index).cloned().unwrap_or(blank)
@@ -195,7 +196,7 @@ impl KafkaApi {
         permissions: &Permissions,
         AlterShareGroupOffsetsRequest { group_id, topics }: AlterShareGroupOffsetsRequest,
     ) -> Result<Vec<AlteredShareTopic>, ErrorCode> {
-        permissions.consumer_group(Need::Read, &group_id)?;
+        permissions.consumer_group(AclOperation::Read, &group_id)?;
         let names: Vec<_> = topics.iter().map(|topic| topic.topic_name.clone()).collect();
         let found = self.readable_topics(permissions, &names).await;
         let check = |found: &Result<TopicDescription, Rejection>, index, offset: i64| -> Result<Partition, ErrorCode> {
@@ -235,7 +236,9 @@ impl KafkaApi {
 
     async fn readable_topics(&self, permissions: &Permissions, names: &[String]) -> Results<TopicDescription> {
         let found = self.find_topics(permissions, names).await.into_iter().zip(names);
-        found.map(|(topic, name)| permissions.topic(Need::Read, name).map_err(Rejection::from).and(topic)).collect()
+        found
+            .map(|(topic, name)| permissions.topic(AclOperation::Read, name).map_err(Rejection::from).and(topic))
+            .collect()
     }
 }
 

@@ -24,7 +24,7 @@ use super::super::{KafkaApi, LEADER_WAIT_MAX};
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
 use super::code_in;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
-use crate::share::{Acquire, Offer, OfferPlan, Op, Outlook, Partition, Poll, ShareReply, Start};
+use crate::share::{Acquire, Availability, Offer, OfferPlan, Op, Partition, Poll, ShareReply, Start};
 use crate::store::requests;
 use crate::tasks::reads::finish;
 use crate::wire::{
@@ -37,7 +37,7 @@ use crate::{Fetch, OffsetQuery};
 struct Found<'k> {
     partitions: BTreeMap<Partition, ShareFetchedPartition>,
     /// The response's share of the memory budget for fetched records, which all connections use.
-    room: Option<SemaphorePermit<'k>>,
+    reservation: Option<SemaphorePermit<'k>>,
 }
 
 /// The result of one attempt to acquire records in a group.
@@ -55,19 +55,19 @@ struct Search<'a, 'k> {
     /// A poll for each replicated group, in the order in which they are tried.
     polls: Vec<(GroupId, Poll)>,
     /// The groups whose exhausted records were archived. That happens once, as the dead-letter topic may reject them.
-    has_settled: Vec<GroupId>,
+    has_archived: Vec<GroupId>,
     found: &'a mut Found<'k>,
 }
 
 impl KafkaApi {
-    /// Serves a ShareFetch. The caller keeps `room` until the response is written.
+    /// Serves a ShareFetch. The caller keeps `reservation` until the response is written.
     pub(in crate::api) async fn share_fetch<'k>(
         &'k self,
         session: &mut Session<'_>,
         request: ShareFetchRequest,
-        room: &mut Option<SemaphorePermit<'k>>,
+        reservation: &mut Option<SemaphorePermit<'k>>,
     ) -> ShareFetchResponse {
-        self.try_share_fetch(session, request, room).await.unwrap_or_else(|code| ShareFetchResponse {
+        self.try_share_fetch(session, request, reservation).await.unwrap_or_else(|code| ShareFetchResponse {
             error_code: self.metrics.count(code),
             error_message: Some(code.to_string()),
             ..Default::default()
@@ -78,7 +78,7 @@ impl KafkaApi {
         &'k self,
         session: &mut Session<'_>,
         mut request: ShareFetchRequest,
-        room: &mut Option<SemaphorePermit<'k>>,
+        reservation: &mut Option<SemaphorePermit<'k>>,
     ) -> Result<ShareFetchResponse, ErrorCode> {
         let permissions = &session.permissions().cloned().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
         let named = partitions_of(&request.topics);
@@ -121,7 +121,7 @@ impl KafkaApi {
                 records_max: request.max_records as usize,
                 whole_batches: request.share_acquire_mode == 0,
                 bytes_max: request.max_bytes.clamp(0, BYTES_MAX) as usize,
-                // A placeholder: `outlook` sets the current time for each read.
+                // A placeholder: `availability` sets the current time for each read.
                 now_ms: 0,
             };
             let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
@@ -131,7 +131,7 @@ impl KafkaApi {
 
         // A long poll must not deliver records that were written after its user lost access.
         let permissions = session.permissions().ok_or(ErrorCode::GROUP_AUTHORIZATION_FAILED)?;
-        *room = found.room;
+        *reservation = found.reservation;
         for (partition, slot) in &mut found.partitions {
             if let Err(code) = topics.group_of(permissions, *partition) {
                 slot.error_code = code;
@@ -170,7 +170,7 @@ impl KafkaApi {
     async fn search_records<'k>(&'k self, mut search: Search<'_, 'k>, deadline: Instant) {
         loop {
             // This future is created first, so that it sees the acknowledgements that come during the reads.
-            let settled = search.consumer.peers.settled.notified();
+            let acknowledged = search.consumer.peers.acknowledged.notified();
             let mut pause = PAUSE_MAX;
             let mut idle = Vec::new();
             for (group, poll) in search.polls.clone() {
@@ -200,7 +200,7 @@ impl KafkaApi {
             let appends = idle.into_iter().filter(|(_, fetch)| !fetch.partitions.is_empty());
             let appends =
                 appends.map(|(group, it)| self.plan(group, Fetch { wait: wait.into(), ..it }).map(drop).boxed());
-            select_all(appends.chain([sleep(wait).boxed(), settled.boxed()])).await;
+            select_all(appends.chain([sleep(wait).boxed(), acknowledged.boxed()])).await;
         }
     }
 
@@ -215,22 +215,22 @@ impl KafkaApi {
         // The consumers of one share group at this member are serialized. Otherwise all of them would acquire the same
         // records.
         let _turn = consumer.peers.turn_in(group).lock_owned().await;
-        let mut outlook = self.outlook(group, &poll).await?;
-        let settles = !outlook.exhausted.is_empty() && !search.has_settled.contains(&group);
-        if settles || !outlook.unstarted.is_empty() {
-            if let Err(code) = self.start_partitions(search, group, &outlook.unstarted).await {
-                search.found.fail(&outlook.unstarted, code);
+        let mut availability = self.availability(group, &poll).await?;
+        let archives = !availability.exhausted.is_empty() && !search.has_archived.contains(&group);
+        if archives || !availability.unstarted.is_empty() {
+            if let Err(code) = self.start_partitions(search, group, &availability.unstarted).await {
+                search.found.fail(&availability.unstarted, code);
             }
-            if settles {
-                search.has_settled.push(group);
-                self.settle_exhausted(consumer, group, outlook.exhausted).await;
+            if archives {
+                search.has_archived.push(group);
+                self.archive_exhausted(consumer, group, availability.exhausted).await;
             }
-            outlook = self.outlook(group, &poll).await?;
+            availability = self.availability(group, &poll).await?;
         }
 
         // `idle` has the ends of the partitions in which a new record could be delivered immediately. `plan` reads the
         // records that are available now.
-        let Outlook { idle, next_expiry_ms, plan, .. } = outlook;
+        let Availability { idle, next_expiry_ms, plan, .. } = availability;
         let mut retry = next_expiry_ms.map_or(PAUSE_MAX, |at| {
             Duration::from_millis(at.saturating_sub(self.member_client.clock.now().log_ms) + 1)
         });
@@ -244,8 +244,9 @@ impl KafkaApi {
         Ok(AcquireOutcome::Nothing { fetch: Fetch { partitions: idle, bytes_min: 1, ..Fetch::default() }, retry })
     }
 
-    async fn outlook(&self, group: GroupId, poll: &Poll) -> Result<Outlook, ErrorCode> {
-        let query = requests::share_outlook(Poll { now_ms: self.member_client.clock.now().log_ms, ..poll.clone() });
+    async fn availability(&self, group: GroupId, poll: &Poll) -> Result<Availability, ErrorCode> {
+        let query =
+            requests::share_availability(Poll { now_ms: self.member_client.clock.now().log_ms, ..poll.clone() });
         self.call_in(group, query.local(), LEADER_WAIT_MAX).await.map_err(unavailable)
     }
 
@@ -294,7 +295,7 @@ impl KafkaApi {
         let mut offers = Vec::new();
         for (partition, offer) in plan.partitions().into_iter().zip(finish(plan).await) {
             match offer {
-                Ok(offer) if offer.acquisition.pieces.is_empty() => {}
+                Ok(offer) if offer.acquisition.ranges.is_empty() => {}
                 Ok(offer) => offers.push(offer),
                 Err(error) => search.found.at(partition).error_code = Rejection::from(error).code,
             }
@@ -304,7 +305,7 @@ impl KafkaApi {
         }
 
         // Once the records are locked they must be sent, so their memory is reserved first.
-        if !self.reserve_after_read(offers.iter().map(Offer::bytes).max().unwrap_or(0), &mut search.found.room) {
+        if !self.reserve_after_read(offers.iter().map(Offer::bytes).max().unwrap_or(0), &mut search.found.reservation) {
             sleep(ERROR_DELAY).await;
             return Ok(false);
         }
@@ -348,7 +349,7 @@ impl<'a, 'k> Search<'a, 'k> {
                 Err(code) => found.at(partition).error_code = code,
             }
         }
-        Self { consumer, topics, polls, has_settled: Vec::new(), found }
+        Self { consumer, topics, polls, has_archived: Vec::new(), found }
     }
 }
 

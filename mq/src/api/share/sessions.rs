@@ -16,7 +16,7 @@ use triune_listener::login::random;
 use triune_transport::GroupId;
 
 use crate::api::session::ConnectionId;
-use crate::share::{Holder, Partition};
+use crate::share::{LockHolder, Partition};
 use crate::wire::ErrorCode;
 use crate::{UsageByFamily, family};
 
@@ -30,7 +30,7 @@ pub(super) type Name = (String, String);
 /// What a request needs of its session.
 pub(super) struct Consumer {
     pub(super) name: Name,
-    pub(super) holder: Holder,
+    pub(super) holder: LockHolder,
     /// The session's partitions. Each request starts at another one, so that all get their turn.
     pub(super) partitions: Vec<Partition>,
     pub(super) peers: Arc<Peers>,
@@ -42,7 +42,7 @@ pub(super) struct Peers {
     /// A lock for each group. Without it, all waiting consumers would read and acquire the same new record.
     turns: Mutex<BTreeMap<GroupId, Arc<tokio::sync::Mutex<()>>>>,
     /// Signals that an acknowledgement may have made records available.
-    pub(super) settled: Notify,
+    pub(super) acknowledged: Notify,
 }
 
 impl Peers {
@@ -74,7 +74,7 @@ struct Table {
 struct Session {
     connection: ConnectionId,
     /// Identifies this session in the replicated locks.
-    holder: Holder,
+    holder: LockHolder,
     next_epoch: i32,
     wanted: BTreeSet<Partition>,
     /// The partitions of `wanted` that were unusable when they were added. They stay wanted: a client names a partition
@@ -102,10 +102,10 @@ impl Sessions {
         }
         let (holder, used) = match table.remove(name) {
             Some(old) => (old.holder, old.used),
-            None if !table.sizes.has_room(family(&name.0), EMPTY_SIZE, table.size_max) => {
+            None if !table.sizes.has_capacity(family(&name.0), EMPTY_SIZE, table.size_max) => {
                 return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
             }
-            None => (Holder::new(&name.1, u64::from_le_bytes(random())), BTreeSet::new()),
+            None => (LockHolder::new(&name.1, u64::from_le_bytes(random())), BTreeSet::new()),
         };
         // The sessions of one share group have the same `Peers`.
         let other = table.by_name.range((name.0.clone(), String::new())..).next().filter(|(it, _)| it.0 == name.0);
@@ -136,7 +136,7 @@ impl Sessions {
         let added: Vec<_> = change.added.into_iter().filter(|it| !session.wanted.contains(it)).collect();
         let group_family = family(&name.0);
         let old_size = session.size();
-        let fits = sizes.has_room(group_family, added.len(), *size_max)
+        let fits = sizes.has_capacity(group_family, added.len(), *size_max)
             && session.wanted.len() + added.len() <= SESSION_PARTITIONS_MAX;
         if !added.is_empty() && !fits {
             return Err(ErrorCode::SHARE_SESSION_LIMIT_REACHED);
@@ -167,7 +167,7 @@ impl Sessions {
         let Some(session) = by_name.get_mut(name) else { return };
         let group_family = family(&name.0);
         for partition in partitions {
-            if !sizes.has_room(group_family, 1, *size_max) {
+            if !sizes.has_capacity(group_family, 1, *size_max) {
                 continue;
             }
             if session.used.insert(partition) {
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn the_sessions_of_one_group_leave_room_for_others() {
+    fn the_sessions_of_one_group_leave_capacity_for_others() {
         let sessions = Sessions::new(1 << 20);
         let open = |name| sessions.open(&name, ConnectionId::new());
         assert_eq!((0..300).filter(|member| open(name(*member)).is_ok()).count(), 190);

@@ -9,7 +9,7 @@ use triune_member::api::Consistency;
 use super::super::KafkaApi;
 use super::super::configs::{Described, Omitted, Source, Type, check_request, described};
 use super::super::errors::{Kind, Rejection};
-use super::super::permissions::{Need, Permissions};
+use super::super::permissions::{AclOperation, Permissions};
 use super::{code_in, coordinator_code};
 use crate::consumer_group::check_id;
 use crate::share::{Configure, GroupSetting, Op};
@@ -22,7 +22,7 @@ impl KafkaApi {
         permissions: &Permissions,
         id: &str,
     ) -> Result<Vec<Described>, Rejection> {
-        check_group(permissions, Need::DescribeConfigs, id)?;
+        check_group(permissions, AclOperation::DescribeConfigs, id)?;
         let found = self.share_settings(id, Consistency::Linearizable).await;
         // The second value says whether the share group exists. An id can have settings before that.
         let (settings, _) = found.map_err(|rejection| Rejection::rejected(&rejection, Kind::Metadata))?;
@@ -40,7 +40,7 @@ impl KafkaApi {
         resource: &IncrementalAlterConfigsResource,
         omitted: Omitted,
     ) -> Result<Configure, Rejection> {
-        check_group(permissions, Need::AlterConfigs, &resource.resource_name)?;
+        check_group(permissions, AclOperation::AlterConfigs, &resource.resource_name)?;
         check_request(&resource.configs)?;
         let mut edits = BTreeMap::new();
         for config in &resource.configs {
@@ -70,7 +70,7 @@ impl KafkaApi {
     }
 }
 
-fn check_group(permissions: &Permissions, need: Need, id: &str) -> Result<(), Rejection> {
+fn check_group(permissions: &Permissions, need: AclOperation, id: &str) -> Result<(), Rejection> {
     permissions.consumer_group(need, id)?;
     check_id(id).map_err(|code| Rejection::new(ErrorCode::INVALID_REQUEST, code))
 }
@@ -88,7 +88,7 @@ fn edit(permissions: &Permissions, config: &AlterableConfig) -> Result<Option<St
     };
     // The share group's consumers will append to the topic with this user's authority.
     if setting == GroupSetting::DeadLetterTopic && !value.is_empty() {
-        permissions.topic(Need::Write, &value)?;
+        permissions.topic(AclOperation::Write, &value)?;
     }
     Ok(Some(value))
 }

@@ -434,7 +434,7 @@ fn one_group_has_a_limit_of_its_own() {
 }
 
 #[test]
-fn a_program_with_a_new_group_for_each_start_leaves_room_for_others() {
+fn an_application_with_a_new_group_for_each_start_leaves_capacity_for_others() {
     let broker = &mut Broker::new();
     broker.coordinator.rows.limits.offset_bytes = 1 << 20;
     let codes: Vec<_> = (0..100).map(|n| commit_widely(broker, &format!("console-consumer-{n}"), 4)).collect();

@@ -24,7 +24,7 @@ enum State {
     Consuming(u8),
 }
 
-struct World {
+struct Simulation {
     rng: Rng,
     broker: Broker,
     waiters: Waiters<usize>,
@@ -36,7 +36,7 @@ struct World {
     commits: BTreeMap<i32, (i32, String, i64)>,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let consumers = vec![Consumer::default(); 2 + rng.below(4) as usize];
@@ -176,13 +176,13 @@ impl World {
 fn groups_recover_from_faults_and_failovers_cause_no_rebalance() {
     for seed in 0..50 {
         println!("seed {seed}");
-        let mut world = World::new(seed);
-        world.run(400, true);
-        world.faults = false;
-        world.run(100, false);
-        world.assert_each_partition_has_one_consumer();
-        let stage = world.broker.stage();
-        world.run(100, true);
-        assert_eq!(world.broker.stage(), stage);
+        let mut sim = Simulation::new(seed);
+        sim.run(400, true);
+        sim.faults = false;
+        sim.run(100, false);
+        sim.assert_each_partition_has_one_consumer();
+        let stage = sim.broker.stage();
+        sim.run(100, true);
+        assert_eq!(sim.broker.stage(), stage);
     }
 }

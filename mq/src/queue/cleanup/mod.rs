@@ -14,7 +14,7 @@
 //! 1. A [`Cleanup`] takes effect only if the partition's progress and the topic's settings are those it was computed
 //!    from. So any replica may run a cleaner, however far it lags.
 //! 2. A cleaner does not pass the last stable offset, except to free what a client has deleted.
-//! 3. Chunks below `trimmed_end`, and original chunks below `compacted_end`, are left to [`Queue::sweep`].
+//! 3. Chunks below `trimmed_end`, and original chunks below `compacted_end`, are left to [`Queue::collect_garbage`].
 //! 4. A cleaner never reads the bucket. Below `local_start`, it removes whole extents by their rows.
 
 mod compaction;

@@ -144,7 +144,7 @@ fn retention_by_size_keeps_the_limit_and_does_not_read_what_it_removes() {
 }
 
 #[test]
-fn deleted_records_are_hidden_at_once_from_fetches_and_searches() {
+fn deleted_records_are_hidden_immediately_from_fetches_and_searches() {
     let (mut queue, _) = setup();
     append(&mut queue, 0, &[90, 10, 30].map(|timestamp_ms| Record { timestamp_ms, ..record(1) }));
     append_at(&mut queue, [20], 1);
@@ -161,7 +161,7 @@ fn deleted_records_are_hidden_at_once_from_fetches_and_searches() {
 }
 
 #[test]
-fn deleting_records_makes_room_on_a_full_disk_in_the_topic_that_filled_it() {
+fn deleting_records_frees_space_on_a_full_disk_in_the_topic_that_filled_it() {
     let (mut queue, disk) = setup();
     append_at(&mut queue, 1..4, 100_000);
     restart(&mut queue);

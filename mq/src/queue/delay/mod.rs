@@ -240,7 +240,7 @@ impl Topics {
         } else if settings.compacts() || has_retention {
             Err(QueueError::DelayWithCleanup)
         } else if added > 0
-            && !self.delay_partitions.has_room(family(name), added as usize, self.limits.delay_partitions)
+            && !self.delay_partitions.has_capacity(family(name), added as usize, self.limits.delay_partitions)
         {
             Err(QueueError::TooManyDelayPartitions)
         } else {

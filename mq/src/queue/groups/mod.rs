@@ -87,13 +87,13 @@ impl Queue {
     ///
     /// The random `seed` selects where producer ids continue. The group that issues an id does not see the batches of
     /// the others, so it could not avoid an id that a producer has brought from another cluster.
-    pub fn spread(&mut self, count: u32, first_coordinates_all: bool, seed: u64) {
-        if !self.is_spread() && (2..=GLOBAL_GROUPS_MAX).contains(&count) {
+    pub fn shard(&mut self, count: u32, first_coordinates_all: bool, seed: u64) {
+        if !self.is_sharded() && (2..=GLOBAL_GROUPS_MAX).contains(&count) {
             self.become_first(GroupLayout { index: 0, count, first_coordinates_all, data_count: 0 }, seed);
         }
     }
 
-    /// Raises the number of data groups, if [`Queue::can_grow_to`] it. Call it in group 0, after any [`Queue::spread`].
+    /// Raises the number of data groups, if [`Queue::can_grow_to`] it. Call it in group 0, after any [`Queue::shard`].
     pub(crate) fn grow_to(&mut self, data_count: u32, seed: u64) {
         if self.can_grow_to(data_count) {
             self.become_first(GroupLayout { data_count, ..self.layout() }, seed);
@@ -107,13 +107,13 @@ impl Queue {
     }
 
     /// Whether the queue knows of other groups.
-    pub(crate) const fn is_spread(&self) -> bool {
+    pub(crate) const fn is_sharded(&self) -> bool {
         self.totals.layout.is_some()
     }
 
     /// Adopts the layout as group 0, and sends it to all groups together with the topics.
     fn become_first(&mut self, layout: GroupLayout, seed: u64) {
-        if !self.is_spread() {
+        if !self.is_sharded() {
             // Far above the ids of a queue that counts from 0, and below those that follow a rewind.
             let first_id = (1 << 40) + (seed >> 17).cast_signed();
             self.totals.next_producer_id = self.totals.next_producer_id.max(first_id);
@@ -194,7 +194,7 @@ impl Queue {
     /// Checks that all groups have capacity for `new` more topics with such a name.
     pub(super) fn check_copies(&self, name: &str, new: usize) -> Result<(), QueueError> {
         let topics_max = self.topics.limits.topic_copies / self.layout().total();
-        let fits = self.topics.count.has_room(family(name), new, topics_max);
+        let fits = self.topics.count.has_capacity(family(name), new, topics_max);
         if fits { Ok(()) } else { Err(QueueError::TooManyTopics) }
     }
 

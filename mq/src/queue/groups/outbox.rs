@@ -200,7 +200,7 @@ impl Queue {
         let Some(layout) = self.totals.layout else { return };
         if layout.index == 0 {
             self.totals.next_topic += SKIP;
-            self.announce_again(ALL_GROUPS);
+            self.reannounce(ALL_GROUPS);
         }
         for other in layout.others() {
             self.outbox.skip_ahead(other);
@@ -210,7 +210,7 @@ impl Queue {
 
     /// Replaces the topic changes that are in flight with the whole table. Call it in group 0. `recovered` is the data
     /// group that has lost entries, or `ALL_GROUPS`.
-    pub(crate) fn announce_again(&mut self, recovered: u32) {
+    pub(crate) fn reannounce(&mut self, recovered: u32) {
         // The table does not show deletions and recoveries, so those that are in flight are resent. While the outbox
         // has a deletion, `is_deleting` keeps a new topic from taking its name.
         let has_data_groups = self.layout().data_count > 0;

@@ -58,7 +58,7 @@ impl Cluster {
         let first = cluster.queue(0);
         first.create_topic(&NewTopic::new("old", 3), 0).unwrap();
         assert_eq!([first.init_producer(), first.init_producer()], [0, 1]);
-        first.spread(3, true, 0);
+        first.shard(3, true, 0);
         first.create_topic(&NewTopic::new("t", 3), 0).unwrap();
         cluster.settle();
         cluster
@@ -190,7 +190,7 @@ fn a_deleted_name_stays_taken_through_the_recovery_of_a_data_group() {
     let first = c.queue(0);
     first.grow_to(2, 0);
     first.delete_topic("t").unwrap();
-    first.announce_again(FIRST_DATA_GROUP);
+    first.reannounce(FIRST_DATA_GROUP);
     assert!(first.is_deleting(&[NewTopic::new("t", 3)]));
 }
 
@@ -250,7 +250,7 @@ fn producer_ids_are_unique_and_a_lost_first_batch_is_noticed_in_every_group() {
 #[test]
 fn the_copies_of_the_topic_table_are_bounded() {
     let mut queue = Replica::new().queue;
-    queue.spread(GLOBAL_GROUPS_MAX, false, 0);
+    queue.shard(GLOBAL_GROUPS_MAX, false, 0);
     let error = (0..10_000).find_map(|n| queue.create_topic(&NewTopic::new(&n.to_string(), 1), 0).err());
     assert_eq!(error, Some(QueueError::TooManyTopics));
 }
@@ -375,7 +375,7 @@ fn a_partition_that_is_added_again_after_a_restore_has_a_gap() {
 #[test]
 fn a_producer_id_of_another_cluster_is_not_issued() {
     let mut other = Replica::new().queue;
-    other.spread(3, false, u64::MAX);
+    other.shard(3, false, u64::MAX);
     for first in [2, other.init_producer()] {
         let (mut c, foreign) = (Cluster::new(), first..first + 6);
         c.send_first(first, 1);

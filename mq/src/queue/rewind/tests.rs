@@ -46,7 +46,7 @@ fn records_can_be_deleted_up_to_an_offset_in_the_gap() {
 }
 
 #[test]
-fn the_total_order_goes_on_after_the_gaps() {
+fn the_total_order_continues_after_the_gaps() {
     let (mut queue, _) = setup();
     let write = |queue: &mut Queue| [1, 0, 1].map(|it| (it as usize, append(queue, it, &[record(1)])));
     let before = write(&mut queue);

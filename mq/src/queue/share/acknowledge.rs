@@ -1,8 +1,8 @@
-//! Applies the two operations of a share group on records: `Acquire` locks them, and `Settle` releases their locks.
+//! Applies the two operations of a share group on records: `Acquire` locks them, and `Acknowledge` releases their locks.
 //!
 //! Each changes a copy of the partition's [`Window`] and then stores it. A failed record becomes done in the entry that
 //! appends its dead letter. If the dead letter needs a copy of the record that the operation lacks, the record stays as
-//! it is. The reply's [`Rest`] then lists it for a retry.
+//! it is. The reply's [`Remainder`] then lists it for a retry.
 //!
 //! `Queue::apply_share` calls it on every replica.
 
@@ -10,21 +10,21 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::op::{Ack, Acquire, Acquisition, Rest, Settle, Settlement, Verdict};
+use super::op::{Ack, Acknowledge, AcknowledgeType, Acquire, Acquisition, PartitionAcks, Remainder};
 use super::settings::Rules;
-use super::state::Place;
+use super::state::LocalPartition;
 use super::window::{Span, State, Window};
 use crate::wire::{AcquiredRecords, ErrorCode};
 use crate::{Batch, Compression, Queue, QueueError, Record, Setting};
 
 /// The state of one partition while its acknowledgements are applied.
-struct Settling<'a> {
-    op: &'a Settle,
-    settlement: &'a Settlement,
+struct Acknowledger<'a> {
+    op: &'a Acknowledge,
+    partition_acks: &'a PartitionAcks,
     now_ms: u64,
-    place: Place,
+    place: LocalPartition,
     window: Window,
-    rest: Rest,
+    rest: Remainder,
     /// Whether the dead-letter topic has rejected a record.
     is_rejected: bool,
     /// How many more dead letters the entry may append.
@@ -37,12 +37,12 @@ impl Queue {
         op.acquisitions.iter().map(|acquisition| self.lock_available(op, acquisition, now_ms)).collect()
     }
 
-    /// Applies an [`Settle`], and returns the result for each partition.
-    pub(super) fn settle_records(&mut self, op: &Settle, now_ms: u64) -> Vec<Result<Rest, ErrorCode>> {
-        let mut letters_left = LETTERS_MAX;
-        let mut results = Vec::with_capacity(op.settlements.len());
-        for settlement in &op.settlements {
-            results.push(self.settle_partition(op, settlement, now_ms, &mut letters_left));
+    /// Applies an [`Acknowledge`], and returns the result for each partition.
+    pub(super) fn acknowledge_records(&mut self, op: &Acknowledge, now_ms: u64) -> Vec<Result<Remainder, ErrorCode>> {
+        let mut letters_left = DEAD_LETTERS_MAX;
+        let mut results = Vec::with_capacity(op.acknowledgements.len());
+        for partition_acks in &op.acknowledgements {
+            results.push(self.acknowledge_partition(op, partition_acks, now_ms, &mut letters_left));
         }
         results
     }
@@ -55,40 +55,41 @@ impl Queue {
         (topic.settings.get(Setting::TakesDeadLetters) != 0 && keeps_letters).then_some(topic.partitions)
     }
 
-    fn settle_partition(
+    fn acknowledge_partition(
         &mut self,
-        op: &Settle,
-        settlement: &Settlement,
+        op: &Acknowledge,
+        partition_acks: &PartitionAcks,
         now_ms: u64,
         letters_left: &mut usize,
-    ) -> Result<Rest, ErrorCode> {
-        let place = self.place_of(settlement.partition).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)?;
+    ) -> Result<Remainder, ErrorCode> {
+        let place = self.local_partition(partition_acks.partition).ok_or(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION)?;
         let window = self.shares.window(&op.group_id, &place).ok_or(ErrorCode::INVALID_RECORD_STATE)?.clone();
-        let rest = Rest::default();
-        let mut settling = Settling { op, settlement, now_ms, place, window, rest, is_rejected: false, letters_left };
-        if settlement.acks.is_empty() {
-            settling.settle_exhausted(self);
+        let rest = Remainder::default();
+        let mut acknowledger =
+            Acknowledger { op, partition_acks, now_ms, place, window, rest, is_rejected: false, letters_left };
+        if partition_acks.acks.is_empty() {
+            acknowledger.archive_exhausted(self);
         } else {
-            settling.check_acks()?;
-            for ack in &settlement.acks {
-                settling.acknowledge(self, ack);
+            acknowledger.check_acks()?;
+            for ack in &partition_acks.acks {
+                acknowledger.acknowledge(self, ack);
             }
         }
 
-        self.shares.put_window(&op.group_id, settling.place.name, settling.window);
-        if settling.is_rejected { Err(ErrorCode::INVALID_CONFIG) } else { Ok(settling.rest) }
+        self.shares.put_window(&op.group_id, acknowledger.place.name, acknowledger.window);
+        if acknowledger.is_rejected { Err(ErrorCode::INVALID_CONFIG) } else { Ok(acknowledger.rest) }
     }
 
     /// Locks the available records of an acquisition, as far as the window allows.
     fn lock_available(&mut self, op: &Acquire, acquisition: &Acquisition, now_ms: u64) -> Vec<AcquiredRecords> {
-        let Some(place) = self.place_of(acquisition.partition) else { return Vec::new() };
+        let Some(place) = self.local_partition(acquisition.partition) else { return Vec::new() };
         let Some(mut window) = self.shares.window(&op.group_id, &place).cloned() else { return Vec::new() };
         // A share group that has used up its memory may redeliver records, but its window does not grow.
-        let has_room = self.shares.has_room(&op.group_id);
+        let has_capacity = self.shares.has_capacity(&op.group_id);
         let mut acquired = Vec::new();
         let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
-        let mut limit = window.limit(&op.rules, has_room);
-        for piece in &acquisition.pieces {
+        let mut limit = window.limit(&op.rules, has_capacity);
+        for piece in &acquisition.ranges {
             // Another consumer may have acquired some of the records since the proposer saw them.
             let spans = window.spans(piece.offsets.start..piece.offsets.end.min(place.offsets.end));
             let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();
@@ -98,7 +99,7 @@ impl Queue {
                 }
                 if !piece.has_records {
                     // Offsets that are done do not count against the window.
-                    if has_room {
+                    if has_capacity {
                         limit += offsets.end - offsets.start;
                     }
                     window.set(offsets, Span::DONE);
@@ -117,7 +118,13 @@ impl Queue {
 
     /// Appends a dead letter with the content of `copy`. If that is too large, the letter has only its headers, which
     /// name the record.
-    fn post_letter(&mut self, topic: &str, index: i32, letter: Record, copy: Option<&Bytes>) -> Result<(), QueueError> {
+    fn append_dead_letter(
+        &mut self,
+        topic: &str,
+        index: i32,
+        letter: Record,
+        copy: Option<&Bytes>,
+    ) -> Result<(), QueueError> {
         let batch = copy.cloned().and_then(|bytes| Batch::split(bytes).next());
         // The state machine must not decompress, and a proper copy is never compressed.
         let original = batch.filter(|it| it.compression() == Compression::None).and_then(|it| it.records().ok()?.pop());
@@ -132,16 +139,16 @@ impl Queue {
     }
 }
 
-impl Settling<'_> {
+impl Acknowledger<'_> {
     /// Checks that the acknowledgements ascend, and that the member has the lock of every record in them.
     fn check_acks(&self) -> Result<(), ErrorCode> {
-        let Settle { rules, holder, .. } = self.op;
+        let Acknowledge { rules, holder, .. } = self.op;
         let is_own =
             |span: Span| span.state(rules, self.now_ms) == State::Locked && span.holder.member == holder.member;
         let mut lowest = self.window.start();
-        for Ack { offsets, verdict } in &self.settlement.acks {
+        for Ack { offsets, ack_type } in &self.partition_acks.acks {
             let is_in_order = offsets.start >= lowest && !offsets.is_empty();
-            let is_allowed = rules.renews || *verdict != Verdict::Renew;
+            let is_allowed = rules.renews || *ack_type != AcknowledgeType::Renew;
             if !is_in_order || !is_allowed || !self.window.spans(offsets.clone()).all(|(_, span)| is_own(span)) {
                 return Err(ErrorCode::INVALID_RECORD_STATE);
             }
@@ -153,25 +160,27 @@ impl Settling<'_> {
     fn acknowledge(&mut self, queue: &mut Queue, ack: &Ack) {
         let rules = &self.op.rules;
         for (offsets, span) in self.window.spans(ack.offsets.clone()).collect::<Vec<_>>() {
-            match ack.verdict {
-                Verdict::Accept => self.window.set(offsets, Span::DONE),
-                Verdict::Renew => {
+            match ack.ack_type {
+                AcknowledgeType::Accept => self.window.set(offsets, Span::DONE),
+                AcknowledgeType::Renew => {
                     let locked_until_ms = self.now_ms.saturating_add_signed(rules.lock_ms.into());
                     self.window.set(offsets, Span { locked_until_ms, holder: self.op.holder, ..span });
                 }
-                Verdict::Release if span.deliveries < rules.deliveries_max => self.window.set(offsets, span.released()),
+                AcknowledgeType::Release if span.deliveries < rules.deliveries_max => {
+                    self.window.set(offsets, span.released())
+                }
                 // The record is rejected, or released after its last delivery.
-                verdict => {
-                    let cause = if verdict == Verdict::Reject { REJECTED } else { EXHAUSTED };
+                ack_type => {
+                    let cause = if ack_type == AcknowledgeType::Reject { REJECTED } else { EXHAUSTED };
                     let left = self.fail(queue, offsets, span, cause);
-                    self.rest.acks.extend(left.into_iter().map(|offsets| Ack { offsets, verdict }));
+                    self.rest.acks.extend(left.into_iter().map(|offsets| Ack { offsets, ack_type }));
                 }
             }
         }
     }
 
     /// Fails the records whose last lock has expired. If the session closes, it first releases that session's locks.
-    fn settle_exhausted(&mut self, queue: &mut Queue) {
+    fn archive_exhausted(&mut self, queue: &mut Queue) {
         for (offsets, mut span) in self.window.stored().collect::<Vec<_>>() {
             // `locked_until_ms` is 0 in a span without a lock.
             if self.op.ends_session && span.locked_until_ms != 0 && span.holder == self.op.holder {
@@ -197,13 +206,13 @@ impl Settling<'_> {
         };
         let mut left = Vec::<Range<i64>>::new();
         for offset in offsets {
-            let copy = self.settlement.copies.get(&offset);
+            let copy = self.partition_acks.copies.get(&offset);
             let is_ready = *self.letters_left > 0 && (copy.is_some() || !rules.copies_records);
             if is_ready {
                 *self.letters_left -= 1;
                 let letter = self.letter(offset, span, cause, queue.wall_time_ms(self.now_ms));
                 let own_index = self.place.name.index;
-                let posted = queue.post_letter(&rules.dead_letter_topic, own_index % partitions, letter, copy);
+                let posted = queue.append_dead_letter(&rules.dead_letter_topic, own_index % partitions, letter, copy);
                 if posted.is_ok() {
                     self.window.set(offset..offset + 1, Span::DONE);
                     continue;
@@ -242,6 +251,6 @@ fn extend(ranges: &mut Vec<Range<i64>>, offset: i64) {
 
 /// The maximum number of dead letters of one entry. It bounds the time that the entry takes, and what it adds to the
 /// outbox.
-pub(super) const LETTERS_MAX: usize = if cfg!(test) { 4 } else { 1_000 };
+pub(super) const DEAD_LETTERS_MAX: usize = if cfg!(test) { 4 } else { 1_000 };
 const REJECTED: &str = "Offset rejected by client.";
 const EXHAUSTED: &str = "Offset delivery count exceeded the threshold.";

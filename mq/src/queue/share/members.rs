@@ -141,7 +141,7 @@ impl Shares {
         member.rack_id = rack_id.clone().or(member.rack_id);
         // A heartbeat that changes nothing needs no more memory, so members stay while the memory is full.
         if old != Some(&member) {
-            self.check_room(group_id)?;
+            self.check_capacity(group_id)?;
         }
         self.create(group_id)?;
         Ok(member)

@@ -19,16 +19,16 @@
 //! 4. Applying reads no records. The proposer reads them, and logs what it has found.
 //! 5. Every member gets every partition of its topics, so membership has no effect on records.
 //!
-//! To serve a consumer, the caller reads the [`Outlook`]. It logs the resulting [`Acquisition`]s, which list the
-//! offsets to lock, and sends the records that [`Op::Acquire`] has locked. It logs acknowledgements as [`Op::Settle`].
-//! The reply's [`Rest`] names the records whose dead letters are still missing. The caller reads [`Copies`] of those,
+//! To serve a consumer, the caller reads the [`Availability`]. It logs the resulting [`Acquisition`]s, which list the
+//! offsets to lock, and sends the records that [`Op::Acquire`] has locked. It logs acknowledgements as [`Op::Acknowledge`].
+//! The reply's [`Remainder`] names the records whose dead letters are still missing. The caller reads [`Copies`] of those,
 //! and acknowledges again until none is left.
 
+mod acknowledge;
 mod members;
 mod offer;
 mod op;
 mod settings;
-mod acknowledge;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -37,14 +37,14 @@ mod window;
 use std::collections::BTreeSet;
 
 pub(crate) use self::members::are_valid_ids;
-pub use self::offer::{CopyPlan, Offer, OfferPlan, Outlook, Poll};
+pub use self::offer::{Availability, CopyPlan, Offer, OfferPlan, Poll};
 pub use self::op::{
-    Ack, Acquire, Acquisition, Configure, Copies, Heartbeat, Holder, Op, Partition, Piece, Query, Rest, Settle,
-    Settlement, ShareReply, Start, Verdict,
+    Ack, Acknowledge, AcknowledgeType, Acquire, Acquisition, Configure, Copies, Heartbeat, LockHolder, OffsetRange, Op,
+    Partition, PartitionAcks, Query, Remainder, ShareReply, Start,
 };
 pub(crate) use self::settings::GroupSetting;
 pub use self::settings::{GroupSettings, Rules};
-use self::state::Place;
+use self::state::LocalPartition;
 pub(crate) use self::state::Shares;
 use self::window::Window;
 use super::Queue;
@@ -69,7 +69,7 @@ impl Queue {
             Op::Delete(id) => ShareReply::Code(self.delete_share(id).into()),
             Op::Start(start) => ShareReply::Code(self.start_share(start).into()),
             Op::Acquire(acquire) => ShareReply::Acquired(self.acquire_records(acquire, now_ms)),
-            Op::Settle(settle) => ShareReply::Settled(self.settle_records(settle, now_ms)),
+            Op::Acknowledge(ack_op) => ShareReply::Acknowledged(self.acknowledge_records(ack_op, now_ms)),
         }
     }
 
@@ -115,26 +115,26 @@ impl Queue {
         let names: BTreeSet<_> = forgotten.iter().filter_map(|id| Some(self.topic_by_id(*id)?.name)).collect();
         self.shares.forget(group_id, |topic| names.contains(topic));
         for (partition, offset) in starts {
-            let Some(place) = self.place_of(*partition) else { continue };
+            let Some(place) = self.local_partition(*partition) else { continue };
             // Replacing a window needs no more memory. A new one is omitted if the share group is at its memory limit.
-            if self.shares.window(group_id, &place).is_some() || self.shares.has_room(group_id) {
+            if self.shares.window(group_id, &place).is_some() || self.shares.has_capacity(group_id) {
                 self.shares.put_window(group_id, place.name, Window::new(*offset));
             }
         }
     }
 
     /// Looks up a partition. Returns `None` unless it exists and is in this group.
-    fn place_of(&self, (topic_id, index): Partition) -> Option<Place> {
+    fn local_partition(&self, (topic_id, index): Partition) -> Option<LocalPartition> {
         let name = self.topic_by_id(topic_id)?.name;
-        Some(Place { offsets: self.offsets(&name, index)?, name: TopicPartition::new(name, index) })
+        Some(LocalPartition { offsets: self.offsets(&name, index)?, name: TopicPartition::new(name, index) })
     }
 
     /// Gives the share group a window in each of the partitions in which it has none.
     fn start_share(&mut self, Start { group_id, starts }: &Start) -> Result<(), ErrorCode> {
         for (partition, offset) in starts {
-            let new = self.place_of(*partition).filter(|place| self.shares.window(group_id, place).is_none());
-            let Some(Place { name, offsets }) = new else { continue };
-            if !self.shares.has_room(group_id) {
+            let new = self.local_partition(*partition).filter(|place| self.shares.window(group_id, place).is_none());
+            let Some(LocalPartition { name, offsets }) = new else { continue };
+            if !self.shares.has_capacity(group_id) {
                 return Err(ErrorCode::POLICY_VIOLATION);
             }
             // A negative offset means the end of the partition.

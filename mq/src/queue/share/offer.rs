@@ -3,7 +3,7 @@
 //! The ShareFetch handler calls it for one group at a time.
 //!
 //! ```text
-//! Poll ─ share_outlook ─▶ Outlook ─ finish its plan ─▶ Offer: batches, and an Acquisition for the log
+//! Poll ─ share_availability ─▶ Availability ─ finish its plan ─▶ Offer: batches, and an Acquisition for the log
 //! ```
 //! Applying an operation reads no records, so the acquisition says which offsets have some. Any replica can do these
 //! reads. One that lags only proposes what has no effect.
@@ -12,10 +12,10 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::op::{Acquisition, Copies, Partition, Piece};
+use super::acknowledge::DEAD_LETTERS_MAX;
+use super::op::{Acquisition, Copies, OffsetRange, Partition};
 use super::settings::Rules;
-use super::acknowledge::LETTERS_MAX;
-use super::state::Place;
+use super::state::LocalPartition;
 use super::window::{State, Window};
 use crate::names::TopicPartition;
 use crate::wire::AcquiredRecords;
@@ -45,11 +45,11 @@ pub struct Poll {
 
 /// What a [`Poll`] finds. If `plan` is empty and nothing is unstarted or exhausted, there is nothing to log.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Outlook {
+pub struct Availability {
     /// The partitions without a start offset, which need an [`Op::Start`](super::Op::Start).
     pub unstarted: Vec<Partition>,
     /// The partitions with records whose last delivery attempt has timed out. They need an
-    /// [`Op::Settle`](super::Op::Settle) without acknowledgements.
+    /// [`Op::Acknowledge`](super::Op::Acknowledge) without acknowledgements.
     pub exhausted: Vec<Partition>,
     /// The ends of the partitions in which a new record could be delivered immediately.
     pub idle: Vec<FetchPartition>,
@@ -63,7 +63,7 @@ pub struct Outlook {
 #[derive(Clone, Debug, PartialEq)]
 pub struct OfferPlan {
     fetch: FetchPlan,
-    vacancies: Vec<Vacancies>,
+    available_ranges: Vec<AvailableRanges>,
     records_max: usize,
     whole_batches: bool,
 }
@@ -85,7 +85,7 @@ pub struct CopyPlan {
 
 /// The available offsets of one partition.
 #[derive(Clone, Debug, PartialEq)]
-struct Vacancies {
+struct AvailableRanges {
     partition: Partition,
     /// The ranges in ascending order, each with whether its records must be delivered one at a time.
     ranges: Vec<(Range<i64>, bool)>,
@@ -93,19 +93,19 @@ struct Vacancies {
 
 impl Queue {
     /// Finds what a consumer of a share group can get now, in time linear in the number of partitions and spans.
-    pub(crate) fn share_outlook(&self, poll: &Poll) -> Outlook {
+    pub(crate) fn share_availability(&self, poll: &Poll) -> Availability {
         let Poll { group_id, rules, now_ms, .. } = poll;
-        let can_settle = rules.dead_letter_topic.is_empty() || self.dead_letter_partitions(rules).is_some();
+        let can_archive = rules.dead_letter_topic.is_empty() || self.dead_letter_partitions(rules).is_some();
         let mut unstarted = Vec::new();
         let mut exhausted = Vec::new();
         let mut idle = Vec::new();
-        let mut vacancies = Vec::new();
+        let mut available_ranges = Vec::new();
         let mut next_expiry_ms = None;
         let mut fetch = Fetch { bytes_max: poll.bytes_max, read_committed: rules.read_committed, ..Fetch::default() };
         let mut wanted = poll.records_max as i64;
 
         for &partition in &poll.partitions {
-            let Some(place) = self.place_of(partition) else { continue };
+            let Some(place) = self.local_partition(partition) else { continue };
             let Some(window) = self.shares.window(group_id, &place) else {
                 unstarted.push(partition);
                 continue;
@@ -113,15 +113,15 @@ impl Queue {
             let with = |state| window.stored().filter(move |(_, span)| span.state(rules, *now_ms) == state);
             next_expiry_ms = with(State::Locked).map(|(_, span)| span.locked_until_ms).chain(next_expiry_ms).min();
             // Without a usable dead-letter topic, each poll would log an acknowledgement that fails.
-            if can_settle && with(State::Exhausted).next().is_some() {
+            if can_archive && with(State::Exhausted).next().is_some() {
                 exhausted.push(partition);
             }
 
-            let Place { name: TopicPartition { topic, index }, offsets } = &place;
+            let LocalPartition { name: TopicPartition { topic, index }, offsets } = &place;
             let (stable_offset, record_bytes) = self.stable_offset_and_record_bytes(topic, *index);
             let end = if rules.read_committed { stable_offset } else { offsets.end };
             // Nothing is delivered from this offset on, because too many earlier records are unfinished.
-            let limit = window.limit(rules, self.shares.has_room(group_id));
+            let limit = window.limit(rules, self.shares.has_capacity(group_id));
             let at = |offset, bytes_max| FetchPartition { topic: topic.clone(), partition: *index, offset, bytes_max };
             let ranges = available(window, end, poll);
             match ranges.first().map(|(first, _)| first.start) {
@@ -130,7 +130,7 @@ impl Queue {
                     // `record_bytes` is an average, so the read allows for records of twice that size.
                     let bytes = record_bytes.saturating_mul(2 * count.min(wanted) as usize).max(READ_BYTES_MIN);
                     fetch.partitions.push(at(first.max(offsets.start), bytes));
-                    vacancies.push(Vacancies { partition, ranges });
+                    available_ranges.push(AvailableRanges { partition, ranges });
                     wanted -= count;
                 }
                 // Nothing is available, but a new record would be. The caller waits for one at the end.
@@ -142,18 +142,19 @@ impl Queue {
 
         let plan = OfferPlan {
             fetch: self.fetch(&fetch),
-            vacancies,
+            available_ranges,
             records_max: poll.records_max,
             whole_batches: poll.whole_batches,
         };
-        Outlook { unstarted, exhausted, idle, next_expiry_ms, plan }
+        Availability { unstarted, exhausted, idle, next_expiry_ms, plan }
     }
 
-    /// Reads records for the [`Rest`](super::Rest) of an acknowledgement.
+    /// Reads records for the [`Remainder`](super::Rest) of an acknowledgement.
     pub(crate) fn share_copies(&self, partition: Partition, offsets: &[Range<i64>]) -> CopyPlan {
-        let wanted: Vec<_> = offsets.iter().cloned().flatten().take(LETTERS_MAX).collect();
+        let wanted: Vec<_> = offsets.iter().cloned().flatten().take(DEAD_LETTERS_MAX).collect();
         // For an unknown partition the name is empty, so the fetch has the error.
-        let Place { name: TopicPartition { topic, index }, offsets } = self.place_of(partition).unwrap_or_default();
+        let LocalPartition { name: TopicPartition { topic, index }, offsets } =
+            self.local_partition(partition).unwrap_or_default();
         let offset = wanted.first().map_or(offsets.start, |first| offsets.start.max(*first));
         let partitions = vec![FetchPartition { topic, partition: index, offset, bytes_max: COPIES_BYTES_MAX }];
         CopyPlan { fetch: self.fetch(&Fetch { partitions, bytes_max: COPIES_BYTES_MAX, ..Fetch::default() }), wanted }
@@ -172,7 +173,7 @@ fn available(window: &Window, end: i64, Poll { rules, now_ms, .. }: &Poll) -> Ve
 impl OfferPlan {
     /// Lists the partitions that have available records.
     pub(crate) fn partitions(&self) -> Vec<Partition> {
-        self.vacancies.iter().map(|it| it.partition).collect()
+        self.available_ranges.iter().map(|it| it.partition).collect()
     }
 }
 
@@ -190,23 +191,25 @@ impl Plan for OfferPlan {
 
     fn finish(self) -> Vec<Result<Offer, QueueError>> {
         let mut left = self.records_max as i64;
-        let results = self.fetch.finish().into_iter().zip(&self.vacancies);
-        results.map(|(fetched, vacancies)| Ok(vacancies.offer(&fetched?, &mut left, self.whole_batches))).collect()
+        let results = self.fetch.finish().into_iter().zip(&self.available_ranges);
+        results
+            .map(|(fetched, available_ranges)| Ok(available_ranges.offer(&fetched?, &mut left, self.whole_batches)))
+            .collect()
     }
 }
 
-impl Vacancies {
+impl AvailableRanges {
     /// Offers the available offsets of the batches, and subtracts the number of records from `left`.
     fn offer(&self, fetched: &Fetched, left: &mut i64, whole_batches: bool) -> Offer {
         let mut offer =
-            Offer { acquisition: Acquisition { partition: self.partition, pieces: Vec::new() }, batches: Vec::new() };
+            Offer { acquisition: Acquisition { partition: self.partition, ranges: Vec::new() }, batches: Vec::new() };
         let mut filter = CommittedFilter::new(fetched.aborted.iter().map(|it| (it.producer_id, it.first_offset)));
         let mut offset = fetched.log_start_offset;
         // Retention has removed the records below the start offset.
         self.offer_gap(0..offset, &mut offer);
         // The fetch began at the first available offset, so whatever is missing before a batch is a gap.
         for batch in fetched.batches() {
-            if *left <= 0 || offer.acquisition.pieces.len() >= PIECES_MAX {
+            if *left <= 0 || offer.acquisition.ranges.len() >= RANGES_MAX {
                 break;
             }
             // Markers and aborted batches have nothing to deliver.
@@ -217,14 +220,14 @@ impl Vacancies {
             for run in runs.into_iter().chain(std::iter::once(end..end)) {
                 self.offer_gap(offset..run.start, &mut offer);
                 for (offsets, is_alone) in self.within(run.start.max(offset)..run.end) {
-                    let has_records = offer.acquisition.pieces.iter().any(|piece| piece.has_records);
+                    let has_records = offer.acquisition.ranges.iter().any(|piece| piece.has_records);
                     // A record that must be delivered alone waits for the next offer if this one has others.
-                    if (is_alone && has_records) || offer.acquisition.pieces.len() >= PIECES_MAX {
+                    if (is_alone && has_records) || offer.acquisition.ranges.len() >= RANGES_MAX {
                         return offer;
                     }
                     let count_max = if whole_batches { i64::MAX } else { *left };
                     let count = (offsets.end - offsets.start).min(if is_alone { 1 } else { count_max });
-                    offer.push(Piece { offsets: offsets.start..offsets.start + count, has_records: true });
+                    offer.push(OffsetRange { offsets: offsets.start..offsets.start + count, has_records: true });
                     *left -= count;
                     if is_alone || (*left <= 0 && !whole_batches) {
                         return offer;
@@ -239,7 +242,7 @@ impl Vacancies {
     /// Offers the available ones among offsets without records, so that they become done.
     fn offer_gap(&self, gap: Range<i64>, offer: &mut Offer) {
         for (offsets, _) in self.within(gap) {
-            offer.push(Piece { offsets, has_records: false });
+            offer.push(OffsetRange { offsets, has_records: false });
         }
     }
 
@@ -280,11 +283,11 @@ impl Offer {
     }
 
     /// Adds offsets to the acquisition, and merges them with the last range if it is of the same kind.
-    fn push(&mut self, Piece { offsets, has_records }: Piece) {
-        let pieces = &mut self.acquisition.pieces;
-        match pieces.last_mut().filter(|last| last.offsets.end == offsets.start && last.has_records == has_records) {
+    fn push(&mut self, OffsetRange { offsets, has_records }: OffsetRange) {
+        let ranges = &mut self.acquisition.ranges;
+        match ranges.last_mut().filter(|last| last.offsets.end == offsets.start && last.has_records == has_records) {
             Some(last) => last.offsets.end = offsets.end,
-            None => pieces.push(Piece { offsets, has_records }),
+            None => ranges.push(OffsetRange { offsets, has_records }),
         }
     }
 }
@@ -341,6 +344,6 @@ fn copy(fetched: &Fetched, wanted: &[i64]) -> Result<Copies, QueueError> {
 /// A read is sized by the partition's average record, but never below this.
 const READ_BYTES_MIN: usize = 64 << 10;
 /// Bounds the size of an acquisition.
-const PIECES_MAX: usize = 1_000;
+const RANGES_MAX: usize = 1_000;
 /// Copying stops at this size. One more record may follow, so an entry has at most 2 MiB of copies.
 const COPIES_BYTES_MAX: usize = 1 << 20;

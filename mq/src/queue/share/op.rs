@@ -37,7 +37,7 @@ pub enum Op {
     /// Locks records for a consumer.
     Acquire(Acquire),
     /// Releases or renews locks, and appends dead letters.
-    Settle(Settle),
+    Acknowledge(Acknowledge),
 }
 
 messages! {
@@ -64,33 +64,33 @@ messages! {
     /// Acquires the requested records that are still available.
     pub struct Acquire {
         group_id: String,
-        holder: Holder,
+        holder: LockHolder,
         rules: Rules,
         acquisitions: Vec<Acquisition>,
     }
     /// Offsets that the proposer has read, in ascending order.
     pub struct Acquisition {
         partition: Partition,
-        pieces: Vec<Piece>,
+        ranges: Vec<OffsetRange>,
     }
     /// Consecutive offsets of one kind.
-    pub struct Piece {
+    pub struct OffsetRange {
         offsets: Range<i64>,
         /// False for markers, aborted records, and what retention or compaction has removed.
         has_records: bool,
     }
 
     /// The acknowledgements of one consumer.
-    pub struct Settle {
+    pub struct Acknowledge {
         group_id: String,
-        holder: Holder,
+        holder: LockHolder,
         rules: Rules,
         /// Releases the locks of the holder's session, in the partitions without acknowledgements.
         ends_session: bool,
-        settlements: Vec<Settlement>,
+        acknowledgements: Vec<PartitionAcks>,
     }
     /// The acknowledgements for one partition. Without any, it archives the partition's exhausted records.
-    pub struct Settlement {
+    pub struct PartitionAcks {
         partition: Partition,
         /// The acknowledgements in ascending order. If the holder lacks one of the locks, none has an effect.
         acks: Vec<Ack>,
@@ -99,13 +99,13 @@ messages! {
     /// The acknowledgement of consecutive records.
     pub struct Ack {
         offsets: Range<i64>,
-        verdict: Verdict,
+        ack_type: AcknowledgeType,
     }
 }
 
 /// The owner of a lock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Holder {
+pub struct LockHolder {
     /// A hash of the member id. The member can acknowledge a record in any of its sessions.
     pub(super) member: u64,
     pub(super) session: u64,
@@ -113,7 +113,7 @@ pub struct Holder {
 
 /// How a consumer acknowledges a record. The numbers are the protocol's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Verdict {
+pub enum AcknowledgeType {
     /// The record is processed.
     #[default]
     Accept = 1,
@@ -125,9 +125,9 @@ pub enum Verdict {
     Renew = 4,
 }
 
-/// What an [`Op::Settle`] has left unchanged in a partition, because copies were missing or the entry was full.
+/// What an [`Op::Acknowledge`] has left unchanged in a partition, because copies were missing or the entry was full.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Rest {
+pub struct Remainder {
     /// The acknowledgements to log again.
     pub acks: Vec<Ack>,
     /// The records that wait for their dead letters. If it is empty, the acknowledgement is complete.
@@ -160,7 +160,7 @@ pub enum ShareReply {
     Acquired(Vec<Vec<AcquiredRecords>>),
     /// One result for each partition. `INVALID_CONFIG` means that the dead-letter topic has rejected a record, which
     /// keeps its lock. The other acknowledgements have taken effect then.
-    Settled(Vec<Result<Rest, ErrorCode>>),
+    Acknowledged(Vec<Result<Remainder, ErrorCode>>),
     /// The settings, and whether the share group exists.
     Settings(GroupSettings, bool),
     /// The response to [`Query::Describe`].
@@ -183,23 +183,23 @@ impl Op {
             | Self::Delete(group_id)
             | Self::Start(Start { group_id, .. })
             | Self::Acquire(Acquire { group_id, .. })
-            | Self::Settle(Settle { group_id, .. }) => group_id,
+            | Self::Acknowledge(Acknowledge { group_id, .. }) => group_id,
         }
     }
 
     /// Returns whether the operation can send messages to other groups. Do not apply it while the outbox is full.
     pub(crate) const fn may_send(&self) -> bool {
         match self {
-            Self::Settle(settle) => !settle.rules.dead_letter_topic.is_empty(),
+            Self::Acknowledge(ack_op) => !ack_op.rules.dead_letter_topic.is_empty(),
             op => matches!(op, Self::Reset(_) | Self::Delete(_)),
         }
     }
 
     /// Returns whether the operation can append dead letters.
     pub(crate) fn may_append(&self) -> bool {
-        let Self::Settle(Settle { rules, settlements, .. }) = self else { return false };
-        let is_ready = |it: &Settlement| !rules.copies_records || !it.copies.is_empty();
-        !rules.dead_letter_topic.is_empty() && settlements.iter().any(|it| it.may_fail() && is_ready(it))
+        let Self::Acknowledge(Acknowledge { rules, acknowledgements, .. }) = self else { return false };
+        let is_ready = |it: &PartitionAcks| !rules.copies_records || !it.copies.is_empty();
+        !rules.dead_letter_topic.is_empty() && acknowledgements.iter().any(|it| it.may_fail() && is_ready(it))
     }
 
     /// Encodes the operation for the log.
@@ -216,14 +216,15 @@ impl Op {
     }
 }
 
-impl Settlement {
+impl PartitionAcks {
     /// Returns whether these acknowledgements can make a record fail. A release does that after the last delivery.
     pub(crate) fn may_fail(&self) -> bool {
-        self.acks.is_empty() || self.acks.iter().any(|ack| matches!(ack.verdict, Verdict::Release | Verdict::Reject))
+        self.acks.is_empty()
+            || self.acks.iter().any(|ack| matches!(ack.ack_type, AcknowledgeType::Release | AcknowledgeType::Reject))
     }
 }
 
-impl Holder {
+impl LockHolder {
     /// Identifies a member in one session. `session` is a random number that it keeps until it loses its connection.
     pub fn new(member_id: &str, session: u64) -> Self {
         // FNV-1a. Members of one share group can use each other's ids anyway, so a chosen collision gains nothing.
@@ -248,17 +249,18 @@ impl Ack {
                 return Err(ErrorCode::INVALID_REQUEST);
             }
             for run in types.chunk_by(|a, b| a == b) {
-                let verdict = run.first().and_then(|number| Verdict::of(if *number == GAP { 1 } else { *number }));
+                let ack_type =
+                    run.first().and_then(|number| AcknowledgeType::of(if *number == GAP { 1 } else { *number }));
                 let offsets = first..if types.len() == 1 { end } else { first + run.len() as i64 };
                 first = offsets.end;
-                acks.push(Self { offsets, verdict: verdict.ok_or(ErrorCode::INVALID_REQUEST)? });
+                acks.push(Self { offsets, ack_type: ack_type.ok_or(ErrorCode::INVALID_REQUEST)? });
             }
         }
         Ok(acks)
     }
 }
 
-impl Verdict {
+impl AcknowledgeType {
     fn of(number: i8) -> Option<Self> {
         [Self::Accept, Self::Release, Self::Reject, Self::Renew].into_iter().find(|it| *it as i8 == number)
     }
@@ -273,7 +275,7 @@ impl Wire for Op {
             4 => Self::Delete(reader.read()?),
             5 => Self::Start(reader.read()?),
             6 => Self::Acquire(reader.read()?),
-            7 => Self::Settle(reader.read()?),
+            7 => Self::Acknowledge(reader.read()?),
             _ => return Err(DecodeError::Malformed("unknown share group operation")),
         })
     }
@@ -286,12 +288,12 @@ impl Wire for Op {
             Self::Delete(body) => writer.variant(4, body),
             Self::Start(body) => writer.variant(5, body),
             Self::Acquire(body) => writer.variant(6, body),
-            Self::Settle(body) => writer.variant(7, body),
+            Self::Acknowledge(body) => writer.variant(7, body),
         }
     }
 }
 
-impl Wire for Verdict {
+impl Wire for AcknowledgeType {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Self::of(reader.read()?).ok_or(DecodeError::Malformed("unknown acknowledgement type"))
     }
@@ -301,7 +303,7 @@ impl Wire for Verdict {
     }
 }
 
-impl Wire for Holder {
+impl Wire for LockHolder {
     fn decode(reader: &mut Reader) -> Result<Self, DecodeError> {
         Ok(Self { member: reader.read()?, session: reader.read()? })
     }

@@ -40,7 +40,7 @@ pub(super) struct ShareGroup {
 
 /// A partition of this group.
 #[derive(Default)]
-pub(super) struct Place {
+pub(super) struct LocalPartition {
     pub(super) name: TopicPartition,
     /// From the start offset to the high watermark.
     pub(super) offsets: Range<i64>,
@@ -89,7 +89,7 @@ impl Shares {
         }
     }
 
-    pub(super) fn window(&self, group_id: &str, place: &Place) -> Option<&Window> {
+    pub(super) fn window(&self, group_id: &str, place: &LocalPartition) -> Option<&Window> {
         self.windows.get(group_id)?.get(&place.name)
     }
 
@@ -102,14 +102,14 @@ impl Shares {
     }
 
     /// Whether the share group may track more partitions or records.
-    pub(super) fn has_room(&self, group_id: &str) -> bool {
+    pub(super) fn has_capacity(&self, group_id: &str) -> bool {
         !self.rows.are_full(group_id, Budget::Offsets)
     }
 
     /// Creates a share group without members, unless it exists.
     pub(super) fn create(&mut self, id: &str) -> Result<(), ErrorCode> {
         if !self.share_groups.contains_key(id) {
-            self.check_room(id)?;
+            self.check_capacity(id)?;
             self.share_groups.insert(id.into(), ShareGroup::default());
             self.rows.put(id, Key::Header, &0_i32);
         }
@@ -118,8 +118,8 @@ impl Shares {
 
     /// Checks that the share group may take more memory. Members, settings and the share groups themselves have one
     /// budget.
-    pub(super) fn check_room(&self, id: &str) -> Result<(), ErrorCode> {
-        self.rows.check_room(id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)
+    pub(super) fn check_capacity(&self, id: &str) -> Result<(), ErrorCode> {
+        self.rows.check_capacity(id, Budget::Members, ErrorCode::GROUP_MAX_SIZE_REACHED)
     }
 
     pub(super) fn check_empty(&self, id: &str) -> Result<(), ErrorCode> {
@@ -143,7 +143,7 @@ impl Shares {
             return Ok(());
         }
         if !self.settings.contains_key(group_id) {
-            self.check_room(group_id).or(Err(ErrorCode::POLICY_VIOLATION))?;
+            self.check_capacity(group_id).or(Err(ErrorCode::POLICY_VIOLATION))?;
         }
         self.rows.put(group_id, Key::Settings, &settings);
         self.settings.insert(group_id.clone(), settings);

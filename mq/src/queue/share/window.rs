@@ -15,7 +15,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::op::Holder;
+use super::op::LockHolder;
 use super::settings::Rules;
 use crate::wire::{DecodeError, Reader, Wire, Writer};
 
@@ -32,7 +32,7 @@ pub(super) struct Window {
 pub(super) struct Span {
     pub(super) is_done: bool,
     pub(super) deliveries: i16,
-    pub(super) holder: Holder,
+    pub(super) holder: LockHolder,
     /// The log time at which the lock expires, or 0 without a lock.
     pub(super) locked_until_ms: u64,
 }
@@ -48,7 +48,7 @@ pub(super) enum State {
 
 impl Span {
     pub(super) const DONE: Self =
-        Self { is_done: true, deliveries: 0, holder: Holder { member: 0, session: 0 }, locked_until_ms: 0 };
+        Self { is_done: true, deliveries: 0, holder: LockHolder { member: 0, session: 0 }, locked_until_ms: 0 };
 
     pub(super) const fn state(self, rules: &Rules, now_ms: u64) -> State {
         if self.is_done {
@@ -84,11 +84,11 @@ impl Window {
     /// Returns the offset from which nothing is delivered. At the memory limit, the window does not grow.
     ///
     /// It takes time linear in the number of spans.
-    pub(super) fn limit(&self, rules: &Rules, has_room: bool) -> i64 {
+    pub(super) fn limit(&self, rules: &Rules, has_capacity: bool) -> i64 {
         let done = self.stored().filter(|(_, span)| span.is_done).map(|(offsets, _)| offsets.end - offsets.start);
         let limit = self.start + done.sum::<i64>() + i64::from(rules.window_max);
         // An empty window may still deliver one record, so that the share group makes progress.
-        if has_room { limit } else { limit.min(self.end().max(self.start + 1)) }
+        if has_capacity { limit } else { limit.min(self.end().max(self.start + 1)) }
     }
 
     /// Visits the spans within `offsets`, including what lies beyond the end. Offsets below the start are omitted.

@@ -42,7 +42,7 @@ pub struct PrefixOwnership {
     directories: BTreeMap<u64, u64>,
     /// A member that has come back in another directory. It was either moved, or copied with all others.
     #[prost(message, optional, tag = "4")]
-    doubted: Option<Registration>,
+    suspect: Option<Registration>,
     /// The ordinal of the member that uploaded the first token.
     #[prost(uint32, tag = "5")]
     first_uploader: u32,
@@ -152,7 +152,7 @@ impl PrefixOwnership {
 
     /// Whether the member should log its registration, for its own sake or to vouch for another.
     pub fn awaits(&self, member: &Registration) -> bool {
-        !self.admits(member) || self.doubted.is_some()
+        !self.admits(member) || self.suspect.is_some()
     }
 
     /// Records where a member runs. Returns the name of the old prefix if the member shows that the cluster is a copy.
@@ -160,26 +160,26 @@ impl PrefixOwnership {
         if !self.name.starts_with(&member.prefix) {
             // An empty name is what a promotion has left. One with another cluster's name is a copy's.
             let inherited = if self.name.is_empty() { std::mem::take(&mut self.inherited) } else { Vec::new() };
-            *self = Self { inherited, ..Self::founded_by(member, random) };
+            *self = Self { inherited, ..Self::created_by(member, random) };
             return None;
         }
         if self.admits(member) {
             // One member is still in its directory, so this is the original cluster, and the suspect member has moved.
-            if let Some(moved) = self.doubted.take() {
+            if let Some(moved) = self.suspect.take() {
                 self.directories.insert(moved.disk, moved.directory);
             }
             return None;
         }
         // A disk that is not recorded could vouch for a copy, so it counts as copied too while a member is suspect.
-        if self.doubted.is_none() && !self.directories.contains_key(&member.disk) {
+        if self.suspect.is_none() && !self.directories.contains_key(&member.disk) {
             self.directories.insert(member.disk, member.directory);
             return None;
         }
-        let is_second = self.doubted.as_ref().is_some_and(|first| first.disk != member.disk);
+        let is_second = self.suspect.as_ref().is_some_and(|first| first.disk != member.disk);
         if is_second || member.is_alone {
-            return Some(std::mem::replace(self, Self::founded_by(member, random)).name);
+            return Some(std::mem::replace(self, Self::created_by(member, random)).name);
         }
-        self.doubted = Some(member.clone());
+        self.suspect = Some(member.clone());
         None
     }
 
@@ -230,7 +230,7 @@ impl PrefixOwnership {
         }
     }
 
-    fn founded_by(member: &Registration, random: u64) -> Self {
+    fn created_by(member: &Registration, random: u64) -> Self {
         let name = format!("{}{random:016x}", member.prefix);
         Self { name, directories: [(member.disk, member.directory)].into(), ..Self::default() }
     }

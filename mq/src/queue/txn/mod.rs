@@ -116,27 +116,27 @@ struct Sent {
 }
 
 /// The steps of a transaction, divided among the groups.
-struct Shares {
+struct StepsByGroup {
     own_group: u32,
     /// Most transactions have no steps for other groups, and so need no map.
-    own: Share,
-    others: BTreeMap<u32, Share>,
+    own: GroupSteps,
+    others: BTreeMap<u32, GroupSteps>,
 }
 
 /// The steps for one group.
 #[derive(Default)]
-struct Share {
+struct GroupSteps {
     packer: Packer,
     /// Indexes into [`Decided::records`].
     records: Vec<usize>,
 }
 
-impl Shares {
+impl StepsByGroup {
     fn new(own_group: u32) -> Self {
-        Self { own_group, own: Share::default(), others: BTreeMap::new() }
+        Self { own_group, own: GroupSteps::default(), others: BTreeMap::new() }
     }
 
-    fn of(&mut self, group: u32) -> &mut Share {
+    fn of(&mut self, group: u32) -> &mut GroupSteps {
         if group == self.own_group { &mut self.own } else { self.others.entry(group).or_default() }
     }
 }
@@ -220,13 +220,13 @@ impl Queue {
     ) -> Decided {
         let mut decided = Decided::default();
         for steps in txn.branch(is_success).chunks(SUBTRANSACTION_STEPS_MAX) {
-            let mut shares = Shares::new(self.layout().index);
+            let mut shares = StepsByGroup::new(self.layout().index);
             for step in steps {
                 match step {
                     Step::Publish(step) => {
                         let partition = self.choose_partition(step, txn, seed).expect("the branch was checked");
                         let topic = self.topics.get(&step.topic).expect("the topic exists by now");
-                        let Share { packer, records } = shares.of(topic.placement.group_of(partition));
+                        let GroupSteps { packer, records } = shares.of(topic.placement.group_of(partition));
                         let record = step.record(self.wall_time_ms(now_ms));
                         packer.add_record(topic.number, partition, record, self.batch_bytes_max(topic));
                         records.push(decided.records.len());
@@ -246,7 +246,7 @@ impl Queue {
             }
             let offsets = shares.own.packer.finish().apply(self, consumer_groups, now_ms);
             decided.set_offsets(&shares.own.records, &offsets);
-            for (group, Share { packer, records }) in shares.others {
+            for (group, GroupSteps { packer, records }) in shares.others {
                 let position = self.send(group, &Message::Subtransaction(packer.finish()));
                 decided.sent.push(Sent { group, position, records });
             }
@@ -313,7 +313,7 @@ impl Queue {
         } else if *offset < 0 {
             Err(failed(QueueError::OffsetOutOfRange))
         } else if self.layout().of_name(consumer_group) == self.layout().index
-            && !consumer_groups.has_room(consumer_group, topic, *partition)
+            && !consumer_groups.has_capacity(consumer_group, topic, *partition)
         {
             Err(TxnError::TooManyOffsets { consumer_group: consumer_group.clone() })
         } else {

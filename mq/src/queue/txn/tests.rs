@@ -22,7 +22,7 @@ impl Cluster {
     fn new() -> Self {
         let queues = [(); 3].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
         let mut cluster = Self { queues, consumer_groups: Default::default() };
-        cluster.queues[0].spread(3, false, 0);
+        cluster.queues[0].shard(3, false, 0);
         cluster.queues[0].create_topic(&NewTopic::new("t", 3), 0).unwrap();
         cluster.settle();
         cluster

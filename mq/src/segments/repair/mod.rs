@@ -89,7 +89,7 @@ pub struct RepairStats {
 struct Corruption {
     /// 0 until a read has confirmed the corruption.
     attempts: u64,
-    ask_at: Nanos,
+    request_at: Nanos,
 }
 
 impl Repairer {
@@ -117,9 +117,9 @@ impl Repairer {
                 self.add(now, group, key);
             }
         }
-        let mut due: Vec<_> = self.corrupt.iter().filter(|(_, corruption)| corruption.ask_at <= now).collect();
+        let mut due: Vec<_> = self.corrupt.iter().filter(|(_, corruption)| corruption.request_at <= now).collect();
         // Chunks that no peer has must not block the others.
-        due.sort_by_key(|(_, corruption)| corruption.ask_at);
+        due.sort_by_key(|(_, corruption)| corruption.request_at);
         let due: Vec<_> = due.into_iter().take(REQUESTS_MAX).map(|(chunk, _)| chunk.clone()).collect();
 
         let mut requests = Vec::new();
@@ -176,7 +176,7 @@ impl Repairer {
         if self.corrupt.len() < CORRUPT_MAX
             && let btree_map::Entry::Vacant(entry) = self.corrupt.entry((group, key))
         {
-            entry.insert(Corruption { attempts: 0, ask_at: now });
+            entry.insert(Corruption { attempts: 0, request_at: now });
         }
     }
 
@@ -212,7 +212,7 @@ impl Corruption {
     fn next_peer(&mut self, now: Nanos, peers: &[NodeId]) -> Option<NodeId> {
         let count = peers.len().max(1) as u64;
         self.attempts += 1;
-        self.ask_at = now.after(Nanos(RETRY.0.saturating_mul(self.attempts / count)).min(RETRY_MAX));
+        self.request_at = now.after(Nanos(RETRY.0.saturating_mul(self.attempts / count)).min(RETRY_MAX));
         peers.get((self.attempts % count) as usize).copied()
     }
 }

@@ -35,7 +35,7 @@ impl Replica {
     fn checkpoint(&mut self) {
         let mut rows = StoreBatch::default();
         self.queue.take_rows(&mut rows);
-        self.queue.sweep(&mut rows).unwrap();
+        self.queue.collect_garbage(&mut rows).unwrap();
         self.store.commit(rows).unwrap();
         self.queue.rows_done(0);
     }
@@ -217,7 +217,7 @@ fn a_replica_that_lags_behind_a_cleanup_keeps_the_whole_chunk() {
 }
 
 #[test]
-fn a_repair_waits_for_room_on_a_full_disk() {
+fn a_repair_waits_for_space_on_a_full_disk() {
     let mut cluster = Cluster::with_chunks([4, 3, 12]);
     cluster.replicas[0].flip(0, 1);
     cluster.replicas[0].disk.set_capacity(Some(12 * BATCH_BYTES));

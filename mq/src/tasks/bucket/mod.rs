@@ -215,7 +215,7 @@ impl Client {
         if state.blocks.get(&cache_key(block)).is_some_and(is_usable) || under_way() >= downloads_max {
             return;
         }
-        state.make_room(block.size());
+        state.evict_for(block.size());
 
         let shared = Arc::clone(&self.0);
         let wanted = block.clone();
@@ -288,7 +288,7 @@ impl Shared {
 
 impl State {
     /// Evicts finished downloads until `size` more bytes fit. Blocks that still wait for their reader are evicted last.
-    fn make_room(&mut self, size: usize) {
+    fn evict_for(&mut self, size: usize) {
         while self.blocks.len() >= CACHE_BLOCKS_MAX
             || self.blocks.values().map(|it| it.size).sum::<usize>() + size > CACHE_BYTES
         {

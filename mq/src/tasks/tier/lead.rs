@@ -50,14 +50,14 @@ struct Visit<'a, Io> {
 enum Attempt {
     Finished,
     /// An essential upload failed, perhaps because the bucket is full (invariant 6).
-    NeedsRoom {
+    NeedsSpace {
         ballast_key: String,
     },
 }
 
 impl<Io: TaskIo> Visit<'_, Io> {
     async fn run(&mut self) -> Result<(), TaskError> {
-        if let Attempt::NeedsRoom { ballast_key } = self.attempt().await? {
+        if let Attempt::NeedsSpace { ballast_key } = self.attempt().await? {
             self.io.delete_object(ballast_key).await?;
             self.attempt().await?;
         }
@@ -106,7 +106,7 @@ impl<Io: TaskIo> Visit<'_, Io> {
         let new_token = self.replicate(Op::Renew(renewal)).await?.ok_or(TaskError::Outdated)?;
         match self.io.put_object(ownership.token_key(), new_token.into()).await {
             // Without a new token nothing is retired, so retention could never empty a full bucket.
-            Err(_) if needs_retire => return Ok(Attempt::NeedsRoom { ballast_key: ownership.ballast_key() }),
+            Err(_) if needs_retire => return Ok(Attempt::NeedsSpace { ballast_key: ownership.ballast_key() }),
             result => result?,
         }
         if needs_retire {
@@ -134,7 +134,7 @@ impl<Io: TaskIo> Visit<'_, Io> {
             return Err(TaskError::Outdated);
         }
         if self.io.put_object(ownership.shared_key(), Bytes::from_static(SHARED_MARK)).await.is_err() {
-            return Ok(Attempt::NeedsRoom { ballast_key: ownership.ballast_key() });
+            return Ok(Attempt::NeedsSpace { ballast_key: ownership.ballast_key() });
         }
         self.abandon_shared_prefix(ownership).await?;
         Ok(Attempt::Finished)

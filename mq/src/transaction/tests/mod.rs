@@ -307,17 +307,17 @@ fn transactions_and_ids_have_limits() {
 
 #[test]
 fn at_a_shared_limit_the_largest_family_waits_and_no_id_is_forgotten() {
-    let (mut broker, no_room) = (Broker::new(true), Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS));
+    let (mut broker, at_capacity) = (Broker::new(true), Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS));
     broker.coordinator.limits = crate::SharedLimits { transactional_ids: 100, participants: 100, ..Default::default() };
     let idle = broker.init("idle");
     broker.proposals_after(3_600_000);
     let sinks: Vec<_> = (0..100).map(|n| broker.act(&format!("sink-{n}"), Producer::default(), INIT)).collect();
-    assert!(sinks[89].is_ok() && sinks[90..].iter().all(|result| *result == no_room));
+    assert!(sinks[89].is_ok() && sinks[90..].iter().all(|result| *result == at_capacity));
 
     broker.create("wide", 100);
     let [large, waiting] = [sinks[0].unwrap(), sinks[1].unwrap()];
     broker.act("sink-0", large, add("wide", 0..91)).unwrap();
-    assert_eq!(broker.act("sink-1", waiting, add("t", [0])), no_room);
+    assert_eq!(broker.act("sink-1", waiting, add("t", [0])), at_capacity);
     assert_eq!(broker.send("sink-1", &record(waiting, 0, 1)), Err(QueueError::TooManyParticipants));
     for (id, producer) in [("idle", idle), ("new", broker.init("new"))] {
         broker.send(id, &record(producer, 0, 1)).unwrap();

@@ -27,7 +27,7 @@ struct Client {
     paused_until: Nanos,
 }
 
-struct World {
+struct Simulation {
     rng: Rng,
     broker: Broker,
     clients: Vec<Client>,
@@ -36,7 +36,7 @@ struct World {
     consumers: [(i64, [i64; 3]); 2],
 }
 
-impl World {
+impl Simulation {
     fn step(&mut self) {
         let expiries = self.broker.proposals_after(50);
         // A second client for an id turns the first into a zombie.
@@ -149,16 +149,15 @@ fn each_record_is_processed_exactly_once_under_faults() {
     for seed in 0..40 {
         println!("seed {seed}");
         let (clients, delayed, consumers) = Default::default();
-        let mut world = World { rng: Rng::new(seed), broker: Broker::new(seed % 2 == 0), clients, delayed, consumers };
-        (0..800).for_each(|_| world.step());
-        for op in world.broker.proposals_after(TIMEOUT_MS) {
-            world.broker.apply(&op).unwrap();
+        let mut sim =
+            Simulation { rng: Rng::new(seed), broker: Broker::new(seed % 2 == 0), clients, delayed, consumers };
+        (0..800).for_each(|_| sim.step());
+        for op in sim.broker.proposals_after(TIMEOUT_MS) {
+            sim.broker.apply(&op).unwrap();
         }
-        world.consumers = Default::default();
-        world.consume();
-        assert_eq!(world.consumers.map(|(_, counts)| counts), [world.positions(); 2]);
-        assert!(
-            world.positions().iter().sum::<i64>() > 10 && IDS.iter().all(|id| world.broker.offset(id, true).is_ok())
-        );
+        sim.consumers = Default::default();
+        sim.consume();
+        assert_eq!(sim.consumers.map(|(_, counts)| counts), [sim.positions(); 2]);
+        assert!(sim.positions().iter().sum::<i64>() > 10 && IDS.iter().all(|id| sim.broker.offset(id, true).is_ok()));
     }
 }

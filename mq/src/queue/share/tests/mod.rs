@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use triune_storage::{MemStore, OrderedStore, StoreBatch};
 
-use super::Verdict::*;
+use super::AcknowledgeType::*;
 use super::*;
 use crate::transaction::{Coordinator, LocalState};
 use crate::wire::{AcknowledgementBatch, ConsumerGroupHeartbeatResponse, ErrorCode, ShareGroupHeartbeatRequest};
@@ -32,7 +32,7 @@ impl Cluster {
     fn new() -> Self {
         let stores: Vec<Arc<dyn OrderedStore>> = (0..3).map(|_| Arc::new(MemStore::new()) as _).collect();
         let mut queues: Vec<_> = stores.iter().map(|store| Queue::load(store.clone()).unwrap()).collect();
-        queues[0].spread(3, true, 0);
+        queues[0].shard(3, true, 0);
         let topic_id = u128::from_be_bytes(queues[0].create_topic(&NewTopic::new("t", 3), 1).unwrap().id);
         let settings = Settings::default().with(&[Setting::TakesDeadLetters.set("true").unwrap()]);
         queues[0].create_topic(&NewTopic { settings, ..NewTopic::new("dead", 2) }, 2).unwrap();
@@ -62,7 +62,7 @@ impl Cluster {
     fn restart(&mut self, group: usize) {
         let (queue, mut rows) = (&mut self.queues[group], StoreBatch::default());
         queue.take_rows(&mut rows);
-        queue.sweep(&mut rows).unwrap();
+        queue.collect_garbage(&mut rows).unwrap();
         self.stores[group].commit(rows).unwrap();
         let loaded = Queue::load(self.stores[group].clone()).unwrap();
         assert_eq!((&loaded.shares, loaded.digest()), (&queue.shares, queue.digest()));
@@ -117,21 +117,21 @@ impl Cluster {
         Marker { producer_id, epoch: 0, commit }
     }
 
-    fn outlook(&self, group: usize, records_max: usize, whole_batches: bool) -> Outlook {
+    fn availability(&self, group: usize, records_max: usize, whole_batches: bool) -> Availability {
         let (group_id, rules, partitions) = ("g".into(), self.rules.clone(), vec![(self.topic_id, group as i32)]);
         let poll =
             Poll { group_id, rules, partitions, records_max, whole_batches, bytes_max: 999, now_ms: self.now_ms };
-        self.queues[group].share_outlook(&poll)
+        self.queues[group].share_availability(&poll)
     }
 
     fn offer(&self, group: usize, records_max: usize, whole_batches: bool) -> Option<Offer> {
-        self.outlook(group, records_max, whole_batches).plan.finish().pop().map(Result::unwrap)
+        self.availability(group, records_max, whole_batches).plan.finish().pop().map(Result::unwrap)
     }
 
     /// Returns offsets with their delivery counts, after checking that the response has their records.
     fn acquire(&mut self, member: &str, offer: &Offer) -> Vec<(i64, i16)> {
         let (holder, rules, acquisitions) =
-            (Holder::new(member, 0), self.rules.clone(), vec![offer.acquisition.clone()]);
+            (LockHolder::new(member, 0), self.rules.clone(), vec![offer.acquisition.clone()]);
         let op = Op::Acquire(Acquire { group_id: "g".into(), holder, rules, acquisitions });
         let ShareReply::Acquired(acquired) = self.apply(offer.acquisition.partition.1 as usize, &op) else { panic!() };
         let batches = offer.records(&acquired[0]).into_iter().flat_map(Batch::split);
@@ -145,41 +145,41 @@ impl Cluster {
         self.offer(0, records_max, false).map(|offer| self.acquire(member, &offer)).unwrap_or_default()
     }
 
-    fn settlement(&self, member: &str, group: usize, acks: Vec<Ack>, copies: Copies) -> Settle {
-        let settlements = vec![Settlement { partition: (self.topic_id, group as i32), acks, copies }];
-        let (holder, rules) = (Holder::new(member, 0), self.rules.clone());
-        Settle { group_id: "g".into(), holder, rules, ends_session: false, settlements }
+    fn partition_acks(&self, member: &str, group: usize, acks: Vec<Ack>, copies: Copies) -> Acknowledge {
+        let acknowledgements = vec![PartitionAcks { partition: (self.topic_id, group as i32), acks, copies }];
+        let (holder, rules) = (LockHolder::new(member, 0), self.rules.clone());
+        Acknowledge { group_id: "g".into(), holder, rules, ends_session: false, acknowledgements }
     }
 
-    fn log(&mut self, settle: Settle) -> Result<Rest, ErrorCode> {
-        let group = settle.settlements[0].partition.1 as usize;
-        let (op, end) = (Op::Settle(settle), self.queues[0].offsets("dead", 0));
-        let ShareReply::Settled(mut results) = self.apply(group, &op) else { panic!() };
+    fn log(&mut self, ack_op: Acknowledge) -> Result<Remainder, ErrorCode> {
+        let group = ack_op.acknowledgements[0].partition.1 as usize;
+        let (op, end) = (Op::Acknowledge(ack_op), self.queues[0].offsets("dead", 0));
+        let ShareReply::Acknowledged(mut results) = self.apply(group, &op) else { panic!() };
         assert!(op.may_append() || self.queues[0].offsets("dead", 0) == end, "{op:?}");
         results.remove(0)
     }
 
     /// Returns the operation that continues `settle`.
-    fn next(&self, settle: &Settle, rest: Rest) -> Settle {
-        let partition = settle.settlements[0].partition;
+    fn next(&self, ack_op: &Acknowledge, rest: Remainder) -> Acknowledge {
+        let partition = ack_op.acknowledgements[0].partition;
         let copies = self.queues[partition.1 as usize].share_copies(partition, &rest.offsets).finish().remove(0);
         let copies = if self.rules.copies_records { copies.unwrap() } else { Copies::new() };
-        Settle { settlements: vec![Settlement { partition, acks: rest.acks, copies }], ..settle.clone() }
+        Acknowledge { acknowledgements: vec![PartitionAcks { partition, acks: rest.acks, copies }], ..ack_op.clone() }
     }
 
-    fn finish(&mut self, mut settle: Settle) -> Result<(), ErrorCode> {
+    fn finish(&mut self, mut ack_op: Acknowledge) -> Result<(), ErrorCode> {
         loop {
-            match self.log(settle.clone())? {
+            match self.log(ack_op.clone())? {
                 rest if rest.offsets.is_empty() => return Ok(()),
-                rest => settle = self.next(&settle, rest),
+                rest => ack_op = self.next(&ack_op, rest),
             }
         }
     }
 
     /// Acknowledges records of partition 0.
-    fn ack(&mut self, member: &str, acks: &[(Range<i64>, Verdict)]) -> Result<(), ErrorCode> {
-        let acks = acks.iter().cloned().map(|(offsets, verdict)| Ack { offsets, verdict }).collect();
-        self.finish(self.settlement(member, 0, acks, Copies::new()))
+    fn ack(&mut self, member: &str, acks: &[(Range<i64>, AcknowledgeType)]) -> Result<(), ErrorCode> {
+        let acks = acks.iter().cloned().map(|(offsets, ack_type)| Ack { offsets, ack_type }).collect();
+        self.finish(self.partition_acks(member, 0, acks, Copies::new()))
     }
 
     fn letters(&self) -> Vec<Record> {
@@ -261,12 +261,15 @@ fn a_rejection_and_its_dead_letter_are_one_entry() {
     let all = &mut Cluster::new();
     all.produce(0, 2);
     all.poll("a", 2);
-    let acks = vec![Ack { offsets: 0..1, verdict: Reject }, Ack { offsets: 1..2, verdict: Accept }];
-    let settle = all.settlement("a", 0, acks, Copies::new());
-    let rest = all.log(settle.clone()).unwrap();
+    let acks = vec![Ack { offsets: 0..1, ack_type: Reject }, Ack { offsets: 1..2, ack_type: Accept }];
+    let ack_op = all.partition_acks("a", 0, acks, Copies::new());
+    let rest = all.log(ack_op.clone()).unwrap();
     assert_eq!((all.start_and_lag(0), all.letters().len()), (Some((0, 1)), 0));
-    let settle = all.next(&settle, rest);
-    assert_eq!([all.log(settle.clone()), all.log(settle)], [Ok(Rest::default()), Err(ErrorCode::INVALID_RECORD_STATE)]);
+    let ack_op = all.next(&ack_op, rest);
+    assert_eq!(
+        [all.log(ack_op.clone()), all.log(ack_op)],
+        [Ok(Remainder::default()), Err(ErrorCode::INVALID_RECORD_STATE)]
+    );
     let [letter] = &all.letters()[..] else { panic!() };
     assert_eq!(
         (all.start_and_lag(0), &letter.value, &letter.headers[0].0),
@@ -291,9 +294,9 @@ fn only_the_wanted_records_are_copied_and_not_those_that_are_too_large() {
 fn whatever_can_write_a_dead_letter_counts_as_appending() {
     let all = &mut Cluster::new();
     let appends = |all: &Cluster| {
-        [Some(Accept), Some(Renew), Some(Release), Some(Reject), None].map(|verdict| {
-            let acks = verdict.map(|verdict| Ack { offsets: 0..1, verdict }).into_iter().collect();
-            Op::Settle(all.settlement("a", 0, acks, Copies::new())).may_append()
+        [Some(Accept), Some(Renew), Some(Release), Some(Reject), None].map(|ack_type| {
+            let acks = ack_type.map(|ack_type| Ack { offsets: 0..1, ack_type }).into_iter().collect();
+            Op::Acknowledge(all.partition_acks("a", 0, acks, Copies::new())).may_append()
         })
     };
     assert_eq!(appends(all), [false; 5], "the copies are missing");
@@ -313,12 +316,12 @@ fn the_last_delivery_is_alone_and_fails_by_release_by_time_or_with_its_session()
     }
     assert_eq!(["a", "b", "c"].map(|member| all.poll(member, 9)), [[(0, 3)], [(1, 3)], [(2, 3)]]);
     all.ack("a", &[(0..1, Release)]).unwrap();
-    let closing = Settle { ends_session: true, ..all.settlement("b", 0, Vec::new(), Copies::new()) };
-    all.finish(Settle { holder: Holder::new("c", 1), ..closing.clone() }).unwrap();
+    let closing = Acknowledge { ends_session: true, ..all.partition_acks("b", 0, Vec::new(), Copies::new()) };
+    all.finish(Acknowledge { holder: LockHolder::new("c", 1), ..closing.clone() }).unwrap();
     all.finish(closing).unwrap();
-    assert_eq!((all.letters().len(), all.outlook(0, 1, false).next_expiry_ms), (2, Some(all.now_ms + LOCK_MS)));
+    assert_eq!((all.letters().len(), all.availability(0, 1, false).next_expiry_ms), (2, Some(all.now_ms + LOCK_MS)));
     all.now_ms += LOCK_MS;
-    assert_eq!((all.poll("a", 9), all.outlook(0, 1, false).exhausted.len()), (vec![], 1));
+    assert_eq!((all.poll("a", 9), all.availability(0, 1, false).exhausted.len()), (vec![], 1));
     all.ack("a", &[]).unwrap();
     assert!(all.letters().iter().map(|it| (header(it, "delivery.count"), &it.value)).eq([("3", &None); 3]));
 }
@@ -332,7 +335,7 @@ fn a_record_waits_while_the_dead_letter_topic_is_unusable() {
         assert_eq!((all.poll("a", 1).len(), all.ack("a", &[(0..1, Reject)])), (1, Err(ErrorCode::INVALID_CONFIG)));
         all.now_ms += LOCK_MS;
     }
-    assert_eq!((all.outlook(0, 1, false).exhausted, all.start_and_lag(0)), (vec![], Some((0, 1))));
+    assert_eq!((all.availability(0, 1, false).exhausted, all.start_and_lag(0)), (vec![], Some((0, 1))));
     all.set("dead", &[(Setting::TakesDeadLetters, "true"), (Setting::MaxMessageBytes, "400")]);
     all.ack("a", &[]).unwrap();
     assert!(all.letters().iter().map(|it| (header(it, "offset"), &it.key)).eq([("0", &None)]));
@@ -342,13 +345,13 @@ fn a_record_waits_while_the_dead_letter_topic_is_unusable() {
 fn only_unfinished_records_count_as_locks_and_an_empty_poll_has_nothing_to_log() {
     let all = &mut Cluster::new();
     all.rules.window_max = 6;
-    let idle = all.outlook(0, 1, true);
+    let idle = all.availability(0, 1, true);
     assert!(idle.plan.partitions().is_empty() && idle.unstarted.is_empty() && idle.idle.len() == 1);
     (0..4).for_each(|_| all.produce(0, 4));
     assert_eq!(all.acquire("a", &all.offer(0, 1, true).unwrap()), firsts(0..4));
     assert_eq!((all.poll("a", 9), all.ack("a", &[(1..6, Accept)])), (firsts(4..6), Ok(())));
     assert_eq!(all.poll("b", 9), firsts(6..11));
-    let full = all.outlook(0, 1, true);
+    let full = all.availability(0, 1, true);
     assert!(full.plan.partitions().is_empty() && full.idle.is_empty());
     assert_eq!((all.ack("a", &[(0..1, Accept)]), all.poll("a", 9)), (Ok(()), firsts(11..12)));
 }
@@ -412,8 +415,8 @@ fn a_group_that_has_used_up_its_memory_continues_and_harms_no_other() {
         |share_group: &str, index| Op::Start(Start { group_id: share_group.into(), starts: [((id, index), 0)].into() });
     let codes = (0..60).map(|partition| {
         all.queues[0].append(&Append { topic: "wide".into(), partition, batch: batch.clone() }, 0).unwrap();
-        let pieces = vec![Piece { offsets: 0..10_000, has_records: true }];
-        let (acquisitions, rules) = (vec![Acquisition { partition: (id, partition), pieces }], all.rules.clone());
+        let ranges = vec![OffsetRange { offsets: 0..10_000, has_records: true }];
+        let (acquisitions, rules) = (vec![Acquisition { partition: (id, partition), ranges }], all.rules.clone());
         let rules = Rules { window_max: 10_000, ..rules };
         let code = all.code(start("g", partition));
         all.apply(0, &Op::Acquire(Acquire { group_id: "g".into(), rules, acquisitions, ..Acquire::default() }));
@@ -442,7 +445,7 @@ fn settings_and_acknowledgements_are_validated() {
             last_offset,
             acknowledge_types: types.into(),
         });
-        Ack::parse(&batches.collect::<Vec<_>>()).map(|acks| acks.into_iter().map(|it| (it.offsets, it.verdict)))
+        Ack::parse(&batches.collect::<Vec<_>>()).map(|acks| acks.into_iter().map(|it| (it.offsets, it.ack_type)))
     };
     assert!(parse(&[(0, 2, &[3, 3, 0]), (5, 9, &[4])]).unwrap().eq([(0..2, Reject), (2..3, Accept), (5..10, Renew)]));
     for bad in [(3, 2, &[1][..]), (3, 5, &[1, 1]), (3, 3, &[5]), (3, 3, &[]), (1, 3, &[1]), (i64::MIN, i64::MAX, &[1])]

@@ -17,7 +17,7 @@ type Key = (usize, i64);
 #[derive(Clone)]
 enum Proposal {
     Acquire(&'static str, Offer),
-    Settle(&'static str, Settle),
+    Acknowledge(&'static str, Acknowledge),
 }
 
 #[derive(Default)]
@@ -30,7 +30,7 @@ struct Fate {
     is_removable: bool,
 }
 
-struct World {
+struct Simulation {
     rng: Rng,
     all: Cluster,
     fates: BTreeMap<Key, Fate>,
@@ -38,7 +38,7 @@ struct World {
     open: Vec<(usize, Marker)>,
 }
 
-impl World {
+impl Simulation {
     fn step(&mut self) {
         let (group, member) = (self.rng.below(3) as usize, *self.rng.pick(&MEMBERS).unwrap());
         match self.rng.below(100) {
@@ -49,8 +49,9 @@ impl World {
             }
             25..45 => self.acknowledge(member, group),
             45..48 => {
-                let settle = self.all.settlement(member, group, Vec::new(), Copies::new());
-                self.proposals.push(Proposal::Settle(member, Settle { ends_session: self.rng.coin(), ..settle }));
+                let ack_op = self.all.partition_acks(member, group, Vec::new(), Copies::new());
+                self.proposals
+                    .push(Proposal::Acknowledge(member, Acknowledge { ends_session: self.rng.coin(), ..ack_op }));
             }
             48..87 => {
                 let Some(at) = self.rng.index(self.proposals.len()) else { return };
@@ -109,25 +110,25 @@ impl World {
     /// The member does not know that a lock has expired.
     fn acknowledge(&mut self, member: &'static str, group: usize) {
         let mut acks = Vec::<Ack>::new();
-        let mut verdict = Accept;
+        let mut ack_type = Accept;
         for ((_, offset), fate) in self.fates.range((group, 0)..(group, i64::MAX)) {
             if self.rng.below(3) == 0 {
-                verdict = *self.rng.pick(&[Accept, Accept, Release, Reject, Renew]).unwrap();
+                ack_type = *self.rng.pick(&[Accept, Accept, Release, Reject, Renew]).unwrap();
             }
             if fate.lock.is_some_and(|(holder, until)| holder == member && until + LOCK_MS / 2 > self.all.now_ms) {
-                match acks.last_mut().filter(|last| (last.offsets.end, last.verdict) == (*offset, verdict)) {
+                match acks.last_mut().filter(|last| (last.offsets.end, last.ack_type) == (*offset, ack_type)) {
                     Some(last) => last.offsets.end += 1,
-                    None => acks.push(Ack { offsets: *offset..offset + 1, verdict }),
+                    None => acks.push(Ack { offsets: *offset..offset + 1, ack_type }),
                 }
             }
         }
-        self.proposals.push(Proposal::Settle(member, self.all.settlement(member, group, acks, Copies::new())));
+        self.proposals.push(Proposal::Acknowledge(member, self.all.partition_acks(member, group, acks, Copies::new())));
     }
 
     fn apply(&mut self, proposal: Proposal) {
         match proposal {
             Proposal::Acquire(member, offer) => self.acquire(member, &offer),
-            Proposal::Settle(member, settle) => self.settle(member, &settle),
+            Proposal::Acknowledge(member, ack_op) => self.apply_acks(member, &ack_op),
         }
     }
 
@@ -143,28 +144,28 @@ impl World {
         }
     }
 
-    fn settle(&mut self, member: &'static str, settle: &Settle) {
-        let Settlement { partition: (_, index), acks, .. } = &settle.settlements[0];
-        let (group, now_ms, result) = (*index as usize, self.all.now_ms, self.all.log(settle.clone()));
+    fn apply_acks(&mut self, member: &'static str, ack_op: &Acknowledge) {
+        let PartitionAcks { partition: (_, index), acks, .. } = &ack_op.acknowledgements[0];
+        let (group, now_ms, result) = (*index as usize, self.all.now_ms, self.all.log(ack_op.clone()));
         let holds = |fate: &Fate| fate.lock.is_some_and(|(holder, until)| holder == member && until > now_ms);
-        let each = || acks.iter().flat_map(|ack| ack.offsets.clone().map(|offset| (offset, ack.verdict)));
+        let each = || acks.iter().flat_map(|ack| ack.offsets.clone().map(|offset| (offset, ack.ack_type)));
         let is_valid = each().all(|(offset, _)| holds(&self.fates[&(group, offset)]));
         assert_eq!(result != Err(ErrorCode::INVALID_RECORD_STATE), is_valid);
-        for (offset, verdict) in each().filter(|_| is_valid) {
+        for (offset, ack_type) in each().filter(|_| is_valid) {
             let fate = self.fates.get_mut(&(group, offset)).unwrap();
-            let fails = verdict == Reject || (verdict == Release && fate.deliveries == settle.rules.deliveries_max);
-            let is_left = |rest: &Rest| rest.acks.iter().any(|ack| ack.offsets.contains(&offset));
+            let fails = ack_type == Reject || (ack_type == Release && fate.deliveries == ack_op.rules.deliveries_max);
+            let is_left = |rest: &Remainder| rest.acks.iter().any(|ack| ack.offsets.contains(&offset));
             if !(fails && result.as_ref().map_or(true, is_left)) {
                 (fate.lock, fate.is_accepted) =
-                    ((verdict == Renew).then_some((member, now_ms + LOCK_MS)), verdict == Accept);
+                    ((ack_type == Renew).then_some((member, now_ms + LOCK_MS)), ack_type == Accept);
             }
         }
-        if settle.ends_session && acks.is_empty() {
+        if ack_op.ends_session && acks.is_empty() {
             let fates = self.fates.range_mut((group, 0)..(group, i64::MAX)).map(|(_, fate)| fate);
             fates.filter(|fate| holds(fate)).for_each(|fate| fate.lock = None);
         }
         let rest = result.ok().filter(|rest| !rest.offsets.is_empty());
-        self.proposals.extend(rest.map(|rest| Proposal::Settle(member, self.all.next(settle, rest))));
+        self.proposals.extend(rest.map(|rest| Proposal::Acknowledge(member, self.all.next(ack_op, rest))));
     }
 
     /// One consumer accepts what is left.
@@ -173,14 +174,16 @@ impl World {
         self.all.set("dead", &[(Setting::TakesDeadLetters, "true")]);
         self.all.now_ms += LOCK_MS;
         for group in (0..3).cycle().take(3_000) {
-            if self.all.start_and_lag(group).unwrap().1 == 0 && self.all.outlook(group, 1, true).exhausted.is_empty() {
+            if self.all.start_and_lag(group).unwrap().1 == 0
+                && self.all.availability(group, 1, true).exhausted.is_empty()
+            {
                 continue;
             }
-            self.all.finish(self.all.settlement("last", group, Vec::new(), Copies::new())).unwrap();
+            self.all.finish(self.all.partition_acks("last", group, Vec::new(), Copies::new())).unwrap();
             self.all.offer(group, 100, true).inspect(|offer| self.acquire("last", offer));
             let held = self.fates.iter().filter(|(_, fate)| fate.lock.is_some_and(|(holder, _)| holder == "last"));
-            let acks = held.map(|((_, offset), _)| Ack { offsets: *offset..offset + 1, verdict: Accept }).collect();
-            self.settle("last", &self.all.settlement("last", group, acks, Copies::new()));
+            let acks = held.map(|((_, offset), _)| Ack { offsets: *offset..offset + 1, ack_type: Accept }).collect();
+            self.apply_acks("last", &self.all.partition_acks("last", group, acks, Copies::new()));
         }
         self.all.deliver_all();
     }
@@ -213,10 +216,10 @@ fn each_record_ends_accepted_or_as_one_dead_letter_under_faults() {
         (all.rules.deliveries_max, all.rules.window_max) = (rng.range(2, 4) as i16, rng.range(4, 40) as i32);
         let ratio = (Setting::MinCleanableDirtyRatio, "0");
         all.set("t", &[(Setting::CleanupPolicy, "compact,delete"), (Setting::SegmentBytes, "1"), ratio]);
-        let mut world = World { rng, all, fates: BTreeMap::new(), proposals: Vec::new(), open: Vec::new() };
-        (0..1_000).for_each(|_| world.step());
-        world.drain();
-        let counts = world.check();
+        let mut sim = Simulation { rng, all, fates: BTreeMap::new(), proposals: Vec::new(), open: Vec::new() };
+        (0..1_000).for_each(|_| sim.step());
+        sim.drain();
+        let counts = sim.check();
         assert!(counts.iter().all(|count| *count > 0), "{counts:?}");
     }
 }

@@ -258,7 +258,7 @@ fn a_restored_cluster_drops_no_local_copy_for_an_object_of_the_old_one() {
 type Entry = Box<dyn Fn(&mut Queue) -> Option<String>>;
 
 /// Two replicas of one log. The first has applied all of it.
-struct World {
+struct Simulation {
     rng: Rng,
     now_ms: u64,
     replicas: [Queue; 2],
@@ -284,7 +284,7 @@ enum Step {
     Clean(Box<Cleaner>),
 }
 
-impl World {
+impl Simulation {
     fn log(&mut self, entry: impl Fn(&mut Queue) -> Option<String> + 'static) -> Option<String> {
         let result = entry(&mut self.replicas[0]);
         self.replicas[0].check_invariants();
@@ -469,7 +469,7 @@ fn consumers_get_the_written_records_and_the_bucket_ends_equal_to_the_rows() {
     let replay = "cargo test --workspace --lib tier:: -- --include-ignored".into();
     let plan = triune_sim::Plan { first_seed: 0, seeds: 40, steps_max: 0, replay };
     let summary = plan.run(|seed| {
-        let mut world = World {
+        let mut sim = Simulation {
             rng: Rng::new(seed),
             now_ms: 10,
             replicas: [setup().0, setup().0],
@@ -481,11 +481,11 @@ fn consumers_get_the_written_records_and_the_bucket_ends_equal_to_the_rows() {
             steps: Vec::new(),
             counters: Counters::default(),
         };
-        world.replicas.iter_mut().for_each(|queue| reload(queue, &world.bucket));
-        world.log_op(&register("p/"));
-        world.alter(&[(RemoteStorageEnable, "true"), (LocalRetentionBytes, "1000")]);
-        (0..1_000).for_each(|_| world.act());
-        Ok::<_, String>(triune_sim::SeedRun { steps: 1_000, counters: world.judge(), ..Default::default() })
+        sim.replicas.iter_mut().for_each(|queue| reload(queue, &sim.bucket));
+        sim.log_op(&register("p/"));
+        sim.alter(&[(RemoteStorageEnable, "true"), (LocalRetentionBytes, "1000")]);
+        (0..1_000).for_each(|_| sim.act());
+        Ok::<_, String>(triune_sim::SeedRun { steps: 1_000, counters: sim.judge(), ..Default::default() })
     });
     assert!(summary.failure.is_none(), "{summary}");
     let seen =

@@ -26,6 +26,7 @@ use crate::messages::{
 };
 use crate::model::acl::PackedRules;
 use crate::model::command::slices;
+use crate::model::error::SCRIPT_DENIED;
 use crate::scripting::ServerCommand;
 use crate::scripting::runtime::{SOURCE_BYTES_MAX, Sources, sha1};
 use crate::store::txn::Scripts;
@@ -193,6 +194,10 @@ impl Clients {
                 return true;
             }
             _ => {
+                // A retry may be answered from its receipt.
+                if is_in_doubt && has_denied_script(reply) {
+                    conn.pending.denied = Some(AccessDenied::Unauthorized);
+                }
                 if let Some(report) = reply.report.as_deref() {
                     if !report.denied.is_empty() {
                         conn.pending.denied = Some(AccessDenied::Unauthorized);
@@ -300,6 +305,12 @@ impl KnownScripts {
             Continue(())
         });
     }
+}
+
+/// Whether a script was denied a command. Commits and receipts record only the replies of scripts, and no report.
+pub(super) fn has_denied_script(reply: &Reply) -> bool {
+    let mut errors = (0..reply.ends.len()).filter_map(|index| reply.part(index)?.strip_prefix(b"-"));
+    errors.any(|error| error.starts_with(SCRIPT_DENIED.as_bytes()))
 }
 
 /// The rules for the commands that a client's scripts call. `None` allows everything, so a client without a login

@@ -12,10 +12,10 @@ use crate::api::clients::calls::accepted;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::{AccessDenied, CommandKind, Progress, Sent, Stop};
 use crate::api::clients::route::group_of_keys;
+use crate::api::clients::scripts::has_denied_script;
 use crate::leader::owner::Effect;
 use crate::messages::{CommitRequest, FIRST, Reply, Status};
 use crate::model::command::slices;
-use crate::model::error::SCRIPT_DENIED;
 use crate::model::partition::SlotMap;
 use crate::store::txn::{TxnError, Watched};
 use crate::{Batch, Class, Classes, Command, Protocol, encode_request};
@@ -75,12 +75,6 @@ impl Clients {
         self.router.effects.push(Effect::Commit(call, request));
         Err(Stop::Wait)
     }
-}
-
-/// Whether a script in a commit was denied a command. The log records only the replies of such scripts, and no report.
-fn has_denied_script(reply: &Reply) -> bool {
-    let mut errors = (0..reply.ends.len()).filter_map(|index| reply.part(index)?.strip_prefix(b"-"));
-    errors.any(|error| error.starts_with(SCRIPT_DENIED.as_bytes()))
 }
 
 /// Returns the argument if the command is `TXN.TRACE`.

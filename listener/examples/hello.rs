@@ -1,4 +1,4 @@
-//! A protocol of your own on a member: it greets each client and hangs up.
+//! A protocol of your own on a member: it greets each client and closes the connection.
 //!
 //! ```text
 //! cargo run -p triune-listener --features examples --example hello

@@ -2,7 +2,7 @@
 //!
 //! A store's crate gets an [`Acceptor`] from [`Listeners::bind`](crate::Listeners::bind), and passes it a handler.
 //!
-//! 1. A connection over the limits (`connections.rs`) is closed at once, unless it can *replace* one that has not
+//! 1. A connection over the limits (`connections.rs`) is closed immediately, unless it can replace one that has not
 //!    logged in. The replaced one is then closed.
 //! 2. No connection is accepted after the stop signal.
 //! 3. The TLS handshake runs in the connection's own task, so a stalled client does not delay others.
@@ -43,7 +43,7 @@ pub struct Connection {
     socket: TcpStream,
     client: Client,
     tls: Option<Arc<PortTls>>,
-    /// Fires if a newer connection takes this one's place before it has logged in.
+    /// Fires if a newer connection replaces this one before it has logged in.
     replaced: AbortRegistration,
 }
 
@@ -63,8 +63,8 @@ impl Connection {
             if let Some(name) = stream.peer_certificate().and_then(|certificate| common_name(certificate)) {
                 client.user = User::Certificate(name.into());
             }
-            // Inside this scope, the member can check that the socket is still open before it sends a delayed write.
-            // So the write of a client that has hung up does not take effect after its retry elsewhere.
+            // Inside this scope, the member can check that the socket is still open before it sends a delayed write. So
+            // the write of a client that has disconnected does not take effect after its retry elsewhere.
             let (stream, disconnect) = ClientStream::new(stream);
             disconnect.scope(async { handle(stream, client).await }).await;
         };
@@ -73,7 +73,7 @@ impl Connection {
 }
 
 impl Acceptor {
-    /// Takes over a bound port. The health checks learn through `pulse` whether it serves.
+    /// Wraps a bound port. The health checks learn through `pulse` whether it serves.
     #[must_use]
     pub fn new(listener: TcpListener, limit: ConnectionLimit, tls: Option<Arc<PortTls>>, pulse: Pulse) -> Self {
         Self { listener, limit, tls, pulse, renew_at: Instant::now(), warned_at: None }
@@ -145,7 +145,7 @@ impl Acceptor {
         }
     }
 
-    /// Returns `None` if the connection was refused for lack of room.
+    /// Returns `None` if the connection was rejected because of a limit.
     async fn try_accept(&self) -> io::Result<Option<Connection>> {
         let (stream, remote) = self.listener.accept().await?;
         let Some((slot, replaced)) = self.limit.admit(remote.ip()) else {
@@ -158,7 +158,7 @@ impl Acceptor {
         };
         let _best_effort = stream.set_nodelay(true);
         // Without keepalives, a client whose host has vanished would count against the limit forever. If it waits in
-        // Redis's `BLPOP`, it would also take an element that nobody receives.
+        // Redis's `BLPOP`, it would also take an element that is then lost.
         let _best_effort = SockRef::from(&stream).set_tcp_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE_AFTER));
         let client = Client { user: User::Anonymous, remote, local: stream.local_addr()?, slot };
         Ok(Some(Connection { socket: stream, client, tls: self.tls.clone(), replaced }))

@@ -31,7 +31,7 @@ impl Endpoint {
     /// Tries each address of the host. `timeout` also limits each later read and write.
     ///
     /// # Errors
-    /// If no address answers, or the TLS handshake fails.
+    /// If no address responds, or the TLS handshake fails.
     pub fn connect(&self, timeout: Duration) -> io::Result<Stream> {
         let mut socket = Err(io::ErrorKind::AddrNotAvailable.into());
         for resolved in self.addr.to_socket_addrs()? {
@@ -47,7 +47,7 @@ impl Endpoint {
 
         let Some(config) = self.tls.clone() else { return Ok(Stream { socket, session: None }) };
         let mut session = ClientConnection::new(config, server_name(&self.addr)?).map_err(io::Error::other)?;
-        // A Redis port without TLS never answers a handshake, so do not wait for the whole of a long `timeout`.
+        // A Redis port without TLS never responds to a handshake, so do not wait for the whole of a long `timeout`.
         socket.set_read_timeout(Some(timeout.min(HANDSHAKE_TIMEOUT)))?;
         session.complete_io(&mut socket).map_err(|error| match error.kind() {
             io::ErrorKind::WouldBlock => handshake_failed(io::ErrorKind::TimedOut.into()),
@@ -59,7 +59,7 @@ impl Endpoint {
 }
 
 impl Stream {
-    /// Changes the time limit of reads. A read that waits longer fails with `WouldBlock`, and can be repeated.
+    /// Changes the time limit of reads. A read that waits longer fails with `WouldBlock`, and can be retried.
     ///
     /// # Errors
     /// If `timeout` is zero.

@@ -1,4 +1,4 @@
-//! Who is at the other end of a connection. Commands see this instead of the socket.
+//! The identity of a connection's client. Commands see this instead of the socket.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,8 +16,8 @@ pub struct Client {
     pub remote: SocketAddr,
     /// The address that the client connected to.
     pub local: SocketAddr,
-    /// The connection's entry in the limits on connections. Report a login to it: until then, a full port may close the
-    /// connection to make room for a new one.
+    /// The connection's slot under the connection limits. Report a login to it: until then, a full port may close the
+    /// connection to admit a new one.
     pub slot: ConnectionSlot,
 }
 

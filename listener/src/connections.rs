@@ -1,16 +1,16 @@
 //! Decides which client connections a member keeps. All its client ports share one table, because they share the open
 //! files of the process.
 //!
-//! A connection is *anonymous* until it has logged in or, without authentication, until it has sent a request.
+//! A connection is anonymous until it has logged in or, without authentication, until it has sent a request.
 //!
 //! 1. All ports together stay within the open files that the member does not need for storage and peers.
 //! 2. A port, and an address on a port, may hold at most [`SHARE`] times what is still free.
-//! 3. Without room, a new connection replaces the oldest anonymous one of the address that has most of them.
+//! 3. At the limit, a new connection replaces the oldest anonymous one of the address that has most of them.
 //! 4. A connection that has logged in is never replaced.
 //!
-//! Rule 2 refuses the greediest client first: with `SHARE` at 10, one address can take about ten elevenths of the room.
-//! A *port* here is one `ConnectionLimit`, which may cover several sockets. The `Acceptor` calls `admit` for each new
-//! connection, and the protocol calls `ConnectionSlot::log_in`.
+//! Rule 2 rejects the greediest client first: with `SHARE` at 10, one address can take about ten elevenths of the
+//! capacity. A port here is one `ConnectionLimit`, which may cover several sockets. The `Acceptor` calls `admit` for
+//! each new connection, and the protocol calls `ConnectionSlot::log_in`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::net::IpAddr;
@@ -37,7 +37,7 @@ pub struct ConnectionLimit {
     rejected: Arc<AtomicU64>,
 }
 
-/// A connection's entry in the table, which ends with the last clone. The default has no entry.
+/// A connection's entry in the table, which is released with the last clone. The default has no entry.
 #[derive(Debug, Clone, Default)]
 pub struct ConnectionSlot(Option<Arc<Entry>>);
 
@@ -103,12 +103,12 @@ impl ConnectionLimit {
         self.connections.0.lock().port(self.port).open as u64
     }
 
-    /// Counts the connections that were refused for lack of room.
+    /// Counts the connections that were rejected because of a limit.
     pub fn rejected(&self) -> u64 {
         self.rejected.load(Ordering::Relaxed)
     }
 
-    /// Returns the connection's place and the signal that it is replaced, or `None` if it must be refused.
+    /// Returns the connection's slot and the signal that it is replaced, or `None` if it must be rejected.
     pub(crate) fn admit(&self, from: IpAddr) -> Option<(ConnectionSlot, AbortRegistration)> {
         let origin = Origin { port: self.port, network: network(from) };
         let mut table = self.connections.0.lock();
@@ -129,7 +129,7 @@ impl ConnectionLimit {
 }
 
 impl ConnectionSlot {
-    /// Whether [`Self::log_in`] was called. True for the default place, which has no entry and cannot be replaced.
+    /// Whether [`Self::log_in`] was called. True for the default slot, which has no entry and cannot be replaced.
     pub fn has_logged_in(&self) -> bool {
         self.0.as_ref().is_none_or(|entry| entry.has_logged_in.load(Ordering::Relaxed))
     }
@@ -154,7 +154,7 @@ impl Drop for Entry {
         // An anonymous connection is missing from the table only if `ensure_capacity` has replaced it.
         let was_replaced = !*self.has_logged_in.get_mut() && table.take_anonymous(self.origin, self.number).is_none();
         if was_replaced {
-            // Its place has already gone to its successor.
+            // Its slot has already gone to its successor.
             table.closing -= 1;
         } else {
             table.uncount(self.origin);
@@ -163,8 +163,7 @@ impl Drop for Entry {
 }
 
 impl Table {
-    /// Returns whether `origin` may open one more connection. If there is no room, it tries to replace an anonymous
-    /// one.
+    /// Returns whether `origin` may open one more connection. At the limit, it tries to replace an anonymous one.
     fn ensure_capacity(&mut self, origin: Origin) -> bool {
         let port = *self.port(origin.port);
         let free_on_port = port.max - port.open;
@@ -176,13 +175,13 @@ impl Table {
             return true;
         }
 
-        // Closing a connection of another port frees a file, but no place under this port's limit. So it helps only if
+        // Closing a connection of another port frees a file, but no slot under this port's limit. So it helps only if
         // files are the scarcer of the two.
         let helps = |other: &Origin| other.port == origin.port || free_files < free_on_port;
         let candidates = self.anonymous.iter().filter(|(other, _)| helps(other));
         let Some((&victim, theirs)) = candidates.max_by_key(|(_, theirs)| theirs.len()) else { return false };
         let logged_in = own - self.anonymous.get(&origin).map_or(0, BTreeMap::len);
-        // Refuse the origin if its logged-in connections alone fill its share, even with all the victim's anonymous
+        // Reject the origin if its logged-in connections alone fill its share, even with all the victim's anonymous
         // ones counted as free. Otherwise a client could exceed its share by replacing others while they log in.
         let has_its_share = logged_in / SHARE >= free + theirs.len();
         if has_its_share || self.closing >= CLOSING_MAX {
@@ -224,7 +223,8 @@ impl Table {
     }
 }
 
-/// The most replaced connections that may wait to be closed. They no longer count, but still have their files open.
+/// The maximum number of replaced connections that may wait to be closed. They no longer count, but still have their
+/// files open.
 const CLOSING_MAX: usize = 32;
 
 #[cfg(test)]
@@ -235,7 +235,7 @@ mod tests {
         [127, 0, 0, n].into()
     }
 
-    /// Logs in until a connection is refused.
+    /// Logs in until a connection is rejected.
     fn fill(limit: &ConnectionLimit, from: IpAddr) -> Vec<ConnectionSlot> {
         std::iter::from_fn(|| limit.admit(from)).map(|(slot, _)| slot).inspect(ConnectionSlot::log_in).collect()
     }

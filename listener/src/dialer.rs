@@ -23,7 +23,7 @@ pub struct TlsRequired {
 }
 
 impl Dialer {
-    /// Makes a dialer for `endpoint`, which is `host:port` or a URL. Without `tls`, connections are plain.
+    /// Creates a dialer for `endpoint`, which is `host:port` or a URL. Without `tls`, connections are plain.
     ///
     /// # Errors
     /// If the URL needs TLS, and there is none.
@@ -40,7 +40,7 @@ impl Dialer {
         Ok(Self { addr: addr.trim_end_matches('/').to_owned(), tls })
     }
 
-    /// Makes the TLS handshake ask for HTTP/1.
+    /// Makes the TLS handshake request HTTP/1.
     #[must_use]
     pub fn for_http1(mut self) -> Self {
         if let Some(config) = &mut self.tls {

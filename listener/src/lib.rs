@@ -7,8 +7,8 @@
 //! ```text
 //! socket ─ limits of the port and the member ─ TLS handshake ─ your protocol ─ login ─ calls to the member
 //! ```
-//! 1. No client can take the connections, or the time for checking passwords, that others need.
-//! 2. A connection that has not logged in gives way to a new one. One that has is never closed to make room.
+//! 1. No client can exhaust the connections, or the time for checking passwords, that others need.
+//! 2. A connection that has not logged in can be closed to admit a new one. One that has logged in cannot.
 //! 3. Users and roles are the same on all ports, because the member replicates them.
 
 mod accept;

@@ -1,6 +1,6 @@
 //! The client ports of one member, and what they share: logins, certificates, the limit on connections, and metrics.
 //!
-//! A program makes one [`Listeners`] for its member. Each store's crate then binds its ports through it.
+//! An application creates one [`Listeners`] for its member. Each store's crate then binds its ports through it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,11 +28,12 @@ pub struct Settings {
     pub auth: AuthSettings,
     /// The TLS certificates. They are reloaded when their files change.
     pub certificates: Arc<Certificates>,
-    /// The most connections on all ports together. Keep it well below the limit on open files. Default 500.
+    /// The maximum number of connections on all ports together. Keep it well below the limit on open files.
+    /// Default 500.
     pub connections_max: usize,
-    /// The time from which a request is kept as slow. Default 100 ms.
+    /// The latency threshold of the slow request log. Default 100 ms.
     pub slow_after: Duration,
-    /// Where traced requests wait for the program's exporter. By default, none is traced.
+    /// Where traced requests wait for the application's exporter. By default, none is traced.
     pub traces: Option<Traces>,
 }
 
@@ -93,7 +94,7 @@ impl Listeners {
         Self { logins, connections, collectors, requests, certificates }
     }
 
-    /// Returns the way to check passwords and rights.
+    /// Returns the service that checks passwords and permissions.
     pub const fn logins(&self) -> &Logins {
         &self.logins
     }
@@ -118,7 +119,7 @@ impl Listeners {
         if matches!(self.certificates.for_peers(), Security::Plain) { "http" } else { "https" }
     }
 
-    /// Makes a limit on the connections of one or more ports, and reports its use under the name of `setting`.
+    /// Creates a limit on the connections of one or more ports, and reports its use under the name of `setting`.
     pub fn limit(&self, setting: Limit, protocol: Protocol) -> ConnectionLimit {
         let gauges = self.logins.member_client().gauges();
         let limit = self.fixed_limit(gauges.max(setting), protocol);
@@ -127,7 +128,7 @@ impl Listeners {
         limit
     }
 
-    /// Makes a limit on the connections of one or more ports, without a setting and a metric.
+    /// Creates a limit on the connections of one or more ports, without a setting and a metric.
     pub fn fixed_limit(&self, connections_max: usize, protocol: Protocol) -> ConnectionLimit {
         self.connections.limit(connections_max, protocol.rejection)
     }

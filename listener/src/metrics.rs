@@ -19,7 +19,7 @@ use triune_member::api::{Header, Status};
 /// A store or a port that has metrics.
 #[async_trait]
 pub trait Collector: Send + Sync {
-    /// Adds the metrics to a scrape. `member` is `None` while the member does not answer.
+    /// Adds the metrics to a scrape. `member` is `None` while the member does not respond.
     async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>);
 }
 
@@ -42,7 +42,7 @@ impl Collectors {
         self.0.lock().push(collector);
     }
 
-    /// Asks each collector in turn, and returns the page that they have filled.
+    /// Calls each collector in turn, and returns the page that they have filled.
     pub async fn collect(&self, member: Option<MemberStatus<'_>>) -> Page {
         // The copy releases the lock before the first await.
         let collectors = self.0.lock().clone();

@@ -36,7 +36,7 @@ pub enum ExchangeError {
 /// caller limits the time.
 ///
 /// # Errors
-/// If no response arrives, or its body has more than 1 MiB. A status other than 200 is no error.
+/// If no response arrives, or its body has more than 1 MiB. A status other than 200 is not an error.
 pub async fn exchange(
     request: Request<Bytes>,
     tls: Option<&Arc<ClientConfig>>,

@@ -14,14 +14,15 @@ pub struct Protocol {
 }
 
 impl Protocol {
-    /// Describes a protocol that sends nothing to a refused client, because an error can only answer a decoded request.
+    /// Describes a protocol that sends nothing to a rejected client, because an error can only answer a decoded
+    /// request.
     pub const fn binary(name: &'static str) -> Self {
         Self { name, alpn: &[], plain_reply: b"", rejection: b"" }
     }
 
     /// Describes HTTP, in the versions that `alpn` names.
     pub const fn http(name: &'static str, alpn: &'static [&'static str]) -> Self {
-        // The answer of Go's HTTP server.
+        // The response of Go's HTTP server.
         let plain_reply = b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
         Self { name, alpn, plain_reply, rejection: b"" }
     }

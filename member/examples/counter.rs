@@ -1,4 +1,4 @@
-//! The smallest store that implements `Engine` itself: a counter that survives its leader. `map.rs` is the short way.
+//! The smallest store that implements `Engine` itself: a counter that survives its leader. `map.rs` is simpler.
 //!
 //! ```text
 //! cargo run -p triune-member --example own-engine

@@ -46,7 +46,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     map.write(Set { key: "city".into(), value: Some("Oslo".into()) }).await??;
     leader.stop().await;
 
-    // The other two members elect a new leader. Either of them takes writes and reads.
+    // The other two members elect a new leader. Either of them accepts writes and reads.
     let (_, map) = &cluster.members[0];
     map.write(Set { key: "country".into(), value: Some("Norway".into()) }).await??;
     for (_, map) in &cluster.members {

@@ -1,10 +1,6 @@
 //! The interface between the pure member and the code that runs it.
 //!
-//! The member holds no channels. A call carries an id chosen by its API, and the reply carries the id back.
-//!
-//! An *API* is the front end of one client protocol. A *group* is one replicated log, and a *data group* has replicas
-//! on only some members. A group's *rows* are its state on disk, and a *flush* writes the changed ones. A member votes
-//! under its *disk* ID, a `NodeId`. A large entry is *paused* between the slices in which it is applied.
+//! The member holds no channels. A call carries an ID chosen by its API, and the reply carries the ID back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,11 +31,11 @@ use crate::users::Principal;
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Request {
-    /// Answered once by [`Output::Reply`].
+    /// Gets exactly one [`Output::Reply`].
     Call { id: RequestId, wait: WaitPolicy, call: Call },
     /// The client no longer waits for this call. A write may still take effect.
     Cancel(RequestId),
-    /// Answers [`Output::Resend`] with the writes whose clients still wait.
+    /// The response to [`Output::Resend`] with the writes whose clients still wait.
     Resend(Resend),
     /// A one-way message to a store.
     Store { group: GroupId, input: Input },
@@ -47,47 +43,46 @@ pub enum Request {
     Resume { group: GroupId, input: Input },
     /// The last [`Output::Flush`] of this file is durable.
     Flushed(StoreFile),
-    /// The disk had no room for this flush, and each group's part was written whole or not at all.
+    /// The disk was too full for this flush. Each group's batch was written completely or not at all.
     FlushRejected(Flush),
     /// The size and the free space of the disk. Send it when they change.
     DiskSpace(DiskSpace),
     /// The memory of the process. Send it when it changes, and at least each second.
     Memory(MemoryUse),
-    /// Whether the disk lacks the room for a snapshot that this member needs. Send it when that changes.
+    /// Whether the disk is too full for a snapshot that this member needs. Send it when that changes.
     SnapshotRejected(bool),
-    /// A store file failed, and the member must stop. If it is `corrupt`, the disk id must be retired too.
+    /// A store file failed, and the member must stop. If it is `corrupt`, the disk ID must be retired too.
     StoreFailed { group: GroupId, corrupt: bool },
-    /// Answers [`Output::Snapshot`]. `state` accompanies [`SnapshotEvent::Installed`].
+    /// The response to [`Output::Snapshot`]. `state` accompanies [`SnapshotEvent::Installed`].
     Snapshot { group: GroupId, event: SnapshotEvent, state: Option<Box<StoredState>> },
-    /// A snapshot has replaced the group's rows, and there is no room for two states. The member frees the old one, and
-    /// the group's reads wait. [`SnapshotEvent::Installed`] must follow.
+    /// A snapshot has replaced the group's rows, and both states do not fit in memory. The member frees the old one,
+    /// and the group's reads wait. [`SnapshotEvent::Installed`] must follow.
     Unload(GroupId),
-    /// Answers [`Output::OpenGroup`].
+    /// The response to [`Output::OpenGroup`].
     GroupOpened { group: GroupId, state: Box<StoredState> },
-    /// Answers [`Output::DeleteGroup`].
+    /// The response to [`Output::DeleteGroup`].
     GroupDeleted(GroupId),
-    /// The member has caught up in group 0 after its start, and has yet to in these groups.
+    /// The member has caught up in group 0 after its start, and is still catching up in these groups.
     CatchingUp(BTreeSet<GroupId>),
     /// The member has caught up in one of the groups of `CatchingUp`.
     CaughtUp(GroupId),
-    /// The system clock showed `ms` since 1970 when the monotonic clock showed `at`. Send it about once a second.
+    /// The system clock read `ms`, as Unix time, when the monotonic clock read `at`. Send it about once a second.
     WallClock { ms: u64, at: Nanos },
     /// Transfers the leadership of the group to any other voter, if this member has it. The only voter begins a new term.
     Resign(GroupId),
-    /// Asks for an [`Output::Lease`] on the group, if this member leads it. It also keeps an idle group awake.
+    /// Requests an [`Output::Lease`] on the group, if this member leads it. It also keeps an idle group from quiescing.
     Lease { group: GroupId, need: LeaseNeed },
-    /// Answers [`Output::HandOver`]. Without a member to go `to`, the transfer fails.
+    /// The response to [`Output::HandOver`]. If `to` is `None`, the transfer fails.
     HandedOver { group: GroupId, epoch: u64, to: Option<NodeId> },
-    /// Brings the next flush forward, because somebody waits until what is applied is in the state files. It gets no
-    /// answer.
+    /// Expedites the next flush, because a caller needs the applied changes in the state files. It has no response.
     Flush,
-    /// The archive has each group's log up to its index. With [`ArchiveMode::Required`](crate::cut::ArchiveMode), writes are
-    /// taken until the monotonic clock shows `writable_until`.
+    /// The archive has each group's log up to its index. With [`ArchiveMode::Required`](crate::cut::ArchiveMode),
+    /// writes are accepted until the monotonic clock reaches `writable_until`.
     Archived { indexes: BTreeMap<GroupId, u64>, writable_until: Nanos },
-    /// Another cluster takes over. Each group that this member leads logs that, and refuses all clients from then on.
-    /// Repeat it, because leaders change.
+    /// Another cluster takes over. Each group that this member leads logs that, and rejects all clients from then on.
+    /// Resend it periodically, because leaders change.
     Fence,
-    /// Begins a shutdown: the member transfers its leaderships and refuses new calls.
+    /// Begins a shutdown: the member transfers its leaderships and rejects new calls.
     Drain,
 }
 
@@ -123,29 +118,29 @@ impl Consistency {
     }
 }
 
-/// Something that a client wants from a store or from the cluster. `member` is always an etcd member id.
+/// A client's request to a store or to the cluster. `member` is always an etcd member ID.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Call {
-    /// One log entry. It is applied at most once, and answered when this member applies it.
+    /// One log entry. It is applied at most once, and completes when this member applies it.
     Write { group: GroupId, ops: Ops },
-    /// Like `Write`, but applied only after `previous`, a write to the same group that still waits for its answer. An
+    /// Like `Write`, but applied only after `previous`, a write to the same group that still waits for its response. An
     /// election or a lost message cannot reorder the two.
     ///
-    /// If `previous` is not applied, or its outcome is unknown, this call fails with the same refusal. It fails with
-    /// [`RequestError::Busy`] if `previous` has been answered, or is followed by another call already.
+    /// If `previous` is not applied, or its outcome is unknown, this call fails with the same rejection. It fails with
+    /// [`RequestError::Busy`] if `previous` has completed, or is followed by another call already.
     WriteAfter { previous: RequestId, group: GroupId, ops: Ops },
-    /// Answered from this member's state.
+    /// Served from this member's state.
     Read { group: GroupId, query: Query, consistency: Consistency },
-    /// Answered by the group's leader.
+    /// Served by the group's leader.
     Ask { group: GroupId, request: LeaderRequest },
-    /// Like `call`, but a write or read is refused unless `principal` has the rights. Outside group 0, the rights are
-    /// those that this member knows when the call arrives. For any other call, the API must check them.
+    /// Like `call`, but a write or read is rejected unless `principal` has the permissions. Outside group 0, the
+    /// permissions are those that this member knows when the call arrives. For any other call, the API must check them.
     By { principal: Principal, call: Box<Self> },
     /// Raises, clears or lists alarms. Member 0 selects all members, and `None` all kinds.
     Alarm { action: AlarmAction, member: u64, alarm: Option<AlarmKind> },
-    /// Returns this member's [`Status`]. It is answered locally, even during a shutdown.
+    /// Returns this member's [`Status`]. It is served locally, even during a shutdown.
     Status,
     /// Returns the digest of group 0 on this member.
     Digest,
@@ -153,7 +148,7 @@ pub enum Call {
     MoveLeader(u64),
     /// Returns the member table.
     MemberList(Consistency),
-    /// A linearizable read of nothing. It succeeds if the cluster serves.
+    /// An empty linearizable read. It succeeds if the cluster is available.
     Health,
     /// Like `Health`, in any group. It succeeds once this replica has applied all that was committed before.
     CatchUp(GroupId),
@@ -161,43 +156,43 @@ pub enum Call {
     Defragment,
     /// Lists the groups that have a replica here, as those replicas see them.
     Groups,
-    /// Lists all groups with their voters and their moves. It is answered locally.
+    /// Lists all groups with their voters and their moves. It is served locally.
     Placement,
-    /// Adds data groups until the cluster has this many. They are spread over the members that run.
+    /// Adds data groups until the cluster has this many. They are spread over the running members.
     AddDataGroups { total: u32 },
     /// Begins to move a group to these disks; the first should lead. Unless it is paused, the planner may undo that.
     MoveGroup { group: GroupId, target: Vec<NodeId> },
-    /// Continues a data group whose majority is lost for good from its surviving replica. Unless `allow_empty`, it is
-    /// refused with [`RequestError::Invalid`] if no voter is left. If several replicas are, `from` must name the disk of
-    /// one. Make a linearizable read first.
+    /// Recovers a data group from its surviving replica after a permanent loss of quorum. Unless `allow_empty`, it is
+    /// rejected with [`RequestError::Invalid`] if no voter is left. If several replicas are, `from` must name the disk
+    /// of one. Make a linearizable read first.
     RecoverGroup { group: GroupId, from: Option<NodeId>, allow_empty: bool },
     /// Sets how fast groups move.
     SetThrottle(Throttle),
-    /// Takes a [cut](crate::cut), unless the logs end exactly at these indexes. Only the leader of group 0 accepts it, one
-    /// at a time. It fails while a group has no leader, and can be repeated.
+    /// Takes a [cut](crate::cut), unless the logs end exactly at these indexes. Only the leader of group 0 accepts it,
+    /// one at a time. It fails while a group has no leader, and can be retried.
     Cut { unless_at: BTreeMap<GroupId, u64> },
-    /// Sends a command without effect through a group's log.
+    /// Appends a no-op to a group's log.
     Probe { group: u32 },
-    /// Raises the cluster version to the newest that any member understands. Refused with [`RequestError::Invalid`] while a
-    /// member is older or unreachable. It goes by this member's table, so make a linearizable read first.
+    /// Raises the cluster version to the newest that any member understands. Rejected with [`RequestError::Invalid`]
+    /// while a member is older or unreachable. It uses this member's table, so make a linearizable read first.
     RaiseVersion,
-    /// Registers a blank disk in place of a member's lost one. The leader then adds it as a learner, and swaps it for
+    /// Registers an empty disk in place of a member's lost one. The leader then adds it as a learner, and swaps it for
     /// the old voter when it has caught up.
     Replace { name: String, disk: NodeId, peer_addr: String },
     /// Adds a member that has not started. It is promoted when it has caught up, unless it is to stay a `learner`. If
     /// `name` is empty, the process that joins supplies it. With data groups, the planner chooses the voters among all
-    /// members, and `learner` is refused.
+    /// members, and `learner` is rejected.
     MemberAdd { peer_addr: String, name: String, learner: bool },
-    /// Answered when the configuration without the member is applied. Its groups move away first, and that goes on after
-    /// the call has timed out. Refused with [`RequestError::Invalid`] if the other members cannot take them.
+    /// Completes when the configuration without the member is applied. Its groups move away first, and that continues
+    /// after the call has timed out. Rejected with [`RequestError::Invalid`] if the other members cannot take them.
     MemberRemove { member: u64 },
-    /// Cancels a removal that has not ended.
+    /// Cancels a pending removal.
     MemberKeep { member: u64 },
-    /// Answered when the learner votes. Refused while it lags.
+    /// Completes when the learner has become a voter. Rejected while it lags.
     MemberPromote { member: u64 },
     /// Changes a member's peer address until its next start.
     MemberUpdate { member: u64, peer_addr: String },
-    /// Binds a process to the added member with this peer address, or else with this name. It may be repeated.
+    /// Binds a process to the added member with this peer address, or else with this name. It is idempotent.
     Join { name: String, disk: NodeId, peer_addr: String },
 }
 
@@ -213,7 +208,7 @@ impl Call {
         Self::Write { group: FIRST_GROUP, ops: Ops::All(ops) }
     }
 
-    /// Makes a linearizable read of one store.
+    /// Performs a linearizable read of one store.
     pub fn read<E: Engine>(query: E::Query) -> Self {
         Self::read_with::<E>(query, Consistency::Linearizable)
     }
@@ -228,12 +223,12 @@ impl Call {
         Self::Read { group: FIRST_GROUP, query: Query::new::<E>(query), consistency }
     }
 
-    /// Asks the leader.
+    /// Sends a request to the leader.
     pub fn ask<E: LeaderState>(request: &E::Request) -> Self {
         Self::Ask { group: FIRST_GROUP, request: LeaderRequest::new::<E>(request) }
     }
 
-    /// Directs a write, a read or a question to another group.
+    /// Directs a write, a read or a leader request to another group.
     #[must_use]
     pub const fn in_group(mut self, other: GroupId) -> Self {
         if let Self::Write { group, .. }
@@ -246,7 +241,7 @@ impl Call {
         self
     }
 
-    /// Makes the member check the rights of `principal`. See [`Call::By`].
+    /// Makes the member check the permissions of `principal`. See [`Call::By`].
     #[must_use]
     pub fn by(self, principal: Principal) -> Self {
         Self::By { principal, call: Box::new(self) }
@@ -267,9 +262,9 @@ pub enum AlarmAction {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Output {
-    /// Answers a [`Request::Call`].
+    /// The response to a [`Request::Call`].
     Reply { id: RequestId, header: Header, result: Result<Reply, RequestError>, timeline: Timeline },
-    /// Remove the writes whose clients have gone, and send the rest back as [`Request::Resend`].
+    /// Remove the writes whose clients have disconnected, and send the rest back as [`Request::Resend`].
     Resend(Resend),
     /// A one-way message from a store.
     Store { group: GroupId, header: Header, event: Event },
@@ -286,30 +281,32 @@ pub enum Output {
     DeleteGroup(GroupId),
     /// The placement table has changed.
     Placement(Arc<Placement>),
-    /// This member begins or ceases to serve a data group. Its writes and reads get [`RequestError::NotHosted`] otherwise.
+    /// This member starts or stops serving a data group. Its writes and reads get [`RequestError::NotHosted`]
+    /// otherwise.
     Hosting { group: GroupId, is_hosted: bool },
-    /// Another member has said that it leads this data group, or no longer says so.
+    /// Gossip reports a new leader of this data group, or the last report has expired.
     Leader { group: GroupId, leader: Option<NodeId> },
-    /// The data groups whose leaders refuse the writes that need [`Space::Spare`](crate::store::Space::Spare).
+    /// The data groups whose leaders reject the writes that need [`Space::Spare`](crate::store::Space::Spare).
     ShortOfSpace(BTreeSet<GroupId>),
-    /// This member begins or ceases to be [short of memory](crate::memory). Data outside the log must not grow meanwhile.
+    /// This member has become, or is no longer, [short of memory](crate::memory). Data outside the log must not grow
+    /// meanwhile.
     ShortOfMemory(bool),
     /// The role of the local replica, the leader or the epoch has changed.
     Role { group: GroupId, role: Role, leader: Option<NodeId>, epoch: u64 },
     /// This member has stopped following the group's log, or follows it again. It stops if its storage fails, or if it
-    /// is cut off or applies nothing for longer than an election takes. End everything that waits for a change then, so
-    /// that clients go to another member. A replica starts as one that follows.
+    /// is cut off or applies nothing for longer than an election takes. Cancel everything that waits for a change then,
+    /// so that clients fail over to another member. A replica is initially following.
     Following { group: GroupId, is_following: bool },
     /// The new member table. The transport must reach all of [`MemberRecord::peers`].
     Members(Vec<MemberRecord>),
-    /// The members that drop behind for lack of disk space or memory, or because their disks hang. This one may be
+    /// The members that fall behind for lack of disk space or memory, or because their disks hang. This one may be
     /// among them. Send no clients to them.
     Stuck(Vec<NodeId>),
-    /// The members that are [`Condition::Slow`] or worse, possibly this one. Their clients are better off elsewhere.
+    /// The members that are [`Condition::Slow`] or worse, possibly this one. Clients should prefer other members.
     Slow(Vec<NodeId>),
     /// The peers that are shutting down, or wait for a snapshot to replace a corrupt state.
     OutOfService(Vec<NodeId>),
-    /// The progress of all replicas of `member`, which may be this one. It is repeated at least once a second.
+    /// The progress of all replicas of `member`, which may be this one. It is sent at least once a second.
     Replicas { member: NodeId, replicas: Vec<ReplicaProgress> },
     /// The link to this peer has closed.
     Disconnected(NodeId),
@@ -330,12 +327,12 @@ pub enum Output {
     Drained,
 }
 
-/// Writes that have waited, and could go to the leader now. Their clients may have given up meanwhile, and gone on at
-/// another member. Such a write must not overtake what its client did next.
+/// Delayed writes that could be sent to the leader now. A client may have timed out meanwhile and failed over to
+/// another member. Its old write must not take effect after its next one.
 #[derive(Clone, Debug)]
 pub struct Resend {
     pub(crate) group: GroupId,
-    /// The answer is void in any other epoch.
+    /// The response is invalid in any other epoch.
     pub(crate) epoch: Epoch,
     /// Each call with the sequence number of its command.
     pub(crate) calls: Vec<(RequestId, u64)>,

@@ -1,7 +1,8 @@
-//! Formation: how n members with empty directories become one cluster without a coordinator, and how a member with
-//! an empty directory discovers that its cluster already exists. The host saves identities and carries the messages.
+//! Cluster bootstrap: how n members with empty directories become one cluster without a coordinator, and how a member
+//! with an empty directory discovers that its cluster already exists. The host saves identities and carries the
+//! messages.
 //!
-//! An *announcement* is what a member has saved about itself. `L` is the list of all members' names and disk IDs.
+//! Members exchange [`Announcement`]s. `L` is the list of all members' names and disk IDs.
 //!
 //! ```text
 //! gathering ── has (name, disk) of all n ────────────► saves L = sorted (name, disk) ──► listed
@@ -15,15 +16,12 @@
 //! 3. A member votes only after all members have saved the same L, so one list cannot become two clusters.
 //!
 //! This is an n-of-n atomic commit with cooperative termination: "all listed" is the decision, and "formed" spreads it.
-//!
-//! A *disk ID* is a random number that names a data directory. The *identity* is the file in which a member saves it,
-//! together with its name, L and its cluster.
 
 use std::collections::BTreeMap;
 
 use triune_storage::{Identity, ListedMember};
 
-/// A member's saved identity, as exchanged during formation.
+/// A member's saved identity, as exchanged during bootstrap.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct Announcement {
     /// The sender's `--name`.
@@ -50,7 +48,7 @@ pub(crate) struct Announcement {
     /// The sender's `--groups`.
     #[prost(uint32, tag = "8")]
     pub(crate) groups: u32,
-    /// The ids of the sender's stores. Empty if unknown.
+    /// The IDs of the sender's stores. Empty if unknown.
     #[prost(uint32, repeated, tag = "9")]
     pub(crate) stores: Vec<u32>,
     /// From a formed member: the peer addresses of the members that were added and have not started.
@@ -65,7 +63,7 @@ impl Announcement {
     }
 }
 
-/// Why formation cannot continue. The member exits, and the message tells the operator what to do.
+/// Why bootstrap cannot continue. The member exits, and the message tells the operator what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub(crate) enum BootstrapError {
@@ -85,7 +83,7 @@ pub(crate) enum BootstrapError {
     #[error("member {peer} has --protocol {theirs}, but this member has {mine}; use the same value on all members")]
     ProtocolsDiffer { peer: String, theirs: String, mine: String },
     /// Add the same stores to all members.
-    #[error("member {peer} has other stores than this member; all members need the same")]
+    #[error("member {peer} has different stores than this member; all members need the same")]
     StoresDiffer { peer: String },
     /// Two processes run under this name.
     #[error("another process (disk {disk:x}) is also named {name}; give each member its own --name")]
@@ -99,13 +97,14 @@ pub(crate) enum NextAction {
     Save(Identity),
     /// Formed: the member may start.
     Formed(Identity),
-    /// The cluster was formed without this disk. Ask to join it, or to replace the disk that it knows under this name.
+    /// The cluster was formed without this disk. Request to join it, or to replace the disk that it knows under this
+    /// name.
     Join,
     /// Keep polling: the members with these names have not reached the current phase.
     Wait { missing: Vec<String> },
 }
 
-/// The formation of one member.
+/// One member's progress through the bootstrap protocol.
 #[derive(Clone, Debug)]
 pub(crate) struct BootstrapState {
     /// Invariant: durable.
@@ -128,7 +127,7 @@ impl BootstrapState {
     pub(crate) fn new(identity: Identity, names: impl IntoIterator<Item = String>) -> Self {
         let names: Vec<String> = names.into_iter().collect();
         assert!(names.contains(&identity.name), "a member forms a cluster it is listed in");
-        assert!(identity.disk != 0, "the disk ID is generated before formation");
+        assert!(identity.disk != 0, "the disk ID is generated before bootstrap");
         Self {
             identity,
             names,
@@ -229,7 +228,7 @@ impl BootstrapState {
         }
     }
 
-    /// Notes that the identity of the last [`NextAction::Save`] is durable.
+    /// Records that the identity of the last [`NextAction::Save`] is durable.
     pub(crate) fn saved(&mut self, identity: Identity) {
         assert_eq!(identity.disk, self.identity.disk, "a disk id never changes");
         if !self.identity.listed.is_empty() {
@@ -270,7 +269,7 @@ fn formed(identity: &Identity) -> Identity {
     Identity { cluster: cluster_id(&identity.listed), formed: true, ..identity.clone() }
 }
 
-/// The cluster's id: a hash of L. Never 0.
+/// The cluster's ID: a hash of L. Never 0.
 pub(crate) fn cluster_id(listed: &[ListedMember]) -> u64 {
     let members = listed.iter().flat_map(|m| [m.name.as_bytes().to_vec(), m.disk.to_le_bytes().to_vec()]);
     stable_hash(members).max(1)
@@ -347,7 +346,7 @@ pub(crate) struct Join {
     pub(crate) peer_addr: String,
 }
 
-/// The answer to a [`RequestFrame`].
+/// The response to a [`RequestFrame`].
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct ResponseFrame {
     /// `None` if the sender is a newer version with an unknown response.

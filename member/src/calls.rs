@@ -30,7 +30,7 @@ use crate::version::ClusterVersion;
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct TypedCall<T> {
-    /// The call as the member takes it.
+    /// The underlying call.
     pub call: Call,
     /// Extracts the response from the reply to `call`. It panics on the reply to another kind of call.
     pub response: fn(Reply) -> T,
@@ -70,7 +70,7 @@ macro_rules! unpack {
     };
 }
 
-/// Reads this member's status. It is answered locally, even during a shutdown.
+/// Reads this member's status. It is served locally, even during a shutdown.
 pub fn status() -> TypedCall<Box<Status>> {
     TypedCall { call: Call::Status, response: |reply| unpack!(reply, Reply::Status(status) => status) }
 }
@@ -118,7 +118,7 @@ pub fn remove_member(member: u64) -> TypedCall<Vec<MemberRecord>> {
     TypedCall { call: Call::MemberRemove { member }, response: member_list }
 }
 
-/// Makes a learner a voter, and lists the members. See [`Call::MemberPromote`].
+/// Promotes a learner, and lists the members. See [`Call::MemberPromote`].
 pub fn promote_member(member: u64) -> TypedCall<Vec<MemberRecord>> {
     TypedCall { call: Call::MemberPromote { member }, response: member_list }
 }
@@ -146,7 +146,7 @@ pub fn removed_ordinals() -> TypedCall<Vec<u32>> {
     }
 }
 
-/// Makes a linearizable read of the cluster version and the members.
+/// Performs a linearizable read of the cluster version and the members.
 pub fn versions() -> TypedCall<(ClusterVersion, Vec<MemberRecord>)> {
     TypedCall {
         call: Call::read::<SystemStore>(Query::Versions),

@@ -1,7 +1,8 @@
-//! A *cut*: one position in each group's log, which together were the ends of the logs at one instant.
+//! A consistent cut: the last index of each group's log at a single instant.
 //!
-//! The states at these positions are what a power failure of all members could have left. So they have each transaction
-//! across groups whole or in doubt, and of each client's writes a prefix. `machine/replicator/cut.rs` has the protocol.
+//! The states at these positions are what a power failure of all members could have left. So each cross-group
+//! transaction is complete or in doubt in them, and they contain a prefix of each client's writes.
+//! `machine/replicator/cut.rs` has the protocol.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use triune_transport::GroupId;
 use crate::time::Time;
 use crate::version::ClusterVersion;
 
-/// The answer to [`Call::Cut`](crate::api::Call::Cut).
+/// The response to [`Call::Cut`](crate::api::Call::Cut).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CutOutcome {
     /// At this time, every log still ended where the caller had last seen it.
@@ -44,7 +45,7 @@ pub struct CutPoint {
     /// The group's digest after that entry.
     #[prost(fixed64, tag = "3")]
     pub digest: u64,
-    /// Whether the group has refused all writes from some entry on, because another cluster takes over.
+    /// Whether the group is fenced: it rejects all writes, because another cluster is taking over.
     #[prost(bool, tag = "4")]
     pub is_fenced: bool,
     /// The disk of the leader, which has applied the log up to `index`.
@@ -61,14 +62,14 @@ pub struct CutPoint {
     pub(crate) recovered_at: u64,
 }
 
-/// What the members owe to an archive of their logs.
+/// How continuous archiving affects log retention and writes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ArchiveMode {
     /// There is no archive.
     #[default]
     Off,
-    /// Entries are kept until they are archived, as long as the log has room.
+    /// Entries are kept until they are archived, unless the log reaches its size limit.
     BestEffort,
-    /// Like `BestEffort`, and writes are refused while the archive is too far behind.
+    /// Like `BestEffort`, and writes are rejected while the archive is too far behind.
     Required,
 }

@@ -1,4 +1,4 @@
-//! The member's errors: why a call is refused, why a state cannot be read, and why the member stops.
+//! The member's errors: why a call is rejected, why a state cannot be read, and why the member stops.
 
 use triune_consensus::session::SessionRowError;
 use triune_storage::StoreError;
@@ -15,10 +15,10 @@ pub enum StateError {
     /// Restart the member if the cause is not corruption.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// A store cannot make sense of its rows, for this reason.
+    /// A store cannot decode its rows, for this reason.
     #[error("{0}")]
     Invalid(String),
-    #[error("a session row is damaged: {0}")]
+    #[error("a session row is corrupt: {0}")]
     Sessions(#[from] SessionRowError),
     #[error("cannot decode the row with key \"{}\"", key.escape_ascii())]
     Corrupt { key: Vec<u8> },
@@ -48,24 +48,24 @@ impl OlderFormat {
 }
 
 impl StateError {
-    /// Makes [`Self::Invalid`] from a store's own error and its causes.
+    /// Creates [`Self::Invalid`] from a store's own error and its causes.
     pub fn invalid(error: impl std::error::Error) -> Self {
         Self::Invalid(with_causes(&error))
     }
 }
 
-/// A data directory was created with other stores than this program has.
+/// A data directory was created with different stores than this binary has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the data directory was first started with {difference} stores than this program has. The stores of a cluster \
-     cannot change; use a program with the original ones, or an empty directory"
+    "the data directory was first started with {difference} stores than this binary has. The stores of a cluster \
+     cannot change; use a binary with the original ones, or an empty directory"
 )]
 pub struct StoresMismatch {
     difference: &'static str,
 }
 
 impl StoresMismatch {
-    /// Compares the store IDs that a directory has `recorded` with this program's `own`.
+    /// Compares the store IDs that a directory has `recorded` with this binary's `own`.
     pub(crate) fn check(recorded: &[u32], own: &[u32]) -> Result<(), Self> {
         if recorded == own {
             return Ok(());
@@ -75,7 +75,7 @@ impl StoresMismatch {
     }
 }
 
-/// An error of the embedding program's own code, which the member only passes on.
+/// An application error, which the member only propagates.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// Formats an error as `error: cause: cause`.
@@ -98,8 +98,8 @@ pub enum Fatal {
     /// The log may have lost a vote or an acknowledged entry. Move all data aside and rejoin with a new disk ID.
     #[error("the log of group {0} is inconsistent or has lost writes")]
     LogLost(GroupId),
-    /// The log is damaged, and the others have no quorum to repair it or to replace the disk. Keep the data.
-    #[error("the log of group {0} is damaged")]
+    /// The log is corrupt, and the others have no quorum to repair it or to replace the disk. Keep the data.
+    #[error("the log of group {0} is corrupt")]
     Faulty(GroupId),
     /// Restart with the cluster's number of groups.
     #[error("this cluster has {cluster} groups, not {mine}: start this member with --groups {cluster}")]
@@ -113,13 +113,13 @@ pub enum Fatal {
     /// Start a newer binary on the same data.
     #[error("the cluster has version {cluster}, but this binary understands only up to {mine}; upgrade this member")]
     TooOld { mine: ClusterVersion, cluster: ClusterVersion },
-    /// A standby was promoted. The data is intact, but the cluster must not serve beside its successor.
+    /// A standby was promoted. The data is intact, but the cluster must not serve alongside its successor.
     #[error(
         "a standby has taken over from this cluster. To go back, empty the data directory and start with --standby. To \
-        use this data in spite of that, run `triune recover --force-new-cluster`"
+        use this data anyway, run `triune recover --force-new-cluster`"
     )]
     Fenced,
-    /// Another disk took this member's place.
+    /// This member's disk was replaced.
     #[error("this member's disk was replaced; its directory cannot be reused")]
     Replaced,
     /// This member was removed, and its directory must never start again. Waiting and later calls get
@@ -150,10 +150,10 @@ pub enum RequestError {
     /// The request breaks a rule of its store. See [`RequestError::as_own`].
     #[error(transparent)]
     Own(Box<OwnError>),
-    /// The caller lacks a right, or a change of users or roles is not possible.
+    /// The caller lacks a permission, or a change of users or roles is not possible.
     #[error(transparent)]
     Auth(#[from] AuthError),
-    /// The caller lacks the right to do this, such as `write the key "a"`. Nothing was changed.
+    /// The caller lacks permission to do this, such as `write the key "a"`. Nothing was changed.
     ///
     /// etcd's clients compare the text, so its own calls report this like [`AuthError::PermissionDenied`].
     #[error("permission denied: the user may not {0}")]
@@ -167,7 +167,7 @@ pub enum RequestError {
     /// A later request of the same client may have been applied first, so this one was not. Retry if it still matters.
     #[error("the request was delayed, and a later one may have overtaken it")]
     Late,
-    /// Too many requests wait here; this one was never proposed. Try again later.
+    /// Too many requests wait here; this one was never proposed. Retry later.
     #[error("too many requests")]
     Busy,
     /// The store was not defragmented, for this reason. No data is lost; remove the cause and retry.
@@ -179,16 +179,16 @@ pub enum RequestError {
     /// A member that would apply this write is [short of memory](crate::memory). Nothing was changed; delete data and retry.
     #[error("a member is near its memory budget; delete data, or raise --memory-budget")]
     NoMemory,
-    /// The state is damaged; nothing is written until the alarm is cleared.
+    /// The state is corrupt; nothing is written until the alarm is cleared.
     #[error("corrupt")]
     Corrupt,
-    /// No answer came in time: the outcome is unknown.
+    /// The request timed out: the outcome is unknown.
     #[error("timed out: outcome unknown")]
     TimedOut,
-    /// The time ran out before the write could be sent to a leader. It has no effect, so a retry is safe.
+    /// The request timed out before the write could be sent to a leader. It has no effect, so a retry is safe.
     #[error("timed out waiting for a leader")]
     NeverProposed,
-    /// The entry reached this member inside a snapshot, or the member ends: the outcome is unknown.
+    /// The entry reached this member inside a snapshot, or the member is stopping: the outcome is unknown.
     #[error("outcome unknown")]
     Unknown,
     /// Split the request, or raise the limit.
@@ -204,12 +204,12 @@ pub enum RequestError {
     #[error("member not found")]
     MemberNotFound,
     /// The member's current or incoming disk is still in use. Stop its process and retry.
-    #[error("member {name} still runs under another disk id: stop it before its disk is replaced")]
+    #[error("member {name} is still running with another disk ID: stop it before its disk is replaced")]
     StillHere { name: String },
     /// Another replacement was committed first, and nothing was changed. Retry if this disk is still in use.
     #[error("the disk of member {name} was replaced concurrently; retry")]
     Overtaken { name: String },
-    /// A member with this id, name or disk already exists.
+    /// A member with this ID, name or disk already exists.
     #[error("the member already exists; choose another name, or remove it first")]
     MemberExists,
     /// Another member has this peer address.
@@ -227,7 +227,7 @@ pub enum RequestError {
     /// Only a learner can be promoted.
     #[error("can only promote a learner member")]
     NotLearner,
-    /// The learner has not started, or not caught up: ask again when it has.
+    /// The learner has not started, or not caught up: retry when it has.
     #[error("can only promote a learner member which is in sync with leader")]
     LearnerNotReady,
     /// The change would leave a cluster that cannot serve: too few members have started.
@@ -244,7 +244,7 @@ pub enum RequestError {
     /// The message is part of the join protocol: a member recognizes its removal by it, also across releases.
     #[error("this disk was removed from the cluster: start with an empty data directory")]
     DiskIsGone,
-    /// The member is shutting down, or was removed; this call was not carried out.
+    /// The member is shutting down, or was removed; this call was not executed.
     #[error("stopped")]
     Stopped,
     /// The member was removed while the call was in progress: the outcome is unknown.
@@ -259,7 +259,7 @@ pub enum RequestError {
     /// A store can never accept this request, or an operator must act first. Nothing was changed.
     #[error("{0}")]
     Invalid(Box<str>),
-    /// A store has reached one of its limits. Nothing was changed; retry when there is room.
+    /// A store has reached one of its limits. Nothing was changed; retry when usage has dropped.
     #[error("{0}")]
     Exhausted(Box<str>),
     /// The key addresses another store, and the request cannot be passed on to it.
@@ -279,7 +279,7 @@ pub enum AuthError {
     UserEmpty,
     #[error("authentication failed, invalid user ID or password")]
     Failed,
-    /// The login has expired or is void. Log in again.
+    /// The login has expired or is invalid. Log in again.
     #[error("invalid auth token")]
     InvalidToken,
     #[error("permission denied")]
@@ -313,15 +313,15 @@ pub enum AuthError {
     /// The member has not heard from a leader since it started, so its table may be old. Try another member.
     #[error("no leader")]
     NotReady,
-    /// A token of an OpenID Connect issuer was refused.
+    /// A token of an OpenID Connect issuer was rejected.
     #[error(transparent)]
     Token(#[from] TokenError),
 }
 
-/// Why a token of an OpenID Connect issuer was refused. No text has any part of the token. Unless a variant says
-/// otherwise, the client needs another token, or the member other settings.
+/// Why a token of an OpenID Connect issuer was rejected. No message contains any part of the token. Unless a variant
+/// says otherwise, the client needs another token, or the member other settings.
 ///
-/// A text says what was found and what is expected. It quotes a token only if its signature is valid.
+/// A message states what was found and what is expected. It quotes a token only if its signature is valid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the variants")]
@@ -332,14 +332,14 @@ pub enum TokenError {
     TooLarge,
     #[error("the token is not a well-formed JWT")]
     Malformed,
-    #[error("the token names no supported algorithm with a public key, or one that does not suit its key")]
+    #[error("the token names no supported algorithm with a public key, or one that does not match its key")]
     Algorithm,
     #[error("the token is signed with an unknown key")]
     UnknownKey,
-    /// Try again, or try another member.
+    /// Retry, or try another member.
     #[error("the member cannot load the issuer's keys; see its log")]
     KeysUnavailable,
-    #[error("the token's signature is wrong")]
+    #[error("the token's signature is invalid")]
     Signature,
     #[error("the token is from another issuer: {0}")]
     Issuer(Box<str>),
@@ -347,7 +347,7 @@ pub enum TokenError {
     Audience(Box<str>),
     #[error("the token is not a bearer token: {0}")]
     NotBearer(Box<str>),
-    #[error("the token has no time of expiry")]
+    #[error("the token has no expiration time")]
     NoExpiry,
     #[error("the token has expired")]
     Expired,
@@ -360,17 +360,17 @@ pub enum TokenError {
 }
 
 impl RequestError {
-    /// Whether a write that ended with this refusal may still take effect, or may have already.
+    /// Whether a write that ended with this rejection may still take effect, or may have already.
     pub const fn is_outcome_unknown(&self) -> bool {
         matches!(self, Self::TimedOut | Self::Unknown | Self::Ended)
     }
 
-    /// Refuses a call with an error of a store's own type.
+    /// Rejects a call with an error of a store's own type.
     pub fn own(error: impl Message + Eq + std::error::Error) -> Self {
         Self::Own(Box::new(OwnError { text: error.to_string(), value: Value::new(error) }))
     }
 
-    /// Makes [`Self::Denied`] from an action such as `read the key`, and the start of its object's name.
+    /// Creates [`Self::Denied`] from an action such as `read the key`, and the start of its object's name.
     pub fn denied(action: &str, name: &[u8]) -> Self {
         // The text may travel in an HTTP/2 header, whose size clients limit.
         Self::Denied(format!("{action} \"{}\"", name.get(..256).unwrap_or(name).escape_ascii()).into())

@@ -1,6 +1,4 @@
-//! The numbers of the groups, and the names under which the member tracks calls and commands.
-//!
-//! A *call* is one request of an API to its own member. A *command* is one log entry, which any member may send.
+//! The IDs of groups, calls and commands.
 
 use triune_transport::{GroupId, NodeId};
 
@@ -10,7 +8,7 @@ pub const FIRST_GROUP: GroupId = GroupId(0);
 /// Data groups are numbered from here on, without gaps. The global groups have lower numbers.
 pub const FIRST_DATA_GROUP: GroupId = GroupId(2_000);
 
-/// The most data groups that a cluster can have.
+/// The maximum number of data groups that a cluster can have.
 pub const DATA_GROUPS_MAX: u32 = 256;
 
 /// Whether this number belongs to a group that only some members host, as [`crate::placement`] decides.
@@ -18,11 +16,12 @@ pub const fn is_data_group(group: GroupId) -> bool {
     group.0.wrapping_sub(FIRST_DATA_GROUP.0) < DATA_GROUPS_MAX
 }
 
-/// Names a call at this member. The API chooses it and never reuses it while the member runs.
+/// Identifies a call, which is one request of an API to its own member. The API chooses it and never reuses it while
+/// the member runs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId(pub u64);
 
-/// Names a command in its group. Every copy of the command has the same name.
+/// Identifies a command in its group. Retransmissions have the same ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CommandId {
     /// The index of the entry that opened the sender's session, its identity for one run. 0 for a command without a
@@ -32,7 +31,7 @@ pub struct CommandId {
     pub seq: u64,
 }
 
-/// Identifies the receiver of an answer within one group. Stores treat it as opaque.
+/// Identifies the receiver of a response within one group. Stores treat it as opaque.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Ticket {

@@ -1,8 +1,8 @@
-//! A member of a cluster: it replicates the stores that you give it, and knows none of them.
+//! A member of a cluster: it replicates the stores that you give it, without depending on their types.
 //!
-//! A store says how an operation changes its state. The member does the rest: it forms the cluster, sends each write to
-//! the leader and applies it exactly once, serves linearizable reads, writes the state to disk, brings lagging members
-//! up to date, changes the membership, and keeps users and their rights.
+//! A store defines how an operation changes its state. The member does the rest: it forms the cluster, sends each write
+//! to the leader and applies it exactly once, serves linearizable reads, writes the state to disk, brings lagging
+//! members up to date, changes the membership, and keeps users and their permissions.
 //!
 //! ```text
 //! your code ─ Handle, MemberClient ─▶ Member ◀─ host: data directory, log, state files, transport

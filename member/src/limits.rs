@@ -3,7 +3,7 @@
 //! Each crate declares its limits with [`limits!`](crate::limits!). A row gives a limit its metrics, its warning
 //! and optionally a setting. `docs/operating/limits.md` says what a client sees at each.
 //!
-//! 1. A limit with a number decides the result of entries, so it is *replicated*: the leader of each group logs its own
+//! 1. A limit with a number decides the result of entries, so it is replicated: the leader of each group logs its own
 //!    value, and stores see only the logged one. The number is never reused.
 //! 2. A replicated limit that was never logged has its default. So that default is part of the log's format.
 //! 3. The other limits are local to a member.
@@ -53,7 +53,8 @@ limits! {
 /// A limit that all clients share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limit {
-    /// Names a replicated limit in the log. No two limits of a member may have the same; those from 1,000 on are free.
+    /// Identifies a replicated limit in the log. No two limits of a member may have the same; those from 1,000 on are
+    /// free.
     pub number: Option<u32>,
     /// The limit's name in metrics, and the path of its setting if it has one. The name of a size contains `bytes`.
     pub name: &'static str,
@@ -164,8 +165,8 @@ impl Usage {
     }
 }
 
-/// One taker of a shared resource may hold this many times what is still free. So the one that takes most is refused
-/// first, and room remains for the others (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+/// One consumer of a shared resource may hold this many times what is still free. So the largest consumer is rejected
+/// first, and capacity remains for the others (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
 pub const SHARE: usize = 10;
 
 #[cfg(test)]

@@ -1,16 +1,16 @@
-//! The one budget for a member's memory, and the levels at which the member is *short* of it.
+//! The one budget for a member's memory, and the levels at which the member is short of it.
 //!
 //! ```text
 //! 0                               5/8          13/16      budget
 //! ├── data, caches and buffers ────┼─────────────┼──────────┤
 //!                              allocated      resident
 //! ```
-//! A member is short if either figure reaches its level. Neither would do alone. Deletions lower the *allocated* bytes
-//! at once, but may leave every page partly used, so that the *resident* bytes stay. New data of another size cannot use
-//! those gaps, and only the resident bytes show that.
+//! A member is short if either measure reaches its threshold. Neither is sufficient alone. Deletions lower the
+//! allocated bytes immediately, but may leave every page partly used, so that the resident bytes stay. New data of
+//! another size cannot use those gaps, and only the resident bytes show that.
 //!
-//! The rest of the budget is for what cannot be refused: the writes under way, reads, deletions and snapshots.
-//! With 7/8 of the budget resident, that reserve is exhausted too.
+//! The rest of the budget is for what cannot be rejected: the writes in progress, reads, deletions and snapshots. With
+//! 7/8 of the budget resident, that reserve is exhausted too.
 
 use crate::limits::Usage;
 
@@ -58,7 +58,7 @@ impl MemoryBudget {
 
 impl MemoryUse {
     /// Whether the member is short of memory. A shortage ends somewhat below the level at which it began. Otherwise it
-    /// would come and go with every buffer.
+    /// would flap with every buffer.
     pub(crate) const fn is_short(self, was_short: bool) -> bool {
         let margin = if was_short { self.budget.0 / 32 } else { 0 };
         self.allocated_bytes + margin >= self.budget.allocated_bytes_max()
@@ -76,14 +76,14 @@ impl MemoryUse {
         !Self { budget, ..self }.is_short(true)
     }
 
-    /// Whether a second copy of the member's state would fit beside the first.
+    /// Whether a second copy of the member's state would fit in memory.
     pub(crate) const fn can_fit_copy(self) -> bool {
         // The allocated bytes are the better estimate of the state's size, if they are known.
         let copy_bytes = if self.allocated_bytes > 0 { self.allocated_bytes } else { self.resident_bytes };
         self.resident_bytes + copy_bytes < self.budget.allocated_bytes_max()
     }
 
-    /// Records the figure that is nearer to its level, as the use of the limit [`SETTING`].
+    /// Records the measure that is nearer to its threshold, as the use of the limit [`SETTING`].
     pub(crate) fn record(self, usage: &mut Usage) {
         usage.record(SETTING, self.allocated_bytes, self.budget.allocated_bytes_max());
         usage.record(SETTING, self.resident_bytes, self.budget.resident_bytes_max());

@@ -5,7 +5,8 @@ use std::cell::Cell;
 /// A broken rule of [placement](crate::placement).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// A replica votes under its disk's ID. After it was erased, it returns without its promises, and as a founder.
+    /// A replica votes under its disk's ID. After it was erased, it returns without its promises, and as an initial
+    /// member.
     ReplicaIdReused,
     /// A member erases replicas by a table that is not durable yet. After a crash, the older table revives them.
     EraseBeforeDurable,

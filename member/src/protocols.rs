@@ -1,4 +1,4 @@
-//! The replication protocol of each group. It is fixed at formation, because one protocol cannot read another's log.
+//! The replication protocol of each group. It is fixed at bootstrap, because one protocol cannot read another's log.
 //!
 //! The text form is a default followed by exceptions: `raft`, `zab,3=raft`.
 
@@ -60,7 +60,7 @@ impl ProtocolKind {
     /// Builds the log write that makes `node` the only voter of `group`, for `triune recover`.
     ///
     /// # Errors
-    /// As [`triune_consensus::Protocol::recover`]. A damaged log is rejected.
+    /// As [`triune_consensus::Protocol::recover`]. A corrupt log is rejected.
     pub fn force_sole_voter(
         self,
         group: GroupId,

@@ -1,8 +1,8 @@
 //! A consensus replica of any protocol, behind one object-safe trait.
 //!
-//! Each group can use another protocol, and the order machine keeps all its replicas in one map. A [`BufferedReplica`] is a replica
-//! together with the queue that delays its effects until their writes are durable. It encodes and decodes the protocol's
-//! messages itself, so no message type appears here.
+//! Each group can use another protocol, and the replicator keeps all its replicas in one map. A [`BufferedReplica`] is
+//! a replica together with the queue that delays its effects until their writes are durable. It encodes and decodes the
+//! protocol's messages itself, so no message type appears here.
 
 use std::convert::Infallible;
 

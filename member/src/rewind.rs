@@ -1,5 +1,5 @@
-//! A *rewind* takes a group back to an earlier state: a restore, or a forced recovery. Clients have seen numbers that
-//! the group has forgotten, such as revisions and offsets. This file says how far those numbers jump ahead.
+//! A rewind takes a group back to an earlier state: a restore, or a forced recovery. Clients have seen numbers that the
+//! group has forgotten, such as revisions and offsets. This file says how far those numbers jump ahead.
 //!
 //! ```text
 //! number
@@ -14,7 +14,7 @@
 //!    above the floor already.
 //! 3. Jumps do not add up. However often a cluster is restored, its numbers stay near the floor.
 //!
-//! Both rest on the clocks, and on a group that issues fewer than ten million numbers of one kind in a second.
+//! Both depend on the clocks, and on a group that issues fewer than ten million numbers of one kind in a second.
 
 use crate::time::Time;
 
@@ -25,20 +25,20 @@ pub struct Rewound {
     pub stamp_ms: u64,
     /// How far the numbers jump. `None` after an exact restore, which must look like a restart of all members.
     pub jump: Option<Jump>,
-    /// Whether this cluster replaces the old one, which is fenced and gone for good.
+    /// Whether this cluster replaces the old one, which is fenced and permanently retired.
     pub is_promotion: bool,
     /// Whether this is a forced recovery, after which each group may lack different entries. Restored groups fit together.
     pub is_forced: bool,
 }
 
-/// Takes a number past all that clients can have seen before a rewind.
+/// Advances a number past all that clients can have seen before a rewind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Jump {
     floor: i64,
     distance_min: i64,
 }
 
-/// A rewind that waits for its first command. It is part of the group's mark.
+/// A rewind that waits for its first command. It is part of the group's applied state.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(crate) struct PendingRewind {
     #[prost(bool, tag = "1")]
@@ -55,7 +55,7 @@ impl Jump {
         // A clock that is behind the last entry cannot tell how much time is lost, so it must be guessed.
         let guess_ms = if is_behind(last, now) { GUESS_MS } else { 0 };
         let passed_ms = last.map_or(0, |last| now.log_ms.saturating_sub(last.log_ms));
-        // Log time lags if the time of day was once stepped forward, and then differs between backups.
+        // Log time lags if the wall-clock time was once stepped forward, and then differs between backups.
         let since_epoch_ms = now.log_ms.max(now.wall_time_ms()).saturating_sub(EPOCH_MS);
         let numbers_in = |ms: u64| ms.saturating_add(guess_ms).saturating_mul(PER_MS).min(NUMBER_MAX).cast_signed();
         Self { floor: numbers_in(since_epoch_ms), distance_min: numbers_in(passed_ms.max(1)) }
@@ -73,7 +73,7 @@ impl Jump {
     }
 }
 
-/// Whether the time of day is wrong, because it precedes the group's last entry or the floor's epoch.
+/// Whether the wall-clock time is wrong, because it precedes the group's last entry or the floor's epoch.
 pub(crate) fn is_behind(last: Option<Time>, now: Time) -> bool {
     now.wall_time_ms().saturating_add(SKEW_MS) < last.map_or(0, Time::wall_time_ms).max(EPOCH_MS)
 }

@@ -81,20 +81,20 @@ pub trait Section: Sized {
     /// One for each field, in their order.
     const KEYS: &'static [Key];
 
-    /// Parses what was written, and takes the defaults for the rest.
+    /// Parses the configured values, and uses the defaults for the rest.
     ///
     /// # Errors
     /// Names the first invalid setting.
     fn parse(text_of: &TextOf<'_>) -> Result<Self, Invalid>;
 }
 
-/// Returns what was written for the setting with this [path](Key::path).
+/// Returns the configured value of the setting with this [path](Key::path).
 pub type TextOf<'a> = dyn Fn(&str) -> Option<String> + 'a;
 
 /// The result of a parser. The error describes the valid values, and follows the word "expected".
 pub type Parsed<T> = Result<T, &'static str>;
 
-/// A setting has a value that it does not take.
+/// A setting has an invalid value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{path}: expected {expected}")]
 pub struct Invalid {
@@ -111,7 +111,7 @@ pub struct Key {
     pub path: &'static str,
     /// The setting's name on a command line, without dashes in front.
     pub flag: &'static str,
-    /// The default, as a person would write it. Empty if there is none, or if the program computes it.
+    /// The default, as a person would write it. Empty if there is none, or if the application computes it.
     pub default: &'static str,
     /// One sentence, without a full stop.
     pub help: &'static str,
@@ -146,7 +146,7 @@ impl Key {
         Self { is_per_member: true, ..self }
     }
 
-    /// Returns the part of the path behind the dot.
+    /// Returns the part of the path after the dot.
     pub fn name(&self) -> &'static str {
         self.path.split_once('.').map_or(self.path, |(_, name)| name)
     }
@@ -154,7 +154,7 @@ impl Key {
     /// Parses this setting.
     ///
     /// # Errors
-    /// If `parse` refuses it.
+    /// If `parse` rejects it.
     pub fn read<T>(&self, text_of: &TextOf<'_>, parse: fn(&str) -> Parsed<T>) -> Result<T, Invalid> {
         let text = text_of(self.path);
         parse(text.as_deref().unwrap_or(self.default)).map_err(|expected| Invalid { path: self.path, expected })
@@ -203,12 +203,12 @@ pub fn boolean(text: &str) -> Parsed<bool> {
     text.parse().or(Err("true or false"))
 }
 
-/// Parses an integer from 0 on.
+/// Parses a non-negative integer.
 pub fn number<T: TryFrom<u64>>(text: &str) -> Parsed<T> {
     text.parse::<u64>().or(Err("a non-negative integer"))?.try_into().or(Err("a smaller number"))
 }
 
-/// Parses an integer from 1 on.
+/// Parses a positive integer.
 pub fn positive<T: TryFrom<u64>>(text: &str) -> Parsed<T> {
     if matches!(text.parse::<u64>(), Ok(1..)) { number(text) } else { Err("a positive integer") }
 }
@@ -233,7 +233,7 @@ pub fn size(text: &str) -> Parsed<u64> {
     u64::try_from(bytes).map_err(|_| EXPECTED)
 }
 
-/// Like [`size`], but refuses 0.
+/// Like [`size`], but rejects 0.
 pub fn positive_size(text: &str) -> Parsed<u64> {
     Some(size(text)?).filter(|bytes| *bytes > 0).ok_or("a size above 0")
 }

@@ -7,7 +7,8 @@
 //!    later step must carry whatever was accepted.
 //! 2. Hard limits derive from [`REQUEST_BYTES_CEILING`], not from the local setting: another member may have a higher
 //!    limit, and the log and the store may date from before the limit was lowered.
-//! 3. Backpressure limits leave room for the largest request beside ordinary traffic, so neither starves the other.
+//! 3. Backpressure limits leave room for the largest request in addition to ordinary traffic, so neither starves the
+//!    other.
 //!
 //! Append batches, the replication window and log segments always admit one entry of any size.
 

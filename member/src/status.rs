@@ -1,7 +1,4 @@
 //! What a member reports about itself and its groups.
-//!
-//! A *group* is one replicated log. Group 0 has the *member table*, which lists the members. A member has an ID for
-//! etcd's clients, and votes under the ID of its *disk*. A *flush* writes the applied changes to the state file.
 
 use serde::{Serialize, Serializer};
 use triune_consensus::Role;
@@ -16,9 +13,9 @@ use crate::version::ClusterVersion;
 pub struct Header {
     /// A hash of the member list that the cluster was formed from.
     pub cluster_id: u64,
-    /// This member's etcd id. 0 until the member table lists it.
+    /// This member's etcd ID. 0 until the member table lists it.
     pub member_id: u64,
-    /// The group's [revision](crate::store::Engine::revision) when the answer was made.
+    /// The group's [revision](crate::store::Engine::revision) when the response was generated.
     pub revision: i64,
     /// The term, ballot or epoch of this member's replica.
     pub raft_term: u64,
@@ -27,11 +24,11 @@ pub struct Header {
 /// A condition that restricts the whole cluster until an operator clears it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmKind {
-    /// Raised by an operator. Writes that add data are refused in all stores.
+    /// Raised by an operator. Writes that add data are rejected in all stores.
     NoSpace,
-    /// The quota is reached, and only writes that count against it are refused. Clients see it as NOSPACE.
+    /// The quota is reached, and only writes that count against it are rejected. Clients see it as NOSPACE.
     Quota,
-    /// The state is damaged. Reads and writes are refused.
+    /// The state is corrupt. Reads and writes are rejected.
     Corrupt,
 }
 
@@ -48,16 +45,16 @@ impl AlarmKind {
 /// How short of disk space a member is. The numbers appear in messages and metrics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, prost::Enumeration)]
 pub enum DiskLevel {
-    /// There is room for all writes.
+    /// All writes are accepted.
     Ample = 0,
-    /// The writes that may use only [spare space](crate::store::Space::Spare) are refused, to keep the rest for the
+    /// The writes that may use only [spare space](crate::store::Space::Spare) are rejected, to keep the rest for the
     /// others.
     Low = 1,
     /// The disk will be full within moments if writes continue.
     Tight = 2,
     /// The log uses its reserve, or a flush did not fit.
     Full = 3,
-    /// The log cannot be written or a snapshot does not fit, so the member drops behind.
+    /// The log cannot be written or a snapshot does not fit, so the member falls behind.
     Stuck = 4,
 }
 
@@ -68,9 +65,9 @@ pub enum MemoryLevel {
     Ample = 0,
     /// It is short, but its groups can do without it. They accept all writes, and it still applies them.
     Short = 1,
-    /// It is short, and it leads a group or a quorum needs it. Its groups refuse the writes that add data.
+    /// It is short, and it leads a group or a quorum needs it. Its groups reject the writes that add data.
     Blocking = 2,
-    /// It was `Short`, and has used up its reserve too. It drops behind.
+    /// It was `Short`, and has used up its reserve too. It falls behind.
     Stuck = 3,
 }
 
@@ -79,11 +76,11 @@ pub enum MemoryLevel {
 pub struct ResourcePressure {
     /// The level of this member's disk.
     pub own: DiskLevel,
-    /// The level of group 0's quorum. `Low` refuses the writes that use spare space, and `Full` all that add data.
+    /// The level of group 0's quorum. `Low` rejects the writes that use spare space, and `Full` all that add data.
     pub quorum: DiskLevel,
     /// The level of this member's memory.
     pub own_memory: MemoryLevel,
-    /// Whether any member is [`MemoryLevel::Blocking`]. The global groups then refuse the writes that add data.
+    /// Whether any member is [`MemoryLevel::Blocking`]. The global groups then reject the writes that add data.
     pub lacks_memory: bool,
 }
 
@@ -93,7 +90,7 @@ impl ResourcePressure {
         self.own_memory != MemoryLevel::Ample
     }
 
-    /// Whether this member is stuck and the others go on without it. If they cannot, it still serves reads.
+    /// Whether this member is stuck and the others continue without it. If they cannot, it still serves reads.
     pub(crate) fn falls_behind(self) -> bool {
         (self.own == DiskLevel::Stuck && self.quorum < DiskLevel::Full) || self.own_memory == MemoryLevel::Stuck
     }
@@ -106,9 +103,9 @@ pub enum Condition {
     Healthy = 0,
     /// It was slow in the last 30 seconds, and is given no leadership yet.
     Recovering = 1,
-    /// It is much slower than a majority of the voters, and hands over its leaderships.
+    /// It is much slower than a majority of the voters, and transfers its leaderships.
     Slow = 2,
-    /// It is slow, and its log completes no write. It refuses writes and linearizable reads.
+    /// It is slow, and its log completes no write. It rejects writes and linearizable reads.
     Stalled = 3,
 }
 
@@ -131,7 +128,7 @@ impl Health {
     }
 }
 
-/// How far a replica has come, as its member reports to all others.
+/// A replica's progress, which its member reports to all others.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct ReplicaProgress {
     /// The number of the replica's group.
@@ -143,7 +140,7 @@ pub struct ReplicaProgress {
     /// The last index that it has applied.
     #[prost(uint64, tag = "3")]
     pub applied: u64,
-    /// The member has not caught up in this group since its start. Whatever was known of it before is void.
+    /// The member has not caught up in this group since its start. Whatever was known of it before is invalid.
     #[prost(bool, tag = "4")]
     pub is_starting: bool,
     /// Whether the replica has a leader. Without one, it cannot know what it lacks.
@@ -159,10 +156,10 @@ pub struct GroupStatus {
     /// The role of the local replica.
     #[serde(serialize_with = "lowercase")]
     pub role: Role,
-    /// The leader's member id, or 0 if unknown.
+    /// The leader's member ID, or 0 if unknown.
     #[serde(serialize_with = "hexadecimal")]
     pub leader: u64,
-    /// The leader's disk id, or 0 if unknown.
+    /// The leader's disk ID, or 0 if unknown.
     #[serde(serialize_with = "hexadecimal")]
     pub leader_disk: u64,
     /// The term, ballot or epoch, depending on the protocol.
@@ -184,17 +181,17 @@ fn lowercase<S: Serializer>(role: &Role, out: S) -> Result<S::Ok, S::Error> {
     out.serialize_str(&format!("{role:?}").to_lowercase())
 }
 
-/// Writes an id as text, because readers of JSON lose the last bits of a large number.
+/// Writes an ID as text, because readers of JSON lose the last bits of a large number.
 fn hexadecimal<S: Serializer>(number: &u64, out: S) -> Result<S::Ok, S::Error> {
     out.collect_str(&format_args!("{number:016x}"))
 }
 
-/// This member's state. Indexes and figures are those of group 0.
+/// This member's state. Indexes and stats are those of group 0.
 #[derive(Clone, Debug, PartialEq, Default)]
 pub struct Status {
     /// The role of the local replica.
     pub role: Role,
-    /// The leader's member id, or 0 if unknown.
+    /// The leader's member ID, or 0 if unknown.
     pub leader: u64,
     /// The last index known here to be committed.
     pub commit: u64,
@@ -202,10 +199,10 @@ pub struct Status {
     pub applied: u64,
     /// A leader is known, and `applied` has reached `commit`.
     pub caught_up: bool,
-    /// Whether a leader is known. In a new cluster this is true before the member table gives the leader an id.
+    /// Whether a leader is known. In a new cluster this is true before the member table gives the leader an ID.
     pub has_leader: bool,
-    /// The member table here has this member's addresses and, in a new cluster, those of the other founders that run.
-    /// It stays true until the member stops.
+    /// The member table here has this member's addresses and, in a new cluster, those of the other initial members that
+    /// run. It stays true until the member stops.
     pub is_announced: bool,
     /// The cluster version, which decides the operations and messages that may be used. It never decreases.
     pub cluster_version: ClusterVersion,
@@ -219,11 +216,11 @@ pub struct Status {
     pub quota_bytes: u64,
     /// The use of the shared limits, in all groups.
     pub usage: Usage,
-    /// What the stores say about themselves, over all groups.
+    /// The stores' stats, over all groups.
     pub reports: Reports,
     /// A hash of group 0's state. It is equal on all members at equal `applied`.
     pub digest: u64,
-    /// The active alarms, each with the id of the member that raised it.
+    /// The active alarms, each with the ID of the member that raised it.
     pub alarms: Vec<(u64, AlarmKind)>,
     /// How full the disks and the memory are.
     pub pressure: ResourcePressure,
@@ -233,7 +230,7 @@ pub struct Status {
     pub health: Health,
     /// Calls that wait here for a leader, a quorum or an apply.
     pub pending: u64,
-    /// How often group 0 has got a new leader since this member started.
+    /// The number of leader changes in group 0 since this member started.
     pub leader_changes: u64,
     /// Writes accepted here, and how many of them failed.
     pub proposals: (u64, u64),
@@ -247,7 +244,7 @@ pub struct Status {
     pub groups_repairing: u64,
     /// Groups that are idle, and send no heartbeats of their own.
     pub groups_quiescent: u64,
-    /// How far this machine's clock is ahead of the time of day that a majority has.
+    /// How far this machine's clock is ahead of the wall-clock time of the majority.
     pub clock_skew_ms: i64,
 }
 

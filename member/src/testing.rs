@@ -1,9 +1,9 @@
 //! What simulators, fuzz targets and the tests of other crates need. This is not a stable API.
 //!
-//! [`Member`] is the pure core of one server. The *host* runs it on threads, sockets and files, and a simulator can run
+//! [`Member`] is the pure core of one server. The host runs it on threads, sockets and files, and a simulator can run
 //! it instead. The re-exports are what the simulator needs in the host's place:
 //!
-//! - `FirstGroup` and `OtherGroups`: what the disk holds of each *group* (a replicated log) when the member starts.
+//! - `FirstGroup` and `OtherGroups`: what the disk holds of each group when the member starts.
 //! - `GroupRows`: one group's rows in a store that several groups share.
 //! - `Outgoing` and `Incoming`: the two ends of a snapshot transfer. `StorePair` is the receiver's old and new store.
 //! - `Part`: one of the member's three state machines, so that the simulator can interleave them.
@@ -32,15 +32,15 @@ use crate::system::op::ConfigContext;
 pub use crate::system::record::FormedMember;
 use crate::system::{Intent, MemberRecord};
 
-/// The table of a group's mark, and in group 0 of the system's rows.
+/// The table of a group's applied state, and in group 0 of the system's rows.
 pub const META_TABLE: Table = applied_state::META_TABLE;
 /// The table of a group's sessions.
 pub const SESSION_TABLE: Table = applied_state::SESSION_TABLE;
 
-/// Records the founding voters in rows that were [detached](restore::detach) from their cluster.
+/// Records the initial voters in rows that were [detached](restore::detach) from their cluster.
 ///
 /// # Errors
-/// If the store fails, or the rows have no mark.
+/// If the store fails, or the rows have no applied state.
 pub fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), StateError> {
     restore::attach(store, voters)
 }
@@ -69,8 +69,8 @@ pub fn forward(stores: &StoreList, frame: Bytes) -> bool {
 
 /// Returns whether a log entry decodes as a command.
 ///
-/// `head` begins with the *envelope*, a fixed header with the command's group, ID and time. The rest is either a
-/// *control operation*, which the member handles itself, or operations of the stores. `sections` are their payloads.
+/// `head` is the envelope, followed by a control operation or by operations of the stores. `sections` are their
+/// payloads.
 pub fn command(stores: &StoreList, mut head: Bytes, sections: Vec<Bytes>) -> bool {
     if Envelope::take(&mut head).is_err() {
         return false;
@@ -82,19 +82,20 @@ pub fn command(stores: &StoreList, mut head: Bytes, sections: Vec<Bytes>) -> boo
     }
 }
 
-/// Returns whether the *context* of a configuration entry decodes: the bytes that say which member the change is about.
+/// Returns whether the context of a configuration entry decodes: the bytes that say which member the change is about.
 pub fn config_context(context: Bytes) -> bool {
     ConfigContext::decode(context).is_ok()
 }
 
 /// Returns whether the request of a member that forms or joins a cluster decodes.
 ///
-/// A request to form a cluster must also be accepted by `a`, one of the two founders `a` and `b` of a new cluster.
+/// A request to form a cluster must also be accepted by `a`, one of the two initial members `a` and `b` of a new
+/// cluster.
 pub fn bootstrap_request(frame: Bytes) -> bool {
     let Ok(RequestFrame { request }) = RequestFrame::decode(frame) else { return false };
     // The other kinds of request are only decoded.
     let Some(Request::Announcement(remote)) = request else { return true };
-    // The founder `a` has an empty data directory with the disk ID 1.
+    // The initial member `a` has an empty data directory with the disk ID 1.
     let mut state = BootstrapState::new(Identity::blank("a", 1), ["a", "b"].map(String::from));
     if state.receive(remote).is_err() {
         return false;
@@ -110,7 +111,7 @@ pub fn bootstrap_response(frame: Bytes) -> bool {
 
 /// Returns a request that [`bootstrap_request`] accepts, and a response that lists `member`.
 pub fn bootstrap_frames(member: MemberRecord) -> (Vec<u8>, Vec<u8>) {
-    // The founder `b` announces its disk ID, 2.
+    // The initial member `b` announces its disk ID, 2.
     let request = Some(Request::Announcement(announcement(&Identity::blank("b", 2))));
     let response = Some(Response::Members(Members { members: vec![member], cluster: 1 }));
     (RequestFrame { request }.encode_to_vec(), ResponseFrame { response }.encode_to_vec())
@@ -129,11 +130,10 @@ pub fn forced_context(name: &str) -> Bytes {
     ConfigContext::forced(name, 1).encode_to_vec().into()
 }
 
-/// Returns the frame in which the leader of group 0 forwards a *probe* to `group`: a command that changes no store.
+/// Returns the frame in which the leader of group 0 forwards a probe to `group`: a command that changes no store.
 ///
-/// Group 0 stores the *member table*, the list of members that the voters of all groups follow. After this probe, a
-/// leader of `group` changes its voters only once it has applied group 0 up to the index `table_index_min`. With an
-/// older table, it could revert a change.
+/// After this probe, a leader of `group` changes its voters only once it has applied group 0 up to the index
+/// `table_index_min`. With an older table, it could revert a change.
 pub fn probe_frame(group: GroupId, table_index_min: u64) -> Bytes {
     let envelope = Envelope { group, ..Envelope::default() };
     let mut frame = BytesMut::new();
@@ -143,8 +143,7 @@ pub fn probe_frame(group: GroupId, table_index_min: u64) -> Bytes {
 
 /// Returns the frame by which a member that does not lead `group` rejects the opening of a session.
 ///
-/// A *session* is a sender's identity in a group, by which repeated commands are recognized. The command that opens it
-/// has no session yet, so its ID has the session 0, as `CommandId::default()` does.
+/// That command has no session yet, so its ID has the session 0, as `CommandId::default()` does.
 pub fn rejection_frame(group: GroupId) -> Bytes {
     forward::encode(group, &Forward::Rejected(vec![(CommandId::default(), Rejection::NotLeader)]))
 }

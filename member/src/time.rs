@@ -1,6 +1,6 @@
-//! Log time and the time of day, as values. `machine/replicator/clock.rs` explains how the members agree on them.
+//! Log time and the wall-clock time, as values. `machine/replicator/clock.rs` explains how the members agree on them.
 //!
-//! *Log time* measures elapsed time, and never steps. Deadlines use it. The *time of day* is what a majority of the
+//! Log time measures elapsed time, and never steps. Deadlines use it. The wall-clock time is what a majority of the
 //! members' system clocks shows.
 
 use triune_transport::Nanos;
@@ -8,9 +8,9 @@ use triune_transport::Nanos;
 /// One moment on both clocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Time {
-    /// Log time, which measures elapsed time. It is near the time of day until that is stepped.
+    /// Log time, which measures elapsed time. It is near the wall-clock time until that is stepped.
     pub log_ms: u64,
-    /// The time of day minus log time.
+    /// The wall-clock time minus log time.
     pub wall_offset_ms: i64,
 }
 
@@ -18,7 +18,7 @@ impl Time {
     /// Far beyond any real time, and small enough to be added and subtracted freely.
     pub(crate) const MS_MAX: i64 = 1 << 56;
 
-    /// Returns the time of day in ms since 1970.
+    /// Returns the Unix time in ms.
     pub const fn wall_time_ms(self) -> u64 {
         self.log_ms.saturating_add_signed(self.wall_offset_ms)
     }
@@ -42,10 +42,10 @@ impl ClusterClock {
     }
 }
 
-/// What a member tells its peers about its clocks.
+/// A member's report of its clocks to its peers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Report {
-    /// The sender's system clock, in ms since 1970.
+    /// The sender's system clock, as Unix time in ms.
     pub(crate) wall_ms: u64,
     /// The cluster's time at the sender, or `None` while it does not know that.
     pub(crate) time: Option<Time>,

@@ -1,4 +1,4 @@
-//! A value whose type only its store knows: a query, an answer, an error or a report.
+//! A value whose type only its store knows: a query, a response, an error or a report.
 //!
 //! It is a `Box<dyn Any>` that can also be cloned, compared and printed, so that the member's own messages can be.
 

@@ -1,13 +1,13 @@
 //! The cluster version: which formats and operations the members may use. `docs/internals/formats.md` has the rules.
 //!
-//! Each command carries the version that its sender knows, and each group's mark keeps the highest that it has applied.
-//! To raise the version, a member logs an empty command with the higher number in group 0.
+//! Each command carries the version that its sender knows, and each group's applied state keeps the highest that it has
+//! applied. To raise the version, a member logs a no-op with the higher number in group 0.
 //!
 //! 1. The version never decreases. Only an operator raises it, and only if every member has announced that it
 //!    understands the new one. A new cluster starts with the newest version of its first leader.
 //! 2. Nothing that a version adds is logged, stored or sent to a peer before the cluster has that version.
 //! 3. A binary understands every version from [`ClusterVersion::OLDEST`] to its newest. It stops at the first command,
-//!    state or peer with a higher one. It refuses a data directory or backup with a lower one. The data stays as it is.
+//!    state or peer with a higher one. It rejects a data directory or backup with a lower one. The data stays as it is.
 
 use std::fmt;
 

@@ -4,7 +4,7 @@
 //! compile their own copy of the framing code for each method and allocate two 8 KiB buffers for each call.
 //!
 //! `serve` first authenticates the caller, and checks it against the method's `Audience`. An unauthenticated caller is
-//! a `AnonymousPermit`: its open calls are limited per address, and its messages must be small.
+//! an `AnonymousPermit`: its open calls are limited per address, and its messages must be small.
 
 use std::convert::Infallible;
 use std::pin::pin;
@@ -63,7 +63,7 @@ impl Service<Request<Body>> for Router {
     }
 }
 
-/// Adds the caller to the request's extensions: a `Principal`, or else a `AnonymousPermit` and the reason why its login failed.
+/// Adds the caller to the request's extensions: a `Principal`, or else an `AnonymousPermit` and the reason why its login failed.
 async fn admit(
     logins: &Logins,
     audience: Audience,

@@ -25,17 +25,17 @@ use crate::login::Logins;
 #[derive(Debug)]
 pub struct Authorized;
 
-/// An extractor that admits any user; the handler checks the rights. The router's state must yield [`Logins`].
+/// An extractor that admits any user; the handler checks the permissions. The router's state must yield [`Logins`].
 #[derive(Clone, Debug, Default)]
 pub struct Visitor {
-    /// The identity for calls whose rights the member checks.
+    /// The identity for calls whose permissions the member checks.
     pub principal: Principal,
     /// The user with its roles, or `None` while authentication is off.
     pub account: Option<Arc<Account>>,
 }
 
 impl Visitor {
-    /// Finds out who sent the request. Use it in place of the extractor to give a failure another format.
+    /// Authenticates the request. Use it in place of the extractor to give a failure another format.
     ///
     /// # Errors
     /// If authentication is on, and the request has no valid login.
@@ -48,7 +48,7 @@ impl Visitor {
                 let from = remote_ip(&request.extensions);
                 let principal = logins.login(from, name.as_bytes(), password.as_bytes()).await?;
                 if let Some(client) = client(&request.extensions) {
-                    // A connection that has logged in is not closed to make room for a new one.
+                    // A connection that has logged in is not closed to admit a new one.
                     client.slot.log_in();
                 }
                 principal
@@ -107,10 +107,10 @@ where
     }
 }
 
-/// Finds out who asks for a page, or returns the refusal.
+/// Authenticates the request for a page, or returns the error response.
 async fn identify_for_page(logins: &Logins, request: &Parts, advice: &'static str) -> Result<Visitor, Response> {
     let identified = Visitor::identify(logins, request).await;
-    // A page has no record from which the audit log could learn of the refusal.
+    // A page has no record from which the audit log could learn of the denial.
     if let Err(AuthError::Token(reason)) = &identified {
         logins.audit_failure(remote_ip(&request.extensions), Some(&reason.to_string()));
     }

@@ -1,6 +1,6 @@
-//! Finds out who sent an HTTP or gRPC request, and rejects what that caller may not ask at all.
+//! Authenticates an HTTP or gRPC request, and denies the methods that its caller may not use at all.
 //!
-//! Rights to keys and leases are not checked here. The member checks them in the order of the log.
+//! Permissions for keys and leases are not checked here. The member checks them in the order of the log.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl Audience {
             return Ok(principal);
         }
 
-        // This member's copy of the users and tokens may lag, so a refusal first waits for it to catch up. An address
+        // This member's copy of the users and tokens may lag, so a denial first waits for it to catch up. An address
         // with too many such calls in progress (`admit_anonymous`) does not get to wait.
         let mut login = Ok(());
         if let Some(_permit) = logins.admit_anonymous(remote_ip(extensions)) {
@@ -48,7 +48,7 @@ impl Audience {
         let accounts = logins.accounts();
         match login.and_then(|()| self.identify(logins, &accounts, headers, extensions)) {
             Ok(principal) => Ok(principal),
-            // If the copy has never been current, `if_ready` turns the refusal into one that the client retries.
+            // If the copy has never been current, `if_ready` turns the denial into an error that the client retries.
             Err(error) if accounts.is_enabled() => Err(logins.if_ready(error)),
             // Without authentication, an invalid token does no harm.
             Err(_) => Ok(None),
@@ -56,7 +56,7 @@ impl Audience {
     }
 
     /// Checks the caller against one version of the user table. On success, its connection counts as logged in, so that
-    /// it is not closed to make room for a new one.
+    /// it is not closed to admit a new one.
     fn identify(
         self,
         logins: &Logins,
@@ -73,7 +73,7 @@ impl Audience {
             _ => None,
         };
         if let Some(principal) = &principal {
-            // `root` always passes. The closure says whether other valid users do.
+            // `root` always passes. The closure indicates whether other valid users do.
             accounts.authorize(principal, |_| self != Self::Root)?;
         }
 

@@ -1,4 +1,4 @@
-//! HTTP on a client port: who sent a request, and pages that need a login.
+//! HTTP on a client port: authentication, and pages that need a login.
 //!
 //! Every request carries its connection's `Arc<Client>` as an extension.
 

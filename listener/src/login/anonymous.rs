@@ -1,5 +1,5 @@
-//! Limits the open HTTP calls of *guests*, the clients that have not logged in. The limit on connections is not enough,
-//! because one HTTP/2 connection can have 131,072 calls.
+//! Limits the open HTTP calls of anonymous clients. The limit on connections is not enough, because one HTTP/2
+//! connection can have 131,072 calls.
 //!
 //! An address may always have [`GUARANTEED`] of them, and up to [`PER_ADDRESS_MAX`] while all addresses together have
 //! fewer than [`TOTAL_MAX`].
@@ -57,5 +57,5 @@ impl Drop for AnonymousPermit {
 
 const GUARANTEED: usize = 4;
 const PER_ADDRESS_MAX: usize = 1_000;
-/// Well below the 20,000 requests that a member admits by default, because a guest's health check is one of them.
+/// Well below the 20,000 requests that a member admits by default, because an anonymous health check is one of them.
 const TOTAL_MAX: usize = 4_000;

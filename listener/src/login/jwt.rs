@@ -1,6 +1,6 @@
 //! The JSON Web Tokens (RFC 7519) of the etcd port, with etcd's claims: `username`, `revision` and `exp`.
 //!
-//! The settings decide the algorithm, and a token that names another one is refused.
+//! The settings decide the algorithm, and a token that names another one is rejected.
 
 use std::fmt;
 
@@ -34,9 +34,9 @@ pub enum JwtKeyError {
     ShortSecret,
     #[error(transparent)]
     InvalidSecret(#[from] jsonwebtoken::errors::Error),
-    #[error("the key does not suit {0:?} ({1}); elliptic keys must be in PKCS #8 format")]
+    #[error("the key does not match {0:?} ({1}); elliptic keys must be in PKCS #8 format")]
     WrongPrivateKey(Algorithm, jsonwebtoken::errors::Error),
-    #[error("the public key does not suit {0:?}")]
+    #[error("the public key does not match {0:?}")]
     WrongPublicKey(Algorithm),
 }
 
@@ -85,7 +85,7 @@ impl JwtKey {
         jsonwebtoken::encode(&Header::new(self.method), &claims, self.signing.as_ref()?).ok()
     }
 
-    /// Returns the login, and its end in ms since 1970. The caller compares that with the cluster's time.
+    /// Returns the login, and its expiry as Unix time in ms. The caller compares that with the cluster's time.
     pub(super) fn verify(&self, token: &[u8]) -> Option<(Principal, u64)> {
         let validation = Validation { validate_exp: false, validate_aud: false, ..Validation::new(self.method) };
         let claims: Value = jsonwebtoken::decode(token, &self.verifying, &validation).ok()?.claims;

@@ -4,15 +4,13 @@
 //! password or certificate ─ login ─▶ Principal ─ Accounts::resolve ─▶ Account ─ allows ─▶ yes or no
 //!                   token ─ lookup ─┘            again after each change of the table
 //! ```
-//! A *principal* is a user's name with the revision of its login. An *account* is that user's current roles and rights.
-//! The `MemberClient` is this process's connection to the member. It carries calls, and reports each new version of the
-//! table.
 //!
-//! 1. The copy follows this member's log, so it may lag. A login and a refusal first wait for it to catch up.
-//! 2. Until [`Logins::is_ready`], the copy may be arbitrarily old or empty. A port that checks rights only against the
-//!    copy must not pass requests on before then.
+//! 1. The copy follows this member's log, so it may lag. A login and a denial first wait for it to catch up.
+//! 2. Until [`Logins::is_ready`], the copy may be arbitrarily old or empty. A port that checks permissions only against
+//!    the copy must not pass requests on before then.
 //! 3. If authentication is required but still off, the ports see an enabled table without users.
-//! 4. A login with a token of an [`Issuer`] ends with that token. Each port asks [`has_expired`] when a request arrives.
+//! 4. A login with a token of an [`Issuer`] expires with that token. Each port checks [`has_expired`] when a request
+//!    arrives.
 
 mod anonymous;
 mod jwt;
@@ -170,7 +168,8 @@ impl std::fmt::Debug for Logins {
 }
 
 impl Logins {
-    /// Follows the users of the member behind `member_client`. [`Listeners`](crate::Listeners) calls this, and keeps it ready.
+    /// Tracks the users of the member behind `member_client`. [`Listeners`](crate::Listeners) calls this, and keeps it
+    /// ready.
     pub fn new(member_client: Arc<MemberClient>, settings: AuthSettings) -> Self {
         let state = Arc::new(State::new(settings, member_client.gauges().max(limits::AUTH_TOKENS)));
         let measured = Arc::clone(&state);
@@ -220,8 +219,9 @@ impl Logins {
         self.state.issuer.as_deref()
     }
 
-    /// The most bytes that a port should take from a client that has not logged in, in a request or in its headers.
-    /// With single sign-on it exceeds the largest token, so that a somewhat larger one is refused with the reason.
+    /// The maximum number of bytes that a port should accept from a client that has not logged in, in a request or in
+    /// its headers. With single sign-on it exceeds the largest token, so that a somewhat larger one is rejected with
+    /// the reason.
     pub fn login_bytes_max(&self) -> usize {
         if self.issuer().is_some() { 64 << 10 } else { 16 << 10 }
     }
@@ -259,7 +259,7 @@ impl Logins {
         if self.issuer().is_some() && oidc::is_jwt(password) {
             return self.login_with_token(from, password).await;
         }
-        // A member that has never had the table would refuse every user.
+        // A member that has never had the table would reject every user.
         let has_no_users = self.catch_up().await.users().next().is_none();
         if has_no_users && !self.is_ready() {
             return Err(AuthError::NotReady);
@@ -282,8 +282,8 @@ impl Logins {
         self.attempt(from, name, check).await.map_err(|error| self.if_ready(error))
     }
 
-    /// Checks a token of the issuer. A repeat costs only a lookup. A signature cannot be guessed, so a refusal delays
-    /// nobody. The caller makes the entry in the audit log, usually with the record of its request.
+    /// Checks a token of the issuer. A cached token costs only a lookup. A signature cannot be guessed, so failures are
+    /// not throttled. The caller makes the entry in the audit log, usually with the record of its request.
     ///
     /// # Errors
     /// [`AuthError::Token`] with the reason, or [`AuthError::NotReady`].
@@ -317,12 +317,13 @@ impl Logins {
 
     /// Returns `rejection` if this member's table has been current, and otherwise [`AuthError::NotReady`].
     ///
-    /// Clients take a refusal as final, so a member that may have missed a change sends them elsewhere instead.
+    /// Clients treat a denial as final, so a member that may have missed a change sends them elsewhere instead.
     pub fn if_ready(&self, rejection: AuthError) -> AuthError {
         if self.is_ready() { rejection } else { AuthError::NotReady }
     }
 
-    /// Reserves a place for a call from a client that has not logged in. `None` if its address has too many such calls.
+    /// Acquires a permit for a call from a client that has not logged in. `None` if its address has too many such
+    /// calls.
     pub fn admit_anonymous(&self, from: IpAddr) -> Option<AnonymousPermit> {
         self.state.anonymous.admit(from)
     }
@@ -365,7 +366,7 @@ impl Logins {
         }
     }
 
-    /// Makes the entry `login` in the audit log. `target` must hold no secret.
+    /// Creates the entry `login` in the audit log. `target` must hold no secret.
     pub(crate) fn audit_failure(&self, from: IpAddr, target: Option<&str>) {
         let subject = target.map(|text| Subject::Text(Name::new(text.as_bytes())));
         let record = Record::new("login", Caller { addr: (from, 0).into(), ..Caller::default() }, boot_time());
@@ -375,7 +376,7 @@ impl Logins {
     /// Runs work on passwords, such as [`Verifiers::hash`], without blocking the runtime.
     pub async fn blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let permit = Arc::clone(&self.state.hashers).acquire_owned().await;
-        // The thread keeps the permit, because it goes on hashing even if the client hangs up.
+        // The thread keeps the permit, because it continues hashing even if the client disconnects.
         let work = move || {
             let _permit = permit;
             work()
@@ -391,7 +392,7 @@ impl Logins {
     /// Changes the table on behalf of `by`, who needs the role `root` if authentication is enabled.
     ///
     /// # Errors
-    /// [`RequestError::Auth`] if the change is not allowed, and the refusals of any write.
+    /// [`RequestError::Auth`] if the change is not allowed, and the errors of any write.
     pub async fn change(&self, by: &Principal, op: Op) -> Result<Header, RequestError> {
         Ok(self.call(Call::write(op).by(by.clone())).await?.0)
     }
@@ -406,10 +407,10 @@ impl Logins {
         name: &str,
         mut edit: impl FnMut(&mut User) -> Result<(), E>,
     ) -> Result<Header, E> {
-        // Each repetition means that another change has succeeded.
+        // Each retry means that another change has succeeded.
         loop {
             let accounts = self.read().await?.1;
-            // No right of a role is enough, so only `root` passes.
+            // No permission is sufficient, so only `root` passes.
             accounts.authorize(by, |_| false).map_err(RequestError::from)?;
             let new = || User { name: name.into(), ..User::default() };
             let mut user = accounts.user(name).map_or_else(new, |account| account.user.clone());
@@ -424,15 +425,16 @@ impl Logins {
     /// Reads the table linearizably. The caller must check what its client may see.
     ///
     /// # Errors
-    /// The refusals of any read.
+    /// The errors of any read.
     pub async fn read(&self) -> Result<(Header, Arc<Accounts>), RequestError> {
         self.call(calls::accounts(Consistency::Linearizable)).await
     }
 
-    /// Makes a token that stands for a login on every member.
+    /// Creates a token that represents a login on every member.
     ///
     /// # Errors
-    /// If the member cannot sign a JWT, or does not answer. Also for a subject, whose login must end with its own token.
+    /// If the member cannot sign a JWT, or does not respond. Also for a subject, whose login must expire with its own
+    /// token.
     pub async fn issue_token(&self, principal: Principal) -> Result<(Header, String), RequestError> {
         if principal.claims.is_some() {
             return Err(AuthError::PermissionDenied.into());
@@ -463,7 +465,7 @@ impl Logins {
         Ok((header, text))
     }
 
-    /// Returns the login that a token stands for, unless the token is unknown here or has expired.
+    /// Returns the login that a token represents, unless the token is unknown here or has expired.
     pub(crate) fn find_token(&self, token: &[u8]) -> Option<Principal> {
         let of_issuer = self.issuer().and_then(|issuer| issuer.find(token, &self.accounts()));
         of_issuer.or_else(|| self.state.tokens.find(token, self.member_client.clock.now()))
@@ -475,7 +477,7 @@ impl Logins {
         self.issuer().is_some() && oidc::names_issuer(token) && self.find_token(token).is_none()
     }
 
-    /// Keeps the issuer's keys current. Without single sign-on, it returns at once.
+    /// Keeps the issuer's keys current. Without single sign-on, it returns immediately.
     pub(crate) async fn follow_issuer(self) {
         if let Some(issuer) = self.issuer() {
             issuer.follow().await;
@@ -495,7 +497,7 @@ impl Logins {
                 );
             }
             self.state.ready.send_replace(true);
-            // An enabled table without users is the stand-in for "required, but off"; see `State::deliver`.
+            // An enabled table without users is the placeholder for "required, but off"; see `State::deliver`.
             let _sender_lives = accounts.wait_for(|table| table.is_enabled() && table.users().next().is_none()).await;
         }
     }

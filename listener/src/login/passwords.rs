@@ -1,8 +1,8 @@
-//! Makes and checks the *verifiers* of passwords: the salted hashes that the user table stores. A password has up to
+//! Makes and checks the verifiers of passwords: the salted hashes that the user table stores. A password has up to
 //! three kinds:
 //!
 //! - SCRAM, for Kafka's SCRAM logins.
-//! - The *digest* verifier, for logins that send the password. It is a SCRAM verifier of the password's SHA-256 digest,
+//! - The digest verifier, for logins that send the password. It is a SCRAM verifier of the password's SHA-256 digest,
 //!   so it can also be made from the digest alone, as Redis's `ACL SETUSER #<digest>` requires.
 //! - bcrypt, which is what etcd stores. It lets users pass to and from etcd's snapshots with their passwords.
 //!
@@ -65,7 +65,7 @@ impl Mechanism {
         })
     }
 
-    /// Makes the verifier that follows those of the `earlier` passwords.
+    /// Creates the verifier that follows those of the `earlier` passwords.
     ///
     /// It keeps their salt. A client computes its proof with the salt that the server sends, and the server can
     /// recognize the proof of an old password only with a stored key for that salt.
@@ -88,7 +88,7 @@ impl Mechanism {
 
 /// Makes and checks a [`Password`]. This is an extension trait, because the type's own crate only stores it.
 pub trait Verifiers: Sized {
-    /// Makes the verifiers for all protocols, with fresh salts.
+    /// Creates the verifiers for all protocols, with fresh salts.
     fn hash(password: &[u8]) -> Self {
         Self::hash_after(password, &[])
     }

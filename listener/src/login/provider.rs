@@ -10,7 +10,7 @@ use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{self as sig, KeyPair as _, RsaPublicKeyComponents, UnparsedPublicKey};
 
-/// Makes ring the provider of this process, unless the program has chosen one. Call it before any use of a key.
+/// Makes ring the provider of this process, unless the application has chosen one. Call it before any use of a key.
 pub(super) fn install() {
     static RING: CryptoProvider = CryptoProvider {
         signer_factory: |algorithm, key| Ok(Box::new(SigningKey::new(*algorithm, key)?)),

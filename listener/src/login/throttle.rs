@@ -1,12 +1,12 @@
-//! Slows down the guessing of passwords.
+//! Throttles password guessing.
 //!
 //! 1. Attempts for one user from one address run one at a time, so parallel connections gain nothing.
-//! 2. After three failures in a row, each failure delays the next attempt: by 0.1 s at first, doubling up to 3.2 s.
-//! 3. Other users and other addresses are not delayed, so nobody can lock a user out from elsewhere.
-//! 4. A wrong password that was tried recently is no new guess, and does not count again. Otherwise clients with an
+//! 2. After three consecutive failures, each failure delays the next attempt: by 0.1 s at first, doubling up to 3.2 s.
+//! 3. Other users and other addresses are not delayed, so an attacker cannot lock a user out from elsewhere.
+//! 4. A wrong password that was tried recently is not a new guess, and does not count again. Otherwise clients with an
 //!    old password would lock out those with the right one.
 //!
-//! A repeat still waits for its turn, and is checked. An early refusal would let a guesser test, at any rate, which
+//! A repeat still waits for its turn, and is checked. An early rejection would let a guesser test, at any rate, which
 //! wrong passwords its neighbours use.
 
 use std::collections::{HashMap, VecDeque};
@@ -33,7 +33,7 @@ struct Record {
     recent: VecDeque<Guess>,
 }
 
-/// Tells wrong passwords apart. It is a hash with a secret key, so a client cannot make two of them equal.
+/// Identifies a wrong password. It is a hash with a secret key, so a client cannot make two of them equal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Guess(u64);
 
@@ -51,7 +51,7 @@ impl Throttle {
         Attempt(record)
     }
 
-    /// Makes a guess from a wrong password, or from bytes that stand for one.
+    /// Creates a guess from a wrong password, or from bytes that represent one.
     pub(super) fn guess(&self, password: &[u8]) -> Guess {
         Guess(self.hasher.hash_one(password))
     }

@@ -1,10 +1,9 @@
 //! The tokens of the etcd port that this member knows. After its first use, a token costs one lookup.
 //!
 //! As in etcd, a simple token expires when a member has not seen it for its time to live, and a member forgets it when
-//! it restarts. A JWT expires at a fixed time. Clients answer an invalid token with a new login.
+//! it restarts. A JWT expires at a fixed time. Clients react to an invalid token with a new login.
 //!
-//! Expiry is measured in *log time*, the cluster's measure of elapsed time. The time of day is log time plus an offset,
-//! which changes when the system clocks are set.
+//! Expiry is measured in log time, so setting the system clocks does not affect it.
 
 use std::cmp::Reverse;
 use std::collections::HashMap;
@@ -28,7 +27,7 @@ pub(super) struct Tokens {
 
 type Sessions = HashMap<Box<[u8]>, Session>;
 
-/// What one token stands for, and how long.
+/// A token's login and its expiry.
 #[derive(Clone)]
 struct Session {
     principal: Principal,
@@ -36,8 +35,8 @@ struct Session {
     expires_ms: u64,
     /// How long each use keeps the token alive. 0 for a JWT, which is never extended.
     renewal_ms: u64,
-    /// For a JWT, the offset with which its time of day was converted. If the time of day is stepped, the JWT is
-    /// verified again.
+    /// For a JWT, the offset with which its wall-clock time was converted. If the wall-clock time is stepped, the JWT
+    /// is verified again.
     wall_offset_ms: Option<i64>,
 }
 
@@ -59,7 +58,7 @@ impl Tokens {
         self.insert(&mut self.issued.lock(), &digest, session, issued_ms);
     }
 
-    /// Returns the login that a request's token stands for, and renews a simple token. `None` if it is unknown or
+    /// Returns the login that a request's token represents, and renews a simple token. `None` if it is unknown or
     /// expired.
     pub(super) fn find(&self, token: &[u8], time: Time) -> Option<Principal> {
         let now_ms = time.log_ms;

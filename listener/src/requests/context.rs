@@ -2,14 +2,14 @@
 
 use std::fmt;
 
-/// Names a span of a caller's trace. It is displayed as the value of a `traceparent` header.
+/// Identifies a span of a caller's trace. It is displayed as the value of a `traceparent` header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TraceContext {
-    /// The id of the trace. It is not 0.
+    /// The ID of the trace. It is not 0.
     pub trace_id: u128,
-    /// The id of the caller's span. It is not 0.
+    /// The ID of the caller's span. It is not 0.
     pub span_id: u64,
-    /// Bit 0 says whether the caller records the trace. The other bits are passed on unchanged.
+    /// Bit 0 indicates whether the caller records the trace. The other bits are passed on unchanged.
     pub flags: u8,
 }
 

@@ -1,10 +1,10 @@
 //! Finds the most frequent items of a stream in fixed memory, with constant work for each.
 //!
-//! An item's hash selects a *set* of four slots. In each set runs a variant of the algorithm of Misra and Gries
-//! ("Finding repeated elements", 1982): a known item gains score, and an unknown one takes score from the weakest. It
-//! gets that slot when none is left. So rare items displace each other, and a frequent one stays.
+//! An item's hash selects a set of four slots. In each set runs a variant of the algorithm of Misra and Gries ("Finding
+//! repeated elements", 1982): a known item gains score, and an unknown one takes score from the weakest. It gets that
+//! slot when none is left. So rare items displace each other, and a frequent one stays.
 //!
-//! 1. An item is counted only while it has a slot, so its figures are never too high.
+//! 1. An item is counted only while it has a slot, so its counts are never too high.
 //! 2. Time is divided into windows. The result covers the current window and the one before, so old load disappears
 //!    without a timer.
 

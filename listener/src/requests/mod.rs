@@ -73,7 +73,7 @@ pub struct PortReport {
 }
 
 impl Requests {
-    /// The usual time from which a request is slow.
+    /// The default latency threshold for slow requests.
     pub const SLOW_AFTER: Duration = Duration::from_millis(100);
 
     /// Starts without a port. A request is slow if it takes at least `slow_after`. Without `traces`, none is traced.
@@ -128,7 +128,7 @@ impl Collector for Requests {
     }
 }
 
-/// Takes the records of one port. A clone shares them. The default belongs to no port, and drops all records.
+/// Collects the records of one port. A clone shares them. The default belongs to no port, and drops all records.
 #[derive(Clone, Debug, Default)]
 pub struct Recorder(Option<Arc<Port>>);
 
@@ -139,7 +139,7 @@ impl Recorder {
         OpenRequest { record, stopwatch: Stopwatch::default(), recorder: self, parents: Parents::default() }
     }
 
-    /// Takes the record of a request that has ended, and the trace context that has come with it.
+    /// Records a completed request, with its trace context.
     pub fn record(&self, record: &Record, context: Option<TraceContext>) {
         let mut parents = Parents::default();
         self.add_parents(&mut parents, context);
@@ -153,7 +153,7 @@ impl Recorder {
         }
     }
 
-    /// Counts requests for a key or a topic. This is separate from [`Self::record`], because one record can stand for
+    /// Counts requests for a key or a topic. This is separate from [`Self::record`], because one record can represent
     /// many subjects. The port may then count only a sample.
     pub fn count_use(&self, subject: &Subject, load: Load) {
         if let Some(port) = &self.0 {
@@ -230,7 +230,7 @@ struct State {
     clients: Hottest<ClientId, u16>,
 }
 
-/// What the connections of one program have in common.
+/// What the connections of one application have in common.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct ClientId {
     ip: IpAddr,
@@ -263,7 +263,7 @@ impl Port {
         }
     }
 
-    /// Names neither the user nor the key, because the readers of the log may lack the right to see them.
+    /// Names neither the user nor the key, because the readers of the log may lack permission to see them.
     fn log_slow(&self, record: &Record) {
         tracing::info!(
             port = self.name,

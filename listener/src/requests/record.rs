@@ -14,7 +14,7 @@ use triune_transport::Nanos;
 pub struct Record {
     /// The protocol's name for the request, such as `Put`, `set` or `Produce`.
     pub operation: &'static str,
-    /// Who has sent it.
+    /// The sender.
     pub caller: Caller,
     /// The first key or topic that it names, if the port knows one.
     pub subject: Option<Subject>,
@@ -64,16 +64,16 @@ impl Record {
     }
 }
 
-/// How a request has ended.
+/// The outcome of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// It was served. A transaction whose condition was false has this outcome too.
     Ok,
-    /// The login was missing or wrong, or the user lacked a right.
+    /// The login was missing or wrong, or the user lacked a permission.
     Denied,
     /// The client got any other error.
     Failed,
-    /// The client cancelled the request, or the connection ended before the response. A write may have taken effect.
+    /// The client cancelled the request, or the connection closed before the response. A write may have taken effect.
     Unanswered,
 }
 
@@ -95,9 +95,9 @@ impl Outcome {
 /// A kind of entry in the audit log. Its number is stored, and is its partition in the audit topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuditKind {
-    /// A change of users, rights, members, topics or settings.
+    /// A change of users, permissions, members, topics or settings.
     Administration = 0,
-    /// A request that deletes much at once.
+    /// A bulk delete.
     Deletion = 1,
     /// A request that was [denied](Outcome::Denied).
     Denial = 2,
@@ -132,7 +132,7 @@ pub struct Caller {
     pub user: Name,
     /// The other end of the connection.
     pub addr: SocketAddr,
-    /// What the client calls itself, or empty. Nothing verifies this.
+    /// The client's self-reported name, or empty. Nothing verifies this.
     pub name: Name,
 }
 
@@ -149,7 +149,7 @@ pub enum Subject {
     Key(Option<u8>, Name),
     /// A topic.
     Topic(Name),
-    /// What a change is about, in words.
+    /// A description of what was changed.
     Text(Name),
 }
 

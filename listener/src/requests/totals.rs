@@ -12,7 +12,7 @@ use crate::metrics::Page;
 /// The counters of one port.
 #[derive(Clone, Debug)]
 pub(super) struct Totals {
-    /// The first [`USERS_MAX`] users. The empty name stands for clients without a login.
+    /// The first [`USERS_MAX`] users. The empty name represents clients without a login.
     by_user: HashMap<Name, UserTotals>,
     other_users: UserTotals,
     /// The requests that are not long polls.
@@ -98,10 +98,10 @@ pub(super) fn export(page: &mut Page, ports: &[(&'static str, Totals)]) {
     let by_port = |count: fn(&Totals) -> u64| {
         ports.iter().map(move |(port, totals)| ([("port", *port)], ConstCounter::new(count(totals))))
     };
-    page.family("triune_user_requests", "Requests that have ended", requests);
+    page.family("triune_user_requests", "Completed requests", requests);
     page.family("triune_user_bytes", "Size of the requests and their responses", bytes);
     page.family("triune_timed_requests", "Requests that are not long polls", by_port(|totals| totals.timed.count()));
-    page.family("triune_request_stage_seconds", "Time that the timed requests have spent in a stage", stages);
+    page.family("triune_request_stage_seconds", "Total time that timed requests spent in each stage", stages);
     page.family("triune_slow_requests", "Timed requests that were slow", by_port(|totals| totals.slow));
 }
 
@@ -111,7 +111,7 @@ fn label_of(user: &Name) -> String {
 }
 
 const STAGES: [&str; 4] = ["waiting", "replicating", "syncing", "applying"];
-/// The most users of one port that have series of their own.
+/// The maximum number of users of one port that have series of their own.
 const USERS_MAX: usize = 100;
 
 #[cfg(test)]

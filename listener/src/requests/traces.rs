@@ -1,4 +1,4 @@
-//! Chooses the requests that are traced, and keeps them until an exporter takes them. It does not know OTLP.
+//! Samples requests for tracing, and buffers them until an exporter takes them. It does not know OTLP.
 //!
 //! ```text
 //! Record + the callers' contexts ─ Sampling ─▶ bounded queue ─ Traces::next_batch ─▶ the program's exporter
@@ -6,7 +6,7 @@
 //! 1. A port never waits for the exporter. If the queue is full, the request is dropped and counted.
 //! 2. A request that is not sampled costs no allocation and no lock. The exporter is woken at most twice for a batch,
 //!    and never while nothing is traced.
-//! 3. A traced request has neither a user nor a key, because the readers of traces may lack the right to see those.
+//! 3. A traced request has neither a user nor a key, because the readers of traces may lack permission to see those.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -34,9 +34,9 @@ pub struct TraceSettings {
     pub follows_caller: bool,
     /// The share of all other requests that is traced, from 0 to 1. Default 0.
     pub ratio: f64,
-    /// The most requests that wait. Default 2,048.
+    /// The maximum number of requests that wait. Default 2,048.
     pub queue_len_max: usize,
-    /// The most requests in a batch. It must be from 1 to `queue_len_max`. Default 512.
+    /// The maximum number of requests in a batch. It must be from 1 to `queue_len_max`. Default 512.
     pub batch_len_max: usize,
     /// How long a batch waits to become full. Default 5 s.
     pub batch_delay: Duration,
@@ -96,7 +96,7 @@ impl Default for TraceSettings {
 }
 
 impl Traces {
-    /// Makes an empty queue. One task should call [`Self::next_batch`] from now on.
+    /// Creates an empty queue. One task should call [`Self::next_batch`] from now on.
     pub fn new(settings: TraceSettings) -> Self {
         Self(Arc::new(Queue {
             settings,
@@ -118,7 +118,7 @@ impl Traces {
         self.take_batch()
     }
 
-    /// Returns the oldest requests at once. The batch is empty if none waits.
+    /// Returns the oldest requests immediately. The batch is empty if none waits.
     pub fn take_batch(&self) -> Vec<TracedRequest> {
         let mut requests = self.0.requests.lock();
         let len = requests.len().min(self.0.settings.batch_len_max);
@@ -130,17 +130,17 @@ impl Traces {
         self.0.exported.inc_by(requests as u64);
     }
 
-    /// Counts the requests of a batch that was given up.
+    /// Counts the requests of a batch that was abandoned.
     pub fn count_dropped(&self, requests: usize) {
         self.0.dropped.inc_by(requests as u64);
     }
 
-    /// Notes a context that has come with a request.
+    /// Records a context that has come with a request.
     pub(super) fn add_parent(&self, parents: &mut Parents, context: TraceContext) {
         parents.has_any = true;
         let is_sampled = match self.0.settings.follows_caller {
             true => context.is_sampled(),
-            // All members decide alike, by the random end of the id.
+            // All members decide alike, by the random end of the ID.
             false => self.is_within_ratio((context.trace_id as u64) << 8),
         };
         if is_sampled && parents.sampled.len() < PARENTS_MAX && !parents.sampled.contains(&context) {
@@ -150,7 +150,7 @@ impl Traces {
 
     /// Queues a request that has ended, once for each trace that it belongs to.
     pub(super) fn add(&self, port: &'static str, record: &Record, parents: &Parents) {
-        // Anybody can send a context, and could fill the queue with it. The audit log has these requests.
+        // Any client can send a context, and could fill the queue with it. The audit log has these requests.
         if record.outcome == Outcome::Denied {
             return;
         }
@@ -166,8 +166,8 @@ impl Traces {
 
     pub(super) fn export_metrics(&self, page: &mut Page) {
         let Queue { exported, dropped, .. } = &*self.0;
-        page.counter("triune_traces_exported", "Traced requests that the collector has accepted", exported.get());
-        page.counter("triune_traces_dropped", "Traced requests that the collector has not got", dropped.get());
+        page.counter("triune_traces_exported", "Traced requests exported to the collector", exported.get());
+        page.counter("triune_traces_dropped", "Traced requests dropped before reaching the collector", dropped.get());
     }
 
     fn is_within_ratio(&self, random: u64) -> bool {
@@ -202,7 +202,7 @@ impl Traces {
     }
 }
 
-/// The most traces that one batch of records or SQL transactions shows up in.
+/// The maximum number of traces that one batch of records or SQL transactions shows up in.
 const PARENTS_MAX: usize = 256;
 
 #[cfg(test)]
@@ -210,7 +210,7 @@ mod tests {
     use super::*;
     use crate::requests::record::Caller;
 
-    /// Adds a request with contexts that have these ids and flags.
+    /// Adds a request with contexts that have these IDs and flags.
     fn add(traces: &Traces, began_at: u64, contexts: &[(u128, u8)]) {
         let mut parents = Parents::default();
         for &(trace_id, flags) in contexts {

@@ -52,7 +52,7 @@ impl PortTls {
     }
 
     fn report(&self, remote: SocketAddr, error: &io::Error) {
-        // Load balancers check a port by connecting and hanging up.
+        // Load balancers check a port by connecting and disconnecting.
         let hung_up = matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset);
         if !hung_up {
             self.failures.inc();

@@ -79,7 +79,7 @@ impl Certificates {
         clients.chain(peers).filter_map(|(setting, validity)| Some((setting, validity?))).collect()
     }
 
-    /// Reloads changed files until the future is dropped. Without TLS, it returns at once.
+    /// Reloads changed files until the future is dropped. Without TLS, it returns immediately.
     pub async fn watch(self: Arc<Self>) {
         while self.clients.is_some() || self.peers.is_some() {
             tokio::time::sleep(POLL_INTERVAL).await;

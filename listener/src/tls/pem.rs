@@ -76,7 +76,8 @@ impl Files {
     }
 }
 
-/// Makes the settings of a server. It never resumes a session, so each connection is checked against the current files.
+/// Creates the settings of a server. It never resumes a session, so each connection is checked against the current
+/// files.
 pub(super) fn server_config(
     identity: Arc<CertifiedKey>,
     clients: Arc<dyn ClientCertVerifier>,
@@ -126,7 +127,7 @@ pub fn system_client_config() -> Result<ClientConfig, TlsError> {
     Ok(client_config(Arc::new(roots), None)?)
 }
 
-/// Makes the settings of a client that trusts `roots`, and presents `identity`.
+/// Creates the settings of a client that trusts `roots`, and presents `identity`.
 pub(super) fn client_config(
     roots: Arc<RootCertStore>,
     identity: Option<Arc<CertifiedKey>>,

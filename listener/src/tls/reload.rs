@@ -26,7 +26,7 @@ pub(super) trait Source {
     fn validities(&self, files: &Files) -> [(&'static str, Option<Validity>); 2];
 }
 
-/// A configuration that follows its files. Someone must call [`Self::poll`] regularly.
+/// A configuration that is reloaded when its files change. Its owner must call [`Self::poll`] regularly.
 pub(super) struct Reloading<S: Source> {
     source: S,
     current: Mutex<Arc<S::Config>>,

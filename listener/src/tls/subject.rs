@@ -9,7 +9,7 @@ use x509_cert::der::{Decode as _, Encode as _, SliceReader, Tag, Tagged as _};
 use x509_cert::spki::SubjectPublicKeyInfoRef;
 use x509_cert::time::Time;
 
-/// When a certificate is valid, in seconds since 1970.
+/// When a certificate is valid, as Unix time in seconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
     /// The first second.

@@ -1,10 +1,7 @@
-//! A group's *mark*: the row that says up to which log entry its other rows are complete.
+//! A group's applied state: the row that records the last log entry reflected in its other rows.
 //!
-//! It also holds the replicated facts that belong to no store, such as the configuration and the time. Every flush and
-//! every snapshot includes it. After a start, the member applies the log from the mark on.
-//!
-//! A *group* is one replicated log, its *rows* are the state built from it, and a *flush* writes the changed rows to
-//! disk.
+//! It also holds the replicated metadata that belongs to no store, such as the configuration and the time. Every flush
+//! and every snapshot includes it. After a start, the member replays the log from this position.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -22,20 +19,21 @@ use crate::rng::mix;
 use crate::time::Time;
 use crate::version::ClusterVersion;
 
-/// Holds the mark under the key `applied`. In group 0 the system tables use its other keys.
+/// Holds the applied state, under the key `mark`. In group 0, the system tables use the other keys.
 pub(crate) const META_TABLE: Table = Table(4);
 /// Holds one row for each open session.
 pub(crate) const SESSION_TABLE: Table = Table(5);
 
-/// Returns the position and configuration of the state in `view`, or `None` if it is blank.
+/// Returns the position and configuration of the state in `view`, or `None` if it is empty.
 ///
 /// # Errors
-/// If the mark cannot be read.
+/// If the applied state cannot be read.
 pub fn applied_mark(view: &dyn StoreView) -> Result<Option<SnapshotMark>, StateError> {
     Ok(AppliedState::read(view)?.as_ref().map(AppliedState::snapshot_mark))
 }
 
-/// Fails if this row of a snapshot is a mark with an older format. Other faults are found when the rows are loaded.
+/// Fails if this row of a snapshot is an applied state with an older format. Other faults are found when the rows are
+/// loaded.
 pub(super) fn check_format(table: Table, key: &[u8], row: &[u8]) -> Result<(), OlderFormat> {
     if table == META_TABLE
         && key == APPLIED_STATE_KEY
@@ -46,7 +44,7 @@ pub(super) fn check_format(table: Table, key: &[u8], row: &[u8]) -> Result<(), O
     Ok(())
 }
 
-/// A group's mark in memory. [`AppliedStateRow`] is its encoding.
+/// A group's applied position and replicated metadata. [`AppliedStateRow`] is its encoding.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct AppliedState {
     /// The highest cluster version of any command applied. It is stored as the format of the rows.
@@ -65,18 +63,18 @@ pub(crate) struct AppliedState {
     pub(crate) limits: LoggedLimits,
     /// The highest log time of any applied command. Log time measures elapsed time, and never steps.
     pub(crate) stamp_ms: u64,
-    /// The time of day minus log time, according to the last command. `None` until a command is applied.
+    /// The wall-clock time minus log time, according to the last command. `None` until a command is applied.
     pub(crate) wall_offset_ms: Option<i64>,
-    /// Set from a restore or a forced recovery until the next command, which tells the stores.
+    /// Set from a restore or a forced recovery until the next command, which notifies the stores.
     pub(crate) rewind: Option<PendingRewind>,
-    /// Whether another cluster has taken over, so that this group refuses all clients.
+    /// Whether another cluster has taken over, so that this group rejects all clients.
     pub(crate) is_fenced: bool,
     /// A hash chain over the results that no store's digest covers.
     pub(crate) chain: u64,
 }
 
 impl AppliedState {
-    /// Returns `None` if the rows are blank.
+    /// Returns `None` if the rows are empty.
     pub(crate) fn read(view: &dyn StoreView) -> Result<Option<Self>, StateError> {
         let Some(row) = view.get(META_TABLE, APPLIED_STATE_KEY)? else { return Ok(None) };
         let row = AppliedStateRow::decode(row).map_err(|_| corrupt())?;

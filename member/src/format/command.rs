@@ -7,18 +7,15 @@
 //! The sender fills in everything up to the stamp, and the leader the rest. `ver` is the cluster version. Bit 0 of `flags`
 //! is `needs_prepare`, and the other 15 bits are `follows`.
 //!
-//! The head is a list of protobuf fields.
-//! Each field numbered 16 or higher is an operation, and its number selects the store. Field 15, if present, comes
-//! first and names the principal whose rights the operations need. Field 14 is empty. It precedes an operation that is
-//! alone in its entry, and is still applied and answered like one of several.
+//! The head is a list of protobuf fields. Each field numbered 16 or higher is an operation, and its number selects the
+//! store. Field 15, if present, comes first and names the principal whose permissions the operations need. Field 14 is
+//! empty. It precedes an operation that is alone in its entry, and is still applied as a transaction.
 //!
-//! 1. A command keeps its `(session, seq)` when it is sent again.
+//! 1. A command keeps its `(session, seq)` when it is resent.
 //! 2. An operation's number is never reused. A member that meets an unknown number stops instead of skipping it.
 //!
-//! A *command* is the content of one log entry, and an *operation* is the part for one store. *Sections* hold large
-//! values, which are not copied. A *session* is the identity of one run of the sending member. With `seq`, it lets the
-//! group discard duplicates. The *stamp* is the leader's log time, which measures elapsed time. The *principal* is the
-//! logged-in user.
+//! Sections hold large values, which are not copied. A session identifies one run of the sending member, and the group
+//! deduplicates commands by `(session, seq)`. The stamp is the leader's log time.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -29,7 +26,7 @@ use crate::ids::CommandId;
 use crate::limits::LoggedLimits;
 use crate::version::ClusterVersion;
 
-/// A command on its way to the leader's log.
+/// The content of one log entry: an operation for each store that it affects.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Command {
     pub(crate) envelope: Envelope,
@@ -64,7 +61,7 @@ pub(crate) struct Envelope {
     pub(crate) acked_below: u64,
     /// The log time at which the leader proposed the command.
     pub(crate) stamp_ms: u64,
-    /// The time of day minus `stamp_ms`.
+    /// The wall-clock time minus `stamp_ms`.
     pub(crate) wall_offset_ms: i64,
     /// The only source of randomness for the command's operations.
     pub(crate) seed: u64,
@@ -125,7 +122,7 @@ pub struct Body {
 }
 
 impl Body {
-    /// Starts a body with room for a head of `bytes`.
+    /// Creates a body whose head has a capacity of `bytes`.
     pub(crate) fn with_capacity(bytes: usize) -> Self {
         Self { head: Vec::with_capacity(bytes), ..Self::default() }
     }
@@ -145,7 +142,7 @@ impl Body {
         message::encode(number, op, &mut self.head);
     }
 
-    /// Returns the fields that `encode` puts, instead of adding them to the head. Its sections are added.
+    /// Returns the fields that `encode` writes, instead of adding them to the head. Its sections are added.
     pub fn nested(&mut self, encode: impl FnOnce(&mut Self)) -> Bytes {
         let outer = std::mem::take(&mut self.head);
         encode(self);
@@ -177,7 +174,7 @@ pub(crate) fn is_lone_commit(mut head: &[u8]) -> bool {
     false
 }
 
-/// The sections of an entry that no operation has taken yet.
+/// The sections of an entry that no operation has consumed yet.
 pub type Payload = std::vec::IntoIter<Bytes>;
 
 /// Removes the next operation from `head`, and returns its number and its encoding.
@@ -193,7 +190,7 @@ pub fn take_field(head: &mut Bytes) -> Result<(u32, Bytes), CommandError> {
     }
 }
 
-/// Like [`take_field`], but also returns the fields that are no operations.
+/// Like [`take_field`], but also returns the fields that are not operations.
 pub(crate) fn take_any_field(head: &mut Bytes) -> Result<(u32, Bytes), CommandError> {
     let (number, WireType::LengthDelimited) = decode_key(head)? else { return Err(CommandError::Malformed) };
     let len = usize::try_from(decode_varint(head)?).ok().filter(|len| *len <= head.len());
@@ -256,7 +253,7 @@ impl ControlOp {
 }
 
 /// Opens the session of one run of a member, and closes that member's older sessions. `node` is the member's disk ID,
-/// and `boot` a random number that names the run.
+/// and `boot` a random ID for the run.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct OpenSession {
     #[prost(fixed64, tag = "1")]
@@ -273,7 +270,7 @@ pub(crate) struct ConfigSettled {
     pub(crate) config_index: u64,
 }
 
-/// A command without effect on the stores. It shows its sender that the group commits, and in which configuration.
+/// A no-op command. It shows its sender that the group can commit, and in which configuration.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub(crate) struct Probe {
     /// From this entry on, a leader changes the group's configuration only if it has applied group 0 up to this index.

@@ -1,8 +1,8 @@
 //! What a member writes to its log, its state files and its snapshots. `docs/internals/formats.md` describes the bytes.
 //!
-//! `command` is the content of a log entry. `mark` is the row that says how far a group's other rows are applied.
-//! `shared` is the layout of the state file that all groups but 0 share. `snapshot` encodes all rows of a group,
-//! `transfer` sends that to a lagging member, and `restore` turns a backup into the first state of a new cluster.
+//! `command` is the content of a log entry. `applied_state` records how far a group's other rows are applied. `shared`
+//! is the layout of the state file that all groups but 0 share. `snapshot` encodes all rows of a group, `transfer`
+//! sends that to a lagging member, and `restore` turns a backup into the first state of a new cluster.
 
 pub mod applied_state;
 pub(crate) mod command;

@@ -3,17 +3,15 @@
 //! ```text
 //! imported rows ── detach ──► data without a cluster ── formation, attach ──► the state at (epoch 0, index of the backup)
 //! ```
-//! Every founding member starts with these rows and an empty log, as if it had just installed a snapshot. The first
+//! Every initial member starts with these rows and an empty log, as if it had just installed a snapshot. The first
 //! leader then writes the member table, as in any new cluster.
 //!
 //! 1. The index stays, and is above 0. A member that joins later therefore gets a snapshot and not only the log.
 //! 2. The epoch is 0, which precedes every term, ballot and epoch. The new cluster can use any protocol.
-//! 3. The cluster version stays, so a binary that is too old for the rows refuses them.
-//! 4. The stores' rows stay as they are, so all founders get equal ones. The mark only notes the [`Rewind`]. The stores
-//!    learn of it with the group's first command, whose time says how far their numbers jump.
-//!
-//! To *detach* is to remove everything about the old cluster from a group's rows, and to *attach* is to give them the
-//! new voters. The *mark* is the row with the log position and the configuration.
+//! 3. The cluster version stays, so a binary that is too old for the rows rejects them.
+//! 4. The stores' rows stay as they are, so all initial members get equal ones. The applied state only records the
+//!    [`Rewind`]. The stores learn of it with the group's first command, whose time determines how far their revisions
+//!    and offsets jump.
 
 use std::ops::Bound::Unbounded;
 
@@ -25,20 +23,21 @@ use super::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE, SESSION_
 use crate::error::StateError;
 use crate::rewind::PendingRewind;
 
-/// How a new cluster continues from restored rows. All founders must use the same.
+/// How a new cluster continues from restored rows. All initial members must use the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rewind {
-    /// Clients go on as after a restart of all members: no number jumps, and nobody is fenced. That is safe only if
-    /// no client has seen a write that the rows lack.
+    /// Clients continue as after a restart of all members: revisions and offsets do not jump, and no client is fenced.
+    /// That is safe only if no client has seen a write that the rows lack.
     pub is_exact: bool,
-    /// The old cluster is fenced and gone for good, so the new one takes over its SQL sources and its tiered objects.
+    /// The old cluster is fenced and permanently retired, so the new one takes over its SQL sources and its tiered
+    /// objects.
     pub is_promotion: bool,
 }
 
-/// Records the founding voters in detached rows. It can be repeated until the member first runs.
+/// Records the initial voters in detached rows. It can be repeated until the member first runs.
 ///
 /// # Errors
-/// If the store fails, or the rows have no mark.
+/// If the store fails, or the rows have no applied state.
 pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<(), StateError> {
     let applied = AppliedState::read(&*store.view()?)?.ok_or_else(missing_applied_state)?;
     Ok(store.commit(StoreBatch { ops: vec![AppliedState { config: voters.into(), ..applied }.row()] })?)
@@ -46,14 +45,15 @@ pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<
 
 /// Returns the changes that remove the old cluster's members, alarms, sessions and configuration from a group's rows.
 ///
-/// `index` is the log index of the rows. By default it is read from their mark.
+/// `index` is the log index of the rows. By default it is read from their applied state.
 ///
 /// # Errors
 /// If the rows cannot be read, or `index` is 0.
 pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Result<StoreBatch, StateError> {
     let AppliedState { version, position, stamp_ms, wall_offset_ms, rewind: earlier, .. } =
         AppliedState::read(view)?.unwrap_or_default();
-    // With Multi-Paxos, a group can have a leader and still no entry. It needs a mark too, or its numbers would not jump.
+    // With Multi-Paxos, a group can have a leader and still no entry. It needs an applied state too, or its numbers
+    // would not jump.
     let index = index.unwrap_or(position.index.0.max(1));
     if index == 0 {
         return Err(missing_applied_state());
@@ -65,9 +65,9 @@ pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Resul
             true
         })?;
     }
-    // Deadlines are in log time, so it goes on as if the cluster had been down since the backup.
+    // Deadlines are in log time, so it continues as if the cluster had been down since the backup.
     let position = Position::new(0, index);
-    // The rows may be from just after an earlier rewind, whose jump they still owe.
+    // The rows may be from just after an earlier rewind, whose jump is still pending.
     let rewind = Some(PendingRewind {
         is_exact: rewind.is_exact && earlier.is_none_or(|earlier| earlier.is_exact),
         is_promotion: rewind.is_promotion,

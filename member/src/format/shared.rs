@@ -4,8 +4,8 @@
 //! a group's row:   its table │ group u32 │ generation u32 │ its key       big-endian
 //! table 7:         group u32 → current generation u32; absent: 0
 //! ```
-//! A group's rows exist in up to two *generations*. A snapshot is imported under the one that is not in use. One row
-//! then makes it the group's state. Functions that commit are for the host's store thread, never for the member's turn.
+//! A group's rows exist in up to two generations. A snapshot is imported under the one that is not in use. One row then
+//! makes it the group's state. Functions that commit are for the host's store thread, never for the member's turn.
 
 use std::collections::BTreeSet;
 use std::ops::Bound::{Excluded, Included, Unbounded};
@@ -61,7 +61,7 @@ impl GroupRows {
     /// Removes all rows of this generation.
     pub(crate) fn clear(&self) -> Result<(), StoreError> {
         for &table in &self.tables {
-            // A scan from the start would pass over all the deletions that sorted runs still hold.
+            // A scan from the start would have to skip all the tombstones that sorted runs still hold.
             let mut last: Option<Bytes> = None;
             loop {
                 let mut ops = Vec::new();
@@ -146,8 +146,8 @@ impl StoreView for GroupView {
         direction: Direction,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StoreError> {
-        // An unbounded range must stop at the limits of the prefix. The next generation's prefix is the first key
-        // behind it.
+        // An unbounded range must stop at the limits of the prefix. The next generation's prefix is the first key after
+        // it.
         let end = Prefix { generation: self.prefix.generation + 1, ..self.prefix };
         let low = if low == Unbounded { Included(self.prefix.key(&[])) } else { low.map(|key| self.prefix.key(key)) };
         let high = if high == Unbounded { Excluded(end.key(&[])) } else { high.map(|key| self.prefix.key(key)) };

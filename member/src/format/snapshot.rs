@@ -4,11 +4,11 @@
 //! │ "TRIUNES1" │ row … │ end │        row: table u8 │ key len u32 │ value len u32 │ key │ value
 //!                                     end: 0 u8 │ rows u64 │ crc32c u32 of all before it
 //! ```
-//! Numbers are little-endian. Rows are ordered by table and key. One row is the mark, which gives the snapshot's log
-//! position. Both the writer and the reader work in pieces and never hold the whole snapshot. A backup holds it
-//! as it is. For a lagging member, `transfer` wraps it and sends the chunks separately.
+//! Numbers are little-endian. Rows are ordered by table and key. One row is the applied state, which gives the
+//! snapshot's log position. Both the writer and the reader work in blocks and never hold the whole snapshot. A backup
+//! holds it as it is. For a lagging member, `transfer` wraps it and sends the chunks separately.
 //!
-//! 1. A snapshot with a flipped, lost or added byte is refused as a whole.
+//! 1. A snapshot with a flipped, lost or added byte is rejected as a whole.
 //! 2. Memory is allocated only for bytes that have arrived, and a length above [`ROW_BYTES_MAX`] is rejected.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -24,9 +24,9 @@ use crate::error::{OlderFormat, StateError};
 /// A longer key or value means that the snapshot is corrupt: no request can create one.
 pub const ROW_BYTES_MAX: usize = crate::sizes::MESSAGE_BYTES_MAX;
 
-/// A piece ends with the row that brings it to this size.
+/// A block ends with the row that brings it to this size.
 const BLOCK_BYTES: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
-/// The pieces that a [`Stream`] keeps. They cover the chunks in flight to several receivers.
+/// The blocks that a [`Stream`] keeps. They cover the chunks in flight to several receivers.
 const RECENT_BLOCKS: usize = 8;
 /// About the most that a [`Stream`] encodes again to reach an earlier offset.
 const RESTART_BYTES: u64 = 32 * BLOCK_BYTES as u64;
@@ -45,7 +45,7 @@ pub enum WriteError<E: std::error::Error + 'static> {
     Sink(#[source] E),
 }
 
-/// Why a snapshot was refused.
+/// Why a snapshot was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
@@ -66,7 +66,7 @@ pub enum ReadError {
     Older(#[from] OlderFormat),
 }
 
-/// Writes these `tables` of `view` to `sink` in pieces. Returns the snapshot's mark, length and checksum.
+/// Writes these `tables` of `view` to `sink` in blocks. Returns the snapshot's applied state, length and checksum.
 ///
 /// # Errors
 /// When the store or the sink fails, or there is no state yet.
@@ -83,7 +83,7 @@ pub fn write<E: std::error::Error + 'static>(
     Ok(SnapshotMeta { mark, bytes: cursor.offset, crc: cursor.crc })
 }
 
-/// Returns how many bytes [`write()`] produces. It visits every row, but reads no *chunk*: a large value that the state
+/// Returns how many bytes [`write()`] produces. It visits every row, but reads no chunk: a large value that the state
 /// file keeps outside its rows.
 ///
 /// # Errors
@@ -111,7 +111,7 @@ fn length_of(view: &dyn StoreView, tables: impl IntoIterator<Item = Table>) -> R
 /// Reads a snapshot at any offset, by encoding it from a view on demand. Each call must pass the same view.
 pub struct Stream {
     tables: BTreeSet<Table>,
-    /// The newest pieces, each with the cursor at its end.
+    /// The newest blocks, each with the cursor at its end.
     recent: VecDeque<(Bytes, Cursor)>,
     /// One cursor for each multiple of `RESTART_BYTES` that was passed.
     restarts: BTreeMap<u64, Cursor>,
@@ -155,20 +155,20 @@ impl Stream {
 
     /// Returns the known cursor that is closest before `offset`, or the one at the start.
     fn cursor_before(&self, offset: u64) -> Cursor {
-        // The cursor in the same stretch as `offset` may lie behind it, so the one before is a candidate too.
+        // The cursor in the same interval as `offset` may lie after it, so the one before is a candidate too.
         let restarts = self.restarts.range(..=offset / RESTART_BYTES).rev().take(2).map(|(_, cursor)| cursor);
         let known = restarts.chain(self.recent.iter().map(|(_, cursor)| cursor));
         known.filter(|cursor| cursor.offset <= offset).max_by_key(|cursor| cursor.offset).cloned().unwrap_or_default()
     }
 }
 
-/// The writer's state between two pieces.
+/// The writer's state between two blocks.
 #[derive(Clone, Default)]
 struct Cursor {
     offset: u64,
     crc: u32,
     rows: u64,
-    /// The row after which the next piece continues. `None` before the first piece and after the last row.
+    /// The row after which the next block continues. `None` before the first block and after the last row.
     last_row: Option<(Table, Vec<u8>)>,
     ended: bool,
 }
@@ -188,7 +188,7 @@ impl Cursor {
         Ok(block.into())
     }
 
-    /// Appends rows until the piece is full. If the rows end before that, `last_row` is left empty.
+    /// Appends rows until the block is full. If the rows end before that, `last_row` is left empty.
     fn put_rows(
         &mut self,
         view: &dyn StoreView,
@@ -217,7 +217,7 @@ impl Cursor {
     }
 }
 
-/// Reads a snapshot in pieces of any size.
+/// Reads a snapshot in blocks of any size.
 #[derive(Debug)]
 pub struct Reader {
     tables: BTreeSet<Table>,
@@ -236,10 +236,10 @@ impl Reader {
         Self { tables, buf: BytesMut::new(), begun: false, ended: false, crc: 0, rows: 0 }
     }
 
-    /// Takes the next piece; appends its whole rows to `batch`, to be imported into a blank store.
+    /// Consumes the next block, and appends its complete rows to `batch` for import into an empty store.
     ///
     /// # Errors
-    /// The snapshot is damaged: throw away what was imported.
+    /// If the snapshot is corrupt. Discard what was imported.
     pub fn push(&mut self, block: &[u8], batch: &mut StoreBatch) -> Result<(), ReadError> {
         self.buf.extend_from_slice(block);
         if !self.begun {
@@ -272,7 +272,8 @@ impl Reader {
             let mut row = self.take(row_len);
             row.advance(ROW_HEADER_BYTES);
             let key = row.split_to(key_len);
-            // The mark precedes the tables of most stores, whose older rows would fail with a less helpful error.
+            // The applied state precedes the tables of most stores, whose older rows would fail with a less helpful
+            // error.
             check_format(Table(first), &key, &row)?;
             batch.ops.push((Table(first), key, Some(row)));
             self.rows += 1;
@@ -280,7 +281,7 @@ impl Reader {
         if self.buf.is_empty() { Ok(()) } else { Err(ReadError::End) }
     }
 
-    /// Ends the snapshot.
+    /// Checks that the snapshot is complete.
     ///
     /// # Errors
     /// [`ReadError::End`] if the snapshot is incomplete.
@@ -314,16 +315,16 @@ impl Reader {
     }
 }
 
-/// Checks that an imported snapshot has the expected mark.
+/// Checks that an imported snapshot has the expected applied state.
 ///
 /// # Errors
-/// When the mark row cannot be read.
+/// When the applied state row cannot be read.
 pub(crate) fn has_mark(view: &dyn StoreView, mark: &SnapshotMark) -> Result<bool, StateError> {
     Ok(applied_mark(view)?.as_ref() == Some(mark))
 }
 
 const MAGIC: &[u8] = b"TRIUNES1";
-/// The table number that marks the end. No table has it: storage keeps it for its own marks.
+/// The table number that marks the end. No table has it: storage reserves it for its own metadata.
 const END: u8 = 0;
 const ROW_HEADER_BYTES: usize = 9;
 const END_BYTES: usize = 13;

@@ -1,13 +1,13 @@
 //! Tracks in which groups this member has caught up since its start.
 //!
-//! A member that was away may need minutes for a group with much data, long after group 0 serves again. Until then it
-//! does not count towards that group's quorum, and its replica is out of date.
+//! A member that was down may need minutes for a group with a lot of data, long after group 0 serves again. Until then
+//! it does not count towards that group's quorum, and its replica is out of date.
 //!
-//! Each group is checked once, because a check wakes a sleeping group. A member that falls behind later is not noticed.
+//! Each group is checked once, because a check wakes a quiescent group. A member that falls behind later is not
+//! noticed.
 //!
-//! The host runs `follow_catch_up` once after the start. It makes a linearizable read in each *global group*, which
-//! every member has, in order. It then does so at once in all *data groups*, which only their voters have. Readiness
-//! checks and the APIs ask for the result.
+//! The host runs `follow_catch_up` once after startup. It does a linearizable read in each global group sequentially,
+//! and then in all data groups concurrently. Readiness checks and the APIs use the result.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -22,12 +22,12 @@ use super::{MemberClient, Topology};
 use crate::api::{Call, Request};
 use crate::ids::is_data_group;
 
-/// The groups in which the member may be behind. Group 0 is kept apart: logins and health checks test it themselves.
+/// The groups in which the member may be behind. Group 0 is excluded: logins and health checks test it themselves.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     /// The lowest global group that is not known to have caught up, or `u32::MAX` once all have.
     next: AtomicU32,
-    /// The data groups that were behind at the last attempt. One without a quorum does not hold up the others.
+    /// The data groups that were behind at the last attempt. One without a quorum does not block the others.
     behind: watch::Sender<BTreeSet<GroupId>>,
 }
 
@@ -38,9 +38,9 @@ impl Default for CatchUp {
 }
 
 impl MemberClient {
-    /// Returns when the member has caught up in the `groups` global groups, and in the data groups that count on it.
+    /// Returns when the member has caught up in the `groups` global groups, and in the data groups that depend on it.
     pub(crate) async fn follow_catch_up(&self, groups: u32) {
-        // Only a table that is up to date tells which data groups those are.
+        // Only an up-to-date placement table lists those data groups.
         while self.ask(Call::Health).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }

@@ -1,16 +1,15 @@
 //! Connects the process's tasks to the member: gives each call an ID and wakes the task when its reply arrives.
 //!
 //! The APIs are asynchronous tasks, and the member is a state machine without channels. A call goes in through the
-//! [`Port`], and the host passes every output to [`MemberClient::deliver`]. A *waiter* is the future of one call.
+//! [`Port`], and the host passes every output to [`MemberClient::deliver`].
 //!
-//! 1. Each call is answered once, or its waiter learns that the member ended.
-//! 2. Dropping a waiter removes it from the table and cancels its call.
-//! 3. A write is sent again only while its client is still there.
-//! 4. Observers get all other outputs, in order, before any later answer leaves.
+//! 1. Each call gets one response, or its future fails because the member stopped.
+//! 2. Dropping a call's future cancels the call.
+//! 3. A write is resent only while its client is still connected.
+//! 4. Observers get all other outputs, in order, before any later response is delivered.
 //!
-//! The member runs in *turns*, each over all waiting inputs. Before it sends a delayed write to the leader, it asks the
-//! member client whether the client still waits (`Output::Resend`). A *group* is one replicated log. A *data group* has
-//! replicas on only some members, and the others learn its leader by *gossip*, outside the logs.
+//! Before the member sends a delayed write to the leader, it checks here that the client is still waiting
+//! (`Output::Resend`).
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
@@ -39,11 +38,11 @@ use crate::limits::LimitValues;
 use crate::placement::{Placement, is_data_group};
 use crate::system::MemberRecord;
 
-/// A part of the process that follows the member's outputs, such as the events of its store.
+/// A component that subscribes to the member's outputs, such as the events of its store.
 ///
 /// It runs inside the member's turn, so it must not block.
 pub trait Observer: Send + Sync + 'static {
-    /// Sees an output, and returns it unless it is meant for this observer alone. Replies never come here.
+    /// Inspects an output, and returns it unless it is meant for this observer alone. Replies are not observed.
     fn observe(&self, output: Output) -> Option<Output>;
 
     /// The member is not ready as long as this is false.
@@ -51,37 +50,37 @@ pub trait Observer: Send + Sync + 'static {
         true
     }
 
-    /// The member has ended. No output follows.
+    /// The member has stopped. No output follows.
     fn closed(&self) {}
 }
 
 /// The member's input queue.
 pub trait Port: Send + Sync + 'static {
-    /// Queues a request and returns at once.
+    /// Queues a request and returns immediately.
     ///
     /// # Errors
-    /// [`PortError`]; the request was not taken.
+    /// [`PortError`]; the request was not accepted.
     fn request(&self, request: Request) -> Result<(), PortError>;
 
-    /// Hands a request over, waiting while the queue is full. Not for a task: it may block its thread.
+    /// Queues a request, and blocks the thread while the queue is full. Do not call it from an async task.
     ///
     /// # Errors
     /// [`PortError::Stopped`] only.
     fn request_wait(&self, request: Request) -> Result<(), PortError>;
 
-    /// The figures of the log, if there is one.
+    /// The stats of the log, if there is one.
     fn stats(&self) -> Option<DriverStats> {
         None
     }
 }
 
-/// Why the member did not take a request.
+/// Why the member did not accept a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
-    /// The member's input queue is full. Try again later.
+    /// The member's input queue is full. Retry later.
     #[error("too many requests")]
     Busy,
-    /// The member is still forming or joining its cluster. Try again later.
+    /// The member is still forming or joining its cluster. Retry later.
     #[error("no leader")]
     NotStarted,
     /// The member has stopped. Try another member.
@@ -92,7 +91,7 @@ pub enum PortError {
 /// The result of a failed call.
 #[derive(Clone, Debug, PartialEq)]
 pub struct CallError {
-    /// The header, if the member made one.
+    /// The header, if the member produced one.
     pub header: Header,
     /// The API maps this to its protocol's error.
     pub rejection: RequestError,
@@ -104,7 +103,7 @@ impl From<RequestError> for CallError {
     }
 }
 
-/// The member's reply to a call, on its way to the waiter.
+/// The member's reply to a call.
 #[derive(Debug)]
 struct CallResult {
     header: Header,
@@ -113,12 +112,12 @@ struct CallResult {
     replied_at: Nanos,
 }
 
-/// The cluster as this member sees it. It is blank until the member runs.
+/// The cluster as this member sees it. It is empty until the member runs.
 #[derive(Clone, Debug, Default)]
 pub struct Topology {
     /// A hash of the member list that the cluster was formed from.
     pub cluster_id: u64,
-    /// This member's disk id.
+    /// This member's disk ID.
     pub node: NodeId,
     /// The member table, by ordinal.
     pub members: Vec<MemberRecord>,
@@ -126,10 +125,10 @@ pub struct Topology {
     pub leader: Option<NodeId>,
     /// The epoch of this member's replica of group 0.
     pub epoch: u64,
-    /// The members that drop behind for lack of disk space or memory, or because their disks hang.
-    /// Send no clients to them.
+    /// The members that fall behind for lack of disk space or memory, or because their disks hang. Send no clients to
+    /// them.
     pub stuck: Vec<NodeId>,
-    /// The members that are much slower than the others. They serve, but their clients are better off elsewhere.
+    /// The members that are much slower than the others. They serve, but clients should prefer other members.
     pub slow: Vec<NodeId>,
     /// The peers that are shutting down, or wait for a snapshot to replace a corrupt state.
     pub out_of_service: Vec<NodeId>,
@@ -139,7 +138,7 @@ pub struct Topology {
     pub not_following: BTreeSet<GroupId>,
     /// The placement table.
     pub placement: Arc<Placement>,
-    /// The data groups whose leaders refuse the writes that need spare space.
+    /// The data groups whose leaders reject the writes that need spare space.
     pub short: BTreeSet<GroupId>,
     /// The data groups that this member serves.
     pub hosted: BTreeSet<GroupId>,
@@ -155,7 +154,7 @@ impl Topology {
         if own.is_some() && self.hosts(group) { own } else { self.gossiped_leaders.get(&group).copied().flatten() }
     }
 
-    /// Whether this member takes the group's writes and reads. Any member takes requests for its leader.
+    /// Whether this member serves the group's writes and reads. Any member forwards requests to its leader.
     pub fn hosts(&self, group: GroupId) -> bool {
         !is_data_group(group) || self.hosted.contains(&group)
     }
@@ -167,12 +166,12 @@ impl Topology {
     }
 }
 
-/// Joins the tasks of a process to one member. Shared behind an `Arc`.
+/// The in-process client of a member and its stores. Share it behind an `Arc`.
 pub struct MemberClient {
     /// The cluster's time.
     pub clock: Arc<SharedClock>,
     port: OnceLock<Box<dyn Port>>,
-    /// The queue of the thread that writes the state files. A *flush* is one such write of the applied changes.
+    /// The job queue of the store thread.
     files: OnceLock<FileJobs>,
     /// Weak, because the transport's services may hold the member client.
     transport: OnceLock<Weak<dyn Transport>>,
@@ -186,7 +185,7 @@ pub struct MemberClient {
     /// When each kind of background work last failed.
     failures: Mutex<BTreeMap<&'static str, Instant>>,
     topology: watch::Sender<Topology>,
-    /// The calls without an answer, by ID, each with its client.
+    /// The calls without a response, by ID, each with its client.
     calls: Mutex<HashMap<u64, (oneshot::Sender<CallResult>, DisconnectSignal)>>,
     observers: RwLock<Vec<Arc<dyn Observer>>>,
 }
@@ -223,7 +222,7 @@ impl MemberClient {
         }
     }
 
-    /// Notes that a store's background work has failed. `what` is a sentence for operators, without its full stop.
+    /// Records that a store's background work has failed. `what` is a sentence for operators, without its full stop.
     pub fn record_failure(&self, what: &'static str) {
         self.failures.lock().insert(what, Instant::now());
     }
@@ -238,7 +237,7 @@ impl MemberClient {
         &self.gauges
     }
 
-    /// Returns what tells the health checks whether the member and its ports run.
+    /// Returns the watchdog, from which the health checks learn whether the member and its ports are running.
     pub const fn watchdog(&self) -> &Watchdog {
         &self.watchdog
     }
@@ -248,7 +247,7 @@ impl MemberClient {
         let _ = self.port.set(port);
     }
 
-    /// Adds an observer behind the others. To see all outputs, add it before the member starts.
+    /// Adds an observer after the others. To see all outputs, add it before the member starts.
     pub fn observe(&self, observer: Arc<dyn Observer>) {
         self.observers.write().push(observer);
     }
@@ -266,14 +265,14 @@ impl MemberClient {
         self.transport.get()?.upgrade()
     }
 
-    /// Returns the figures of the log, once the member runs.
+    /// Returns the stats of the log, once the member runs.
     pub fn driver_stats(&self) -> Option<DriverStats> {
         self.port.get()?.stats()
     }
 
-    /// Asks for the flushed rows of these groups. The channel closes if the member is not running, or lacks one.
+    /// Requests the flushed rows of these groups. The channel closes if the member is not running, or lacks one.
     ///
-    /// It also hastens the next flush, for a caller that finds the rows too old and asks again.
+    /// It also expedites the next flush, for a caller that finds the rows too old and retries.
     pub fn view(&self, groups: Vec<GroupId>) -> oneshot::Receiver<Result<View, StoreError>> {
         let _only_later_if_lost = self.request(Request::Flush);
         let (sender, receiver) = oneshot::channel();
@@ -292,19 +291,19 @@ impl MemberClient {
         }
     }
 
-    /// Asks the member for its status. Returns `None` if it does not answer within two seconds.
+    /// Requests the member's status. Returns `None` if it does not respond within two seconds.
     pub async fn status(&self) -> Option<(Header, Box<Status>)> {
         let call = self.call(calls::status()).timeout(STATUS_TIMEOUT);
         tokio::time::timeout(STATUS_TIMEOUT, call).await.ok()?.ok()
     }
 
-    /// Returns why this member should get no clients yet, or no more. `None` means that it is ready: its disk works, it
-    /// has a leader, has caught up, and its member table is [complete](Status::is_announced).
+    /// Returns why this member is not ready for clients. `None` means that it is ready: its disk works, it has a
+    /// leader, has caught up, and its member table is [complete](Status::is_announced).
     pub async fn not_ready(&self) -> Option<&'static str> {
-        let Some((_, status)) = self.status().await else { return Some("the member does not answer") };
+        let Some((_, status)) = self.status().await else { return Some("the member is not responding") };
         let has_caught_up = status.leader != 0 && status.caught_up && self.lagging_group().is_none();
         if status.health.is_disk_stuck() {
-            Some("the disk hangs")
+            Some("the disk is stalled")
         } else if status.groups_repairing > 0 {
             Some("waiting for a snapshot to replace a corrupt state file")
         } else if !status.has_leader {
@@ -381,7 +380,7 @@ impl MemberClient {
     /// Prepares a call. Await it for the reply, after setting any options of [`CallBuilder`].
     ///
     /// # Errors
-    /// The member's refusal; [`RequestError::Unknown`] if it ended before it answered.
+    /// The member's error, or [`RequestError::Unknown`] if it stopped before responding.
     ///
     /// # Cancel safety
     /// Dropping the future cancels the wait. A command that was already proposed may still be applied.
@@ -417,7 +416,7 @@ impl MemberClient {
         None
     }
 
-    /// The member ended: every waiter learns that its outcome is unknown.
+    /// Fails all pending calls with an unknown outcome, because the member has stopped.
     pub(crate) fn close(&self) {
         self.calls.lock().clear();
         let mut observers = self.observers.write();
@@ -426,7 +425,7 @@ impl MemberClient {
         }
     }
 
-    /// Lets the member send the writes whose clients still wait. The others end with an unknown outcome.
+    /// Lets the member send the writes whose clients still wait. The others fail with an unknown outcome.
     fn confirm(&self, mut resend: Resend) {
         resend.retain(|id| {
             let disconnect = self.calls.lock().get(&id.0).map(|(_, disconnect)| disconnect.clone());
@@ -435,7 +434,7 @@ impl MemberClient {
                 self.calls.lock().remove(&id.0);
                 let _asked_again_if_lost = self.request(Request::Cancel(id));
             }
-            // A client that may have cancelled is neither confirmed nor dropped. The member asks again at its next
+            // A client that may have cancelled is neither confirmed nor dropped. The member checks again at its next
             // tick.
             client == Client::Waits
         });

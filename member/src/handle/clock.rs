@@ -17,7 +17,7 @@ impl SharedClock {
         *self.0.lock() = Some(clock);
     }
 
-    /// Returns the cluster's time, or `None` until the member knows it. Nothing that is logged may rest on a guess.
+    /// Returns the cluster's time, or `None` until the member knows it. Nothing that is logged may depend on a guess.
     pub fn known(&self) -> Option<Time> {
         self.0.lock().map(|clock| clock.at(boot_time()))
     }
@@ -36,7 +36,7 @@ pub fn boot_time() -> Nanos {
     Nanos::from_secs(seconds).after(Nanos(nanos))
 }
 
-/// The system clock, in ms since 1970.
+/// The system clock, as Unix time in ms.
 pub fn wall_ms() -> u64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as u64)
 }

@@ -1,10 +1,10 @@
-//! Tells whether the client of a call is still there.
+//! Detects whether the client of a call has disconnected.
 //!
-//! A client that gives up closes its connection, and goes on at another member. Its old write must not take effect
+//! A client that times out closes its connection, and fails over to another member. Its old write must not take effect
 //! after its next one. But if this process was suspended, the member may learn of a new leader before the connection's
 //! task has noticed the close. So the `MemberClient` checks the socket before a delayed write is sent.
 //!
-//! The calls that a connection's task makes belong to its client. Other calls have no client, and are never given up.
+//! The calls that a connection's task makes belong to its client. Other calls have no client, and are never abandoned.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -19,7 +19,7 @@ use triune_transport::tcp::{Stream, Unread};
 #[derive(Debug)]
 pub struct ClientStream(Arc<Mutex<Stream>>);
 
-/// A view of a [`ClientStream`] that does not keep it open. The default is that of work without a client.
+/// A view of a [`ClientStream`] that does not keep it open. The default is for work without a client.
 #[derive(Clone, Debug, Default)]
 pub struct DisconnectSignal {
     /// The connections of all clients that share the call.
@@ -28,12 +28,12 @@ pub struct DisconnectSignal {
     cancels_in_band: bool,
 }
 
-/// What the socket says about the client of a call.
+/// The state of a call's client, according to its socket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Client {
     Waits,
     Gone,
-    /// Unread bytes may cancel the call. The member asks again later.
+    /// Unread bytes may cancel the call. The member checks again later.
     Undecided,
 }
 
@@ -42,7 +42,7 @@ tokio::task_local! {
 }
 
 impl ClientStream {
-    /// Takes over a connection, and returns the view of it for its calls.
+    /// Wraps a connection, and returns the disconnect signal for its calls.
     pub fn new(stream: Stream) -> (Self, DisconnectSignal) {
         let stream = Arc::new(Mutex::new(stream));
         let disconnect = DisconnectSignal { streams: Some([Arc::downgrade(&stream)].into()), cancels_in_band: false };
@@ -56,28 +56,28 @@ impl DisconnectSignal {
         CURRENT.try_with(Self::clone).unwrap_or_default()
     }
 
-    /// Stands for several clients that share a call. It has hung up as soon as one of them has.
+    /// Combines the signals of several clients that share a call. It fires as soon as one of them disconnects.
     pub fn of_all<'a>(clients: impl Iterator<Item = &'a Self>) -> Self {
         let streams = clients.flat_map(|client| client.streams.as_deref().unwrap_or_default()).cloned();
         Self { streams: Some(streams.collect()), cancels_in_band: false }
     }
 
-    /// Makes the calls of `work` belong to this client.
+    /// Associates the calls of `work` with this client.
     pub fn scope<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         CURRENT.scope(self, work)
     }
 
-    /// Notes that the protocol can cancel a call without closing the connection.
+    /// Records that the protocol can cancel a call without closing the connection.
     #[must_use]
     pub fn cancelling_in_band(self) -> Self {
         Self { cancels_in_band: true, ..self }
     }
 
-    /// Looks at the socket without reading from it.
+    /// Peeks at the socket without consuming data.
     pub fn unread(&self) -> Unread {
         let streams = self.streams.as_deref().unwrap_or_default().iter();
         let unread = streams.map(|stream| stream.upgrade().map_or(Unread::End, |stream| stream.lock().unread()));
-        // One closed connection decides for all. Without a connection, the call has no client that could leave.
+        // One closed connection decides for all. Without a connection, the call has no client that could disconnect.
         unread.max_by_key(|unread| *unread == Unread::End).unwrap_or(Unread::Nothing)
     }
 
@@ -86,7 +86,7 @@ impl DisconnectSignal {
         self.unread() == Unread::End
     }
 
-    /// Tells whether the client still waits for its calls.
+    /// Returns whether the client still waits for its calls.
     pub(crate) fn client(&self) -> Client {
         match self.unread() {
             Unread::End => Client::Gone,

@@ -1,7 +1,6 @@
-//! Work on the state files for other threads. The store thread does it between two flushes.
+//! Jobs on the state files, which the store thread runs between two flushes.
 //!
-//! The *store thread* is the one that writes the state files, and a *flush* is one such write of the applied changes. A
-//! backup, for example, sends a job through the `MemberClient` to get a consistent view.
+//! A backup, for example, sends a job through the `MemberClient` to get a consistent view.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,7 +12,7 @@ use triune_transport::GroupId;
 
 /// Each group's state after exactly one log entry, as of the last flush.
 pub struct View {
-    /// The view of each group, in the order in which they were asked for.
+    /// The view of each group, in the order in which they were requested.
     pub groups: Vec<Box<dyn StateView>>,
     /// The disk of the state files. While a view exists, they cannot reuse space on it.
     pub disk: Arc<dyn Disk>,
@@ -21,9 +20,9 @@ pub struct View {
     pub pin: Arc<()>,
 }
 
-/// A job from the member client for the store thread. It is dropped without an answer if the member stops.
+/// A job from the member client for the store thread. It is dropped without a response if the member stops.
 pub(crate) enum FileJob {
-    /// Hand out the rows of these groups.
+    /// Open a view of these groups.
     View(Vec<GroupId>, oneshot::Sender<Result<View, StoreError>>),
     /// Run this on the files of all groups that are open here.
     Run(FileWork),

@@ -21,7 +21,7 @@ pub struct Gauges {
 type Measure = Box<dyn Fn() -> u64 + Send>;
 
 impl Gauges {
-    /// Starts without a measure.
+    /// Creates gauges with no measuring function registered.
     pub(crate) fn new(values: LimitValues) -> Self {
         Self { values, measures: Mutex::default() }
     }

@@ -1,8 +1,8 @@
 //! How the tasks of a process call its member, and what they learn from it.
 //!
-//! The [`MemberClient`] carries every call, and a [`Handle`] gives it the types of one store. The other modules are parts of
-//! the member client: the cluster's time, the use of limits, the presence of clients, the stages of requests, the access to the
-//! state files, and the watchdog of the health checks.
+//! The [`MemberClient`] carries every call, and a [`Handle`] gives it the types of one store. The other modules are
+//! parts of the member client: the cluster's time, the use of limits, disconnect detection, the stages of requests, the
+//! access to the state files, and the watchdog of the health checks.
 
 mod catch_up;
 mod client;

@@ -1,8 +1,8 @@
-//! Carries a request to another member and its response back, beside the log.
+//! RPC between members, outside the log.
 //!
-//! Frames can be lost, so a request may be repeated, and serving one twice must be harmless. A response that is overdue
-//! may also be waiting on a busy link. So the requester first sends a probe, and repeats the request only if the probe's
-//! echo arrives before the response.
+//! Frames can be lost, so requests may be retransmitted and must be idempotent. An overdue response may also just be
+//! delayed on a busy link. So the requester first sends a probe, and retransmits only if the probe's echo arrives
+//! before the response.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use triune_transport::{NodeId, Service, ServiceId};
 
 use super::MemberClient;
 
-/// One member's end of requests between members. A request is repeated until it is answered, so it may be served twice.
+/// One member's RPC endpoint. A request is retransmitted until its response arrives, so it may be served twice.
 #[derive(Debug)]
 pub struct Relay {
     service: ServiceId,
@@ -27,7 +27,7 @@ pub struct Relay {
     next_id: AtomicU64,
     /// The requests of this member that have no response yet. Each gets its responses and echoes.
     unanswered: Mutex<BTreeMap<u64, mpsc::UnboundedSender<Frame>>>,
-    /// The requests of other members, on their way to [`Self::serve`].
+    /// Incoming requests, queued for [`Self::serve`].
     inbox: mpsc::Sender<(NodeId, Frame)>,
     /// The other end of `inbox`, until [`Self::serve`] takes it.
     requests: Mutex<Option<mpsc::Receiver<(NodeId, Frame)>>>,
@@ -49,7 +49,7 @@ struct Frame {
 
 impl Relay {
     pub(crate) fn new(member_client: Arc<MemberClient>, service: ServiceId) -> Self {
-        // A response to an earlier run of this member must not answer a new request.
+        // A response to an earlier run of this member must not match a new request.
         let first_id = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos() as u64;
         let (inbox, requests) = mpsc::channel(REQUESTS_MAX);
         let requests = Mutex::new(Some(requests));
@@ -59,12 +59,12 @@ impl Relay {
     /// Returns the response of the member `to`, however long that takes.
     ///
     /// # Cancel safety
-    /// Dropping the future ends the repetitions. The request may still be served.
+    /// Dropping the future stops the retransmissions. The request may still be served.
     pub async fn ask(&self, to: NodeId, body: Bytes) -> Bytes {
         self.ask_with_retry_delay(to, body, RESEND_MIN).await
     }
 
-    /// Like [`Self::ask`], for a request that takes long to serve. It repeats the request only after `pause`.
+    /// Like [`Self::ask`], for a request that takes long to serve. It retries the request only after `pause`.
     pub async fn ask_with_retry_delay(&self, to: NodeId, body: Bytes, mut pause: Duration) -> Bytes {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, mut responses) = mpsc::unbounded_channel();
@@ -85,7 +85,7 @@ impl Relay {
             if !response.is_probe {
                 return response.body;
             }
-            // Of several probes that have found one loss, only the first repeats the request.
+            // Of several probes that have found one loss, only the first retries the request.
             if is_probing {
                 is_probing = false;
                 self.send(to, &request);
@@ -93,7 +93,7 @@ impl Relay {
         }
     }
 
-    /// Answers the requests of other members, many at a time. Runs until it is dropped.
+    /// Serves the requests of other members concurrently. Runs until it is dropped.
     ///
     /// # Panics
     /// If it is called twice.
@@ -147,7 +147,7 @@ impl Service for Relay {
     }
 }
 
-/// Forgets a request when its caller gives up.
+/// Removes a request when its caller drops it.
 struct OpenRequest<'a> {
     relay: &'a Relay,
     id: u64,
@@ -159,6 +159,6 @@ impl Drop for OpenRequest<'_> {
     }
 }
 
-/// How many requests are served at once. As many may wait. Further ones are dropped, and their senders repeat them.
+/// How many requests are served concurrently. As many may wait. Further ones are dropped, and their senders retry them.
 const REQUESTS_MAX: usize = 16_384;
 const RESEND_MIN: Duration = Duration::from_millis(250);

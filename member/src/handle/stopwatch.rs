@@ -1,4 +1,4 @@
-//! Adds up where the calls of one request have spent their time.
+//! Breaks down the latency of a request by stage.
 //!
 //! A port runs its handler under a [`Stopwatch`]. Each reply that the handler awaits from the `MemberClient` then adds its
 //! [`Timeline`], however deep in the handler the call was made. Calls outside a stopwatch are not measured.
@@ -18,7 +18,7 @@ use crate::api::Timeline;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Stages {
     /// The time for the other members: the network, their logs, and the leader's work. For a read, this is the time to
-    /// confirm its index. It excludes `syncing`, although the two run side by side.
+    /// confirm its index. It excludes `syncing`, although the two run concurrently.
     pub replicating: Nanos,
     /// The time for this member's log to write and sync the entry.
     pub syncing: Nanos,
@@ -70,12 +70,12 @@ impl Stopwatch {
         self.stages
     }
 
-    /// Returns a copy of the running task's stopwatch, or a new one. Another task can go on with it.
+    /// Returns a copy of the running task's stopwatch, or a new one. Another task can continue with it.
     pub fn current() -> Self {
         CURRENT.try_with(Cell::get).unwrap_or_default()
     }
 
-    /// Replaces the running task's stopwatch, if it has one, with the copy that another task has gone on with.
+    /// Replaces the running task's stopwatch, if it has one, with the copy that another task has updated.
     pub fn make_current(self) {
         let _not_measured = CURRENT.try_with(|current| current.set(self));
     }

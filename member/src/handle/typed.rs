@@ -1,4 +1,4 @@
-//! Calls to one store, in its own types. They go through the [`MemberClient`], and are repeated while that is safe.
+//! Typed calls to one store. They go through the [`MemberClient`], and are retried when that is safe.
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -14,16 +14,16 @@ use crate::users::Principal;
 
 /// Calls the store `E` in one group, through any member. A clone is cheap.
 ///
-/// It has all rights. For a call on behalf of a client, use [`Self::by`].
+/// It has all permissions. For a call on behalf of a client, use [`Self::by`].
 ///
-/// A call that has certainly had no effect, because the member is busy or has no leader, is repeated for up to 10 s.
+/// A call that has certainly had no effect, because the member is busy or has no leader, is retried for up to 10 s.
 ///
 /// # Errors
-/// Each call returns the store's own refusal or the member's. After [`RequestError::TimedOut`], [`RequestError::Unknown`] and
-/// [`RequestError::Ended`], a write may or may not have taken effect.
+/// Each call returns the store's own rejection or the member's. After [`RequestError::TimedOut`],
+/// [`RequestError::Unknown`] and [`RequestError::Ended`], a write may or may not have taken effect.
 ///
 /// # Cancel safety
-/// Dropping a call ends the wait. A write that is on its way may still be applied.
+/// Dropping a call cancels the wait. A write in flight may still be applied.
 #[derive(Debug)]
 pub struct Handle<E> {
     member_client: Arc<MemberClient>,
@@ -44,7 +44,7 @@ impl<E: LeaderState> Handle<E> {
         Self { group, ..self.clone() }
     }
 
-    /// Makes the member check the rights of `principal` for each write and read. See [`Engine::may_apply`].
+    /// Makes the member check the permissions of `principal` for each write and read. See [`Engine::may_apply`].
     ///
     /// [`Engine::may_apply`]: crate::store::Engine::may_apply
     #[must_use]
@@ -57,17 +57,17 @@ impl<E: LeaderState> Handle<E> {
         self.call(Call::write(op)).await
     }
 
-    /// Reads a state that has every write that was acknowledged before, at any member.
+    /// Does a linearizable read, which sees every write previously acknowledged by any member.
     pub async fn read(&self, query: E::Query) -> Result<E::Answer, RequestError> {
         self.call(Call::read::<E>(query)).await
     }
 
-    /// Reads this member's state, which may be old. It needs no leader.
+    /// Reads this member's state, which may be stale. It needs no leader.
     pub async fn read_local(&self, query: E::Query) -> Result<E::Answer, RequestError> {
         self.call(Call::read_local::<E>(query)).await
     }
 
-    /// Asks the group's leader. See [`LeaderState::request`].
+    /// Sends a request to the group's leader. See [`LeaderState::request`].
     pub async fn ask(&self, request: E::Request) -> Result<E::Answer, RequestError> {
         let call = Call::ask::<E>(&request);
         self.call(call).await
@@ -119,12 +119,12 @@ impl<S: PlainStore> PlainHandle<S> {
         self.engine.write(PlainOp(op)).await.map(unwrap_answer)
     }
 
-    /// Reads a state that has every write that was acknowledged before, at any member.
+    /// Does a linearizable read, which sees every write previously acknowledged by any member.
     pub async fn read(&self, query: S::Query) -> Result<S::Answer, RequestError> {
         self.engine.read(query).await.map(unwrap_answer)
     }
 
-    /// Reads this member's state, which may be old. It needs no leader.
+    /// Reads this member's state, which may be stale. It needs no leader.
     pub async fn read_local(&self, query: S::Query) -> Result<S::Answer, RequestError> {
         self.engine.read_local(query).await.map(unwrap_answer)
     }
@@ -143,6 +143,6 @@ fn unwrap_answer<A>(answer: PlainAnswer<A>) -> A {
     }
 }
 
-/// How long a call without effect is repeated. It is longer than an election.
+/// How long a call without effect is retried. It is longer than an election.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(10);

@@ -1,7 +1,7 @@
-//! Notices the parts of a process that have stopped serving, for the health checks.
+//! Detects components that have stopped serving, for the health checks.
 //!
 //! Each part, such as a port or the member's own task, has a [`Pulse`], which it renews from the thread that does its
-//! work. A thread that blocks, or a task that has ended, leaves its pulse to age.
+//! work. A thread that blocks, or a task that has ended, stops renewing it.
 //!
 //! | a part | ready | live |
 //! |---|---|---|
@@ -9,8 +9,8 @@
 //! | has not run for 3 s | no | yes |
 //! | has not run for a minute | no | no |
 //!
-//! A failed liveness probe restarts the process. So it depends on nothing but these pulses: a restart brings back no
-//! quorum and no disk, and makes an overload worse.
+//! A failed liveness probe restarts the process. So it depends on nothing but these pulses: a restart restores neither
+//! a quorum nor a disk, and makes an overload worse.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -27,7 +27,7 @@ pub struct Watchdog {
     is_armed: AtomicBool,
 }
 
-/// The sign of life of one part. Renew it at least every [`Self::INTERVAL`]; a part that drops it counts as stuck.
+/// The heartbeat of one part. Renew it at least every [`Self::INTERVAL`]; a part that drops it counts as stuck.
 #[derive(Debug)]
 pub struct Pulse(Arc<Mutex<Part>>);
 

@@ -1,18 +1,13 @@
-//! Forms a cluster, joins one, or rejoins after a disk loss, and answers other members that do so.
+//! Forms a cluster, joins one, or rejoins after a disk loss, and responds to other members that do so.
 //!
-//! It runs before the member itself does. [`Bootstrap`] is the side that asks, and [`Responder`] the side that answers
-//! for as long as the process runs. Their requests go to a peer's address, outside the links of any cluster.
+//! It runs before the member itself does. [`Bootstrap`] is the client side, and [`Responder`] the server side, which is
+//! active for as long as the process runs. Their requests go to a peer's address, outside the links of any cluster.
 //!
 //! | this member | asks for | and gets |
 //! |---|---|---|
-//! | is in `--initial-cluster`, and no cluster exists | announcements | a cluster ID, by the rules of `state` |
+//! | is in `--initial-cluster`, and no cluster exists | announcements | a cluster ID, by the rules of `crate::bootstrap` |
 //! | was added to a cluster | `Join` | the member table |
 //! | is known to its cluster under a lost disk | `Replace` | the member table |
-//!
-//! A *founder* is a member in `--initial-cluster`. Each data directory has a random *disk ID*, under which its member
-//! votes. The *identity* is the file with that ID, the member's name and its cluster, and an *announcement* is its
-//! content on the wire. The founders exchange announcements, save the list of all their disk IDs, and have *formed* the
-//! cluster once all have saved the same list.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -43,19 +38,19 @@ use crate::system::MemberRecord;
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a request to replace a disk counts as evidence that the disk is lost. Such requests are repeated.
+/// How long a request to replace a disk counts as evidence that the disk is lost. Such requests are retried.
 const LOSS_EVIDENCE: Duration = Duration::from_secs(30);
-/// Announcements that can wait for processing. Further ones are dropped; their senders repeat them.
+/// Announcements that can wait for processing. Further ones are dropped; their senders resend them.
 const ANNOUNCEMENTS_MAX: usize = 64;
 
-/// Answers the bootstrap requests of other members.
+/// Serves the bootstrap requests of other members.
 #[derive(Debug)]
 pub(super) struct Responder {
     /// This member's saved identity.
     announcement: Mutex<Announcement>,
     /// The current member table; empty until it is known.
     members: Mutex<Vec<MemberRecord>>,
-    /// Passes the announcements of other founders to [`Bootstrap::form`].
+    /// Passes the announcements of other initial members to [`Bootstrap::form`].
     received: mpsc::Sender<Announcement>,
     member_client: Arc<MemberClient>,
     /// Whether this member was removed. It then knows neither the current members nor whether its cluster exists.
@@ -99,11 +94,11 @@ impl Responder {
         *self.members.lock() = members.to_vec();
     }
 
-    /// Answers requests until the transport shuts down. The transport limits how many run at once.
+    /// Serves requests until the transport shuts down. The transport limits how many run concurrently.
     pub(super) async fn serve(self: Arc<Self>, transport: Arc<dyn Transport>) {
         let mut answers = JoinSet::new();
         while let Some(pending) = transport.recv_exchange().await {
-            // Forget the answers that are finished.
+            // Reap the finished handlers.
             while answers.try_join_next().is_some() {}
             let responder = Arc::clone(&self);
             answers.spawn(async move {
@@ -127,7 +122,8 @@ impl Responder {
         }
     }
 
-    /// Returns this member's announcement. Once it has formed, that lists the current members instead of the founders.
+    /// Returns this member's announcement. Once it has formed, that lists the current members instead of the initial
+    /// members.
     fn answer_announcement(&self, remote: Announcement) -> Response {
         let mut announcement = self.announcement.lock().clone();
         if announcement.formed {
@@ -144,7 +140,7 @@ impl Responder {
             }
         } else if !remote.formed {
             // Only announcements of unformed members are passed on. A formed sender may be left over from an old
-            // cluster, so this member believes in a cluster only if it hears of it from an address that it polls.
+            // cluster, so this member trusts the report of a cluster only from an address that it polls.
             let _full = self.received.try_send(remote);
         }
         Response::Announcement(announcement)
@@ -175,8 +171,8 @@ impl Responder {
         }
     }
 
-    /// Notes that the voter `name` has lost its data, and runs on the new disk `disk`. If the voters that remain are no
-    /// majority, no leader can replace it. The result is then the advice for the operator.
+    /// Records that the voter `name` has lost its data, and runs on the new disk `disk`. If the voters that remain are
+    /// not a majority, no leader can replace it. The result is then the advice for the operator.
     fn record_loss(&self, name: &str, disk: u64) -> Option<String> {
         let voters = self.voters();
         let old = voters.iter().find(|voter| voter.name == name && voter.disk != disk)?.disk;
@@ -201,7 +197,7 @@ impl Responder {
         Some(advice)
     }
 
-    /// The voters of the member table. Before the first table, these are the founders.
+    /// The voters of the member table. Before the first table, these are the initial members.
     fn voters(&self) -> Vec<ListedMember> {
         let members = self.members.lock().clone();
         if members.is_empty() {
@@ -241,7 +237,7 @@ pub(super) struct Bootstrap<'a> {
 /// The result of a bootstrap: this member belongs to a cluster.
 pub(super) struct Formed {
     pub(super) identity: Identity,
-    /// The member table after a join or rejoin. Empty after formation, when the identity lists the members.
+    /// The member table after a join or rejoin. Empty after bootstrap, when the identity lists the members.
     pub(super) members: Vec<MemberRecord>,
 }
 
@@ -263,8 +259,8 @@ impl Bootstrap<'_> {
             )));
         }
         let mut state = BootstrapState::new(identity.clone(), names);
-        // The *outsiders* are the peers that are not founders, such as the addresses in `--join`. Each may belong to a
-        // cluster until it answers that it does not.
+        // `outsiders` are the peers that are not initial members, such as the addresses in `--join`. Each may belong to
+        // a cluster until it reports that it does not.
         let is_initial_member = |label: &String| self.settings.initial_cluster.iter().any(|(name, _)| name == label);
         let outsiders =
             self.peers(&identity).into_iter().map(|(label, _)| label).filter(|label| !is_initial_member(label));
@@ -280,7 +276,7 @@ impl Bootstrap<'_> {
         let mut stop = self.stop.clone();
         loop {
             let action = match state.next_action() {
-                // Saving the list rules out joining, so every address that may have a cluster must answer first.
+                // Saving the list rules out joining, so every address that may have a cluster must respond first.
                 NextAction::Save(next) if !next.formed && !may_have_cluster.is_empty() => {
                     NextAction::Wait { missing: may_have_cluster.iter().cloned().collect() }
                 }
@@ -312,7 +308,7 @@ impl Bootstrap<'_> {
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => return Err(End::Stopped),
                 Some(remote) = received.recv() => {
-                    // A stray process must not stop this member. Only responses from listed addresses are fatal.
+                    // An unrelated process must not stop this member. Only responses from listed addresses are fatal.
                     if let Err(error) = state.receive(remote) {
                         tracing::warn!(%error, "another member has a conflicting configuration");
                     }
@@ -326,8 +322,8 @@ impl Bootstrap<'_> {
                         errors.remove(&name);
                     }
                     let Ok(Response::Announcement(remote)) = response else { continue };
-                    // An outsider takes no part in the formation, unless it reports a cluster. One that has saved a
-                    // list of founders may be about to form one, so it must answer again.
+                    // An outsider takes no part in bootstrap, unless it reports a cluster. One that has saved a list of
+                    // initial members may be about to form one, so it must respond again.
                     if remote.formed || !outsiders.contains(&name) {
                         state.receive(remote).map_err(End::rejected)?;
                     } else if remote.listed.is_empty() {
@@ -347,8 +343,9 @@ impl Bootstrap<'_> {
         }
     }
 
-    /// Returns how a member ends whose directory records its removal. Its data stays in place unless the cluster waits
-    /// for a member at its address, so that a forgotten process cannot take the place of a newer member with its name.
+    /// Returns the exit reason for a member whose directory records its removal. Its data stays in place unless the
+    /// cluster waits for a member at its address, so that a forgotten process cannot take the place of a newer member
+    /// with its name.
     pub(super) async fn after_removal(&self, identity: &Identity) -> End {
         let name = &identity.name;
         let dir = self.settings.data_dir.display();
@@ -418,7 +415,7 @@ impl Bootstrap<'_> {
         }
     }
 
-    /// Asks the member at `addr` for its announcement, and then for a place in its cluster.
+    /// Fetches the announcement of the member at `addr`, and then requests to join its cluster.
     async fn request_join(&self, identity: &Identity, addr: &str) -> JoinOutcome {
         let remote = match send(addr, &**self.transport, frame(Request::Announcement(announcement(identity)))).await {
             Ok(Response::Announcement(remote)) if remote.formed => remote,
@@ -428,7 +425,7 @@ impl Bootstrap<'_> {
             Err(error) => return JoinOutcome::Retry(format!("{error:#}")),
         };
         if remote.has_other_stores(identity) {
-            return JoinOutcome::Denied("the cluster has other stores than this member".into());
+            return JoinOutcome::Denied("the cluster has different stores than this member".into());
         }
         if remote.protocols != identity.protocols {
             return JoinOutcome::Denied(format!("the cluster uses {0}; start with --protocol {0}", remote.protocols));
@@ -516,7 +513,7 @@ mod tests {
     use crate::api::{Header, Output, Request as MemberRequest};
     use crate::handle::{Port, PortError};
 
-    /// A member that answers every call with this refusal.
+    /// A member that fails every call with this error.
     struct Rejects(std::sync::Weak<MemberClient>, RequestError);
 
     impl Port for Rejects {

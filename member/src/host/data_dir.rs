@@ -1,15 +1,11 @@
 //! Opens a member's data directory: the lock, the identity, the log and the state files, in this order.
 //!
-//! The *identity* is a small file with the member's name, its disk ID and its cluster. `Host::open` calls [`lock`] and
+//! The identity is a small file with the member's name, its disk ID and its cluster. `Host::open` calls [`lock`] and
 //! [`identity`]. [`open`] follows when the member belongs to a cluster.
 //!
 //! 1. Nothing is read or written before the lock is held; the lock is held while any part of the directory is open.
 //! 2. A directory whose data was moved aside (retired) never forms a cluster. Its member can only rejoin one.
-//! 3. A directory with an older format is refused by its identity, before anything is written.
-//!
-//! A *founder* is a member in `--initial-cluster`. The founders first save the list of all their disk IDs
-//! (`Identity::listed`), and have *formed* the cluster once all have saved the same. A *group* is one replicated log.
-//! All groups share the log's segment files, and their applied state is in the *state files*.
+//! 3. A directory with an older format is rejected by its identity, before anything is written.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -50,7 +46,7 @@ pub(super) struct Stored {
     pub(super) has_lost_members: bool,
 }
 
-/// What the log holds of group 0, and of the others.
+/// The recovered logs of group 0 and of the other groups.
 pub(super) struct Logs {
     pub(super) first: Recovered,
     pub(super) others: BTreeMap<GroupId, Recovered>,
@@ -83,7 +79,7 @@ fn open_disk(settings: &Settings) -> Result<Arc<dyn Disk>, DataDirError> {
     Ok(with_disk_mode(FileDisk::open(dir).map_err(|error| lock_failed(dir, error))?, settings))
 }
 
-/// Locks a data directory, waiting up to 15 s for another process to release it. `stop` ends the wait.
+/// Locks a data directory, waiting up to 15 s for another process to release it. `stop` cancels the wait.
 ///
 /// # Errors
 /// If the directory stays in use or cannot be created, and [`End::Stopped`].
@@ -120,7 +116,7 @@ fn lock_failed(dir: &Path, error: LockError) -> DataDirError {
 
 /// Loads the identity and checks it against the settings. An empty directory gets a new disk ID.
 pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity, End> {
-    // A directory that was restored for one founder must not start as another.
+    // A directory that was restored for one initial member must not start as another.
     let share = Share::of(&settings.name, settings.initial_cluster.iter().map(|(name, _)| name.as_str()));
     restore::check_share(disk, share)?;
     // Members with different hashes of this list do not form a cluster. The backup's description joins the list under
@@ -140,7 +136,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
         }
         Err(IdentityError::Corrupt) => {
             return Err(End::rejected(format!(
-                "the identity file in {} is damaged, and the data was left in place. Restore the directory from a \
+                "the identity file in {} is corrupt, and the data was left in place. Restore the directory from a \
                  backup, or list the other members with --initial-cluster or --join",
                 settings.data_dir.display()
             )));
@@ -174,7 +170,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
         return Ok(identity);
     }
 
-    // Until the list of founders is saved, the operator may still correct the settings.
+    // Until the list of initial members is saved, the operator may still correct the settings.
     if !settings.is_initial_member() && !identity.listed.is_empty() {
         return Err(End::rejected(format!(
             "data directory {dir} is already forming a cluster; start it with its --initial-cluster, or use an empty \
@@ -203,7 +199,7 @@ fn reject_older(settings: &Settings, error: OlderFormat) -> End {
     End::rejected(anyhow::Error::new(error).context(format!("data directory {}", settings.data_dir.display())))
 }
 
-/// Saves the stores of a new member, and refuses others later. A snapshot would otherwise leave out a store's rows.
+/// Saves the stores of a new member, and rejects others later. A snapshot would otherwise leave out a store's rows.
 pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
     if !is_new(identity) {
         return StoresMismatch::check(&identity.stores, &stores.ids()).map_err(End::rejected);
@@ -234,8 +230,8 @@ fn create_identity(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> a
     }
     let names = disk.list("")?;
     let retired = names.iter().filter_map(|name| name.strip_prefix(restore::RETIRED));
-    // Data that was moved aside is in `retired-` plus its disk ID. 0 means that there is none, so the member may found
-    // a cluster (rule 2).
+    // Data that was moved aside is in `retired-` plus its disk ID. 0 means that there is none, so the member may
+    // bootstrap a cluster (rule 2).
     let replaces = retired.filter_map(|id| u64::from_str_radix(id, 16).ok()).next_back().unwrap_or(0);
     let identity = Identity {
         initial_cluster: list_hash(&settings.initial_cluster),
@@ -266,7 +262,7 @@ pub fn retire(settings: &Settings) -> Result<(), DataDirError> {
     }
     tracing::error!(
         aside = %dir.display(),
-        "moved the damaged data aside; this member rejoins with a new disk ID; if the other members are healthy, \
+        "moved the corrupt data aside; this member rejoins with a new disk ID; if the other members are healthy, \
          delete the old data to free its space"
     );
     Ok(())
@@ -300,8 +296,8 @@ fn check_repairable(disk: &Arc<dyn Disk>, settings: &Settings) -> anyhow::Result
     Ok(())
 }
 
-/// Whether this member could run without its state until another voter sends a snapshot. It asks the `log` of group 0,
-/// which has the current voters even if the member table is unreadable.
+/// Whether this member could run without its state until another voter sends a snapshot. It checks the `log` of group
+/// 0, which has the current voters even if the member table is unreadable.
 fn can_fetch_state(log: &RecoveredStream, identity: &Identity, settings: &Settings) -> bool {
     let node = NodeId(identity.disk);
     let initial_members = identity.listed.iter().map(|member| NodeId(member.disk));
@@ -329,7 +325,7 @@ pub(super) struct LogShare {
     pub(super) spares: usize,
 }
 
-/// Limits the log on a small disk, where it would otherwise leave too little room for the state.
+/// Limits the log on a small disk, where it would otherwise leave too little space for the state.
 pub(super) fn log_share(disk: &dyn Disk, settings: &Settings) -> LogShare {
     let spares_within = |bytes: u64| (bytes / settings.storage.segment_bytes).max(2) as usize;
     let keep_bytes = settings.consensus.log_bytes_max;
@@ -348,7 +344,7 @@ pub(super) fn log_share(disk: &dyn Disk, settings: &Settings) -> LogShare {
 
 /// The freed log that is kept for reuse: what one flush can free. Overwriting a segment is cheaper than making one.
 const SPARE_BYTES_MAX: u64 = 128 << 20;
-/// A disk with room for fewer segments keeps no spares.
+/// A disk with capacity for fewer segments keeps no spares.
 const DISK_SEGMENTS_MIN: u64 = 64;
 
 /// Whether the directory had a log, and has none now. With a newly created log, the member could vote twice in one term.
@@ -384,7 +380,7 @@ pub(super) fn open(
 
     if !identity.has_log || identity.is_newly_recovered {
         match (Identity { has_log: true, is_newly_recovered: false, ..identity.clone() }).save(&**disk) {
-            // A full disk must not prevent the start. The next one tries again.
+            // A full disk must not prevent the start. The next one retries.
             Ok(()) | Err(DiskError::NoSpace { .. }) => {}
             Err(error) => return Err(End::Poisoned(error.to_string())),
         }
@@ -400,11 +396,11 @@ pub(super) fn open(
     // The log may have lost a vote or a promise, so this disk must not vote again. Lost entries alone can be repaired.
     if found.is_doubtful() {
         return Err(End::Corrupt(format!(
-            "the log cannot be repaired: {batches} batches and {entries} entries are damaged"
+            "the log cannot be repaired: {batches} batches and {entries} entries are corrupt"
         )));
     }
     if found.is_faulty() {
-        tracing::warn!(entries, batches, "the log is damaged; fetching the missing entries from the leader");
+        tracing::warn!(entries, batches, "the log is corrupt; fetching the missing entries from the leader");
     }
     tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = stats.batches_torn, "log opened");
 
@@ -586,7 +582,7 @@ mod tests {
         let (config, other) = (dir.config("m0", LIST), dir.config("m0", "m0=127.0.0.1:7001"));
         let disk = open_disk(&config).unwrap();
         let Ok(mut saved) = identity(&*disk, &config) else { panic!("blank") };
-        let Ok(changed) = identity(&*disk, &other) else { panic!("formation has not begun") };
+        let Ok(changed) = identity(&*disk, &other) else { panic!("bootstrap has not begun") };
         assert_ne!(saved.initial_cluster, changed.initial_cluster);
         saved.listed = vec![triune_storage::ListedMember { name: "m0".to_owned(), disk: saved.disk }];
         saved.save(&*disk).unwrap();
@@ -606,7 +602,7 @@ mod tests {
         assert_eq!(blank.protocols, "raft");
         let zab = Identity { protocols: "zab".to_owned(), ..blank.clone() };
         zab.save(&*disk).unwrap();
-        assert_eq!(identity(&*disk, &config).ok(), Some(blank), "formation has not begun");
+        assert_eq!(identity(&*disk, &config).ok(), Some(blank), "bootstrap has not begun");
         Identity { formed: true, ..zab }.save(&*disk).unwrap();
         let message = rejection(identity(&*disk, &config).unwrap_err());
         assert!(message.contains("replicated by zab") && message.contains("--protocol zab"), "{message}");

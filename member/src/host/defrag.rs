@@ -1,9 +1,9 @@
-//! Defragmentation requests on the store thread: runs one at a time, a step between two jobs, and answers the callers.
+//! Runs defragmentations on the store thread, one at a time and interleaved with its other jobs.
 //!
 //! A defragmentation copies the rows of group 0's state file into a new file, which returns its free pages to the file
 //! system. A request that arrives during a run joins it. A run continues when its callers stop waiting.
 //!
-//! The *store thread* writes the state files. Its loop calls `begin` and `step`.
+//! The store thread's loop calls `begin` and `step`.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -61,14 +61,14 @@ impl Defragmenter {
         self.callers.push(caller);
     }
 
-    /// Begins a run if somebody waits for one. Call it whenever `rows` has no step of a merge to take.
+    /// Starts a run if one was requested. Call it whenever `rows` has no merge step pending.
     pub(super) fn begin(&mut self, rows: &LsmStore<Arc<RedbStore>>, disk: &Arc<dyn Disk>) {
         if self.run.is_some() || self.callers.is_empty() {
             return;
         }
         let store = rows.inner();
         // A full disk has stopped the merges halfway, so the copy would get deleted rows and might not fit. The pages
-        // that they have freed so far make room for the rest.
+        // that they have freed so far are enough for the rest.
         if rows.is_merge_paused() && !self.has_resumed_merges {
             self.has_resumed_merges = true;
             match Defragmentation::ensure_space(store, &**disk) {
@@ -100,7 +100,7 @@ impl Defragmenter {
         }
     }
 
-    /// Abandons the run, if there is one, and gives its callers the reason.
+    /// Aborts the run, if there is one, and fails its callers with this reason.
     pub(super) fn fail(&mut self, reason: &str) {
         if !self.callers.is_empty() {
             tracing::warn!(reason, "defragmentation failed");
@@ -117,11 +117,12 @@ impl Defragmenter {
     }
 }
 
-/// The error, in words for the operator.
+/// Formats the error for the operator.
 fn describe(error: &StoreError) -> String {
     match error {
         StoreError::Disk(DiskError::NoSpace { .. }) => {
-            "the disk has no room for a copy of the data in use; free disk space, or delete keys and compact".to_owned()
+            "not enough disk space for a copy of the data in use; free disk space, or delete keys and compact"
+                .to_owned()
         }
         error => error.to_string(),
     }

@@ -1,4 +1,4 @@
-//! The reasons for which a member stops running, and what the operator is told about each.
+//! The reasons for which a member stops, and their error messages.
 
 use std::fmt;
 
@@ -45,16 +45,17 @@ pub(super) enum Shutdown {
 }
 
 impl End {
-    /// Makes [`Self::Rejected`] from an error, or from a message for the operator.
+    /// Creates [`Self::Rejected`] from an error, or from a message for the operator.
     pub fn rejected(error: impl Into<BoxError>) -> Self {
         Self::Rejected(error.into())
     }
 
-    /// Turns [`Self::Corrupt`] into a refusal if the member is `alone`: without its data, it would know nobody to rejoin.
+    /// Turns [`Self::Corrupt`] into a fatal error if the member is `alone`: without its data, it would know no peer to
+    /// rejoin.
     pub(super) fn fatal_if_alone(self, alone: bool) -> Self {
         match self {
             Self::Corrupt(reason) if alone => Self::rejected(format!(
-                "the data is damaged: {reason}. This member created its cluster alone, so the data was left in place. \
+                "the data is corrupt: {reason}. This member created its cluster alone, so the data was left in place. \
                  Restore the data directory from a backup, or start with an empty one. If members were added later, \
                  pass their peer addresses with --join to restore the data from them"
             )),
@@ -80,7 +81,7 @@ impl fmt::Display for End {
             Self::Stopped => f.write_str("stopped"),
             Self::Poisoned(reason) => write!(f, "storage failed, and the member stopped writing: {reason}"),
             Self::Panicked(reason) => write!(f, "internal error (please report it): {reason}"),
-            Self::Corrupt(reason) => write!(f, "the data is damaged: {reason}"),
+            Self::Corrupt(reason) => write!(f, "the data is corrupt: {reason}"),
             Self::CorruptState(_, reason) => write!(f, "a state file is corrupt: {reason}"),
             Self::Removed => f.write_str("removed from its cluster"),
             Self::NotAMember(advice) => f.write_str(advice),
@@ -115,7 +116,7 @@ pub(super) fn state_failed(group: GroupId, error: &StateError) -> End {
     }
 }
 
-/// The end of a member whose log is damaged, while the others have no quorum that would repair or replace it.
+/// The exit reason of a member whose log is corrupt, while the others have no quorum that would repair or replace it.
 pub(super) fn unrepairable(reason: &str) -> End {
     End::rejected(format!(
         "{reason}. The other members cannot elect a leader to repair it, so the data was left in place. Stop a member \

@@ -1,6 +1,6 @@
-//! A task that tells the member how much space its disk has, and whether a snapshot has found too little.
+//! A task that reports the free disk space to the member, and whether a snapshot did not fit.
 //!
-//! The member's core cannot look at the disk itself. It decides from these reports which writes to refuse.
+//! The member's core cannot inspect the disk itself. It decides from these reports which writes to reject.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,7 +21,7 @@ pub(super) async fn run(disk: Arc<dyn Disk>, port: MemberPort, metrics: Arc<Metr
         let disk = Arc::clone(&disk);
         if let Ok(Ok(Some(space))) = tokio::task::spawn_blocking(move || disk.space()).await {
             metrics.disk_free_bytes.store(space.free, Ordering::Relaxed);
-            // A report that a busy member refuses is repeated in the next round.
+            // A report that a busy member rejects is retried in the next round.
             if reported != Some(space) && port.request(Request::DiskSpace(space)).is_ok() {
                 reported = Some(space);
             }

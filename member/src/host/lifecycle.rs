@@ -6,8 +6,8 @@
 //! unlock ─ transport ─ store thread ─ driver and log ─ services ─ ports ─ leadership transferred ─ not ready
 //! ```
 //!
-//! The first line is the start, and the second, from right to left, the shutdown. The *driver* steps the member's core
-//! and writes its log. The *services* are the parts of the process that keep data outside the log.
+//! The first line is the start, and the second, from right to left, the shutdown. The driver steps the member's core
+//! and writes its log. The services are the parts of the process that keep data outside the log.
 //!
 //! 1. When [`run`] returns, all tasks and threads of the member have ended and its directory is unlocked.
 //! 2. Nothing is written after the log, the store or the state machine has failed.
@@ -56,9 +56,9 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the ports may take to close at the end of a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 const LAST_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
-/// It exceeds [`LAST_TASKS_TIMEOUT`], so a peer that began its repair in one round has said so by the next.
+/// It exceeds [`LAST_TASKS_TIMEOUT`], so a peer that began its repair in one round has reported that by the next.
 const REPAIR_ROUND_MS: u64 = 2_000;
-/// How long a removed member keeps answering clients with an error.
+/// How long a removed member keeps responding to clients with an error.
 const LEAVE_DELAY: Duration = Duration::from_secs(2);
 /// How long a shutdown waits for queued messages to peers.
 const FLUSH_MS: u64 = 500;
@@ -153,7 +153,7 @@ async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -
     };
     let transport = network.bind(binding).await?;
     host.member_client.connect_transport(&transport);
-    // The transport stops reading while the driver's queue is full. The driver resumes it when there is room.
+    // The transport stops reading while the driver's queue is full. The driver resumes it when there is space.
     let weak_transport = Arc::downgrade(&transport);
     driver.on_capacity(move || {
         if let Some(transport) = Weak::upgrade(&weak_transport) {
@@ -167,7 +167,7 @@ async fn bind(host: &mut Host, network: &dyn Network, driver: &Driver<Member>) -
 struct Lifecycle {
     host: Host,
     stop: watch::Receiver<bool>,
-    /// Whether this member founded its cluster alone, and its settings name no peer through which it could rejoin.
+    /// Whether this member bootstrapped its cluster alone, and its settings name no peer through which it could rejoin.
     alone: bool,
     transport: Arc<dyn Transport>,
     tasks: JoinSet<()>,
@@ -206,7 +206,7 @@ impl Lifecycle {
         } else {
             bootstrap.join(identity).await?
         };
-        // `listed` has the founders. A lone member must keep damaged data, because it cannot fetch it again.
+        // `listed` has the initial members. A lone member must keep corrupt data, because it cannot fetch it again.
         self.alone = formed.identity.listed.len() == 1 && settings.is_alone();
 
         let open = {
@@ -220,8 +220,9 @@ impl Lifecycle {
         let stored = opened.map_err(|panic| End::Panicked(panic.to_string()))?;
         let stored = stored.map_err(|end| end.fatal_if_alone(self.alone))?;
         // If the member joined and restarted before it received the member table, it knows no peer to connect to. It
-        // then asks to join again, which returns the table. That needs a leader, who may need the vote of a member
-        // that has lost its table. So such a member starts at once, and answers the peers that connect to it.
+        // then resends its join request, which returns the table. That needs a leader, which may need the vote of a
+        // member that has lost its table. So such a member starts immediately, and responds to the peers that connect
+        // to it.
         let knows_no_peer = stored.members.is_empty() && formed.members.is_empty() && formed.identity.listed.is_empty();
         let formed = if knows_no_peer && !stored.has_lost_members {
             bootstrap.join(Identity { has_log: true, ..formed.identity }).await?
@@ -234,7 +235,7 @@ impl Lifecycle {
         self.serve(driver, &responder, formed, stored)
     }
 
-    /// Refuses to serve beside a standby that has taken over, and to found a cluster with an archive that cannot work.
+    /// Fails if a standby has taken over, or if a new cluster's archive is unusable.
     async fn check_archive(&mut self) -> Result<(), End> {
         let Host { identity, disk, settings, .. } = &self.host;
         let cluster = ClusterId(identity.cluster);
@@ -258,7 +259,7 @@ impl Lifecycle {
     ) -> Result<(), End> {
         let Host { settings, disk, member_client, port, metrics, .. } = &self.host;
         self.transport.set_cluster(ClusterId(identity.cluster));
-        // A member that has just joined has no member table on disk, only the one from the answer to its request.
+        // A member that has just joined has no member table on disk, only the one from the response to its request.
         let known = if stored.members.is_empty() { members } else { stored.members };
         let peers = Arc::new(Peers::new(Arc::clone(&self.transport), Arc::clone(responder), settings));
         peers.add_initial_members(&identity, settings);
@@ -365,7 +366,7 @@ impl Lifecycle {
         match (fatal, exit) {
             (Some(Fatal::Removed), _) => End::Removed,
             (_, Some(DriverExit::Panicked(why))) => End::Panicked(why),
-            // The next start finds a damaged entry again and repairs it.
+            // The next start finds a corrupt entry again and repairs it.
             (_, Some(DriverExit::Poisoned(error))) => End::Poisoned(with_causes(&error)),
             (Some(fatal @ Fatal::Storage), _) => End::Poisoned(fatal.to_string()),
             (Some(fatal @ Fatal::Corrupt(group)), _) => End::CorruptState(group, fatal.to_string()),
@@ -391,13 +392,13 @@ impl Lifecycle {
         while driver.exit().is_none() {
             let is_drained = *self.signals.drained.borrow();
             // The service that is furthest from done decides. It may be done (`Idle`), be copying its data to another
-            // member (`Busy`), or find no member that takes it (`Stranded`).
+            // member (`Busy`), or find no member that accepts it (`Stranded`).
             let mut departure = Departure::Idle;
             for service in &self.host.services {
                 departure = departure.max(service.departure().await);
             }
             let limit = match departure {
-                Departure::Stranded => return tracing::info!("no other member takes over; keeping the leadership"),
+                Departure::Stranded => return tracing::info!("no other member can take over; keeping the leadership"),
                 Departure::Idle if is_drained => return,
                 Departure::Idle => DRAIN_TIMEOUT,
                 Departure::Busy => HANDOVER_TIMEOUT,
@@ -457,8 +458,8 @@ impl Lifecycle {
 ///
 /// Until then this copy may be the last, so the member continues to serve what it can read.
 ///
-/// Members that decided at the same time would each count on the other's copy and vote. So they take turns, by the time
-/// of day. Clock skew can cost only availability, because a repair deletes nothing.
+/// Members that decided at the same time would each rely on the other's copy and vote. So they take turns, by the
+/// wall-clock time. Clock skew can cost only availability, because a repair deletes nothing.
 async fn repairable_corruption(signals: &Signals, member_client: &MemberClient, transport: &dyn Transport) -> GroupId {
     let mut corrupt = signals.corrupt.subscribe();
     let mut attempts = 0_u64;
@@ -487,7 +488,7 @@ async fn repairable_corruption(signals: &Signals, member_client: &MemberClient, 
             continue;
         }
 
-        // Exponential backoff, because a successor whose file is corrupt too hands the leadership back.
+        // Exponential backoff, because a successor whose file is corrupt too transfers the leadership back.
         attempts += 1;
         if attempts.is_power_of_two() {
             tracing::error!(%group, "serving from a corrupt state file until another member leads and none is repairing");
@@ -500,7 +501,7 @@ async fn repairable_corruption(signals: &Signals, member_client: &MemberClient, 
     }
 }
 
-/// Every second, sends the time of day to the member.
+/// Every second, sends the wall-clock time to the member.
 async fn send_wall_clock(port: MemberPort) {
     let mut ticks = interval(Duration::from_secs(1));
     loop {
@@ -521,9 +522,10 @@ async fn review_peers(peers: Arc<Peers>, member_client: Arc<MemberClient>) {
     }
 }
 
-/// Renews the member's pulse while it takes turns. An idle member takes one at least each second, for the time of day.
+/// Renews the member's pulse while it takes turns. An idle member takes one at least each second, for the wall-clock
+/// time.
 ///
-/// A request would not show that: a member that is only busy may refuse it, or answer it late.
+/// A request would not show that: a member that is only busy may reject it, or respond late.
 async fn watch_turns(port: MemberPort, pulse: Pulse) {
     let mut seen = None;
     loop {
@@ -545,7 +547,7 @@ async fn watch_ready(
 ) {
     let mut ticks = interval(READY_POLL_INTERVAL);
     let mut log = interval(READY_LOG_INTERVAL);
-    // The first tick is due at once.
+    // The first tick is due immediately.
     log.tick().await;
     loop {
         tokio::select! {
@@ -564,7 +566,7 @@ async fn watch_ready(
                     None => peer.addr,
                 });
                 let unreachable = lost.collect::<Vec<_>>().join(", ");
-                // A large snapshot takes minutes. Without these figures, the log could not tell it from a hang.
+                // A large snapshot takes minutes. Without these stats, the log could not distinguish it from a hang.
                 let (snapshot_offset, snapshot_bytes) = metrics.incoming_snapshot().unzip();
                 tracing::info!(reason, unreachable, snapshot_offset, snapshot_bytes, "not ready yet");
             }

@@ -42,7 +42,7 @@ impl<T> LocalCluster<T> {
         Ok(Self { members: ready.into_iter().zip(added).collect(), dir })
     }
 
-    /// Returns the place of group 0's leader in [`Self::members`], if one of them knows that it leads.
+    /// Returns the index of group 0's leader in [`Self::members`], if one of them knows that it leads.
     pub fn leader(&self) -> Option<usize> {
         self.members.iter().position(|(member, _)| {
             let topology = member.member_client().topology();

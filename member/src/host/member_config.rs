@@ -17,7 +17,8 @@ use crate::state_files::StateFiles;
 use crate::system::FormedMember;
 use crate::version::ClusterVersion;
 
-/// Lists the founders from the saved identity, with their addresses from the settings. Empty if this disk joined later.
+/// Lists the initial members from the saved identity, with their addresses from the settings. Empty if this disk joined
+/// later.
 pub(super) fn formed_members(identity: &Identity, settings: &Settings) -> Vec<FormedMember> {
     let addrs = &settings.initial_cluster;
     let listed = identity.listed.iter().map(|member| FormedMember {
@@ -28,7 +29,7 @@ pub(super) fn formed_members(identity: &Identity, settings: &Settings) -> Vec<Fo
     listed.collect()
 }
 
-/// Gathers everything that `Member::recover` needs. `boot` is a random number that names this run.
+/// Gathers everything that `Member::recover` needs. `boot` is a random ID for this run.
 pub(super) fn member_config(
     host: &Host,
     identity: &Identity,
@@ -58,7 +59,8 @@ pub(super) fn member_config(
     };
 
     let formed = formed_members(identity, settings);
-    // No log entry records the first configuration. It consists of the founders, which a later member does not know.
+    // No log entry records the first configuration. It consists of the initial members, which a later member does not
+    // know.
     let voters = (!formed.is_empty()).then(|| Configuration::of(formed.iter().map(|member| member.disk)));
     let usual = MemberLimits::default();
     let log_keep = Nanos::from(consensus.log_retention);

@@ -1,6 +1,6 @@
-//! Finds out how much memory the process may use, and tells the member how much it does use.
+//! Determines the process's memory limit, and reports its memory usage to the member.
 //!
-//! The member's core decides from these reports which writes to refuse. See [`crate::memory`].
+//! The member's core decides from these reports which writes to reject. See [`crate::memory`].
 
 use std::path::Path;
 use std::sync::atomic::{AtomicIsize, Ordering};
@@ -13,9 +13,9 @@ use crate::api::Request;
 use crate::handle::Port as _;
 use crate::memory::{MemoryBudget, MemoryUse};
 
-/// The bytes that the process has allocated. A program's global allocator keeps it up to date.
+/// The bytes that the process has allocated. An application's global allocator keeps it up to date.
 ///
-/// Without that, the member goes by its resident memory alone, and a shortage ends only when whole pages are free.
+/// Without that, the member uses its resident memory alone, and a shortage ends only when whole pages are free.
 pub static ALLOCATED: AllocationCounter = AllocationCounter([const { Shard(AtomicIsize::new(0)) }; SHARDS]);
 
 /// A sum that many threads change without contending for one cache line. See [`ALLOCATED`].
@@ -30,7 +30,7 @@ impl AllocationCounter {
     /// Counts an allocation, or a release if `bytes` is negative. It does not allocate.
     #[inline]
     pub fn add(&self, bytes: isize) {
-        // The address of a local variable tells threads apart, even while their thread-local storage is destroyed.
+        // The address of a local variable distinguishes threads, even while their thread-local storage is destroyed.
         let stack = (&raw const bytes).addr() >> 20;
         if let Some(shard) = self.0.get(stack % SHARDS) {
             shard.0.fetch_add(bytes, Ordering::Relaxed);
@@ -60,7 +60,7 @@ pub(super) async fn run(budget: MemoryBudget, port: MemberPort) {
             let change = change.max(last.resident_bytes.abs_diff(used.resident_bytes));
             change > budget.0 / 256 || at.elapsed() >= REPORT_EVERY
         });
-        // A report that a busy member refuses is repeated in the next round.
+        // A report that a busy member rejects is retried in the next round.
         if is_due && port.request(Request::Memory(used)).is_ok() {
             reported = Some((used, Instant::now()));
         }
@@ -68,7 +68,7 @@ pub(super) async fn run(budget: MemoryBudget, port: MemberPort) {
     }
 }
 
-/// Measures the process. The kernel answers from counters, so this does not block.
+/// Measures the process. The kernel reads its counters, so this does not block.
 pub(super) fn measure(budget: MemoryBudget) -> MemoryUse {
     let resident_bytes = size_after("VmRSS:", &read("/proc/self/status".as_ref())).unwrap_or(0);
     MemoryUse { budget, allocated_bytes: ALLOCATED.total(), resident_bytes }

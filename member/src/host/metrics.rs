@@ -1,4 +1,4 @@
-//! What the host measures about its disk.
+//! The host's disk metrics.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -8,7 +8,7 @@ use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use super::timer::Timer;
 use crate::recovery::archiver::{ArchiveStatus, SharedStatus};
 
-/// The figures of one member's disk. Histograms are in seconds.
+/// The disk metrics of one member. Histograms are in seconds.
 #[derive(Debug)]
 pub struct Metrics {
     /// The time to append to the log and sync it.
@@ -34,14 +34,14 @@ pub struct Metrics {
     pub(super) incoming_snapshot_bytes: AtomicU64,
     /// How much of the arriving snapshot is here.
     pub(super) incoming_snapshot_offset: AtomicU64,
-    /// Whether a snapshot has lately found too little space. The store thread sets it, and `free_space` reports it.
+    /// Whether a recent snapshot did not fit on the disk. The store thread sets it, and `free_space` reports it.
     pub(super) snapshot_lacks_space: AtomicBool,
     pub(super) archive: Arc<SharedStatus>,
 }
 
 impl Metrics {
-    /// Returns how far the arriving snapshot has come and its length, both in bytes. If several arrive, it describes
-    /// the one with the latest piece.
+    /// Returns the progress and the length of the incoming snapshot, both in bytes. If several arrive, it describes the
+    /// one with the latest block.
     pub fn incoming_snapshot(&self) -> Option<(u64, u64)> {
         let offset = self.incoming_snapshot_offset.load(Ordering::Relaxed);
         let bytes = self.incoming_snapshot_bytes.load(Ordering::Relaxed);

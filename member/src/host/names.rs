@@ -9,7 +9,7 @@ use triune_transport::NodeId;
 
 use crate::system::MemberRecord;
 
-/// Returns the name of the member with this disk ID, if a member of this process has heard of it.
+/// Returns the name of the member with this disk ID, if a member of this process knows it.
 ///
 /// While a disk is replaced, the new one is `NAME(new)`. Afterwards the former one is `NAME(old)`.
 pub fn member_name(disk: NodeId) -> Option<String> {

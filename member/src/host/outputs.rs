@@ -1,11 +1,8 @@
 //! Executes the outputs of the member's core. The driver calls [`Outputs`] for each, in order.
 //!
-//! An output first goes to the member client, which takes replies for their callers and shows the rest to the observers. What
-//! is left becomes a job for the store thread, a change of the [`Topology`] or of the peers, or a signal to `lifecycle`.
-//!
-//! The *member client* connects the member to the tasks of the process, and *observers* are the parts that follow its outputs.
-//! The *store thread* writes the state files. A *hosted service*, such as the cache's, keeps data outside the log. It
-//! observes the leases, and copies that data when the leadership is handed over.
+//! An output first goes to the member client, which delivers replies to their callers and passes the rest to the
+//! observers. What is left becomes a job for the store thread, a change of the [`Topology`] or of the peers, or a
+//! signal to `lifecycle`.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -59,7 +56,7 @@ impl OutputSink<Output> for Outputs {
             | Output::ShortOfMemory(_)
             | Output::Replicas { .. }
             | Output::Disconnected(_) => {}
-            // No hosted service has taken this, so nothing needs to be copied.
+            // No hosted service has consumed this, so nothing needs to be copied.
             Output::HandOver { group, epoch, candidates } => {
                 let member_client = Arc::clone(&self.member_client);
                 let to = candidates.first().copied();
@@ -79,7 +76,7 @@ impl OutputSink<Output> for Outputs {
                 });
             }
             Output::Hosting { group, is_hosted } => {
-                tracing::info!(%group, is_hosted, "this member's part in a data group has changed");
+                tracing::info!(%group, is_hosted, "hosting of a data group changed");
                 self.member_client.update_topology(|Topology { hosted, .. }| {
                     if is_hosted {
                         hosted.insert(group);

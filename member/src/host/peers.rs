@@ -1,9 +1,7 @@
-//! Tells the transport which members to connect to: first the founders, and then those of each new member table.
+//! Maintains the transport's peers: first the initial members, and then those of each new member table.
 //!
-//! A *guest* is a peer outside the table, which stays connected for a few seconds. It has left the table and must learn
-//! of its removal, or it has joined while this member was away.
-//!
-//! A *founder* is a member that the cluster was formed with. The *responder* answers the processes that ask to join.
+//! A temporary peer is not in the table, and stays connected for a few seconds. It has left the table and must learn of
+//! its removal, or it has joined while this member was down.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -63,7 +61,7 @@ impl Peers {
     /// Dials peers at the addresses that they advertise, while the table does not lead to the `leader` of group 0.
     ///
     /// The leader, or a candidate that needs this member's vote, may have joined or moved after this member's table was
-    /// written. The newer table is in the log, and a leader sends that only to a member that answers.
+    /// written. The newer table is in the log, and a leader sends that only to a member that responds.
     pub(super) fn answer_inbound(&self, leader: Option<NodeId>) {
         let mut set = self.set.lock();
         let is_reachable = |node| node == self.transport.local() || self.transport.is_connected(node);
@@ -80,7 +78,7 @@ impl Peers {
     }
 
     /// Switches each unreachable member between the address in the table and the one that it advertises. Either may be
-    /// the outdated one, so they take turns until one connects.
+    /// the outdated one, so they alternate until one connects.
     fn alternate_addresses(&self, listed: &BTreeMap<NodeId, String>, advertised: &BTreeMap<NodeId, String>) {
         for status in self.transport.peers().into_iter().filter(|status| !status.connected) {
             let Some(listed) = listed.get(&status.peer) else { continue };
@@ -135,7 +133,7 @@ impl Peers {
         member.name == self.own_name && addr == self.own_addr && node != self.transport.local()
     }
 
-    /// Disconnects the guests whose deadline has passed.
+    /// Disconnects the temporary peers whose deadline has passed.
     pub(super) fn expire(&self) {
         let now = Instant::now();
         let mut set = self.set.lock();
@@ -146,7 +144,7 @@ impl Peers {
 }
 
 impl PeerSet {
-    /// Makes a peer outside the table a guest, or extends its stay. Returns whether it is a guest now.
+    /// Adds a temporary peer, or extends its deadline. Returns whether it is a temporary peer now.
     fn add_temporary(&mut self, node: NodeId, addr: &str) -> bool {
         if self.current.contains_key(&node) {
             return false;
@@ -156,14 +154,14 @@ impl PeerSet {
             if self.temporary.len() >= MEMBERS_MAX {
                 return false;
             }
-            tracing::info!(peer = %node, addr, "answering a peer that is not in this member's table");
+            tracing::info!(peer = %node, addr, "connecting to a peer that is not in this member's table");
         }
         self.temporary.insert(node, Instant::now() + TEMPORARY_PEER_TTL);
         true
     }
 }
 
-/// How long a guest stays reachable.
+/// How long a temporary peer stays reachable.
 const TEMPORARY_PEER_TTL: Duration = Duration::from_secs(10);
 
 #[cfg(test)]

@@ -3,8 +3,7 @@
 //! The client listeners open before the member runs. Until then, calls fail with `RequestError::NoLeader`, as they do
 //! without a quorum.
 //!
-//! The *member client* carries the calls of the process's tasks, and the *store thread* writes the state files. The *driver*
-//! steps the member's core. A `Port` here is the driver's input queue, not a network port.
+//! A `Port` here is the driver's input queue, not a network port.
 
 use std::sync::{Arc, OnceLock};
 

@@ -1,13 +1,14 @@
 //! Purges: they bound the time for which deleted data stays in the state files and in the stores' own files.
 //!
-//! Ordinarily, space is reclaimed only when enough of it is unused, and a freed page keeps its bytes until it is reused.
-//! A *purge* removes all that was deleted before it began. It runs on the store thread, a step between two jobs.
+//! Ordinarily, space is reclaimed only when enough of it is unused, and a freed page keeps its bytes until it is
+//! reused. A purge removes all that was deleted before it began. It runs on the store thread, interleaved with other
+//! jobs.
 //!
 //! ```text
 //! waiting ─ due ─▶ merge all sorted runs, and empty the files with deleted chunks ─▶ rewrite each state file
 //!    ▲─────────────────────────── done, or failed and repeated sooner ◀─────────────────────┘
 //! ```
-//! A file records when the last complete purge began, so that restarts do not put off the next one. The log purges
+//! A file records when the last complete purge began, so that restarts do not postpone the next one. The log purges
 //! itself, much more often (`machine/replicator/retention.rs`).
 
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use triune_storage::{Defragmentation, Disk, DiskError, OpenMode, RedbStore, layo
 use crate::random::random_id;
 use crate::state_files::StateFiles;
 
-/// The schedule of a member's purges, and the one that runs. Times are in ms since 1970.
+/// The schedule of a member's purges, and the one that runs. Times are Unix times in ms.
 pub(super) struct Purger {
     interval_ms: u64,
     /// When the last complete purge began.
@@ -34,9 +35,9 @@ struct Purge {
     /// The state files whose rewrite has not begun.
     waiting: Vec<Arc<RedbStore>>,
     rewrite: Option<Defragmentation>,
-    /// The free space at which the current rewrite is given up.
+    /// The free space at which the current rewrite is abandoned.
     reserved_bytes: u64,
-    /// Why a rewrite has failed. The other files are still rewritten, and then the purge fails.
+    /// Why a rewrite failed. The other files are still rewritten, and then the purge fails.
     failure: Option<anyhow::Error>,
 }
 
@@ -61,13 +62,13 @@ impl Purger {
         self.run.as_ref().is_some_and(|run| run.rewrite.is_some())
     }
 
-    /// Returns by how much deleted data may have outstayed the interval.
+    /// Returns how long the purge is overdue.
     pub(super) const fn overdue(&self, now_ms: u64) -> Duration {
         Duration::from_millis(now_ms.saturating_sub(self.purged_ms).saturating_sub(self.interval_ms))
     }
 
     pub(super) fn begin_if_due(&mut self, files: &StateFiles, now_ms: u64) {
-        // A clock that was set back must not put the purge off.
+        // A clock that was set back must not postpone the purge.
         if self.is_running() || now_ms.abs_diff(self.attempted_ms) < self.pause_ms {
             return;
         }
@@ -83,7 +84,7 @@ impl Purger {
         }
     }
 
-    /// Advances the purge, if one runs. `is_reclaiming` says whether `StateFiles::reclaim` still has work.
+    /// Advances the purge, if one runs. `is_reclaiming` indicates whether `StateFiles::reclaim` still has work.
     pub(super) fn step(&mut self, files: &StateFiles, is_reclaiming: bool) {
         let Some(run) = &mut self.run else { return };
         match run.step(files, is_reclaiming) {
@@ -100,7 +101,7 @@ impl Purger {
     /// Abandons the purge, if one runs, and frees the space of its copy.
     pub(super) fn fail(&mut self, reason: &str) {
         if self.run.take().is_some() {
-            tracing::warn!(reason, "cannot purge deleted data from the disk; trying again later");
+            tracing::warn!(reason, "cannot purge deleted data from the disk; retrying later");
         }
     }
 
@@ -111,7 +112,7 @@ impl Purger {
         }
     }
 
-    /// Leaves the next purge an eighth of the interval to finish. A random part keeps the members from purging together.
+    /// Leaves the next purge an eighth of the interval to finish. Jitter keeps the members from purging together.
     fn schedule_after(&mut self, purged_ms: u64) {
         let eighth = self.interval_ms / 8;
         self.purged_ms = purged_ms;
@@ -121,7 +122,7 @@ impl Purger {
 }
 
 impl Purge {
-    /// Does the next piece of work, and returns whether any is left.
+    /// Does the next step of work, and returns whether any is left.
     fn step(&mut self, files: &StateFiles, is_reclaiming: bool) -> anyhow::Result<bool> {
         if let Some(rewrite) = self.rewrite.take() {
             if let Err(error) = self.continue_rewrite(rewrite, &*files.disk) {
@@ -139,7 +140,7 @@ impl Purge {
             }
             ensure!(
                 !files.iter().any(|file| file.is_purging()),
-                "records could not be moved, because of a running snapshot or backup, damage, or too little disk space"
+                "records could not be moved, because of a running snapshot or backup, corruption, or too little disk space"
             );
             return Ok(false);
         };
@@ -150,8 +151,8 @@ impl Purge {
     }
 
     fn begin_rewrite(&mut self, store: Arc<RedbStore>, disk: &Arc<dyn Disk>) -> anyhow::Result<()> {
-        // Nobody waits for a purge, so it must not take the space that writes need. The file's length does not tell
-        // the size of the copy, because it includes the free pages. So the free space is watched instead.
+        // A purge is background work, so it must not take the space that writes need. The file's length does not
+        // predict the size of the copy, because it includes the free pages. So the free space is watched instead.
         self.reserved_bytes = free_bytes(&**disk)? / 2;
         self.check_space(&**disk)?;
         self.rewrite = Some(Defragmentation::rewrite(store, Arc::clone(disk))?);
@@ -183,7 +184,7 @@ fn read_time(disk: &dyn Disk) -> Option<u64> {
     Some(u64::from_le_bytes(bytes.as_ref().try_into().ok()?))
 }
 
-/// The file is not synced. A power loss that takes the write at worst puts off one purge.
+/// The file is not synced. Losing the write at worst postpones one purge.
 fn write_time(disk: &dyn Disk, time_ms: u64) -> Result<(), DiskError> {
     disk.open(layout::PURGED, OpenMode::Create)?.write_at(0, &time_ms.to_le_bytes())
 }

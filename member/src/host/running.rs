@@ -61,10 +61,11 @@ pub struct Running {
 }
 
 impl Running {
-    /// Waits until the member is [ready](MemberClient::not_ready). A new cluster needs all its founders to be started.
+    /// Waits until the member is [ready](MemberClient::not_ready). A new cluster needs all its initial members to be
+    /// started.
     ///
     /// # Errors
-    /// Why the member has ended before that.
+    /// Why the member has stopped before that.
     pub async fn ready(mut self) -> Result<Self, End> {
         if self.is_ready.wait_for(|ready| *ready).await.is_ok() { Ok(self) } else { Err(self.ended().await) }
     }
@@ -77,7 +78,7 @@ impl Running {
         try_join_all(members.into_iter().map(Self::ready)).await
     }
 
-    /// Returns the way to all stores, and to the member itself.
+    /// Returns a client for this member and its stores.
     pub const fn member_client(&self) -> &Arc<MemberClient> {
         &self.member_client
     }
@@ -88,7 +89,7 @@ impl Running {
         self.ended().await
     }
 
-    /// Waits until the member ends by itself.
+    /// Waits until the member stops by itself.
     pub async fn ended(self) -> End {
         self.task.await.unwrap_or_else(|error| End::Panicked(error.to_string()))
     }

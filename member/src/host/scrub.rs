@@ -14,7 +14,7 @@ pub(super) struct Scrub {
     /// The time from the start of one pass to the next. `None` turns the scrub off.
     interval: Option<Duration>,
     began_at: Instant,
-    /// The file that the running pass reads, and its place there. File 0 holds group 0, and file 1 all other groups.
+    /// The file that the running pass reads, and its position there. File 0 holds group 0, and file 1 all other groups.
     cursor: Option<(u32, ScrubCursor)>,
     corrupt: watch::Sender<Option<GroupId>>,
 }
@@ -37,7 +37,7 @@ impl Scrub {
             Ok(Some(next)) => self.cursor = Some((file, next)),
             Ok(None) => {}
             Err(error @ StoreError::Corrupt { .. }) => {
-                tracing::error!(%error, "the scrub has found a corrupt state file");
+                tracing::error!(%error, "the scrub found a corrupt state file");
                 self.corrupt.send_replace(Some(GroupId(file)));
             }
             Err(error) => tracing::error!(%error, "cannot scrub a state file; restart this member to check its files"),

@@ -1,4 +1,4 @@
-//! What a member is started with, apart from its stores and its network.
+//! A member's settings, apart from its stores and its network.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -24,11 +24,11 @@ pub struct Settings {
     pub data_dir: PathBuf,
     /// The `host:port` at which the other members reach this one.
     pub peer_addr: String,
-    /// The name and the peer address of each founding member, sorted by name. It matters only at the first start.
+    /// The name and the peer address of each initial member, sorted by name. It matters only at the first start.
     pub initial_cluster: Vec<(String, String)>,
     /// Peer addresses of a running cluster that this member was added to. Empty if it forms a new cluster.
     pub join: Vec<String>,
-    /// Whether a founding member forms its cluster in spite of `join`, once every address in `join` has answered that
+    /// Whether an initial member forms its cluster in spite of `join`, once every address in `join` has reported that
     /// it has no cluster. Default false.
     pub join_or_form: bool,
     /// The number of replicated logs. It is fixed when the cluster forms. Default 1.
@@ -39,17 +39,19 @@ pub struct Settings {
     pub storage: StorageSettings,
     /// The limits that all clients share, of the member and of its stores.
     pub limits: LimitValues,
-    /// The memory of the whole process. Near it, writes that add data are refused. Default: [`available_memory`].
+    /// The memory of the whole process. Near it, writes that add data are rejected. Default: [`available_memory`].
     pub memory: MemoryBudget,
 }
 
 impl Settings {
-    /// Returns the defaults for the member `name`, which founds a cluster with `members`: a name and a peer address each.
+    /// Returns the defaults for the member `name`, which bootstraps a cluster with `members`: a name and a peer address
+    /// each.
     ///
     /// # Panics
     /// If `members` does not list `name`.
     pub fn new(name: &str, data_dir: impl Into<PathBuf>, members: &[(&str, &str)]) -> Self {
-        let (_, peer_addr) = members.iter().find(|(listed, _)| *listed == name).expect("a founder lists itself");
+        let (_, peer_addr) =
+            members.iter().find(|(listed, _)| *listed == name).expect("the initial members include this member");
         let mut initial_cluster: Vec<_> = members.iter().map(|&(name, addr)| (name.into(), addr.into())).collect();
         initial_cluster.sort();
         Self {

@@ -1,8 +1,6 @@
 //! A member before its start: its directory is locked, and its stores and ports are being added.
 //!
-//! A program calls `Host::open`, adds its stores, servers and services, and then starts the member. The *member client*
-//! carries the calls of those parts to the member. A *hosted service* keeps data outside the log, so the start and the
-//! shutdown wait for it.
+//! An application calls `Host::open`, adds its stores, servers and services, and then starts the member.
 
 use std::fmt;
 use std::sync::Arc;
@@ -44,7 +42,7 @@ pub struct Host {
     /// Makes the member a part of a frozen copy of restored data. Set it on all members, before the stores are added.
     /// Default false.
     ///
-    /// 1. Log time and the time of day stand still at the last entry of the data, so nothing expires by them.
+    /// 1. Log time and the wall-clock time are frozen at the last entry of the data, so nothing expires by them.
     /// 2. Only operations that [pass](crate::store::Operation::passes_read_only) are logged. So the stores' own timers
     ///    have no effect either.
     ///
@@ -76,15 +74,15 @@ pub struct Host {
 }
 
 impl Host {
-    /// Locks the data directory, and waits up to 15 s if another process still has it.
+    /// Locks the data directory, and waits up to 15 s if another process still holds the lock.
     ///
     /// # Errors
-    /// If the directory is in use, is damaged, or belongs to another member.
+    /// If the directory is in use, is corrupt, or belongs to another member.
     pub async fn open(settings: Settings) -> Result<Self, End> {
         Self::open_until(settings, &watch::channel(false).1).await
     }
 
-    /// Like [`Self::open`], but gives up when `stop` becomes true.
+    /// Like [`Self::open`], but stops waiting when `stop` becomes true.
     ///
     /// # Errors
     /// Also [`End::Stopped`].
@@ -118,13 +116,13 @@ impl Host {
         })
     }
 
-    /// Makes the room for waiting writes large enough for a request of this size, beside ordinary traffic. It is for
+    /// Raises the limit on pending writes to fit a request of this size in addition to ordinary traffic. It is for
     /// operations with [their own size limit](crate::store::Operation::own_size_limit).
     pub fn reserve_request_bytes(&mut self, bytes: usize) {
         self.reserved_request_bytes = self.reserved_request_bytes.max(bytes);
     }
 
-    /// Adds the store `E`, and returns the way to call it. All members of a cluster must add the same stores.
+    /// Adds the store `E`, and returns its handle. All members of a cluster must add the same stores.
     ///
     /// # Panics
     /// As [`StoreList::with`].
@@ -133,7 +131,7 @@ impl Host {
         Handle::new(Arc::clone(&self.member_client))
     }
 
-    /// Adds the plain store `S`, and returns the way to call it. All members of a cluster must add the same stores.
+    /// Adds the plain store `S`, and returns its handle. All members of a cluster must add the same stores.
     ///
     /// # Panics
     /// If another store has its [`PlainStore::ID`].
@@ -146,7 +144,7 @@ impl Host {
         &self.disk
     }
 
-    /// Runs the server of a client port from now on. It should end soon after [`Self::closing`], or it is dropped.
+    /// Runs the server of a client port from now on. It should return soon after [`Self::closing`], or it is dropped.
     pub fn serve(&mut self, server: impl Future<Output = ()> + Send + 'static) {
         self.servers.spawn(server);
     }
@@ -156,7 +154,7 @@ impl Host {
         self.tasks.get_mut().push(Box::pin(task));
     }
 
-    /// Runs `task` when a graceful shutdown begins, while the member still takes writes. The shutdown waits up to a
+    /// Runs `task` when a graceful shutdown begins, while the member still accepts writes. The shutdown waits up to a
     /// second for all such tasks together.
     pub fn before_stop(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.last_tasks.get_mut().push(Box::pin(task));
@@ -184,12 +182,12 @@ impl Host {
         self.closing.subscribe()
     }
 
-    /// Returns the way to all stores, and to the member itself.
+    /// Returns a client for this member and its stores.
     pub const fn member_client(&self) -> &Arc<MemberClient> {
         &self.member_client
     }
 
-    /// Returns what the member was opened with.
+    /// Returns the member's settings.
     pub const fn settings(&self) -> &Settings {
         &self.settings
     }
@@ -204,7 +202,7 @@ impl Host {
         NodeId(self.identity.disk)
     }
 
-    /// Returns the figures of the member's disk.
+    /// Returns the member's disk metrics.
     pub const fn metrics(&self) -> &Arc<Metrics> {
         &self.metrics
     }
@@ -222,7 +220,7 @@ impl Host {
         self.identity.is_newly_recovered
     }
 
-    /// Gives up before the start. When it returns, the ports are closed and the directory is unlocked.
+    /// Aborts the startup. When it returns, the ports are closed and the directory is unlocked.
     pub async fn abandon(mut self) {
         for service in &mut self.services {
             service.close(None).await;
@@ -250,14 +248,14 @@ pub trait HostedService: Send + Sync {
     /// A graceful shutdown has begun.
     fn begin_stop(&self);
 
-    /// Returns how far the service is in handing over. It is asked every few milliseconds during a graceful shutdown.
+    /// Returns the progress of the service's handover. It is polled every few milliseconds during a graceful shutdown.
     async fn departure(&self) -> Departure;
 
-    /// Ends all work of the service. It gets the disk only if the shutdown is graceful, and must not keep it.
+    /// Stops all work of the service. It gets the disk only if the shutdown is graceful, and must not keep it.
     async fn close(&mut self, disk: Option<Arc<dyn Disk>>);
 }
 
-/// How far a [`HostedService`] is in handing its data to another member.
+/// The progress of a [`HostedService`] in handing its data over to another member.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Departure {
     /// Nothing is left to hand over.
@@ -265,6 +263,6 @@ pub enum Departure {
     Idle,
     /// A copy is in progress. The shutdown waits up to five minutes.
     Busy,
-    /// No member takes the data, so the member stops without transferring its leadership.
+    /// No member accepts the data, so the member stops without transferring its leadership.
     Stranded,
 }

@@ -1,13 +1,13 @@
 //! Receives snapshots from leaders, on the store thread. `format/transfer` has their format.
 //!
-//! The replica passes on each piece with `write`, and asks for `install` after the last. The pieces go into a
-//! *successor*: a blank state file beside the group's own.
+//! The replica passes on each block with `write`, and requests `install` after the last. The blocks go into a
+//! successor: an empty state file next to the group's own.
 //!
 //! 1. The group's store changes only in the install, which replaces it atomically.
-//! 2. A snapshot that fails, is dropped or is followed by another gives its disk space back at once.
+//! 2. A snapshot that fails, is dropped or is followed by another frees its disk space immediately.
 //! 3. So does one that has stalled. A new leader may send log entries instead, and never mention the snapshot.
-//! 4. A snapshot that does not fit is refused before its records arrive. The failure is reported only after a pause,
-//!    because the leader starts again at once.
+//! 4. A snapshot that does not fit is rejected before its records arrive. The failure is reported only after a pause,
+//!    because the leader starts again immediately.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -33,14 +33,14 @@ pub(super) struct SnapshotReceiver {
 struct Transfer {
     incoming: Incoming,
     successor: Successor,
-    /// When the last piece arrived.
+    /// When the last block arrived.
     written_at: Instant,
     /// Whether the free space was checked. That is possible once the snapshot has listed its records.
     is_known_to_fit: bool,
 }
 
 impl SnapshotReceiver {
-    /// Stores a piece, and returns the event for the replica. Returns `None` during a pause.
+    /// Stores a block, and returns the event for the replica. Returns `None` during a pause.
     pub(super) fn write(
         &mut self,
         files: &StateFiles,
@@ -50,7 +50,7 @@ impl SnapshotReceiver {
         block: &[u8],
     ) -> Option<SnapshotEvent> {
         let position = meta.mark.position;
-        // This snapshot did not fit, and the rest of its pieces is still arriving. Offset 0 begins a new attempt.
+        // This snapshot did not fit, and the rest of its blocks is still arriving. Offset 0 begins a new attempt.
         if offset > 0 && self.paused.get(&group).is_some_and(|(paused, _)| *paused == position) {
             return None;
         }
@@ -58,15 +58,15 @@ impl SnapshotReceiver {
             Ok(upto) => return Some(SnapshotEvent::Written { position, upto }),
             Err(error) => error,
         };
-        // The pieces that were on their way when a transfer failed need no warning of their own.
+        // The blocks that were in flight when a transfer failed need no warning of their own.
         if self.by_group.contains_key(&group) || offset == 0 {
             tracing::warn!(%group, %error, "cannot store a snapshot; the transfer will start again");
         }
         self.abandon(files, group);
         if matches!(error, ReceiveError::Store(StoreError::Disk(DiskError::NoSpace { .. }))) {
             self.paused.insert(group, (position, Instant::now() + PAUSE));
-            // `rejected_at` makes the whole member count as short of space. A *data group*, which only some members
-            // have, does not cause that: a member that cannot take one still serves the others.
+            // `rejected_at` makes the whole member count as short of space. A data group does not cause that: a member
+            // that cannot store one still serves the others.
             if !is_data_group(group) {
                 self.rejected_at.insert(group, Instant::now());
             }
@@ -75,7 +75,7 @@ impl SnapshotReceiver {
         Some(SnapshotEvent::Failed { position })
     }
 
-    /// Whether a snapshot did not fit lately. This lasts beyond the pause, until the next attempt has had its time.
+    /// Whether a snapshot did not fit recently. This lasts beyond the pause, until the next attempt is due.
     pub(super) fn lacks_space(&self, now: Instant) -> bool {
         self.rejected_at.values().any(|at| now.duration_since(*at) < STALL_MAX)
     }
@@ -86,8 +86,9 @@ impl SnapshotReceiver {
         ended.map(|(group, (position, _))| (group, SnapshotEvent::Failed { position })).collect()
     }
 
-    /// Replaces the group's state with the snapshot that has arrived. It fails only if the old state file is damaged,
-    /// because another attempt would keep the same files. Any other error becomes an event, and the transfer starts again.
+    /// Replaces the group's state with the snapshot that has arrived. It fails only if the old state file is corrupt,
+    /// because another attempt would keep the same files. Any other error becomes an event, and the transfer starts
+    /// again.
     pub(super) fn install(
         &mut self,
         files: &mut StateFiles,
@@ -108,7 +109,7 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Gives up the snapshot at `position`, if it is the one that is arriving.
+    /// Abandons the snapshot at `position`, if it is the one that is arriving.
     pub(super) fn discard(&mut self, files: &StateFiles, group: GroupId, position: Position) {
         if self.by_group.get(&group).is_some_and(|transfer| transfer.incoming.meta().mark.position == position) {
             self.abandon(files, group);
@@ -122,7 +123,7 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Gives up all arriving snapshots, and returns whether there were any.
+    /// Abandons all arriving snapshots, and returns whether there were any.
     pub(super) fn discard_all(&mut self, files: &StateFiles) -> bool {
         let had_any = !self.by_group.is_empty();
         for transfer in std::mem::take(&mut self.by_group).into_values() {
@@ -131,7 +132,7 @@ impl SnapshotReceiver {
         had_any
     }
 
-    /// Passes a piece to its transfer, which begins at offset 0. Returns the next offset that is needed.
+    /// Passes a block to its transfer, which begins at offset 0. Returns the next offset that is needed.
     fn push(
         &mut self,
         files: &StateFiles,
@@ -200,9 +201,9 @@ fn check_space(files: &StateFiles, group: GroupId, missing_bytes: u64) -> Result
     Ok(())
 }
 
-/// How much of a snapshot is committed at once.
+/// How much of a snapshot is committed at a time.
 pub(super) const COMMIT_BYTES: u64 = 4 << 20;
-/// A transfer without a piece for this long is given up. A sender keeps an unread snapshot for a shorter time.
+/// A transfer without a block for this long is abandoned. A sender keeps an unread snapshot for a shorter time.
 pub(super) const STALL_MAX: Duration = Duration::from_secs(60);
-/// How long the failure of a snapshot that does not fit is kept from the leader.
+/// How long the failure of a snapshot that does not fit is withheld from the leader, as a backoff.
 pub(super) const PAUSE: Duration = Duration::from_secs(10);

@@ -1,8 +1,8 @@
 //! The snapshot thread: reads the snapshots that this member sends, so that flushes never wait for them.
 //!
-//! A snapshot is a view of the store, encoded as the receiver asks for it. Nothing is written to this member's disk.
-//! An open view keeps the store from reusing space, so one that nobody reads is closed. If its receiver comes back, the
-//! read fails and the protocol asks for a new snapshot.
+//! A snapshot is a view of the store, encoded as the receiver requests it. Nothing is written to this member's disk. An
+//! open view keeps the store from reusing space, so an idle one is closed. If its receiver comes back, the read fails
+//! and the protocol requests a new snapshot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -130,5 +130,5 @@ impl SnapshotSender {
     }
 }
 
-/// A snapshot that nobody has read for this long is closed.
+/// An idle snapshot is closed after this time.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(20);

@@ -1,11 +1,9 @@
 //! The store thread: commits flushes and installs snapshots, off the member's thread.
 //!
-//! A *flush* writes the groups' changed rows to their state file. The member's outputs arrive here as jobs, and each
-//! answer goes back as a `Request`. A *view* is a consistent read-only state of a file, for a snapshot or a backup. A
-//! *data group* has replicas on only some members, so its rows are created and deleted as it moves.
+//! The member's outputs arrive here as jobs, and each result goes back as a `Request`.
 //!
-//! One thread does flushes and installs, in order, so an install never meets a flush of the state that it replaces. For
-//! a snapshot to send, it only opens a view behind the earlier flushes. The thread of `snapshot_sender` reads that
+//! One thread does flushes and installs, in order, so an install never overlaps a flush of the state that it replaces.
+//! For a snapshot to send, it only opens a view after the earlier flushes. The thread of `snapshot_sender` reads that
 //! view.
 //!
 //! ```text
@@ -14,10 +12,10 @@
 //! groups/<id>/state.defrag       the copy that a defragmentation makes; renamed over `state` when complete
 //! groups/shared                  the store of the groups other than 0
 //! ```
-//! Between jobs it also returns unused space to the disk, and from time to time *purges* all deleted data.
+//! Between jobs it also returns unused space to the disk, and from time to time purges all deleted data.
 //!
 //! 1. `state` is replaced by rename only, when the new one is complete, checked and synced.
-//! 2. A partial snapshot does not survive a start: it can be asked for again.
+//! 2. A partial snapshot does not survive a start: it can be requested again.
 //! 3. An install ends a running defragmentation or purge first. Otherwise the copy of the old state could replace the new one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -53,7 +51,7 @@ use crate::state_files::StateFiles;
 const JOBS_MAX: usize = 4_096;
 /// Jobs that may wait before the stores' own work is dropped. It is lower, so that this work cannot displace chunks.
 const WORK_JOBS_MAX: usize = 256;
-/// How often stalled and paused snapshots are looked at.
+/// How often stalled and paused snapshots are checked.
 const TICK: Duration = Duration::from_millis(200);
 
 /// Work for the store thread.
@@ -96,19 +94,20 @@ pub(super) struct Jobs {
 }
 
 impl Jobs {
-    /// Queues a job without blocking. If too many wait, it drops chunks of snapshots and the stores' own work, which are
-    /// repeated like a lost message. The member asks for any other job once at a time, so that is never dropped.
+    /// Queues a job without blocking. If too many wait, it drops chunks of snapshots and the stores' own work, which
+    /// are retried like a lost message. The member has only one job of any other kind outstanding, so that is never
+    /// dropped.
     pub(super) fn push(&self, job: Job) {
         if let Job::Snapshot { group, op: op @ SnapshotOp::Read { .. } } = job {
             let _ended = self.snapshot_jobs.send((group, snapshot_sender::Job::Use(op)));
             return;
         }
         if matches!(job, Job::Files(FileJob::Run(_))) && self.waiting.load(Ordering::Relaxed) >= WORK_JOBS_MAX {
-            return tracing::debug!("store thread is behind, a store's own work is dropped");
+            return tracing::debug!("store thread is behind, dropping a store's background job");
         }
         let is_chunk = matches!(&job, Job::Snapshot { op: SnapshotOp::Write { .. }, .. });
         if is_chunk && self.waiting.load(Ordering::Relaxed) >= JOBS_MAX {
-            return tracing::warn!("store thread is behind, a snapshot chunk is dropped");
+            return tracing::warn!("store thread is behind, dropping a snapshot chunk");
         }
         self.waiting.fetch_add(1, Ordering::Relaxed);
         let _ended = self.jobs.send(job);
@@ -116,7 +115,8 @@ impl Jobs {
 }
 
 impl StoreThread {
-    /// Starts the thread. Its answers go to `port`. If a background read finds corruption, the group goes to `corrupt`.
+    /// Starts the thread. Its responses go to `port`. If a background read finds corruption, the group goes to
+    /// `corrupt`.
     ///
     /// # Errors
     /// When the thread cannot be spawned, or the disk fails.
@@ -179,7 +179,7 @@ impl StoreThread {
         })
     }
 
-    /// Waits for both threads to end. Even an abort finishes the current job. Drop every [`Jobs`] before.
+    /// Waits for both threads to exit. Even an abort finishes the current job. Drop every [`Jobs`] before.
     pub(super) fn stop(&mut self, shutdown: Shutdown) {
         self.jobs = None;
         self.abandon.store(shutdown == Shutdown::Abort, Ordering::Release);
@@ -215,10 +215,10 @@ struct Worker {
     scrub: Scrub,
     /// Jobs on data groups that found the disk full, or wait for a view. The member sends no other for such a group.
     postponed: Vec<Job>,
-    /// The groups of each [`View`] that was handed out. The weak pointer tells whether that view still exists.
+    /// The groups of each [`View`] that was handed out. The weak pointer indicates whether that view still exists.
     viewed: Vec<(Vec<GroupId>, Weak<()>)>,
-    /// Why the last flush of group 0's file, and of the shared file, has failed. A failed flush may have removed
-    /// records that the rows still list, so no view is handed out until one succeeds.
+    /// Why the last flush of group 0's file, and of the shared file, failed. A failed flush may have removed records
+    /// that the rows still list, so no view is handed out until one succeeds.
     flush_errors: [Option<StoreError>; 2],
     memory: MemoryBudget,
     metrics: Arc<Metrics>,
@@ -230,7 +230,7 @@ struct Worker {
 impl Worker {
     fn run(mut self, jobs: &Receiver<Job>) {
         let mut tick_at = Instant::now();
-        // Whether the last round has freed some space, so that more may be left to free.
+        // Whether the last round freed some space, so that more may be left to free.
         let mut reclaiming = false;
         loop {
             // The steps of background work alternate with the jobs.
@@ -290,8 +290,8 @@ impl Worker {
         self.files.merge_with_spare()
     }
 
-    /// Ends the snapshot transfers that have stalled or paused for long enough, repeats the postponed jobs, advances the
-    /// scrub, and begins a purge if one is due.
+    /// Aborts the snapshot transfers that have stalled or paused for long enough, retries the postponed jobs, advances
+    /// the scrub, and begins a purge if one is due.
     fn tick(&mut self) {
         self.scrub.step(&self.files);
         self.purger.begin_if_due(&self.files, wall_ms());
@@ -309,7 +309,7 @@ impl Worker {
         }
     }
 
-    /// Does a job, and returns the answer for the member, if there is one yet.
+    /// Does a job, and returns the response for the member, if there is one yet.
     fn execute(&mut self, job: Job) -> Option<Request> {
         match job {
             Job::Flush(flush) => Some(match self.commit(&flush) {
@@ -371,7 +371,7 @@ impl Worker {
         self.viewed.iter().any(|(groups, pin)| pin.strong_count() > 0 && groups.contains(&group))
     }
 
-    /// Ends the opening or deletion of a data group. If the disk was full, the job is repeated at the next tick.
+    /// Completes the opening or deletion of a data group. If the disk was full, the job is retried at the next tick.
     fn conclude(&mut self, group: GroupId, job: Job, result: Result<Request, StateError>) -> Option<Request> {
         match result {
             Ok(answer) => Some(answer),
@@ -387,7 +387,7 @@ impl Worker {
         }
     }
 
-    /// Commits a flush. If the disk is full, it tries again after freeing what can be freed.
+    /// Commits a flush. If the disk is full, it retries after freeing what can be freed.
     fn commit(&mut self, flush: &Flush) -> Result<(), StoreError> {
         let began = Instant::now();
         let [first, shared] = &mut self.flush_errors;
@@ -395,18 +395,18 @@ impl Worker {
 
         let mut result = self.files.commit(flush);
         if result.as_ref().is_err_and(StoreError::is_full) {
-            // A refused flush can stop writes, so a copy of a file or the arriving snapshots give up their space.
+            // A rejected flush can stop writes, so a copy of a file or the arriving snapshots release their space.
             let has_freed = if self.defragmenter.is_running() {
-                self.defragmenter.fail("the disk has no room for both the copy and new writes");
+                self.defragmenter.fail("not enough disk space for both the copy and new writes");
                 true
             } else if self.purger.is_rewriting() {
-                self.purger.fail("the disk has no room for both the copy and new writes");
+                self.purger.fail("not enough disk space for both the copy and new writes");
                 true
             } else {
                 self.receiver.discard_all(&self.files)
             };
-            // The first failure in a row ends all views, which frees the pages and files that a backup or a snapshot
-            // kept. So it is worth a second attempt even if nothing was freed above.
+            // The first failure of a series invalidates all views, which frees the pages and files that a backup or a
+            // snapshot kept. So it is worth a second attempt even if nothing was freed above.
             if has_freed || last_error.is_none() {
                 result = self.files.commit(flush);
             }
@@ -420,7 +420,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Writes or installs a snapshot here. Taking and dropping one goes on to the snapshot thread.
+    /// Writes or installs a snapshot here. Taking and dropping one is forwarded to the snapshot thread.
     fn snapshot(&mut self, group: GroupId, op: SnapshotOp) -> Option<Request> {
         let job = match op {
             SnapshotOp::Write { meta, offset, data } => {
@@ -457,7 +457,7 @@ impl Worker {
             Ok(event @ SnapshotEvent::Installed(_)) => event,
             Ok(event) => return Request::Snapshot { group, event, state: None },
             Err(error) => {
-                tracing::error!(%group, %error, "cannot install a snapshot, because the stored records are damaged");
+                tracing::error!(%group, %error, "cannot install a snapshot, because the stored records are corrupt");
                 return Request::StoreFailed { group, corrupt: true };
             }
         };
@@ -481,10 +481,10 @@ impl Worker {
         }
     }
 
-    /// Sends an answer to the member. It must arrive, so this waits while the member's inbox is full.
+    /// Sends a response to the member. It must arrive, so this waits while the member's inbox is full.
     fn answer(&self, answer: Request) {
         if self.port.request_wait(answer).is_err() {
-            tracing::debug!("the member ended before an answer of the store thread");
+            tracing::debug!("the member stopped before the store thread responded");
         }
     }
 }

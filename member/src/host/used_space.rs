@@ -1,6 +1,6 @@
 //! A task that measures how much space the data directory takes.
 //!
-//! It asks the file system and not the stores, so it also counts files that the member has forgotten or never knew.
+//! It queries the file system and not the stores, so it also counts files that the member has forgotten or never knew.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -2,7 +2,7 @@
 //!
 //! A group keeps stores of different types in one list, so it calls them through the object-safe trait [`Instance`].
 //! Each method unwraps the store's own message, calls the method of `Engine` or `LeaderState` with the same name, and
-//! wraps the answer again. What the store asks for meanwhile goes into the group's [`Outbox`].
+//! wraps the response again. The store's effects go into the group's [`Outbox`].
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -32,7 +32,7 @@ pub(crate) struct Outbox {
 }
 
 impl Outbox {
-    /// Calls a store, and takes over its effects.
+    /// Calls a store, and collects its effects.
     pub(super) fn run<E: Engine, R>(&mut self, call: impl FnOnce(&mut Context<E>) -> R) -> R {
         let mut cx = Context::new(self.now);
         let result = call(&mut cx);
@@ -59,7 +59,7 @@ impl Outbox {
 
 /// What one store has read from disk.
 pub(super) trait Loaded: fmt::Debug + Send {
-    /// Builds the store, and returns it with its id.
+    /// Builds the store, and returns it with its ID.
     fn start(self: Box<Self>, setup: &Setup) -> (u32, Box<dyn Instance>);
     /// Replaces the state of `into`, which is the same store, after a snapshot.
     fn install(self: Box<Self>, into: &mut dyn Instance, outbox: &mut Outbox);
@@ -260,7 +260,7 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn request(&mut self, outbox: &mut Outbox, request: &LeaderRequest) -> LeaderReply<Bytes> {
-        // A question that does not decode may come from a newer version, which a later leader has.
+        // A leader request that does not decode may come from a newer version, which a later leader has.
         let Some(request) = request.get::<E>() else { return LeaderReply::Retry };
         match outbox.run(|cx| LeaderState::request(self, cx, request)) {
             LeaderReply::Now(response) => LeaderReply::Now(response.encode_to_vec().into()),
@@ -283,7 +283,7 @@ impl<E: LeaderState> Instance for E {
     }
 }
 
-/// Like [`wrap_answer`], but an answer for which no client waits here becomes `()`, which needs no allocation.
+/// Like [`wrap_answer`], but a response for which no client waits here becomes `()`, which needs no allocation.
 fn wrap_wanted_answer<E: Engine>(origin: &Origin, step: Step<E::Answer>) -> Step<Reply> {
     match step {
         Step::Done(_) if origin.ticket.is_none() => Step::Done(Reply::of(())),

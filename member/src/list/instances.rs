@@ -1,12 +1,12 @@
 //! The stores of one group, as the group calls them.
 //!
 //! A call with a message, such as `apply` or `read`, goes to the store that the message names. Any other goes to all
-//! stores in the order of their ids. `Engine` and `LeaderState` document the methods under the same names.
+//! stores in the order of their IDs. `Engine` and `LeaderState` document the methods under the same names.
 //!
-//! A store does no I/O. What it asks for during a call goes into the `Outbox`, which the group executes afterwards.
+//! A store does no I/O. Its effects go into the `Outbox`, which the group executes afterwards.
 //!
-//! Most turns concern one store or none. The others are *at rest*: they get no `turn`, and their deadlines are remembered.
-//! Any call that can change a store ends its rest.
+//! Most turns concern one store or none. The others are idle: they get no `turn`, and their deadlines are cached. Any
+//! call that can change a store wakes it.
 
 use std::any::Any;
 use std::collections::BTreeSet;
@@ -89,7 +89,7 @@ impl Stores {
         }
     }
 
-    /// Checks a user's rights to a write. That happens at apply, so a revocation also stops the writes on their way.
+    /// Checks a user's permissions for a write. That happens at apply, so a revocation also stops the writes in flight.
     pub(crate) fn authorize_ops<'a>(
         &self,
         principal: &Principal,
@@ -100,7 +100,7 @@ impl Stores {
             verdict = self.may_apply_all(account, ops);
             verdict.is_ok()
         });
-        // A store's own refusal names the resource, so it goes first.
+        // A store's own rejection names the resource, so it takes precedence.
         verdict?;
         authorized
     }
@@ -285,7 +285,7 @@ impl Stores {
     pub(crate) fn prepare(&mut self, outbox: &mut Outbox, id: CommandId, op: Op) -> Option<Op> {
         match self.find_mut(op.store()) {
             Ok(store) => store.prepare(outbox, id, op),
-            // This group lacks the store. The operation is logged as it is, and refused when it is applied.
+            // This group lacks the store. The operation is logged as it is, and rejected when it is applied.
             Err(_) => Some(op),
         }
     }

@@ -131,7 +131,7 @@ impl<E: LeaderState> Kind for Typed<E> {
     }
 }
 
-/// The refusal for a store that the member lacks, even if one of its stores has the same numbers.
+/// The rejection for a store that the member lacks, even if one of its stores has the same numbers.
 pub(super) fn no_such_store() -> RequestError {
     RequestError::Invalid("this member does not have the store".into())
 }

@@ -1,10 +1,7 @@
 //! The stores of a member: which ones it has, and the calls that reach them without naming their types.
 //!
 //! [`StoreList`] holds what is the same in every group: each store's type and settings. `Stores` holds one group's
-//! instances. Both keep the stores in the order of their operation numbers. A store's *id* is the first of those numbers.
-//!
-//! A *store* is a state machine such as the key-value store, the cache or the queue. A *group* is one replicated log
-//! with an instance of its stores. A *table* is a numbered key space in the group's state file.
+//! instances. Both keep the stores in the order of their operation numbers. A store's ID is the first of those numbers.
 
 mod instance;
 mod instances;
@@ -46,7 +43,7 @@ pub(crate) enum Field {
     /// A field with this number that goes into the log as it came.
     Encoded(u32, Bytes),
     Decoded(Op),
-    /// The store with this id has the operation.
+    /// The store with this ID has the operation.
     Preparing(u32),
 }
 
@@ -115,13 +112,13 @@ impl StoreList {
         Ok(Arc::new(PlainFile::new(rows)))
     }
 
-    /// Lists the ids of the stores that all members must have from formation on. It leaves out those that can be added
+    /// Lists the IDs of the stores that all members must have from bootstrap on. It leaves out those that can be added
     /// later.
     pub(crate) fn ids(&self) -> Vec<u32> {
         self.constants().filter(|constants| !constants.can_be_added).map(|constants| constants.id).collect()
     }
 
-    /// Fails unless the member has the store with this id.
+    /// Fails unless the member has the store with this ID.
     pub(crate) fn require(&self, store: u32) -> Result<(), RequestError> {
         self.kind(store).map(drop)
     }
@@ -131,7 +128,7 @@ impl StoreList {
         self.constants().map(|constants| constants.leased_groups).max().unwrap_or(0)
     }
 
-    /// Whether one connection to this store can make any number of calls at once.
+    /// Whether one connection to this store can make any number of concurrent calls.
     pub(crate) fn is_multiplexed(&self, store: u32) -> bool {
         self.kind(store).is_ok_and(|kind| kind.constants().is_multiplexed)
     }
@@ -174,8 +171,7 @@ impl StoreList {
         self.kind(query.store)?.admit_query(query, corrupt)
     }
 
-    /// Checks that a command's *head*, its list of encoded operations, has only operations of these stores. It does not
-    /// decode them.
+    /// Checks that a command's head contains only operations of these stores. It does not decode them.
     pub(crate) fn check_framing(&self, mut head: Bytes) -> Result<(), CommandError> {
         principal::<Principal>(&head)?;
         loop {
@@ -188,7 +184,7 @@ impl StoreList {
 
     /// Decodes the operations of a log entry. `format/command.rs` describes the head and the sections.
     pub(crate) fn decode(&self, mut head: Bytes, sections: Vec<Bytes>) -> Result<Ops, CommandError> {
-        // A single operation can be marked as a transaction, and is then applied and answered like one of several.
+        // A single operation can be marked as a transaction, and is then treated like one of several.
         let is_transaction = is_lone_commit(&head);
         let mut payload = sections.into_iter();
         let first = self.take_op(&mut head, &mut payload)?;

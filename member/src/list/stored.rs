@@ -40,7 +40,7 @@ impl StoredState {
         })?;
         let sessions = SessionTable::from_rows(sessions)?;
 
-        // Group 0 has every store. Each store says whether the other groups have it too.
+        // Group 0 has every store. Each store indicates whether the other groups have it too.
         let kinds = list.0.iter().filter(|kind| {
             let constants = kind.constants();
             if is_data_group(group) {

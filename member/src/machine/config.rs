@@ -1,9 +1,6 @@
-//! What the pure core of a member is started with: its identity, the contents of its disk, and its limits.
+//! The configuration of a member's core: its identity, the contents of its disk, and its limits.
 //!
 //! The host fills this in from its settings and its data directory (`host/member_config.rs`). A simulator does the same.
-//!
-//! A *group* is one replicated log, and its *rows* are the state that was built from it. A *flush* writes the changed
-//! rows to disk. Every member has the *global groups*, but only some have a *data group*.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,7 +21,7 @@ use crate::version::ClusterVersion;
 pub struct MemberConfig {
     /// A hash of the list that the cluster was formed from.
     pub cluster: ClusterId,
-    /// The disk id, under which this member votes.
+    /// The disk ID, under which this member votes.
     pub node: NodeId,
     /// A new random number at every start. It identifies this run's sessions and seeds its random numbers.
     pub boot: u64,
@@ -40,7 +37,7 @@ pub struct MemberConfig {
     pub version: String,
     /// [`ClusterVersion::NEWEST`], or a lower one in a test that acts as an older binary.
     pub version_max: ClusterVersion,
-    /// The current time in ms since 1970.
+    /// The current Unix time in ms.
     pub wall_ms: u64,
     /// The stores, with their local settings.
     pub stores: StoreList,
@@ -54,7 +51,7 @@ pub struct MemberConfig {
     pub others: OtherGroups,
 }
 
-/// What the disk holds of group 0.
+/// The recovered on-disk state of group 0.
 #[derive(Debug)]
 pub struct FirstGroup {
     /// The settings of group 0's replica. The other replicas derive theirs from these.
@@ -65,12 +62,12 @@ pub struct FirstGroup {
     pub store: Arc<dyn OrderedStore>,
 }
 
-/// What the disk holds of the groups other than 0.
+/// The recovered on-disk state of the other groups.
 #[derive(Debug)]
 pub struct OtherGroups {
     /// The log and the hard state of each group. The member fills in `applied` and `formed`.
     pub streams: BTreeMap<GroupId, Recovered>,
-    /// The rows of the global groups, from 1 on. The number must match the cluster's, or the member stops. It asks for
+    /// The rows of the global groups, from 1 on. The number must match the cluster's, or the member stops. It requests
     /// the rows of its data groups later.
     pub stores: Vec<Arc<dyn OrderedStore>>,
 }
@@ -84,11 +81,11 @@ pub struct MemberLimits {
     pub quota_bytes: u64,
     /// The disk space that `Space::Spare` leaves to other writes, up to a quarter of the disk. Default 4 GiB.
     pub free_bytes_min: u64,
-    /// Calls that may wait for a leader, a quorum or an apply. More are refused as `Busy`. Default 20,000.
+    /// Calls that may wait for a leader, a quorum or an apply. More are rejected as `Busy`. Default 20,000.
     pub waiting_max: usize,
     /// Bytes of writes that may wait. One write with its payload may take half of it. Default 128 MiB.
     pub waiting_bytes_max: usize,
-    /// The longest that a change waits for a flush. Until then the log has it. Default 1 s.
+    /// The maximum time that a change waits for a flush. Until then the log has it. Default 1 s.
     pub flush_every: Nanos,
     /// A file is flushed early once its groups have applied this much. Default 16 MiB.
     pub flush_bytes: usize,
@@ -96,11 +93,12 @@ pub struct MemberLimits {
     pub deferred_flush_every: Nanos,
     /// Replaces `flush_bytes` in the same case. A restart replays about this much. Default 64 MiB.
     pub deferred_flush_bytes: usize,
-    /// Flushed entries are kept for lagging members for one to two times this long, if the log has room. Default 5 min.
+    /// Flushed entries are kept for lagging members for one to two times this long, within the log's size limit.
+    /// Default 5 min.
     pub log_keep: Nanos,
     /// Adding or removing a member needs a quorum that has been connected for this long. Default 0: no check.
     pub member_stable_for: Nanos,
-    /// A voter that has not answered for this long is replaced. Default 5 minutes; 0 means never.
+    /// A voter that has not responded for this long is replaced. Default 5 minutes; 0 means never.
     pub replace_after: Nanos,
     /// Whether the log is kept for an archive, and whether writes depend on it. Default: neither.
     pub archive: ArchiveMode,

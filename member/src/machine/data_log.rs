@@ -1,8 +1,7 @@
 //! The log of a data group on this disk, and the replica that it belongs to. See [`crate::placement`].
 //!
-//! A *data group* has replicas on only some members. It can leave this member and return, and each stay is a new
-//! replica with a new ID. A *forced recovery* gives an existing log to a new replica ID. The *replicator*, which
-//! runs the replicas, passes each write of such a log through this file.
+//! A data group can move off this member and back, each time as a new replica with a new ID. A forced recovery assigns
+//! an existing log to a new replica ID. The replicator passes each write of such a log through this file.
 //!
 //! The hard state ends with the ID of the replica that wrote it, as a little-endian `u64`. So a member can tell after any
 //! crash whether a log is still wanted, and whether a forced recovery has taken it over.
@@ -71,7 +70,7 @@ impl DataLog {
         batch
     }
 
-    /// Forgets the entries up to `base`, which the disk may have released.
+    /// Forgets the entries up to `base`, which may have been compacted.
     pub(super) fn release(&mut self, base: Position) {
         let log = &mut self.0;
         if base.index > log.base.index {

@@ -1,8 +1,4 @@
-//! Messages between members outside the consensus protocol: commands and requests for a leader, and their answers.
-//!
-//! A *command* is a write for the log. A *question* is a store's request that only the leader can answer. A *data
-//! group* has replicas on only some members, and *gossip* tells the others about it. A member is named by its *disk*
-//! ID, which changes when its data directory is replaced.
+//! Messages between members outside the consensus protocol: commands and requests for a leader, and their responses.
 //!
 //! They have the common frame header, whose `kind` is 0 in a replica's frames. Commands have a channel of their own, so
 //! that no other message waits behind them.
@@ -34,16 +30,16 @@ pub(crate) enum Forward {
     Propose(Vec<Command>),
     /// These copies of the receiver's commands were not logged.
     Rejected(Vec<(CommandId, Rejection)>),
-    /// A request that only the leader can answer. The sender chooses `req`, and the response repeats it.
+    /// A request that only the leader can serve. The sender chooses `req`, and the response echoes it.
     LeaderRequest { req: u64, request: LeaderRequest },
-    /// The leader's response. `None` means that the question must be repeated, possibly to another leader.
+    /// The leader's response. `None` means that the leader request must be retried, possibly to another leader.
     Response { req: u64, response: Option<Bytes> },
     /// A committed entry has replaced the receiver's disk.
     Replaced,
     /// A committed entry has removed the receiver from the cluster.
     Removed,
-    /// The sender has no leader. It gets an answer only if it was removed or replaced. A learner never campaigns, so it
-    /// has no other way to find that out.
+    /// The sender has no leader. It gets a response only if it was removed or replaced. A learner never campaigns, so
+    /// it has no other way to learn that.
     Leaderless,
     /// The sender's report on itself, four times a second.
     Status(PeerStatus),
@@ -51,7 +47,7 @@ pub(crate) enum Forward {
     Version(ClusterVersion),
     /// From the leader of a data group, to every member.
     LeaderGossip(LeaderGossip),
-    /// A store's command, for the leader to propose under its own session. It gets no answer, and may be lost.
+    /// A store's command, for the leader to propose under its own session. It gets no response, and may be lost.
     Offer(Command),
     /// A step of a cut, between the leader of group 0 and the other leaders.
     Cut(CutFrame),
@@ -85,7 +81,7 @@ pub(crate) struct LeaderGossip {
     /// What the group's store has last published for the other members. Empty if it has published nothing.
     #[prost(bytes = "bytes", tag = "5")]
     pub(crate) published: Bytes,
-    /// Whether the leader refuses the writes that need `Space::Spare`.
+    /// Whether the leader rejects the writes that need `Space::Spare`.
     #[prost(bool, tag = "6")]
     pub(crate) is_short: bool,
     /// The ID of the sender's replica.
@@ -96,7 +92,7 @@ pub(crate) struct LeaderGossip {
 /// One step of a cut. See `replicator/cut.rs`.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct CutFrame {
-    /// A random number that names the attempt.
+    /// A random ID for the attempt.
     #[prost(fixed64, tag = "1")]
     pub(crate) id: u64,
     #[prost(enumeration = "CutStep", tag = "2")]
@@ -125,10 +121,10 @@ pub(crate) enum CutStep {
     Confirmed = 4,
 }
 
-/// Why a leader has not logged a command.
+/// Why a leader did not log a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Rejection {
-    /// The receiver does not lead, is not ready to, or is handing over.
+    /// The receiver does not lead, is not ready to, or is transferring its leadership.
     NotLeader,
     /// The receiver has too many commands in progress.
     Busy,

@@ -5,22 +5,17 @@
 //!             │                                        │
 //!       ┌─────▼─────┐       commands, reads      ┌─────▼─────┐
 //!       │replicator │◀───────────────────────────┤ frontend  │
-//!       │ a replica │      ┌──────────────┐      │  a lane   │
+//!       │ a replica │      ┌──────────────┐      │ pipeline  │
 //!       │ per group ├─────▶│    state     ├─────▶│ per group │
 //!       └───────────┘      │ groups, each │      └───────────┘
-//!               entries    │ with stores  │    answers
+//!               entries    │ with stores  │    responses
 //!                          └──────────────┘
 //! ```
-//! The *frontend* keeps the clients' calls, the replicator runs consensus, and the *state* machine applies entries. They
-//! meet only in the inboxes of `queues.rs`. This file builds them, and routes each input to the right inbox.
+//! The frontend, the replicator and the state machine communicate only through the inboxes of `queues.rs`. This file
+//! builds them, and routes each input to the right inbox.
 //!
-//! The host runs a [`Member`] like any [`Machine`], and executes each [`Output`] as its documentation says. A *turn* is
+//! The host runs a [`Member`] like any [`Machine`], and executes each [`Output`] as its documentation says. A turn is
 //! any number of calls of `step`, followed by one of `idle`, in which the machines send what they have gathered.
-//!
-//! A *group* is one replicated log with its stores, and a *lane* holds the frontend's calls to one group. Group 0 has the
-//! member table. Every member has the *global groups*, but only some have a *data group*. A group's *rows* are its
-//! state on disk, and its *mark* is the row that says how far the log is applied. A member votes under the ID of its
-//! *disk*.
 
 mod config;
 pub(crate) mod data_log;
@@ -58,7 +53,7 @@ use replicator::{Clocks, Factory, Replicator};
 pub(crate) use state::Replay;
 use state::{Local, State};
 
-/// Everything that a member decides. The host does the I/O.
+/// A member's deterministic core. The host does the I/O.
 #[derive(Debug)]
 pub struct Member {
     replicator: Replicator,
@@ -192,7 +187,7 @@ impl Member {
         let mut turn = Turn { now, queues: &mut self.queues, out };
         match (&self.fatal, input) {
             (None, input) => route(&mut turn, &mut self.state, input),
-            // A member that has left its cluster still refuses calls, so that their clients go elsewhere. After any
+            // A member that has left its cluster still rejects calls, so that their clients go elsewhere. After any
             // other fatal error, it ignores all inputs.
             (Some(Fatal::Removed | Fatal::Replaced), MachineInput::Request(request)) => {
                 reject(&mut turn, &mut self.state, request)
@@ -256,7 +251,7 @@ impl Member {
         users.map(|users| Arc::clone(&users.accounts)).unwrap_or_default()
     }
 
-    /// Runs all machines until none can take another message.
+    /// Runs all machines until none can handle another message.
     fn run(&mut self, now: Nanos, out: &mut Effects) {
         while self.fatal.is_none() && self.can_run() {
             for part in [Part::Replicator, Part::State, Part::Frontend] {
@@ -271,12 +266,12 @@ impl Member {
         !replicator.is_empty() || !frontend.is_empty() || state_can_run
     }
 
-    /// Whether a machine has gathered something since its `idle` that it can send at once.
+    /// Whether a machine has gathered something since its `idle` that it can send immediately.
     fn wants_turn(&self) -> bool {
         self.frontend.wants_turn() || self.replicator.wants_turn()
     }
 
-    /// Stops the member if one of its machines has failed, and tells the host once.
+    /// Stops the member if one of its machines has failed, and notifies the host once.
     fn stop_if_fatal(&mut self, now: Nanos, out: &mut Effects) {
         if self.fatal.is_some() {
             return;
@@ -385,7 +380,7 @@ impl Member {
         self.replicator.views()
     }
 
-    /// Returns the number of groups that are asleep here.
+    /// Returns the number of groups that are quiescent here.
     pub fn quiescent_groups(&self) -> usize {
         self.replicator.quiescent_groups()
     }
@@ -421,8 +416,8 @@ impl Machine for Member {
             self.activity = Activity::Nothing;
             return;
         }
-        // Ending one machine's turn can give another something to send, so a second round saves a whole turn.
-        // Whatever is left after it makes `next_deadline` ask for the next turn at once.
+        // Ending one machine's turn can give another something to send, so a second round saves a whole turn. Whatever
+        // is left after it makes `next_deadline` request the next turn immediately.
         for _ in 0..2 {
             for part in Part::ALL {
                 self.idle_part(part, now, out);
@@ -454,7 +449,7 @@ fn read_global_groups(config: &MemberConfig) -> Result<Vec<StoredState>, MemberE
     for (group, rows) in (0..).map(GroupId).zip(files) {
         let stored = StoredState::read(&config.stores, group, Arc::clone(rows));
         let mut stored = stored.map_err(|source| MemberError::State { group, source })?;
-        // No log entry records the founding configuration.
+        // No log entry records the initial configuration.
         if stored.applied.position == Position::ZERO {
             stored.applied.config = Arc::new(config.first.recovered.formed.clone().unwrap_or_default());
         }
@@ -507,7 +502,8 @@ fn route(turn: &mut Turn<'_>, state: &mut State, input: MachineInput<Request>) {
             turn.queues.replicator.push_back(ToReplicator::Link { peer, session, up });
             turn.queues.frontend.push_back(ToFrontend::Link { peer, up });
         }
-        // A peer also has a second connection, for bulk data. Only the main one says whether the peer is reachable.
+        // A peer also has a second connection, for bulk data. Only the main one indicates whether the peer is
+        // reachable.
         MachineInput::Link { .. } => {}
         MachineInput::CrashHint { peer } => {
             // A proxy that restarts causes a hint too. A needless election is cheap, unless it loses data.
@@ -532,8 +528,8 @@ fn route_frame(
     channel: Channel,
     frame: Bytes,
 ) {
-    // A disk that was removed or replaced gets a *farewell*, which tells it to stop. Each of its frames is answered,
-    // because an answer may be lost.
+    // A disk that was removed or replaced gets a removal notice, which makes it stop. Each of its frames is answered,
+    // because a response may be lost.
     if let Some((message, addr)) = state.removal_notice(from) {
         if let Some(addr) = addr {
             turn.output(Output::RemovedPeer { node: from, addr: addr.clone() });
@@ -571,9 +567,9 @@ fn route_frame(
             }
         }
         Forward::Cut(frame) => turn.queues.replicator.push_back(ToReplicator::CutFrame(from, frame)),
-        // Its only purpose is to get the farewell above.
+        // Its only purpose is to get the removal notice above.
         Forward::Leaderless => {}
-        // Any peer can be believed, however old its table is: a disk ID that was replaced or removed never returns.
+        // Any peer can be trusted, however old its table is: a disk ID that was replaced or removed never returns.
         Forward::Replaced => state.fail(Fatal::Replaced),
         Forward::Removed => state.fail(Fatal::Removed),
     }
@@ -638,7 +634,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     }
 }
 
-/// Answers a request to a member that has left its cluster.
+/// Responds to a request to a member that has left its cluster.
 fn reject(turn: &mut Turn<'_>, state: &mut State, request: Request) {
     match request {
         Request::Call { id, .. } => turn.reply(id, state.first().header(), Err(RequestError::Stopped)),

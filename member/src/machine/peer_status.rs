@@ -15,7 +15,7 @@ pub(crate) struct PeerStatus {
     /// The free disk space above [`DiskLevel::Low`]. `None` until it is measured.
     #[prost(uint64, optional, tag = "3")]
     pub(crate) spare_bytes: Option<u64>,
-    /// The sender's system clock, in ms since 1970.
+    /// The sender's system clock, as Unix time in ms.
     #[prost(uint64, tag = "4")]
     pub(crate) wall_ms: u64,
     /// The cluster's log time at the sender, or `None` while its clocks are unset.
@@ -32,7 +32,7 @@ pub(crate) struct PeerStatus {
     pub(crate) stand_in_disks: Vec<u64>,
 }
 
-/// Whether a member can take writes and leaderships. A change is sent immediately.
+/// Whether a member can accept writes and leaderships. A change is sent immediately.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(crate) struct Availability {
     #[prost(enumeration = "DiskLevel", tag = "1")]
@@ -50,13 +50,13 @@ pub(crate) struct Availability {
     pub(crate) is_repairing: bool,
 }
 
-/// What the members compare their speed by. See `replicator/health.rs`.
+/// The measurements by which members compare their latency. See `replicator/health.rs`.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub(crate) struct HealthReport {
     /// The sender's monotonic clock.
     #[prost(uint64, tag = "1")]
     pub(crate) sent_at_ns: u64,
-    /// `sent_at_ns` of the last report that the sender has got from the receiver, or 0.
+    /// `sent_at_ns` of the last report that the sender has received from the receiver, or 0.
     #[prost(uint64, tag = "2")]
     pub(crate) echo_ns: u64,
     /// The time since the sender started.
@@ -83,14 +83,14 @@ impl PeerStatus {
 }
 
 impl Availability {
-    /// Whether the member drops behind for lack of disk space or memory.
+    /// Whether the member falls behind for lack of disk space or memory.
     pub(crate) fn is_stuck(&self) -> bool {
         self.disk() == DiskLevel::Stuck || self.memory() == MemoryLevel::Stuck
     }
 
     /// Whether the member can stand in for one whose memory is at `level`.
     pub(crate) fn can_stand_in(&self, level: MemoryLevel) -> bool {
-        // Catching up could kill a member that has dropped behind. Peers that are short can commit deletions without it.
+        // Catching up could kill a member that has fallen behind. Peers that are short can commit deletions without it.
         !self.is_stuck() && (level == MemoryLevel::Stuck || self.memory() == MemoryLevel::Ample)
     }
 }

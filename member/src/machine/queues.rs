@@ -1,8 +1,5 @@
 //! The messages between a member's three machines. The machines share nothing else.
 //!
-//! The *frontend* keeps the clients' calls, in one *lane* for each group. The replicator runs the consensus replicas.
-//! The *state* machine applies entries to the stores. The *host* is the code around them that does the I/O.
-//!
 //! Each machine has one FIFO inbox, with its own message type: [`ToFrontend`], [`ToReplicator`] and [`ToState`]. A message about
 //! one group is wrapped in these: [`ToPipeline`], [`ToReplica`] and [`ToGroup`].
 //!
@@ -10,14 +7,8 @@
 //! machine that runs next.
 //!
 //! 1. `replicator → state` carries entries, snapshots and role changes in the order in which the replica produced them.
-//! 2. `state → frontend` carries a command's answer before the progress report that includes the command.
-//!
-//! A *data group* has replicas on only some members, as the *placement table* in group 0 says. *Gossip* is what members
-//! tell each other outside the logs. A group's *rows* are its state on disk, a *flush* writes them, and the *mark* is
-//! the row that says how far the log is applied. To *prepare* a command, the leader's stores add what only they know,
-//! before it is logged. A *question* is a store's request that only the leader can answer.
-//!
-//! A *session* is the identity of one run of a member in a group, by which duplicates of its commands are discarded.
+//! frontend` carries a command's response before the progress report that includes the command. → frontend` carries a
+//! command's answer before the progress report that includes the command.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -52,7 +43,8 @@ use crate::version::ClusterVersion;
 /// What the driver must do for the member: writes, frames and outputs.
 pub(super) type Effects = Vec<MachineEffect<Output>>;
 
-/// The shortest stall that the stores hear of. A shorter one endangers no lease: clients renew with two thirds left.
+/// The shortest stall that is reported to the stores. A shorter one endangers no lease: clients renew with two thirds
+/// left.
 pub(super) const STALL_MIN: Nanos = Nanos::from_millis(500);
 
 /// The inboxes of the three machines.
@@ -63,7 +55,7 @@ pub(super) struct Queues {
     pub(super) frontend: VecDeque<ToFrontend>,
 }
 
-/// The time, and everything that a machine can write to during a *turn*, one run over all waiting inputs.
+/// The time, and everything that a machine can write to during a turn.
 pub(super) struct Turn<'a> {
     pub(super) now: Nanos,
     pub(super) queues: &'a mut Queues,
@@ -87,7 +79,7 @@ impl Turn<'_> {
         self.out.push(MachineEffect::Output(output));
     }
 
-    /// Answers a call that has reached neither a log nor a store.
+    /// Responds to a call that has reached neither a log nor a store.
     pub(super) fn reply(&mut self, id: RequestId, header: Header, result: Result<Reply, RequestError>) {
         self.reply_timed(id, header, result, Timeline::default());
     }
@@ -124,14 +116,14 @@ pub(super) enum ToReplicator {
         session: LinkSession,
         up: bool,
     },
-    /// The process of this peer seems to be gone. The groups in `except` are not told.
+    /// The process of this peer seems to be gone. The groups in `except` are not notified.
     CrashHint {
         peer: NodeId,
         except: Vec<GroupId>,
     },
     Timeout,
     DiskSpace(DiskSpace),
-    /// Whether the disk lacks the room for a snapshot that this member needs.
+    /// Whether the disk is too full for a snapshot that this member needs.
     SnapshotRejected(bool),
     /// Whether the log or a store file has found the disk full.
     DiskFull(bool),
@@ -142,7 +134,7 @@ pub(super) enum ToReplicator {
     CatchingUp(BTreeSet<GroupId>),
     CaughtUp(GroupId),
     Clock(ToClock),
-    /// Start the replicas of the global groups other than 0. Each has its mark, unless it is blank.
+    /// Start the replicas of the global groups other than 0. Each has its applied position, unless it is empty.
     Groups(Vec<(GroupId, Option<SnapshotMark>)>),
     /// What the other groups should look like, according to group 0 at `index`. `config` is for the groups that
     /// the placement table does not list.
@@ -151,17 +143,18 @@ pub(super) enum ToReplicator {
         config: Arc<Configuration>,
         table: Arc<Placement>,
     },
-    /// Start the replica of a data group. It has no mark if it is blank.
+    /// Start the replica of a data group. It has no applied position if it is empty.
     Open {
         group: GroupId,
         replica: NodeId,
         applied: Option<SnapshotMark>,
     },
-    /// Stop the replica of a data group if it runs, empty its log, and answer with `ToState::Erased`.
+    /// Stop the replica of a data group if it runs, empty its log, and respond with `ToState::Erased`.
     Erase(GroupId),
-    /// Stop the replica of a data group, keep its log, and answer with `ToState::Closed`.
+    /// Stop the replica of a data group, keep its log, and respond with `ToState::Closed`.
     Close(GroupId),
-    /// Make `replica` the only voter in the log of a data group that is not running, and answer with `ToState::Closed`.
+    /// Make `replica` the only voter in the log of a data group that is not running, and respond with
+    /// `ToState::Closed`.
     Force {
         group: GroupId,
         replica: NodeId,
@@ -172,18 +165,18 @@ pub(super) enum ToReplicator {
     CutFrame(NodeId, CutFrame),
     /// The archive has each group's log up to this index.
     Archived(BTreeMap<GroupId, u64>),
-    /// The member is shutting down, so hand over all leaderships.
+    /// The member is shutting down, so transfer all leaderships.
     Drain,
     /// List the replicas for this call, and pass the list on to the state machine.
     GroupList(RequestId),
-    /// Add the replicas' figures to the status, and pass it on to the state machine.
+    /// Add the replicas' stats to the status, and pass it on to the state machine.
     Status(RequestId, Box<Status>),
 }
 
 /// An input for the cluster's clocks, which the replicator keeps.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ToClock {
-    /// The system clock showed `ms` since 1970 when the monotonic clock showed `at`.
+    /// The system clock read `ms`, as Unix time, when the monotonic clock read `at`.
     Wall { ms: u64, at: Nanos },
     /// A peer's clocks.
     Report(NodeId, Report),
@@ -196,7 +189,7 @@ pub(super) enum ToClock {
 pub(super) enum ToReplica {
     /// The replica's writes up to this one are durable.
     Persisted(IoSeq),
-    /// The entries that the replica has asked the log for, or `None` if they cannot be read.
+    /// The entries that the replica has requested from the log, or `None` if they cannot be read.
     Fetched {
         req: FetchId,
         entries: Option<Vec<Entry>>,
@@ -206,19 +199,19 @@ pub(super) enum ToReplica {
         from: Option<NodeId>,
         commands: Vec<Command>,
     },
-    /// Answers [`ToGroup::Prepare`]: propose the command if this member still leads in `epoch`.
+    /// The response to [`ToGroup::Prepare`]: propose the command if this member still leads in `epoch`.
     Prepared {
         from: Option<NodeId>,
         command: Command,
         epoch: Epoch,
     },
-    /// Answers [`ToGroup::Prepare`]: tell the sender that the command was not logged.
+    /// The response to [`ToGroup::Prepare`]: notify the sender that the command was not logged.
     Reject {
         from: Option<NodeId>,
         id: CommandId,
         why: Rejection,
     },
-    /// Get a read index, and answer with `ToPipeline::ReadReady`.
+    /// Get a read index, and respond with `ToPipeline::ReadReady`.
     Read(ReadId),
     /// Change the configuration, or transfer the leadership.
     Admin {
@@ -242,14 +235,14 @@ pub(super) enum ToReplica {
     Snapshot(SnapshotEvent),
     /// As the leader, change this group's configuration only after applying group 0 up to this index.
     TableIndexMin(Index),
-    /// Answers [`ToGroup::ReportStateAt`].
+    /// The response to [`ToGroup::ReportStateAt`].
     StateAtCut(Box<StateAtCut>),
     /// As the leader, get a lease.
     Lease(LeaseNeed),
     /// Transfer the leadership to any voter. Group 0 does that through `ToFrontend::Resign`.
     Resign,
-    /// The leader's data outside the log is copied to `to`, so the transfer of term `epoch` can go on. `None` if no
-    /// member has taken it.
+    /// The leader's data outside the log is copied to `to`, so the transfer of term `epoch` can continue. `None` if no
+    /// member has accepted it.
     HandedOver {
         epoch: u64,
         to: Option<NodeId>,
@@ -261,7 +254,7 @@ pub(super) enum ToReplica {
 pub(super) enum StorageFault {
     /// The disk completes no write.
     Stalled,
-    /// The disk has no room for the log or for a snapshot, or the memory none for the state.
+    /// The log or a snapshot does not fit on the disk, or the state does not fit in memory.
     Full,
 }
 
@@ -281,7 +274,7 @@ pub(super) struct StateAtCut {
 #[derive(Debug)]
 pub(super) enum ToState {
     Group(GroupId, ToGroup),
-    /// Somebody waits for the next flush.
+    /// A caller is waiting for the next flush.
     Flush,
     Flushed(StoreFile),
     FlushRejected(Flush),
@@ -289,7 +282,7 @@ pub(super) enum ToState {
     LogSpace {
         full: bool,
     },
-    /// This member has made no progress since this time, so it could take no renewal of a lease.
+    /// This member has made no progress since this time, so it could not renew any lease.
     Stalled {
         since: Nanos,
     },
@@ -329,12 +322,11 @@ pub(super) enum ToGroup {
         reads: Vec<Read>,
     },
     Input(Input),
-    /// Answer with `ToReplica::StateAtCut` when exactly this index is applied. It replaces an earlier request.
+    /// Respond with `ToReplica::StateAtCut` when exactly this index is applied. It replaces an earlier request.
     ReportStateAt(Index),
-    /// The command with this sequence number is applied, but its store answers it later. Nobody waits for that any
-    /// more.
+    /// Drop the deferred response to the command with this sequence number, because its client no longer waits.
     Abandon(u64),
-    /// Let the stores prepare the command, and answer with `ToReplica::Prepared` or `ToReplica::Reject`.
+    /// Let the stores prepare the command, and respond with `ToReplica::Prepared` or `ToReplica::Reject`.
     Prepare {
         from: Option<NodeId>,
         command: Command,
@@ -353,7 +345,7 @@ pub(super) enum ToGroup {
     SnapshotFailed,
 }
 
-/// What a group lacks, which decides the writes that the frontend refuses.
+/// A group's resource shortage, which determines the writes that the frontend rejects.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Shortage {
     /// The level of its quorum's disks.
@@ -371,7 +363,7 @@ pub(super) enum KeepLog {
     Nothing,
 }
 
-/// A message for the frontend machine.
+/// A message for the frontend.
 #[derive(Debug)]
 pub(super) enum ToFrontend {
     Pipeline(GroupId, ToPipeline),
@@ -400,7 +392,7 @@ pub(super) enum ToFrontend {
     LeaderGossip(GroupId, NodeId, LeaderGossip),
     /// Something to gossip about a data group, whenever this member leads it.
     Report(GroupId, GossipUpdate),
-    /// The group has finished the move to other voters that has this version in the placement table. Tell group 0.
+    /// The group has finished the move to other voters that has this version in the placement table. Notify group 0.
     Placed(GroupId, u64),
     /// Until this time, the archive is recent enough for writes.
     WritableUntil(Nanos),
@@ -421,7 +413,7 @@ pub(super) enum ToFrontend {
 pub(super) struct Follower {
     /// When one of its replicas last sent a frame, not counting those since its disk hangs or is stuck full.
     pub(super) last_contact: Nanos,
-    /// Whether it has caught up in group 0, has room on its disk, and is not slow.
+    /// Whether it has caught up in group 0, has free disk space, and is not slow.
     pub(super) is_fit: bool,
 }
 
@@ -438,7 +430,7 @@ pub(super) enum GossipUpdate {
     Published(Bytes),
 }
 
-/// A message for the frontend machine, about one group.
+/// A message for the frontend, about one group.
 #[derive(Debug)]
 pub(super) enum ToPipeline {
     Role(RoleState),
@@ -448,9 +440,9 @@ pub(super) enum ToPipeline {
     StateLost,
     /// A store's operation for the group's leader, wherever that is.
     Offer(Op),
-    /// A peer's store asks this member, as the leader, to propose this command. It gets no answer.
+    /// A peer's store asks this member, as the leader, to propose this command. It gets no response.
     Offered(Command),
-    /// This member's session was opened, or closed. After a close, its unanswered commands will never be applied.
+    /// This member's session was opened, or closed. After a close, its pending commands will never be applied.
     Session(Option<SessionId>),
     /// A snapshot replaced the state. `sessions` tells which commands it includes.
     Installed {
@@ -468,19 +460,19 @@ pub(super) enum ToPipeline {
         id: CommandId,
         header: Header,
         result: Result<Reply, RequestError>,
-        /// The lane adds when the command was sent.
+        /// The pipeline adds when the command was sent.
         timeline: Timeline,
     },
-    /// The command is applied and must not be sent again. `Answered` follows later.
+    /// The command is applied and must not be resent. `Answered` follows later.
     Deferred(CommandId),
-    /// Like `Deferred`, for a command whose answer needs long local work. It has no deadline from now on.
+    /// Like `Deferred`, for a command whose response needs long local work. It has no deadline from now on.
     Reading(CommandId),
     /// A store's own operation, to be proposed only while this member leads in `epoch`.
     Propose {
         epoch: Epoch,
         op: Op,
     },
-    /// Answers `ToReplica::Read`.
+    /// The response to `ToReplica::Read`.
     ReadReady {
         id: ReadId,
         outcome: Result<Index, ReadError>,
@@ -491,12 +483,12 @@ pub(super) enum ToPipeline {
         req: u64,
         request: LeaderRequest,
     },
-    /// The leader's response. `None` means that the question must be repeated.
+    /// The leader's response. `None` means that the leader request must be retried.
     Response {
         req: u64,
         response: Option<Bytes>,
     },
-    /// The local state could not answer this question. It must be repeated.
+    /// The local state could not serve this leader request. It must be retried.
     Retry(Read),
 }
 
@@ -520,10 +512,10 @@ impl RoleState {
     }
 }
 
-/// A read on its way from the frontend to the state machine.
+/// A read that the frontend passes to the state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Read {
-    /// Who gets the answer: a local call, or a peer.
+    /// The recipient of the response: a local call, or a peer.
     pub(super) ticket: Ticket,
     pub(super) kind: ReadKind,
     pub(super) deadline: Nanos,
@@ -532,11 +524,11 @@ pub(super) struct Read {
 
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum ReadKind {
-    /// A store's query, with the user whose rights it needs.
+    /// A store's query, with the user whose permissions it needs.
     Query(Query, Option<Principal>),
     /// A request to the leader.
     LeaderRequest(LeaderRequest),
-    /// A read of nothing. Its answer shows that the read index is applied.
+    /// An empty read. Its response shows that the read index is applied.
     Health,
     Digest,
 }
@@ -548,7 +540,7 @@ pub(super) struct Progress {
     pub(super) header: Header,
     /// The bytes that count against the quota.
     pub(super) bytes: u64,
-    /// Whether a store has reached its own size limit, so that the writes that need `Space::Spare` are refused.
+    /// Whether a store has reached its own size limit, so that the writes that need `Space::Spare` are rejected.
     pub(super) spare_is_used: bool,
     /// Whether the alarm `NoSpace` is active. The next two fields say the same of `Quota` and `Corrupt`.
     pub(super) no_space: bool,

@@ -1,30 +1,30 @@
-//! Which member has which group. The table is replicated in group 0.
+//! Replica placement: which member hosts which group. The table is replicated in group 0.
 //!
-//! A *group* is one replicated log. A member is named by its *disk* ID. A row's *target* is the list of disks that are
-//! to vote, and the *planner* in group 0's leader chooses it. In a cluster without data groups, it follows the member
-//! table instead. A *founder* is a disk of the group's first configuration.
+//! A row's target lists the disks that should vote. The planner at group 0's leader chooses it. In a cluster without
+//! data groups, it follows the member table instead.
 //!
 //! | kind | stores | replicas |
 //! |---|---|---|
 //! | global | all | up to five voters, as many as `voters.rs` chooses; every other member is a learner |
-//! | data | those with [`IN_DATA_GROUPS`](crate::store::Engine::IN_DATA_GROUPS) | three voters, and nobody else |
+//! | data | those with [`IN_DATA_GROUPS`](crate::store::Engine::IN_DATA_GROUPS) | three voters, and no learners |
 //!
-//! Every group but 0 has a [`Row`]. A *move* changes its voters:
+//! Every group but 0 has a [`Row`]. A move changes its voters:
 //!
 //! ```text
 //! group 0's leader:    plan ─▶ new target ─────────────────────────────────────▶ placed
 //! the group's leader:             └▶ probe ─ learner ─ copy ─ swap voters ─ settle ┘ │
 //! the old member:                                                                    └▶ erases its replica
 //! ```
-//! 1. A disk stays in a row until the group has confirmed a configuration without it. The *probe* logs which table a leader
-//!    needs, so that one with an older table cannot revert the move. Once the configuration is *settled*, a quorum of the
-//!    new voters has it on disk.
+//! 1. A disk stays in a row until the group has confirmed a configuration without it. The probe logs which table a
+//!    leader needs, so that one with an older table cannot revert the move. Once the configuration is settled, a quorum
+//!    of the new voters has it on disk.
 //! 2. A replica of a data group votes under an ID of its own, which is new whenever its disk enters the row. So an erased
 //!    replica never returns without its promises. This is CockroachDB's `ReplicaID`.
-//! 3. A member opens and erases replicas by the table that is durable on its disk, so a restart never takes it back.
+//! 3. A member opens and erases replicas by the table that is durable on its disk, so a restart never reverts that.
 //! 4. A member is removed only when no row names it.
-//! 5. A *forced recovery* leaves one disk in the row of a data group, under a new ID. This *survivor* takes over whatever
-//!    replica it has, and makes itself the only voter. No earlier ID is in any later row, so no other replica counts again.
+//! 5. A forced recovery leaves one disk in the row of a data group, under a new ID. This survivor takes over whatever
+//!    replica it has, and makes itself the only voter. No earlier ID is in any later row, so no other replica counts
+//!    again.
 
 pub(crate) mod op;
 pub(crate) mod planner;
@@ -73,7 +73,7 @@ impl Placement {
     }
 }
 
-/// Where one group is, and where it is going.
+/// The current and the target placement of one group.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Row {
     /// The index in group 0's log at which the last move began.
@@ -88,8 +88,8 @@ pub struct Row {
     /// Whether the group has yet to confirm `target`.
     #[prost(bool, tag = "4")]
     is_moving: bool,
-    /// The disks that must keep their replicas, each with the `version` at which it came. That is 0 for a founder, and
-    /// in a global group.
+    /// The disks that must keep their replicas, each with the `version` at which it came. That is 0 for an initial
+    /// member, and in a global group.
     #[prost(btree_map = "fixed64, uint64", tag = "5")]
     since: BTreeMap<u64, u64>,
     /// The first configuration, which no log entry records.
@@ -120,7 +120,7 @@ impl Row {
         }
     }
 
-    /// Whether this disk's replica has got its ID from a forced recovery.
+    /// Whether this disk's replica has received its ID from a forced recovery.
     pub(crate) fn is_survivor(&self, disk: NodeId) -> bool {
         self.recovered_at != 0 && self.since.get(&disk.0) == Some(&self.recovered_at)
     }
@@ -161,8 +161,8 @@ impl Row {
         let since = *self.since.get(&disk.0)?;
         #[cfg(feature = "mutants")]
         let since = if crate::Mutant::ReplicaIdReused.is_injected() { 0 } else { since };
-        // With 0, the replica is a founder or belongs to a global group, and votes under its disk ID. Any other ID is
-        // derived from the move that brought the disk, so it differs at each return.
+        // With 0, the replica is an initial member or belongs to a global group, and votes under its disk ID. Any other
+        // ID is derived from the move that brought the disk, so it differs at each return.
         Some(if since == 0 { disk } else { NodeId(mix(disk.0 ^ mix(since)).max(1)) })
     }
 
@@ -192,7 +192,7 @@ impl Row {
         self.target = target;
     }
 
-    /// Notes that the group has confirmed its target. The disks outside it may then erase their replicas.
+    /// Records that the group has confirmed its target. The disks outside it may then erase their replicas.
     pub(crate) fn end_move(&mut self) {
         self.since.retain(|disk, _| self.target.contains(disk));
         self.voters = self.target.clone();
@@ -212,13 +212,13 @@ pub struct Throttle {
 }
 
 impl Throttle {
-    /// The lowest rate. Below it, a leader would take the pause between two pieces of a copy for a stall.
+    /// The lowest rate. Below it, a leader would mistake the pause between two blocks of a copy for a stall.
     pub const BYTES_PER_S_MIN: u64 = 1 << 20;
 }
 
-/// The most voters of a global group.
+/// The maximum number of voters of a global group.
 pub(crate) const VOTERS_MAX: usize = 5;
 /// The voters of a data group. A smaller cluster gives it all its members.
 pub const DATA_VOTERS: usize = 3;
-/// The most members of a cluster. Each gets every write of the global groups.
+/// The maximum number of members of a cluster. Each gets every write of the global groups.
 pub const MEMBERS_MAX: usize = 128;

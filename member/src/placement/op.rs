@@ -1,10 +1,6 @@
 //! The logged changes of the placement table. `system/placement.rs` applies them.
 //!
 //! They carry the planner's result, not its input. So the planner can change without changing the log's format.
-//!
-//! The *placement table* in group 0 has a *row* with the voters of each other group. The *planner* chooses a row's
-//! *target*, the disks that are to vote, and a *move* takes the group there. A *data group* has replicas only on its
-//! voters.
 
 use prost::{Message, Oneof};
 

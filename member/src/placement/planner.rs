@@ -10,10 +10,8 @@
 //! that is down keeps its groups until it counts as dead. Even then it keeps those in which its successor would give a
 //! zone the majority.
 //!
-//! The leader of group 0 calls `Plan::new`, then `balanced`, and logs the changes. A *host* is a member, named by its
-//! disk ID. A *zone* is a set of members that may fail together. A group's *target* is the list of disks that are to
-//! vote, with the *preferred leader* first. A *move* gives a group another target. The *kinds* are global groups, which
-//! every member stores, and data groups, which only their voters store.
+//! The leader of group 0 calls `Plan::new`, then `balanced`, and logs the changes. Global groups and data groups are
+//! planned separately.
 
 #![expect(clippy::indexing_slicing, reason = "hosts and groups are named by positions that this file makes")]
 
@@ -28,7 +26,7 @@ pub(crate) struct Host {
     pub(crate) disk: NodeId,
     /// The member's zone. Members without one count as zones of their own.
     pub(crate) zone: Option<String>,
-    /// Whether the member can take groups now.
+    /// Whether the member can accept groups now.
     pub(crate) state: HostState,
     /// The disk space that groups may take.
     pub(crate) spare_bytes: u64,
@@ -39,7 +37,7 @@ pub(crate) struct Host {
 }
 
 impl Host {
-    /// A running member that can take any group.
+    /// A running member that can accept any group.
     pub(crate) const fn up(disk: NodeId, zone: Option<String>) -> Self {
         Self { disk, zone, state: HostState::Up, spare_bytes: u64::MAX, is_fit: true, is_awaited: false }
     }
@@ -49,20 +47,20 @@ impl Host {
         self.disk == other.disk || (self.zone.is_some() && self.zone == other.zone)
     }
 
-    /// Whether the member does not answer, but is still waited for.
+    /// Whether the member does not respond, but is still waited for.
     pub(crate) const fn may_return(&self) -> bool {
         matches!(self.state, HostState::Down | HostState::Lost)
     }
 }
 
-/// What a member can do for the planner.
+/// A member's availability for placement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HostState {
-    /// The member takes groups, and gives them away.
+    /// Groups can move to and from the member.
     Up,
-    /// The member neither takes nor gives groups, but may return at any moment.
+    /// No group moves to or from the member, but it may return at any moment.
     Down,
-    /// The member has been down for so long that the groups on their way to it should go elsewhere.
+    /// The member has been down for so long that the groups moving to it should go elsewhere.
     Lost,
     /// The member has been down for so long that others take over its votes.
     Dead,
@@ -158,7 +156,8 @@ impl<'a> Plan<'a> {
         for group in 0..self.before.len() {
             while self.separate_zones(group) {}
         }
-        // A host that has nothing to give is not asked again. That bounds the work, and the next plan starts afresh.
+        // A host that has nothing to give is not considered again. That bounds the work, and the next plan starts
+        // afresh.
         let mut donors: BTreeSet<_> = (0..self.hosts.len()).filter(|host| self.is_up(*host)).collect();
         while let Some(&donor) = donors.iter().max_by_key(|host| self.hosts[**host].groups.len()) {
             if !self.unload(donor) {
@@ -166,7 +165,7 @@ impl<'a> Plan<'a> {
             }
         }
 
-        // Step 4 waits until no voter changes. New groups need no copy, so their leaders are spread at once.
+        // Step 4 waits until no voter changes. New groups need no copy, so their leaders are spread immediately.
         let stays = |group: usize| !self.before[group].is_moving && self.added(group).next().is_none();
         let are_all_new = self.before.iter().all(|group| group.target.is_empty());
         if (0..self.before.len()).all(stays) || are_all_new {
@@ -180,9 +179,9 @@ impl<'a> Plan<'a> {
         self.differing().map(|group| (self.before[group].id, &self.targets[group][..]))
     }
 
-    /// Like [`Self::changes`], without the moves that would give a member more than `incoming_max` at once.
+    /// Like [`Self::changes`], without the moves that would give a member more than `incoming_max` concurrent ones.
     pub(crate) fn next_changes(&self, incoming_max: usize) -> Vec<(GroupId, &[NodeId])> {
-        // Each disk is listed once for each group that is on its way to it.
+        // Each disk is listed once for each group that is moving to it.
         let mut receivers: Vec<_> = self.before.iter().flat_map(|group| &group.incoming).copied().collect();
         let mut begun = Vec::new();
         for group in self.differing() {
@@ -226,8 +225,8 @@ impl<'a> Plan<'a> {
             self.set(group, None, Some(new));
         }
 
-        // These changes are made one at a time. Without a running majority the move could not end, and it would be in
-        // the way of a forced recovery.
+        // These changes are made one at a time. Without a running majority the move could not complete, and it would
+        // block a forced recovery.
         let running = self.members_of(group).into_iter().filter(|host| self.is_up(*host)).count();
         if before.is_moving || self.targets[group] != before.target || 2 * running <= before.target.len() {
             return;
@@ -256,7 +255,7 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Gives the vote of one dead member to a fit one, if the group has the first and the cluster the second.
+    /// Replaces one dead voter with a fit member, if both exist.
     fn replace_dead_voter(&mut self, group: usize) {
         let mut voters = self.members_of(group).into_iter().map(|at| self.hosts[at].host);
         let Some(dead) = voters.find(|host| host.state == HostState::Dead).map(|host| host.disk) else { return };
@@ -296,7 +295,7 @@ impl<'a> Plan<'a> {
         let fits = |group: usize, taker| {
             !self.before[group].is_moving
                 && self.may_take(group, taker)
-                // Groups grow, and this move is optional. So the taker needs room for twice the group's size.
+                // Groups grow, and this move is optional. So the recipient needs space for twice the group's size.
                 && self.hosts[taker].spare_bytes / 2 >= self.before[group].bytes
                 && self.voters_in_zone(group, taker, disk) <= self.voters_in_zone(group, donor, disk)
         };
@@ -382,7 +381,7 @@ impl<'a> Plan<'a> {
             return true;
         }
         let was_spread = count_zones(self.all_hosts, target) >= ZONES_MIN && !has_majority_zone(self.all_hosts, target);
-        // An operator's removal must end, and a move that is taken back leaves the group as it is.
+        // An operator's removal must complete, and a move that is reverted leaves the group as it is.
         let is_removal = old.is_some_and(|disk| !self.position_of.contains_key(&disk));
         let is_taken_back = new.is_some_and(|disk| self.before[group].voters.contains(&disk));
         !was_spread || is_removal || is_taken_back
@@ -433,7 +432,7 @@ impl<'a> Plan<'a> {
         self.touch(group);
     }
 
-    /// Notes that the group has changed. The earlier steps touch first, which orders the changes by urgency.
+    /// Records that the group has changed. The earlier steps touch first, which orders the changes by urgency.
     fn touch(&mut self, group: usize) {
         if !self.changed.contains(&group) {
             self.changed.push(group);

@@ -1,7 +1,4 @@
-//! The answer to `Call::Placement`: where each group is, and how far its move has come. `triune group list` shows it.
-//!
-//! A *move* gives a group other voters, as the *planner* in group 0's leader chooses. A *data group* has replicas only
-//! on its voters, so a move copies it to the new one as a snapshot.
+//! The response to `Call::Placement`: where each group is, and the progress of its move. `triune group list` shows it.
 
 use triune_transport::{GroupId, NodeId};
 
@@ -33,11 +30,11 @@ pub struct GroupPlacement {
     pub bytes: Option<u64>,
     /// The progress of the snapshot that the leader is sending, if any.
     pub transferred: Option<Transferred>,
-    /// Why a necessary move has not begun or cannot go on.
+    /// Why a necessary move has not begun or cannot continue.
     pub wait: Option<Wait>,
 }
 
-/// How far the copy of a data group is.
+/// The progress of a data group's snapshot transfer.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Transferred {
     /// The bytes sent so far, or skipped because the receiver has them.
@@ -51,12 +48,12 @@ pub struct Transferred {
 /// Why a move does not advance.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wait {
-    /// The group's new member takes other groups first.
+    /// The group's new member receives other groups first.
     Turn,
     /// The group has no leader. Start its voters.
     Leader,
-    /// This incoming member does not answer.
+    /// This incoming member does not respond.
     Unreachable(NodeId),
-    /// No running member without a replica has room for one. Add a member, or free some space.
+    /// No running member without a replica has free space for one. Add a member, or free some space.
     DiskSpace,
 }

@@ -108,7 +108,7 @@ fn a_dead_member_gives_its_groups_to_one_that_is_fit_and_has_room() {
     assert_eq!(repairs(&hosts), 0, "the successor lags");
     hosts[3].is_fit = true;
     hosts[3].spare_bytes = 9;
-    assert_eq!(repairs(&hosts), 0, "the successor has no room");
+    assert_eq!(repairs(&hosts), 0, "the successor has no space");
     hosts[3].spare_bytes = 20;
     hosts[1].state = HostState::Down;
     assert_eq!(repairs(&hosts), 0, "the groups have no majority");

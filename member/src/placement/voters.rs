@@ -1,4 +1,4 @@
-//! Chooses the voters of group 0, so that the cluster survives the most. Their number holds for all global groups.
+//! Chooses the voters of group 0, for maximum fault tolerance. Their number holds for all global groups.
 //!
 //! More voters are not always safer. Of four voters in the zones a, a, b and c, zone a has half, so its loss stops the
 //! group. With one of those two as a learner, any zone may fail. Likewise, a dead voter raises the size of a majority
@@ -9,9 +9,6 @@
 //!
 //! With three zones or more, no set is chosen in which one zone has half the votes, even if a dead voter must stay for
 //! that. Such a zone could not be lost, and with a majority it would acknowledge writes that no other zone has.
-//!
-//! A *host* is a member that may vote, named by its disk ID. A *zone* is a set of members that may fail together, and
-//! a member without one counts as a zone of its own.
 
 use std::cmp::Reverse;
 
@@ -75,8 +72,8 @@ pub(crate) fn next_change(hosts: &[Host], voters: &[NodeId], leader: Option<Node
     let surplus = || present().filter(|host| !wanted.contains(&host.disk));
 
     if let Some(new) = hosts.iter().find(|host| Some(&host.disk) == newcomer) {
-        // A swap keeps the number of voters, so the group never has fewer than three or more than five on its way.
-        // One within a zone also keeps that zone's share.
+        // A swap keeps the number of voters, so the group never has fewer than three or more than five in between. One
+        // within a zone also keeps that zone's share.
         let old = surplus().max_by_key(|host| (host.shares_zone_with(new), host.state != HostState::Up));
         return Some(VoterChange::Promote { disk: new.disk, replaces: old.map(|host| host.disk) });
     }
@@ -89,7 +86,7 @@ pub(crate) fn next_change(hosts: &[Host], voters: &[NodeId], leader: Option<Node
     (!is_needed).then_some(VoterChange::Demote(old.disk))
 }
 
-/// What a set of voters survives, beyond the dead ones in it. The fields are in the order of their importance.
+/// The fault tolerance of a set of voters, beyond the dead ones in it. The fields are in the order of their importance.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Strength {
     survives_any_zone: bool,

@@ -8,13 +8,12 @@
 //!
 //! 1. The whole log and state are kept. The cluster and the disk get new IDs, so the old cluster rejects them.
 //! 2. After an interruption, the directory either still belongs to the old cluster, or does not start until the command
-//!    is run again. A damaged log is rejected before the identity changes.
+//!    is run again. A corrupt log is rejected before the identity changes.
 //! 3. A dry run takes the same steps on a disk that keeps its writes in memory.
 //! 4. The logs of data groups are only checked. The member becomes their [survivor](crate::placement) when it starts.
 //!
-//! The recovered member is the *survivor*. To *force* a log is to append a configuration in which the survivor is the
-//! only voter. The *identity* is the file with the member's name, disk ID and cluster ID. Every member has the *global
-//! groups*, but a *data group* is only on its voters, so the survivor may lack some.
+//! The recovered member is the survivor. To force a log is to append a configuration in which the survivor is the only
+//! voter. The survivor may lack some data groups.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -51,7 +50,7 @@ pub struct Recover {
     pub name: Option<String>,
     /// Report what would be done without changing anything.
     pub dry_run: bool,
-    /// Go on although the directory has no complete replica of some data groups.
+    /// Continue although the directory has no complete replica of some data groups.
     pub allow_empty: bool,
     /// The directory has every committed entry, so revisions and offsets need not jump.
     pub is_exact: bool,
@@ -124,8 +123,8 @@ pub enum ContentsError {
 /// Recovers the directory of a member that has these `stores`, and returns what was done.
 ///
 /// # Errors
-/// If the directory is in use, is damaged, or holds no member of a cluster. Also if it lacks a data group,
-/// unless that is allowed.
+/// If the directory is in use, is corrupt, or holds no member of a cluster. Also if it lacks a data group, unless that
+/// is allowed.
 pub fn recover(options: &Recover, stores: &StoreList) -> Result<Report, RecoveryError> {
     let Recover { data_dir, dry_run, .. } = options;
     if !data_dir.is_dir() {
@@ -243,12 +242,13 @@ fn force_log(
     let protocols = &identity.protocols;
     let protocols: Protocols =
         protocols.parse().map_err(|reason| ContentsError::UnknownProtocols { protocols: protocols.clone(), reason })?;
-    // No log entry records the first configuration. It consists of the founders, which a later member does not know.
+    // No log entry records the first configuration. It consists of the initial members, which a later member does not
+    // know.
     let voters = (!identity.listed.is_empty())
         .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
     let mut files = StateFiles::open_first(disk, stores, &found.streams, OnLostState::Reject)
         .map_err(ContentsError::StateUnreadable)?;
-    // The log has one *stream* for each group, under the group's number. Those of the data groups are the highest.
+    // The log has one stream for each group, under the group's number. Those of the data groups are the highest.
     let mut streams = found.streams;
     let data_logs = streams.split_off(&StreamId(FIRST_DATA_GROUP.0));
     let global_groups = streams.keys().map(|stream| stream.0 + 1).max().unwrap_or(1);
@@ -257,7 +257,7 @@ fn force_log(
         files.open_shared(global_groups).map_err(ContentsError::StateUnreadable)?;
     }
     let (_, members) = read_state(&**files.get(FIRST_GROUP)).map_err(ContentsError::StateUnreadable)?;
-    // A *mark* says how far a group's state file has applied its log.
+    // The applied position of each group's state file.
     let mut marks = BTreeMap::new();
     for (group, file) in (0..).map(GroupId).zip(files.iter()) {
         if let Some(mark) = applied_mark(&*file.view()?)? {
@@ -373,7 +373,7 @@ impl fmt::Display for Report {
 }
 
 const CORRUPT_LOG: &str =
-    "a damaged log cannot be recovered; restore a copy of the directory, or recover another member";
+    "a corrupt log cannot be recovered; restore a copy of the directory, or recover another member";
 
 /// The size of a segment that the recovery creates. Later segments use the member's own setting.
 const SEGMENT_BYTES: u64 = 8 << 20;
@@ -547,7 +547,7 @@ mod tests {
         });
         assert!(corrupt.count() > 0);
         let message = force(&dyn_disk(&disk), None, IDS, false).unwrap_err().to_string();
-        assert!(message.contains("damaged"), "{message}");
+        assert!(message.contains("corrupt"), "{message}");
         assert!(message.contains("restore a copy"), "{message}");
         assert_eq!(Identity::load(&disk).unwrap(), before);
     }

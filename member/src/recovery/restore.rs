@@ -8,14 +8,13 @@
 //! ```
 //! 1. Members form a cluster only if their files `restored` are equal, so they all begin with the same rows.
 //! 2. A restored directory never joins an existing cluster, whose log belongs to other rows.
-//! 3. The file is removed after the log exists and before the first vote. From then on a missing log is damage.
+//! 3. The file is removed after the log exists and before the first vote. From then on a missing log is corruption.
 //! 4. The file's first line gives the format of the rows, and the second names the backup.
-//! 5. A third line says that the directory has only one founder's data groups. It differs between members.
+//! 5. A third line says that the directory has only one initial member's data groups. It differs between members.
 //!    Without it, the directory has all of them until the cluster has formed.
 //!
-//! A *founder* is a member in the new cluster's `--initial-cluster`. A *data group* has replicas on only some members,
-//! and a founder's *share* is the data groups that it gets. `restore` runs in the command `triune restore`. The first
-//! start calls `check_share` and `pending`, and `finish` once the cluster has formed.
+//! `restore` runs in the command `triune restore`. The first start calls `check_share` and `pending`, and `finish` once
+//! the cluster has formed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -119,7 +118,7 @@ pub(super) fn complete(disk: &dyn Disk, text: &str, scope: RestoreScope) -> Resu
     marker.sync()
 }
 
-/// Removes the position of a standby, which makes its rows void.
+/// Removes the position of a standby, which invalidates its rows.
 pub(super) fn forget_standby(disk: &dyn Disk) -> Result<(), DiskError> {
     match disk.remove(STANDBY_FILE) {
         Err(DiskError::NotFound { .. }) => Ok(()),
@@ -138,7 +137,7 @@ pub(crate) fn pending(disk: &dyn Disk) -> Result<Option<String>, StartError> {
     Ok(Some(lines.next().unwrap_or_default().to_owned()))
 }
 
-/// Refuses a directory that has another founder's data groups.
+/// Rejects a directory that has another initial member's data groups.
 pub(crate) fn check_share(disk: &dyn Disk, own: Option<Share>) -> Result<(), StartError> {
     let text = read_marker(disk)?.unwrap_or_default();
     match text.lines().nth(2) {
@@ -149,7 +148,7 @@ pub(crate) fn check_share(disk: &dyn Disk, own: Option<Share>) -> Result<(), Sta
     }
 }
 
-/// Fails if the directory was restored and has not run yet. Call it before asking an existing cluster for a place.
+/// Fails if the directory was restored and has not run yet. Call it before joining an existing cluster.
 pub(crate) fn forbid_joining(disk: &dyn Disk) -> Result<(), StartError> {
     if pending(disk)?.is_some() { Err(StartError::RestoredCannotJoin) } else { Ok(()) }
 }
@@ -165,7 +164,6 @@ pub(crate) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity
     for store in files.iter() {
         // The groups that the backup does not have begin empty.
         if applied_mark(&*store.view()?)?.is_some() {
-            // To *attach* is to record the new cluster's voters in the restored rows.
             restore::attach(&**store, voters.clone())?;
         }
     }

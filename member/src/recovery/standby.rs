@@ -1,13 +1,14 @@
-//! A standby: a restore from the [archive](crate::recovery::archive) that does not end until `triune promote` ends it.
+//! A standby cluster: a continuous restore from the [archive](crate::recovery::archive), until `triune promote`
+//! promotes it.
 //!
-//! Each founder of the future cluster follows the archive by itself, without consensus and without client ports.
+//! Each initial member of the future cluster follows the archive by itself, without consensus and without client ports.
 //!
 //! ```text
 //! import the bases ─▶ apply each new cut ─ `end` names this standby ─▶ detach ─▶ a restored directory
 //!        ▲───────────────┘ a gap, or an object has expired
 //! ```
-//! The file `standby` names the archive and a cut that all groups' rows have reached, so a restart goes on from there.
-//! Without that file, the rows are discarded.
+//! The file `standby` names the archive and a cut that all groups' rows have reached, so a restart continues from
+//! there. Without that file, the rows are discarded.
 
 use std::io;
 use std::sync::Arc;
@@ -48,29 +49,29 @@ pub struct Standby<'a> {
     pub groups: u32,
     /// The stores of the cluster.
     pub stores: &'a StoreList,
-    /// Is kept up to date, for the admin port.
+    /// Kept up to date, for the admin port.
     pub status: &'a Mutex<StandbyStatus>,
-    /// Is asked several times a second. If it holds, the standby stops.
+    /// Polled several times a second. The standby stops when it returns true.
     pub is_stopped: &'a dyn Fn() -> bool,
 }
 
-/// How far a member of a standby is.
+/// The progress of a member of a standby.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StandbyStatus {
-    /// The last cut that was applied. `None` while the bases are imported.
+    /// The last cut that was applied. `None` while the base snapshots are imported.
     pub reached: Option<CutKey>,
     /// The newest cut that was seen in the bucket.
     pub newest: Option<CutKey>,
-    /// When the bucket has last answered a listing.
+    /// When the bucket was last listed successfully.
     pub listed_at: Option<Instant>,
-    /// Why the last attempt has failed.
+    /// Why the last attempt failed.
     pub error: Option<String>,
 }
 
 /// The rows of a standby that has been promoted. They are flushed, and still belong to the old cluster.
 #[derive(Debug)]
 pub struct Promoted<'a> {
-    /// Has the groups of this founder's share.
+    /// Has the groups of this initial member's share.
     pub files: &'a mut StateFiles,
     /// The cut that the rows are at.
     pub manifest: &'a Manifest,
@@ -152,17 +153,17 @@ struct Copy {
     saved: Option<(CutKey, Instant)>,
 }
 
-/// What this process has told the primary and `triune promote`.
+/// What this process has reported to the primary and `triune promote`.
 struct Announcer {
     /// See [`StandbyRecord::process`].
     process: u64,
     last: Option<StandbyRecord>,
-    /// When it has last looked for a twin.
+    /// When it last checked for a duplicate process.
     checked_at: Instant,
     twin_seen_at: Option<Instant>,
 }
 
-/// What one look at the archive has led to.
+/// The result of one poll of the archive.
 enum Step {
     Applied,
     Idle,
@@ -254,7 +255,7 @@ impl Standby<'_> {
                     sleep(POLL_INTERVAL);
                 }
                 Err(error) => {
-                    // The next attempt downloads the bases again, and will mostly end at the same object.
+                    // The next attempt downloads the base snapshots again, and will mostly end at the same object.
                     if copy.is_none()
                         && matches!(&error, StandbyError::Archive(error) if error.bad_object_ms().is_some())
                     {
@@ -352,7 +353,8 @@ impl Standby<'_> {
         Ok(if is_end { Step::Promoted(Box::new(manifest)) } else { Step::Applied })
     }
 
-    /// Brings the rows to `target`. They start again from its bases if the entries since their last cut do not lead there.
+    /// Brings the rows to `target`. They start again from its base snapshots if the entries since their last cut do not
+    /// lead there.
     fn advance(&self, archive: &Archive, slot: &mut Option<Copy>, target: &Manifest) -> Result<(), StandbyError> {
         let groups = target.global_groups();
         if groups != self.groups {
@@ -363,7 +365,7 @@ impl Standby<'_> {
             None => self.open(archive)?,
         };
         if !copy.restorer.can_reach(target) {
-            tracing::warn!("the archive has a gap; starting again from its newest bases");
+            tracing::warn!("the archive has a gap; restarting from its newest base snapshots");
             drop(copy);
             self.forget()?;
             copy = self.open(archive)?;
@@ -385,7 +387,7 @@ impl Standby<'_> {
         Ok(result?)
     }
 
-    /// Opens the rows that an earlier run has left, or else blank ones.
+    /// Opens the rows that an earlier run has left, or else empty ones.
     fn open(&self, archive: &Archive) -> Result<Copy, StandbyError> {
         let is_own = |saved: &Saved| saved.cluster == archive.cluster().0 && saved.standby == self.id();
         let reached = self.read_saved()?.filter(is_own).map(|saved| saved.reached);
@@ -438,12 +440,12 @@ impl Standby<'_> {
         }
     }
 
-    /// Makes the rows void.
+    /// Invalidates the rows.
     fn forget(&self) -> Result<(), DiskError> {
         restore::forget_standby(&*self.disk)
     }
 
-    /// Tells the primary and `triune promote` of this member, whenever its record changes.
+    /// Notifies the primary and `triune promote` of this member, whenever its record changes.
     fn announce(&self, archive: &Archive, announcer: &mut Announcer) {
         let StandbyStatus { reached, error, .. } = self.status.lock().clone();
         let record = StandbyRecord {
@@ -456,12 +458,12 @@ impl Standby<'_> {
             process: announcer.process,
         };
         if let Err(error) = announcer.update(archive, record) {
-            tracing::warn!(%error, "cannot tell the primary how far this standby is; it needs the right to write");
+            tracing::warn!(%error, "cannot report progress to the primary; the standby needs write permission on the bucket");
             sleep(POLL_INTERVAL);
         }
     }
 
-    /// Pauses after an error that can pass, and returns any other.
+    /// Pauses after a transient error, and returns any other.
     fn wait_after(&self, error: StandbyError) -> Result<(), StandbyError> {
         use ArchiveError::{Bucket, Corrupt, Diverged, Interrupted, Missing, Unavailable};
         match &error {
@@ -473,7 +475,7 @@ impl Standby<'_> {
         }
         let text = error.to_string();
         if self.status.lock().error.replace(text.clone()) != Some(text) {
-            tracing::error!(%error, "cannot follow the archive; trying again");
+            tracing::error!(%error, "cannot follow the archive; retrying");
         }
         sleep(RETRY_INTERVAL);
         Ok(())
@@ -495,11 +497,12 @@ impl Announcer {
         Self { process, last: None, checked_at: Instant::now(), twin_seen_at: None }
     }
 
-    /// Puts the record unless the bucket has it. While the process has a twin, that is its error, so `promote` refuses.
+    /// Uploads the record unless the bucket has it. While the process has a duplicate, that is its error, so `promote`
+    /// fails.
     fn update(&mut self, archive: &Archive, mut record: StandbyRecord) -> Result<(), ArchiveError> {
         self.twin_seen_at.take_if(|at| at.elapsed() > TWIN_MEMORY);
         let mut is_replaced = false;
-        // Before its first put, a process would find the record of its own earlier run.
+        // Before its first upload, a process would find the record of its own earlier run.
         if let Some(last) = &self.last
             && (last.cut != record.cut || self.checked_at.elapsed() >= TWIN_INTERVAL)
         {
@@ -527,12 +530,13 @@ impl std::fmt::Debug for Standby<'_> {
 }
 
 const NEW_FILE: &str = "standby.new";
-/// One failed read would otherwise discard the whole import of the bases. A stop signal waits for these attempts.
+/// One failed read would otherwise discard the whole import of the base snapshots. A stop signal waits for these
+/// attempts.
 const DOWNLOAD_RETRIES: u32 = 10;
 const TWIN: &str =
     "another process has the same --name and --initial-cluster; stop one, or give each standby its own list";
 const TWIN_INTERVAL: Duration = Duration::from_secs(1);
-/// Twins replace each other's record whenever they look. One that has not done so for this long is gone.
+/// Duplicate processes replace each other's record whenever they check. One that has not done so for this long is gone.
 const TWIN_MEMORY: Duration = Duration::from_secs(15);
 /// After a bad object, the standby waits this many times as long as the import has taken.
 const REIMPORT_PAUSE_FACTOR: u32 = 10;

@@ -1,10 +1,9 @@
-//! The state files of the groups other than 0, for `state_files.rs`. Their rows share one file (`format/shared.rs`).
+//! The state files of the groups other than 0. Their rows share one file (`format/shared.rs`).
 //!
-//! A store can keep large values, its *chunks*, in files of its own beside the rows. Each group has its own chunks. A
-//! *successor* is a blank copy of a group's state file, which a snapshot fills and which then replaces the old one.
+//! Each group has its own chunks, outside the shared file.
 //!
-//! A flush is atomic for each group. If the disk refuses a part of it, the member sends all of it again, which changes
-//! nothing in the groups that had room.
+//! A flush is atomic for each group. If the disk rejects a part of it, the member resends all of it, which changes
+//! nothing in the groups that were written.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -51,8 +50,8 @@ impl GroupStores {
     pub(crate) fn add(&mut self, disk: &Arc<dyn Disk>, stores: &StoreList, group: GroupId) -> Result<(), StoreError> {
         if let Entry::Vacant(entry) = self.by_group.entry(group) {
             let rows = GroupRows::open(&self.file, group, stores.all_tables())?;
-            // The file has room for two generations of a group's rows, and a snapshot is imported into the unused one.
-            // This call clears what an interrupted import has left there.
+            // The file can hold two generations of a group's rows, and a snapshot is imported into the unused one. This
+            // call clears what an interrupted import has left there.
             if let Err(error) = rows.next_generation() {
                 tracing::warn!(%group, %error, "cannot remove the rows of an unfinished snapshot");
             }
@@ -91,7 +90,7 @@ impl GroupStores {
         let mut outcome = Ok(());
         for (group, batch) in batches {
             match self.get(*group).file.commit(batch.clone()) {
-                // The deletions of a later group may make room for the next attempt.
+                // The deletions of a later group may free space for the next attempt.
                 Err(error) if error.is_full() => outcome = Err(error),
                 result => result?,
             }
@@ -119,7 +118,7 @@ impl GroupStores {
         result
     }
 
-    /// Returns a blank store beside the group's.
+    /// Returns an empty store to import a snapshot of the group into.
     pub(crate) fn successor(&self, group: GroupId) -> Result<GroupStore, StoreError> {
         let old = self.get(group);
         let rows = old.rows.next_generation()?;
@@ -132,10 +131,10 @@ impl GroupStores {
             self.abandon(group, &next)?;
             return Err(error);
         }
-        // A poisoned file rejects all commits. The old one must not take any, now that its rows are replaced.
+        // A poisoned file rejects all commits. The old one must not accept any, now that its rows are replaced.
         self.get(group).file.poison();
         if let Err(error) = next.file.clean_up() {
-            tracing::warn!(%group, %error, "cannot remove the files that a snapshot replaced; the next start does it");
+            tracing::warn!(%group, %error, "cannot remove the files that a snapshot replaced; the next start will retry");
         }
         self.by_group.insert(group, next);
         Ok(())

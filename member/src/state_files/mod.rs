@@ -1,11 +1,7 @@
 //! The state files of all groups, as the store thread uses them, and their replacement by a snapshot.
 //!
-//! Group 0 has a file of its own, and all other groups share one (`group_stores.rs`). A snapshot is imported into a
-//! blank *successor*. For group 0 that is a second file, which is then renamed over the first.
-//!
-//! The *store thread* does all writes of these files. A *flush* commits the groups' changed rows. A store can keep
-//! large values, its *chunks*, in files beside the rows. Every member has the *global groups*, and a *data group* comes
-//! and goes.
+//! Group 0 has a file of its own, and all other groups share one (`group_stores.rs`). A snapshot is imported into an
+//! empty successor. For group 0 that is a second file, which is then renamed over the first.
 
 pub(crate) mod group_stores;
 
@@ -68,7 +64,7 @@ impl StateFiles {
     /// Opens or creates the files of `groups` global groups in a locked data directory.
     ///
     /// # Errors
-    /// If the disk fails, or a file is damaged.
+    /// If the disk fails, or a file is corrupt.
     pub fn open(disk: &Arc<dyn Disk>, stores: &StoreList, groups: u32) -> Result<Self, StateError> {
         let mut files = Self::open_first(disk, stores, &BTreeMap::new(), OnLostState::Reject)?;
         if groups > 1 {
@@ -85,7 +81,7 @@ impl StateFiles {
         on_lost_state: OnLostState,
     ) -> Result<Self, StateError> {
         disk.create_dir_all(&layout::group_dir(FIRST_GROUP.0)).map_err(StoreError::from)?;
-        // The log is released once the file has its entries, so the whole path to the file must survive a power loss.
+        // The log is compacted once the file has its entries, so the whole path to the file must survive a power loss.
         disk.sync_dir(layout::GROUPS).map_err(StoreError::from)?;
         disk.sync_dir("").map_err(StoreError::from)?;
         let first_rows = open_rows(disk, stores, &layout::group_state(FIRST_GROUP.0))?;
@@ -231,7 +227,7 @@ impl StateFiles {
         result
     }
 
-    /// Returns a blank file. Pass it to [`Self::replace`] or to [`Self::abandon`].
+    /// Returns an empty file. Pass it to [`Self::replace`] or to [`Self::abandon`].
     pub(crate) fn successor(&self, group: GroupId) -> Result<Successor, StoreError> {
         if group != FIRST_GROUP {
             return Ok(Successor::Shared(group, self.shared().successor(group)?));
@@ -278,7 +274,7 @@ impl StateFiles {
             Successor::Shared(group, successor) => self.shared().abandon(group, &successor),
         };
         if let Err(error) = freed {
-            tracing::warn!(%error, "cannot remove the files of an unfinished snapshot; the next start does it");
+            tracing::warn!(%error, "cannot remove the files of an unfinished snapshot; the next start will retry");
         }
     }
 
@@ -302,7 +298,7 @@ pub(crate) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMar
     Ok((mark, members))
 }
 
-/// Whether a group has no state, although its log has released entries. A state from before `log_base` is an error.
+/// Whether a group has no state, although its log was compacted. A state from before `log_base` is an error.
 fn is_state_lost(rows: &dyn OrderedStore, log_base: Index) -> Result<bool, StateError> {
     let applied = applied_mark(&*rows.view()?)?.map_or(Index::ZERO, |mark| mark.position.index);
     if applied > Index::ZERO && applied < log_base {

@@ -1,11 +1,8 @@
 //! The suite that every store must pass. It tests rules 1 to 4 of [`Engine`] on random logs.
 //!
-//! Two replicas apply the same log. The *reference* is never disturbed. The *subject* has another clock, gets each
+//! Two replicas apply the same log. The reference is never disturbed. The subject has another clock, gets each
 //! operation through its encoding, finds the disk full, restarts from its rows and installs the reference's snapshots.
-//! After every entry both must give the same answers and the same digest.
-//!
-//! A store's *rows* are its state as keys and values, and a *flush* writes the changed ones. Its *digest* is a hash of
-//! the state.
+//! After every entry both must give the same responses and the same digest.
 
 #![expect(clippy::unwrap_used, clippy::indexing_slicing, reason = "a suite for tests, which fails by panicking")]
 
@@ -36,7 +33,7 @@ where
     run_with::<E, _>(draw, queries, |answer| answer);
 }
 
-/// Like [`run`], for a store whose answers to queries must be completed by `finish` before they can be compared.
+/// Like [`run`], for a store whose responses to queries must be completed by `finish` before they can be compared.
 pub fn run_with<E, V>(mut draw: impl FnMut(&mut Rng) -> E::Op, queries: &[E::Query], finish: fn(E::Answer) -> V)
 where
     E: Engine<Settings: Default>,
@@ -69,7 +66,7 @@ where
             let outcome = reference.apply(&origin, op, others_hold);
             assert_eq!(subject.apply(&origin, decoded, others_hold), outcome, "{at}: the replicas answer differently");
             let after = observe(&mut reference);
-            assert!(outcome.is_ok() || after == before, "{at}: a refused operation changed data");
+            assert!(outcome.is_ok() || after == before, "{at}: a rejected operation changed data");
             if after != before {
                 changes += 1;
             }

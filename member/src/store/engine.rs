@@ -1,9 +1,6 @@
 //! What a group requires of a store: [`Engine`] for replicated state, [`LeaderState`] for what only the leader holds.
 //!
-//! A *store* is a state machine such as the key-value store, the cache or the queue. A *group* is one replicated log
-//! with its stores. Every member has the *global groups*, but only some have a *data group*. A store's *rows* are its
-//! state as keys and values in the state file, and a *flush* writes the changed ones. A *turn* is one run of the member
-//! over its waiting inputs. A *ticket* names the receiver of an answer that the store gives later.
+//! A store persists its state as rows: keys and values in the state file.
 //!
 //! The member calls `load` and `new` at its start. A write then passes `admit` at the member that the client called,
 //! `prepare` at the leader if it needs that, and `apply` on every member. In an entry for several stores,
@@ -34,8 +31,8 @@ use crate::version::ClusterVersion;
 ///
 /// 1. The state depends only on the operations, their [`Origin`] and the replicated limits, never on
 ///    [`Context::now`], a [`Ticket`] or a local setting.
-/// 2. A refused operation changes no data.
-/// 3. After `check` has accepted a branch, `execute` does not refuse it.
+/// 2. A rejected operation changes no data.
+/// 3. After `check` has accepted a branch, `execute` does not reject it.
 /// 4. The rows taken so far, read back with `load`, are the state. A snapshot is these rows.
 /// 5. No call runs long. Long work continues in `resume` or `turn`, or goes to [`Context::offload`].
 ///
@@ -70,20 +67,21 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// Whether a cluster that was formed without this store may gain it. It must then propose nothing until a client
     /// uses it, because a member that still lacks it stops at its first operation.
     const CAN_BE_ADDED: bool = false;
-    /// The longest that a call waits, in addition to two election timeouts. A read that has begun has no limit.
+    /// The maximum time that a call waits, in addition to two election timeouts. A read that has begun has no limit.
     const WAIT_MAX: Nanos = Nanos::from_secs(5);
     /// The size of a write that is accepted even if it exceeds half of [`WAITING_BYTES`](crate::limits::WAITING_BYTES),
     /// as long as it fits the whole. Set it if the store accepts data that it must later write again with some more.
     const WRITE_BYTES_MIN: usize = 0;
-    /// Whether one connection can make any number of calls at once. Such calls get only a part of the member's room.
+    /// Whether one connection can make any number of concurrent calls. Such calls get only a part of the member's
+    /// capacity.
     const IS_MULTIPLEXED: bool = false;
     /// The number of groups, from 0 on, whose leader keeps data of this store outside the log. The leader's process then
     /// gets `Output::Lease` (see `Request::Lease`), and `Output::HandOver` before a planned change of leader.
     const LEASED_GROUPS: u32 = 0;
-    /// The tables that [`Self::open_file`] needs for itself. They are no part of the state.
+    /// The tables that [`Self::open_file`] needs for itself. They are not part of the state.
     const FILE_TABLES: &'static [Table] = &[];
 
-    /// Wraps a group's rows in a state file that keeps large values (*chunks*) in its own files on `disk`. At most one
+    /// Wraps a group's rows in a state file that keeps large values (chunks) in its own files on `disk`. At most one
     /// store of a member does this, and the others return `None`.
     fn open_file(
         group: GroupId,
@@ -97,14 +95,14 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError>;
     /// Builds the store from what `load` has read.
     fn new(stored: Self::Stored, settings: &Self::Settings, setup: &Setup) -> Self;
-    /// Replaces the state with a snapshot's. Deferred answers are still expected. Rows in flight are void.
+    /// Replaces the state with a snapshot's. Deferred responses are still expected. Rows in flight are invalid.
     fn install(&mut self, cx: &mut Context<Self>, stored: Self::Stored);
 
-    /// Frees the bulk of the state, to make room for a snapshot's. Until the `install` that follows, the store gets no
-    /// entry, query, input, turn or flush. Notices, `report` and `coordinate` continue.
+    /// Frees the bulk of the state, so that a snapshot's state fits in memory. Until the `install` that follows, the
+    /// store gets no entry, query, input, turn or flush. Notices, `report` and `coordinate` continue.
     fn unload(&mut self) {}
 
-    /// Takes the group's replicated limits. Follows `new` and `install`, and each entry that changes them.
+    /// Sets the group's replicated limits. Called after `new` and `install`, and each entry that changes them.
     fn set_limits(&mut self, limits: &LimitValues) {}
 
     /// Validates and completes an operation at the member that the client called, before it is proposed.
@@ -120,12 +118,13 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
         false
     }
 
-    /// Refuses `op` unless this user, who lacks the role `root`, may apply it. See [`Account::require`].
-    /// It is asked at apply, so it is part of the log's format.
+    /// Denies `op` unless this user, who lacks the role `root`, may apply it. See [`Account::require`]. It is called at
+    /// apply, so it is part of the log's format.
     fn may_apply(&self, account: &Account, op: &Self::Op) -> Result<(), RequestError> {
         Err(AuthError::PermissionDenied.into())
     }
-    /// Whether a user without the role `root` may make a read. It is asked at the answer, and not for a continuation.
+    /// Whether a user without the role `root` may make a read. It is called when the read is served, and not for a
+    /// continuation.
     fn may_read(&self, account: &Account, query: &Self::Query) -> bool {
         false
     }
@@ -143,11 +142,11 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn compares_hold(&self, origin: &Origin, op: &Self::Op) -> Result<bool, Failure> {
         Ok(true)
     }
-    /// Refuses the operation if its `branch` cannot run. No store of the entry changes then.
+    /// Rejects the operation if its `branch` cannot run. No store of the entry changes then.
     fn check(&self, origin: &Origin, op: &Self::Op, branch: Branch) -> Result<(), Failure> {
         Ok(())
     }
-    /// Runs a checked branch. In an entry with several operations the answer must not follow later.
+    /// Runs a checked branch. In an entry with several operations the response must not follow later.
     fn execute(
         &mut self,
         cx: &mut Context<Self>,
@@ -165,29 +164,29 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
         false
     }
 
-    /// Answers a query, or returns `None` and answers later with [`Context::answer`].
+    /// Serves a query, or returns `None` and responds later with [`Context::answer`].
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Self::Query) -> Deferrable<Self::Answer>;
-    /// Drops the deferred answers for which nobody waits any more. Some of the tickets may belong to other stores.
+    /// Drops the deferred responses whose clients no longer wait. Some of the tickets may belong to other stores.
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {}
-    /// Takes a message from this member's process, or the result of [`Context::offload`].
+    /// Handles a message from this member's process, or the result of [`Context::offload`].
     fn input(&mut self, cx: &mut Context<Self>, input: Self::Input) {}
-    /// Learns of a change in the group or the member.
+    /// Handles a change in the group or the member.
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {}
     /// Does a slice of local work. Runs at the end of each turn that has called a method with `&mut self`, or has
     /// reached a deadline of the group.
     fn turn(&mut self, cx: &mut Context<Self>) -> Result<(), StoreError> {
         Ok(())
     }
-    /// When `turn` must run next. [`Nanos::ZERO`] means that work is left over. The member remembers the result, and
-    /// that of `next_tick`, until it calls a method with `&mut self`.
+    /// When `turn` must run next. [`Nanos::ZERO`] means that work is left over. The member caches the result, and that
+    /// of `next_tick`, until it calls a method with `&mut self`.
     fn next_turn(&self) -> Option<Nanos> {
         None
     }
 
     /// Appends the rows that changed since the last call. The group has applied all entries up to `upto`.
     fn take_rows(&mut self, upto: Index, batch: &mut StoreBatch);
-    /// Whether the flush may come later than usual, for more time and more entries. It is asked after each entry that
-    /// has only an operation of this store. That pays if later changes replace earlier rows, and if the store calls
+    /// Whether the flush may come later than usual, for more time and more entries. It is called after each entry that
+    /// has only an operation of this store. That pays off if later changes replace earlier rows, and if the store calls
     /// [`Context::request_flush`] before its rows take too much memory.
     fn can_defer_flush(&self) -> bool {
         false
@@ -198,14 +197,14 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn digest(&self) -> u64;
     /// Panics if the state contradicts itself. A simulator calls it between entries, and it may visit everything.
     fn check_invariants(&self) {}
-    /// Adds this store's figures. It is called every few seconds for every group, so it must be quick.
+    /// Adds this store's stats. It is called every few seconds for every group, so it must be quick.
     fn report(&self, status: &mut Status) {}
     /// Whether an election in this group can lose data that its leader keeps outside the log. The followers then ignore
     /// crash hints, which may be false, and wait for the election timeout.
     fn has_unreplicated_data(&self) -> bool {
         false
     }
-    /// A counter of changes for the header of every answer. At most one store of a member has one.
+    /// A counter of changes for the header of every response. At most one store of a member has one.
     fn revision(&self) -> i64 {
         0
     }
@@ -213,11 +212,11 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn quota_bytes(&self) -> u64 {
         0
     }
-    /// The bytes that a replica of this store takes on disk. Only a data group is asked, to find room for it.
+    /// The bytes that a replica of this store takes on disk. It is called only in data groups, for placement.
     fn stored_bytes(&self) -> u64 {
         0
     }
-    /// Takes what the leader of a data group has [published](Context::publish). Only the store of group 0 gets it.
+    /// Handles what the leader of a data group has [published](Context::publish). Only the store of group 0 gets it.
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {}
     /// Whether later flushes will remove rows that are already dead. A defragmentation waits for them.
     fn is_removing_rows(&self) -> bool {
@@ -231,7 +230,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// Does the work that concerns several groups, if there are several.
     ///
     /// It runs at the end of each turn in which any group has had an input or reached a deadline, and of the next turn.
-    /// A read that is answered at once does not count. Work that waits for a time needs [`Self::next_turn`].
+    /// A read that is served immediately does not count. Work that waits for a time needs [`Self::next_turn`].
     fn coordinate(groups: &mut impl Groups<Self>) {}
 }
 
@@ -255,18 +254,18 @@ pub trait Groups<E: Engine> {
     fn leads(&self, group: GroupId) -> bool;
     /// Like [`Context::propose`], for any store of a group that this member leads.
     fn propose(&mut self, group: GroupId, op: impl Operation);
-    /// Asks the leader of any group to propose `op`. The request may be lost, late or repeated.
+    /// Asks the leader of any group to propose `op`. The request may be lost, late or duplicated.
     fn offer(&mut self, group: GroupId, op: impl Operation);
     /// Changes what is local in one store. Its replicated state must stay as it is.
     fn update(&mut self, group: GroupId, change: impl FnOnce(&mut E, &mut Context<E>));
 }
 
-/// What only a group's leader holds of a store, such as lease clocks. It starts blank in every term.
+/// What only a group's leader holds of a store, such as lease clocks. It starts empty in every term.
 #[expect(unused_variables, reason = "default methods name their parameters for the reader")]
 pub trait LeaderState: Engine {
-    /// A request that only the leader can answer. It may arrive more than once.
+    /// A request that only the leader can serve. It may arrive more than once.
     type Request: prost::Message + Default;
-    /// The leader's answer. A store without questions uses any type that fits here, and `()` as its `Request`.
+    /// The leader's response. A store without leader requests uses any type that fits here, and `()` as its `Request`.
     type Response: prost::Message + Default + Into<Self::Answer>;
 
     /// Begins a term: this member leads, and has applied everything that earlier leaders committed.
@@ -275,7 +274,7 @@ pub trait LeaderState: Engine {
     /// They may still be applied, but only before the next `begin` on any member.
     fn end(&mut self, cx: &mut Context<Self>) {}
 
-    /// Answers a request. A quorum has confirmed the leadership since the request arrived.
+    /// Responds to a request. A quorum has confirmed the leadership since the request arrived.
     fn request(&mut self, cx: &mut Context<Self>, request: Self::Request) -> LeaderReply<Self::Response> {
         LeaderReply::Retry
     }
@@ -283,16 +282,16 @@ pub trait LeaderState: Engine {
     fn next_tick(&self) -> Option<Nanos> {
         None
     }
-    /// Does what the leader does by its clock, such as proposing an expiry.
+    /// Runs the leader's timers, for example to propose an expiry.
     fn tick(&mut self, cx: &mut Context<Self>) {}
 
     /// Returns the operation to log in place of `op`, or `None` and passes it to [`Context::prepared`] later. It is
-    /// called only with [`Operation::NEEDS_PREPARE`]. The command is proposed in this term or not at all. To refuse,
-    /// log an operation that `check` refuses.
+    /// called only with [`Operation::NEEDS_PREPARE`]. The command is proposed in this term or not at all. To reject,
+    /// log an operation that `check` rejects.
     fn prepare(&mut self, cx: &mut Context<Self>, id: CommandId, op: Self::Op) -> Option<Self::Op> {
         Some(op)
     }
-    /// Follows each `prepare`, once the whole entry is applied or the command is known to have no effect.
+    /// Called after each `prepare`, once the whole entry is applied or the command is known to have no effect.
     fn conclude(&mut self, cx: &mut Context<Self>, id: CommandId) {}
 }
 
@@ -307,19 +306,19 @@ pub trait Operation: Message {
     fn encode(self, body: &mut Body);
     /// Takes as many sections from `payload` as `encode` added.
     fn decode(number: u32, field: Bytes, payload: &mut Payload) -> Result<Self, CommandError>;
-    /// Decides which alarms refuse it.
+    /// Decides which alarms reject it.
     fn weight(&self) -> Weight;
     /// The cluster version that added this operation, or a field that it uses. Until the cluster has that version, a
-    /// call with it is refused, and a store's proposal of it is dropped.
+    /// call with it is rejected, and a store's proposal of it is dropped.
     fn since(&self) -> ClusterVersion {
         ClusterVersion::OLDEST
     }
-    /// Decides which shortage refuses it first.
+    /// Decides which shortage rejects it first.
     fn space(&self) -> Space {
         Space::Any
     }
     /// Whether a [read-only](crate::host::Host::is_read_only) member logs it. That is right for an operation that reads
-    /// need, and for one that only completes a change which the state already has. Any other call is refused, and any
+    /// need, and for one that only completes a change which the state already has. Any other call is rejected, and any
     /// other proposal of a store is dropped.
     fn passes_read_only(&self) -> bool {
         false
@@ -353,14 +352,14 @@ impl Branch {
     }
 }
 
-/// Decides which alarms refuse an operation.
+/// Decides which alarms reject an operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Weight {
-    /// No alarm refuses the operation, because the cluster needs it to recover.
+    /// No alarm rejects the operation, because the cluster needs it to recover.
     Essential,
-    /// CORRUPT refuses the operation.
+    /// CORRUPT rejects the operation.
     Neutral,
-    /// The operation adds data, so NOSPACE refuses it too.
+    /// The operation adds data, so NOSPACE rejects it too.
     Growing,
 }
 
@@ -371,7 +370,8 @@ pub enum Space {
     Any,
     /// The operation counts against the member's quota. Reaching that raises an alarm, which an operator must clear.
     Quota,
-    /// The operation leaves room on the disk for others. It is refused while disks are low, or while [`Engine::is_full`].
+    /// The operation must leave free disk space for other writes. It is rejected while disks are low, or while
+    /// [`Engine::is_full`].
     Spare,
 }
 
@@ -391,15 +391,15 @@ pub struct Setup {
 /// The entry that holds an operation. Everything but `ticket` is equal on all members.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin {
-    /// The entry's place in the group's log.
+    /// The entry's index in the group's log.
     pub index: Index,
     /// Log time, which measures elapsed time. It never decreases.
     pub stamp_ms: u64,
     /// A random number drawn by the leader.
     pub seed: u64,
-    /// The command's name, which is the same for every copy. Only the first copy is applied.
+    /// The command's ID, which is the same for every copy. Only the first copy is applied.
     pub command: CommandId,
-    /// Set at the one member whose client waits. The others drop the answer.
+    /// Set at the one member whose client waits. The others drop the response.
     pub ticket: Option<Ticket>,
 }
 
@@ -411,14 +411,14 @@ pub enum Notice {
     Leader(Option<NodeId>),
     /// This member has stopped [following the log](crate::api::Output::Following), or follows it again.
     Following(bool),
-    /// This member could take no request for this long, because of large entries, a pause, its disk or a silent majority.
-    /// The time must not count against any client.
+    /// This member could not serve requests for this long, because of large entries, a pause, its disk or an
+    /// unresponsive majority. The time must not count against any client.
     Stalled(Nanos),
-    /// The member is [read-only](crate::host::Host::is_read_only), so log time stands still. It follows `new`.
+    /// The member is [read-only](crate::host::Host::is_read_only), so log time is frozen. It follows `new`.
     ReadOnly,
-    /// The member shuts down or was removed. Streams must end.
+    /// The member shuts down or was removed. Streams must close.
     Stopping,
-    /// The offset of the time of day has changed, or the store was loaded. Equal on all members.
+    /// The offset of the wall-clock time has changed, or the store was loaded. Equal on all members.
     DayOffset(Time),
     /// The group's version has risen, or the store was loaded. Equal on all members, so results and rows may depend on
     /// it. A group other than 0 learns of a new version with its next command.
@@ -439,24 +439,24 @@ pub enum Notice {
 
 /// The result of an operation.
 pub type Outcome<A> = Result<Step<A>, Failure>;
-/// The result of a read. `None` means that the answer follows through [`Context::answer`].
+/// The result of a read. `None` means that the response follows through [`Context::answer`].
 pub type Deferrable<A> = Result<Option<A>, Failure>;
 
 /// How far an operation got.
 #[derive(Debug, PartialEq)]
 pub enum Step<A> {
-    /// The operation is applied, and this is its answer.
+    /// The operation is applied, and this is its response.
     Done(A),
-    /// The operation is applied. If `Origin::ticket` is set, the answer follows through [`Context::answer`].
+    /// The operation is applied. If `Origin::ticket` is set, the response follows through [`Context::answer`].
     Deferred,
-    /// Like `Deferred`, but the answer needs only long work at this member, such as a read. So the call has no deadline
-    /// any more.
+    /// Like `Deferred`, but the response needs only long work at this member, such as a read. So the call has no
+    /// deadline any more.
     Reading,
     /// The operation is half applied. The member calls [`Engine::resume`] in each following turn, until it is done.
     Paused,
 }
 
-/// Why an operation or a read has no answer.
+/// Why an operation or a read has no response.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum Failure {
     /// The client gets this error.
@@ -481,7 +481,7 @@ pub enum FlushPriority {
 pub enum FlushOutcome {
     /// The rows are on disk.
     Durable,
-    /// The disk had no room. The group retries these rows.
+    /// The disk was full. The group retries these rows.
     DiskFull,
 }
 
@@ -490,16 +490,16 @@ pub enum FlushOutcome {
 pub enum LeaderReply<R> {
     /// The leader sends this response.
     Now(R),
-    /// The request is sent again shortly.
+    /// The request is resent shortly.
     Retry,
 }
 
-/// The time, and a store's way to do anything but return a value.
+/// The current time, and the buffer for a store's effects.
 #[derive(Debug)]
 pub struct Context<E: Engine> {
     /// The member's monotonic clock.
     pub now: Nanos,
-    /// What the store has asked for, in order. A test can read them.
+    /// The store's effects, in order. A test can read them.
     pub effects: Vec<EffectOf<E>>,
 }
 
@@ -545,7 +545,7 @@ impl<E: Engine> Context<E> {
         Self { now, effects: Vec::new() }
     }
 
-    /// Gives a deferred answer. It is dropped if nobody waits for it.
+    /// Sends a deferred response. It is dropped if its client no longer waits.
     pub fn answer(&mut self, ticket: Ticket, result: Result<E::Answer, RequestError>) {
         self.effects.push(Effect::Answer(ticket, result));
     }
@@ -561,7 +561,7 @@ impl<E: Engine> Context<E> {
         self.effects.push(Effect::Offload(Job(Box::new(work))));
     }
 
-    /// Asks for an early flush, even if no entry is applied.
+    /// Requests an early flush, even if no entry is applied.
     pub fn request_flush(&mut self, priority: FlushPriority) {
         self.effects.push(Effect::Flush(priority));
     }

@@ -1,7 +1,8 @@
 //! The messages of any store, as the member carries them. Each knows its store, and hides the store's own type.
 //!
-//! The member knows no store, so each message is a box around a value of the store's type. It is made from that value
-//! with `new` or `from`, and `get` or `take` gives the value back to a caller that names the right type.
+//! The member does not know the stores' types, so each message is a box around a value of the store's type. It is made
+//! from that value with `new` or `from`, and `get` or `take` gives the value back to a caller that names the right
+//! type.
 
 use std::any::Any;
 use std::fmt;
@@ -16,7 +17,7 @@ use crate::users::Principal;
 use crate::value::{Message, Value};
 use crate::version::ClusterVersion;
 
-/// Returns the id of a store in frames and messages: its first operation number.
+/// Returns the ID of a store in frames and messages: its first operation number.
 pub(crate) const fn id_of<E: Engine>() -> u32 {
     *E::Op::NUMBERS.start()
 }
@@ -82,7 +83,7 @@ pub enum Ops {
     /// One operation, which its store applies by itself.
     One(Op),
     /// One or more operations, each of a different store. If the compares of all hold, all run their success branch;
-    /// otherwise all run their failure branch. If any store refuses its branch, none changes.
+    /// otherwise all run their failure branch. If any store rejects its branch, none changes.
     All(Vec<Op>),
 }
 
@@ -95,7 +96,7 @@ impl Ops {
         }
     }
 
-    /// The weight of the operation that most alarms refuse.
+    /// The weight of the operation that most alarms reject.
     pub(crate) fn weight(&self) -> Weight {
         self.as_slice().iter().map(|op| op.0.weight()).fold(Weight::Essential, Weight::max)
     }
@@ -150,7 +151,7 @@ impl Query {
     }
 }
 
-/// An encoded request to any store that only the group's leader can answer.
+/// An encoded request to any store that only the group's leader can serve.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeaderRequest {
     pub(crate) store: u32,
@@ -215,13 +216,13 @@ impl Event {
     }
 }
 
-/// The result of a call: a store's answer, or the member's own answer to the call of the same name.
+/// The result of a call: a store's response, or the member's own response to the call of the same name.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "one variant for each call")]
 pub enum Reply {
-    /// The answer of the store that was called. See [`Reply::answer`].
+    /// The response of the store that was called. See [`Reply::answer`].
     Store(Value),
-    /// Answers [`Ops::All`]: whether all compares held, and one reply for each operation, in order.
+    /// The response to [`Ops::All`]: whether all compares held, and one reply for each operation, in order.
     Commit {
         succeeded: bool,
         replies: Vec<Self>,
@@ -241,12 +242,12 @@ pub enum Reply {
 }
 
 impl Reply {
-    /// Wraps a store's answer.
+    /// Wraps a store's response.
     pub fn of(answer: impl Message) -> Self {
         Self::Store(Value::new(answer))
     }
 
-    /// Returns the store's answer, if this is one and has this type.
+    /// Returns the store's response, if this is one and has this type.
     pub fn answer<A: Message>(self) -> Option<A> {
         if let Self::Store(value) = self { value.take() } else { None }
     }

@@ -5,11 +5,9 @@
 //! read ── admit_query ─▶ read index? ─▶ this member: read ─▶ answer
 //! ask ──▶ leader: read index ─▶ request ─▶ response
 //! ```
-//! The short way to a store is [`PlainStore`], as in `examples/map.rs`. Any other store is three implementations:
-//! [`Operation`] for what it logs, [`Engine`] for its replicated state, and [`LeaderState`] for what only the leader
-//! holds. Most methods have defaults. `examples/counter.rs` is such a store.
-//!
-//! To *admit* is to validate at the member that the client called. To *prepare* is to add what only the leader knows.
+//! The simplest way to write a store is [`PlainStore`], as in `examples/map.rs`. Any other store is three
+//! implementations: [`Operation`] for what it logs, [`Engine`] for its replicated state, and [`LeaderState`] for what
+//! only the leader holds. Most methods have defaults. `examples/counter.rs` is such a store.
 
 pub mod conformance;
 mod engine;

@@ -1,4 +1,4 @@
-//! The short way to write a store: two functions on a sorted map, which the member keeps, writes to disk and copies.
+//! The simplest way to write a store: two functions on a sorted map, which the member keeps, writes to disk and copies.
 //!
 //! [`Plain`] turns a [`PlainStore`] into an [`Engine`]. It supplies the encoding, the rows, the digest and the snapshots.
 
@@ -26,7 +26,7 @@ use crate::value::Message;
 /// A replicated store whose whole state is one sorted map of bytes in memory. Add it with `Host::add_plain_store`.
 ///
 /// Implement [`Engine`] instead if the state does not fit into memory, if a call can run long, or if the store needs
-/// timers, events or its own access rights.
+/// timers, events or its own access control.
 pub trait PlainStore: 'static {
     /// A write. It goes through the log, encoded as Protocol Buffers.
     type Op: prost::Message + Default + Message;
@@ -35,7 +35,7 @@ pub trait PlainStore: 'static {
     /// The result of a write or a read. Use a `Result` if they can fail.
     type Answer: Message;
 
-    /// Tells the plain stores of one member apart, from 0 to 55. It selects the table `200 + ID` and the operation
+    /// Identifies the plain store within its member, from 0 to 55. It selects the table `200 + ID` and the operation
     /// number `1000 + ID`, so it must never change.
     const ID: u8 = 0;
 
@@ -43,10 +43,10 @@ pub trait PlainStore: 'static {
     /// number or use any state but `rows`.
     fn apply(rows: &mut Rows, op: Self::Op) -> Self::Answer;
 
-    /// Answers a read.
+    /// Serves a read.
     fn read(rows: &Rows, query: Self::Query) -> Self::Answer;
 
-    /// Whether the write is refused while the disks are full. Return false for one that only deletes.
+    /// Whether the write is rejected while the disks are full. Return false for one that only deletes.
     #[expect(unused_variables, reason = "the parameter is named for the reader")]
     fn adds_data(op: &Self::Op) -> bool {
         true
@@ -231,7 +231,7 @@ impl<S: PlainStore> fmt::Debug for PlainOp<S> {
     }
 }
 
-/// The answer of a [`Plain`] store.
+/// The response of a [`Plain`] store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlainAnswer<A> {
     /// What [`PlainStore::apply`] or [`PlainStore::read`] has returned.
@@ -240,7 +240,7 @@ pub enum PlainAnswer<A> {
     Skipped,
 }
 
-/// [`LeaderState::Response`] requires this conversion. A plain store's leader is never asked.
+/// [`LeaderState::Response`] requires this conversion. A plain store's leader gets no requests.
 impl<A> From<()> for PlainAnswer<A> {
     fn from((): ()) -> Self {
         Self::Skipped

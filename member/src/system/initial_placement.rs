@@ -1,10 +1,9 @@
 //! The placement table of a cluster that is [restored](crate::format::restore) from a backup with data groups.
 //!
-//! The founders of a data group follow from the order of their names alone. So each knows its [`Share`] before it has a
-//! disk ID, and all write the same table. The planner then corrects zones and leaders.
+//! The initial members of a data group follow from the order of their names alone. So each knows its [`Share`] before
+//! it has a disk ID, and all write the same table. The planner then corrects zones and leaders.
 //!
-//! A *founder* is a member that the new cluster is formed with, and a *data group* has replicas on only three of them.
-//! The restore calls `reserve` to note which data groups exist. The first start calls `place`, once the disk IDs are
+//! The restore calls `reserve` to record which data groups exist. The first start calls `place`, once the disk IDs are
 //! known.
 
 use std::collections::BTreeSet;
@@ -19,10 +18,10 @@ use crate::error::StateError;
 use crate::format::applied_state::META_TABLE;
 use crate::placement::{DATA_VOTERS, FIRST_DATA_GROUP, Placement, Row, is_data_group};
 
-/// One founder's part of a backup.
+/// One initial member's part of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Share {
-    /// The founder's place in the order of the names, from 0.
+    /// The initial member's position in the order of the names, from 0.
     position: usize,
     initial_members: usize,
 }
@@ -37,12 +36,12 @@ impl Share {
         })
     }
 
-    /// Whether this founder needs the rows of the group.
+    /// Whether this initial member needs the rows of the group.
     pub fn has(self, group: GroupId) -> bool {
         if !is_data_group(group) {
             return true;
         }
-        // The replicas of all data groups are dealt out to the founders in turn.
+        // The replicas of all data groups are assigned to the initial members round-robin.
         let first = (group.0 - FIRST_DATA_GROUP.0) as usize * DATA_VOTERS;
         (first..first + DATA_VOTERS).any(|turn| turn % self.initial_members == self.position)
     }
@@ -57,9 +56,9 @@ impl fmt::Display for Share {
 /// The groups that a restore imports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RestoreScope {
-    /// Every group, so that any founder can start with the directory.
+    /// Every group, so that any initial member can start with the directory.
     AllGroups,
-    /// The global groups, and the data groups of one founder.
+    /// The global groups, and the data groups of one initial member.
     Member(Share),
 }
 
@@ -72,14 +71,14 @@ impl RestoreScope {
         }
     }
 
-    /// Returns the scope for a backup with these data groups. Without any, all founders get the same rows.
+    /// Returns the scope for a backup with these data groups. Without any, all initial members get the same rows.
     #[must_use]
     pub fn for_data_groups(self, mut data_groups: impl Iterator<Item = GroupId>) -> Self {
         if data_groups.next().is_some() { self } else { Self::AllGroups }
     }
 }
 
-/// Notes in the detached rows of group 0 that the backup has these data groups. [`place`] gives them their voters.
+/// Records in the detached rows of group 0 that the backup has these data groups. [`place`] gives them their voters.
 ///
 /// # Errors
 /// If the store fails.
@@ -100,7 +99,7 @@ pub fn set_parent(first: &dyn OrderedStore, parent: ClusterId) -> Result<(), Sta
 /// their names. It can be repeated until the member first runs.
 ///
 /// # Errors
-/// If the store fails, or a row is damaged.
+/// If the store fails, or a row is corrupt.
 pub fn place(first: &dyn OrderedStore, initial_members: &[NodeId], groups: u32) -> Result<Placement, StateError> {
     let reserved = System::read(&*first.view()?)?.placement;
     let mut table = Placement::default();

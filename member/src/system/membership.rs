@@ -4,14 +4,14 @@
 //! add ─▶ unstarted ─ bind ─▶ learner ─ promotion ─▶ voter ─ removal ─▶ gone
 //!                               a lost disk: replace ─▶ the new disk is a learner beside it ─▶ it takes over
 //! ```
-//! A member keeps its name and its ID, but votes under the ID of its *disk*. Most operations here only record a request in
-//! the member table. The leader then changes the configuration (`reconcile.rs`), and [`System::apply_config`]
+//! A member keeps its name and its ID, but votes under the ID of its disk. Most operations here only record a request
+//! in the member table. The leader then changes the configuration (`reconcile.rs`), and [`System::apply_config`]
 //! completes them.
 //!
-//! To *bind* is to give an added member the disk of its process. A member that has lost its data has a new disk, which
-//! is *incoming* (`joining_disk`) until it has replaced the old one. `next_disk` queues one more. A disk ID of 0 means
-//! none. A *data group* has replicas on only some members. Promotions and demotions come from the leader, which chooses
-//! the voters (`placement/voters.rs`), or from an operator.
+//! To bind is to give an added member the disk of its process. A member that has lost its data has a new disk, which is
+//! incoming (`joining_disk`) until it has replaced the old one. `next_disk` queues one more. A disk ID of 0 means none.
+//! Promotions and demotions come from the leader, which chooses the voters (`placement/voters.rs`), or from an
+//! operator.
 
 use std::sync::Arc;
 
@@ -30,8 +30,8 @@ impl System {
     /// Records a request to replace a member's disk.
     ///
     /// A request can be logged late, after its disk was lost too and a newer one was accepted. The newer disk does not
-    /// ask again, so it must not be displaced. A request is therefore valid only while the member has the disks that it
-    /// had when the request was made.
+    /// resend its request, so it must not be displaced. A request is therefore valid only while the member has the
+    /// disks that it had when the request was made.
     ///
     /// [`RequestError::MemberNotFound`] and [`RequestError::DiskIsGone`] are permanent, so they are returned only after the first
     /// member table is written.
@@ -64,7 +64,7 @@ impl System {
         }
 
         let mut next = record.clone();
-        // A repeated request only updates the address of its disk. Any other disk becomes the incoming one.
+        // A retried request only updates the address of its disk. Any other disk becomes the incoming one.
         if next.disk == request.disk {
             next.peer_addr.clone_from(&request.peer_addr);
         } else if next.next_disk == request.disk {
@@ -82,9 +82,9 @@ impl System {
         self.members.values().any(|member| member.former_disks.contains(&disk))
     }
 
-    /// Adds a member that has not started. Its id comes from the command's seed, its number is the next one.
+    /// Adds a member that has not started. Its ID comes from the command's seed, its number is the next one.
     ///
-    /// Refused until the first member table is written, because only an empty table can be initialised.
+    /// Rejected until the first member table is written, because only an empty table can be initialised.
     pub(crate) fn add(&mut self, add: &MemberAdd, seed: u64) -> Result<MemberRecord, RequestError> {
         if self.members.is_empty() {
             return Err(RequestError::Unhealthy);
@@ -127,7 +127,7 @@ impl System {
         if voters >= VOTERS_MAX { Err(RequestError::TooManyVoters { max: VOTERS_MAX }) } else { Ok(()) }
     }
 
-    /// Binds an added member to the name and disk of its process. A repeated request only updates the address.
+    /// Binds an added member to the name and disk of its process. A retried request only updates the address.
     pub(crate) fn bind(&mut self, bind: &MemberBind) -> Result<(), RequestError> {
         if self.is_gone(bind.disk) || self.is_former(bind.disk) {
             return Err(RequestError::DiskIsGone);
@@ -192,7 +192,7 @@ impl System {
                 }
             }
             Intent::Remove => {
-                // A member that no group has a replica on, such as one that never started, is removed at once.
+                // A member that no group has a replica on, such as one that never started, is removed immediately.
                 let is_needed =
                     record.peers().any(|(node, _)| self.config.contains(node) || self.placement.names(node));
                 // A member that was just demoted is in no configuration for a moment, but may vote in other groups.
@@ -217,7 +217,7 @@ impl System {
                     return Err(RequestError::Invalid("too few members would remain for the data groups".into()));
                 }
             }
-            // Only the leader asks for this. If the table has changed since, it chooses again.
+            // Only the leader requests this. If the table has changed since, it chooses again.
             Intent::Demote if !record.learner && record.intent() == Intent::None => {}
             Intent::Demote | Intent::None => return Ok(true),
         }
@@ -301,7 +301,8 @@ impl System {
         }
     }
 
-    /// Records who votes in `config`, and ends the requests that this fulfils. A member outside it counts as a learner.
+    /// Records who votes in `config`, and completes the requests that this fulfils. A member outside it counts as a
+    /// learner.
     fn follow_votes(&mut self, config: &Configuration) {
         // These records say `learner` of a voter, or the reverse.
         let outdated: Vec<MemberRecord> =

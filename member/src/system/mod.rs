@@ -1,12 +1,10 @@
 //! The system tables as a store of group 0: the members, the alarms, the placement of the groups and the cluster's name.
 //!
-//! The frontend turns administrative calls into the operations of `op`. This file applies them to the tables ([`System`]), and
-//! answers reads. A promotion or removal is only *requested* here. The leader then changes the consensus configuration
-//! (`reconcile`), and the client is answered when that is applied.
+//! The frontend turns administrative calls into the operations of `op`. This file applies them to the tables
+//! ([`System`]), and serves reads. A promotion or removal is only requested here. The leader then changes the consensus
+//! configuration (`reconcile`), and the client is answered when that is applied.
 //!
-//! The *frontend* is the part of a member that takes calls. An *ordinal* numbers the members in the order in which they
-//! were added. The *chain* is a running hash in the group's digest. This store adds each result to it, so that members
-//! that disagree have different digests.
+//! This store adds each result to the group's hash chain, so that diverging members have different digests.
 
 pub mod initial_placement;
 mod membership;
@@ -72,7 +70,7 @@ pub enum MembershipReply {
     Versions { cluster: ClusterVersion, members: Vec<MemberRecord> },
     /// The new member, which has no disk yet, and all members including it.
     MemberAdd { member: Box<MemberRecord>, members: Vec<MemberRecord> },
-    /// The alarms that were listed, raised or cleared, each with its member id.
+    /// The alarms that were listed, raised or cleared, each with its member ID.
     Alarms(Vec<(u64, AlarmKind)>),
 }
 
@@ -96,7 +94,7 @@ impl Engine for SystemStore {
     type Settings = ();
     type Stored = System;
 
-    // The system tables share this table with the group's *mark*, the row that says how far its log is applied.
+    // The system tables share this table with the group's applied state.
     const TABLES: &'static [Table] = &[META_TABLE];
     const IN_EVERY_GROUP: bool = false;
 
@@ -147,7 +145,7 @@ impl Engine for SystemStore {
     }
 
     fn execute(&mut self, _: &mut Context<Self>, _: &Origin, _: Op, _: Branch) -> Outcome<MembershipReply> {
-        unreachable!("`check` refuses every operation")
+        unreachable!("`check` rejects every operation")
     }
 
     fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: Query) -> Deferrable<MembershipReply> {
@@ -317,7 +315,7 @@ impl SystemStore {
         MembershipReply::Done
     }
 
-    /// Answers the requested changes that have taken effect.
+    /// Responds to the requested changes that have taken effect.
     fn answer_changes(&mut self, cx: &mut Context<Self>) {
         for (ticket, change) in std::mem::take(&mut self.waiting_changes) {
             match (change.intent(), self.tables.by_id(change.member)) {

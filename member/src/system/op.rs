@@ -1,8 +1,4 @@
 //! The logged operations on the system tables. The member makes them from administrative calls.
-//!
-//! The *system tables* in group 0 hold the members, the alarms and the placement of groups. A member votes under the ID
-//! of its *disk*, which changes when it loses its data. The *survivor* is the member from which `triune recover` makes
-//! a new cluster.
 
 use std::ops::RangeInclusive;
 
@@ -55,7 +51,7 @@ impl Operation for Op {
         }
     }
 
-    /// The members and their groups are no part of the restored data. But a new member would not be read-only.
+    /// The members and their groups are not part of the restored data. But a new member would not be read-only.
     fn passes_read_only(&self) -> bool {
         !matches!(self, Self::MemberAdd(_))
     }
@@ -135,12 +131,12 @@ pub struct MemberReplace {
     pub(crate) disk: u64,
     #[prost(string, tag = "3")]
     pub(crate) peer_addr: String,
-    /// The member's current and incoming disks when the request was made. If they have changed, it is refused.
+    /// The member's current and incoming disks when the request was made. If they have changed, it is rejected.
     #[prost(fixed64, repeated, tag = "4")]
     pub(crate) expected_disks: Vec<u64>,
 }
 
-/// Adds a member that has not started. Its id is drawn from the envelope's seed.
+/// Adds a member that has not started. Its ID is drawn from the envelope's seed.
 #[derive(Clone, PartialEq, Message)]
 pub struct MemberAdd {
     #[prost(string, tag = "1")]

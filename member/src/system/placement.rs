@@ -3,9 +3,6 @@
 //! A change was planned on a table that may be outdated when it is applied. So each names the version of the row that it
 //! saw, and is checked against the current members again.
 //!
-//! The table has a *row* for each group but 0. A *move* gives a row a new *target*, the disks that are to vote, and
-//! ends when the group confirms it. A row's *version* is the index at which its last move began. Every member has the
-//! *global groups*, but only its voters have a *data group*. The *planner* in group 0's leader chooses the moves.
 //! Without data groups there is no planner, and the rows follow the member table.
 
 use std::collections::BTreeSet;
@@ -38,7 +35,7 @@ impl System {
                     }
                 }
             }
-            // The group has confirmed its target, which ends the move.
+            // The group has confirmed its target, which completes the move.
             Change::Placed(Target { group, version, .. }) => {
                 let row = self.placement.rows.get(&GroupId(group));
                 if let Some(mut row) = row.filter(|row| row.is_moving() && row.version == version).cloned() {
@@ -46,13 +43,13 @@ impl System {
                     rows.push((GroupId(group), row));
                 }
             }
-            // An operator continues a data group that has lost its majority from one disk, the *survivor*.
+            // An operator recovers a data group that has lost its majority from one disk, the survivor.
             Change::Recover(Target { group, version, disks }) => {
                 let group = GroupId(group);
                 let row = self.placement.rows.get(&group).filter(|row| is_data_group(group) && row.version == version);
                 let survivor = disks.first().filter(|disk| self.by_disk(NodeId(**disk)).is_some());
                 let Some((row, survivor)) = row.zip(survivor) else {
-                    return Err(RequestError::Invalid("the group has changed meanwhile; try again".into()));
+                    return Err(RequestError::Invalid("the group changed concurrently; retry".into()));
                 };
                 rows.push((group, row.recovered_on(*survivor, index)));
                 self.recovered = Some((Index(index), group));
@@ -98,14 +95,14 @@ impl System {
         Arc::make_mut(&mut self.placement).rows.insert(group, row);
     }
 
-    /// Makes the rows of new data groups.
+    /// Creates the rows of new data groups.
     fn new_rows(&self, targets: Vec<Target>) -> Result<Vec<(GroupId, Row)>, RequestError> {
         let first = FIRST_DATA_GROUP.0 + self.placement.data_groups();
         let mut rows = Vec::new();
         // Groups that exist already are skipped. The others must continue the numbers without a gap.
         for (number, Target { group, disks, .. }) in (first..).zip(targets.into_iter().filter(|it| it.group >= first)) {
             if group != number || !is_data_group(GroupId(group)) || !self.is_valid_target(&disks, &Row::default()) {
-                return Err(RequestError::Invalid("the members have changed meanwhile; try again".into()));
+                return Err(RequestError::Invalid("the members changed concurrently; retry".into()));
             }
             rows.push((GroupId(group), Row::with_initial_voters(disks)));
         }

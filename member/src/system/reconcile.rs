@@ -1,9 +1,6 @@
 //! Computes the steps that move group 0's configuration towards the member table. The group's leader requests one step
 //! at each tick until none is left.
 //!
-//! The *member table* in group 0 records what operators have requested. A configuration lists *disk* IDs, and a member
-//! that has lost its data has a new one beside the old. A *tick* is a timer that runs while steps remain.
-//!
 //! ```text
 //! table says                                  step
 //! ──────────────────────────────────────────  ─────────────────────────────────────

@@ -1,7 +1,7 @@
 //! The rows of the member table, which group 0 replicates: one [`MemberRecord`] for each member.
 //!
-//! A member has three identities. Its *name* is for operators, and its *member ID* for etcd's clients. Both stay for its
-//! whole life. Its *disk ID* names its data directory, and is what votes. It changes when the member loses its data.
+//! A member has three identities. Its name is for operators, and its member ID for etcd's clients. Both stay for its
+//! whole life. Its disk ID names its data directory, and is what votes. It changes when the member loses its data.
 
 use std::collections::BTreeMap;
 
@@ -143,7 +143,7 @@ impl MemberRecord {
         self.addrs.as_ref()?.get(ClientAddrs::ZONE).filter(|zone| !zone.is_empty())
     }
 
-    /// Describes the member for the planner, as if it were running and had room.
+    /// Describes the member for the planner, as if it were running and had free space.
     pub(crate) fn as_host(&self) -> Host {
         Host::up(self.node(), self.zone().map(str::to_owned))
     }
@@ -187,8 +187,9 @@ impl MemberRecord {
     }
 }
 
-/// Whether the member on `disk` is a *spare*: a learner of group 0 whose vote the cluster does not want while all voters
-/// run. Unlike a learner that is about to vote, or one that an operator has added as such, it is a complete member.
+/// Whether the member on `disk` is a spare learner: a learner of group 0 whose vote the cluster does not want while all
+/// voters run. Unlike a learner that is about to vote, or one that an operator has added as such, it is a complete
+/// member.
 ///
 /// Other learners are left out, because they may be down. So a spare may still get a vote together with one of them.
 pub fn is_spare(members: &[MemberRecord], disk: NodeId) -> bool {
@@ -224,7 +225,7 @@ pub(crate) enum Intent {
     None = 0,
     Remove = 1,
     Promote = 2,
-    /// The cluster survives more if this voter is a learner. Only the leader asks for this.
+    /// Fault tolerance is higher if this voter is a learner. Only the leader requests this.
     Demote = 3,
 }
 
@@ -233,7 +234,7 @@ pub(crate) enum Intent {
 pub struct FormedMember {
     /// The member's name in `--initial-cluster`.
     pub name: String,
-    /// The disk ID that the member had at formation.
+    /// The disk ID that the member had at bootstrap.
     pub disk: NodeId,
     /// The `host:port` from `--initial-cluster`.
     pub peer_addr: String,

@@ -96,7 +96,7 @@ impl Simulation {
         }
     }
 
-    /// The leader looks at what is applied and appends a step, if no change of it is in progress.
+    /// The leader checks what is applied and appends a step, if no change of it is in progress.
     fn lead(&mut self) -> bool {
         if self.unapplied > 0 {
             return false;

@@ -1,11 +1,7 @@
 //! The system tables in memory, and their rows in group 0's state file. [`System`] lists the rows.
 //!
-//! Every change here also notes its row for the next flush. The rules for changing the members are in `membership.rs`,
-//! and those for the placement table in `placement.rs`.
-//!
-//! A *flush* writes the changed rows to the file. An *ordinal* numbers the members in the order in which they were
-//! added. A member votes under its *disk* ID, which changes when it loses its data. A *data group* has replicas on only
-//! some members.
+//! Every change here also marks its row as dirty for the next flush. The rules for changing the members are in
+//! `membership.rs`, and those for the placement table in `placement.rs`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -33,7 +29,7 @@ pub(crate) fn member_table(view: &dyn StoreView) -> Result<Vec<MemberRecord>, St
     Ok(System::read(view)?.members.into_values().collect())
 }
 
-/// The settings of the groups, fixed at formation.
+/// The settings of the groups, fixed at bootstrap.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct GroupsRow {
     /// Includes group 0.
@@ -61,7 +57,7 @@ struct GroupsRow {
 /// Everything here changes by applied entries alone, and is equal on every member at equal index.
 #[derive(Clone, Debug, Default)]
 pub struct System {
-    /// A copy of group 0's configuration. It is stored in the group's mark.
+    /// A copy of group 0's configuration. It is stored in the group's applied state.
     pub(crate) config: Arc<Configuration>,
     /// The member table, by ordinal.
     pub(crate) members: BTreeMap<u32, MemberRecord>,
@@ -71,9 +67,9 @@ pub struct System {
     pub(crate) gone: BTreeMap<u64, RemovedRow>,
     /// The greatest ordinal ever given.
     pub(super) ordinal_max: u32,
-    /// The number of global groups, or 0 before formation.
+    /// The number of global groups, or 0 before bootstrap.
     pub(crate) groups: u32,
-    /// The value of `--protocol`; empty before formation.
+    /// The value of `--protocol`; empty before bootstrap.
     pub(crate) protocols: String,
     /// The cluster's name. It is empty until an operator sets it.
     pub(super) name: String,
@@ -88,7 +84,7 @@ pub struct System {
 }
 
 impl System {
-    /// Reads the tables. A blank store gives blank tables.
+    /// Reads the tables. An empty store gives empty tables.
     pub(crate) fn read(view: &dyn StoreView) -> Result<Self, StateError> {
         let mut system = Self { config: AppliedState::read(view)?.unwrap_or_default().config, ..Self::default() };
         let mut corruption = None;
@@ -199,8 +195,8 @@ impl System {
         changed
     }
 
-    /// Applies the configuration entry of `triune recover`, which makes one member, the *survivor*, a cluster of its
-    /// own. It is the only voter of `config`, under a new disk ID. `about` has its name and its previous disk ID.
+    /// Applies the configuration entry of `triune recover`, which makes one member, the survivor, a cluster of its own.
+    /// It is the only voter of `config`, under a new disk ID. `about` has its name and its previous disk ID.
     pub(super) fn apply_forced_recovery(&mut self, config: &Configuration, about: &ConfigContext, index: Index) {
         let Some(node) = config.voters.first() else { return };
         let is_survivor = |record: &&MemberRecord| record.all_disks().any(|disk| disk == about.forced_from);
@@ -228,7 +224,7 @@ impl System {
         let row = RemovedRow { disks, ..RemovedRow::default() };
         self.dirty.insert(gone_key(index.0), Some(row.encode_to_vec().into()));
         self.gone.insert(index.0, row);
-        // Their alarms go with them.
+        // Their alarms are cleared too.
         let orphans = self.alarms.iter().copied().filter(|(member, _)| *member != record.member_id);
         for (member, kind) in orphans.collect::<Vec<_>>() {
             self.alarms.remove(&(member, kind));

@@ -146,7 +146,7 @@ fn of_three() -> System {
     system
 }
 
-/// A disk's intent to come for b, asked when b had these.
+/// A request to replace b's disk, made when b had the disks `over`.
 fn join_b(disk: u64, over: &[u64]) -> MemberReplace {
     MemberReplace { name: "b".into(), disk, peer_addr: format!("b{disk}:2380"), expected_disks: over.into() }
 }
@@ -173,7 +173,7 @@ fn intent(member: u64, intent: Intent) -> MemberChange {
 fn a_replace_logged_while_another_is_on_its_way_leaves_no_voter_out_of_the_table() {
     let mut system = of_three();
     system.request_replacement(&join_b(21, &[20])).unwrap();
-    // The leader appends the joint change for 21; below it in the log stands the intent of another blank disk.
+    // The leader appends the joint change for 21; it is preceded in the log by the request of another empty disk.
     let on_its_way = about(&system, 21);
     system.request_replacement(&join_b(22, &[20, 21])).unwrap();
     let joint = Configuration {

@@ -1,9 +1,7 @@
 //! The store that replicates the users and roles of all ports. It exists only in group 0.
 //!
 //! It never sees a password: the APIs hash and verify those. Each change is published as an immutable [`Accounts`]
-//! before any later answer leaves the member, so an API can check permissions without a call.
-//!
-//! Group 0 is the replicated log that every member has. The member's state machine calls the store through `Engine`.
+//! before any later response leaves the member, so an API can check permissions without a call.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -35,9 +33,9 @@ pub enum UserQuery {
 /// The result of an operation or a query.
 #[derive(Clone, Debug, PartialEq)]
 pub enum UserReply {
-    /// Answers [`UserQuery::Accounts`].
+    /// The response to [`UserQuery::Accounts`].
     Accounts(Arc<Accounts>),
-    /// Answers everything else.
+    /// The response to everything else.
     Done,
 }
 
@@ -46,7 +44,7 @@ pub enum UserReply {
 pub enum UserEvent {
     /// The table has changed.
     Accounts(Arc<Accounts>),
-    /// Some member issued this token at this log time, the cluster's measure of elapsed time in ms.
+    /// Some member issued this token at this log time.
     Token(Token, u64),
 }
 
@@ -104,8 +102,8 @@ impl Engine for UserStore {
             let (accounts, changes) = self.accounts.after(op)?;
             accounts.check_growth(&self.accounts, self.records_max)?;
             self.changed.extend(changes);
-            // The first change also fixes the table's random seed, which is then equal on all members.
-            // The Kafka port derives its SCRAM answers for unknown users from it.
+            // The first change also fixes the table's random seed, which is then equal on all members. The Kafka port
+            // derives its SCRAM responses for unknown users from it.
             self.publish(cx, accounts.with_seed(origin.seed));
             // A member that restarts without a quorum enforces the table on its disk, so a revocation must get there
             // soon.
@@ -148,7 +146,7 @@ impl UserStore {
     }
 }
 
-/// Every store must implement this. This one has no state at the leader, and takes no questions.
+/// Every store must implement this. This one has no state at the leader, and serves no leader requests.
 impl LeaderState for UserStore {
     type Request = ();
     type Response = ();
@@ -186,7 +184,7 @@ impl Operation for Op {
     }
 
     fn weight(&self) -> Weight {
-        // No alarm refuses it, because an operator may need it to recover the cluster.
+        // No alarm rejects it, because an operator may need it to recover the cluster.
         Weight::Essential
     }
 }

@@ -132,7 +132,7 @@ impl RangeEnd<Vec<u8>> {
 
 /// Whether the grants together cover the range without a gap.
 pub(crate) fn cover<'a>(grants: impl Iterator<Item = &'a Grants> + Clone, key: &'a [u8], range_end: &[u8]) -> bool {
-    // An empty `range_end` asks for one key. Every end is beyond it, so the first range that contains the key is
+    // An empty `range_end` requests one key. Every end is beyond it, so the first range that contains the key is
     // enough.
     let wanted = if range_end == [0] { RangeEnd::Unbounded } else { RangeEnd::Before(range_end) };
     // No key is empty, so a watch from the empty key starts here.

@@ -5,11 +5,11 @@ use std::fmt;
 use bytes::Bytes;
 use prost::Message;
 
-/// The name of the user that must exist while authentication is enabled, and of the role that has every right.
+/// The name of the user that must exist while authentication is enabled, and of the role that has all permissions.
 pub const ROOT: &str = "root";
 
-/// Begins the name of every *subject*, a client that has logged in with a token of an OpenID Connect issuer. No
-/// password and no certificate logs in under such a name, so a subject is never taken for a local user.
+/// Begins the name of every subject, a client that has logged in with a token of an OpenID Connect issuer. No password
+/// and no certificate logs in under such a name, so a subject is never mistaken for a local user.
 pub const SUBJECT_PREFIX: &str = "oidc:";
 
 /// One identity for all ports.
@@ -27,13 +27,13 @@ pub struct User {
     /// A disabled user cannot log in and has no permissions.
     #[prost(bool, tag = "4")]
     pub disabled: bool,
-    /// Rights beyond those of the roles, as text that a store interprets.
+    /// Permissions beyond those of the roles, as text that a store interprets.
     #[prost(string, tag = "5")]
     pub rules: String,
     /// The table's revision at the last change of this user. The table sets it.
     #[prost(uint64, tag = "6")]
     pub revision: u64,
-    /// Logins before this revision are void: the user was created or disabled then, or lost a password.
+    /// Logins before this revision are invalid: the user was created or disabled then, or lost a password.
     #[prost(uint64, tag = "7")]
     pub logins_since: u64,
 }
@@ -74,8 +74,8 @@ pub struct Scram {
     pub stored_key: Vec<u8>,
     #[prost(bytes, tag = "4")]
     pub server_key: Vec<u8>,
-    /// The stored keys of the user's last passwords with this salt, newest first. They allow no login. They only tell a
-    /// client with an old password from one that guesses.
+    /// The stored keys of the user's last passwords with this salt, newest first. They allow no login. They only
+    /// distinguish a client with an old password from one that guesses.
     #[prost(bytes, repeated, tag = "5")]
     pub former_keys: Vec<Vec<u8>>,
 }
@@ -91,7 +91,7 @@ pub struct Role {
     pub permissions: Vec<Permission>,
 }
 
-/// The right to read or write a range of keys: etcd's `authpb.Permission`. Keys under `.triune/` name other resources.
+/// Permission to read or write a range of keys: etcd's `authpb.Permission`. Keys under `.triune/` name other resources.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Permission {
     /// [`Self::READ`], [`Self::WRITE`] or [`Self::READ_WRITE`].
@@ -118,7 +118,7 @@ pub struct Principal {
     /// The user's name, or empty for an anonymous client.
     #[prost(bytes = "bytes", tag = "1")]
     pub name: Bytes,
-    /// The table's revision when the password was checked. 0 for a client certificate, which no change makes void.
+    /// The table's revision when the password was checked. 0 for a client certificate, which no change invalidates.
     #[prost(uint64, tag = "2")]
     pub login_revision: u64,
     /// Set for a [subject](SUBJECT_PREFIX), which needs no entry among the users.
@@ -135,7 +135,7 @@ pub struct Claims {
     /// Whether the role [`ROOT`] counts, from the token or from the subject's entry.
     #[prost(bool, tag = "2")]
     pub may_be_root: bool,
-    /// When the token ends, in ms since 1970. The ports check that when a request arrives, and the log never does.
+    /// When the token expires, as Unix time in ms. The ports check that when a request arrives, and the log never does.
     #[prost(uint64, tag = "3")]
     pub expires_ms: u64,
 }
@@ -169,13 +169,13 @@ pub enum Op {
     /// Replaces the user if its [`User::revision`] is still this one, or creates it if that is 0.
     #[prost(message, tag = "3")]
     PutUser(Box<User>),
-    /// Deletes a user, and ends its logins.
+    /// Deletes a user, and invalidates its logins.
     #[prost(string, tag = "4")]
     DeleteUser(String),
     /// Creates a role without permissions.
     #[prost(string, tag = "5")]
     AddRole(String),
-    /// Deletes a role, and takes it from its users.
+    /// Deletes a role, and revokes it from its users.
     #[prost(string, tag = "6")]
     DeleteRole(String),
     /// Adds these permissions to the role. Each replaces any for the same range.
@@ -195,7 +195,7 @@ pub struct Token {
     /// The SHA-256 of the token.
     #[prost(bytes, tag = "1")]
     pub digest: Vec<u8>,
-    /// The login that the token stands for.
+    /// The login that the token represents.
     #[prost(message, required, tag = "2")]
     pub principal: Principal,
 }

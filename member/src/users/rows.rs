@@ -33,7 +33,7 @@ impl Accounts {
     /// Reads all rows.
     ///
     /// # Errors
-    /// The store failed, or a row is damaged.
+    /// The store failed, or a row is corrupt.
     pub fn read(view: &dyn StoreView) -> Result<Self, StateError> {
         let mut settings = Settings::default();
         let mut users = Vec::new();

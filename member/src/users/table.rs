@@ -48,7 +48,7 @@ type DerivedValue = Box<dyn Any + Send + Sync>;
 /// The rows that an operation has changed.
 pub(crate) type Changes = Vec<RowKey>;
 
-/// Names a row. `Settings` is the one that says whether authentication is on, with the revision and the seed.
+/// Identifies a row. `Settings` is the one that indicates whether authentication is on, with the revision and the seed.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum RowKey {
     Settings,
@@ -67,7 +67,8 @@ impl Account {
         self.user.roles.iter().any(|name| name == role)
     }
 
-    /// Checks a right. The cost is logarithmic in the key ranges of each role, and linear in its other permissions.
+    /// Checks a permission. The cost is logarithmic in the key ranges of each role, and linear in its other
+    /// permissions.
     pub fn allows(&self, access: Access, resource: Resource<'_>) -> bool {
         match resource {
             _ if self.is_root => true,
@@ -76,7 +77,7 @@ impl Account {
         }
     }
 
-    /// Like [`Self::allows`], with a refusal that names the resource.
+    /// Like [`Self::allows`], with a rejection that names the resource.
     ///
     /// # Errors
     /// [`RequestError::Denied`].
@@ -93,7 +94,7 @@ impl Account {
         })
     }
 
-    /// Checks a right to each of these keys.
+    /// Checks the permission for each of these keys.
     pub fn allows_each(&self, access: Access, keys: &BTreeSet<Bytes>) -> bool {
         self.is_root
             || permissions::contain(self.permissions.iter().map(|permissions| permissions.grants(access)), keys)
@@ -178,7 +179,8 @@ impl Accounts {
     /// Returns the account of a login that is still valid. That of a subject is built for each call.
     ///
     /// # Errors
-    /// The client is anonymous, its login is void, its certificate names no active user, or its token gives no permissions.
+    /// The client is anonymous, its login is invalid, its certificate names no active user, or its token gives no
+    /// permissions.
     pub fn resolve(&self, principal: &Principal) -> Result<Cow<'_, Arc<Account>>, AuthError> {
         match (&principal.claims, principal.name.starts_with(SUBJECT_PREFIX.as_bytes())) {
             (None, false) => self.resolve_local(principal).map(Cow::Borrowed),
@@ -209,7 +211,8 @@ impl Accounts {
         user.roles.retain(|role| if role == ROOT { claims.may_be_root } else { self.role(role).is_some() });
         user.roles.sort_unstable();
         user.roles.dedup();
-        // An issuer may give tokens to a whole company, and even a login without permissions can list members and take leases.
+        // An issuer may give tokens to a whole company, and even a login without permissions can list members and
+        // create leases.
         let is_known = !user.roles.is_empty() || !user.rules.is_empty();
         require(is_known && !user.disabled, AuthError::PermissionDenied)?;
         Ok(self.account_of(user))
@@ -314,7 +317,7 @@ impl Accounts {
         [self.users.len() - usize::from(self.user(ROOT).is_some()), self.roles.len()]
     }
 
-    /// Refuses this table if it has more users or roles than `before` and than the limit.
+    /// Rejects this table if it has more users or roles than `before` and than the limit.
     pub(crate) fn check_growth(&self, before: &Self, records_max: usize) -> Result<(), RequestError> {
         let [users, roles] = self.counts();
         let [old_users, old_roles] = before.counts();

@@ -62,7 +62,7 @@ pub(super) async fn keys(settings: &OidcSettings) -> anyhow::Result<KeySet> {
         ensure!(*issuer == *settings.issuer, "the discovery document is that of the issuer {issuer}; set exactly that");
         let url = document.get("jwks_uri").and_then(Value::as_str).context("the discovery document has no jwks_uri")?;
         let url = Url::parse(url)?;
-        ensure!(url.is_https == requester.first.is_https, "{} has another scheme than the issuer", url.uri);
+        ensure!(url.is_https == requester.first.is_https, "{} has a different scheme than the issuer", url.uri);
         document = requester.get(&url).await?;
     }
     KeySet::parse(&document)
@@ -111,7 +111,7 @@ impl Requester {
         }
         let response = outgoing::exchange(request.body(Bytes::new())?, self.tls.as_ref()).await?;
         ensure!(response.status() == StatusCode::OK, "the status is {}", response.status());
-        serde_json::from_slice(response.body()).context("the answer is not JSON")
+        serde_json::from_slice(response.body()).context("the response is not JSON")
     }
 }
 

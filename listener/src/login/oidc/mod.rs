@@ -9,7 +9,8 @@
 //! 2. The keys are loaded at the start, every few minutes, and for a token with an unknown key. Two loads are at least
 //!    [`LOAD_GAP`] apart. A login waits for the next load, so a flood of unknown keys cannot keep a new key out.
 //! 3. A failed load keeps the old keys. A successful one also forgets the tokens of the keys that it no longer has.
-//! 4. A token ends at its `exp` by the system clock. The cluster's clock would not do: it stands still in a frozen copy.
+//! 4. A token expires at its `exp` by the system clock. The cluster's clock would not do: it does not advance in a
+//!    frozen copy.
 
 mod fetch;
 #[cfg(test)]
@@ -64,7 +65,7 @@ pub struct OidcSettings {
 pub struct Issuer {
     settings: OidcSettings,
     known: Mutex<Known>,
-    /// Asks [`Self::follow`] for an early load.
+    /// Triggers an early load in [`Self::follow`].
     needs_keys: Notify,
     last_load: watch::Sender<Option<Load>>,
 }
@@ -135,7 +136,7 @@ impl Issuer {
         keys.verify(token, &self.settings, wall_ms())
     }
 
-    /// Returns the login of a verified token, and remembers it for [`Self::find`].
+    /// Returns the login of a verified token, and caches it for [`Self::find`].
     pub(super) fn remember(
         &self,
         token: &[u8],
@@ -152,7 +153,7 @@ impl Issuer {
         if !known.keys.contains(&verified.key) {
             return Err(TokenError::UnknownKey);
         }
-        // Anyone may be able to get tokens without rights, so these must not displace the others.
+        // Anyone may be able to get tokens without permissions, so these must not displace the others.
         accounts.resolve(&principal).map_err(|_| verified.no_permissions(&self.settings))?;
         known.insert(digest, Session { verified, principal: principal.clone(), revision: accounts.revision() });
         Ok(principal)
@@ -188,7 +189,7 @@ impl Issuer {
         loop {
             let began = Instant::now();
             let loaded = timeout(LOAD_TIME_MAX, fetch::keys(&self.settings)).await;
-            let loaded = loaded.context("the issuer did not answer in time").flatten();
+            let loaded = loaded.context("the request to the issuer timed out").flatten();
             let has_failed = loaded.is_err();
             match loaded.map_err(|error| format!("{error:#}")) {
                 Ok(keys) => {
@@ -239,7 +240,7 @@ impl Known {
         if self.bytes > SESSIONS_BYTES_MAX {
             let now_ms = wall_ms();
             self.retain(|session| session.verified.expires_ms > now_ms);
-            // A forgotten token is only verified again. Half of the room must be free, so that cleanups are rare.
+            // An evicted token is only verified again. Half of the capacity must be free, so that cleanups are rare.
             if self.bytes > SESSIONS_BYTES_MAX / 2 {
                 self.retain(|_| false);
             }
@@ -261,13 +262,13 @@ impl Session {
     }
 }
 
-/// Returns how long the token of a subject still holds, or `None` for any other login. Only a subject costs a reading
+/// Returns how long the token of a subject remains valid, or `None` for any other login. Only a subject costs a reading
 /// of the clock.
 pub fn time_left(principal: &Principal) -> Option<Duration> {
     principal.claims.as_ref().map(|claims| Duration::from_millis(claims.expires_ms.saturating_sub(wall_ms())))
 }
 
-/// Whether the login is that of a subject whose token has ended.
+/// Whether the login is that of a subject whose token has expired.
 pub fn has_expired(principal: &Principal) -> bool {
     time_left(principal).is_some_and(|left| left.is_zero())
 }
@@ -281,7 +282,7 @@ fn digest(token: &[u8]) -> [u8; 32] {
     sha256(token).as_ref().try_into().expect("SHA-256 has 32 bytes")
 }
 
-/// The least time between two loads of the keys.
+/// The minimum time between two loads of the keys.
 const LOAD_GAP: Duration = Duration::from_secs(2);
 /// The time limit for discovery and the keys together.
 const LOAD_TIME_MAX: Duration = Duration::from_secs(5);

@@ -1,6 +1,6 @@
 //! Checks a token against an issuer's keys, and reads its subject and its roles. It has no I/O and no clock.
 //!
-//! Before the signature is checked, the token's content can only cause a refusal, or select one of the keys.
+//! Before the signature is checked, the token's content can only cause a rejection, or select one of the keys.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ struct Token<'a> {
 }
 
 impl Verified {
-    /// Explains how a subject without rights could have got some.
+    /// Explains how a subject without permissions could be granted some.
     pub(super) fn no_permissions(&self, settings: &OidcSettings) -> TokenError {
         let name = String::from_utf8_lossy(&self.name);
         let by_claim = match &settings.roles_claim {
@@ -60,16 +60,16 @@ impl Verified {
             }
             None => "the setting oidc.roles_claim".to_owned(),
         };
-        TokenError::NoPermission(format!("expected an enabled user {name} with rights, or {by_claim}").into())
+        TokenError::NoPermission(format!("expected an enabled user {name} with permissions, or {by_claim}").into())
     }
 }
 
 impl KeySet {
-    /// Reads a JWK Set. As RFC 7517 asks in section 5, it skips the keys that it cannot use.
+    /// Reads a JWK Set. As RFC 7517 requires in section 5, it skips the keys that it cannot use.
     pub(super) fn parse(document: &Value) -> anyhow::Result<Self> {
-        let listed = document.get("keys").and_then(Value::as_array).context("the answer is not a JWK Set")?;
+        let listed = document.get("keys").and_then(Value::as_array).context("the response is not a JWK Set")?;
         let keys: Vec<_> = listed.iter().filter_map(Key::parse).map(Arc::new).collect();
-        // An empty list withdraws all keys. A list of unusable ones is a mistake that the operator must hear of.
+        // An empty list withdraws all keys. A list of unusable ones is a mistake that the operator must see.
         ensure!(
             listed.is_empty() || !keys.is_empty(),
             "the JWK Set has no RSA, P-256, P-384 or Ed25519 key for signatures"
@@ -85,7 +85,7 @@ impl KeySet {
         self.0.contains(key)
     }
 
-    /// Checks a token at the time `now_ms`, in ms since 1970.
+    /// Checks a token at the time `now_ms`, as Unix time in ms.
     pub(super) fn verify(&self, token: &[u8], settings: &OidcSettings, now_ms: u64) -> Result<Verified, TokenError> {
         let token = Token::parse(token)?;
         let claims = &token.claims;
@@ -201,7 +201,7 @@ impl<'a> Token<'a> {
 }
 
 /// Whether a token claims to have an issuer, which those of the etcd port do not. It verifies nothing. A token that is
-/// too large to look at counts, so that its client learns that reason.
+/// too large to parse counts, so that its client learns that reason.
 pub(in crate::login) fn names_issuer(token: &[u8]) -> bool {
     token.len() > TOKEN_BYTES_MAX || insecure_decode_claims::<Value>(token).is_ok_and(|it| it.get("iss").is_some())
 }
@@ -244,7 +244,8 @@ fn excerpt(claims: &Value, name: &str) -> String {
     text
 }
 
-/// Returns the end of a token that holds now. The end gets no allowance for skew, because clients plan by it.
+/// Returns the expiry of a currently valid token. It gets no allowance for clock skew, because clients schedule their
+/// renewal by it.
 fn check_times(claims: &Value, now_ms: u64) -> Result<u64, TokenError> {
     // The cast saturates, so a negative time is long past.
     let ms = |seconds: &Value| seconds.as_f64().map(|it| (it * 1_000.0) as u64).ok_or(TokenError::Malformed);
@@ -286,7 +287,7 @@ fn roles(claims: &Value, settings: &OidcSettings) -> Vec<String> {
         _ => Vec::new(),
     };
     let roles = values.into_iter().filter_map(|value| value.strip_prefix(&settings.role_prefix));
-    // A role such as `rights:anna` or `User:anna` holds the rights of one user.
+    // A role such as `rights:anna` or `User:anna` holds the permissions of one user.
     roles.filter(|role| !role.contains(':')).map(str::to_owned).collect()
 }
 

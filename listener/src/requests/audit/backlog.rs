@@ -1,4 +1,4 @@
-//! The events of one kind that a member has not written to the audit log yet. Repetitions share one event.
+//! The events of one kind that a member has not written to the audit log yet. Duplicates share one event.
 
 use std::collections::{HashMap, VecDeque};
 use std::net::{IpAddr, Ipv6Addr};
@@ -25,7 +25,7 @@ pub(super) struct Backlog {
     events: VecDeque<Event>,
     /// How many of them each user has.
     by_user: HashMap<Name, usize>,
-    /// The requests that have found no room since the last [`Self::take`].
+    /// The requests that were dropped since the last [`Self::take`].
     dropped: u64,
     pub(super) dropped_total: u64,
 }
@@ -44,7 +44,7 @@ impl Event {
         }
     }
 
-    /// Whether this is a wrong password or token, and not a request without a right.
+    /// Whether this is a wrong password or token, and not a missing permission.
     fn is_login(&self) -> bool {
         self.operation == "login"
     }
@@ -62,7 +62,7 @@ impl Backlog {
     }
 
     pub(super) fn add(&mut self, kind: AuditKind, event: Event) {
-        // The order of changes matters, so only the last one can be repeated.
+        // The order of changes matters, so only the last one can be merged with a duplicate.
         let candidates = if kind == AuditKind::Denial { 2 * REJECTIONS_MAX } else { 1 };
         if let Some(earlier) = self.events.iter_mut().rev().take(candidates).find(|it| it.is_repeated_by(&event)) {
             earlier.count += event.count;
@@ -100,7 +100,7 @@ impl Backlog {
             let own = self.by_user.get(&event.caller.user).copied().unwrap_or(0);
             return own < CHANGES_MAX - self.events.len();
         }
-        // One client's flood must not hide the refusals of another, and cheap requests must not hide guessed passwords.
+        // One client's flood must not hide the denials of another, and cheap requests must not hide guessed passwords.
         let alike = || self.events.iter().filter(|it| it.is_login() == event.is_login());
         let user = event.caller.user;
         let own = alike().filter(|it| it.caller.user == user && (!user.is_empty() || it.host() == event.host()));
@@ -110,7 +110,7 @@ impl Backlog {
 
 /// An event takes about 500 bytes.
 const CHANGES_MAX: usize = 20_000;
-/// The most failed logins, and the most other refusals.
+/// The maximum number of failed logins, and of other denials.
 const REJECTIONS_MAX: usize = 64;
 /// The same for one user, or without a login for one host.
 const CLIENT_REJECTIONS_MAX: usize = 16;

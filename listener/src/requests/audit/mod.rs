@@ -1,11 +1,11 @@
-//! The audit log: who was refused, who has changed the cluster, and who has deleted much at once.
+//! The audit log: denied requests, configuration changes and bulk deletes.
 //!
 //! ```text
 //! Record ─▶ AuditLog::add ─▶ backlog ─ writer, in batches ─▶ log of group 0 ─▶ store ─▶ AuditLog::read
 //!           at the end of    bounded                                           bounded
 //!           the request      for each kind                                     for each kind
 //! ```
-//! 1. No request waits for its entry, or fails because of it. While the cluster takes no writes, entries wait in the
+//! 1. No request waits for its entry, or fails because of it. While the cluster accepts no writes, entries wait in the
 //!    backlog. So the audit log never blocks a repair, and a member that crashes loses its backlog.
 //! 2. Each [`AuditKind`] has its own bounds in the backlog and in the store, so a flood of one displaces no other.
 //!    Within a kind, the same holds for each user.
@@ -36,7 +36,7 @@ pub use self::store::{AuditBatch, AuditEntry, AuditFrom, AuditPage, AuditQuery, 
 use super::record::{AuditKind, Name, Record, Subject};
 use crate::metrics::Page;
 
-/// One member's way into the audit log. A clone shares it. It drops all entries until [`Self::start`].
+/// One member's handle to the audit log. A clone shares it. It drops all entries until [`Self::start`].
 #[derive(Clone, Debug, Default)]
 pub struct AuditLog(Arc<Shared>);
 
@@ -47,7 +47,7 @@ struct Shared {
     queues: [Queue; 3],
 }
 
-/// The way of one kind of entry to its writer.
+/// The queue from which one kind of entry is written.
 #[derive(Debug, Default)]
 struct Queue {
     backlog: Mutex<Backlog>,
@@ -77,7 +77,7 @@ impl AuditLog {
         self.0.is_started.store(true, Ordering::Relaxed);
     }
 
-    /// Makes an entry for a request that has ended. It returns at once. `port` is `None` if that is not known.
+    /// Creates an entry for a request that has ended. It returns immediately. `port` is `None` if that is not known.
     pub fn add(&self, kind: AuditKind, port: Option<&'static str>, record: &Record) {
         if self.0.is_started.load(Ordering::Relaxed) {
             let queue = self.queue(kind);
@@ -86,11 +86,11 @@ impl AuditLog {
         }
     }
 
-    /// Reads entries from this member's replica. A linearizable read sees every entry written before it. The
-    /// caller checks the rights.
+    /// Reads entries from this member's replica. A linearizable read sees every entry written before it. The caller
+    /// checks the permissions.
     ///
     /// # Errors
-    /// The refusals of any read, also if the member has no audit log.
+    /// The errors of any read, also if the member has no audit log.
     pub async fn read(
         member_client: &MemberClient,
         query: AuditQuery,
@@ -106,11 +106,11 @@ impl AuditLog {
         let backlogs = || self.0.queues.iter().map(|queue| queue.backlog.lock());
         let waiting: usize = backlogs().map(|backlog| backlog.len()).sum();
         let dropped: u64 = backlogs().map(|backlog| backlog.dropped_total).sum();
-        page.gauge("triune_audit_waiting", "Entries that wait behind the batch that is being written", waiting);
-        page.counter("triune_audit_dropped", "Requests that the audit log has only counted", dropped);
+        page.gauge("triune_audit_waiting", "Audit entries queued behind the batch being written", waiting);
+        page.counter("triune_audit_dropped", "Audit events dropped because the backlog was full", dropped);
     }
 
-    /// Ends the writers' pauses, and waits until they have emptied the backlog.
+    /// Interrupts the writers' pauses, and waits until they have emptied the backlog.
     async fn flush(self) {
         for queue in &self.0.queues {
             queue.must_hurry.notify_one();
@@ -214,7 +214,7 @@ impl Drop for Writer {
 }
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// The least time between two of a member's writes of refusals.
+/// The minimum time between two of a member's writes of denials.
 const REJECTIONS_PAUSE: Duration = Duration::from_secs(5);
 /// The same for each of the other kinds.
 const CHANGES_PAUSE: Duration = Duration::from_millis(50);

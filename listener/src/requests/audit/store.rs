@@ -19,14 +19,14 @@ use triune_member::store::{PlainStore, Rows};
 
 use crate::requests::record::AuditKind;
 
-/// The store of the audit log. Its writes are refused while the disks are full, so they leave the reserve to repairs.
+/// The store of the audit log. Its writes are rejected while the disks are full, so they leave the reserve to repairs.
 #[derive(Debug)]
 pub struct AuditStore;
 
 /// One entry of the audit log.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct AuditEntry {
-    /// When its request began, in ms since 1970.
+    /// When its request began, as Unix time in ms.
     #[prost(uint64, tag = "1")]
     pub time_ms: u64,
     /// An object with the fields that the book lists.
@@ -66,11 +66,11 @@ pub struct AuditQuery {
 pub enum AuditFrom {
     /// The one with this offset, or the next if that is gone.
     Offset(u64),
-    /// The first whose time is at least this many ms since 1970. The search is O(entries).
+    /// The first whose time is at or after this Unix time in ms. The search is O(entries).
     Time(u64),
 }
 
-/// The answer to an [`AuditQuery`].
+/// The response to an [`AuditQuery`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AuditPage {
     /// The offset of the oldest entry that is kept.

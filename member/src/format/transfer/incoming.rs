@@ -1,10 +1,9 @@
-//! The receiver's side: imports a stream into a successor store, and tells which offset it needs next.
+//! The receiver's side: imports a stream into a successor store, and reports which offset it needs next.
 //!
-//! The stream has a header, the snapshot's rows, and then one *frame* for each *chunk*, a large value that a state file
-//! keeps outside its rows. The rows list all chunks. The receiver *keeps* those that its old file already has, and asks
-//! only for the other frames. The *successor* is a blank state file that replaces the old one at the end.
+//! The receiver keeps the chunks that its old state file already contains, and requests only the others. The successor
+//! is an empty state file that replaces the old one at the end.
 //!
-//! The host's store thread calls `push` for each piece, and then `finish`. Both write to disk, so the member's core
+//! The host's store thread calls `push` for each block, and then `finish`. Both write to disk, so the member's core
 //! must not call them.
 
 use std::collections::{BTreeSet, VecDeque};
@@ -18,7 +17,7 @@ use super::{FRAME_HEADER_BYTES, HEADER_BYTES, MAGIC, frame_crc, frame_len};
 use crate::error::StateError;
 use crate::format::snapshot::{self, ROW_BYTES_MAX, ReadError, Reader};
 
-/// A snapshot that is being received. After an error, drop it and give up its successor.
+/// A snapshot that is being received. After an error, drop it and abandon its successor.
 #[derive(Debug)]
 pub struct Incoming {
     meta: SnapshotMeta,
@@ -30,7 +29,7 @@ pub struct Incoming {
     /// Decides which chunks of the old state file can stay. `None` if it has no chunks.
     kept: Option<Box<dyn KeptChunks>>,
     reader: Reader,
-    /// Where the frames lie that are still needed, in order.
+    /// The byte ranges of the frames that are still needed, in order.
     missing: VecDeque<Range<u64>>,
     /// The sum of the checksums of the missing frames. It returns to 0 if the frames that arrive are the listed ones.
     missing_sum: u32,
@@ -53,16 +52,16 @@ enum Phase {
     Frames,
 }
 
-/// A group's store, and its [successor](StateFile::successor), which was blank when the snapshot began.
+/// A group's store, and its [successor](StateFile::successor), which was empty when the snapshot began.
 #[derive(Clone, Copy, Debug)]
 pub struct StorePair<'a> {
-    /// The group's store. It is only read, and may take commits between the calls.
+    /// The group's store. It is only read, and may accept commits between the calls.
     pub old: &'a dyn StateFile,
     /// The store that gets the snapshot's rows and chunks.
     pub successor: &'a dyn StateFile,
 }
 
-/// What a complete snapshot consists of.
+/// The size of a complete snapshot, by origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Received {
     /// The rows and the chunks that came from the sender.
@@ -71,17 +70,17 @@ pub struct Received {
     pub kept_bytes: u64,
 }
 
-/// Why a snapshot was given up. The transfer must start again.
+/// Why a snapshot was abandoned. The transfer must start again.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReceiveError {
-    /// The stream is damaged.
+    /// The stream is corrupt.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// A piece was lost, or the last one has not arrived.
+    /// A block was lost, or the last one has not arrived.
     #[error("a part of the snapshot is missing")]
     Gap,
-    /// The rows have another mark than the offer had.
+    /// The rows have a different log position than the sender announced.
     #[error("the snapshot's contents do not match its position")]
     PositionMismatch,
     /// The rows cannot be read back.
@@ -123,10 +122,10 @@ impl Incoming {
         matches!(self.phase, Phase::Frames).then(|| sizes.sum())
     }
 
-    /// Takes the needed part of a piece. Returns the next offset that is needed, or the stream's length if none is.
+    /// Consumes the needed part of a block. Returns the next offset that is needed, or the stream's length if none is.
     ///
     /// # Errors
-    /// If the piece is damaged or begins above the needed offset, or a store fails.
+    /// If the block is corrupt or begins above the needed offset, or a store fails.
     pub fn push(&mut self, stores: StorePair<'_>, offset: u64, block: &[u8]) -> Result<u64, ReceiveError> {
         let end = offset.saturating_add(block.len() as u64);
         if offset > self.upto {
@@ -152,7 +151,7 @@ impl Incoming {
         Ok(self.upto)
     }
 
-    /// Makes the successor complete and durable. It must then replace the old store before that takes another commit.
+    /// Makes the successor complete and durable. It must then replace the old store before that accepts another commit.
     ///
     /// # Errors
     /// If the snapshot is incomplete, or a store fails.
@@ -193,7 +192,7 @@ impl Incoming {
         Ok(())
     }
 
-    /// Takes a part of the rows. Each row of a chunk is either kept, or its frame is added to the missing ones.
+    /// Consumes a part of the rows. Each row of a chunk is either kept, or its frame is added to the missing ones.
     fn take_rows(&mut self, old: &dyn StateFile, part: &[u8]) -> Result<(), ReceiveError> {
         let Phase::Rows { end, next_frame } = &mut self.phase else { return Ok(()) };
         let mut rows = StoreBatch::default();
@@ -230,7 +229,7 @@ impl Incoming {
         Ok(())
     }
 
-    /// Takes a part of the missing frames, and adds each complete chunk to the batch.
+    /// Consumes a part of the missing frames, and adds each complete chunk to the batch.
     fn take_frames(&mut self, part: &[u8]) -> Result<(), ReadError> {
         self.partial.extend_from_slice(part);
         while let Some(mut header) = self.partial.get(..FRAME_HEADER_BYTES) {

@@ -1,7 +1,7 @@
-//! A snapshot on its way to a lagging member, which skips the chunks that it already has.
+//! Snapshot transfer to a lagging member, which skips the chunks that it already has.
 //!
-//! A *chunk* is a large value that a state file keeps outside its rows, such as a run of the queue's records. A *series*
-//! is the chunks whose keys differ only in their last eight bytes. [`Outgoing`] is the sender, and [`Incoming`] the receiver.
+//! A series is the chunks whose keys differ only in their last eight bytes. [`Outgoing`] is the sender, and
+//! [`Incoming`] the receiver.
 //!
 //! ```text
 //! │ "TRIUNER1" │ rows len u64 │ rows │ frame … │ frame … │ …        a section for the rows, then one for each series of chunks
@@ -10,8 +10,9 @@
 //! frame: key len u32 │ chunk len u32 │ crc32c u32 of chunk and key │ key │ chunk        one for each such row, in order
 //! ```
 //! Numbers are little-endian. One stream serves all receivers. From the rows, a receiver knows where each frame lies.
-//! It answers each piece with the next offset that it needs, and the sender continues there. A read stops at the end of
-//! a section, which makes the sender wait for that answer, so it does not run on into chunks that the receiver has.
+//! It acknowledges each block with the next offset that it needs, and the sender continues there. A read stops at the
+//! end of a section, which makes the sender wait for that acknowledgement, so it does not send chunks that the receiver
+//! has.
 //!
 //! 1. What arrives goes into a successor of the receiver's store. That store stays unchanged and in use.
 //! 2. Every byte that is used has passed a checksum: that of the rows, or that of its frame. The frames are the listed ones.

@@ -2,9 +2,7 @@
 //!
 //! The parent module describes the format: first a section with the rows, then sections of frames with the chunks.
 //!
-//! A *chunk* is a large value that a state file keeps outside its rows. The rows carry only its *summary*, the length
-//! and the checksum, and its *frame* carries the bytes. A read stops at the end of a section, so that the receiver can
-//! skip the chunks that it has.
+//! The rows carry only a summary of each chunk: its length and checksum. Its frame carries the bytes.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -49,7 +47,7 @@ impl Outgoing {
         let listing = Listing(view);
         let mut crc = 0;
         // The last four bytes of the rows are their checksum, which also covers the checksum of each chunk. Two members
-        // can split the same records into different chunks, and this value tells their streams apart.
+        // can split the same records into different chunks, and this value distinguishes their streams.
         let rows = snapshot::write(&listing, &tables, |block| {
             crc = block.last_chunk().copied().map_or(0, u32::from_le_bytes);
             Ok::<_, Infallible>(())
@@ -78,7 +76,7 @@ impl Outgoing {
     /// Returns `len_max` bytes, or fewer if a section ends. The result is empty only at the end of the stream.
     ///
     /// # Errors
-    /// When the store fails, or a chunk is damaged.
+    /// When the store fails, or a chunk is corrupt.
     pub fn read(&mut self, offset: u64, len_max: usize) -> Result<Bytes, StoreError> {
         let mut data = Vec::new();
         let mut ends_section = offset >= self.meta.bytes;
@@ -134,7 +132,7 @@ impl Outgoing {
             }
             let start = next;
             next += frame_len(key, chunk.len);
-            // `next` is now the end of this frame. Frames that end before the wanted offset are passed over.
+            // `next` is now the end of this frame. Frames that end before the wanted offset are skipped.
             if next > at {
                 frames.offset = frames.offset.min(start);
                 // Keep the first key, and replace the last.
@@ -189,11 +187,11 @@ const fn encode(chunk: ChunkSummary) -> [u8; 8] {
     (chunk.len | (chunk.crc as u64) << 32).to_le_bytes()
 }
 
-/// Names the section of a chunk: its key without the last eight bytes. Chunks that differ only in those share a
+/// Identifies the section of a chunk: its key without the last eight bytes. Chunks that differ only in those share a
 /// section.
 fn section(key: &[u8]) -> &[u8] {
     key.split_last_chunk::<8>().map_or(key, |(series, _)| series)
 }
 
-/// A read passes over up to this many rows to find its first frame.
+/// A read skips up to this many rows to find its first frame.
 const INDEX_STRIDE: u64 = if cfg!(test) { 4 } else { 128 };

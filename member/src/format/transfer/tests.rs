@@ -82,7 +82,7 @@ impl Replica {
         batches
     }
 
-    /// A fetch would pass over a repeated batch, but a repair would not.
+    /// A fetch would skip a duplicate batch, but a repair would not.
     fn repeats_a_batch(&self) -> bool {
         let mut batches = Vec::new();
         let mut visit = |key: &[u8], chunk: &[u8]| {
@@ -159,7 +159,7 @@ fn receive(
     Ok((successor, received))
 }
 
-/// The follower goes on applying and flushing during the transfer, and may lose power at any write.
+/// The follower continues applying and flushing during the transfer, and may lose power at any write.
 fn catch_up(follower: &mut Replica, outgoing: &mut Outgoing, log: &[Entry], rng: &mut Rng) -> Option<Received> {
     let old = Arc::clone(&follower.store);
     let mut incoming = Incoming::new(outgoing.meta().clone(), &*old, tables(), 500);
@@ -172,7 +172,7 @@ fn catch_up(follower: &mut Replica, outgoing: &mut Outgoing, log: &[Entry], rng:
         } else if rng.below(8) == 0 {
             follower.apply(&log[..log.len().min(follower.applied + 10)], rng);
         }
-        // A piece that was in flight during a skip begins below the needed offset.
+        // A block that was in flight during a skip begins below the needed offset.
         let from = offset.saturating_sub(rng.below(50)).max(offset.min(1));
         offset = incoming.push(stores, from, &outgoing.read(from, rng.range(1, 900) as usize).unwrap()).ok()?;
     }
@@ -211,7 +211,7 @@ fn a_follower_gets_the_leaders_records_whatever_both_have_flushed_and_removed() 
             }
             (leader, follower) = if rng.coin() { (leader, follower) } else { (follower, leader) };
         }
-        // A file goes with its last chunk, which shows that the kept chunks were counted right.
+        // A file is deleted with its last chunk, which shows that the kept chunks were counted correctly.
         log.extend(all_partitions().map(|(topic, partition)| delete(topic, partition, None)));
         follower.apply(&log, &mut rng);
         (0..2).for_each(|_| follower.flush());

@@ -1,13 +1,8 @@
 //! Admits an API's call and turns it into a command, a read or an administrative request.
 //!
-//! [`Frontend::on_call`] is the entry point. A call that it refuses has reached no log, so its error is definite. An
-//! admitted write or linearizable read goes to its group's lane, which answers it later. Calls about members, groups and
-//! alarms first become ordinary writes and reads of the system tables.
-//!
-//! The *frontend* is the part of a member that keeps calls until they are answered, and a *lane* is its state for one
-//! group. The *system tables* in group 0 hold the members, the alarms and the placement of groups. A *data group* has
-//! replicas on only some members. A *probe* is a command without effect, and a *question* (`Call::Ask`) is a request
-//! that only the group's leader can answer.
+//! [`Frontend::on_call`] is the entry point. A call that it rejects has reached no log, so its error is definite. An
+//! admitted write or linearizable read goes to its group's pipeline, which responds to it later. Calls about members,
+//! groups and alarms first become ordinary writes and reads of the system tables.
 
 use triune_consensus::{AdminOp, Configuration, Index};
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -49,7 +44,8 @@ impl Frontend {
             call => (None, call),
         };
         let (previous, call) = match call {
-            // The rights for a group other than 0 are checked before a call gets here, and only those of a `Write`.
+            // The permissions for a group other than 0 are checked before a call gets here, and only those of a
+            // `Write`.
             Call::WriteAfter { .. } if principal.is_some() => {
                 return Err(RequestError::Invalid("a write that follows another has no principal".into()));
             }
@@ -104,7 +100,7 @@ impl Frontend {
             }
             Call::Probe { group } => self.enqueue(GroupId(group), self.new_probe(now, caller), None)?,
             Call::RaiseVersion => {
-                // A group takes over the highest version of any command, so an empty one is enough.
+                // A group adopts the highest version of any command, so an empty one is enough.
                 let mut probe = self.new_probe(now, caller);
                 probe.command.envelope.version = self.next_version()?;
                 self.enqueue(FIRST_GROUP, probe, None)?;
@@ -153,7 +149,7 @@ impl Frontend {
         if is_state_lost && !matches!(call, Call::Status | Call::Groups | Call::Placement) {
             return Err(RequestError::NoLeader);
         }
-        // A question needs no local replica, and this member's table may not have a new data group yet.
+        // A leader request needs no local replica, and this member's table may not have a new data group yet.
         let is_remote = is_data_group(group) && matches!(call, Call::Ask { .. });
         let pipeline = self.pipelines.get(&group).filter(|pipeline| pipeline.is_hosted || is_remote);
         match pipeline {
@@ -202,7 +198,7 @@ impl Frontend {
             // A member that is down, or is moving to a new disk, may come back with an older binary than its record
             // says.
             let is_unknown = !self.is_reachable(record.node()) || record.joining_disk != 0;
-            is_unknown.then(|| format!("{name} is unreachable or replaces its disk"))
+            is_unknown.then(|| format!("{name} is unreachable or is replacing its disk"))
         };
         let obstacles: Vec<_> = started().filter_map(obstacle).collect();
         let is_raised_already = next <= self.state.version;
@@ -269,7 +265,7 @@ impl Frontend {
     /// Returns the disks that the member `name` has now. Fails if a process still runs on one that `new` would replace.
     fn disks_to_replace(&self, name: &str, new: NodeId) -> Result<Vec<u64>, RequestError> {
         let record = self.state.members.iter().find(|record| record.name == name);
-        // If `new` is the member's disk already, the request is a repetition and replaces nothing.
+        // If `new` is the member's disk already, the request is a retry and replaces nothing.
         let mut disks = record.filter(|record| record.node() != new).into_iter().flat_map(MemberRecord::peers);
         if disks.any(|(disk, _)| disk != new && self.is_reachable(disk)) {
             return Err(RequestError::StillHere { name: name.to_owned() });
@@ -277,7 +273,8 @@ impl Frontend {
         Ok(record.map(MemberRecord::current_disks).unwrap_or_default())
     }
 
-    /// Refuses a write for lack of disk space or memory. This raises no alarm: other stores continue, and retention may make room.
+    /// Rejects a write for lack of disk space or memory. This raises no alarm: other stores continue, and retention may
+    /// free space.
     fn check_space(&self, group: GroupId, ops: &Ops) -> Result<(), RequestError> {
         let lacks_spare = self.lacks_spare(group) && ops.needs(Space::Spare);
         let Shortage { disk, lacks_memory } = self.shortage(group);
@@ -299,13 +296,13 @@ impl Frontend {
         Ok(())
     }
 
-    /// Whether the group refuses the writes that need `Space::Spare`. Such writes stop early, to leave room on the
+    /// Whether the group rejects the writes that need `Space::Spare`. Such writes stop early, to leave room on the
     /// disks for the others.
     pub(super) fn lacks_spare(&self, group: GroupId) -> bool {
         self.state.spare_is_used || self.shortage(group).disk >= DiskLevel::Low
     }
 
-    /// What the group lacks. The global groups go by the members of group 0.
+    /// The group's resource shortage. For global groups, it is that of the members of group 0.
     fn shortage(&self, group: GroupId) -> Shortage {
         if is_data_group(group) {
             self.short_groups.get(&group).copied().unwrap_or_default()
@@ -346,12 +343,12 @@ impl Frontend {
         if let Some(bytes_max) = own_size_limit {
             check_size(pending.command.bytes(), bytes_max.min(limits.waiting_bytes_max).min(WRITE_BYTES_MAX))?;
         } else if !pending.command.sections.is_empty() {
-            // One write may take half of the room for waiting writes, or more if its store needs that.
+            // One write may take half of the capacity for waiting writes, or more if its store needs that.
             let bytes_max = bytes_min.clamp(limits.waiting_bytes_max / 2, limits.waiting_bytes_max);
             check_size(pending.command.bytes(), bytes_max.min(REQUEST_BYTES_CEILING))?;
         }
 
-        // An `Essential` write is one that the cluster needs to recover, so no alarm refuses it. A `Growing` one adds
+        // An `Essential` write is one that the cluster needs to recover, so no alarm rejects it. A `Growing` one adds
         // data.
         if weight > Weight::Essential && self.state.corrupt {
             return Err(RequestError::Corrupt);
@@ -370,8 +367,8 @@ impl Frontend {
         Ok(pending)
     }
 
-    /// Keeps a fifth of the room for waiting calls from the stores with `Engine::IS_MULTIPLEXED`. Most connections have
-    /// one call at a time, but a single multiplexed one could fill the member.
+    /// Reserves a fifth of the capacity for pending calls for the stores without `Engine::IS_MULTIPLEXED`. Most
+    /// connections have one call at a time, but a single multiplexed one could fill the member.
     fn check_multiplexed_share(&self, call: &Call) -> Result<(), RequestError> {
         let stores = &self.config.stores;
         let is_multiplexed = match call {
@@ -386,21 +383,22 @@ impl Frontend {
         if is_multiplexed && self.waiting() >= max - max / 5 { Err(RequestError::Busy) } else { Ok(()) }
     }
 
-    /// Passes a command to its lane, unless too much waits already. It is applied after the call `previous`, if any.
+    /// Passes a command to its pipeline, unless too much waits already. It is applied after the call `previous`, if
+    /// any.
     fn enqueue(&mut self, group: GroupId, pending: Pending, previous: Option<RequestId>) -> Result<(), RequestError> {
         self.check_can_wait()?;
         let needed_bytes = self.waiting_bytes() + pending.command.bytes();
         let free_bytes = self.config.limits.waiting_bytes_max.checked_sub(needed_bytes).ok_or(RequestError::Busy)?;
-        // One store may hold only a multiple (`SHARE`) of the room that is still free. So the store that takes most is
-        // refused first, and room remains for the others.
+        // One store may hold only a multiple (`SHARE`) of the capacity that is still free. So the store that takes most
+        // is rejected first, and capacity remains for the others.
         let store_bytes: usize = self.busy_pipelines().map(|pipeline| pipeline.window.bytes_of(pending.store)).sum();
         if store_bytes / SHARE > free_bytes {
             return Err(RequestError::Busy);
         }
 
         let pipeline = self.pipeline(group);
-        // The lane's *window* spans all sequence numbers from its oldest unanswered command on. The group remembers
-        // each of them to discard duplicates, so one stuck command must not let the span grow without bound.
+        // The pipeline's window spans all sequence numbers from its oldest pending command on. The group remembers each
+        // of them to discard duplicates, so one stuck command must not let the span grow without bound.
         if pipeline.window.span() > SPAN_MAX {
             return Err(RequestError::Busy);
         }
@@ -413,7 +411,8 @@ impl Frontend {
         Ok(())
     }
 
-    /// Starts a read. A linearizable one first gets a read index in its lane, and any other goes straight to the state.
+    /// Starts a read. A linearizable one first gets a read index in its pipeline, and any other goes straight to the
+    /// state.
     fn read(
         &mut self,
         turn: &mut Turn<'_>,
@@ -425,14 +424,14 @@ impl Frontend {
             self.check_can_wait()?;
             self.pipeline(group).reads.push(read);
         } else {
-            // Index 0 is always applied, so the read is answered at once.
+            // Index 0 is always applied, so the read is served immediately.
             let read = Read { timeline: Timeline::local(turn.now), ..read };
             turn.push_group(group, ToGroup::Read { index: Index::ZERO, reads: vec![read] });
         }
         Ok(())
     }
 
-    /// Starts a question to the group's leader.
+    /// Starts a request to the group's leader.
     fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: LeaderRequest) -> Result<(), RequestError> {
         self.check_can_ask()?;
         self.check_archive(now)?;
@@ -468,7 +467,7 @@ impl Frontend {
         self.busy_pipelines().map(|pipeline| pipeline.window.bytes()).sum()
     }
 
-    /// The frontend's part of the status. The order and state machines add theirs.
+    /// The frontend's part of the status. The replicator and the state machine add theirs.
     fn status(&self) -> Status {
         let mut usage = Usage::default();
         let limits = &self.config.limits;
@@ -494,7 +493,7 @@ impl Frontend {
         Pending::new(Waiter::Call(caller.id), probe.encode(), self.deadline(now, caller, WAIT_MAX))
     }
 
-    /// When a call times out: at the member's own limit, or earlier if its client has asked for that.
+    /// When a call times out: at the member's own limit, or earlier if its client has requested that.
     fn deadline(&self, now: Nanos, caller: Caller, wait_max: Nanos) -> Nanos {
         now.after(caller.wait.timeout.unwrap_or(Nanos::MAX).min(self.time_limit(wait_max)))
     }
@@ -514,5 +513,5 @@ fn checked_addr(addr: String) -> Result<String, RequestError> {
     Ok(addr)
 }
 
-/// The sequence numbers that a window may span. The session table can tell far more apart.
+/// The sequence numbers that a window may span. The session table can distinguish far more.
 const SPAN_MAX: usize = 1 << 18;

@@ -1,11 +1,7 @@
-//! What a member does without a client: it forms the cluster, announces its addresses, raises the quota's alarm, hands
-//! over its leaderships at shutdown, and helps removed members to learn of their removal.
+//! Housekeeping, which needs no client: bootstrapping the member table, announcing addresses, raising the quota alarm,
+//! transferring leaderships at shutdown, and notifying removed members.
 //!
-//! Each of these tasks is a *duty*. The frontend, the part of a member that submits commands, derives them from the current
-//! state after each batch of inputs (a *turn*). So a lost command needs no retry logic.
-//!
-//! A *founder* is a member that the cluster was formed with. A leader is *established* once it has applied all that
-//! earlier leaders committed. A configuration is *settled* once a quorum of its voters is known to have it on disk.
+//! The frontend derives these tasks from the current state after each turn, so a lost command needs no retry logic.
 
 use triune_transport::Nanos;
 
@@ -20,21 +16,20 @@ use crate::store::Ops;
 use crate::system::op::AlarmOp;
 use crate::system::{self, MemberRecord, alarm_number};
 
-/// What the frontend remembers for its duties.
 #[derive(Debug, Default)]
 pub(super) struct Housekeeping {
-    /// A write was refused because of the quota, and the alarm has yet to be proposed.
+    /// A write was rejected because of the quota, and the alarm has yet to be proposed.
     pub(super) needs_alarm: bool,
     /// The member table has matched this member's own description at least once since its start.
     pub(super) is_announced: bool,
     phase: Phase,
-    /// When the peers are next told that this member has no leader.
+    /// When the peers are next notified that this member has no leader.
     leaderless_at: Option<Nanos>,
-    /// When the removed members that are still connected are next told of their removal.
+    /// When the removed members that are still connected are next notified of their removal.
     notify_removed_at: Option<Nanos>,
 }
 
-/// How far the shutdown is. While it is *draining*, the member hands over its leaderships.
+/// The phase of the shutdown. While draining, the member transfers its leaderships.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Phase {
     #[default]
@@ -77,7 +72,7 @@ impl Frontend {
             let op = AlarmOp { clear: false, member, alarm: alarm_number(AlarmKind::Quota) };
             self.propose_system(now, InternalCommand::Alarm, system::Op::Alarm(op));
         }
-        // The commit of any entry behind the configuration proves that a quorum has the configuration. This entry
+        // The commit of any entry after the configuration proves that a quorum has the configuration. This entry
         // records that proof.
         if self.state.established && !self.state.settled {
             let op = ConfigSettled { config_index: self.state.config_index.0 };
@@ -90,8 +85,7 @@ impl Frontend {
         self.notify_removed(turn);
     }
 
-    /// Begins a shutdown, and tells the member's other two machines: *state*, which applies entries, and *order*, which
-    /// runs the replicas.
+    /// Begins a shutdown, and notifies the state machine and the replicator.
     pub(super) fn begin_drain(&mut self, turn: &mut Turn<'_>) {
         self.housekeeping.phase = Phase::Draining;
         turn.queues.state.push_back(ToState::Drain);
@@ -102,7 +96,7 @@ impl Frontend {
         self.propose_internal(now, kind, Ops::One(op.into()).encode(None));
     }
 
-    /// Proposes a command to group 0, unless an earlier one for the same duty is pending.
+    /// Proposes a command to group 0, unless an earlier one of the same kind is pending.
     fn propose_internal(&mut self, now: Nanos, kind: InternalCommand, body: Body) {
         let deadline = now.after(self.time_limit(WAIT_MAX));
         let version_max = self.config.version_max;
@@ -143,20 +137,21 @@ impl Frontend {
         }
     }
 
-    /// Hands over group 0, and reports when no leadership is left. The replicator hands over the other groups.
+    /// Transfers the leadership of group 0, and reports when no leadership is left. The replicator transfers the
+    /// others.
     fn drain(&mut self, turn: &mut Turn<'_>) {
         let has_successor = self.state.config.voters.len() > 1;
         if !has_successor || !self.pipelines.values().any(|pipeline| pipeline.role.leads()) {
             self.housekeeping.phase = Phase::Drained;
             turn.output(Output::Drained);
         } else if self.first().role.leads() && self.admin.is_empty() {
-            // No transfer or configuration change is in flight. A transfer that has failed is thus repeated here.
+            // No transfer or configuration change is in flight. A transfer that has failed is thus retried here.
             self.resign(turn);
         }
     }
 
-    /// Sends the peers a frame now and then while this member has no leader. It may have been removed without knowing
-    /// it, and the peers answer any frame of a removed member with `Forward::Removed`.
+    /// Sends the peers a frame periodically while this member has no leader. It may have been removed without knowing
+    /// it, and the peers respond to any frame of a removed member with `Forward::Removed`.
     fn report_no_leader(&mut self, turn: &mut Turn<'_>) {
         let disks = self.state.members.iter().flat_map(MemberRecord::peers).map(|(node, _)| node);
         let mut peers = disks.filter(|node| *node != self.config.node).peekable();
@@ -175,8 +170,8 @@ impl Frontend {
         }
     }
 
-    /// Tells the removed members that are still connected of their removal. One that was removed before it received the
-    /// member table sends no frame that could be answered. It only keeps a link open.
+    /// Notifies the removed members that are still connected of their removal. One that was removed before it received
+    /// the member table sends no frame that could be answered. It only keeps a link open.
     fn notify_removed(&mut self, turn: &mut Turn<'_>) {
         let mut still_connected = self.links.keys().filter_map(|node| self.state.gone.get_key_value(node)).peekable();
         // Until the configuration is settled, the remaining voters may still need the removed one.

@@ -1,25 +1,19 @@
-//! The frontend machine: the APIs' side of a member. It keeps each call until it is answered or its time is up.
+//! The frontend: the APIs' side of a member. It tracks each call until it completes or times out.
 //!
 //! ```text
-//!         ┌─ refused: breaks a rule, an alarm is active, or too many calls wait            calls.rs
+//!         ┌─ rejected: invalid, an alarm is active, or too many calls are pending          calls.rs
 //! call ───┼─ local read ─▶ state machine
-//!         ├─ linearizable read or question ─▶ read index or leader ─▶ state machine        reads.rs
+//!         ├─ linearizable read or leader request ─▶ read index or leader ─▶ state machine  reads.rs
 //!         └─ write ─▶ the group's leader ─▶ log ─▶ answered by the local apply             pipeline.rs
 //! ```
-//! The *APIs* are the etcd, Redis and Kafka front ends. The member's other two machines are the replicator, which
-//! runs the consensus replicas, and the *state* machine, which applies entries. `Member` calls `step` for each message,
-//! and `idle` at the end of each *turn*, one run over all waiting inputs.
+//! `Member` calls `step` for each message, and `idle` at the end of each turn.
 //!
-//! Each replicated group has a *lane*, which holds its calls in flight. This file routes the frontend's messages to the
-//! lanes, and runs the *tick*, a timer that finds expired calls and lost messages while anything waits. Group 0 holds
-//! the member table. A *data group* has replicas on only some members, and the others know of it by *gossip*, frames
-//! that its leader sends each second. A *question* is a request that only a group's leader can answer.
+//! Each group has a [`Pipeline`], which holds its calls in flight. This file routes messages to the pipelines. While
+//! anything is pending, it also runs the tick, a timer that finds expired calls and lost messages.
 //!
-//! The frontend also makes the member's own commands (`housekeeping.rs`), changes group 0's configuration (`steps.rs`), plans the
-//! moves of groups (`placement/`), and decides when the member table is complete (`readiness.rs`).
-//!
-//! A leader is *established* once it has applied all that earlier leaders committed. A member is named by its *disk*
-//! ID.
+//! The frontend also proposes the member's own commands (`housekeeping.rs`), changes group 0's configuration
+//! (`steps.rs`), plans the moves of groups (`placement/`), and decides when the member table is complete
+//! (`readiness.rs`).
 
 mod calls;
 mod housekeeping;
@@ -90,11 +84,11 @@ pub(super) struct Frontend {
     /// How full the disks of this member and of group 0's quorum are.
     pressure: ResourcePressure,
     storage_fault: Option<StorageFault>,
-    /// With `ArchiveMode::Required`, the time from which writes are refused.
+    /// With `ArchiveMode::Required`, the time from which writes are rejected.
     writable_until: Nanos,
     /// The peers that are connected, and since when.
     links: BTreeMap<NodeId, Nanos>,
-    /// When each peer's last link ended. A peer that never connected counts as down since `started_at`.
+    /// When each peer's last link closed. A peer that never connected counts as down since `started_at`.
     down_since: BTreeMap<NodeId, Nanos>,
     /// The replicator's last report on the other members. It is empty unless this member leads group 0.
     followers: BTreeMap<NodeId, Follower>,
@@ -109,19 +103,18 @@ pub(super) struct Frontend {
     gossip: GossipTable,
     /// Whether the planner, which chooses the voters of the groups, must run again at the end of this turn.
     table_changed: bool,
-    /// The lane of each group. A data group gets its lane on first use.
+    /// The pipeline of each group. A data group gets its pipeline on first use.
     pipelines: BTreeMap<GroupId, Pipeline>,
-    /// The lanes in which something may wait. The others are never visited.
+    /// The pipelines in which something may wait. The others are never visited.
     busy: BTreeSet<GroupId>,
     /// Calls cancelled in this turn. A client that disconnects may cancel thousands, so they are dropped in one pass.
     cancelled: BTreeSet<Ticket>,
     /// The ID of the last administrative request to group 0's replica.
     last_admin: u64,
-    /// The administrative requests that group 0's replica has not answered.
+    /// The administrative requests that group 0's replica has not responded to.
     admin: BTreeMap<AdminId, AdminWait>,
     /// The progress of the changes of group 0's configuration, while this member leads it.
     steps: Steps,
-    /// The state of the tasks that the member does without a client, such as a shutdown.
     housekeeping: Housekeeping,
     /// Whether the member table has had the addresses that clients need, at some time since the start (`readiness.rs`).
     was_ready: bool,
@@ -234,7 +227,7 @@ impl Frontend {
         }
     }
 
-    /// Ends a turn: everything that it has gathered leaves together.
+    /// Ends a turn, and sends everything that it has batched.
     pub(super) fn idle(&mut self, turn: &mut Turn<'_>) {
         if !self.cancelled.is_empty() {
             let cancelled = std::mem::take(&mut self.cancelled);
@@ -259,18 +252,18 @@ impl Frontend {
         }
     }
 
-    /// Whether something has arrived since the turn ended that can leave at once.
+    /// Whether something has arrived since the turn ended that can be sent immediately.
     pub(super) fn wants_turn(&self) -> bool {
         self.gossip.is_urgent || self.busy_pipelines().any(Pipeline::wants_turn)
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
-        // Only a cluster with data groups gossips. If no time is set yet, `Nanos::ZERO` asks for a turn at once.
+        // Only a cluster with data groups gossips. If no time is set yet, `Nanos::ZERO` requests a turn immediately.
         let repeat_at = self.state.placement.has_data_groups().then(|| self.gossip.repeat_at.unwrap_or(Nanos::ZERO));
         [self.tick_at, self.housekeeping.next_deadline(), repeat_at].into_iter().flatten().min()
     }
 
-    /// Answers every call, because the member has left its cluster.
+    /// Fails every call, because the member has left its cluster.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
         self.each_busy_pipeline(|pipeline| pipeline.stop(turn));
         for wait in std::mem::take(&mut self.admin).into_values() {
@@ -355,8 +348,8 @@ impl Frontend {
         }
     }
 
-    /// Proposes a command that a store on any member has *offered* to the group's leader. If this member does not lead
-    /// or has no room, the command is dropped: `Groups::offer` promises no delivery.
+    /// Proposes a command that a store on any member has offered to the group's leader. If this member does not lead or
+    /// is overloaded, the command is dropped: `Groups::offer` does not guarantee delivery.
     fn on_offer(&mut self, now: Nanos, group: GroupId, command: Command) {
         let role = self.pipeline(group).role;
         let has_space = self.check_can_wait().is_ok();
@@ -366,7 +359,7 @@ impl Frontend {
         }
     }
 
-    /// Takes a peer's request to the leader. An empty response makes the peer ask again.
+    /// Handles a peer's request to the leader. An empty response makes the peer retry.
     fn on_leader_request(
         &mut self,
         turn: &mut Turn<'_>,
@@ -384,7 +377,7 @@ impl Frontend {
         self.pipeline(group).reads.push(read);
     }
 
-    /// Follows a change of role or leader in group 0.
+    /// Handles a change of role or leader in group 0.
     fn on_first_role(&mut self, role: RoleState) {
         if role.leader.is_some() && role.leader != self.first().role.leader {
             self.leader_changes += 1;
@@ -425,7 +418,7 @@ impl Frontend {
         self.request_admin(turn, AdminWait::Resign, AdminOp::Transfer { to: None });
     }
 
-    /// Takes the outcome of a request that `request_admin` has sent.
+    /// Handles the outcome of a request that `request_admin` has sent.
     fn on_admin(&mut self, turn: &mut Turn<'_>, id: AdminId, outcome: &Result<(), AdminError>) {
         match (self.admin.remove(&id), outcome) {
             (Some(AdminWait::MoveLeader { id, .. }), _) => {
@@ -438,17 +431,17 @@ impl Frontend {
                 turn.reply(id, self.state.header, result);
             }
             (Some(AdminWait::Reconcile { intent, at }), Err(error)) => self.steps.on_rejected(intent, error, at),
-            // The request is repeated at a later tick if it is still needed.
+            // The request is retried at a later tick if it is still needed.
             _ => {}
         }
     }
 
-    /// The lane of group 0.
+    /// The pipeline of group 0.
     fn first(&self) -> &Pipeline {
         self.pipelines.get(&FIRST_GROUP).expect("group 0 exists")
     }
 
-    /// Returns a lane and marks it as busy.
+    /// Returns a pipeline and marks it as busy.
     fn pipeline(&mut self, group: GroupId) -> &mut Pipeline {
         self.busy.insert(group);
         let pipeline = self.pipelines.entry(group).or_insert_with(|| self.config.new_pipeline(group));
@@ -461,10 +454,10 @@ impl Frontend {
         self.busy.iter().filter_map(|group| self.pipelines.get(group))
     }
 
-    /// Runs `work` on the busy lanes, and unmarks those in which nothing waits afterwards.
+    /// Runs `work` on the busy pipelines, and unmarks those in which nothing waits afterwards.
     fn each_busy_pipeline(&mut self, mut work: impl FnMut(&mut Pipeline)) {
         self.busy.retain(|group| {
-            let pipeline = self.pipelines.get_mut(group).expect("only existing lanes are busy");
+            let pipeline = self.pipelines.get_mut(group).expect("only existing pipelines are busy");
             pipeline.header = self.state.header;
             work(pipeline);
             *group == FIRST_GROUP || pipeline.needs_ticks()
@@ -481,18 +474,18 @@ impl Frontend {
         }
     }
 
-    /// The number of commands and reads that wait in all lanes.
+    /// The number of commands and reads that wait in all pipelines.
     fn waiting(&self) -> usize {
         self.busy_pipelines().map(Pipeline::waiting).sum()
     }
 
-    /// Fails if the member takes no further call that would have to wait for its log.
+    /// Fails if the member cannot accept another call that would have to wait for its log.
     fn check_can_wait(&self) -> Result<(), RequestError> {
         if self.storage_fault.is_some() { Err(RequestError::NoLeader) } else { self.check_can_ask() }
     }
 
-    /// Fails if the member takes no further request to a leader. A stalled member still passes them on, so a client that
-    /// knows no other member keeps its leases.
+    /// Fails if the member cannot accept another request to a leader. A stalled member still forwards them, so a client
+    /// that knows no other member keeps its leases.
     fn check_can_ask(&self) -> Result<(), RequestError> {
         // A member with a full disk ignores its peers' replicas, and so loses track of the leader.
         if self.storage_fault == Some(StorageFault::Full) {

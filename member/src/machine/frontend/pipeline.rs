@@ -1,25 +1,23 @@
-//! A *lane* is this member's client of one replicated group: it tracks the leader, and the commands and reads in
-//! flight.
+//! A [`Pipeline`] is this member's client of one group: it tracks the leader, and the commands and reads in flight.
 //!
-//! The *frontend* is the part of a member that takes the calls of the *APIs* (the etcd, Redis and Kafka front ends). It
-//! pushes commands and reads here. [`Pipeline::end_turn`] sends them together at the end of the *turn*, one run over all
-//! waiting inputs. While anything waits, the frontend also calls `tick` every 50 ms, for deadlines and retries.
+//! The frontend pushes commands and reads here, and [`Pipeline::end_turn`] sends them as a batch. While anything is
+//! pending, the frontend also calls `tick` every 50 ms, for deadlines and retries.
 //!
-//! A *session* is the replicated identity of one run of this member. Its commands have sequence numbers, by which the
-//! group discards duplicates. A command waits in the *window* until this member applies it, or gives it up. Each
-//! transmission is a *copy*. A *data group* has replicas on only some members, so it can move away from this one.
+//! A command stays in the [`Window`] until this member applies or abandons it. Each transmission sends another copy,
+//! and the group discards duplicates by session and sequence number.
 //!
-//! 1. A command is sent again only under its own sequence number, so it is executed at most once.
-//! 2. A definite refusal is given only for a command that is in no log. Otherwise the client gets the result of the
-//!    apply, or an error that leaves the outcome open.
+//! 1. A command is resent only under its own sequence number, so it is executed at most once.
+//! 2. A command fails definitely only if it is in no log. Otherwise the client gets the applied result, or an error
+//!    with an unknown outcome.
 //! 3. What a leader decides by itself is proposed only to its own replica, in the epoch of the decision.
-//! 4. A client's command goes to the leader that was known when it arrived. For any other copy, or after a long wait for
-//!    the session, the API is first asked whether the client still waits. Otherwise the command could take effect after
-//!    that client's next one.
-//! 5. A command can name a *predecessor* in the window, and is skipped at apply unless that is applied. Its copies stop
-//!    naming the predecessor once that is applied here. If the predecessor is given up instead, so is the command.
-//! 6. Time alone does not make a command lost, because it may wait on a busy link. It is lost if a command that was sent
-//!    later is applied first. If there is no such command, the lane sends an empty one (as in RACK-TLP, RFC 8985).
+//! 4. A client's command goes to the leader that was known when it arrived. For any other copy, or after a long wait
+//!    for the session, the API must first confirm that the client still waits. Otherwise the command could take effect
+//!    after that client's next one.
+//! 5. A command can name a predecessor in the window, and is skipped at apply unless that is applied. Its copies stop
+//!    naming the predecessor once that is applied here. If the predecessor is abandoned instead, so is the command.
+//! 6. Time alone does not make a command lost, because it may wait on a busy link. It is lost if a command that was
+//!    sent later is applied first. If there is no such command, the pipeline sends an empty one (as in RACK-TLP, RFC
+//!    8985).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -45,9 +43,9 @@ pub(super) struct Pipeline {
     pub(super) role: RoleState,
     /// Whether writes and reads may use the local replica.
     pub(super) is_hosted: bool,
-    /// The leader of a data group, according to gossip: the frames that such a leader sends to all members each second.
+    /// The leader of a data group, according to gossip.
     gossiped_leader: Option<NodeId>,
-    /// The header for the replies that the lane makes itself.
+    /// The header for the replies that the pipeline makes itself.
     pub(super) header: Header,
     /// The cluster version, as this member has applied it. Every new command carries it.
     pub(super) version: ClusterVersion,
@@ -55,11 +53,11 @@ pub(super) struct Pipeline {
     identity: OpenSession,
     /// The open session. No command is sent without one.
     pub(super) session: Option<SessionId>,
-    /// The earliest time for the next request to open the session. Zero means at once.
+    /// The earliest time for the next request to open the session. Zero means immediately.
     open_at: Nanos,
     pub(super) window: Window,
-    /// The commands that are applied, but that their store answers later, by sequence number. They leave the window,
-    /// where one slow answer would hold back the acknowledgement of all later commands.
+    /// The commands that are applied, but that their store responds to later, by sequence number. They leave the
+    /// window, where one slow response would hold back the acknowledgement of all later commands.
     deferred: BTreeMap<u64, WaitingCall>,
     /// The commands to send at the end of this turn.
     unsent: Vec<u64>,
@@ -69,9 +67,9 @@ pub(super) struct Pipeline {
     delivered_until: Nanos,
     /// When commands began to wait for a session or a leader.
     blocked_at: Option<Nanos>,
-    /// The duties that have a command in the window. A *duty* is a kind of command that the member proposes by itself.
+    /// The kinds of internal command that are in the window.
     internal_commands: BTreeSet<InternalCommand>,
-    /// The number of clients' commands that were given up.
+    /// The number of clients' commands that were abandoned.
     pub(super) failed: u64,
     pub(super) reads: Reads,
     /// The frame that is being filled for the leader. It is kept for its allocation.
@@ -128,7 +126,7 @@ impl Pipeline {
 
     /// Queues a command that is applied only after that of the call `previous` (rule 5).
     pub(super) fn push_after(&mut self, previous: RequestId, mut pending: Pending) -> Result<(), RequestError> {
-        // A call that has left the window may have been refused, and its client may be about to repeat it.
+        // A call that has left the window may have been rejected, and its client may be about to retry it.
         let before = self.window.find_recent(previous, Envelope::FOLLOWS_MAX.into()).ok_or(RequestError::Busy)?;
         let seq = self.window.acked_below() + self.window.span() as u64;
         let predecessor = self.window.get_mut(before).filter(|it| it.successor.is_none()).ok_or(RequestError::Busy)?;
@@ -138,22 +136,22 @@ impl Pipeline {
         Ok(())
     }
 
-    /// The group's leader, as far as this member knows. Questions to the leader use this, because they need no local
-    /// replica. Commands use `role.leader` instead: only the local replica's apply can answer them.
+    /// The group's leader, as far as this member knows. Requests to the leader use this, because they need no local
+    /// replica. Commands use `role.leader` instead: only the local replica's apply can complete them.
     pub(super) fn leader(&self) -> Option<NodeId> {
         // The replica of a member that has left the group may never learn of later leaders.
         let trusts_replica = self.is_hosted || self.role.leads();
         if trusts_replica { self.role.leader.or(self.gossiped_leader) } else { self.gossiped_leader }
     }
 
-    /// Takes the leader from gossip. The questions that wait for a leader are sent again at once.
+    /// Sets the leader from gossip. The leader requests that wait for a leader are resent immediately.
     pub(super) fn set_gossiped_leader(&mut self, leader: Option<NodeId>) {
         self.gossiped_leader = leader;
         self.reads.on_new_leader();
     }
 
-    /// Begins or ceases to serve a data group. The lane outlives the replica: a later one uses the same session, so the
-    /// sequence numbers must go on.
+    /// Starts or stops serving a data group. The pipeline outlives the replica: a later one uses the same session, so
+    /// the sequence numbers must continue.
     pub(super) fn set_hosted(&mut self, turn: &mut Turn<'_>, is_hosted: bool) {
         if self.is_hosted != is_hosted {
             self.is_hosted = is_hosted;
@@ -165,7 +163,8 @@ impl Pipeline {
             // A command that was sent may be in the log. Only the others get a definite error.
             self.fail_matching(turn, |pending| pending.tries > 0, &RequestError::Unknown);
             self.fail_matching(turn, |_| true, &error);
-            // A question is answered by the leader and not from the local state, so it can go on without a replica.
+            // A leader request is served by the leader and not from the local state, so it can continue without a
+            // replica.
             let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::LeaderRequest(_)));
             self.reject_reads(turn, local, &error);
         }
@@ -175,7 +174,7 @@ impl Pipeline {
         self.internal_commands.contains(&kind)
     }
 
-    /// The number of commands and reads without an answer.
+    /// The number of commands and reads without a response.
     pub(super) fn waiting(&self) -> usize {
         self.window.len() + self.deferred.len() + self.reads.len()
     }
@@ -184,7 +183,7 @@ impl Pipeline {
         self.waiting() > 0 || self.needs_session()
     }
 
-    /// Whether something can be sent at once.
+    /// Whether something can be sent immediately.
     pub(super) fn wants_turn(&self) -> bool {
         let can_send = self.session.is_some() && self.role.leader.is_some();
         (can_send && (self.resend_all || !self.unsent.is_empty())) || self.reads.wants_turn()
@@ -201,7 +200,7 @@ impl Pipeline {
         self.reads.end_turn(turn, RoleState { leader: self.leader(), ..self.role });
     }
 
-    /// Gives up what has expired, and repeats what may be lost.
+    /// Fails expired calls, and retransmits what may be lost.
     pub(super) fn tick(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
         self.expire(turn, now);
@@ -232,14 +231,14 @@ impl Pipeline {
         }
     }
 
-    /// Gives up everything whose deadline is not after `until`.
+    /// Fails everything whose deadline is not after `until`.
     pub(super) fn expire(&mut self, turn: &mut Turn<'_>, until: Nanos) {
         self.expire_commands(turn, until);
         let expired = self.reads.remove(|read| read.deadline <= until);
         self.reject_reads(turn, expired, &RequestError::TimedOut);
     }
 
-    /// Gives up everything that waits for this member to apply an entry. Only the requests to the leader go on.
+    /// Fails everything that waits for this member to apply an entry. Only the requests to the leader continue.
     pub(super) fn expire_local(&mut self, turn: &mut Turn<'_>) {
         self.expire_commands(turn, Nanos::MAX);
         let local = self.reads.remove(|read| !matches!(read.kind, ReadKind::LeaderRequest(_)));
@@ -253,7 +252,7 @@ impl Pipeline {
         self.abandon_deferred(turn, |call| call.deadline <= until, Some(&RequestError::TimedOut));
     }
 
-    /// Drops the calls whose clients have gone, without a reply.
+    /// Drops the calls whose clients have disconnected, without a reply.
     pub(super) fn cancel(&mut self, turn: &mut Turn<'_>, tickets: &BTreeSet<Ticket>) {
         let is_cancelled = |p: &Pending| matches!(p.waiter, Waiter::Call(id) if tickets.contains(&Ticket::Call(id)));
         let mut successors = Vec::new();
@@ -268,7 +267,7 @@ impl Pipeline {
         self.reads.remove(|read| tickets.contains(&read.ticket));
     }
 
-    /// Answers everything, because the member has left its cluster. `Ended` leaves the outcome open, and is for the
+    /// Fails all calls, because the member has left its cluster. `Ended` leaves the outcome open, and is for the
     /// commands that were sent. `Stopped` says that the call had no effect.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
         self.abandon_deferred(turn, |_| true, Some(&RequestError::Ended));
@@ -289,7 +288,7 @@ impl Pipeline {
         }
     }
 
-    /// Moves an applied command out of the window, to wait for its answer. If no client waits, the store is told so.
+    /// Moves an applied command out of the window, to wait for its response. If no client waits, the store is notified.
     pub(super) fn on_deferred(&mut self, turn: &mut Turn<'_>, id: CommandId) {
         if self.is_own(id)
             && let Some(call) = self.take_applied(id.seq)
@@ -302,8 +301,8 @@ impl Pipeline {
         }
     }
 
-    /// Like [`Self::on_deferred`], for a command whose answer needs long local work. Like a read that has begun, it has
-    /// no deadline from now on.
+    /// Like [`Self::on_deferred`], for a command whose response needs long local work. Like a read that has begun, it
+    /// has no deadline from now on.
     pub(super) fn on_reading(&mut self, turn: &mut Turn<'_>, id: CommandId) {
         self.on_deferred(turn, id);
         if self.is_own(id)
@@ -317,7 +316,7 @@ impl Pipeline {
     /// the request to open one.
     pub(super) fn on_rejected(&mut self, turn: &mut Turn<'_>, id: CommandId, why: Rejection) {
         if id.session == 0 {
-            // Ask again after a tick. The member that refused may remain the known leader for a while, so an immediate
+            // Retry after a tick. The member that rejected may remain the known leader for a while, so an immediate
             // retry would spin.
             self.open_at = turn.now.after(TICK);
         }
@@ -326,7 +325,7 @@ impl Pipeline {
         }
         let Some(pending) = self.window.get_mut(id.seq) else { return };
         // If the only copy was rejected, the command is in no log, so its client can get a definite `Busy` (rule 2). In
-        // any other case the next tick sends it again.
+        // any other case the next tick resends it.
         if why == Rejection::Busy && pending.tries == 1 && matches!(pending.waiter, Waiter::Call(_)) {
             self.fail(turn, id.seq, &RequestError::Busy);
         } else {
@@ -334,7 +333,7 @@ impl Pipeline {
         }
     }
 
-    /// Handles a copy that came before its predecessor. That one was probably lost, so the next tick sends both again.
+    /// Handles a copy that came before its predecessor. That one was probably lost, so the next tick resends both.
     pub(super) fn on_early(&mut self, id: CommandId) {
         if !self.is_own(id) {
             return;
@@ -349,8 +348,8 @@ impl Pipeline {
     /// Queues the commands whose clients the API has found still waiting.
     pub(super) fn on_resend(&mut self, resend: &Resend) {
         for (_, seq) in &resend.calls {
-            // Only a command that is still held back is released. Each tick asks the API again, so a second answer can
-            // arrive after the copy has left. It must not release another copy.
+            // Only a command that is still held back is released. Each tick queries the API again, so a second response
+            // can arrive after the copy was sent. It must not release another copy.
             if let Some(pending) = self.window.get_mut(*seq).filter(|pending| pending.needs_retry) {
                 pending.confirmed_in = Some(resend.epoch);
                 pending.needs_retry = false;
@@ -359,7 +358,7 @@ impl Pipeline {
         }
     }
 
-    /// Follows a change of the leader: what this member decided in an earlier term is void, and the rest is sent again.
+    /// Handles a change of the leader: what this member decided in an earlier term is invalid, and the rest is resent.
     pub(super) fn on_role(&mut self, turn: &mut Turn<'_>, role: RoleState) {
         let before = std::mem::replace(&mut self.role, role);
         let is_unchanged = before.role == role.role && before.leader == role.leader && before.epoch == role.epoch;
@@ -379,11 +378,11 @@ impl Pipeline {
         }
     }
 
-    /// Follows the opening of this member's session, or its end (`None`). The window is sent again in the new session.
+    /// Handles the opening of this member's session, or its end (`None`). The window is resent in the new session.
     pub(super) fn on_session(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>) {
         if self.session != session {
-            // The commands in `deferred` took effect in the old session, and their answers are lost. Those in the
-            // window did not, or the local apply would have answered them. So they are safe to send again.
+            // The commands in `deferred` took effect in the old session, and their responses are lost. Those in the
+            // window did not, or the local apply would have completed them. So they are safe to resend.
             self.abandon_deferred(turn, |_| true, Some(&RequestError::Unknown));
             self.session = session;
             self.resend_all = true;
@@ -391,10 +390,10 @@ impl Pipeline {
         }
     }
 
-    /// Gives up the commands that an installed snapshot may include, because their results are lost.
+    /// Abandons the commands that an installed snapshot may include, because their results are lost.
     pub(super) fn on_installed(&mut self, turn: &mut Turn<'_>, session: Option<SessionId>, mut sessions: SessionTable) {
         self.abandon_deferred(turn, |_| true, Some(&RequestError::Unknown));
-        // A command that was sent may wait on only if the snapshot has the same session, and has not applied the
+        // A command that was sent may keep waiting only if the snapshot has the same session, and has not applied the
         // command.
         let same_session = session.filter(|_| self.session == session);
         for seq in self.window.find(|pending| pending.tries > 0) {
@@ -413,7 +412,7 @@ impl Pipeline {
         self.session == Some(SessionId(id.session))
     }
 
-    /// Group 0's session is opened at startup. The others are opened on first use, so that idle groups stay asleep.
+    /// Group 0's session is opened at startup. The others are opened on first use, so that idle groups stay quiescent.
     fn needs_session(&self) -> bool {
         self.session.is_none() && self.role.leader.is_some() && (self.group == FIRST_GROUP || self.window.len() > 0)
     }
@@ -446,7 +445,7 @@ impl Pipeline {
         self.window.get_mut(seq)?.successor
     }
 
-    /// Stops waiting for the selected deferred answers, and gives their clients the refusal, if there is one.
+    /// Stops waiting for the selected deferred responses, and fails their calls with the error, if there is one.
     fn abandon_deferred(
         &mut self,
         turn: &mut Turn<'_>,
@@ -461,8 +460,8 @@ impl Pipeline {
         }
     }
 
-    /// Gives up a command and its successors. A definite refusal is true for those too: all their copies name a
-    /// command that is in no log.
+    /// Fails a command and its successors. A definite failure is true for those too: all their copies name a command
+    /// that is in no log.
     fn fail(&mut self, turn: &mut Turn<'_>, first: u64, error: &RequestError) {
         let mut next = Some(first);
         while let Some(seq) = next {
@@ -474,7 +473,7 @@ impl Pipeline {
         }
     }
 
-    /// Removes the selected commands from the window, and gives their clients the refusal.
+    /// Removes the selected commands from the window, and fails their calls with this error.
     fn fail_matching(&mut self, turn: &mut Turn<'_>, which: impl Fn(&Pending) -> bool, error: &RequestError) {
         for seq in self.window.find(which) {
             self.fail(turn, seq, error);
@@ -511,14 +510,14 @@ impl Pipeline {
         let acked_below = self.window.acked_below();
         let mut commands = Vec::with_capacity(self.unsent.len());
         let mut to_confirm = Resend { group, epoch: self.role.epoch, calls: Vec::new() };
-        // A tick and the API's answer can name the same command.
+        // A tick and the API's response can name the same command.
         self.unsent.sort_unstable();
         self.unsent.dedup();
         for seq in self.unsent.drain(..) {
             let Some(pending) = self.window.get_mut(seq) else { continue };
             if let Waiter::Call(id) = pending.waiter {
-                // The call itself, or an answer of the API, has confirmed that the client waits. A confirmation is good
-                // for one copy, so it is taken.
+                // The call itself, or a response of the API, has confirmed that the client waits. A confirmation is
+                // valid for one copy, so it is consumed.
                 let confirmed_in = pending.confirmed_in.take();
                 // Without a valid confirmation, the command is held back and the API is asked. `needs_retry` makes each
                 // tick return here until `on_resend` clears it.
@@ -570,8 +569,8 @@ impl Pipeline {
     }
 }
 
-/// When an unanswered command may be lost. Later ones can also overtake a command while the leader prepares it, so a
-/// large one gets more time.
+/// When a pending command may be lost. Later ones can also overtake a command while the leader prepares it, so a large
+/// one gets more time.
 fn overdue_at(pending: &Pending) -> Nanos {
     let first = RESEND_FIRST.0 * (1 + pending.command.bytes() / RESEND_STEP_BYTES) as u64;
     // The wait doubles with each further copy, up to eight times the first.

@@ -1,16 +1,17 @@
-//! Decides when the member table is complete enough for this member to take clients. `MemberClient::not_ready` asks.
+//! Decides when the member table is complete enough for this member to accept clients, for `MemberClient::not_ready`.
 //!
-//! After each start, a member *announces* its addresses by writing them into the member table (`housekeeping.rs`). Clients
-//! learn the whole cluster from one member's table, so a member waits for three things:
+//! After each start, a member announces its addresses by writing them into the member table (`housekeeping.rs`).
+//! Clients learn the whole cluster from one member's table, so a member waits for three things:
 //!
 //! 1. the first member table;
 //! 2. its own announcement;
-//! 3. if it is a founder, the first announcement of each other founder. This wait is bounded, because a founder that
-//!    is dead or cut off from the leader must not keep the others from serving.
+//! 3. if it is an initial member, the first announcement of each other initial member. This wait is bounded, because an
+//!    initial member that is dead or cut off from the leader must not keep the others from serving.
 //!
-//! If writes need a recent archive, it also waits a moment until it knows the archive's age. It would refuse them before.
+//! If writes need a recent archive, it also waits a moment until it knows the archive's age. It would reject them
+//! before.
 //!
-//! The answer never returns to "no": a founder that starts late does not take the others out of service.
+//! The result never reverts: an initial member that starts late does not take the others out of service.
 
 use triune_transport::Nanos;
 
@@ -32,11 +33,10 @@ impl Frontend {
         self.was_ready
     }
 
-    /// Whether this member, which has run for `running_for`, still waits for the announcement of `record`. A *founder*
-    /// is a member that the cluster was formed with.
+    /// Whether this member, which has run for `running_for`, still waits for the announcement of `record`.
     fn awaits_initial_member(&self, record: &MemberRecord, running_for: Nanos) -> bool {
         let has_announced = record.addrs.is_some();
-        // A member that joined later knows no founders.
+        // A member that joined later knows no initial members.
         let is_initial_member =
             self.config.form.members.iter().any(|initial_member| initial_member.disk == record.disk);
         let wait_max = if self.is_reachable(record.node()) { CONNECTED_WAIT_MAX } else { UNCONNECTED_WAIT_MAX };
@@ -46,7 +46,8 @@ impl Frontend {
 
 /// After this time a member serves reads, even if the bucket is down.
 const ARCHIVE_WAIT_MAX: Nanos = Nanos::from_secs(10);
-/// The wait for a founder without a link. All founders ran at the formation, but one may still be opening its files.
+/// The wait for an initial member without a link. All initial members ran at bootstrap, but one may still be opening
+/// its files.
 const UNCONNECTED_WAIT_MAX: Nanos = Nanos::from_secs(5);
-/// The wait for a founder that is connected to this member, and perhaps not to the leader.
+/// The wait for an initial member that is connected to this member, and perhaps not to the leader.
 const CONNECTED_WAIT_MAX: Nanos = Nanos::from_secs(30);

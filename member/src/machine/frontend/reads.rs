@@ -1,16 +1,12 @@
-//! A lane's linearizable reads and its requests to the leader, until the state machine or a peer answers them.
+//! A pipeline's linearizable reads and its requests to the leader, until the state machine or a peer answers them.
 //!
 //! ```text
-//! read, or question at the leader ─▶ batch ─ one read index for the turn ─▶ confirming ─▶ state machine
+//! read, or local leader request ───▶ batch ─ one read index for the turn ─▶ confirming ─▶ state machine
 //!                                      ▲────────── next tick ── failed ◀────────┘
-//! question at a follower ─▶ remote ─ frame, repeated ─▶ the leader's batch
+//! leader request at a follower ─▶ remote ─ frame, retried ─▶ the leader's batch
 //! ```
-//! A *read index* is the leader's commit index, confirmed by a quorum after the read arrived. A state that has applied
-//! it includes every write that was acknowledged before. The reads of one turn share one such request.
-//!
-//! A *lane* is this member's client state for one group, and calls this file. A *question* is a store's request that
-//! only the leader can answer, such as the renewal of a lease. A *turn* is one run over all waiting inputs, and the
-//! *tick* is the lane's retry timer. A *ticket* names who gets the answer.
+//! A read index is the leader's commit index, confirmed by a quorum after the read arrived. A state that has applied it
+//! includes every write that was acknowledged before. The reads of one turn share one such request.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +22,7 @@ use crate::machine::forward::Forward;
 use crate::machine::queues::{Read, ReadKind, RoleState, ToGroup, ToReplica, Turn};
 use crate::rng::mix;
 
-/// The reads of one lane. Each is in exactly one of `batch`, `confirming`, `failed` and `remote`.
+/// The reads of one pipeline. Each is in exactly one of `batch`, `confirming`, `failed` and `remote`.
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     group: GroupId,
@@ -41,16 +37,16 @@ pub(super) struct Reads {
     /// The ID of the last request for a read index.
     last_read: u64,
     /// The requests for a leader on another member, by request number, each with the time at which it is sent next.
-    /// Zero means at once.
+    /// Zero means immediately.
     remote: BTreeMap<u64, (Read, Nanos)>,
-    /// The request number of the last question in `remote`.
+    /// The request number of the last leader request in `remote`.
     last_request: u64,
 }
 
 impl Reads {
     pub(super) fn new(group: GroupId, boot: u64) -> Self {
-        // A late response to a question from before a restart must not match a new question. So the numbers start at a
-        // random value, which is halved to leave room for counting.
+        // A late response to a leader request from before a restart must not match a new leader request. So the numbers
+        // start at a random value, which is halved to prevent overflow.
         Self { group, last_request: mix(boot) >> 1, ..Self::default() }
     }
 
@@ -66,13 +62,13 @@ impl Reads {
         self.batch.push(read);
     }
 
-    /// Queues a request for the leader. If that turns out to be this member, it is asked at the next tick.
+    /// Queues a request for the leader. If that turns out to be this member, it is served at the next tick.
     pub(super) fn push_remote(&mut self, read: Read) {
         self.last_request += 1;
         self.remote.insert(self.last_request, (read, Nanos::ZERO));
     }
 
-    /// Asks for the read index of this turn's batch, and sends the questions that are due.
+    /// Requests the read index of this turn's batch, and sends the leader requests that are due.
     pub(super) fn end_turn(&mut self, turn: &mut Turn<'_>, role: RoleState) {
         if !self.batch.is_empty() {
             for read in &mut self.batch {
@@ -86,7 +82,7 @@ impl Reads {
 
         let Some(leader) = role.leader else { return };
         if role.leads() {
-            // This member has become the leader, so it answers these questions itself.
+            // This member has become the leader, so it serves these leader requests itself.
             while let Some((_, (read, _))) = self.remote.pop_first() {
                 self.failed.push(read);
             }
@@ -117,7 +113,7 @@ impl Reads {
         }
     }
 
-    /// Passes the leader's response to the client. Without a `response`, the question is repeated.
+    /// Passes the leader's response to the client. Without a `response`, the leader request is retried.
     pub(super) fn on_response(
         &mut self,
         turn: &mut Turn<'_>,
@@ -127,8 +123,8 @@ impl Reads {
         response: Option<Bytes>,
     ) {
         let Some(response) = response else {
-            // The receiver could not answer, usually because it no longer leads. Ask again after a tick: this member
-            // may not learn of the new leader for a while, so an immediate retry would spin.
+            // The receiver could not respond, usually because it no longer leads. Retry after a tick: this member may
+            // not learn of the new leader for a while, so an immediate retry would spin.
             if let Some((_, send_at)) = self.remote.get_mut(&req) {
                 *send_at = turn.now.after(TICK);
             }

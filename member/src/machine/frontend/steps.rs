@@ -1,13 +1,12 @@
 //! The leader of group 0 changes its configuration, one step at a time, until it matches the member table.
 //!
-//! The *member table* in group 0 says which members should vote. Operators change only that table, and the consensus
-//! configurations follow it. A member votes under the ID of its *disk*. The *frontend* is the part of a member that submits
-//! commands, and its *tick* is a timer that runs while work remains.
+//! The member table specifies which members should vote. Operators change only that table, and the consensus
+//! configurations follow it.
 //!
 //! `system/reconcile.rs` computes the steps, and the frontend's tick calls [`Frontend::reconcile`] to request one.
 //!
-//! 1. A disk that leaves group 0 is told to stop. So that step waits until no row of the
-//!    [placement table](crate::placement) names the disk: every other group has then confirmed that it does without.
+//! 1. A disk that leaves group 0 is told to stop. So that step waits until no row of the [placement
+//!    table](crate::placement) names the disk: every other group has then confirmed that it no longer needs it.
 //! 2. A promotion, demotion or removal that needs unreachable members is withdrawn, so that its client gets an error.
 
 use std::collections::BTreeMap;
@@ -26,16 +25,16 @@ use crate::system::{Intent, MemberRecord, Op};
 /// The progress of the configuration changes that the leader of group 0 requests.
 #[derive(Debug, Default)]
 pub(super) struct Steps {
-    /// Whether group 0's configuration differs from what the member table asks for.
+    /// Whether group 0's configuration differs from what the member table specifies.
     pub(super) is_any_missing: bool,
-    /// Selects the step to request next. It advances with each refusal.
+    /// Selects the step to request next. It advances with each rejection.
     next: usize,
-    /// When a step that a client waits for was first refused, by member ID and kind of change.
+    /// When a step that a client waits for was first rejected, by member ID and kind of change.
     rejected_since: BTreeMap<(u64, Intent), Nanos>,
 }
 
 impl Steps {
-    /// Notes that the replica has refused a step that was requested at `at`.
+    /// Records that the replica has rejected a step that was requested at `at`.
     pub(super) fn on_rejected(&mut self, intent: Option<(u64, Intent)>, error: &AdminError, at: Nanos) {
         self.next = self.next.wrapping_add(1);
         if let (Some(intent), AdminError::LearnerLags | AdminError::NoQuorum) = (intent, error) {
@@ -55,8 +54,8 @@ impl Frontend {
         self.steps.rejected_since.clear();
     }
 
-    /// Moves the configuration a step towards what the member table asks for. Retried at every tick; the replica
-    /// refuses what cannot be done yet.
+    /// Moves the configuration a step towards what the member table specifies. Retried at every tick; the replica
+    /// rejects what cannot be done yet.
     pub(super) fn reconcile(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
         if !self.state.established || !self.first().role.leads() {
@@ -69,8 +68,8 @@ impl Frontend {
 
         let (waiting, mut steps): (Vec<_>, Vec<_>) =
             self.missing_steps().into_iter().partition(|step| self.waits_for_groups(step));
-        // With data groups, a removal waits until they have moved off the member. That may take hours, and goes on after
-        // its call has timed out. So a waiting step is never withdrawn there.
+        // With data groups, a removal waits until they have moved off the member. That may take hours, and continues
+        // after its call has timed out. So a waiting step is never withdrawn there.
         self.withdraw_rejected(now, &steps, if self.state.placement.has_data_groups() { &[] } else { &waiting });
         // A request that is being withdrawn must not take effect afterwards.
         if self.first().is_pending(InternalCommand::Withdraw) {
@@ -79,7 +78,7 @@ impl Frontend {
         if steps.is_empty() {
             return;
         }
-        // Rotate through the steps, so that a refused one does not block the others.
+        // Rotate through the steps, so that a rejected one does not block the others.
         let ConfigStep { change, context, intent } = steps.swap_remove(self.steps.next % steps.len());
         let op = AdminOp::Change { change, context: context.encode_to_vec().into() };
         self.request_admin(turn, AdminWait::Reconcile { intent, at: now }, op);
@@ -100,7 +99,8 @@ impl Frontend {
     /// Withdraws a client's request that has been impossible for too long. `ready` steps go to the replica of group 0;
     /// `waiting` steps are not yet done in the other groups.
     fn withdraw_rejected(&mut self, now: Nanos, ready: &[ConfigStep], waiting: &[ConfigStep]) {
-        // The leaders of the other groups do not report their refusals, so they are inferred from this member's links.
+        // The leaders of the other groups do not report their rejections, so they are inferred from this member's
+        // links.
         let blocked: Vec<_> =
             waiting.iter().filter(|step| self.lacks_members(step)).filter_map(|step| step.intent).collect();
         let rejected_since = &mut self.steps.rejected_since;
@@ -172,7 +172,7 @@ mod tests {
         frontend
     }
 
-    /// One tick, in which group 0 refuses any change. Returns the disk that the leader tried to remove.
+    /// One tick, in which group 0 rejects any change. Returns the disk that the leader tried to remove.
     fn tick(frontend: &mut Frontend) -> Option<u64> {
         let turn = &mut Turn { now: Nanos::ZERO, queues: &mut Queues::default(), out: &mut Vec::new() };
         frontend.reconcile(turn);

@@ -1,7 +1,7 @@
-//! The unanswered commands of a lane, indexed by sequence number.
+//! The pending commands of a pipeline, indexed by sequence number.
 //!
-//! A *lane* is this member's client state for one group. It adds each command here, sends *copies* of it to the leader,
-//! and removes it when it is answered or given up. The group's *session table* discards duplicates by these numbers.
+//! The pipeline adds each command here, and removes it when it completes or is abandoned. The group's session table
+//! discards duplicates by these numbers.
 //!
 //! ```text
 //!  acked below = base                     next
@@ -21,7 +21,7 @@ use crate::ids::RequestId;
 use crate::store::{Op, Ops};
 use crate::users::Principal;
 
-/// A command without an answer.
+/// A command without a response.
 #[derive(Debug)]
 pub(super) struct Pending {
     /// Who gets the result.
@@ -38,13 +38,13 @@ pub(super) struct Pending {
     pub(super) first_sent: Option<(Epoch, Nanos)>,
     /// The number of copies sent.
     pub(super) tries: u32,
-    /// The next tick must try again. Either the leader has rejected the last copy, or the lane holds the command back
-    /// until the API (the front end that made the call) confirms that its client still waits.
+    /// The next tick must retry. Either the leader has rejected the last copy, or the pipeline holds the command back
+    /// until the API confirms that its client still waits.
     pub(super) needs_retry: bool,
     /// The epoch in which the client was confirmed to wait. One copy may go to the leader of that epoch. With `None`,
-    /// the API must be asked first: a client that has timed out goes on, and a late copy could undo its next write.
+    /// the API must confirm it first: a client that has timed out continues, and a late copy could undo its next write.
     pub(super) confirmed_in: Option<Epoch>,
-    /// Set for a command that this member has decided as the leader. It is given up when that epoch ends.
+    /// Set for a command that this member has decided as the leader. It is abandoned when that epoch ends.
     pub(super) decided_in: Option<Epoch>,
     /// The sequence number of the command that names this one as its predecessor.
     pub(super) successor: Option<u64>,
@@ -72,12 +72,12 @@ impl Pending {
         }
     }
 
-    /// Makes a command of the member's own, which no client waits for and which needs no permissions.
+    /// Creates a command of the member's own, which no client waits for and which needs no permissions.
     pub(super) fn internal(op: Op, deadline: Nanos) -> Self {
         Self::of(Waiter::Nobody, Ops::One(op), None, deadline)
     }
 
-    /// Makes a command from the operations of stores. `principal` is the user whose rights they need, if any.
+    /// Creates a command from the operations of stores. `principal` is the user whose permissions they need, if any.
     pub(super) fn of(waiter: Waiter, ops: Ops, principal: Option<&Principal>, deadline: Nanos) -> Self {
         let needs_prepare = ops.as_slice().iter().any(Op::needs_prepare);
         let store = ops.as_slice().first().map_or(0, Op::store);
@@ -115,25 +115,25 @@ pub(super) enum InternalCommand {
     Settle,
     /// Begin the moves of groups to other members, as the planner has chosen them.
     Move,
-    /// Promote or demote a member of group 0, so that the cluster survives more.
+    /// Promote or demote a member of group 0, to improve fault tolerance.
     Vote,
 }
 
 impl InternalCommand {
-    /// Whether only the leader decides this. The command is then void in any later term.
+    /// Whether only the leader decides this. The command is then invalid in any later term.
     pub(super) const fn is_for_leader(self) -> bool {
         !matches!(self, Self::Announce | Self::Alarm)
     }
 }
 
-/// The unanswered commands of one lane.
+/// The pending commands of one pipeline.
 #[derive(Debug)]
 pub(super) struct Window {
     /// The sequence number of the first slot.
     base: u64,
-    /// One slot for each sequence number from `base` on. The first is never blank.
+    /// One slot for each sequence number from `base` on. The first is never empty.
     slots: VecDeque<Option<Pending>>,
-    /// The number of slots that are not blank.
+    /// The number of slots that are not empty.
     live: usize,
     /// The size of the waiting commands, by the ID of their store. The member limits the share of each store.
     bytes_by_store: BTreeMap<u32, usize>,

@@ -1,8 +1,8 @@
 //! The cluster's two clocks, as this member knows them. Leaders stamp every command with both.
 //!
-//! **Log time** measures elapsed time. It runs with the monotonic clock, and no step of the time of day moves it. All
-//! members and groups share it, so a deadline means the same everywhere. **The time of day** is the one that a majority
-//! of the voters has. It can step in either direction.
+//! **Log time** measures elapsed time. It runs with the monotonic clock, and no step of the wall-clock time moves it.
+//! All members and groups share it, so a deadline means the same everywhere. **Wall-clock time** is the time on which a
+//! majority of the voters agrees. It can step in either direction.
 //!
 //! ```text
 //! unset ─┬─ a report from a member whose clocks run ──────────────────────────▶ running
@@ -11,8 +11,8 @@
 //! Each status that a member sends to a peer has a [`Report`].
 //!
 //! 1. Log time never goes back. A member adopts any later one that it sees, so a delayed report does no harm.
-//! 2. Only the second way to start derives log time from the time of day. That is how downtime counts.
-//! 3. The time of day moves only as far as a majority agrees: see `WallRange`.
+//! 2. Only the second way to start derives log time from the wall-clock time. That is how downtime counts.
+//! 3. The wall-clock time moves only as far as a majority agrees: see `WallRange`.
 //!
 //! A read-only member shows one fixed time instead. Its clocks still run underneath, for the reports.
 //!
@@ -24,7 +24,7 @@ use triune_transport::{Nanos, NodeId};
 
 use crate::time::{ClusterClock, Report, Time};
 
-/// The two clocks, and the reports that they are set by. A clock is kept as its *origin*: what it showed, in ms, when
+/// The two clocks, and the reports that they are set by. A clock is kept as its origin: what it showed, in ms, when
 /// this member's monotonic clock showed 0. So it runs without being updated.
 #[derive(Debug)]
 pub(crate) struct Clocks {
@@ -49,9 +49,9 @@ struct Origins {
     day: i64,
 }
 
-/// The times of day that a majority supports, as origins. A majority of the voters is at or after `earliest`, and a
-/// majority at or before `latest`. If all of three or five have reported, both are the median. If two of three disagree,
-/// the range reaches from one to the other.
+/// The wall-clock times that a majority supports, as origins. A majority of the voters is at or after `earliest`, and a
+/// majority at or before `latest`. If all of three or five have reported, both are the median. If two of three
+/// disagree, the range reaches from one to the other.
 struct WallRange {
     earliest: i64,
     latest: i64,
@@ -75,7 +75,7 @@ impl Clocks {
         Some(ClusterClock { origin_ms: origin(log_ms, Nanos::ZERO), wall_offset_ms, is_stopped: true })
     }
 
-    /// How far this member's system clock is ahead of the cluster's time of day.
+    /// How far this member's system clock is ahead of the cluster's wall-clock time.
     pub(super) fn skew_ms(&self) -> i64 {
         self.running.map_or(0, |origins| self.own_wall() - origins.day)
     }
@@ -90,7 +90,7 @@ impl Clocks {
         self.walls.insert(self.node, origin(wall_ms, at));
     }
 
-    /// Takes a peer's report. It starts the clocks here if they are unset and the peer's run.
+    /// Handles a peer's report. It starts the clocks here if they are unset and the peer's run.
     pub(super) fn on_report(&mut self, now: Nanos, from: NodeId, report: Report) {
         if let Some(time) = report.time {
             let log = origin(time.log_ms, now) - ROUNDING_MS;
@@ -136,12 +136,12 @@ impl Clocks {
         }
     }
 
-    /// Starts after the whole cluster was down. The time of day is the only witness of how long that took.
+    /// Starts after the whole cluster was down. The wall-clock time is the only evidence of how long that took.
     fn start(&self, now: Nanos) -> Option<Origins> {
         let end = self.log_end?;
         let range = self.wall_range()?;
         // If the voters disagree, take the earliest clock: it is better that keys expire late than early. But ignore a
-        // clock that is behind the log's last time of day, because it must be wrong.
+        // clock that is behind the log's last wall-clock time, because it must be wrong.
         let logged = origin(end.wall_time_ms(), now);
         let plausible = self.votes().filter(|wall| *wall >= logged - SKEW_MS_MAX).min();
         let day = range.choose(plausible.unwrap_or(logged), self.own_wall());
@@ -207,7 +207,7 @@ mod tests {
         clocks.get().map(|clock| clock.at(now)).map(|time| (time.log_ms, time.wall_time_ms()))
     }
 
-    /// Starts member 1 of three after all were down. It hears as many peers as there are further `walls`.
+    /// Starts member 1 of three after all were down. It has reports from as many peers as there are further `walls`.
     fn start(end: Time, walls: &[u64]) -> (Clocks, Option<(u64, u64)>) {
         let mut clocks = Clocks::new(NodeId(1), Nanos::ZERO, walls[0], end.log_ms);
         clocks.on_log_end(end);

@@ -1,17 +1,17 @@
 //! Takes a [cut](crate::cut): finds an instant at which no log grows, and the end of each log at that instant.
 //!
-//! The leader of group 0 is the *coordinator*. The other leaders *hold* their new commands back for one round trip.
+//! The leader of group 0 is the coordinator. The other leaders hold their new commands back for one round trip.
 //!
 //! ```text
-//! coordinator ─ Hold ─▶ leader: notes the ends of its logs, and proposes nothing
+//! coordinator ─ Hold ─▶ leader: records the ends of its logs, and proposes nothing
 //!             ◀─ Held ─
-//! every group has an end: this is the instant. The coordinator notes its own ends, and so never holds
-//!             ─ Confirm ─▶ leader: goes on; confirms its leadership as for a read, and applies up to each end
+//! every group has an end: this is the instant. The coordinator records its own ends, and so never holds
+//!             ─ Confirm ─▶ leader: resumes; confirms its leadership as for a read, and applies up to each end
 //!             ◀─ Confirmed ─ with the digests
 //! ```
 //! 1. An end counts only if it is still the end when `Confirm` arrives. So it was the end at the instant.
 //! 2. A quorum confirms each leader after the instant. So no other leader had acknowledged a write before it.
-//! 3. A hold ends by itself. A coordinator that dies, or a lost frame, costs clients at most that time.
+//! 3. A hold times out. A coordinator that dies, or a lost frame, costs clients at most that time.
 //!
 //! A cut by log time would need no hold. But members agree on the time only within a message delay, so a client's
 //! second write could fall before the cut, and its first, in another group, after it.
@@ -34,9 +34,10 @@ use crate::placement::Placement;
 pub(super) struct Cuts {
     /// The cut that this member coordinates.
     attempt: Option<Attempt>,
-    /// The ID of the last attempt, and when it began. An answer that comes too late still shows how long a hold must be.
+    /// The ID of the last attempt, and when it began. A response that comes too late still shows how long a hold must
+    /// be.
     last_attempt: (u64, Nanos),
-    /// How long the slowest answer to the last attempt has taken.
+    /// How long the slowest response to the last attempt has taken.
     slowest_answer: Nanos,
     hold: Option<Hold>,
     confirmation: Option<Confirmation>,
@@ -108,7 +109,7 @@ impl Cuts {
     }
 
     /// How long the leaders may hold. Distant members need more than the usual time. One that needs more than the
-    /// maximum is sick, and the others' clients should not wait for it.
+    /// maximum is degraded, and the others' clients should not wait for it.
     fn hold_time(&self) -> Nanos {
         let needed = self.slowest_answer.after(self.slowest_answer);
         if needed <= HOLD_MAX { needed.max(HOLD_USUAL) } else { HOLD_USUAL }
@@ -137,7 +138,7 @@ impl Replicator {
         self.cut_if_all_hold(turn);
     }
 
-    /// Refuses an attempt that is bound to fail, because it would delay the clients of the other groups for nothing.
+    /// Rejects an attempt that is bound to fail, because it would delay the clients of the other groups for nothing.
     fn check_can_cut(&self) -> Result<(), RequestError> {
         if !self.leads(FIRST_GROUP) || self.clocks.get().is_none() {
             return Err(RequestError::NotLeader);
@@ -183,7 +184,7 @@ impl Replicator {
         attempt.ends.retain(|group, _| groups.binary_search(group).is_ok());
         let time = clock.at(turn.now);
 
-        // An idle cluster confirms nothing, which would wake its sleeping groups.
+        // An idle cluster confirms nothing, which would wake its quiescent groups.
         let is_unchanged = attempt.ends.iter().map(|(group, point)| (group, &point.index)).eq(&attempt.unless_at);
         if is_unchanged {
             return self.end_cut(turn, Ok(CutOutcome::Unchanged(time)));
@@ -197,7 +198,7 @@ impl Replicator {
         self.confirm(turn, id, self.node, own_ends);
     }
 
-    /// Takes all the points that one leader could confirm.
+    /// Handles all the points that one leader could confirm.
     fn on_confirmed(&mut self, turn: &mut Turn<'_>, from: NodeId, frame: CutFrame) {
         let Some(Attempt { ends, table, cut: Some(cut), .. }) =
             self.cuts.attempt.as_mut().filter(|attempt| attempt.id == frame.id)
@@ -206,7 +207,7 @@ impl Replicator {
         };
         for point in frame.points {
             let group = GroupId(point.group);
-            // Only a leader whose answer came before the instant is known to have held then.
+            // Only a leader whose response came before the instant is known to have held then.
             if ends.get(&group).is_some_and(|end| end.leader == from.0) {
                 let recovered_at = table.rows.get(&group).map_or(0, |row| row.recovered_at);
                 cut.points.insert(group, CutPoint { leader: from.0, recovered_at, ..point });
@@ -220,7 +221,7 @@ impl Replicator {
         }
     }
 
-    /// Takes the state of group 0 at the cut. It may have added or recovered a group since the attempt began.
+    /// Handles the state of group 0 at the cut. It may have added or recovered a group since the attempt began.
     fn on_first_state(&mut self, turn: &mut Turn<'_>, state: &StateAtCut) {
         let Some(Attempt { table, cut: Some(cut), .. }) = &mut self.cuts.attempt else { return };
         cut.version = state.version;
@@ -260,7 +261,7 @@ impl Replicator {
             CutStep::Hold => self.begin_hold(turn, from, &frame),
             CutStep::Held => self.on_held(turn, from, frame),
             CutStep::Confirm => {
-                // If the hold has run out, nothing is confirmed, and the coordinator learns that at once.
+                // If the hold has expired, nothing is confirmed, and the coordinator learns that immediately.
                 let ends = self.cuts.hold.as_mut().filter(|_| is_for_this_hold).map(|hold| hold.ends.split_off(0));
                 self.confirm(turn, frame.id, from, ends.unwrap_or_default());
                 self.end_hold(turn);
@@ -280,7 +281,7 @@ impl Replicator {
         }
     }
 
-    /// Takes the outcome of the read that confirms the leadership of a group.
+    /// Handles the outcome of the read that confirms the leadership of a group.
     pub(super) fn on_cut_read(&mut self, turn: &mut Turn<'_>, group: GroupId, read: ReadId, has_quorum: bool) {
         let Some(Confirmation { checks, .. }) = self.cuts.confirmation.as_mut().filter(|it| it.id == read.0) else {
             return;
@@ -292,7 +293,7 @@ impl Replicator {
         self.answer_if_confirmed(turn);
     }
 
-    /// Takes the state of a group at the end of its log, which the state machine has reached now.
+    /// Handles the state of a group at the end of its log, which the state machine has reached now.
     pub(super) fn on_state_at_cut(&mut self, turn: &mut Turn<'_>, group: GroupId, state: &StateAtCut) {
         let check = self.cuts.confirmation.as_mut().and_then(|confirmation| confirmation.checks.get_mut(&group));
         let Some(check) = check.filter(|check| check.point.index == state.index.0) else { return };

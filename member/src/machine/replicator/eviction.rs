@@ -1,25 +1,24 @@
-//! Replaces a leader whose links are too bad to serve, but good enough to prevent an election.
+//! Leader eviction: replaces a leader whose links are too bad to serve, but good enough to prevent an election.
 //!
-//! One heartbeat a second keeps the followers from voting, and a handover would have to cross the same bad links. So
-//! the others act by themselves, and need no message from the leader:
+//! One heartbeat a second keeps the followers from voting, and a leadership transfer would have to cross the same bad
+//! links. So the others act by themselves, and need no message from the leader:
 //!
 //! ```text
 //! a peer's link keeps failing ─▶ suspect it ─ a quorum of a group does ─▶ drop its frames ─▶ one witness campaigns
 //! ```
-//! `health.rs` finds the peer, and carries the *suspicion* to the other members in its reports.
+//! `health.rs` finds the peer, and carries the suspicion to the other members in its reports. The members that share a
+//! suspicion are its witnesses.
 //!
 //! 1. Dropping a frame is always safe. Each replica keeps its promise to the old leader, so leases hold.
-//! 2. Frames are dropped only while the witnesses are a quorum, so the group can go on without the suspect. One bad link
-//!    ousts nobody.
+//! 2. Frames are dropped only while the witnesses are a quorum, so the group can continue without the suspect. One bad
+//!    link evicts no leader.
 //! 3. They are dropped only until the group has another leader. The suspect then follows as well as it can.
 //! 4. A suspicion lasts a fixed time, which counts from its quorum if it has one. If the witnesses could not elect a
 //!    leader, the next one waits as long again. They may need the suspect, for example to repair a log.
 //! 5. A member suspects one peer at a time. Until that has a quorum, it yields to that of another peer that covers more
 //!    groups. Otherwise a peer that has just stopped, and leads nothing, would shield a bad leader.
 //! 6. The promises to the old leader take a whole election timeout, so no other step waits for a tick of `health`. A
-//!    witness joins a suspicion when it hears of it, and the candidate tries again at the rate of heartbeats.
-//!
-//! A member is named by its *disk* ID. In a data group, its replica has another ID.
+//!    witness joins a suspicion when it learns of it, and the candidate retries at the rate of heartbeats.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +29,7 @@ use super::Replicator;
 use super::handover::UNTRACKED;
 use crate::machine::queues::{RoleState, Turn};
 
-/// This member's claim that the links of a peer are unreliable.
+/// This member's assessment that the links of a peer are unreliable.
 #[derive(Debug)]
 pub(super) struct Suspicion {
     pub(super) peer: NodeId,
@@ -44,7 +43,7 @@ pub(super) struct Suspicion {
 }
 
 impl Suspicion {
-    /// Follows a change of the group's leader (rule 3).
+    /// Handles a change of the group's leader (rule 3).
     pub(super) fn on_leader(&mut self, group: GroupId, leader: Option<NodeId>) {
         if leader.is_some_and(|leader| leader != self.peer) {
             self.groups.remove(&group);
@@ -62,7 +61,7 @@ impl Suspicion {
 pub(super) struct LastVote(Option<Nanos>);
 
 impl LastVote {
-    /// Follows a change of the replica's role.
+    /// Handles a change of the replica's role.
     pub(super) fn on_role(&mut self, now: Nanos, before: RoleState, after: RoleState) {
         if after.role == Role::Follower && after.epoch > before.epoch {
             self.0 = Some(now);
@@ -113,7 +112,7 @@ impl Replicator {
         let defers = self.factory.config.priority < u8::MAX && now.since(suspicion.since) < self.health.unit;
         for group in groups {
             let Some(mut witnesses) = self.suspecting_quorum(group, suspect) else { continue };
-            // A sleeping replica would not notice that frames are missing.
+            // A quiescent replica would not notice that frames are missing.
             self.input_about(turn, group, suspect, |peer| Input::Wake(Wake::Silent(peer)));
             // The random timers can take another election timeout, and can split the vote. So all witnesses pick the
             // same candidate, which differs from group to group.
@@ -143,7 +142,7 @@ impl Replicator {
             }
             Some(old) if !old.yields_to(&new) => {}
             suspicion => {
-                tracing::debug!(%peer, "the link to this peer keeps failing; offering to replace it as a leader");
+                tracing::debug!(%peer, "the link to this peer keeps failing; proposing to evict it as a leader");
                 *suspicion = Some(new);
             }
         }
@@ -157,7 +156,7 @@ impl Replicator {
 
     /// The suspicion that would cover most groups. Among equals, it is that of the peer with the worst link.
     fn best_suspicion(&self, now: Nanos, voters: &BTreeSet<NodeId>) -> Option<Suspicion> {
-        // A member that has been removed falls silent too, but it will lead nothing.
+        // A member that has been removed stops responding too, but it will lead nothing.
         let is_voter = |peer: &NodeId| self.slots.keys().any(|group| self.hosts_of(*group).contains(peer));
         let peers = self.health.unreliable_peers(now, voters).into_iter().filter(is_voter);
         peers.map(|peer| self.suspicion_of(now, peer)).max_by_key(|suspicion| suspicion.groups.len())
@@ -182,7 +181,7 @@ impl Replicator {
 
 /// A suspicion lasts this many minimum election timeouts.
 const SUSPICION_UNITS: u64 = 4;
-/// A candidate that has got this member's vote has one part in this many of the minimum election timeout to win.
+/// A candidate that has received this member's vote has one part in this many of the minimum election timeout to win.
 const VOTE_GRACE_PARTS: u64 = 3;
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
-//! What the leader of group 0 measures about the other members, so that the *frontend* can choose the voters.
+//! What the leader of group 0 measures about the other members, so that the frontend can choose the voters.
 //!
-//! Every member has a replica of group 0, and that group never sleeps. So its leader hears from each running member at
-//! every heartbeat, and needs no message of its own for this. A process that hangs keeps its links, but falls silent.
-//! One whose disk hangs or is full still answers, but its vote commits nothing, so it counts as silent too.
+//! Every member has a replica of group 0, and that group never quiesces. So its leader hears from each running member
+//! at every heartbeat, and needs no message of its own for this. A process that hangs keeps its links, but stops
+//! responding. One whose disk hangs or is full still responds, but its vote commits nothing, so it counts as
+//! unresponsive too.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ use crate::machine::queues::{Follower, ToFrontend, Turn};
 pub(super) struct Followers {
     /// When each member's replicas last sent a frame. The first report of a leadership counts as one.
     last_contact: BTreeMap<NodeId, Nanos>,
-    /// Since when each member that drops behind because of its disk has done so.
+    /// Since when each member that falls behind because of its disk has done so.
     stuck_since: BTreeMap<NodeId, Nanos>,
     /// The time and the commit index of the last report. `None` while this member does not lead.
     reported: Option<(Nanos, Index)>,

@@ -1,11 +1,11 @@
-//! Decides whether this member follows the log of each group, and tells the stores and the ports.
+//! Decides whether this member follows the log of each group, and notifies the stores and the ports.
 //!
-//! A client that waits for a change cannot tell a quiet log from one that its member no longer applies. So every port
-//! ends its subscriptions, client-side caches, blocking calls, long polls and watches on this one signal.
+//! A client that waits for a change cannot distinguish an idle log from one that its member no longer applies. So every
+//! port terminates its subscriptions, client-side caches, blocking calls, long polls and watches on this one signal.
 //!
 //! | the member stops following | if |
 //! |---|---|
-//! | at once | it has a [`StorageFault`], or the group's state was corrupt and is not repaired yet |
+//! | immediately | it has a [`StorageFault`], or the group's state was corrupt and is not repaired yet |
 //! | after more than an election timeout | it does not hear from a leader, or leads and does not hear from a quorum |
 //! | after the same time | it applies nothing, because it needs a snapshot or its own work is stuck |
 //!
@@ -134,7 +134,7 @@ impl ReplicaSlot {
         if !self.role.leads() {
             return self.role.leader.is_some_and(is_heard);
         }
-        // The shared heartbeat wakes a sleeping leader whose followers fall silent.
+        // The shared heartbeat wakes a quiescent leader whose followers stop responding.
         let has_answered = |voter| self.aliases.disk_of(voter).is_some_and(&is_heard);
         self.quiescent || self.replica.view().config.is_commit_quorum(has_answered)
     }
@@ -158,5 +158,5 @@ impl ReplicaSlot {
 
 /// A shorter election timeout does not make clients leave sooner.
 const ELECTION_MAX_DEFAULT: Nanos = Nanos::from_secs(2);
-/// The time for the election itself. With the interval of the reviews, clients are told within 3 s by default.
+/// The time for the election itself. With the interval of the reviews, clients are notified within 3 s by default.
 const ELECTION_MARGIN: Nanos = Nanos::from_millis(750);

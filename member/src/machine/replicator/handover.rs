@@ -1,8 +1,8 @@
-//! Delays a planned change of leader until the data that it keeps outside the log is copied to the successor.
+//! Delays a leadership transfer until the data that the leader keeps outside the log is copied to the successor.
 //!
-//! This concerns the *leased* groups (`Engine::LEASED_GROUPS`), such as those whose leader holds the cache's
-//! unreplicated databases in memory. Every transfer and every configuration change passes through [`Replicator::admin`]. If
-//! it would end this member's leadership of such a group, the copy comes first. That is the *handover*:
+//! This concerns the leased groups (`Engine::LEASED_GROUPS`), such as those whose leader holds the cache's unreplicated
+//! databases in memory. Every transfer and every configuration change passes through [`Replicator::admin`]. If it would
+//! end this member's leadership of such a group, the copy comes first. That is the handover:
 //!
 //! ```text
 //! request ─▶ Output::HandOver ─ the store's process copies ─▶ Request::HandedOver ─▶ transfer to that member
@@ -16,16 +16,16 @@ use super::Replicator;
 use crate::api::{FIRST_GROUP, Output};
 use crate::machine::queues::{ToFrontend, Turn};
 
-/// The ID of a request whose outcome nobody waits for. All others count from 1.
+/// The ID of a request whose outcome is ignored. All others count from 1.
 pub(super) const UNTRACKED: AdminId = AdminId(0);
 
 impl Replicator {
-    /// Transfers a leadership that this member is unfit for to the replica `to`. The caller repeats it if it fails.
+    /// Transfers a leadership that this member is unfit for to the replica `to`. The caller retries it if it fails.
     pub(super) fn transfer(&mut self, turn: &mut Turn<'_>, group: GroupId, to: NodeId) {
         self.admin(turn, group, UNTRACKED, AdminOp::Transfer { to: Some(to) });
     }
 
-    /// Passes a request to the group's replica, at once or after a handover.
+    /// Passes a request to the group's replica, immediately or after a handover.
     pub(super) fn admin(&mut self, turn: &mut Turn<'_>, group: GroupId, id: AdminId, op: AdminOp) {
         // Empty `candidates` mean that no handover is needed or possible.
         let candidates = self.successors(group, &op).unwrap_or_default();
@@ -46,7 +46,7 @@ impl Replicator {
         }
     }
 
-    /// Ends the handover of term `epoch`. `to` is the member that has taken the data, if any has.
+    /// Ends the handover of term `epoch`. `to` is the member that has accepted the data, if any has.
     pub(super) fn on_handed_over(&mut self, turn: &mut Turn<'_>, group: GroupId, epoch: u64, to: Option<NodeId>) {
         let Some(slot) = self.slots.get_mut(&group).filter(|slot| slot.role.epoch.0 == epoch) else { return };
         let Some((id, op)) = slot.handover.take() else { return };
@@ -58,7 +58,7 @@ impl Replicator {
                 tracing::debug!(%group, "keeping the leadership, because no member has accepted the handover");
                 self.on_admin_done(turn, group, id, Err(AdminError::TimedOut));
             }
-            // No member has taken the data, so the change would go ahead without a transfer. But the attempt may have
+            // No member accepted the data, so the change would go ahead without a transfer. But the attempt may have
             // taken seconds, and a member that the change makes a voter can be gone by now. So it must still be the
             // next step.
             AdminOp::Change { change, .. } if group != FIRST_GROUP && !self.is_due(group, &change) => {

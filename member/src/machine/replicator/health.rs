@@ -1,6 +1,6 @@
-//! Finds out whether this member is much slower than its peers, and makes it give up its leaderships if it is.
+//! Detects whether this member is degraded, that is, much slower than its peers, and transfers its leaderships if so.
 //!
-//! Nothing here is replicated or written, because a member whose disk hangs cannot write. At each *tick*, a member
+//! Nothing here is replicated or written, because a member whose disk hangs cannot write. At each tick, a member
 //! samples what it waits for, and sends each peer its status, which has a [`HealthReport`]:
 //!
 //! | wait | grows with |
@@ -9,26 +9,26 @@
 //! | the oldest entries that are not applied | a slow state file, or too little CPU |
 //! | the oldest own report that a majority has not echoed | bad links, a pause, or too little CPU |
 //!
-//! A member's *delay* is the moving average of these waits. So a long wait counts at once, and short ones count if they
-//! keep coming.
+//! A member's delay is the moving average of these waits. So a long wait counts immediately, and short ones count if
+//! they keep coming.
 //!
 //! ```text
 //! Healthy ─ delay is high, and several times that of a majority ─▶ Slow ◀─ the log completes no write ─▶ Stalled
 //!    ▲────────────── `RECOVERY` ────────────── Recovering ◀─────────┘
 //! ```
-//! 1. Only the comparison makes a member slow. If all are slow, none is, and the leaderships stay. The same holds
-//!    for the hosts of a busy data group, beside members that are idle.
-//! 2. A slow member hands over each group whose other voters can go on without it. So does a member that has just
-//!    started and won an election.
-//! 3. A member is given a leadership only if it is `Healthy` and has not just started, unless the leader must go.
+//! 1. Only the comparison makes a member slow. If all are slow, none is, and the leaderships stay. The same holds for
+//!    the hosts of a busy data group, compared with idle members.
+//! 2. A slow member transfers the leadership of each group whose other voters can continue without it. So does a member
+//!    that has just started and won an election.
+//! 3. A member is given a leadership only if it is `Healthy` and has not just started, unless the leader must step
+//!    down.
 //! 4. A stalled member does not follow the log (`following.rs`), so that its clients go elsewhere.
 //! 5. Time in which a member makes no progress does not count against the leases of clients.
-//! 6. A member with bad links may be unable to hand over. So its peers judge its links too, for `eviction.rs`.
-//! 7. Load is not sickness. No wait for a commit is sampled, nor the time that one large entry takes to write or apply.
-//!    The leader does that work first, so its peers would seem faster. An entry counts again once it has taken several
-//!    times as long to apply as at a quorum.
-//!
-//! The *replicator* runs the replicas and calls this file. A member is named by its *disk* ID.
+//! 6. A member with bad links may be unable to transfer its leadership. So its peers monitor its links too, for
+//!    `eviction.rs`.
+//! 7. Load is not degradation. No wait for a commit is sampled, nor the time that one large entry takes to write or
+//!    apply. The leader does that work first, so its peers would seem faster. An entry counts again once it has taken
+//!    several times as long to apply as at a quorum.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,7 +57,7 @@ pub(super) struct HealthMonitor {
     resumed_at: Nanos,
     /// The log writes that are not durable, by their numbers.
     pub(super) writes: Backlog,
-    /// The entries that the state machine has got and not applied, by their indexes.
+    /// The entries that the state machine has received and not applied, by their indexes.
     pub(super) applies: Backlog,
     large_writes: Vec<LargeWrite>,
     /// The latest entry that has taken more than one turn to apply.
@@ -77,7 +77,7 @@ pub(super) struct HealthMonitor {
     published_slow: Vec<NodeId>,
     /// When this member was last slow.
     slow_at: Option<Nanos>,
-    /// Whether the next report makes this member look for groups to hand over. Each tick decides that.
+    /// Whether the next report makes this member look for leaderships to transfer. Each tick decides that.
     transfers_on_report: bool,
     /// The peer that this member would replace as a leader.
     pub(super) suspicion: Option<Suspicion>,
@@ -103,21 +103,21 @@ struct Peer {
     echoed: Nanos,
     /// When `echoed` last advanced.
     last_contact: Nanos,
-    /// Whether the link has ended since the last tick.
+    /// Whether the link has closed since the last tick.
     has_disconnected: bool,
-    /// When the link last ended.
+    /// When the link last closed.
     disconnected_at: Nanos,
-    /// How often the link has ended. Only this end learns of that, so the reports tell the peer.
+    /// How often the link has closed. Only this end learns of that, so the reports tell the peer.
     breaks: u32,
-    /// When the peer last reported the end of the other direction, unless this direction has ended since.
+    /// When the peer last reported the end of the other direction, unless this direction has closed since.
     reported_break_at: Option<Nanos>,
-    /// Whether either direction has ended since the last tick, other than by an accident that has already counted.
+    /// Whether either direction has closed since the last tick, other than by an incident that has already counted.
     has_new_break: bool,
     /// The average wait for its echo.
     link: Average,
-    /// Whether the last tick found that the link had ended in either direction, or that the echo was late.
+    /// Whether the last tick found that the link had closed in either direction, or that the echo was late.
     is_failing: bool,
-    /// For how long the link has been failing. Repeated breaks add to that, and time in which it works takes some away.
+    /// For how long the link has been failing. Repeated breaks add to that, and time in which it works reduces it.
     trouble: Nanos,
     /// As of the last tick.
     fitness: Fitness,
@@ -127,7 +127,7 @@ struct Peer {
 #[derive(Debug, Default)]
 pub(super) struct Backlog(BTreeMap<GroupId, Outstanding>);
 
-/// Only one piece of a group's work is timed at once, so no queue is needed.
+/// Only one unit of a group's work is timed at a time, so no queue is needed.
 #[derive(Debug)]
 struct Outstanding {
     timed: u64,
@@ -252,8 +252,8 @@ impl HealthMonitor {
             *peer = Peer::new(now);
             self.suspicion.take_if(|suspicion| suspicion.peer == from);
         }
-        // One accident can end both directions, and must count once. So the peer's count matters again only after it
-        // has answered a report from after the last break at this end.
+        // One incident can close both directions, and must count once. So the peer's count matters again only after it
+        // has echoed a report from after the last break at this end.
         let has_count_grown = peer.report.is_some_and(|previous| report.breaks > previous.breaks);
         if has_count_grown && peer.echoed > peer.disconnected_at {
             peer.has_new_break = true;
@@ -270,7 +270,7 @@ impl HealthMonitor {
 
     pub(super) fn on_link_down(&mut self, now: Nanos, peer: NodeId) {
         if let Some(peer) = self.peers.get_mut(&peer) {
-            // The accident that the peer has just reported may end this direction a moment later.
+            // The incident that the peer has just reported may close this direction a moment later.
             let has_counted = peer.reported_break_at.take().is_some_and(|at| now.since(at) <= SAME_ACCIDENT);
             peer.has_new_break |= !has_counted;
             peer.report = None;
@@ -301,7 +301,7 @@ impl HealthMonitor {
     /// Takes this tick's samples, and decides this member's condition. `voters` are those of group 0, and `hosts` the
     /// members that vote in `busiest`.
     fn tick(&mut self, now: Nanos, voters: &BTreeSet<NodeId>, hosts: &[NodeId]) {
-        // A tick that comes late, after a pause, stands for all that were missed.
+        // A tick that comes late, after a pause, accounts for all that were missed.
         let ticks = now.since(self.ticked_at).0 / TICK.0;
         self.ticked_at = now;
         let unit = self.unit;
@@ -474,7 +474,7 @@ impl Replicator {
         self.publish_stuck(turn);
         self.publish_slow(turn);
 
-        // The first part of a standstill always counts. Otherwise no lease would ever expire on disks that are all slow.
+        // The first part of a stall always counts. Otherwise no lease would ever expire on disks that are all slow.
         let excused = self.health.stall_duration(now, &voters).since(STALL_MIN);
         if excused > Nanos::ZERO {
             turn.queues.state.push_back(ToState::Stalled { since: now.since(excused) });
@@ -485,8 +485,8 @@ impl Replicator {
             self.placement.review_soon(now);
         }
 
-        // A transfer whose request is lost stops its group until its deadline. So on links that come and go, it waits
-        // for the moment in which a report has just got through.
+        // A transfer whose request is lost stops its group until its deadline. So on flapping links, it waits for the
+        // moment in which a report has just arrived.
         let may_transfer = after >= Condition::Slow || now.since(self.health.started_at) < PROBATION;
         let has_good_links = self.health.of_majority(&voters, |peer| peer.trouble) == Some(Nanos::ZERO);
         self.health.transfers_on_report = may_transfer && !has_good_links;
@@ -548,7 +548,7 @@ impl Replicator {
         }
     }
 
-    /// Takes the next step to hand over a group that this member leads, if rule 2 asks for that.
+    /// Takes the next step to transfer the leadership of a group, if rule 2 requires that.
     fn transfer_if_unfit(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(to) = self.healthier_voter(turn.now, group) else { return };
         let Some(slot) = self.slots.get_mut(&group) else { return };
@@ -564,7 +564,7 @@ impl Replicator {
         if slot.unfit_transfer_at.is_some_and(|at| turn.now < at) {
             return;
         }
-        // A transfer that fails refuses proposals until its deadline, so the group gets as long again to work.
+        // A transfer that fails rejects proposals until its deadline, so the group gets as long again to work.
         let retry_at = turn.now.after(Nanos(2 * self.factory.config.election_max.0));
         let has_failed = slot.unfit_transfer_at.replace(retry_at).is_some();
         if has_failed && self.health.condition == Condition::Stalled {
@@ -575,7 +575,7 @@ impl Replicator {
         }
     }
 
-    /// The replica that should lead instead of this member's. `None` unless those that are better off are a quorum.
+    /// The replica that should lead instead of this member's. `None` unless those that are healthier are a quorum.
     fn healthier_voter(&mut self, now: Nanos, group: GroupId) -> Option<NodeId> {
         let ReplicaSlot { replica, aliases, is_returning, .. } = self.slots.get(&group)?;
         let is_slow = self.health.condition >= Condition::Slow;
@@ -625,7 +625,7 @@ impl Peer {
         let age = now.since(self.echoed);
         // A report waits up to a tick for its echo, and the echo up to a tick for this sample.
         let wait = age.since(Nanos(2 * TICK.0));
-        // A link that ends loses its frames, however soon it is back.
+        // A link that closes loses its frames, however soon it reconnects.
         let has_disconnected = std::mem::take(&mut self.has_disconnected);
         self.link.add(if has_disconnected { unit } else { wait.min(unit) }, ticks);
 
@@ -634,13 +634,13 @@ impl Peer {
         self.is_failing = has_broken || self.report.is_none() || age > percent(unit, LATE_PERCENT);
         let trouble = match self.report {
             None if now.since(self.disconnected_at) >= unit => unit,
-            // An outage that is too short for an election counts as one break. Otherwise it would oust a leader whose
+            // An outage that is too short for an election counts as one break. Otherwise it would evict a leader whose
             // links have just come back.
             None if !has_broken => self.trouble,
             _ if self.is_failing => self.trouble.after(TICK),
             _ => self.trouble.since(TROUBLE_DECAY),
         };
-        // One break can be an accident. Another so soon after a failure shows a bad link, and load does not cause it.
+        // One break can be a one-off. Another so soon after a failure shows a bad link, and load does not cause it.
         let is_repeated = has_new_break && self.trouble > Nanos::ZERO;
         let penalty = if is_repeated { percent(unit, BREAK_PERCENT) } else { Nanos::ZERO };
         self.trouble = trouble.after(penalty).min(unit);
@@ -722,7 +722,7 @@ impl Average {
     }
 }
 
-/// Whether a member with this `uptime` is new beside another. If all have started together, none is.
+/// Whether a member with this `uptime` is new compared with another. If all have started together, none is.
 fn has_just_started(uptime: Nanos, other_uptime: Nanos) -> bool {
     uptime < PROBATION && uptime.0 < other_uptime.0 / 2
 }
@@ -734,14 +734,14 @@ const fn percent(unit: Nanos, percent: u64) -> Nanos {
 fn log_change(before: Condition, Health { condition, delay_ms, log_wait_ms }: Health) {
     match condition {
         Condition::Stalled => {
-            tracing::error!(log_wait_ms, "the disk completes no write; sending this member's clients to the others");
+            tracing::error!(log_wait_ms, "disk writes are stalled; redirecting clients to other members");
         }
         Condition::Slow if before < Condition::Slow => tracing::warn!(
             delay_ms,
             log_wait_ms,
-            "this member is much slower than the others, and gives up its leaderships; check its disk, CPU and network"
+            "this member is much slower than the others, and is transferring its leaderships; check its disk, CPU and network"
         ),
-        Condition::Slow => tracing::info!("the disk completes writes again"),
+        Condition::Slow => tracing::info!("disk writes resumed"),
         Condition::Recovering => tracing::info!("this member is no longer slower than the others"),
         Condition::Healthy => tracing::info!("this member may lead again"),
     }
@@ -758,9 +758,9 @@ const AVERAGE_TICKS: u64 = 16;
 const SLOW_PERCENT: u64 = 10;
 /// A slow member's delay is at least this many times that of a majority.
 const SLOW_FACTOR: u64 = 4;
-/// A slow member hands over even to a recovering one once a write has waited this long.
+/// A slow member transfers leadership even to a recovering one once a write has waited this long.
 const HANGING_PERCENT: u64 = 100;
-/// A slow member is stalled once a write has waited this long. It has handed over by then.
+/// A slow member is stalled once a write has waited this long. It has transferred its leaderships by then.
 const STALLED_PERCENT: u64 = 200;
 /// The copy before a transfer is cut short once this member has waited this long for its log or entries.
 const COPY_WAIT_PERCENT: u64 = 125;
@@ -777,7 +777,7 @@ const GONE_PERCENT: u64 = 400;
 const BREAK_PERCENT: u64 = 50;
 /// A break that follows the report of one in the other direction this closely has the same cause.
 const SAME_ACCIDENT: Nanos = Nanos(2 * TICK.0);
-/// What a tick with a working link takes from a peer's `trouble`.
+/// What a tick with a working link subtracts from a peer's `trouble`.
 const TROUBLE_DECAY: Nanos = Nanos(TICK.0 / 4);
 /// How long a member that was slow is given no leadership.
 const RECOVERY: Nanos = Nanos::from_secs(30);
@@ -813,7 +813,7 @@ mod tests {
         monitor.condition
     }
 
-    /// Lets member 1 of three tick beside idle peers. Returns whether it has ever been slow.
+    /// Lets member 1 of three tick with idle peers. Returns whether it has ever been slow.
     fn is_slow_within(monitor: &mut HealthMonitor, seconds: u64) -> bool {
         let voters: BTreeSet<_> = (1..=3).map(NodeId).collect();
         for _ in 0..4 * seconds {

@@ -1,25 +1,21 @@
 //! The replicator: one consensus replica for each group. It decides the order of commands and never sees the state.
 //!
-//! `Member` calls `step` for each message, and `idle` at the end of each *turn*, one run over all waiting inputs. The
-//! other two machines are the *frontend*, which submits the clients' commands, and the *state* machine, which applies
-//! entries. Every member has the *global groups*. A *data group* has replicas on only some members, and these vote
-//! under IDs of their own instead of their members' *disk* IDs. The leader of a *leased* group keeps data outside the
-//! log.
+//! `Member` calls `step` for each message, and `idle` at the end of each turn.
 //!
 //! This file passes inputs to the replicas, and routes their effects to the driver and to the other two machines. A
-//! replica costs time only when it has an input or reaches its deadline. An idle one *sleeps*: it has no timer, and one
-//! heartbeat between each pair of members stands in for those of all sleeping groups.
+//! replica costs time only when it has an input or reaches its deadline. An idle one quiesces: it has no timer, and one
+//! heartbeat between each pair of members replaces those of all quiescent groups.
 //!
 //! | module | responsibility |
 //! |---|---|
 //! | `propose` | stamps commands and proposes them in batches |
-//! | `placement` | starts and ends replicas, and moves the leaders and voters of the groups other than 0 |
+//! | `placement` | starts and stops replicas, and moves the leaders and voters of the groups other than 0 |
 //! | `handover` | delays a change of leader until its data outside the log is copied |
 //! | `peers` | exchanges this member's status with its peers, and decides which members may lead |
-//! | `health` | finds a member that is much slower than its peers, and makes it hand over |
-//! | `eviction` | replaces a leader whose links are too bad for a handover |
-//! | `followers` | tells the frontend which members answer group 0's leader, and which have caught up |
-//! | `following` | tells the stores and the ports when this member does not follow a log |
+//! | `health` | finds a member that is much slower than its peers, and transfers its leaderships |
+//! | `eviction` | evicts a leader whose links are too bad for a leadership transfer |
+//! | `followers` | reports to the frontend which members respond to group 0's leader, and which have caught up |
+//! | `following` | notifies the stores and the ports when this member does not follow a log |
 //! | `clock`, `timekeeping` | the cluster's time |
 //! | `cut` | finds the ends of all logs at one instant, for the archive |
 //! | `sync_times` | how long the entries of a request took to sync |
@@ -87,7 +83,7 @@ pub(super) struct Replicator {
     /// The connected peers.
     links: BTreeMap<NodeId, LinkSession>,
     peers: Peers,
-    /// One heartbeat for each peer, on behalf of all sleeping groups.
+    /// One heartbeat for each peer, on behalf of all quiescent groups.
     heartbeats: HeartbeatBatcher,
     heartbeat_frame: Bytes,
     /// The settings and the logs from which further replicas are started.
@@ -104,7 +100,7 @@ pub(super) struct Replicator {
     /// Decides when entries are too old to be kept for lagging followers.
     retention: Retention,
     cuts: Cuts,
-    /// How full this member's disk and memory are, and which writes its groups refuse.
+    /// How full this member's disk and memory are, and which writes its groups reject.
     space: Space,
     /// How fast all members are.
     health: HealthMonitor,
@@ -122,7 +118,7 @@ pub(super) struct Replicator {
 type LocalInput = Input<Infallible>;
 type Rejections = Vec<(CommandId, Rejection)>;
 
-/// One group's replica, and what the member keeps beside it.
+/// One group's replica, and the member's bookkeeping for it.
 struct ReplicaSlot {
     replica: Box<dyn Replica>,
     /// Translates between the IDs of a data group's replicas and the IDs of their disks.
@@ -131,7 +127,7 @@ struct ReplicaSlot {
     role: RoleState,
     /// The commands and reads that this turn has gathered for the replica.
     proposals: Proposals,
-    /// The end of the leader's lease, as the host last heard it. `None` if the replica has no lease.
+    /// The end of the leader's lease, as last reported to the host. `None` if the replica has no lease.
     lease: Option<Nanos>,
     /// The change of leader that waits until the data outside the log is copied to the successor.
     handover: Option<(AdminId, AdminOp)>,
@@ -148,20 +144,20 @@ struct ReplicaSlot {
     reviewed_commit: Option<Index>,
     /// The earliest time at which the leadership is offered to a preferred member again.
     transfer_at: Nanos,
-    /// When `health` may try again to hand the group over. `None` until its first attempt in this term.
+    /// When `health` may retry the leadership transfer. `None` until its first attempt in this term.
     unfit_transfer_at: Option<Nanos>,
-    /// Keeps `eviction` from campaigning against a candidate that has just got the replica's vote.
+    /// Keeps `eviction` from campaigning against a candidate that has just received the replica's vote.
     last_vote: LastVote,
     /// The replica has started from an existing log, and has followed no leader since. If it leads, it has won an
     /// election. Any other may have been chosen by an operator.
     is_returning: bool,
     /// The size of the last snapshot that was taken to be sent.
     snapshot_bytes: u64,
-    /// The time of day minus the log time, in the last applied command.
+    /// The wall-clock time minus the log time, in the last applied command.
     wall_offset_ms: i64,
     /// The replica's deadline, as recorded in `Replicator::deadlines`.
     deadline: Option<Nanos>,
-    /// Whether `Replicator::heartbeats` counts the replica as asleep.
+    /// Whether `Replicator::heartbeats` counts the replica as quiescent.
     quiescent: bool,
 }
 
@@ -270,13 +266,13 @@ impl Replicator {
         self.pacing.release(turn.now, bytes_per_s, |group, op| turn.push_group(group, ToGroup::SnapshotOp(op)));
     }
 
-    /// Notes that the state machine is in the middle of a long entry.
+    /// Records that the state machine is in the middle of a long entry.
     pub(super) fn on_long_entry(&mut self, now: Nanos, group: GroupId, index: Index) {
         self.health.on_long_entry(now, group, index);
     }
 
     /// Drops the entries that were kept for long enough, and removes them from the disk. It needs no deadline, because
-    /// the host's report of the time of day causes a turn every second.
+    /// the host's report of the wall-clock time causes a turn every second.
     fn expire_log(&mut self, turn: &mut Turn<'_>) {
         let Some(expired) = self.retention.end_period(turn.now) else { return };
         for (group, upto) in expired {
@@ -285,7 +281,7 @@ impl Replicator {
         turn.out.push(MachineEffect::Purge);
     }
 
-    /// Whether something has arrived since the turn ended that can leave at once.
+    /// Whether something has arrived since the turn ended that can be sent immediately.
     pub(super) fn wants_turn(&self) -> bool {
         !self.gathered.is_empty() || !self.rejected.is_empty()
     }
@@ -347,7 +343,7 @@ impl Replicator {
             match message {
                 // The last write of a replica that has ended.
                 ToReplica::Persisted(seq) => self.on_closed_write(turn, group, seq),
-                // The replica may be about to open, and the lane asks again only after a failure.
+                // The replica may be about to open, and the pipeline retries only after a failure.
                 ToReplica::Read(id) => {
                     turn.push_pipeline(group, ToPipeline::ReadReady { id, outcome: Err(ReadError::NoLeader) });
                 }
@@ -522,8 +518,8 @@ impl Replicator {
         }
     }
 
-    /// Executes what a replica's step has asked for. An effect's field `after` names the write that must be durable
-    /// first. It can be ignored here, because the replica holds the effect back until then.
+    /// Executes the effects of a replica's step. An effect's field `after` names the write that must be durable first.
+    /// It can be ignored here, because the replica holds the effect back until then.
     fn execute_effects(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.update_deadline(group);
         if group.0 < self.factory.leased_groups {
@@ -587,7 +583,7 @@ impl Replicator {
             }
         }
         self.effects = effects;
-        // Group 0 never sleeps.
+        // Group 0 never quiesces.
         if group != FIRST_GROUP {
             self.track_quiescence(turn, group);
         }
@@ -615,9 +611,9 @@ impl Replicator {
         turn.push_group(group, ToGroup::SnapshotOp(op));
     }
 
-    /// Tells the host of a change of the lease. This must precede the step's frames, because a leadership transfer ends
-    /// the lease at once. Small extensions are left out, because every round of reads causes one. So are those that end
-    /// in the past, which every heartbeat causes while nobody has asked for a lease.
+    /// Notifies the host of a change of the lease. This must precede the step's frames, because a leadership transfer
+    /// ends the lease immediately. Small extensions are left out, because every round of reads causes one. So are those
+    /// that end in the past, which every heartbeat causes while no lease is requested.
     fn publish_lease(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(ReplicaSlot { replica, lease, .. }) = self.slots.get_mut(&group) else { return };
         let until = replica.lease();
@@ -643,7 +639,7 @@ impl Replicator {
         if let Some(suspicion) = &mut self.health.suspicion {
             suspicion.on_leader(group, leader);
         }
-        // What was gathered or begun under the previous leadership must not go on in another term.
+        // What was gathered or begun under the previous leadership must not continue in another term.
         if !state.leads_in(before.epoch) {
             slot.unfit_transfer_at = None;
             self.reject_batch(group);
@@ -661,7 +657,7 @@ impl Replicator {
         turn.output(Output::Role { group, role, leader, epoch: epoch.0 });
     }
 
-    /// Takes over the replica's next deadline, and notes if it has woken up.
+    /// Records the replica's next deadline, and whether it has woken up.
     fn update_deadline(&mut self, group: GroupId) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         if slot.quiescent && !slot.replica.is_quiescent() {
@@ -679,7 +675,7 @@ impl Replicator {
         }
     }
 
-    /// If the replica has fallen asleep, lets the shared heartbeat watch its leader or its followers.
+    /// If the replica has quiesced, lets the shared heartbeat watch its leader or its followers.
     fn track_quiescence(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         if slot.quiescent || !slot.replica.is_quiescent() {
@@ -696,7 +692,7 @@ impl Replicator {
         self.step_heartbeats(turn, |heartbeats, now, effects| heartbeats.on_quiesce(now, group, watched, effects));
     }
 
-    /// Adds the replicator's figures to the status.
+    /// Adds the replicator's stats to the status.
     fn report(&self, now: Nanos, status: &mut Status) {
         if let Some((_, first)) = self.views().next() {
             status.role = first.role;

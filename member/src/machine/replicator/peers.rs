@@ -30,9 +30,9 @@ pub(super) struct Peers {
     published_out_of_service: Vec<NodeId>,
     sent_availability: Availability,
     sent_replicas: Vec<ReplicaProgress>,
-    /// When `sent_replicas` is sent again, even if it has not changed.
+    /// When `sent_replicas` is resent, even if it has not changed.
     repeat_replicas_at: Nanos,
-    /// The groups in which this member has not caught up since its start. `None` stands for all.
+    /// The groups in which this member has not caught up since its start. `None` means all.
     pub(super) catching_up: Option<BTreeSet<GroupId>>,
 }
 
@@ -64,7 +64,7 @@ impl Peers {
     }
 
     fn stand_ins_for(&self, receiver: NodeId) -> Vec<u64> {
-        // A receiver that has not reported on this link yet may have dropped behind.
+        // A receiver that has not reported on this link yet may have fallen behind.
         let level = self.get(receiver).map_or(MemoryLevel::Stuck, |availability| availability.memory());
         if level == MemoryLevel::Ample {
             return Vec::new();
@@ -95,7 +95,7 @@ impl Replicator {
         member == self.node || self.links.contains_key(&member)
     }
 
-    /// The availability of `member`, which may be this one. A silent peer lacks nothing (rule 3).
+    /// The availability of `member`, which may be this one. A silent peer counts as fully available (rule 3).
     pub(super) fn availability_of(&self, member: NodeId) -> Availability {
         if member != self.node {
             return self.peers.get(member).unwrap_or_default();
@@ -196,7 +196,7 @@ impl Replicator {
         }
     }
 
-    /// Returns the progress of all replicas if it has changed or must be repeated, and otherwise nothing.
+    /// Returns the progress of all replicas if it has changed or must be resent, and otherwise nothing.
     fn take_due_replicas(&mut self, now: Nanos) -> Vec<ReplicaProgress> {
         let replicas: Vec<_> = self.slots.iter().map(|(group, slot)| self.progress_of(*group, slot)).collect();
         if replicas == self.peers.sent_replicas && now < self.peers.repeat_replicas_at {

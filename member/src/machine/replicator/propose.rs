@@ -1,18 +1,13 @@
 //! The leader's side of a command: it is prepared if a store needs that, stamped, and proposed with the turn's batch.
 //!
-//! The *replicator* runs the consensus replicas, and gets commands from the *frontend* of any member, which keeps the
-//! clients' calls. To *prepare* a command, the stores add what only the leader knows. To *stamp* it, the leader adds
-//! the time and a random seed, so that applying is deterministic. A *turn* is one run over all waiting inputs.
+//! Preparing lets the stores add what only the leader knows. Stamping adds the time and a random seed, so that applying
+//! is deterministic.
 //!
 //! 1. The commands and reads of one turn reach the replica together: one write and one round of messages.
 //! 2. Stamps never decrease. A new leader starts at or above the highest stamp that it has applied. It rejects
 //!    commands until it knows the cluster's time.
 //! 3. A batch is proposed in the term in which it was gathered, or not at all.
-//! 4. The sender of a command that is not logged gets a rejection. If that is lost, the sender repeats the command.
-//!
-//! The frontend has a *lane* for each group, which sends and repeats its commands. *Log time* is the cluster's measure of
-//! elapsed time, and the *day offset* is the time of day minus log time. A command's *sections* are payloads that are
-//! logged beside its encoded operations.
+//! 4. The sender of a command that is not logged gets a rejection. If that is lost, the sender retries the command.
 
 use std::collections::VecDeque;
 
@@ -74,12 +69,12 @@ impl Proposals {
 }
 
 impl Replicator {
-    /// Takes a command that this member's replicator has made itself.
+    /// Handles a command that this member's replicator has made itself.
     pub(super) fn propose_local(&mut self, turn: &mut Turn<'_>, command: Command) {
         self.propose(turn, None, command, None);
     }
 
-    /// Takes a command from a frontend, or from the state machine if it was prepared in the term `prepared_in`.
+    /// Handles a command from a frontend, or from the state machine if it was prepared in the term `prepared_in`.
     pub(super) fn propose(
         &mut self,
         turn: &mut Turn<'_>,
@@ -88,7 +83,7 @@ impl Replicator {
         prepared_in: Option<Epoch>,
     ) {
         let Envelope { group, id, needs_prepare, .. } = command.envelope;
-        // This member has no replica of the group. It sends no rejection, so the sender repeats the command later.
+        // This member has no replica of the group. It sends no rejection, so the sender retries the command later.
         let Some(slot) = self.slots.get_mut(&group) else { return };
         // A prepared command is valid only in the term of its preparation. Any other needs only the current leadership.
         let leads = slot.role.leads_in(prepared_in.unwrap_or(slot.role.epoch));
@@ -101,10 +96,10 @@ impl Replicator {
         if needs_prepare && prepared_in.is_none() {
             return turn.push_group(group, ToGroup::Prepare { from, command });
         }
-        // A *probe* is a command without effect on the stores. It can name an index of group 0, which has the member
-        // table. A leader must have applied that index before it changes this group's voters, or an old table could
-        // revert a change. So a leader that moves its group to other members proposes such a probe. A change of voters
-        // may be appended after the probe before that commits, so the index counts from now on.
+        // A probe can name an index of group 0, which has the member table. A leader must have applied that index
+        // before it changes this group's voters, or an old table could revert a change. So a leader that moves its
+        // group to other members proposes such a probe. A change of voters may be appended after the probe before that
+        // commits, so the index counts from now on.
         if let Ok(Some(ControlOp::Probe(probe))) = ControlOp::decode(&command.head) {
             slot.table_index_min = slot.table_index_min.max(Index(probe.table_index_min));
         }
@@ -118,8 +113,8 @@ impl Replicator {
             seed: self.rng.draw(),
             ..command.envelope
         };
-        // An entry's *head* is the stamped envelope, a fixed header, followed by the encoded operations. Each has its
-        // own allocation. In a shared one, the cached entries of a quiet group would keep those of busy groups alive.
+        // An entry's head is the stamped envelope, a fixed header, followed by the encoded operations. Each has its own
+        // allocation. In a shared one, the cached entries of a quiet group would keep those of busy groups alive.
         let mut head = BytesMut::with_capacity(ENVELOPE_BYTES + command.head.len());
         stamped.put(&mut head);
         head.extend_from_slice(&command.head);
@@ -170,7 +165,8 @@ impl Replicator {
         }
     }
 
-    /// Takes the replica's verdict on a proposal. Only a rejection is passed on: the sender learns of success by applying.
+    /// Handles the replica's verdict on a proposal. Only a rejection is passed on: the sender learns of success by
+    /// applying.
     pub(super) fn on_resolved(
         &mut self,
         turn: &mut Turn<'_>,
@@ -189,7 +185,7 @@ impl Replicator {
         self.reject(group, sender.from, sender.id, Rejection::of(error));
     }
 
-    /// Notes a rejection. Those of one turn leave together.
+    /// Records a rejection. Those of one turn are sent as a batch.
     pub(super) fn reject(&mut self, group: GroupId, from: Option<NodeId>, id: CommandId, why: Rejection) {
         self.rejected.entry((from, group)).or_default().push((id, why));
     }
@@ -207,5 +203,5 @@ impl Replicator {
 /// A batch that reaches either limit is submitted before the turn ends.
 const BATCH_MAX: usize = 1_024;
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Beyond this the oldest sender is forgotten. It repeats its command by itself.
+/// Beyond this the oldest sender is forgotten. It retries its command by itself.
 const SENDERS_MAX: usize = 1 << 17;

@@ -4,15 +4,15 @@
 //! entry of an idle group would hold everything that the busy groups write after it. Entries therefore also age with the
 //! bytes that all groups together apply. Those that a follower is catching up on may become four times as old.
 //!
-//! Age is counted in *steps*. One step passes whenever an eighth of the log's size limit has been applied.
+//! Age is counted in steps. One step passes whenever an eighth of the log's size limit has been applied.
 //!
-//! A quiet log takes no steps, and would keep deleted data forever. So time is divided into *periods*, and an entry is
+//! A quiet log takes no steps, and would keep deleted data forever. So time is divided into periods, and an entry is
 //! also dropped once it has been flushed for a whole period, unless a follower has needed it in that period.
 //!
 //! With an archive, an entry also stays until it is archived. Only its age in steps, or a full disk, overrides that.
 //!
-//! The replicator, which runs the replicas, reports here what each group applies and flushes. At each step and
-//! period it gets the entries to drop. A follower that still needs them gets a snapshot instead.
+//! The replicator reports here what each group applies and flushes. At each step and period it gets the entries to
+//! drop. A follower that still needs them gets a snapshot instead.
 
 use std::collections::BTreeMap;
 
@@ -84,7 +84,7 @@ impl Retention {
     /// The group has been recovered with its state durable up to `upto`.
     ///
     /// The age of the entries before is unknown. They count as old, or else each restart would renew them. They stay
-    /// for one whole step or period, which gives lagging followers the time to ask for them.
+    /// for one whole step or period, which gives lagging followers the time to request them.
     pub(super) fn on_recovered(&mut self, group: GroupId, upto: Index) {
         let history = self.groups.entry(group).or_default();
         history.durable[..STEPS - 1].fill(upto);
@@ -148,9 +148,9 @@ impl Retention {
     }
 }
 
-/// The age at which entries are released.
+/// The age at which entries are compacted.
 const STEPS: usize = 8;
-/// The age at which entries are released although a follower is catching up on them.
+/// The age at which entries are compacted although a follower is catching up on them.
 const CATCH_UP_STEPS: usize = 4 * STEPS;
 /// The log's size limit if the replicas bound only the number of their entries.
 const KEEP_BYTES_DEFAULT: u64 = 512 << 20;

@@ -1,25 +1,24 @@
-//! Decides what follows from full disks and full memory. Nothing here is replicated, because a full member cannot write its log.
+//! Handles full disks and full memory. Nothing here is replicated, because a full member cannot write its log.
 //!
-//! Each member has a [`DiskLevel`], from `Ample` over `Low`, `Tight` and `Full` to `Stuck`. From the levels of a group's
-//! voters follows the level of its quorum, by which the frontend refuses writes.
+//! Each member has a [`DiskLevel`], from `Ample` over `Low`, `Tight` and `Full` to `Stuck`. From the levels of a
+//! group's voters follows the level of its quorum, by which the frontend rejects writes.
 //!
 //! The levels of the peers come from their statuses, so a shortage ends by itself, and a dead member stops nothing.
 //!
-//! 1. Writes are refused only if the connected voters that have room are not a quorum. A data group is judged by its
-//!    own voters, and the global groups by those of group 0.
-//! 2. A full member hands its leaderships to members that have room.
+//! 1. Writes are rejected only if the connected voters that have free space are not a quorum. A data group is judged by
+//!    its own voters, and the global groups by those of group 0.
+//! 2. A full member transfers its leaderships to members that have free space.
 //! 3. A member whose log is stuck ignores the replicas of its peers, as if it were cut off. So it cannot remain a leader,
 //!    its memory stays bounded, and the others keep no more entries for it than for a stopped member.
-//! 4. A member without room for its snapshot counts as stuck too, but keeps listening, so that it is offered another.
+//! 4. A member without space for its snapshot counts as stuck too, but keeps listening, so that it is offered another.
 //! 5. A member that is [short of memory](crate::memory) stops the writes that add data only while it leads or a quorum
 //!    needs it. Otherwise it keeps applying entries, because only a deletion among them can end its shortage. Once its
-//!    reserve is exhausted, it drops behind as in rule 3.
-//! 6. Such a member hands over only to one whose budget fits what it uses. A leader's buffers and its data outside the
-//!    log move with the leadership, which would keep rotating among equal members.
+//!    reserve is exhausted, it falls behind as in rule 3.
+//! 6. Such a member transfers leadership only to one whose budget fits what it uses. A leader's buffers and its data
+//!    outside the log move with the leadership, which would keep rotating among equal members.
 //!
 //! `Low` and `Tight` come from the measured free space. `Full` means that a write has failed for lack of space, and
-//! `Stuck` that the log has completed no write for a second on such a disk. The *replicator* runs the replicas and
-//! calls this file. The *frontend* admits the clients' writes. A *data group* has replicas only on its voters.
+//! `Stuck` that the log has completed no write for a second on such a disk.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -44,7 +43,7 @@ pub(super) struct Space {
     measured_spare_bytes: Option<u64>,
     /// The log or a store file has found the disk full.
     is_full: bool,
-    /// The disk lacks the room for a snapshot that this member needs.
+    /// The disk is too full for a snapshot that this member needs.
     snapshot_rejected: bool,
     /// Since when the log of a full disk has had writes and completed none.
     pub(super) waiting_since: Option<Nanos>,
@@ -67,11 +66,11 @@ impl Space {
         Self { free_bytes_min, ..Self::default() }
     }
 
-    /// Takes a measurement of the disk. Returns the bytes that can be written before it is low.
+    /// Handles a measurement of the disk. Returns the bytes that can be written before it is low.
     pub(super) fn on_measured(&mut self, now: Nanos, DiskSpace { total, free }: DiskSpace) -> u64 {
         let low = self.free_bytes_min.min(total / 4);
-        // A level is left only with some more free space than it was entered with. Otherwise it could change with every
-        // segment of the log.
+        // Hysteresis: a level is left only with some more free space than it was entered with. Otherwise it could
+        // change with every segment of the log.
         let is_below = |bytes: u64, level: DiskLevel| {
             let margin = if self.measured >= level { bytes / 16 } else { 0 };
             free < bytes + margin
@@ -92,7 +91,7 @@ impl Space {
         spare_bytes
     }
 
-    /// The space that groups may take. There is none while the disk is full, or after it has refused a snapshot.
+    /// The space that groups may take. There is none while the disk is full, or after it has rejected a snapshot.
     pub(super) fn spare_bytes(&self) -> Option<u64> {
         if self.pressure.own >= DiskLevel::Full { Some(0) } else { self.measured_spare_bytes }
     }
@@ -112,7 +111,7 @@ impl Space {
     }
 
     /// Whether the frames of the peers' replicas are dropped. They are while this member is stuck (rule 3), unless it
-    /// only lacks the room for a snapshot (rule 4).
+    /// only lacks the space for a snapshot (rule 4).
     pub(super) fn ignores_replicas(&self) -> bool {
         let awaits_snapshot = self.snapshot_rejected && self.waiting_since.is_none();
         self.pressure.own_memory == MemoryLevel::Stuck || (self.pressure.falls_behind() && !awaits_snapshot)
@@ -150,7 +149,7 @@ impl Replicator {
         }
         self.space.review_at = None;
         let before = self.space.pressure;
-        // What the groups lack depends on this member's own levels, so those come first.
+        // The groups' shortages depend on this member's own levels, so those come first.
         self.space.pressure.own = self.own_level(turn.now);
         self.space.pressure.own_memory = self.own_memory_level();
         let first = self.slots.get(&FIRST_GROUP).map(|slot| self.shortage_of(slot)).unwrap_or_default();
@@ -188,7 +187,7 @@ impl Replicator {
         }
     }
 
-    /// Tells the host which members drop behind, for lack of disk space or memory, or because their disks hang.
+    /// Reports to the host which members fall behind, for lack of disk space or memory, or because their disks hang.
     pub(super) fn publish_stuck(&mut self, turn: &mut Turn<'_>) {
         let full = self.availabilities().filter(|(_, availability)| availability.is_stuck()).map(|(node, _)| node);
         let stuck =
@@ -199,7 +198,7 @@ impl Replicator {
         }
     }
 
-    /// Returns this member's level, and notes since when its log has been waiting.
+    /// Returns this member's level, and records since when its log has been waiting.
     fn own_level(&mut self, now: Nanos) -> DiskLevel {
         let space = &mut self.space;
         let is_waiting = space.is_full && self.slots.values().any(|slot| slot.synced < slot.written);
@@ -230,7 +229,7 @@ impl Replicator {
         }
     }
 
-    /// Whether this member leads the group, or votes in it while the peers that can stand in for it are no quorum.
+    /// Whether this member leads the group, or votes in it while the peers that can stand in for it are not a quorum.
     fn is_needed_in(&self, slot: &ReplicaSlot) -> bool {
         let config = slot.replica.view().config;
         let can_stand_in = |replica| {
@@ -245,7 +244,7 @@ impl Replicator {
         Shortage { disk: self.quorum_level(slot), lacks_memory: self.lacks_memory(slot) }
     }
 
-    /// Returns the level by which a group refuses writes: `Ample`, `Low` or `Full`.
+    /// Returns the level by which a group rejects writes: `Ample`, `Low` or `Full`.
     ///
     /// Disks of equal size fill up at almost the same time. So once one is full, those that are tight no longer count.
     /// Otherwise the first would use up its log's reserve, and could not apply the deletions that free its disk.
@@ -311,19 +310,19 @@ fn log_change(before: ResourcePressure, now: ResourcePressure) {
         _ if now.own < before.own => {}
         DiskLevel::Low | DiskLevel::Tight => tracing::warn!("this member's disk is almost full"),
         DiskLevel::Full => tracing::warn!("this member's disk is full; free some space"),
-        DiskLevel::Stuck => tracing::error!("this member's disk is full, and it drops behind until it has space"),
+        DiskLevel::Stuck => tracing::error!("this member's disk is full, and it will fall behind until it has space"),
     }
     match now.quorum {
         level if level == before.quorum => {}
         DiskLevel::Ample => tracing::info!("a quorum has enough disk space again: accepting all writes"),
-        DiskLevel::Low => tracing::warn!("too many disks are almost full: refusing writes that need spare space"),
-        _ => tracing::error!("too many disks are full: refusing writes that add data"),
+        DiskLevel::Low => tracing::warn!("too many disks are almost full: rejecting writes that need spare space"),
+        _ => tracing::error!("too many disks are full: rejecting writes that add data"),
     }
     if now.own_memory == MemoryLevel::Stuck && before.own_memory != MemoryLevel::Stuck {
-        tracing::error!("this member has used up its memory budget, and drops behind; restart it with more memory");
+        tracing::error!("this member exhausted its memory budget, and will fall behind; restart it with more memory");
     }
     match (before.lacks_memory, now.lacks_memory) {
-        (false, true) => tracing::error!("a member is near its memory budget: refusing writes that add data"),
+        (false, true) => tracing::error!("a member is near its memory budget: rejecting writes that add data"),
         (true, false) => tracing::info!("the leaders and a quorum have enough memory: accepting writes that add data"),
         _ => {}
     }

@@ -22,7 +22,7 @@ struct Write {
 }
 
 impl SyncTimes {
-    /// Notes a write of the entries from `first` to `last`.
+    /// Records a write of the entries from `first` to `last`.
     pub(super) fn begin(&mut self, now: Nanos, seq: IoSeq, first: Index, last: Index) {
         // A new leader has replaced these entries.
         while self.0.back().is_some_and(|write| write.first >= first) {
@@ -35,7 +35,7 @@ impl SyncTimes {
         self.0.push_back(Write { seq, first, last, began_at: now, took: None });
     }
 
-    /// Notes that all writes up to `seq` are durable.
+    /// Records that all writes up to `seq` are durable.
     pub(super) fn complete(&mut self, now: Nanos, seq: IoSeq) {
         for write in self.0.iter_mut().rev().take_while(|write| write.took.is_none()) {
             if write.seq <= seq {

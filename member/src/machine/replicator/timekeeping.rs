@@ -1,11 +1,9 @@
 //! Connects the cluster's clocks (`clock.rs`) to the peers, the logs and the APIs.
 //!
-//! After each input, the replicator tells its host and its peers what has changed. If the time of day has stepped, a
-//! leader also logs an empty command, because the stores take the time from the log.
+//! After each input, the replicator reports changes to its host and its peers. If the wall-clock time has stepped, a
+//! leader also logs a no-op, because the stores take the time from the log.
 //!
-//! *Log time* measures elapsed time and never steps. The *time of day* is kept as an offset from it, and a leader
-//! *stamps* each command with both. The *replicator* is the part of a member that runs the consensus replicas. Its
-//! clocks are unset (`None`) after a start, until a peer's report or group 0's log sets them.
+//! The clocks are unset (`None`) after a start, until a peer's report or group 0's log sets them.
 
 use triune_transport::{GroupId, Nanos};
 
@@ -30,7 +28,7 @@ impl Replicator {
         let is_tick = matches!(message, ToClock::Wall { .. });
         let has_started = before.is_some() != after.is_some();
         // A new leader accepts no command while its clocks are unset, so it must not wait for the periodic reports. It
-        // sends a report without a time, and peers that know the time answer that at once (the `else` branch).
+        // sends a report without a time, and peers that know the time respond immediately (the `else` branch).
         let needs_time = after.is_none() && matches!(message, ToClock::Logged { is_end: true, .. });
         if has_started || needs_time {
             self.broadcast_status(turn);
@@ -46,7 +44,7 @@ impl Replicator {
 
         let Some(after) = after else { return };
         // Each group that this member leads logs the new offset if its log has another. That is checked each second,
-        // and at once when the clocks start or step.
+        // and immediately when the clocks start or step.
         let has_stepped = |offset_ms: i64| after.wall_offset_ms.abs_diff(offset_ms) > LAG_MS_MAX;
         if is_tick || before.is_none_or(|clock| has_stepped(clock.wall_offset_ms)) {
             let outdated = self.slots.iter().filter(|(_, slot)| slot.role.leads() && has_stepped(slot.wall_offset_ms));
@@ -75,7 +73,7 @@ impl Replicator {
         self.clocks.review(now, voters.unwrap_or_default());
     }
 
-    /// Logs an empty command, for its stamp. Reads and the next start take the time of day from the log, so even an idle
+    /// Logs a no-op, for its stamp. Reads and the next start take the wall-clock time from the log, so even an idle
     /// group must learn of a step.
     fn log_time(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let probe = ControlOp::Probe(Probe::default()).encode();
@@ -90,7 +88,7 @@ impl Replicator {
         match (disagreed, disagrees) {
             (false, true) => tracing::warn!(
                 ahead_ms,
-                "this machine's clock disagrees with the majority, whose time of day is used; check time synchronization"
+                "this machine's clock disagrees with the majority, whose wall-clock time is used; check time synchronization"
             ),
             (true, false) => tracing::info!("this machine's clock agrees with the majority again"),
             _ => {}
@@ -98,5 +96,5 @@ impl Replicator {
     }
 }
 
-/// How far the time of day in an idle group's log may drift from the leader's.
+/// How far the wall-clock time in an idle group's log may drift from the leader's.
 const LAG_MS_MAX: u64 = 100;

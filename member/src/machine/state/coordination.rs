@@ -1,13 +1,10 @@
-//! Lets each store work on its replicas in all groups of this member at once, through `Engine::coordinate`.
+//! Lets each store work on its replicas in all groups of this member together, through `Engine::coordinate`.
 //!
 //! The queue uses this for the messages between its groups, for example. [`Coordination`] is the state machine as a
-//! store sees it then. This file also tells the frontend when a store has used up its spare space over all groups.
+//! store sees it then. This file also notifies the frontend when a store has used up its spare space over all groups.
 //!
-//! Both visit many groups. An idle member takes dozens of *turns* a second, each one run over its waiting inputs, for
-//! heartbeats and status reports. So both run only in a turn in which a group had work, and in the next one.
-//!
-//! The *frontend* admits the clients' writes. A store's *spare space* is its own size limit: once `Engine::is_full` says so,
-//! the frontend refuses the writes that need `Space::Spare`. A *data group* has replicas on only some members.
+//! Both visit many groups. An idle member takes dozens of turns a second for heartbeats and status reports. So both run
+//! only in a turn in which a group had work, and in the next one.
 
 use triune_transport::{GroupId, Nanos};
 
@@ -50,13 +47,13 @@ impl State {
         }
     }
 
-    /// Returns whether a store has used up its spare space, and notes that the frontend is about to learn it.
+    /// Returns whether a store has used up its spare space, and records that the frontend is about to learn it.
     pub(super) fn publish_spare(&mut self) -> bool {
         self.spare_was_used = self.is_spare_used();
         self.spare_was_used
     }
 
-    /// Asks `Engine::is_full`, which expects the data groups first.
+    /// Calls `Engine::is_full`, which expects the data groups first.
     fn is_spare_used(&self) -> bool {
         let groups = self.groups.range(FIRST_DATA_GROUP..).chain(self.groups.range(..FIRST_DATA_GROUP));
         self.list().is_any_full(&groups.map(|(_, group)| &group.stores))

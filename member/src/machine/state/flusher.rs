@@ -1,8 +1,7 @@
 //! Decides when the groups of one state file are flushed. All that have changed go out together, with one sync.
 //!
-//! A *flush* writes a group's changed state to the file, after which the log before it can be dropped. The state
-//! machine calls `schedule` after each step of a group, `poll` after each batch of inputs, and `finish` with the host's
-//! answer.
+//! The state machine calls `schedule` after each step of a group, `poll` after each batch of inputs, and `finish` with
+//! the host's response.
 //!
 //! ```text
 //! idle ─ a group requests it ─▶ planned ─ due ─▶ in flight ─┬─ durable ────▶ idle
@@ -10,7 +9,7 @@
 //! ```
 //! A file has at most one flush in flight. The next one can be planned meanwhile.
 //!
-//! A flush is *deferred* while all entries since the last one allow that. It then waits for more time and more bytes, so
+//! A flush is deferred while all entries since the last one allow that. It then waits for more time and more bytes, so
 //! that a key that changes often is written once for many changes.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,9 +25,9 @@ use crate::store::FlushOutcome;
 #[derive(Debug)]
 pub(super) struct Flusher {
     file: StoreFile,
-    /// The longest that a change waits. Until it is flushed, the log holds it.
+    /// The maximum time that a change waits. Until it is flushed, the log holds it.
     every: Nanos,
-    /// The file is flushed at once when `bytes` reaches this.
+    /// The file is flushed immediately when `bytes` reaches this.
     bytes_max: usize,
     /// Replaces `every` for a deferred flush.
     deferred_every: Nanos,
@@ -44,7 +43,7 @@ pub(super) struct Flusher {
     due: Option<Nanos>,
     /// The groups of the flush in flight.
     in_flight: Vec<GroupId>,
-    /// The earliest time for the next attempt. It is set from a refused flush until the next durable one.
+    /// The earliest time for the next attempt. It is set from a rejected flush until the next durable one.
     retry_at: Option<Nanos>,
 }
 
@@ -65,12 +64,12 @@ impl Flusher {
         }
     }
 
-    /// Takes over the group's request for a flush, if it has one.
+    /// Consumes the group's request for a flush, if it has one.
     pub(super) fn schedule(&mut self, now: Nanos, group: &mut Group) {
         let Some(urgency) = group.flush.requested.take() else { return };
         self.dirty.insert(group.id);
         self.bytes += std::mem::take(&mut group.flush.applied_bytes);
-        // `hasten` only moves a planned flush, so plan one for the end of time first.
+        // `hasten` only moves a planned flush, so plan one with an infinite deadline first.
         self.due.get_or_insert(Nanos::MAX);
         self.urgency = self.urgency.max(urgency);
         let bytes_max = if self.urgency == Urgency::Deferred { self.deferred_bytes_max } else { self.bytes_max };
@@ -113,7 +112,7 @@ impl Flusher {
             }
         }
         if flush.batches.is_empty() {
-            // Nothing is left to write. The groups of a refused flush may have moved away since, and without a retry
+            // Nothing is left to write. The groups of a rejected flush may have moved away since, and without a retry
             // the disk would count as full forever.
             self.retry_at = None;
             return None;

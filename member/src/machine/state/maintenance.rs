@@ -11,7 +11,7 @@ use crate::api::{
 };
 use crate::machine::queues::Turn;
 
-/// What maintenance remembers. None of it is replicated or stored.
+/// The state of maintenance work. None of it is replicated or stored.
 #[derive(Debug, Default)]
 pub(super) struct Maintenance {
     /// Defragment calls that wait for a compaction. They stay when cancelled: as in etcd, the work is still done.
@@ -22,7 +22,7 @@ pub(super) struct Maintenance {
 }
 
 impl State {
-    /// Completes a status with the figures of the state, and answers the call.
+    /// Completes a status with the stats of the state, and responds to the call.
     pub(super) fn on_status(&self, turn: &mut Turn<'_>, id: RequestId, mut status: Box<Status>) {
         let first = self.first();
         status.leader = first.role.leader.map_or(0, |leader| self.member_id(leader));
@@ -63,7 +63,7 @@ impl State {
     /// Runs at the end of each turn.
     pub(super) fn maintain(&mut self, turn: &mut Turn<'_>) {
         // `compact` returns before its rows are removed, and a defragmentation right after it must not copy them. On a
-        // full disk the removal may never finish; the host then answers that there is no room.
+        // full disk the removal may never finish; the host then reports that the disk is full.
         let must_wait = || self.first().stores.is_removing_rows() && !self.first_file.is_disk_full();
         if !self.maintenance.defragments.is_empty() && !must_wait() {
             let header = self.first().header();

@@ -1,20 +1,16 @@
-//! The state machine: applies each group's log, answers reads, and hands out flushes. It never decides what is logged.
+//! The state machine: applies each group's log, serves reads, and produces flushes. It never decides what is logged.
 //!
-//! `Member` calls `step` for each message, and `idle` at the end of each *turn*, one run over all waiting inputs.
-//! Entries come from the replicator, which runs the replicas. Answers go to the *frontend*, which keeps the clients'
-//! calls. Every member has the *global groups*, but only some have a *data group*. Group 0 has its own state file, and
-//! all others share one.
+//! `Member` calls `step` for each message, and `idle` at the end of each turn. Group 0 has its own state file, and all
+//! others share one.
 //!
 //! This file routes messages to the groups (`group/`) and keeps their timers. A group without messages or timers costs
-//! nothing. A *flush* writes the changed rows to a state file (`flusher.rs`), after which the log before it can go.
+//! nothing. `flusher.rs` schedules the flushes, after which the log can be compacted.
 //!
-//! A large entry can be *paused* and applied over several turns. Until it is done, no other message leaves the inbox.
+//! A large entry can be paused and applied over several turns. Until it is done, no other message leaves the inbox.
 //!
-//! The log and the store files share one disk, and each can block the other: rows that cannot be written hold back the
-//! log, and a log kept for followers takes the room that the rows need. So when either finds the disk full, the log
-//! gives up what it keeps for followers. `replicator/space.rs` decides what that means for writes.
-//!
-//! A group's *mark* says how far its log is applied. The *host* is the code that does the member's I/O.
+//! The log and the store files share one disk, and each can block the other: rows that cannot be written prevent log
+//! compaction, and a log kept for followers takes the space that the rows need. So when either finds the disk full, the
+//! log drops what it keeps for followers. `replicator/space.rs` decides what that means for writes.
 
 mod coordination;
 mod flusher;
@@ -62,7 +58,7 @@ pub(super) struct State {
     paused: Option<GroupId>,
     /// When the last message other than entries was handled. A timeout comes several times a second.
     served_at: Nanos,
-    /// The end of the last stall that the stores were told of.
+    /// The end of the last stall that the stores were notified of.
     stalled_until: Nanos,
     /// A large entry was half applied when this turn's `idle` began. If it has ended there, the inbox needs another
     /// turn.
@@ -77,7 +73,7 @@ pub(super) struct State {
     disk_full: bool,
     /// A copy of group 0's member table, and what follows from it.
     roster: Roster,
-    /// Whether a store has reached its own size limit over all groups, as the frontend last heard it.
+    /// Whether a store has reached its own size limit over all groups, as last reported to the frontend.
     spare_was_used: bool,
     /// How many more turns end with `Engine::coordinate`, unless the groups get new work.
     turns_to_coordinate: u8,
@@ -125,8 +121,8 @@ impl State {
         if self.fatal.is_some() {
             return self.reject(turn, message);
         }
-        // The first message that is not more entries ends a *stall*: a time in which large entries blocked the inbox, or
-        // the process did not run. The stores must hear of it before their timers fire.
+        // The first message that is not more entries ends a stall: a time in which large entries blocked the inbox, or
+        // the process did not run. The stores must be notified before their timers fire.
         if !matches!(message, ToState::Group(_, ToGroup::Apply(..))) {
             let since = std::mem::replace(&mut self.served_at, turn.now);
             if turn.now.since(since) >= STALL_MIN {
@@ -153,7 +149,7 @@ impl State {
             }
             ToState::Stalled { since } => self.report_stall(turn, since),
             ToState::Opened(id, stored) => self.on_opened(turn, id, *stored),
-            // The host executes outputs in order, and flushes leave from this machine too. So no flush of the group can
+            // The host executes outputs in order, and flushes come from this machine too. So no flush of the group can
             // follow the deletion.
             ToState::Erased(id) => turn.output(Output::DeleteGroup(id)),
             ToState::Closed(id, owner) => self.found_log(id, owner),
@@ -207,7 +203,7 @@ impl State {
         self.touched.clear();
 
         for flusher in [&mut self.first_file, &mut self.shared_file] {
-            // Only a flush lets the log give up its space.
+            // Only a flush lets the log release its space.
             if self.disk_full {
                 flusher.hasten(turn.now, Urgency::Early);
             }
@@ -228,7 +224,7 @@ impl State {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Whether the next turn should follow at once.
+    /// Whether the next turn should follow immediately.
     pub(super) fn has_backlog(&self) -> bool {
         self.next_group_deadline() == Some(Nanos::ZERO) && !self.awaits_input()
     }
@@ -247,14 +243,14 @@ impl State {
         self.fatal.get_or_insert(fatal);
     }
 
-    /// Stops the member if this binary is too old for a version that the cluster has. Returns whether it goes on.
+    /// Stops the member if this binary is too old for a version that the cluster has. Returns whether it continues.
     pub(super) fn stop_unless_understood(&mut self, version: ClusterVersion) -> bool {
         let Err(fatal) = self.first().local.require(version) else { return true };
         self.fail(fatal);
         false
     }
 
-    /// Ends all streams and refuses all reads, because the member has left its cluster.
+    /// Closes all streams and rejects all reads, because the member has left its cluster.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>) {
         self.run_all(turn, |group, turn| group.stop(turn, &RequestError::Stopped));
     }
@@ -267,7 +263,7 @@ impl State {
                     self.first().answer(turn, read.ticket, Err(RequestError::Stopped));
                 }
             }
-            // A stopped store ends new streams by itself.
+            // A stopped store closes new streams by itself.
             ToState::Group(id, input @ ToGroup::Input(_)) => self.step_group(turn, id, input),
             ToState::Status(id, _) | ToState::GroupList(id, _) | ToState::Defragment(id) => {
                 turn.reply(id, self.first().header(), Err(RequestError::Stopped));
@@ -276,8 +272,8 @@ impl State {
         }
     }
 
-    /// Checks the rights of a call to a group other than 0, and returns it without its principal. Those groups have no
-    /// users, so they cannot check at apply. Any other call is returned as it is.
+    /// Checks the permissions of a call to a group other than 0, and returns it without its principal. Those groups
+    /// have no users, so they cannot check at apply. Any other call is returned as it is.
     pub(super) fn authorize_for_others(&self, call: Call) -> Result<Call, RequestError> {
         let Call::By { principal, call } = call else { return Ok(call) };
         let stores = &self.first().stores;
@@ -302,19 +298,19 @@ impl State {
         &self.first().local.stores
     }
 
-    /// Notes that this member has started as the cluster's only voter, as it does after a forced recovery.
+    /// Records that this member has started as the cluster's only voter, as it does after a forced recovery.
     pub(super) fn on_start_alone(&mut self) {
         for group in self.groups.values_mut() {
             group.on_start_alone();
         }
     }
 
-    /// Notes where the log of group 0 ends at the start.
+    /// Records where the log of group 0 ends at the start.
     pub(super) const fn found_first_log(&mut self, last: Position) {
         self.hosting.found_first_log(last);
     }
 
-    /// Notes that the disk has a log of this data group.
+    /// Records that the disk has a log of this data group.
     pub(super) fn found_log(&mut self, group: GroupId, owner: Owner) {
         self.hosting.found_log(group, owner);
     }
@@ -340,7 +336,7 @@ impl State {
         self.deadlines.values().copied().chain(self.first().next_deadline()).min()
     }
 
-    /// Passes a message to a group. If the group has left this member, reads are refused and the rest is dropped.
+    /// Passes a message to a group. If the group has left this member, reads are rejected and the rest is dropped.
     pub(super) fn step_group(&mut self, turn: &mut Turn<'_>, id: GroupId, message: ToGroup) {
         if !self.groups.contains_key(&id) {
             if let ToGroup::Read { reads, .. } = message {
@@ -371,7 +367,7 @@ impl State {
         }
     }
 
-    /// Works on a group, then takes over its request for a flush and its deadline.
+    /// Works on a group, then collects its request for a flush and its deadline.
     fn run<R>(&mut self, turn: &mut Turn<'_>, id: GroupId, work: impl FnOnce(&mut Group, &mut Turn<'_>) -> R) -> R {
         let group = self.groups.get_mut(&id).expect("the group is open");
         let result = group.run(turn, work);
@@ -418,12 +414,12 @@ impl State {
         }
     }
 
-    /// Tells the replica how far its log is applied.
+    /// Reports the applied index to the replica.
     ///
     /// For group 0, the replicator takes this report to mean that its tables are current up to here, and may then
     /// change the voters of other groups. So the tables from the same entries must be sent first.
     ///
-    /// The replica hands out a bounded amount beyond the last report. Withholding it stops a group from applying faster
+    /// The replica delivers a bounded amount beyond the last report. Withholding it stops a group from applying faster
     /// than this member's disk can write, which a quorum of faster members would otherwise cause.
     fn report_applied(&self, turn: &mut Turn<'_>, id: GroupId) {
         let flusher = if id == FIRST_GROUP { &self.first_file } else { &self.shared_file };
@@ -433,8 +429,8 @@ impl State {
         }
     }
 
-    /// Tells the stores of a stall that has lasted until now, so that they do not hold it against clients. Stalls may
-    /// overlap, and no time is reported twice.
+    /// Notifies the stores of a stall that has lasted until now, so that they do not count it against clients. Stalls
+    /// may overlap, and no time is reported twice.
     fn report_stall(&mut self, turn: &mut Turn<'_>, since: Nanos) {
         let time = turn.now.since(since.max(self.stalled_until));
         self.stalled_until = turn.now;
@@ -463,7 +459,7 @@ impl State {
         let mut groups = self.flusher(file).finish(turn.now, outcome);
         groups.retain(|id| self.groups.contains_key(id));
         // `report_applied` sent nothing while too many changes waited for this flush. The replicas need those reports
-        // to go on.
+        // to continue.
         if was_overloaded {
             for group in self.groups.values() {
                 self.report_applied(turn, group.id);
@@ -490,7 +486,7 @@ impl State {
         self.shrink_logs(turn);
     }
 
-    /// Tells the replicator when the disk fills up, or has room again.
+    /// Notifies the replicator when the disk fills up, or has free space again.
     fn report_space(&mut self, turn: &mut Turn<'_>) {
         let full = self.log_full || self.first_file.is_disk_full() || self.shared_file.is_disk_full();
         if self.disk_full != full {

@@ -1,7 +1,7 @@
 //! Applies entries to groups without consensus, peers or clients. A restore from the archive runs this.
 //!
-//! Each group is the same [`Group`] as in a running member, as a follower for which nobody waits. So it computes the
-//! same state. What it sends to the member's other machines is dropped, and its long jobs run on the caller's thread.
+//! Each group is the same [`Group`] as in a running member, as a follower without clients. So it computes the same
+//! state. What it sends to the member's other machines is dropped, and its long jobs run on the caller's thread.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,7 +49,7 @@ impl Replay {
         Self { local, groups: BTreeMap::new(), unflushed_bytes: 0 }
     }
 
-    /// Loads a group of a cluster with `groups` global groups from its rows, which may be blank.
+    /// Loads a group of a cluster with `groups` global groups from its rows, which may be empty.
     pub(crate) fn open(&mut self, id: GroupId, groups: u32, rows: Arc<dyn OrderedStore>) -> Result<(), StateError> {
         let stored = StoredState::read(&self.local.stores, id, Arc::clone(&rows))?;
         // Only leaders use the election timeouts.
@@ -91,12 +91,12 @@ impl Replay {
     pub(crate) fn flush(&mut self) -> Result<(), Fatal> {
         self.unflushed_bytes = 0;
         for (id, Replayed { group, rows }) in &mut self.groups {
-            // No entry has the founding configuration. A member copies it from the first member table into its mark, and
-            // without that, rows that are loaded again would compute other voters for the groups.
+            // No entry has the initial configuration. A member copies it from the first member table into its applied
+            // state, and without that, rows that are loaded again would compute other voters for the groups.
             if let Some(system) = group.stores.get::<SystemStore>().filter(|_| *id == FIRST_GROUP) {
                 group.applied.config = Arc::clone(&system.tables.config);
             }
-            // A store asks again while it has old rows to sweep.
+            // A store requests another flush while it has old rows to garbage-collect.
             for _ in 0..FLUSHES_MAX {
                 let Some(batch) = group.flush.requested.take().and_then(|_| group.take_rows()) else { break };
                 rows.commit(batch).map_err(|error| {
@@ -129,7 +129,7 @@ fn run(group: &mut Group, work: impl FnOnce(&mut Group, &mut Turn<'_>) -> Result
     Ok(queues)
 }
 
-/// The monotonic clock stands still. No state depends on it.
+/// The monotonic clock is frozen. No state depends on it.
 const NOW: Nanos = Nanos::ZERO;
 /// Bounds the changes that wait in memory.
 const FLUSH_BYTES: usize = 32 << 20;

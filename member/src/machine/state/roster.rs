@@ -1,11 +1,8 @@
-//! Draws the consequences when the system tables of group 0 change.
+//! Reacts to changes of the system tables in group 0.
 //!
-//! The *roster* is a copy of those tables that is cheap to share. From it, the state machine learns this member's own ID
-//! or its removal, tells the replicator which voters the other groups should have, and reports to the frontend and the host.
-//!
-//! The *system tables* hold the members, the alarms and the placement of groups. A member is named by its *disk* ID.
-//! The *replicator* runs the replicas, the *frontend* keeps the clients' calls, and the *host* does the I/O. A
-//! configuration is *settled* once a quorum of its voters is known to have it on disk.
+//! The roster is a copy of those tables that is cheap to share. From it, the state machine learns this member's own ID
+//! or its removal, reports to the replicator which voters the other groups should have, and notifies the frontend and
+//! the host.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -54,7 +51,7 @@ impl State {
         }
     }
 
-    /// Follows a change of the system tables, if there was one. Call it at the start and whenever group 0 has advanced.
+    /// Handles a change of the system tables, if there was one. Call it at the start and whenever group 0 has advanced.
     pub(crate) fn follow_members(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
         let version = (self.system().version, self.first().applied.settled_index);
         if self.roster.built_from == Some(version) {
@@ -75,8 +72,8 @@ impl State {
             for group in self.groups.values_mut() {
                 group.local.member_id = member_id;
             }
-            // A data group, which only some members have, is opened or erased here only once the table that says so is
-            // on disk. So flush a new table soon.
+            // A data group is opened or erased here only once the table that says so is on disk. So flush a new table
+            // soon.
             if self.hosting.on_table(index, &table) {
                 self.run(turn, FIRST_GROUP, |first, _| first.flush.request(Urgency::Soon));
             }
@@ -87,7 +84,7 @@ impl State {
         self.run_all(turn, |group, turn| group.set_row(turn, table.rows.get(&group.id)));
         let goal = Arc::new(goal_of_groups(&self.roster.members, &config));
         turn.queues.replicator.push_back(ToReplicator::Placement { index, config: goal, table });
-        // A disk that joined later learns the founding configuration only from the first member table.
+        // A disk that joined later learns the initial configuration only from the first member table.
         self.groups.get_mut(&FIRST_GROUP).expect("group 0 exists").applied.config = config;
         if !self.roster.groups_open {
             self.roster.groups_open = true;

@@ -1,6 +1,7 @@
-//! Bases: one group's [snapshot](crate::format::snapshot), cut into numbered objects.
+//! Base snapshots: one group's [snapshot](crate::format::snapshot), split into numbered objects.
 //!
-//! A base is read from a view of the state file while the group goes on, and needs no hold. So it can take hours.
+//! A base snapshot is read from a view of the state file while the group keeps running, and does not block writes. So
+//! it can take hours.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +15,7 @@ use crate::error::StateError;
 use crate::format::applied_state::applied_mark;
 use crate::format::snapshot::{ReadError, Reader, Stream};
 
-/// A request for a new base.
+/// A request for a new base snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct BaseRequest {
     /// The group's number.
@@ -29,13 +30,13 @@ pub struct BaseRequest {
     pub(super) version: u32,
 }
 
-/// Puts these `tables` of a group's `view` as a base.
+/// Uploads these `tables` of a group's `view` as a base snapshot.
 ///
 /// # Errors
 /// If the view or the bucket fails, or the work is cancelled.
 ///
 /// # Panics
-/// If the view is older than the order allows.
+/// If the view is older than the request allows.
 pub fn put_base(
     archive: &Archive,
     view: &dyn StoreView,
@@ -79,15 +80,15 @@ fn next_part(view: &dyn StoreView, stream: &mut Stream, offset: &mut u64) -> Res
     Ok((!part.is_empty()).then_some(part))
 }
 
-/// Reads a whole base with rows of these `tables`, and keeps nothing.
+/// Reads a whole base snapshot with rows of these `tables`, and discards them.
 ///
 /// # Errors
-/// If the bucket fails, or a part is missing or damaged.
+/// If the bucket fails, or a part is missing or corrupt.
 pub fn check_base(archive: &Archive, base: &Base, tables: BTreeSet<Table>) -> Result<(), ArchiveError> {
     read_base(archive, base, tables, |_, _| Ok(()))
 }
 
-/// Writes a base into blank rows. `on_part` gets the size of each part, and can end the work with an error.
+/// Writes a base snapshot into empty rows. `on_part` gets the size of each part, and can abort the work with an error.
 pub(super) fn import_base(
     archive: &Archive,
     base: &Base,
@@ -126,7 +127,7 @@ fn read_base(
     reader.finish().map_err(reject)
 }
 
-/// Returns the time and the group in the name of a base's folder.
+/// Returns the time and the group in the name of a base snapshot's directory.
 pub(super) fn parse_dir(name: &str) -> Option<(u64, u32)> {
     let mut parts = name.strip_prefix(BASES).unwrap_or(name).split('-');
     Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))

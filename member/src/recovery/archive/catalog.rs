@@ -1,4 +1,4 @@
-//! What a bucket offers, from the keys alone: which clusters have written to it, and which times can be restored.
+//! The contents of a bucket, from the keys alone: which clusters have written to it, and which times can be restored.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ pub struct Timeline {
     pub archive: Archive,
     /// The cluster's last cut.
     pub newest: CutKey,
-    /// The cluster that this one was restored from, if any. It is unknown if the last manifest is damaged.
+    /// The cluster that this one was restored from, if any. It is unknown if the last manifest is corrupt.
     pub parent: Option<ClusterId>,
 }
 
@@ -96,7 +96,7 @@ pub struct Catalog {
     cuts: Vec<CutKey>,
 }
 
-/// A time in which every second can be restored. There is a gap between two spans.
+/// A recovery window: a period in which every second can be restored. There is a gap between two spans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Span {
     /// The earliest cut that can be restored.
@@ -140,7 +140,7 @@ impl Catalog {
     /// Reads the manifest of the last cut up to the time `at`, or of the newest that can be restored.
     ///
     /// # Errors
-    /// If that time cannot be restored, or its manifest is missing or damaged.
+    /// If that time cannot be restored, or its manifest is missing or corrupt.
     pub fn target(&self, archive: &Archive, at: Option<WallTime>) -> Result<Manifest, ArchiveError> {
         let cut = match at {
             Some(at) => self.cut_at(at)?,
@@ -187,8 +187,8 @@ impl Catalog {
 }
 
 fn nothing_yet() -> ArchiveError {
-    ArchiveError::Unavailable("nothing can be restored yet, because the first bases are not complete".into())
+    ArchiveError::Unavailable("nothing can be restored yet, because the first base snapshots are not complete".into())
 }
 
-/// A cut stands for a time this long after it, even if no cut follows.
+/// A cut covers times up to this long after it, even if no cut follows.
 const CUT_AGE_MS_MAX: u64 = 2_000;

@@ -1,12 +1,13 @@
-//! The decisions of the member that writes the manifests: which entries a cut needs, where a gap is, and when a base is due.
+//! The decisions of the member that writes the manifests: which entries a cut needs, where a gap is, and when a base
+//! snapshot is due.
 //!
 //! ```text
-//! cut ─ `wanted` ─ the leaders put entries ─ `manifest` ─ put ─ `on_put`
+//! cut ─ `wanted` ─ the leaders upload them ─ `manifest` ─ upload ─ `on_put`
 //!                                               ▲
-//!       `due_base` ─ a leader puts the base ─ `on_base`
+//!       `due_base` ─ a leader uploads it ── ─ `on_base`
 //! ```
 //! A chain lasts for one term of group 0's leader. It must begin with the newest manifest, read in that term, and only
-//! one cut is in progress at a time. So at most one late manifest of an earlier leader can appear beside it.
+//! one cut is in progress at a time. So at most one late manifest of an earlier leader can appear concurrently.
 
 use std::collections::BTreeMap;
 
@@ -17,23 +18,23 @@ use super::manifest::{Base, CutKey, EntriesObject, EntryRange, Gap, GroupManifes
 use crate::cut::{Cut, CutPoint};
 use crate::time::Time;
 
-/// What the operator has chosen.
+/// The operator's settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChainSettings {
-    /// The shortest time between two bases of a group that has no gap.
+    /// The shortest time between two base snapshots of a group that has no gap.
     pub base_interval_ms: u64,
     /// See [`Manifest::lag_ms_max`].
     pub lag_ms_max: u64,
 }
 
-/// The end of an archive, as its writer knows it.
+/// The tail of an archive, as its writer knows it.
 #[derive(Clone, Debug)]
 pub struct Chain {
     settings: ChainSettings,
     last: Option<Manifest>,
     /// The last log time at which the logs are known to have ended as in `last`.
     current_at_ms: u64,
-    /// The complete bases that no manifest names yet.
+    /// The complete base snapshots that no manifest names yet.
     new_bases: BTreeMap<GroupId, Base>,
     /// An object that later cuts would need is lost.
     is_broken: bool,
@@ -62,17 +63,19 @@ impl Chain {
         self.last.iter().flat_map(|last| &last.groups).map(|group| (GroupId(group.group), group.index)).collect()
     }
 
-    /// Returns the argument of [`Call::Cut`](crate::api::Call::Cut). A new base needs a manifest even in an idle cluster.
+    /// Returns the argument of [`Call::Cut`](crate::api::Call::Cut). A new base snapshot needs a manifest even in an
+    /// idle cluster.
     pub fn unless_at(&self) -> BTreeMap<GroupId, u64> {
         if self.new_bases.is_empty() && !self.is_broken { self.indexes() } else { BTreeMap::new() }
     }
 
-    /// Notes that the logs still ended at the last cut at this time.
+    /// Records that the logs still ended at the last cut at this time.
     pub fn on_unchanged(&mut self, time: Time) {
         self.current_at_ms = self.current_at_ms.max(time.log_ms);
     }
 
-    /// Notes that the bucket has lost an object. The next cut has a gap in all groups, which then get new bases.
+    /// Records that the bucket has lost an object. The next cut has a gap in all groups, which then get new base
+    /// snapshots.
     pub const fn on_object_lost(&mut self) {
         self.is_broken = true;
     }
@@ -91,7 +94,7 @@ impl Chain {
         cut.points.values().filter_map(range).collect()
     }
 
-    /// Makes the manifest of a cut. Each group whose wanted entries are not all in `objects` has a gap.
+    /// Creates the manifest of a cut. Each group whose wanted entries are not all in `objects` has a gap.
     pub fn manifest(&self, cut: &Cut, objects: Vec<EntriesObject>) -> Manifest {
         let log_ms = self.log_ms_of(cut);
         let lacking = remaining(self.wanted(cut), &objects);
@@ -99,7 +102,8 @@ impl Chain {
         for range in objects.iter().flat_map(|object| &object.ranges) {
             *bytes.entry(range.group).or_default() += range.bytes;
         }
-        // An old base of a quiet group also keeps the other groups' entries in the bucket, so it bears a share of them.
+        // An old base snapshot of a quiet group also keeps the other groups' entries in the bucket, so it bears a share
+        // of them.
         let weight_min = (bytes.values().sum::<u64>() / cut.points.len().max(1) as u64).max(CUT_WEIGHT_MIN);
         let group = |point: &CutPoint| {
             let has_gap = self.archived_index(point).is_none() || lacking.iter().any(|it| it.group == point.group);
@@ -124,7 +128,7 @@ impl Chain {
         manifest
     }
 
-    /// Notes that the manifest is in the bucket.
+    /// Records that the manifest is in the bucket.
     pub fn on_put(&mut self, manifest: Manifest) {
         self.new_bases.retain(|id, base| {
             manifest.group(*id).is_some_and(|group| group.gap_ms <= base.after_ms && group.index < base.index)
@@ -134,7 +138,7 @@ impl Chain {
         self.last = Some(manifest);
     }
 
-    /// Returns the most urgent base, if one is due.
+    /// Returns the most urgent base snapshot, if one is due.
     pub fn due_base(&self) -> Option<BaseRequest> {
         let last = self.last.as_ref()?;
         let is_due = |group: &&GroupManifest| {
@@ -153,7 +157,7 @@ impl Chain {
         })
     }
 
-    /// Notes that a base is complete. The first cut that reaches its index names it.
+    /// Records that a base snapshot is complete. The first cut that reaches its index names it.
     pub fn on_base(&mut self, group: GroupId, base: Base) {
         self.new_bases.insert(group, base);
     }
@@ -195,7 +199,7 @@ impl Chain {
             next.base = Some(base.clone());
             next.weight = 0;
         }
-        // An idle group needs none of the cuts so far. It gets no new base, and still lets them be deleted.
+        // An idle group needs none of the cuts so far. It gets no new base snapshot, and still lets them be deleted.
         if let Some(base) = next.base.as_mut().filter(|base| base.index == index) {
             base.after_ms = log_ms;
             next.weight = 0;

@@ -12,7 +12,7 @@ use super::manifest::{EntriesObject, EntryRange};
 use super::objects::{Archive, OBJECT_BYTES, Upload, timed_key};
 use super::parallel::in_order;
 
-/// Puts the `wanted` entries of a log into new objects, and returns those. The member must have applied them all.
+/// Uploads the `wanted` entries of a log into new objects, and returns those. The member must have applied them all.
 ///
 /// A range ends early where the log no longer has its entries. `log_ms` is the time of the cut.
 ///
@@ -73,7 +73,9 @@ pub(super) fn get_entries(archive: &Archive, object: &EntriesObject) -> Result<V
         (range.first..=range.last).map(|index| decode(&mut body, index)).collect()
     };
     let entries: Option<_> = object.ranges.iter().map(&mut decode_range).collect();
-    entries.filter(|_| body.is_empty()).ok_or_else(|| archive.corrupt(&object.key, "it has other entries than listed"))
+    entries
+        .filter(|_| body.is_empty())
+        .ok_or_else(|| archive.corrupt(&object.key, "its entries do not match the manifest"))
 }
 
 fn encode(entry: &Entry, body: &mut Vec<u8>) {

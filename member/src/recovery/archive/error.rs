@@ -6,19 +6,19 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use crate::error::{Fatal, StateError};
 
-/// Why an operation on the archive has failed. A `key` includes the cluster's folder.
+/// Why an operation on the archive failed. A `key` includes the cluster's directory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum ArchiveError {
-    /// The bucket has failed. Try again.
-    #[error("a request for {key} has failed: {cause}")]
+    /// The bucket has failed. Retry.
+    #[error("a request for {key} failed: {cause}")]
     Bucket { key: String, cause: String },
-    /// Put a copy back, or restore an earlier time.
+    /// Replace the object from a copy, or restore to an earlier time.
     #[error("the object {key} is missing")]
     Missing { key: String },
-    /// Put a good copy back, or restore an earlier time.
-    #[error("the object {key} is damaged: {cause}")]
+    /// Replace the object with an intact copy, or restore to an earlier time.
+    #[error("the object {key} is corrupt: {cause}")]
     Corrupt { key: String, cause: String },
     /// Supply the right identity.
     #[error("the object {key} is encrypted, and cannot be read: {cause}")]
@@ -26,7 +26,8 @@ pub enum ArchiveError {
     /// Use the release that has written the archive.
     #[error("the object {key} has a format that this binary does not know; upgrade it")]
     UnknownFormat { key: String },
-    /// The entries before this cut do not lead to its state. Restore an earlier time, or one after the next base.
+    /// The entries before this cut do not lead to its state. Restore an earlier time, or one after the next base
+    /// snapshot.
     #[error("the entries of group {group} do not lead to the state that {key} records")]
     Diverged { key: String, group: u32 },
     /// Choose another time or another URL. The text says which.
@@ -38,23 +39,23 @@ pub enum ArchiveError {
     /// An entry cannot be applied.
     #[error(transparent)]
     Replay(#[from] Fatal),
-    /// The caller has ended the work.
+    /// The caller cancelled the work.
     #[error("interrupted")]
     Interrupted,
 }
 
 impl ArchiveError {
-    /// Returns the log time of the object that is missing, damaged or wrong. Cuts before it do not need that object.
+    /// Returns the log time of the object that is missing, corrupt or wrong. Cuts before it do not need that object.
     pub fn bad_object_ms(&self) -> Option<u64> {
         let (Self::Missing { key } | Self::Corrupt { key, .. } | Self::Diverged { key, .. }) = self else {
             return None;
         };
-        // After the cluster's folder, only the name that begins with the time has a dash.
+        // After the cluster's directory, only the name that begins with the time has a dash.
         key.split('/').skip(1).find_map(|part| part.split_once('-')?.0.parse().ok())
     }
 }
 
-/// A time of day in ms since 1970. As text it is RFC 3339 in UTC, such as `2026-12-29T14:03:07.250Z`.
+/// A Unix time in ms. As text it is RFC 3339 in UTC, such as `2026-12-29T14:03:07.250Z`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WallTime(pub u64);
 

@@ -1,6 +1,6 @@
 //! The manifest of a cut: what each group's state is there, and which objects lead to it.
 //!
-//! The newest manifest is all that a new leader needs to go on. Times are log times, unless their name says `day`.
+//! The newest manifest is all that a new leader needs to continue. Times are log times, unless documented otherwise.
 
 use std::fmt;
 use std::ops::RangeInclusive;
@@ -12,13 +12,13 @@ use super::error::ArchiveError;
 use super::objects::{Archive, HOUR_MS, timed_key};
 use crate::ids::is_data_group;
 
-/// What the key of a manifest tells. Keys sort by `log_ms`.
+/// The fields encoded in a manifest's key. Keys sort by `log_ms`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct CutKey {
     /// The log time of the cut. It is higher than that of the previous cut.
     #[prost(uint64, tag = "1")]
     pub log_ms: u64,
-    /// The time of day of the cut, in ms since 1970.
+    /// The wall-clock time of the cut, as Unix time in ms.
     #[prost(uint64, tag = "2")]
     pub wall_time_ms: u64,
     /// The log time since which every second can be restored, or 0 if this cut cannot.
@@ -27,7 +27,7 @@ pub struct CutKey {
 }
 
 impl CutKey {
-    /// Whether every group has a base, and all entries from there to this cut.
+    /// Whether every group has a base snapshot, and all entries from there to this cut.
     pub const fn is_restorable(self) -> bool {
         self.since_ms != 0
     }
@@ -39,7 +39,7 @@ impl CutKey {
     }
 }
 
-/// The key within the cluster's folder.
+/// The key within the cluster's directory.
 impl fmt::Display for CutKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}-{}-{}", timed_key(CUTS, self.log_ms), self.wall_time_ms, self.since_ms)
@@ -49,7 +49,7 @@ impl fmt::Display for CutKey {
 /// The object that completes a cut.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Manifest {
-    /// Names the object.
+    /// Identifies the object.
     #[prost(message, required, tag = "1")]
     pub key: CutKey,
     /// The cut at which `objects` begin. `None` for a cluster's first.
@@ -67,7 +67,7 @@ pub struct Manifest {
     /// The cluster that this one was restored from, or 0.
     #[prost(fixed64, tag = "6")]
     pub parent: u64,
-    /// How long the cluster takes writes after it has lost the bucket, or 0 for no limit.
+    /// How long the cluster accepts writes after it has lost the bucket, or 0 for no limit.
     #[prost(uint64, tag = "7")]
     pub lag_ms_max: u64,
     /// The last time that could not be restored. While this cut cannot, the gap has no end.
@@ -90,10 +90,10 @@ pub struct GroupManifest {
     /// The group's digest after that entry.
     #[prost(fixed64, tag = "3")]
     pub digest: u64,
-    /// Whether the group takes no more writes.
+    /// Whether the group accepts no more writes.
     #[prost(bool, tag = "4")]
     pub is_fenced: bool,
-    /// Where a restore of this cut begins. `None` from a gap until the next base is complete.
+    /// Where a restore of this cut begins. `None` from a gap until the next base snapshot is complete.
     #[prost(message, optional, tag = "5")]
     pub base: Option<Base>,
     /// The last cut that lacks some of the group's entries, or 0.
@@ -102,15 +102,15 @@ pub struct GroupManifest {
     /// See [`CutPoint`](crate::cut::CutPoint).
     #[prost(uint64, tag = "7")]
     pub(super) recovered_at: u64,
-    /// What a restore must read after the base, in bytes. It decides when the next base is due.
+    /// What a restore must read after the base snapshot, in bytes. It decides when the next base snapshot is due.
     #[prost(uint64, tag = "8")]
     pub(super) weight: u64,
 }
 
-/// A group's snapshot in the archive. One without parts stands for the blank state before the first entry.
+/// A group's snapshot in the archive. One without parts represents the empty state before the first entry.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Base {
-    /// The folder with the parts, which are numbered from 0.
+    /// The directory with the parts, which are numbered from 0.
     #[prost(string, tag = "1")]
     pub(super) directory: String,
     #[prost(uint32, tag = "2")]
@@ -124,7 +124,7 @@ pub struct Base {
     /// All later entries are in the cuts after this time.
     #[prost(uint64, tag = "5")]
     pub(super) after_ms: u64,
-    /// The cluster version when it was ordered.
+    /// The cluster version when it was requested.
     #[prost(uint32, tag = "6")]
     pub(super) version: u32,
 }
@@ -156,7 +156,7 @@ pub struct EntryRange {
     pub bytes: u64,
 }
 
-/// A time that cannot be restored, as times of day in ms since 1970.
+/// A period that cannot be restored. The bounds are Unix times in ms.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct Gap {
     /// The last time before the gap that can be restored.
@@ -183,7 +183,7 @@ impl Manifest {
         self.groups.iter().map(|group| GroupId(group.group)).filter(|group| is_data_group(*group))
     }
 
-    /// Whether the cluster has taken no write after this cut, and never will.
+    /// Whether the cluster has accepted no write after this cut, and never will.
     pub fn is_final(&self) -> bool {
         self.groups.iter().all(|group| group.is_fenced)
     }
@@ -195,7 +195,7 @@ impl Manifest {
 }
 
 impl Archive {
-    /// Puts a manifest. From then on, its cut is part of the archive.
+    /// Uploads a manifest. From then on, its cut is part of the archive.
     ///
     /// # Errors
     /// If the bucket fails. The object may then exist or not.
@@ -206,7 +206,7 @@ impl Archive {
     /// Reads a manifest.
     ///
     /// # Errors
-    /// If the bucket fails, or the object is missing or damaged.
+    /// If the bucket fails, or the object is missing or corrupt.
     pub fn manifest(&self, key: CutKey) -> Result<Manifest, ArchiveError> {
         self.get_message(&key.to_string())
     }
@@ -246,7 +246,8 @@ impl Archive {
         Ok(None)
     }
 
-    /// Lists the folders that can have cuts of these log times. One listing of a month would take longer than a request may.
+    /// Lists the directories that can have cuts of these log times. One listing of a month would take longer than a
+    /// request may.
     fn hours(&self, log_ms: RangeInclusive<u64>) -> Result<Vec<String>, ArchiveError> {
         let wanted = log_ms.start() / HOUR_MS..=log_ms.end() / HOUR_MS;
         let mut hours = self.directories(CUTS)?;

@@ -1,8 +1,9 @@
-//! The archive: the logs of all groups in a bucket, from which the cluster can be restored as it was at any second.
+//! Continuous archiving and point-in-time recovery: the logs of all groups in a bucket, from which the cluster can be
+//! restored to any second.
 //!
-//! Once a second, the leader of group 0 takes a [cut](crate::cut). The leaders put the entries since the last cut, and
-//! a [`Manifest`] then lists them. From time to time a leader also puts a *base*, which is one group's snapshot. A
-//! restore imports the bases that a manifest names, and applies the entries up to its cut.
+//! Once a second, the leader of group 0 takes a [cut](crate::cut). The leaders upload the entries since the last cut,
+//! and a [`Manifest`] then lists them. From time to time a leader also uploads a base snapshot of its group. A restore
+//! imports the base snapshots that a manifest names, and applies the entries up to its cut.
 //!
 //! ```text
 //! cluster-ID/cuts/HOUR/LOG_MS-DAY_MS-SINCE_MS    a manifest; its key tells what can be restored      manifest.rs
@@ -11,17 +12,17 @@
 //!            start                               the oldest cut that is kept                         prune.rs
 //!            fence, end, promotions/, standbys/  the change to another cluster                       promotion.rs
 //! ```
-//! 1. A manifest is put after everything that it names. Other objects without a manifest are never read.
-//! 2. Entries, bases and manifests are written once, each under a new key. No put is conditional.
+//! 1. A manifest is uploaded after everything that it names. Other objects without a manifest are never read.
+//! 2. Entries, base snapshots and manifests are written once, each under a new key. No upload is conditional.
 //! 3. Committed entries are the same on all members, so objects of different leaders may overlap.
-//! 4. A *gap*, in which a group's entries were lost, is never bridged. The group starts again from a new base.
+//! 4. A gap, in which a group's entries were lost, is never bridged. The group starts again from a new base snapshot.
 //! 5. Each object has a checksum, and a restore compares each group's digest at each cut.
 //!
 //! Entries are archived instead of rows, because any leader can continue them: replicas end their chunks at different
 //! offsets. This module has no timers and makes no calls to a member. `recovery/archiver/` runs it.
 //!
-//! Sources: bases at any time with a log (FoundationDB's backups), a timeline for each cluster and a bounded queue
-//! (PostgreSQL, pgBackRest), objects that never change (Litestream).
+//! Sources: base snapshots at any time with a log (FoundationDB's backups), a timeline for each cluster and a bounded
+//! queue (PostgreSQL, pgBackRest), objects that never change (Litestream).
 
 mod base;
 mod catalog;

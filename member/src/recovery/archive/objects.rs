@@ -1,11 +1,11 @@
-//! One cluster's folder in a bucket, and the envelope of each object in it.
+//! One cluster's directory in a bucket, and the envelope of each object in it.
 //!
 //! ```text
 //! │ "TRIUNEA1" │ 1 if encrypted, u8 │ body │ crc32c of the key and all before, u32 little-endian │
 //! ```
-//! The checksum covers the stored body, so a damaged object is told from a wrong identity. It also covers the key, so
-//! an object in another's place is found. Only entries and bases are encrypted. The others have no client's data, and
-//! the members can read them without a secret.
+//! The checksum covers the stored body, so a corrupt object can be distinguished from a wrong identity. It also covers
+//! the key, so a misplaced object is detected. Only entries and base snapshots are encrypted. The others contain no
+//! client data, and the members can read them without a secret.
 
 use std::fmt;
 use std::sync::Arc;
@@ -21,22 +21,23 @@ use super::parallel::pause;
 /// Encrypts or decrypts the body of an object. The error is a text for the operator.
 pub type Codec = Arc<dyn Fn(&[u8]) -> Result<Vec<u8>, String> + Send + Sync>;
 
-/// The archive of one cluster. Each method blocks until the bucket has answered.
+/// The archive of one cluster. Each method blocks until the bucket has responded.
 #[derive(Clone)]
 pub struct Archive {
-    /// Encrypts the entries and bases that are put. Default: none.
+    /// Encrypts the entries and base snapshots that are uploaded. Default: none.
     pub encrypt: Option<Codec>,
     /// Decrypts those that are read. Default: none.
     pub decrypt: Option<Codec>,
-    /// How many objects are transferred at once, each on a thread and with up to 8 MiB. Default 1, which needs no thread.
+    /// How many objects are transferred concurrently, each on a thread and with up to 8 MiB. Default 1, which needs no
+    /// thread.
     pub concurrency: usize,
-    /// How often the read of an object is repeated if the bucket fails, with a second between two attempts. Default 0.
+    /// How often the read of an object is retried if the bucket fails, with a second between two attempts. Default 0.
     pub retries: u32,
     store: Arc<dyn ObjectStore>,
     cluster: ClusterId,
 }
 
-/// One upload of a base or of entries.
+/// One upload of a base snapshot or of entries.
 #[derive(Clone, Copy)]
 pub struct Upload<'a> {
     /// Makes the objects' keys unique. No other upload may have it.
@@ -56,7 +57,7 @@ impl Archive {
     /// The [`concurrency`](Self::concurrency) of a restore.
     pub const DOWNLOADS_MAX: usize = 8;
 
-    /// Opens the folder of `cluster`, without a request. It need not exist.
+    /// Opens the directory of `cluster`, without a request. It need not exist.
     pub fn new(store: Arc<dyn ObjectStore>, cluster: ClusterId) -> Self {
         Self { encrypt: None, decrypt: None, concurrency: 1, retries: 0, store, cluster }
     }
@@ -66,17 +67,17 @@ impl Archive {
         self.cluster
     }
 
-    /// Returns the name of the cluster's folder. Added to the bucket's URL, it selects this archive among others.
+    /// Returns the name of the cluster's directory. Added to the bucket's URL, it selects this archive among others.
     pub fn directory(&self) -> String {
         format!("{DIR_PREFIX}{}", self.cluster)
     }
 
-    /// Returns the cluster whose folder has this name.
+    /// Returns the cluster whose directory has this name.
     pub fn cluster_of(directory: &str) -> Option<ClusterId> {
         u64::from_str_radix(directory.strip_prefix(DIR_PREFIX)?, 16).ok().map(ClusterId)
     }
 
-    /// Puts an object that has clients' data.
+    /// Uploads an object that has clients' data.
     pub(super) fn put_private(&self, key: &str, body: &[u8]) -> Result<(), ArchiveError> {
         let Some(encrypt) = &self.encrypt else { return self.put(key, PLAIN, body) };
         let body = encrypt(body).map_err(|cause| ArchiveError::Bucket { key: self.full(key), cause })?;
@@ -90,7 +91,7 @@ impl Archive {
     /// Returns the checked and decrypted body.
     pub(super) fn get(&self, key: &str) -> Result<Bytes, ArchiveError> {
         let object = self.download(&self.full(key)).map_err(|error| self.failed(key, error))?;
-        let corrupt = || self.corrupt(key, "it is cut short, or its checksum does not match");
+        let corrupt = || self.corrupt(key, "it is truncated, or its checksum does not match");
         let (sealed, checksum) = object.split_last_chunk().ok_or_else(corrupt)?;
         if u32::from_le_bytes(*checksum) != checksum_of(key, sealed) {
             return Err(corrupt());
@@ -134,7 +135,7 @@ impl Archive {
         }
     }
 
-    /// As [`ObjectStore::list`], within the cluster's folder.
+    /// As [`ObjectStore::list`], within the cluster's directory.
     pub(super) fn list(&self, directory: &str, after: &str) -> Result<Vec<String>, ArchiveError> {
         let keys =
             self.store.list(&self.full(directory), &self.full(after)).map_err(|error| self.failed(directory, error))?;
@@ -142,7 +143,7 @@ impl Archive {
         Ok(keys.iter().filter_map(|key| key.strip_prefix(&own)).map(str::to_owned).collect())
     }
 
-    /// As [`ObjectStore::directories`], within the cluster's folder.
+    /// As [`ObjectStore::directories`], within the cluster's directory.
     pub(super) fn directories(&self, directory: &str) -> Result<Vec<String>, ArchiveError> {
         self.store.directories(&self.full(directory)).map_err(|error| self.failed(directory, error))
     }
@@ -173,7 +174,7 @@ impl Archive {
         object.extend_from_slice(body);
         object.extend_from_slice(&checksum_of(key, &object).to_le_bytes());
         self.store.publish(&self.full(key), object.into()).map_err(|error| {
-            // "Not found" means here that a folder was removed meanwhile, not that anything is lost.
+            // "Not found" means here that a directory was removed meanwhile, not that anything is lost.
             ArchiveError::Bucket { key: self.full(key), cause: error.to_string() }
         })
     }
@@ -193,7 +194,8 @@ impl fmt::Debug for Archive {
     }
 }
 
-/// Returns the beginning of a key in the folder `kind`. Such keys sort by their time, and an hour has its own folder.
+/// Returns the beginning of a key in the directory `kind`. Such keys sort by their time, and an hour has its own
+/// directory.
 pub(super) fn timed_key(kind: &str, log_ms: u64) -> String {
     format!("{kind}{:07}/{log_ms:014}", log_ms / HOUR_MS)
 }
@@ -202,7 +204,7 @@ fn checksum_of(key: &str, sealed: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(key.as_bytes()), sealed)
 }
 
-/// The size at which an object of entries or a part of a base ends. It bounds the memory of a transfer.
+/// The size at which an object of entries or a part of a base snapshot ends. It bounds the memory of a transfer.
 pub(super) const OBJECT_BYTES: usize = if cfg!(test) { 1 << 10 } else { 8 << 20 };
 pub(super) const HOUR_MS: u64 = 3_600_000;
 const DIR_PREFIX: &str = "cluster-";

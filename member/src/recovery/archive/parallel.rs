@@ -5,9 +5,9 @@ use std::panic::resume_unwind;
 use std::thread::{self, ScopedJoinHandle};
 use std::time::Duration;
 
-/// Runs `work` on up to `width` items at once, and passes the results to `consume` in the order of the items.
+/// Runs `work` on up to `width` items concurrently, and passes the results to `consume` in the order of the items.
 ///
-/// It takes an item only when there is room for it, and stops at the first error. With a width of 1 it starts no thread.
+/// It takes an item only when a worker is free, and stops at the first error. With a width of 1 it starts no thread.
 pub(super) fn in_order<T: Send, R: Send, E>(
     width: usize,
     items: impl IntoIterator<Item = T>,

@@ -1,16 +1,17 @@
-//! The objects by which a standby takes over from the *primary*, the cluster that writes the archive.
+//! The objects by which a standby takes over from the primary, the cluster that writes the archive.
 //!
 //! ```text
-//! promote:  claim ─ put `fence` ─ [wait for the primary's final cut] ─ list the cuts ─ put `end` with the last one
+//! promote:  claim ─ write `fence` ─ [wait for the primary's final cut] ─ list the cuts ─ write `end` with the last one
 //! standby:  list the cuts ─ look for `fence` ─┬─ none: apply them
 //!                                             └─ wait for `end` ─ apply up to it ─ become a cluster
-//! primary:  look for `fence` each second ─ log it, and refuse all clients ─ stop when there is an `end`
+//! primary:  look for `fence` each second ─ log it, and reject all clients ─ stop when there is an `end`
 //! ```
-//! 1. A standby applies a cut only if it saw no fence *after* it saw the cut. So `end` is never before that cut.
-//! 2. A promotion puts its *claim*, and goes on only if it then finds no other. So only one puts `end`.
+//! 1. A standby applies a cut only if it saw no fence after it saw the cut. So `end` is never before that cut.
+//! 2. A promotion writes a lock object (`claim`), and continues only if it then finds no other. So only one uploads
+//!    `end`.
 //! 3. `end` names one standby. Any other stays a standby.
 //!
-//! These need only that a listing or a read shows every put that has returned.
+//! These need only that a listing or a read shows every upload that has returned.
 
 use prost::Message;
 
@@ -21,7 +22,7 @@ use super::objects::Archive;
 /// The last cut that the successor of a cluster has.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 pub struct End {
-    /// Later cuts can exist, but are no part of the successor's history.
+    /// Later cuts can exist, but are not part of the successor's history.
     #[prost(message, required, tag = "1")]
     pub cut: CutKey,
     /// The [ID](StandbyRecord::standby) of the standby that takes over.
@@ -29,7 +30,7 @@ pub struct End {
     pub standby: u64,
 }
 
-/// How far one member of a standby has got.
+/// The progress of one member of a standby.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct StandbyRecord {
     /// The standby's ID, which is a hash of its `--initial-cluster`.
@@ -38,7 +39,7 @@ pub struct StandbyRecord {
     /// The member's name.
     #[prost(string, tag = "2")]
     pub member: String,
-    /// The last cut that it has applied. `None` while it imports the bases.
+    /// The last cut that it has applied. `None` while it imports the base snapshots.
     #[prost(message, optional, tag = "3")]
     pub cut: Option<CutKey>,
     /// How many members the standby has. It needs all of them to form a cluster.
@@ -47,24 +48,25 @@ pub struct StandbyRecord {
     /// Why the member does not follow the archive.
     #[prost(string, optional, tag = "5")]
     pub error: Option<String>,
-    /// The member's time of day when it put this record, in ms since 1970, rounded down to [`Self::RENEWAL_MS`].
+    /// The Unix time in ms at which the member uploaded this record, rounded down to [`Self::RENEWAL_MS`].
     #[prost(uint64, tag = "6")]
     pub put_at_ms: u64,
-    /// A random number of the process that has put this record, or 0 if it has stopped. A process that finds another's
-    /// number in place of its own has a *twin*: one with the same settings, which a promotion would start too.
+    /// The random ID of the process that has uploaded this record, or 0 if it has stopped. A process that finds another
+    /// ID in place of its own has a duplicate: one with the same settings, which a promotion would start too.
     #[prost(fixed64, tag = "7")]
     pub process: u64,
 }
 
 impl StandbyRecord {
-    /// A member that follows the archive puts its record at least this often.
+    /// A member that follows the archive uploads its record at least this often.
     pub const RENEWAL_MS: u64 = 10_000;
 
     fn key(&self) -> String {
         format!("{STANDBYS}{:016x}/{}", self.standby, self.member)
     }
 
-    /// Says why the standby that has these `records` could not take over at the time of day `now_ms`, if there is a reason.
+    /// Returns why the standby that has these `records` could not take over at the wall-clock time `now_ms`, if there
+    /// is a reason.
     pub fn obstacle(records: &[Self], now_ms: u64) -> Option<String> {
         if let Some(record) = records.iter().find(|record| records.len() < record.initial_members as usize) {
             return Some(format!("only {} of its {} members have started", records.len(), record.initial_members));
@@ -73,15 +75,17 @@ impl StandbyRecord {
             let silence_ms = now_ms.saturating_sub(*put_at_ms);
             match (error, cut) {
                 (Some(error), _) => Some(format!("{member} does not follow the archive: {error}")),
-                (None, None) => Some(format!("{member} still imports the bases")),
-                _ if silence_ms > SILENCE_MS_MAX => Some(format!("{member} is silent for {} s", silence_ms / 1_000)),
+                (None, None) => Some(format!("{member} is still importing the base snapshots")),
+                _ if silence_ms > SILENCE_MS_MAX => {
+                    Some(format!("{member} has not reported for {} s", silence_ms / 1_000))
+                }
                 _ => None,
             }
         })
     }
 }
 
-/// Each of these fails if the bucket does, or if an object is damaged.
+/// Each of these fails if the bucket does, or if an object is corrupt.
 #[expect(clippy::missing_errors_doc, reason = "see above")]
 impl Archive {
     /// Whether a promotion has begun. That cannot be undone.
@@ -89,7 +93,7 @@ impl Archive {
         self.exists(FENCE)
     }
 
-    /// Tells the primary to take no more writes, and the standbys to wait for the end.
+    /// Fences the primary, which then rejects writes. The standbys wait for the end.
     pub fn put_fence(&self) -> Result<(), ArchiveError> {
         self.put_message(FENCE, &())
     }
@@ -99,14 +103,15 @@ impl Archive {
         self.find_message(END)
     }
 
-    /// Completes a promotion. The caller holds the claim, and has listed the cuts after it put the fence.
+    /// Completes a promotion. The caller holds the promotion lock, and has listed the cuts after it uploaded the fence.
     pub fn put_end(&self, end: &End) -> Result<(), ArchiveError> {
         self.put_message(END, end)
     }
 
-    /// Tries to get the right to put the end, until the time of day `until_ms`. `id` is a random number.
+    /// Tries to acquire the promotion lock, which allows writing the end, until the Unix time `until_ms`. `id` is a
+    /// random number.
     ///
-    /// Returns `false` if another promotion has a claim that lasts beyond `now_ms`. Then both may have failed.
+    /// Returns `false` if another promotion holds a lock that lasts beyond `now_ms`. Then both may have failed.
     pub fn claim(&self, id: u64, now_ms: u64, until_ms: u64) -> Result<bool, ArchiveError> {
         let own = format!("{CLAIMS}{until_ms:014}-{id:016x}");
         self.put_message(&own, &())?;
@@ -122,7 +127,7 @@ impl Archive {
         self.put_message(&record.key(), record)
     }
 
-    /// Whether a running process has replaced the record that this one has put.
+    /// Whether a running process has replaced the record that this one has uploaded.
     pub fn has_duplicate_process(&self, own: &StandbyRecord) -> Result<bool, ArchiveError> {
         let found = self.standby(&own.key())?;
         Ok(found.is_some_and(|found| found.process != 0 && found.process != own.process))
@@ -143,7 +148,7 @@ impl Archive {
         self.list(STANDBYS, "")?.iter().filter_map(|key| self.standby(key).transpose()).collect()
     }
 
-    /// A damaged record counts as absent. Its member replaces it soon, and a retired one must not prevent a promotion.
+    /// A corrupt record counts as absent. Its member replaces it soon, and a retired one must not prevent a promotion.
     fn standby(&self, key: &str) -> Result<Option<StandbyRecord>, ArchiveError> {
         match self.find_message(key) {
             Err(ArchiveError::Corrupt { .. }) => Ok(None),
@@ -157,5 +162,5 @@ const END: &str = "end";
 const CLAIMS: &str = "promotions/";
 const STANDBYS: &str = "standbys/";
 const PROMOTED: &str = "promoted/";
-/// Several renewals, and room for clocks that differ.
+/// Several renewals, and a margin for clock skew.
 const SILENCE_MS_MAX: u64 = 6 * StandbyRecord::RENEWAL_MS;

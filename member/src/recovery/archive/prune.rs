@@ -1,7 +1,7 @@
 //! Deletes the objects that no restore within the window needs.
 //!
-//! The *anchor* is the last cut before the window that can be restored. It stays, with its bases and the entries since
-//! then, and so does everything later. So an idle cluster keeps its last state, however old that is.
+//! The anchor is the last cut before the retention window that can be restored. It stays, with its base snapshots and
+//! the entries since then, and so does everything later. So an idle cluster keeps its last state, however old that is.
 
 use triune_transport::GroupId;
 
@@ -12,16 +12,16 @@ use super::manifest::{CUTS, CutKey, Manifest};
 use super::objects::{Archive, timed_key};
 use super::parallel::in_order;
 
-/// Deletes what only the times before the log time `window_start_ms` need. It can be repeated after any failure.
+/// Deletes what only the times before the log time `window_start_ms` need. It can be retried after any failure.
 ///
 /// # Errors
-/// If the bucket fails, or the anchor's manifest is damaged.
+/// If the bucket fails, or the anchor's manifest is corrupt.
 pub fn prune(archive: &Archive, window_start_ms: u64) -> Result<(), ArchiveError> {
     let Some(anchor) = archive.newest_cut_until(window_start_ms, CutKey::is_restorable)? else { return Ok(()) };
     let anchor = archive.manifest(anchor)?;
-    // Earlier cuts stay for their entries, but may lose their bases. They must no longer be offered.
+    // Earlier cuts stay for their entries, but may lose their base snapshots. They must no longer be offered.
     let put_start = || archive.put_message(START, &anchor.key.log_ms);
-    // A full bucket refuses that until the objects are deleted.
+    // A full bucket rejects that until the objects are deleted.
     let is_start_due = archive.start_ms()? < anchor.key.log_ms && put_start().is_err();
     delete_before(archive, CUTS, (anchor.horizon_ms() + 1).min(anchor.key.log_ms))?;
     delete_before(archive, ENTRIES, anchor.horizon_ms() + 1)?;
@@ -34,8 +34,8 @@ pub fn prune(archive: &Archive, window_start_ms: u64) -> Result<(), ArchiveError
 }
 
 impl Archive {
-    /// Whether the bucket still has this manifest, and the last part of each of its bases. That is false if somebody has
-    /// emptied the bucket, or a folder has lost its volume.
+    /// Whether the bucket still has this manifest, and the last part of each of its base snapshots. That is false if
+    /// the bucket was emptied, or a directory has lost its volume.
     ///
     /// # Errors
     /// If the bucket fails.
@@ -56,14 +56,14 @@ impl Archive {
     }
 }
 
-/// Whether a base, complete or not, was ordered before the one that the anchor names for its group.
+/// Whether a base snapshot, complete or not, was requested before the one that the anchor names for its group.
 fn is_replaced(directory: &str, anchor: &Manifest) -> bool {
     let Some((ordered_ms, group)) = parse_dir(directory) else { return false };
     let kept = anchor.group(GroupId(group)).and_then(|group| parse_dir(&group.base.as_ref()?.directory));
     kept.is_some_and(|(kept_ms, _)| ordered_ms < kept_ms)
 }
 
-/// Deletes the objects in the folder `kind` whose time is less than `log_ms`.
+/// Deletes the objects in the directory `kind` whose time is less than `log_ms`.
 fn delete_before(archive: &Archive, kind: &str, log_ms: u64) -> Result<(), ArchiveError> {
     let end = timed_key(kind, log_ms);
     for hour in archive.directories(kind)? {

@@ -1,6 +1,6 @@
-//! Brings the rows of a member's groups to a cut: imports the bases, and applies the entries after them.
+//! Brings the rows of a member's groups to a cut: imports the base snapshots, and applies the entries after them.
 //!
-//! A restore does that once. A standby, and `triune archive verify`, then go on to later cuts.
+//! A restore does that once. A standby, and `triune archive verify`, then continue to later cuts.
 //!
 //! The manifests are read in the order of their times. A late one of an earlier leader may be among them, so entries that
 //! were applied already are skipped, and those that do not connect are left for a later manifest.
@@ -22,20 +22,20 @@ use crate::list::StoreList;
 use crate::machine::Replay;
 use crate::system::initial_placement::RestoreScope;
 
-/// Opens the rows of a group, or creates blank ones.
+/// Opens the rows of a group, or creates empty ones.
 pub type OpenRows<'a> = dyn FnMut(GroupId) -> Result<Arc<dyn OrderedStore>, StateError> + 'a;
 
-/// How far one call of [`Restorer::advance`] has got.
+/// The progress of one call of [`Restorer::advance`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Progress {
-    /// The bytes of the bases that are imported, and their total size.
+    /// The bytes of the base snapshots that are imported, and their total size.
     Bases { done: u64, total: u64 },
     /// The cuts that are applied, and their total number.
     Cuts { done: u64, total: u64 },
 }
 
-/// The groups of one member on their way through an archive.
+/// Replays an archive into the groups of one member.
 pub struct Restorer {
     archive: Archive,
     tables: BTreeSet<Table>,
@@ -43,7 +43,7 @@ pub struct Restorer {
     replay: Replay,
     /// The last cut that all groups have reached. After a failure, some may be further.
     reached: Option<CutKey>,
-    /// The bases that the manifests of the last `advance` have named, by their folders.
+    /// The base snapshots that the manifests of the last `advance` have named, by their directories.
     passed_bases: BTreeMap<String, Base>,
 }
 
@@ -63,7 +63,7 @@ enum Step<'a> {
 }
 
 impl Restorer {
-    /// Prepares to fill blank rows.
+    /// Prepares to fill empty rows.
     pub fn new(archive: Archive, stores: &StoreList, scope: RestoreScope) -> Self {
         let replay = Replay::new(stores.clone());
         Self { archive, tables: stores.state_tables(), scope, replay, reached: None, passed_bases: BTreeMap::new() }
@@ -80,31 +80,32 @@ impl Restorer {
         self.reached
     }
 
-    /// Lists the bases from which the cuts of the last [`Self::advance`] would be restored.
+    /// Lists the base snapshots from which the cuts of the last [`Self::advance`] would be restored.
     pub fn passed_bases(&self) -> impl Iterator<Item = &Base> + Clone {
         self.passed_bases.values()
     }
 
-    /// Whether the entries since the last cut lead to `target`. If not, it needs blank rows and a new restorer.
+    /// Whether the entries since the last cut lead to `target`. If not, it needs empty rows and a new restorer.
     pub fn can_reach(&self, target: &Manifest) -> bool {
         self.reached.is_none_or(|reached| self.own_groups(target).all(|group| group.gap_ms <= reached.log_ms))
     }
 
-    /// Whether blank rows may reach `target` without this error.
+    /// Whether empty rows may reach `target` without this error.
     pub fn can_avoid(error: &ArchiveError, target: &Manifest) -> bool {
         // If the clocks go back while all members are down, a late manifest can sort after a cut that has more entries.
-        // Rows that follow the archive then pass their target, or miss entries. A restore from the bases does neither.
+        // Rows that follow the archive then pass their target, or miss entries. A restore from the base snapshots does
+        // neither.
         matches!(error, ArchiveError::Diverged { .. })
             || error.bad_object_ms().is_some_and(|log_ms| log_ms <= target.horizon_ms())
     }
 
     /// Brings all groups to `target`, which is restorable. Call [`Self::flush`] to write the rows.
     ///
-    /// `on_progress` can end the work by returning `false`.
+    /// `on_progress` can cancel the work by returning `false`.
     ///
     /// # Errors
-    /// If an object is missing or damaged, a digest differs, or the bucket or the rows fail. If the bucket has failed and
-    /// a cut had been reached before, the call can be repeated.
+    /// If an object is missing or corrupt, a digest differs, or the bucket or the rows fail. If the bucket has failed
+    /// and a cut had been reached before, the call can be retried.
     pub fn advance(
         &mut self,
         target: &Manifest,
@@ -160,7 +161,7 @@ impl Restorer {
         manifest.groups.iter().filter(move |group| scope.has(GroupId(group.group)))
     }
 
-    /// Loads the groups that are not open yet. Blank rows get their bases first.
+    /// Loads the groups that are not open yet. Empty rows get their base snapshots first.
     fn open_groups<'a>(
         &mut self,
         target: &'a Manifest,
@@ -291,5 +292,5 @@ fn goal_in<'a>(goals: &'a Goals<'a>, manifest: &Manifest, group: u32) -> Option<
     goals.get(&GroupId(group)).filter(|goal| goal.continues(manifest, listed))
 }
 
-/// How many manifests are in memory at once.
+/// How many manifests are in memory at a time.
 const MANIFESTS_MAX: usize = 256;

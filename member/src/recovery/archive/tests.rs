@@ -143,7 +143,7 @@ fn no_missing_cut_or_corrupt_object_goes_unnoticed() {
             }
             let error = restore(&primary.archive, None).unwrap_err();
             assert!(error.to_string().contains(key), "{key}: {error}");
-            // The time that the operator is told about must work.
+            // The time that the error message suggests must be restorable.
             if let Some(reachable) = catalog.last_before(error.bad_object_ms().unwrap()) {
                 assert!(restore(&primary.archive, Some(reachable.wall_time_ms)).is_ok(), "{key}");
             }
@@ -297,8 +297,8 @@ fn a_standby_is_ready_only_while_all_its_members_follow() {
     let ready = StandbyRecord { cut: Some(CutKey::default()), initial_members: 2, ..StandbyRecord::default() };
     let obstacle = |other: StandbyRecord, now_ms| StandbyRecord::obstacle(&[ready.clone(), other], now_ms);
     assert_eq!(obstacle(ready.clone(), 1_000), None);
-    assert!(obstacle(ready.clone(), 600_000).unwrap().contains("silent"));
-    assert!(obstacle(StandbyRecord { cut: None, ..ready.clone() }, 0).unwrap().contains("imports"));
+    assert!(obstacle(ready.clone(), 600_000).unwrap().contains("has not reported"));
+    assert!(obstacle(StandbyRecord { cut: None, ..ready.clone() }, 0).unwrap().contains("importing"));
     assert!(obstacle(StandbyRecord { error: Some("why".into()), ..ready.clone() }, 0).unwrap().contains("why"));
     assert!(StandbyRecord::obstacle(&[ready], 0).unwrap().contains("1 of its 2"));
 }

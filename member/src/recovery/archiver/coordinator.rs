@@ -1,6 +1,6 @@
-//! The work of group 0's leader: a cut each second, the bases that are due, and the deletion of old objects.
+//! The work of group 0's leader: a cut each second, the base snapshots that are due, and the deletion of old objects.
 //!
-//! [`Chain`] makes the decisions. Everything here is dropped when the term ends, and the next leader goes on from the
+//! [`Chain`] makes the decisions. Everything here is dropped when the term ends, and the next leader continues from the
 //! newest manifest.
 
 use std::collections::BTreeSet;
@@ -40,7 +40,7 @@ pub(super) struct Coordinator<'a> {
 
 /// Why a round has archived nothing.
 enum Failure {
-    /// A group is between two leaders, or one has answered too late. The next attempt may succeed at once.
+    /// A group is between two leaders, or one has responded too late. The next attempt may succeed immediately.
     NoCut(RequestError),
     /// The bucket or a member has failed, for this reason.
     Upload(String),
@@ -116,12 +116,13 @@ impl Coordinator<'_> {
                 Err(Failure::NoCut(rejection)) => {
                     tracing::debug!(%rejection, "cannot take a cut for the archive");
                     self.status.update(|status| status.error = Some(NO_CUT.into()));
-                    // Each attempt can hold the writes of the healthy groups, so only an election is worth the hurry.
+                    // Each attempt can delay the writes of the healthy groups, so only an election justifies a fast
+                    // retry.
                     if succeeded_at.elapsed() < ELECTION_MAX { RETRY_INTERVAL } else { CUT_INTERVAL }
                 }
                 Err(Failure::Upload(cause)) => {
                     self.report_failure(cause);
-                    // Each attempt may put all the entries that wait.
+                    // Each attempt may upload all the entries that wait.
                     failures += 1;
                     CUT_INTERVAL.saturating_mul(failures).min(PAUSE_MAX)
                 }
@@ -165,7 +166,7 @@ impl Coordinator<'_> {
         Ok(())
     }
 
-    /// Repeats the put until it succeeds. A new cut would put all the entries of this one again.
+    /// Retries the upload until it succeeds. A new cut would upload all the entries of this one again.
     async fn put_manifest(&self, manifest: &Manifest) {
         loop {
             let manifest = manifest.clone();
@@ -177,7 +178,7 @@ impl Coordinator<'_> {
         }
     }
 
-    /// Lets the leaders put the `wanted` entries. The result lacks those that no member has any more.
+    /// Lets the leaders upload the `wanted` entries. The result lacks those that no member has any more.
     async fn upload_entries(
         &self,
         cut: &Cut,
@@ -206,13 +207,13 @@ impl Coordinator<'_> {
             if entries.is_empty() {
                 continue;
             }
-            // A sick member must not keep the archive from going on after a gap.
+            // A degraded member must not keep the archive from continuing after a gap.
             match self.run_job(member, Job { log_ms, entries, ..Job::default() }).await {
                 Ok(result) => objects.extend(result.objects),
-                Err(cause) => tracing::debug!(%member, cause, "a follower has not put its entries"),
+                Err(cause) => tracing::debug!(%member, cause, "a follower failed to upload its entries"),
             }
         }
-        // Entries that a leader has failed to put are not lost, so they must not become a gap.
+        // Entries that a leader has failed to upload are not lost, so they must not become a gap.
         match failure {
             Some(cause) if !remaining(wanted, &objects).is_empty() => Err(cause),
             _ => Ok(objects),
@@ -230,11 +231,15 @@ impl Coordinator<'_> {
             };
             match self.run_job(leader, Job { base: Some(request), ..Job::default() }).await {
                 Ok(JobState { base: Some(base), .. }) => {
-                    tracing::info!(group = request.group, bytes = base.bytes, "archived a base");
+                    tracing::info!(group = request.group, bytes = base.bytes, "archived a base snapshot");
                     chain.lock().on_base(GroupId(request.group), base);
                 }
                 result => {
-                    tracing::warn!(group = request.group, cause = result.err(), "cannot archive a base; trying again");
+                    tracing::warn!(
+                        group = request.group,
+                        cause = result.err(),
+                        "cannot archive a base snapshot; retrying"
+                    );
                     self.member_client.record_failure(BASE_FAILS);
                     sleep(BASE_RETRY_INTERVAL).await;
                 }
@@ -251,7 +256,7 @@ impl Coordinator<'_> {
             if let Some(earlier) = earlier
                 && on_archive(&self.archive, move |archive| archive.still_has(&earlier)).await == Ok(false)
             {
-                tracing::error!("the bucket has lost objects of the archive; beginning again with new bases");
+                tracing::error!("archived objects are missing from the bucket; taking new base snapshots");
                 chain.lock().on_object_lost();
                 continue;
             }
@@ -259,7 +264,7 @@ impl Coordinator<'_> {
             let Some(now) = self.member_client.clock.known() else { continue };
             let window_start_ms = now.log_ms.saturating_sub(keep.as_millis() as u64);
             if let Err(error) = on_archive(&self.archive, move |archive| prune(archive, window_start_ms)).await {
-                tracing::warn!(%error, "cannot delete old objects of the archive; trying again later");
+                tracing::warn!(%error, "cannot delete old objects of the archive; retrying later");
                 self.member_client.record_failure(PRUNE_FAILS);
             }
         }
@@ -274,7 +279,7 @@ impl Coordinator<'_> {
         }
     }
 
-    /// Lets a member do a job, and waits for as long as it answers.
+    /// Runs a job on a member, and waits as long as the member responds.
     async fn run_job(&self, member: NodeId, job: Job) -> Result<JobState, String> {
         let job = Job { id: random_id().map_err(|error| error.to_string())?, ..job };
         let is_local = member == self.member_client.topology().borrow().node;
@@ -286,7 +291,7 @@ impl Coordinator<'_> {
                 let response =
                     timeout(SILENCE_MAX, self.relay.ask_with_retry_delay(member, request, 2 * POLL_WAIT)).await;
                 let state = response.ok().and_then(|response| JobState::decode(response).ok());
-                state.ok_or_else(|| format!("the member with disk {member} does not answer, or has no --archive"))?
+                state.ok_or_else(|| format!("the member with disk {member} is not responding, or has no --archive"))?
             };
             if let Some(error) = state.error {
                 return Err(error);
@@ -302,11 +307,11 @@ impl Coordinator<'_> {
         is_own || self.member_client.transport().is_some_and(|transport| transport.is_connected(member))
     }
 
-    /// Shows the end of the chain to this member, and to those that ask.
+    /// Publishes the tail of the chain in the status.
     fn publish(&self, chain: &Chain) {
         let Some(last) = chain.last() else { return };
         if self.is_failing.swap(false, Ordering::Relaxed) {
-            tracing::info!("the archive works again");
+            tracing::info!("archiving resumed");
         }
         self.status.update(|status| {
             status.error = None;
@@ -325,13 +330,13 @@ impl Coordinator<'_> {
     /// Logs the first of a series of failures.
     fn report_failure(&self, cause: String) {
         if !self.is_failing.swap(true, Ordering::Relaxed) {
-            tracing::error!(cause, "cannot write the archive; trying again");
+            tracing::error!(cause, "cannot write the archive; retrying");
         }
         self.status.update(|status| status.error = Some(cause));
     }
 }
 
-/// Reads the newest manifest that is intact, and says whether a later one is damaged.
+/// Reads the newest manifest that is intact, and indicates whether a later one is corrupt.
 fn newest_manifest(archive: &Archive) -> Result<(Option<Manifest>, bool), ArchiveError> {
     let mut before_ms = u64::MAX;
     while let Some(cut) = archive.newest_cut(|cut| cut.log_ms < before_ms)? {
@@ -353,8 +358,8 @@ const BASE_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const PRUNE_INTERVAL: Duration = Duration::from_secs(600);
 const STANDBY_INTERVAL: Duration = Duration::from_secs(2);
 
-const NO_CUT: &str = "a group has no leader, or its leader answers too late";
+const NO_CUT: &str = "a group has no leader, or its leader timed out";
 // The problems that `triune status` shows.
-const GAP: &str = "The archive has got a gap; see `triune archive list`";
-const BASE_FAILS: &str = "A base cannot be put into the archive";
+const GAP: &str = "The archive has a gap; see `triune archive list`";
+const BASE_FAILS: &str = "A base snapshot cannot be uploaded to the archive";
 const PRUNE_FAILS: &str = "Old objects cannot be deleted from the archive";

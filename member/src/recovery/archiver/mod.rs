@@ -2,12 +2,12 @@
 //!
 //! | task | on | work |
 //! |---|---|---|
-//! | `coordinator` | the leader of group 0 | takes a cut each second, orders uploads and bases, puts manifests, prunes |
-//! | `uploader` | each member | puts the entries and bases that the coordinator orders |
-//! | `follow_reports` | each member | asks the coordinator how far the archive is, and tells the member's core |
-//! | `watch_fence` | each member | makes the groups refuse clients when a promotion begins, and then stops the member |
+//! | `coordinator` | the leader of group 0 | takes a cut each second, requests uploads, writes manifests, prunes |
+//! | `uploader` | each member | uploads the entries and base snapshots that the coordinator requests |
+//! | `follow_reports` | each member | polls the coordinator for the archive's progress, and notifies the member's core |
+//! | `watch_fence` | each member | makes the groups reject clients when a promotion begins, and then stops the member |
 //!
-//! Each request to the bucket runs on a thread of its own. So a bucket that hangs holds up neither the member's runtime
+//! Each request to the bucket runs on a thread of its own. So a bucket that hangs blocks neither the member's runtime
 //! nor its shutdown.
 
 mod coordinator;
@@ -53,7 +53,7 @@ pub(crate) struct Archiver {
 }
 
 impl Archiver {
-    /// Fails unless the bucket does all that the archive needs. Only a new cluster is refused for that: any other must
+    /// Fails unless the bucket does all that the archive needs. Only a new cluster is rejected for that: any other must
     /// be able to start while the bucket is down.
     pub(crate) async fn probe(&self) -> Result<(), StartError> {
         let store = Arc::clone(&self.settings.store);
@@ -61,11 +61,11 @@ impl Archiver {
         match timeout(PROBE_TIMEOUT, on_thread(move || probe(&*store, id))).await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(cause)) => Err(StartError::BucketUnusable(cause)),
-            Err(_) => Err(StartError::BucketUnusable(format!("no answer within {PROBE_TIMEOUT:?}"))),
+            Err(_) => Err(StartError::BucketUnusable(format!("no response within {PROBE_TIMEOUT:?}"))),
         }
     }
 
-    /// Fails if a standby has taken over while this member was down. If the bucket does not answer, the member starts.
+    /// Fails if a standby has taken over while this member was down. If the bucket does not respond, the member starts.
     pub(crate) async fn check_not_succeeded(&self, cluster: ClusterId) -> Result<(), StartError> {
         let archive = self.archive(cluster);
         if let Ok(Ok(Some(_))) = timeout(FENCE_TIMEOUT, on_thread(move || archive.end())).await {
@@ -140,7 +140,7 @@ impl Archiver {
         own.min(Nanos::from_millis(status.lag_ms_max))
     }
 
-    /// Takes over the status of the coordinator, unless that is this member.
+    /// Fetches the status of the coordinator, unless that is this member.
     async fn fetch_report(&self) {
         let leader = {
             let topology = self.member_client.topology();
@@ -165,7 +165,7 @@ impl Archiver {
         while !on_archive(archive, Archive::is_fenced).await.unwrap_or(false) {
             sleep(FENCE_INTERVAL).await;
         }
-        tracing::warn!("a standby is being promoted; this cluster takes no more requests");
+        tracing::warn!("a standby is being promoted; this cluster no longer accepts requests");
         let fence_groups = async {
             loop {
                 self.member_client.record_failure(FENCED);
@@ -206,7 +206,8 @@ fn record_fence(disk: &dyn Disk, cluster: ClusterId) {
     }
 }
 
-/// The name has the cluster's ID, so that it does not bind the cluster that `triune recover` makes of the directory.
+/// The name has the cluster's ID, so that it does not apply to the cluster that `triune recover` creates from the
+/// directory.
 fn fence_file(cluster: ClusterId) -> String {
     format!("fenced-{cluster}")
 }
@@ -221,22 +222,22 @@ async fn respond(uploader: Arc<Uploader>, status: Arc<SharedStatus>, request: By
 fn probe(store: &dyn ObjectStore, id: u64) -> Result<(), String> {
     let key = format!("probe-{id:016x}/object");
     bucket::probe(store, &key).map_err(|error| error.to_string())?;
-    store.publish(&key, "a probe".into()).map_err(|error| format!("putting an object: {error}"))?;
+    store.publish(&key, "a probe".into()).map_err(|error| format!("uploading an object: {error}"))?;
     let listed = store.list(key.trim_end_matches("object"), "");
     store.delete(&key).map_err(|error| format!("deleting an object: {error}"))?;
     match listed {
         Ok(keys) if keys == [key] => Ok(()),
-        Ok(_) => Err("a listing does not show a new object at once; use another server".into()),
+        Ok(_) => Err("a listing does not show a new object immediately; use another server".into()),
         Err(error) => Err(format!("listing objects: {error}")),
     }
 }
 
 /// The service of [`Archiver::relay`].
 pub(crate) const SERVICE: ServiceId = ServiceId { number: 0x109, channel: Channel::Service };
-/// Objects that one job puts at once.
+/// Objects that one job uploads concurrently.
 const UPLOADS_MAX: usize = 3;
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
-/// Replaces `REPORT_INTERVAL` while somebody may be waiting.
+/// Replaces `REPORT_INTERVAL` while a client may be waiting.
 const FIRST_REPORT_INTERVAL: Duration = Duration::from_millis(50);
 const FENCE_INTERVAL: Duration = Duration::from_secs(1);
 const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
@@ -244,5 +245,5 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 
 // The problems that `triune status` shows.
 const NO_LAG_MAX: &str =
-    "A member lacks the --archive-lag-max of its leader, and would go on writing without the bucket";
-const FENCED: &str = "A standby is being promoted, so this cluster takes no more requests";
+    "A member lacks the --archive-lag-max of its leader, and would keep accepting writes without the bucket";
+const FENCED: &str = "A standby is being promoted, so this cluster no longer accepts requests";

@@ -11,13 +11,13 @@ use crate::recovery::archive::Codec;
 /// Where and how a member [archives](crate::recovery::archive) its logs. All members of a cluster need the same.
 #[derive(Clone)]
 pub struct ArchiveSettings {
-    /// The bucket. The cluster writes into a folder of its own.
+    /// The bucket. The cluster writes into a directory of its own.
     pub store: Arc<dyn ObjectStore>,
     /// How far back a restore can go. Older objects are deleted.
     pub retention: Duration,
-    /// Writes are refused while the archive is further behind. Zero means never.
+    /// Writes are rejected while the archive is further behind. Zero means never.
     pub lag_max: Duration,
-    /// Encrypts the entries and the bases.
+    /// Encrypts the entries and the base snapshots.
     pub encrypt: Option<Codec>,
 }
 

@@ -6,7 +6,7 @@ use parking_lot::Mutex;
 
 use crate::recovery::archive::{CutKey, Gap, StandbyRecord};
 
-/// How far the archive is, as the leader of group 0 has last told this member. Times are log times, or 0 if unknown.
+/// The archive's progress, as last reported by the leader of group 0. Times are log times, or 0 if unknown.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct ArchiveStatus {
     /// A restore would lack the writes of this many ms. It stays small in an idle cluster, although that makes no cuts.
@@ -15,7 +15,7 @@ pub struct ArchiveStatus {
     /// The newest cut in the bucket.
     #[prost(message, optional, tag = "2")]
     pub last_cut: Option<CutKey>,
-    /// Why the last attempt has failed, unless one has succeeded since.
+    /// Why the last attempt failed, unless one has succeeded since.
     #[prost(string, optional, tag = "3")]
     pub error: Option<String>,
     /// How many gaps the cluster's archive has had.
@@ -45,7 +45,7 @@ pub struct ArchiveStatus {
 }
 
 impl ArchiveStatus {
-    /// Returns how far a standby's member is behind the last cut, or `None` while it imports the bases.
+    /// Returns how far a standby's member is behind the last cut, or `None` while it imports the base snapshots.
     pub fn lag_ms_of(&self, record: &StandbyRecord) -> Option<u64> {
         Some(self.last_cut.map_or(0, |cut| cut.log_ms).saturating_sub(record.cut?.log_ms))
     }

@@ -1,4 +1,4 @@
-//! Runs the blocking requests to a bucket beside the member's runtime.
+//! Runs the blocking requests to a bucket outside the member's runtime.
 
 use std::panic::AssertUnwindSafe;
 use std::time::Duration;
@@ -18,7 +18,7 @@ pub(super) async fn on_archive<T: Send + 'static>(
     on_thread(move || work(&archive)).await
 }
 
-/// Runs `work` on a new thread, which goes on if the future is dropped. A panic there is a panic of the future.
+/// Runs `work` on a new thread, which continues if the future is dropped. A panic there is a panic of the future.
 pub(super) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let (sender, result) = oneshot::channel();
     // A failed start drops the thread's closure, so the work is handed over afterwards.
@@ -27,7 +27,7 @@ pub(super) async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> T + Send
         let run = move || handed.blocking_recv().map(|work| work());
         match std::thread::Builder::new().name("archive".into()).spawn(run) {
             Ok(_) => break hand_over,
-            Err(error) => tracing::warn!(%error, "cannot start a thread for the archive; trying again"),
+            Err(error) => tracing::warn!(%error, "cannot start a thread for the archive; retrying"),
         }
         sleep(RETRY_INTERVAL).await;
     };

@@ -1,7 +1,7 @@
-//! Puts the entries and the bases that the coordinator orders from this member.
+//! Uploads the entries and the base snapshots that the coordinator requests from this member.
 //!
-//! A job can take minutes, and frames can be lost. So the coordinator repeats its request until the job has ended, and
-//! each request waits a moment for the result. A job whose requests stop is cancelled.
+//! A job can take minutes, and frames can be lost. So the coordinator polls until the job has ended, and each request
+//! waits a moment for the result. A job whose requests stop is cancelled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,14 +21,14 @@ use crate::handle::{MemberClient, View};
 use crate::list::StoreList;
 use crate::recovery::archive::{Archive, Base, BaseRequest, EntriesObject, EntryRange, Upload, put_base, put_entries};
 
-/// What one member asks of another. Without a job, it asks the coordinator for its status.
+/// A request between members. Without a job, it requests the coordinator's status.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct PeerRequest {
     #[prost(message, optional, tag = "1")]
     pub(super) job: Option<Job>,
 }
 
-/// An order to put a base, or else the `entries`.
+/// A request to upload a base snapshot, or else the `entries`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Job {
     /// A random number. It is a part of the objects' keys.
@@ -43,7 +43,7 @@ pub(super) struct Job {
     pub(super) base: Option<BaseRequest>,
 }
 
-/// The answer to one request for a job.
+/// The response to one request for a job.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct JobState {
     /// The other fields are empty until this is set.
@@ -73,7 +73,7 @@ struct Running {
     demand: Demand,
 }
 
-/// When the coordinator has last asked for a job.
+/// When the coordinator last polled a job.
 #[derive(Clone)]
 struct Demand(Arc<Mutex<Instant>>);
 
@@ -91,7 +91,7 @@ impl Uploader {
     /// Begins the job unless it is known, and waits up to [`POLL_WAIT`] for its end.
     pub(super) async fn poll(self: Arc<Self>, job: Job) -> JobState {
         let Some(mut running) = self.find_or_begin(job) else {
-            return ended(Err("earlier uploads of this member hang".into()));
+            return ended(Err("earlier uploads of this member are stalled".into()));
         };
         *running.demand.0.lock() = Instant::now();
         let _still_running = timeout(POLL_WAIT, running.state.wait_for(|state| state.has_ended)).await.is_err();
@@ -148,7 +148,7 @@ impl Uploader {
         let began = Instant::now();
         loop {
             let Ok(groups) = self.member_client.ask(calls::groups()).await else {
-                return Err("the member does not answer".into());
+                return Err("the member is not responding".into());
             };
             let applied = BTreeMap::from_iter(groups.iter().map(|group| (group.group, group.applied)));
             ranges.retain(|range| applied.contains_key(&range.group));
@@ -198,16 +198,17 @@ fn ended(result: Result<JobState, String>) -> JobState {
     JobState { has_ended: true, ..state }
 }
 
-/// A disk that cannot tell has no limit.
+/// A disk of unknown size has no limit.
 fn free_bytes(disk: &dyn Disk) -> u64 {
     disk.space().ok().flatten().map_or(u64::MAX, |space| space.free)
 }
 
 /// How long one request waits for the end of its job.
 pub(super) const POLL_WAIT: Duration = Duration::from_millis(500);
-/// After this time without a request or an answer, each side takes the other for gone.
+/// After this time without a request or a response, each side considers the other dead.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// Two are usual: one base, and the entries of one cut. More run only while cancelled ones wait for the bucket.
+/// Two are usual: one base snapshot, and the entries of one cut. More run only while cancelled ones wait for the
+/// bucket.
 const JOBS_MAX: usize = 4;
 const APPLY_WAIT: Duration = Duration::from_millis(500);
 const FLUSH_WAIT: Duration = Duration::from_secs(60);

@@ -1,11 +1,11 @@
-//! What members tell each other outside the logs, in a cluster with data groups. None of it is stored.
+//! Gossip about data groups, which members exchange outside the logs. None of it is stored.
 //!
-//! A *data group* has replicas on only some members. The others need this *gossip* to find its leader and to plan
-//! moves. `placement/mod.rs` sends the frames, and passes the received ones to the table in this file.
+//! Members without a replica need it to find the group's leader and to plan moves. `placement/mod.rs` sends the frames,
+//! and passes the received ones to the table in this file.
 //!
 //! A leader sends its [`LeaderGossip`] each second, after its election, and when its store publishes something.
 //!
-//! The highest term wins, and gossip that is not repeated expires. An outdated leader costs a client one hop.
+//! The highest term wins, and gossip that is not refreshed expires. An outdated leader costs a client one hop.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,16 +14,16 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use crate::machine::forward::{Forward, LeaderGossip};
 use crate::machine::queues::{GossipUpdate, ToState, Turn};
 
-/// The latest gossip that this member has heard, and what it has to tell.
+/// The latest gossip that this member has received, and its own.
 #[derive(Debug, Default)]
 pub(crate) struct GossipTable {
-    /// What this member says about its own replicas when it leads them.
+    /// The gossip about this member's replicas, which is sent while they lead.
     own: BTreeMap<GroupId, Own>,
-    /// What the leaders on other members have said.
+    /// The gossip from leaders on other members.
     received: BTreeMap<GroupId, Received>,
     /// The groups that are short of space, as the host knows them.
     short: BTreeSet<GroupId>,
-    /// When all gossip is sent next. `None` means at once.
+    /// When all gossip is sent next. `None` means immediately.
     pub(crate) repeat_at: Option<Nanos>,
     /// Whether the gossip about some group must be sent in this turn.
     pub(crate) is_urgent: bool,
@@ -32,14 +32,14 @@ pub(crate) struct GossipTable {
 /// The last gossip from a group's leader on another member, and when it arrived.
 #[derive(Debug)]
 struct Received {
-    /// The sender, or `None` once it has fallen silent.
+    /// The sender, or `None` once its gossip has expired.
     leader: Option<NodeId>,
     gossip: LeaderGossip,
     at: Nanos,
 }
 
-/// This member's gossip about one group. It is *urgent* after an election, or if the group's store has published
-/// something since the last frame. It is then sent at once, and not with the next repetition.
+/// This member's gossip about one group. It is urgent after an election, or if the group's store has published
+/// something since the last frame. It is then sent immediately, and not at the next interval.
 #[derive(Debug, Default)]
 struct Own {
     gossip: LeaderGossip,
@@ -50,12 +50,12 @@ struct Own {
 pub(super) struct LedGroup {
     pub(super) group: GroupId,
     pub(super) epoch: u64,
-    /// Whether the group refuses the writes that need spare disk space.
+    /// Whether the group rejects the writes that need spare disk space.
     pub(super) is_short: bool,
 }
 
 impl GossipTable {
-    /// Updates what this member will say about its replica of `group` when it leads.
+    /// Updates the gossip about this member's replica of `group`.
     pub(crate) fn update_own(&mut self, group: GroupId, update: GossipUpdate) {
         let own = self.own.entry(group).or_default();
         match update {
@@ -70,7 +70,7 @@ impl GossipTable {
         }
     }
 
-    /// Makes this member's gossip about `group` leave in this turn, if it has any.
+    /// Schedules this member's gossip about `group` for this turn, if it has any.
     pub(crate) fn hurry(&mut self, group: GroupId) {
         if let Some(own) = self.own.get_mut(&group) {
             own.is_urgent = true;
@@ -87,8 +87,8 @@ impl GossipTable {
         gossip: LeaderGossip,
     ) -> bool {
         let last = self.received.get(&group);
-        // A leader that has fallen silent outranks nobody. After an operator has forced the group onto one surviving
-        // replica, the new term may be lower than the last one heard.
+        // Expired gossip never takes precedence. After an operator has forced the group onto one surviving replica, the
+        // new term may be lower than the last one received.
         let is_outdated = |last: &Received| {
             last.leader.is_some() && (last.gossip.epoch, last.gossip.seq) >= (gossip.epoch, gossip.seq)
         };
@@ -132,7 +132,7 @@ impl GossipTable {
         frames
     }
 
-    /// The newest gossip about a group. `leads` tells whether this member leads it.
+    /// The newest gossip about a group. `leads` indicates whether this member leads it.
     pub(crate) fn of(&self, group: GroupId, leads: bool) -> Option<&LeaderGossip> {
         match self.received.get(&group) {
             Some(received) if !leads => Some(&received.gossip),
@@ -154,5 +154,5 @@ impl GossipTable {
 }
 
 pub(crate) const REPEAT_EVERY: Nanos = Nanos::from_secs(1);
-/// A leader is forgotten if its gossip is not repeated within this time.
+/// A leader is forgotten if its gossip is not refreshed within this time.
 pub(crate) const GOSSIP_LIFE: Nanos = Nanos::from_millis(3_500);

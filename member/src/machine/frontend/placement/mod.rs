@@ -5,10 +5,6 @@
 //! In a cluster with data groups, every member sends and receives `gossip` about the data groups. From that and the replicated tables
 //! it can build an `overview` of the cluster. The leader of group 0 passes it to the planner each second and after each
 //! change of the tables, and proposes the resulting moves. `recovery` plans an operator's forced recovery.
-//!
-//! The *frontend* is the part of a member that submits commands. A *data group* has replicas on only some members. *Gossip*
-//! is what members tell each other outside the logs. The placement table in group 0 has a *row* with the voters of each
-//! other group, and a *move* changes them. The *planner* is the pure function that chooses the moves.
 
 mod gossip;
 mod overview;
@@ -49,7 +45,7 @@ impl Frontend {
             }
         }
 
-        // The table changes when a move ends, and the next one should begin at once.
+        // The table changes when a move ends, and the next one should begin immediately.
         let table_changed = std::mem::take(&mut self.table_changed);
         if (table_changed || is_due) && self.state.established {
             let moves = self.overview(now).next_moves();
@@ -59,7 +55,7 @@ impl Frontend {
         }
     }
 
-    /// Takes the replicator's report on the other members, and proposes the next change of group 0's voters.
+    /// Handles the replicator's report on the other members, and proposes the next change of group 0's voters.
     pub(super) fn on_followers(&mut self, now: Nanos, followers: BTreeMap<NodeId, Follower>) {
         if !self.first().role.leads() {
             return;
@@ -70,7 +66,7 @@ impl Frontend {
             return;
         }
         if let Some(change) = self.overview(now).next_vote() {
-            tracing::debug!(?change, "changing the voters, so that the cluster survives more");
+            tracing::debug!(?change, "changing the voters, to improve fault tolerance");
             self.propose_system(now, InternalCommand::Vote, Op::MemberChange(change));
         }
     }
@@ -100,8 +96,8 @@ impl Frontend {
         turn.output(Output::Leader { group, leader });
     }
 
-    /// Tells group 0 that `group` has ended the move of this version. The command may be lost: the group's leader
-    /// repeats the report until the row changes.
+    /// Reports to group 0 that `group` has completed the move of this version. The command may be lost: the group's
+    /// leader retries the report until the row changes.
     pub(crate) fn report_placed(&mut self, now: Nanos, group: GroupId, version: u64) {
         let op = Op::from(Change::Placed(Target { group: group.0, version, disks: Vec::new() }));
         self.pipeline(FIRST_GROUP).push(Pending::internal(op.into(), now.after(WAIT_MAX)));
@@ -138,7 +134,7 @@ impl Frontend {
         }
     }
 
-    /// Describes a member for the planner. It is dead if it has not answered for `dead_after`, unless that is 0.
+    /// Describes a member for the planner. It is dead if it has not responded for `dead_after`, unless that is 0.
     fn host(&self, now: Nanos, record: &MemberRecord, dead_after: Nanos) -> Host {
         let disk = record.node();
         let absence = self.absent_since(now, disk).map(|since| now.since(since));
@@ -169,7 +165,7 @@ impl Frontend {
         down_since.into_iter().chain(silent_since).min()
     }
 
-    /// Answers `Call::Placement`.
+    /// Serves `Call::Placement`.
     pub(crate) fn placement_status(&self, now: Nanos) -> PlacementStatus {
         let mut overview = self.overview(now);
         // Only the leader knows which members have caught up. A change that waits for one of them is still to come.
@@ -212,7 +208,7 @@ impl Frontend {
         PlacementStatus { groups, throttle: table.throttle, is_balanced }
     }
 
-    /// The space that groups may take on a disk. This member has none while it is full, or has refused a copy.
+    /// The space that groups may take on a disk. This member has none while it is full, or has rejected a copy.
     fn spare_bytes(&self, disk: NodeId) -> u64 {
         let is_full = disk == self.config.node && self.pressure.own >= DiskLevel::Full;
         if is_full { 0 } else { self.spare_bytes.get(&disk).copied().unwrap_or(u64::MAX) }
@@ -241,6 +237,6 @@ impl Frontend {
     }
 }
 
-/// A member that is down for this long counts as lost: the groups on their way to it go elsewhere, and so do its
-/// votes in the global groups. A restart is quicker.
+/// A member that is down for this long counts as lost: the groups moving to it go elsewhere, and so do its votes in the
+/// global groups. A restart is quicker.
 const LOST_AFTER: Nanos = Nanos::from_secs(30);

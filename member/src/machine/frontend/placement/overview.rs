@@ -1,11 +1,7 @@
 //! The cluster as the planner sees it. The frontend builds an [`Overview`] whenever it needs one, and keeps none.
 //!
 //! Group 0's leader derives the next moves from it. Any member uses it to check an operator's request, and to explain
-//! why a group waits. A *host* is a member that may vote, and a *target* is the list of disks that are to vote.
-//!
-//! The *planner* is the pure function that chooses the voters of groups, and a *move* gives a group other voters. Every
-//! member has a replica of each *global group*, but only the voters have a *data group*. The placement table has a
-//! *row* for each group but 0. A *zone* is a set of members that may fail together. A member is named by its *disk* ID.
+//! why a group waits.
 
 use std::collections::BTreeSet;
 
@@ -61,7 +57,7 @@ impl Overview<'_> {
     /// Returns the next promotion or demotion in group 0. They are made one at a time.
     pub(crate) fn next_vote(&self) -> Option<MemberChange> {
         let is_pending = |record: &MemberRecord| matches!(record.intent(), Intent::Promote | Intent::Demote);
-        // The founders of a new cluster vote before they have announced their zones.
+        // The initial members of a new cluster vote before they have announced their zones.
         let is_down = |disk| self.global_hosts.iter().any(|host| host.disk == disk && host.state == HostState::Down);
         let lacks_zone = |record: &MemberRecord| !record.learner && record.addrs.is_none() && is_down(record.node());
         if self.config.is_joint() || self.members.iter().any(|record| is_pending(record) || lacks_zone(record)) {
@@ -92,7 +88,9 @@ impl Overview<'_> {
         let running = self.hosts.iter().filter(|host| host.state == HostState::Up).count();
         // A new group needs a running member for each of its voters. A small cluster gives it all its members.
         if existing < total && running < self.hosts.len().clamp(1, DATA_VOTERS) {
-            return Err(RequestError::Invalid("too few members run to hold a new group; start them first".into()));
+            return Err(RequestError::Invalid(
+                "too few members are running to host a new group; start them first".into(),
+            ));
         }
         // The groups that exist count as load, but stay where they are.
         let old = self.data.iter().map(|group| Group { is_moving: true, ..group.clone() });
@@ -116,14 +114,16 @@ impl Overview<'_> {
             Some(count) if disks.len() == count && distinct_running == count => {
                 return Ok(Change::Move(Targets(vec![self.target(group, disks)])));
             }
-            Some(count) => format!("group {group} needs {count} different members that run and are not being removed"),
+            Some(count) => {
+                format!("group {group} needs {count} different members that are running and not being removed")
+            }
             None if group == FIRST_GROUP => "group 0 cannot be moved; the cluster chooses its voters".into(),
             None => format!("there is no group {group}; see `triune group list`"),
         };
         Err(RequestError::Invalid(text.into()))
     }
 
-    /// Refuses the removal of a member whose data groups have nowhere to go. Members that are down count as returning.
+    /// Rejects the removal of a member whose data groups have nowhere to go. Members that are down count as returning.
     pub(crate) fn check_removal(&self, record: &MemberRecord) -> Result<(), RequestError> {
         // Plan as if the member were leaving already, and see where each of its groups would go.
         let state_of = |host: &Host| match host.state {
@@ -141,10 +141,15 @@ impl Overview<'_> {
             let obstacle = if staying < group.target.len() {
                 format!("group {id} needs {} members; add one first", group.target.len())
             } else if after.contains(&record.node()) {
-                format!("no other member has room for group {id} ({} bytes); add one first, or free space", group.bytes)
+                format!(
+                    "no other member has disk space for group {id} ({} bytes); add one first, or free space",
+                    group.bytes
+                )
             } else if count_zones(&hosts, after) < count_zones(&hosts, &group.target) {
                 let zone = record.zone().unwrap_or_default();
-                format!("two voters of group {id} would share a zone; first add a member with room in zone {zone}")
+                format!(
+                    "two voters of group {id} would share a zone; first add a member with free space in zone {zone}"
+                )
             } else {
                 continue;
             };
@@ -190,5 +195,5 @@ impl Overview<'_> {
     }
 }
 
-/// The number of groups that may be on their way to one member at once.
+/// The maximum number of concurrent moves to one member.
 const INCOMING_MAX: usize = 2;

@@ -1,11 +1,9 @@
-//! Plans the forced recovery of a data group that has lost its majority for good: `triune group recover`.
+//! Plans the forced recovery of a data group that has permanently lost its quorum: `triune group recover`.
 //!
-//! The *survivor* is the one disk on which the group continues, with whatever entries it has. That can lose committed
-//! writes, so the request is refused while the group may still recover by itself. See [`crate::placement`].
+//! The survivor is the one disk on which the group continues, with whatever entries it has. That can lose committed
+//! writes, so the request is rejected while the group may still recover by itself. See [`crate::placement`].
 //!
-//! A *data group* has replicas only on its voters. Its *row* in the placement table has their disk IDs, and during a
-//! *move* also the *target*, the voters to come. This file only checks the request and chooses the survivor. The caller
-//! logs the change in group 0.
+//! This file only checks the request and chooses the survivor. The caller logs the change in group 0.
 
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -41,7 +39,7 @@ impl Frontend {
             !runs(&disk) && since.is_none_or(|since| now < since.after(SILENCE_MIN))
         };
         if self.pipelines.get(&group).and_then(Pipeline::leader).is_some() || row.voters().any(has_just_stopped) {
-            return Err(rejection("it has a leader, or its voters have only just stopped; try again in a few seconds"));
+            return Err(rejection("it has a leader, or its voters have only just stopped; retry in a few seconds"));
         }
 
         // In a move, the old replica may have left the group already, or the new one may still be empty.
@@ -60,7 +58,7 @@ impl Frontend {
                 let hosts = self.overview(now).hosts.into_iter().filter(|host| host.state == HostState::Up);
                 let load = |disk: &NodeId| self.state.placement.data_rows().filter(|(_, it)| it.names(*disk)).count();
                 let survivor = row.incoming().find(runs).or_else(|| hosts.map(|host| host.disk).min_by_key(load));
-                survivor.ok_or_else(|| rejection("no member can take it"))?
+                survivor.ok_or_else(|| rejection("no member can host it"))?
             }
             None => {
                 return Err(rejection(
@@ -73,5 +71,5 @@ impl Frontend {
 }
 
 /// How long voters must be unreachable to count as lost. A member that has just started, or has lost a link for a
-/// moment, must not take running voters for lost.
+/// moment, must not mistake running voters for lost ones.
 const SILENCE_MIN: Nanos = Nanos::from_secs(5);

@@ -1,9 +1,8 @@
 //! Translates between the IDs of a data group's replicas and the disks that they are on. See [`crate::placement`].
 //!
-//! A *data group* has replicas on only some members, and can leave a member and return to it. The returning replica has
-//! forgotten its votes, so each replica votes under an ID of its own. But a link between members belongs to a *disk*
-//! ID. So each frame ends with the IDs of its sender and its receiver, as little-endian `u64`s. A frame for an earlier
-//! replica on this disk is dropped.
+//! A data group can move off a member and back. The returning replica has forgotten its votes, so each replica votes
+//! under an ID of its own. But a link between members belongs to a disk ID. So each frame ends with the IDs of its
+//! sender and its receiver, as little-endian `u64`s. A frame for an earlier replica on this disk is dropped.
 
 use std::collections::BTreeMap;
 

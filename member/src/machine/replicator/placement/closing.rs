@@ -1,15 +1,12 @@
-//! Ends the replica of a data group on this member. `state/placement/hosting.rs` decides when, and in which way:
+//! Stops the replica of a data group on this member. `state/placement/hosting.rs` decides when, and how:
 //!
-//! | request | the log | answer |
+//! | request | the log | response |
 //! |---|---|---|
 //! | erase | is emptied, because the group has moved away | `ToState::Erased` |
 //! | close | stays | `ToState::Closed` |
 //! | force | stays, and gets a configuration whose only voter is the survivor of a forced recovery | `ToState::Closed` |
 //!
-//! The state machine gets its answer when the log is durable, so the next replica starts as it would after a crash.
-//!
-//! A *data group* has replicas on only some members, so it can move away. In a *forced recovery*, an operator continues
-//! a group that has lost its majority from one replica, the *survivor*.
+//! The state machine gets its response when the log is durable, so the next replica starts as it would after a crash.
 
 use bytes::Bytes;
 use prost::Message as _;
@@ -77,7 +74,7 @@ impl Replicator {
         turn.out.push(MachineEffect::Persist(batch));
     }
 
-    /// Handles a durable write of a group without a replica. If it was the last, the state machine gets its answer.
+    /// Handles a durable write of a group without a replica. If it was the last, the state machine gets its response.
     pub(crate) fn on_closed_write(&self, turn: &mut Turn<'_>, group: GroupId, seq: IoSeq) {
         if let Some(log) = self.factory.data_logs.get(&group).filter(|log| log.recovered().last_seq == seq) {
             turn.queues.state.push_back(match log.owner() {
@@ -87,12 +84,12 @@ impl Replicator {
         }
     }
 
-    /// Removes the group's replica, after telling the other machines that it has no leader.
+    /// Removes the group's replica, after notifying the other machines that it has no leader.
     fn stop_replica(&mut self, turn: &mut Turn<'_>, group: GroupId) -> Option<ReplicaSlot> {
         self.on_role(turn, group, RoleChange { role: Role::Follower, leader: None, epoch: Epoch::ZERO });
         self.deadlines.retain(|(_, other)| *other != group);
         self.placement.in_flight.remove(&group);
-        // This takes the group out of the sleeping ones, for which the shared heartbeat runs.
+        // This takes the group out of the quiescent ones, for which the shared heartbeat runs.
         self.heartbeats.awake(group);
         self.pacing.forget(group);
         self.repairing.remove(&group);
@@ -100,7 +97,7 @@ impl Replicator {
         self.health.writes.forget(group);
         self.health.applies.forget(group);
         let mut slot = self.slots.remove(&group)?;
-        // A later replica of the group starts as one that follows.
+        // A later replica of the group is initially following.
         slot.set_following(turn, group, true);
         Some(slot)
     }

@@ -1,19 +1,17 @@
 //! The groups other than 0: starting their replicas, spreading their leaders, and changing their configurations.
 //!
-//! Group 0 holds the *member table* and the *placement table*. Every member has the *global groups*, but only its voters
-//! have a *data group*. The placement table has a *row* for each group but 0, whose *target* lists the disks that are to
-//! vote, with the preferred leader first. A group's *goal* is the configuration that these tables require.
+//! A group's goal is the configuration that the member table and the [placement table](crate::placement) require.
 //!
 //! - **Configuration.** A group's leader moves it, one step at a time, to the voters of its row. In a global group, all
 //!   other members are learners.
-//! - **Spread.** A leader hands over to the first fit member of its row. Without data groups the rows have no order, and
-//!   a member that leads two more groups than another hands some over. Group 0 counts, but is not moved. At shutdown a
-//!   member hands over all. A member that was slow or down a short while ago gets a group only from a leader that must
-//!   go (`health.rs`).
+//! - **Leader balancing.** A leader transfers its leadership to the first fit member of its row. Without data groups
+//!   the rows have no order, and a member that leads two more groups than another transfers some. Group 0 counts, but
+//!   is not moved. At shutdown a member transfers all. A member that was recently slow or down gets a group only from a
+//!   leader that must step down (`health.rs`).
 //! - **Outdated tables.** Each move writes the index of its row into the group's log, as `table_index_min`. A leader that
 //!   has applied less of group 0 does not change the configuration, so an outdated table cannot revert the move.
 //!
-//! A *review* compares each group that this member leads with its goal, and requests the next step. It runs only after a
+//! A review compares each group that this member leads with its goal, and requests the next step. It runs only after a
 //! change and while work remains, so an idle cluster has no timer here.
 //!
 //! A data group needs more: `aliases` for the IDs of its replicas, `pacing` for its copies, and `closing` for its end.
@@ -60,7 +58,7 @@ pub(crate) struct Factory {
     pub(crate) streams: BTreeMap<GroupId, Recovered>,
     /// The logs of the data groups on this disk, whether their replicas run or not.
     pub(crate) data_logs: BTreeMap<GroupId, DataLog>,
-    /// The founding configuration. `None` on a disk that joined later.
+    /// The initial configuration. `None` on a disk that joined later.
     pub(crate) formed: Option<Configuration>,
 }
 
@@ -87,7 +85,7 @@ impl Reconciler {
         self.review_at.get_or_insert(now.after(if self.draining { DRAIN_EVERY } else { REVIEW_EVERY }));
     }
 
-    /// Takes the goals that follow from group 0 at `table_index`. If they have changed, a review is due at once.
+    /// Sets the goals that follow from group 0 at `table_index`. If they have changed, a review is due immediately.
     pub(crate) fn set_tables(
         &mut self,
         now: Nanos,
@@ -119,7 +117,7 @@ impl Reconciler {
         self.review_at = Some(now);
     }
 
-    /// A request has ended. If it failed, the next review repeats it.
+    /// A request has ended. If it failed, the next review retries it.
     pub(crate) fn on_done(&mut self, now: Nanos, group: GroupId, id: AdminId) {
         if self.in_flight.get(&group) == Some(&id) {
             self.in_flight.remove(&group);
@@ -218,8 +216,9 @@ impl Replicator {
         }
     }
 
-    /// With data groups, hands a group to the first member of its target that is fit to lead. `is_changing` tells whether
-    /// its configuration has yet to change. Returns whether the row prefers another member than this one.
+    /// With data groups, transfers a group's leadership to the first member of its target that is fit to lead.
+    /// `is_changing` indicates whether its configuration has yet to change. Returns whether the row prefers another
+    /// member than this one.
     fn transfer_to_preferred(&mut self, turn: &mut Turn<'_>, group: GroupId, is_changing: bool) -> bool {
         let Reconciler { table, draining, in_flight, .. } = &self.placement;
         let Some(row) = table.rows.get(&group).filter(|_| table.has_data_groups()) else { return false };
@@ -227,7 +226,7 @@ impl Replicator {
         let View { commit, config, .. } = slot.replica.view();
         let prefers_another = row.target().next() != Some(self.node);
 
-        // A leader that stays gives way only to the members before it in the target. At a shutdown, any voter will do.
+        // A leader that stays yields only to the members before it in the target. At a shutdown, any voter will do.
         let must_go = *draining || row.target().all(|disk| disk != self.node);
         let preferred = row.target().take_while(|disk| must_go || *disk != self.node);
         let fallback = config.voters.iter().filter(|_| *draining).filter_map(|replica| slot.aliases.disk_of(*replica));
@@ -291,13 +290,13 @@ impl Replicator {
         slot.replica.view().applied >= slot.role.last && self.placement.table_index >= slot.table_index_min
     }
 
-    /// Without data groups, returns the groups to hand over now, each with its new leader.
+    /// Without data groups, returns the leaderships to transfer now, each with its new leader.
     fn balancing_transfers(&self, led: &[GroupId]) -> Vec<(GroupId, NodeId)> {
         let Reconciler { default_goal, table, in_flight, draining, .. } = &self.placement;
         if table.has_data_groups() {
             return Vec::new();
         }
-        // A member's *load* is the number of groups that it leads.
+        // A member's load is the number of groups that it leads.
         let load = |node| self.slots.values().filter(|slot| slot.role.leader == Some(node)).count();
         let peers = default_goal.voters.iter().copied().filter(|node| *node != self.node && self.may_lead(*node));
         // At a shutdown, the best that there is will do.
@@ -348,7 +347,7 @@ const STEP_EVERY: Nanos = Nanos::from_millis(200);
 const DRAIN_EVERY: Nanos = Nanos::from_millis(100);
 /// The limit on leadership transfers per review.
 const TRANSFERS_MAX: usize = 16;
-/// Heartbeats of idleness before a group goes to sleep.
+/// Heartbeats of idleness before a group quiesces.
 const QUIESCE_AFTER: u32 = 10;
 /// Entries of one group kept in memory, however many groups share the budget.
 const CACHE_BYTES_MIN: usize = 64 << 10;

@@ -1,7 +1,6 @@
-//! Delays the reads of a data group's snapshots, so that each copy runs at the operator's pace.
+//! Throttles the snapshots of data groups to the configured rate.
 //!
-//! A *data group* has replicas on only some members, and moves to another member as a snapshot: a *copy*. The order
-//! machine passes each read of such a snapshot to `delay`, and calls `release` after each batch of inputs.
+//! The replicator passes each read of such a snapshot to `delay`, and calls `release` at the end of each turn.
 //!
 //! A replica has a limit of its own, but that is fixed at its start and differs between members.
 

@@ -2,22 +2,21 @@
 //!
 //! ```text
 //! entry ─┬─ barrier
-//!        ├─ configuration ─▶ mark, system tables
+//!        ├─ configuration ─▶ applied state, system tables
 //!        └─ command ─ session ─┬─ duplicate, closed, or before its predecessor ─▶ skipped
-//!                              └─ rights ─ alarms ─┬─ one operation ──▶ apply
+//!                              └─ access ─ alarms ─┬─ one operation ──▶ apply
 //!                                                  └─ several ─▶ all compare ─▶ all check ─▶ all execute
 //! ```
-//! Results that no store's digest covers go into the mark's *chain*, so that members that disagree have different digests.
+//! Results that no store's digest covers go into the hash chain of the applied state, so that members that disagree
+//! have different digests.
 //!
 //! 1. A `(session, seq)` is executed at most once, in every group.
-//! 2. Every entry advances the mark by one, whatever its result.
+//! 2. Every entry advances the applied index by one, whatever its result.
 //! 3. An unknown operation or cluster version stops the member.
-//! 4. While an entry is paused, nothing else reaches the state, so nobody sees a part of it.
+//! 4. While an entry is paused, nothing else reaches the state, so a partial entry is never visible.
 //!
-//! A *barrier* is a new leader's empty first entry. The *mark* records how far the log is applied, and the *chain* is a
-//! running hash in it. A *session* is the identity of one run of the sending member. An entry has one *operation* for
-//! each store that it concerns. With several, the compares of all select the success or the failure *branch* for all. A
-//! store can *pause* a large entry, and the state machine then calls `resume` once a turn.
+//! A barrier is a new leader's no-op entry. A store can pause a large entry, and the state machine then calls `resume`
+//! once per turn.
 
 use std::sync::Arc;
 
@@ -64,7 +63,7 @@ impl Group {
         let mut entries = entries.into_iter();
         while let Some(entry) = entries.next() {
             let position = entry.position;
-            // A snapshot may have brought it already.
+            // A snapshot may include it already.
             if position.index <= self.applied.position.index {
                 continue;
             }
@@ -125,9 +124,9 @@ impl Group {
         let about = ConfigContext::decode(context)?;
         // This configuration was forced by an operator, to continue the group from one member. Other entries have 0 here.
         if about.forced_from != 0 {
-            // A fence binds the old cluster, not the one that an operator makes of it.
+            // A fence applies to the old cluster, not the one that an operator recovers from it.
             self.applied.is_fenced = false;
-            // An earlier rewind may still owe its jump.
+            // The jump of an earlier rewind may still be pending.
             let is_exact = about.is_exact && self.applied.rewind.is_none_or(|earlier| earlier.is_exact);
             self.applied.rewind = Some(PendingRewind { is_exact, is_promotion: false, is_forced: true });
         }
@@ -155,7 +154,7 @@ impl Group {
         let tag =
             SessionTag { session: SessionId(id.session), seq: Seq(id.seq), acked_below: Seq(envelope.acked_below) };
         // A command that comes before its predecessor is not recorded, so a later copy is fresh. The predecessor may
-        // also be forgotten already. The sender then has its answer, and the next copy names none.
+        // also be forgotten already. The sender then has its response, and the next copy names none.
         let is_early = envelope.predecessor().is_some_and(|seq| !self.sessions.remembers(tag.session, Seq(seq)));
         if is_early && self.own_session == Some(tag.session) {
             turn.push_pipeline(self.id, ToPipeline::Early(id));
@@ -172,8 +171,7 @@ impl Group {
             return Ok(());
         }
 
-        // A *ticket* names who gets the answer. Only the member that sent the command answers it, so the others have
-        // none.
+        // Only the member that sent the command responds to it, so the others have no ticket.
         let ticket = (self.own_session == Some(tag.session)).then_some(Ticket::Command(id.seq));
         let origin = Origin { index, stamp_ms: self.applied.stamp_ms, seed: envelope.seed, command: id, ticket };
         let mut entry = RunningEntry { position, origin, store: 0, transaction: None };
@@ -194,7 +192,7 @@ impl Group {
         self.proceed(turn, entry, outcome)
     }
 
-    /// Takes over a command's higher cluster version. Fails if this binary is too old for it.
+    /// Adopts a command's higher cluster version. Fails if this binary is too old for it.
     fn raise_version(&mut self, version: ClusterVersion) -> Result<(), Fatal> {
         self.local.require(version)?;
         if self.id == FIRST_GROUP {
@@ -232,7 +230,7 @@ impl Group {
         }
     }
 
-    /// Takes the outcome of one operation and runs the remaining ones, until the entry is done or paused.
+    /// Handles the outcome of one operation and runs the remaining ones, until the entry is done or paused.
     fn proceed(
         &mut self,
         turn: &mut Turn<'_>,
@@ -240,7 +238,7 @@ impl Group {
         mut outcome: Outcome<Reply>,
     ) -> Result<(), Fatal> {
         let is_read = matches!(outcome, Ok(Step::Reading));
-        // `None` means that the store answers later.
+        // `None` means that the store responds later.
         let result = loop {
             match (outcome, &mut entry.transaction) {
                 (Err(Failure::Store(error)), _) => return Err(Fatal::of_store(&error, self.id)),
@@ -275,8 +273,7 @@ impl Group {
             (Some(ticket), Some(result)) => self.answer_timed(turn, ticket, result, self.timeline),
             (Some(ticket), None) => {
                 self.deferred.insert(ticket, self.timeline);
-                // The *lane* holds this member's calls to the group. It must not send the command again, and it lets a
-                // long read run without a deadline.
+                // The pipeline must not resend the command, and it lets a long read run without a deadline.
                 turn.push_pipeline(
                     self.id,
                     if is_read { ToPipeline::Reading(command) } else { ToPipeline::Deferred(command) },
@@ -334,8 +331,8 @@ impl Group {
         }
     }
 
-    /// Refuses what an active alarm forbids. Alarms are state of group 0, so a write to another group is only
-    /// checked when its member takes the call.
+    /// Rejects what an active alarm forbids. Alarms are state of group 0, so a write to another group is only checked
+    /// when its member admits the call.
     fn check_alarms(&self, ops: &Ops) -> Result<(), RequestError> {
         let is_active = |kind| self.stores.get::<SystemStore>().is_some_and(|system| system.tables.is_alarmed(kind));
         if is_active(AlarmKind::Corrupt) && ops.weight() > Weight::Essential {

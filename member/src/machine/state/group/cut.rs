@@ -1,7 +1,7 @@
-//! What a group's state does for the archive: it reports its digest at a [cut](crate::cut), and obeys the fence.
+//! What a group's state does for the archive: it reports its digest at a [cut](crate::cut), and enforces the fence.
 //!
-//! The *fence* is an entry after which the group refuses all clients, because a standby takes over. It is logged, so
-//! that no later leader can acknowledge a write. A cut in which every group is fenced thus has all writes.
+//! The fence is an entry after which the group rejects all clients, because a standby takes over. It is logged, so that
+//! no later leader can acknowledge a write. A cut in which every group is fenced thus has all writes.
 
 use std::sync::Arc;
 
@@ -35,7 +35,7 @@ impl Group {
         }
     }
 
-    /// Refuses an entry after the fence. The members can still change, because the final cut needs a quorum.
+    /// Rejects an entry after the fence. The members can still change, because the final cut needs a quorum.
     pub(super) fn check_fence(&self, ops: &Ops) -> Result<(), RequestError> {
         let is_for_clients = || ops.as_slice().iter().any(|op| op.get::<system::Op>().is_none());
         if self.applied.is_fenced && is_for_clients() { Err(RequestError::Stopped) } else { Ok(()) }

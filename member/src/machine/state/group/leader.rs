@@ -1,9 +1,8 @@
 //! The leader's term as the stores see it, and the preparation of commands before they are proposed.
 //!
-//! To *prepare* an operation, its store may replace it with one that includes what only the leader knows. The cache,
-//! for example, locks unreplicated keys and adds their values. `conclude` later tells the store that the command has
-//! ended, so that it can release them. A leader is *established* once it has applied the log that it had at its
-//! election.
+//! To prepare an operation, its store may replace it with one that includes what only the leader knows. The cache, for
+//! example, locks unreplicated keys and adds their values. `conclude` later tells the store that the command has ended,
+//! so that it can release them. A leader is established once it has applied the log that it had at its election.
 //!
 //! ```text
 //! follower ─ elected ─▶ catching up ─ its whole log applied ─▶ established ─ new role or epoch ─▶ follower
@@ -34,13 +33,13 @@ pub(super) struct Preparation {
     fields: Vec<Field>,
     /// The size of the head before the preparation.
     head_bytes: usize,
-    /// The stores that are owed a `conclude`.
+    /// The stores that still need a `conclude`.
     preparers: Vec<u32>,
 }
 
 impl Group {
     pub(super) fn on_role(&mut self, turn: &mut Turn<'_>, role: RoleState) {
-        // This member still leads in the same epoch, so the stores' term goes on.
+        // This member still leads in the same epoch, so the stores' term continues.
         if self.role.leads() && role.leads_in(self.role.epoch) {
             return;
         }
@@ -56,14 +55,14 @@ impl Group {
         if !self.established && self.role.leads() && self.applied.position.index >= self.role.last {
             self.established = true;
             // Limits that decide the result of an entry go through the log. If this leader is configured with other
-            // values than the group has logged, a timer proposes them at once.
+            // values than the group has logged, a timer proposes them immediately.
             self.limits_at = (self.applied.limits != *self.local.limits).then_some(self.outbox.now);
             self.stores.begin(&mut self.outbox, self.role.epoch);
         }
     }
 
     /// Logs this member's replicated limits if the group has other values. The command has no session and gets no
-    /// answer, so a timer repeats it.
+    /// response, so a timer retries it.
     pub(super) fn propose_limits(&mut self, turn: &mut Turn<'_>) {
         let limits = (*self.local.limits).clone();
         if self.established && self.applied.limits != limits {
@@ -110,8 +109,8 @@ impl Group {
             Err(error) => return tracing::warn!(?from, %error, "dropped a command that cannot be decoded"),
         };
 
-        // A preparation delays other clients. Without the rights to the operations that need one, the command is logged
-        // as it is and refused at apply.
+        // A preparation delays other clients. Without the permissions for the operations that need one, the command is
+        // logged as it is and rejected at apply.
         let ops = fields.iter().filter_map(|field| if let Field::Decoded(op) = field { Some(op) } else { None });
         let is_allowed = principal.is_none_or(|principal| self.stores.authorize_ops(&principal, ops).is_ok());
         let mut preparers = Vec::new();
@@ -131,7 +130,7 @@ impl Group {
         self.propose_if_ready(turn, id);
     }
 
-    /// Takes an operation that its store has prepared in the background.
+    /// Handles an operation that its store has prepared in the background.
     pub(super) fn on_prepared(&mut self, turn: &mut Turn<'_>, id: CommandId, op: Op) {
         let Some(preparation) = self.preparations.get_mut(&id) else { return };
         let is_awaited = |field: &&mut Field| matches!(field, Field::Preparing(store) if *store == op.store());
@@ -141,7 +140,7 @@ impl Group {
         }
     }
 
-    /// Tells the stores that prepared the command that it is applied or dropped. Does nothing for any other command.
+    /// Notifies the stores that prepared the command that it is applied or dropped. Does nothing for any other command.
     pub(super) fn conclude(&mut self, id: CommandId) {
         let Some(preparation) = self.preparations.remove(&id) else { return };
         for store in preparation.preparers {

@@ -1,4 +1,4 @@
-//! The state of one group on this member: its stores, its sessions and its *mark*, which says how far the log is applied.
+//! The state of one group on this member: its stores, its sessions and its applied state.
 //!
 //! Every group has this type. The state machine calls it through [`Group::run`]. The stores do nothing themselves: they
 //! leave their effects in an outbox, which the group executes afterwards.
@@ -6,22 +6,13 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `apply` | committed entries |
-//! | `reads` | reads, questions, and the way of every answer |
+//! | `reads` | reads, leader requests, and the routing of responses |
 //! | `leader` | the leader's term, and the preparation of commands |
 //! | `rows` | flushes and snapshots |
 //! | `placement` | the group's part in a move to other members |
 //! | `rewind` | the first command after a restore or a forced recovery |
 //! | `cut` | the group's part in a cut, and the fence |
-//! | `time` | log time and the time of day |
-//!
-//! A *session* is the identity of one run of a member, by which duplicates of its commands are discarded. The *rows*
-//! are the state on disk, and a *flush* writes the changed ones. A *turn* is one run of the member over its waiting
-//! inputs. A *data group* has replicas on only some members, and its leader informs the others by *gossip*, outside the
-//! log.
-//!
-//! The *frontend* is the machine that keeps the clients' calls. It has a *lane* for each group, which sends commands to
-//! that group's leader. A *read* is answered from this replica, and a *question* only by the leader. The mark also has
-//! the *chain*, a running hash of the results that no store's digest covers.
+//! | `time` | log time and wall-clock time |
 
 mod apply;
 mod cut;
@@ -62,10 +53,10 @@ pub(crate) struct Local {
     /// This member's etcd ID, or 0 until the member table lists this disk.
     pub(crate) member_id: u64,
     pub(crate) node: NodeId,
-    /// A random number that names this run of the member.
+    /// A random ID for this run of the member.
     pub(crate) boot: u64,
     pub(crate) version_max: ClusterVersion,
-    /// The most reads that may wait in one group, and the most commands that it may prepare at once.
+    /// The maximum number of reads that may wait in one group, and of commands that it may prepare concurrently.
     pub(crate) waiting_max: usize,
     pub(crate) is_read_only: bool,
     /// The replicated limits that this member logs as a leader.
@@ -80,7 +71,7 @@ impl Local {
     }
 }
 
-/// One group's replicated state, and what this member keeps beside it.
+/// One group's replicated state, and this member's local state for it.
 #[derive(Debug)]
 pub(crate) struct Group {
     pub(crate) id: GroupId,
@@ -95,18 +86,17 @@ pub(crate) struct Group {
     pub(super) role: RoleState,
     /// This member leads, and has applied everything that its log held when it was elected.
     pub(super) established: bool,
-    /// What the replicator, which runs the replicas and keeps the cluster's clocks, was last told: the time of day
-    /// minus the log time, and `established`.
+    /// What was last reported to the replicator: the wall-clock offset, and `established`.
     time_reported: (i64, bool),
     /// The entry that is half applied.
     paused: Option<RunningEntry>,
     /// Reads that wait until their index is applied.
     reads: BTreeMap<Index, Vec<Read>>,
-    /// The receivers of the answers that stores have promised to give later.
+    /// The recipients of deferred responses.
     deferred: BTreeMap<Ticket, Timeline>,
     /// When the entries that are being applied were synced and committed.
     timeline: Timeline,
-    /// When expired reads are looked for next.
+    /// When to check for expired reads next.
     expire_reads_at: Option<Nanos>,
     /// When the leader next proposes its own replicated limits. `None` unless the group has logged other values.
     limits_at: Option<Nanos>,
@@ -158,7 +148,7 @@ impl Group {
         group
     }
 
-    /// Runs `work`, then executes what the stores asked for. All work on a group goes through here.
+    /// Runs `work`, then executes the stores' effects. All work on a group goes through here.
     pub(super) fn run<R>(&mut self, turn: &mut Turn<'_>, work: impl FnOnce(&mut Self, &mut Turn<'_>) -> R) -> R {
         self.outbox.now = turn.now;
         let result = work(self, turn);
@@ -193,7 +183,7 @@ impl Group {
     }
 
     pub(super) fn on_timeout(&mut self, turn: &mut Turn<'_>) {
-        // Stores tidy up in their turns without a deadline, as when they forget an old peak of their work.
+        // Stores clean up in their turns without a deadline, as when they forget an old peak of their work.
         self.stores.wake_all();
         if self.established {
             self.stores.tick(&mut self.outbox);
@@ -216,7 +206,7 @@ impl Group {
         self.stores.turn(&mut self.outbox, self.established).map_err(|error| Fatal::of_store(&error, self.id))
     }
 
-    /// Lends out the stores. Call it inside `run`, which executes their effects.
+    /// Gives mutable access to the stores. Call it inside `run`, which executes their effects.
     pub(super) fn with_stores(&mut self, call: impl FnOnce(&mut Stores, &mut Outbox)) {
         call(&mut self.stores, &mut self.outbox);
     }
@@ -228,7 +218,7 @@ impl Group {
         self.stores.notice(&mut self.outbox, notice);
     }
 
-    /// Ends all streams and refuses all reads. The frontend answers the commands.
+    /// Closes all streams and rejects all reads. The frontend fails the commands.
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>, error: &RequestError) {
         let waiting = std::mem::take(&mut self.reads).into_values().flatten().map(|read| read.ticket);
         for ticket in waiting.chain(std::mem::take(&mut self.deferred).into_keys()) {
@@ -248,7 +238,7 @@ impl Group {
         self.paused.is_some()
     }
 
-    /// Whether a store has promised an answer for later.
+    /// Whether a store has deferred a response.
     pub(super) fn has_deferred_answers(&self) -> bool {
         !self.deferred.is_empty()
     }
@@ -274,7 +264,7 @@ impl Group {
         Header { cluster_id, member_id, revision: self.stores.revision(), raft_term: self.role.epoch.0 }
     }
 
-    /// Does what the stores have asked for since the last call.
+    /// Executes the effects that the stores have queued since the last call.
     fn execute_effects(&mut self, turn: &mut Turn<'_>) {
         if self.outbox.effects.is_empty() {
             return;
@@ -282,7 +272,7 @@ impl Group {
         let mut effects = std::mem::take(&mut self.outbox.effects);
         for effect in effects.drain(..) {
             match effect {
-                // A deferred answer is dropped if its client has left, which removes the ticket.
+                // A deferred response is dropped if its client has disconnected, which removes the ticket.
                 Effect::Answer(ticket, result) => {
                     if let Some(timeline) = self.deferred.remove(&ticket) {
                         self.answer_timed(turn, ticket, result, timeline);

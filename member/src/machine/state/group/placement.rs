@@ -1,14 +1,11 @@
-//! What a group's state contributes to a move: its leader confirms the end, and a replica knows whether it serves.
+//! What a group's state contributes to a move: its leader confirms its completion, and a replica knows whether it
+//! serves.
 //!
 //! ```text
 //! the row is moving ─▶ require its table ─ the replicator changes the voters ─▶ settle ─▶ report to group 0
 //! ```
-//! Each step follows from the applied state, so a new leader simply goes on, and a timer repeats a lost command. See
+//! Each step follows from the applied state, so a new leader simply continues, and a timer retries a lost command. See
 //! [`crate::placement`].
-//!
-//! A *move* gives a group other voters. It begins when the group's *row* in the placement table of group 0 gets a new
-//! target, and the row's *version* is the index of that entry in group 0. The *replicator* runs the replicas. A
-//! *data group* has replicas only on its voters, and a *global group* has one on every member.
 
 use std::collections::BTreeSet;
 
@@ -26,12 +23,12 @@ use crate::placement::Row;
 pub(crate) struct Moving {
     /// The ID of the replica, in a data group.
     pub(crate) replica: Option<NodeId>,
-    /// Whether the replica is a voter of its data group, as last reported to the *frontend*, which takes the clients'
-    /// calls. The frontend serves the group only while this is true.
+    /// Whether the replica is a voter of its data group, as last reported to the frontend. The frontend serves the
+    /// group only while this is true.
     is_serving: bool,
     /// The version and the voters of the move in progress.
     goal: Option<(u64, BTreeSet<NodeId>)>,
-    /// The last step, and when it is repeated.
+    /// The last step, and when it is retried.
     last_step: Option<(MoveStep, Nanos)>,
 }
 
@@ -41,7 +38,7 @@ enum MoveStep {
     RequireTable(u64),
     /// Log that the configuration at this index is applied. Once that commits, a quorum has it on disk.
     Settle(Index),
-    /// Tell group 0 that the move with this version has ended.
+    /// Notify group 0 that the move with this version has ended.
     Report(u64),
 }
 
@@ -52,7 +49,7 @@ impl Moving {
 }
 
 impl Group {
-    /// Takes the group's row of a new placement table.
+    /// Sets the group's row of a new placement table.
     pub(in super::super) fn set_row(&mut self, turn: &mut Turn<'_>, row: Option<&Row>) {
         self.moving.goal = row.filter(|row| row.is_moving()).map(|row| (row.version, row.goal()));
         self.follow_move(turn);
@@ -84,7 +81,7 @@ impl Group {
         }
     }
 
-    /// Passes a data group's size on to the other members, which need it to find room for a move.
+    /// Passes a data group's size on to the other members, which need it to find space for a move.
     pub(in super::super) fn report_size(&self, turn: &mut Turn<'_>) {
         if is_data_group(self.id) {
             turn.queues
@@ -99,7 +96,7 @@ impl Group {
         }
         let (version, voters) = self.moving.goal.as_ref()?;
         let config = &self.applied.config;
-        // In a global group, everybody else stays a learner.
+        // In a global group, every other member stays a learner.
         let has_old_learners = is_data_group(self.id) && !config.learners.is_empty();
         // `table_index_min` is how much of group 0 a leader must have applied before it changes this group's voters.
         if self.applied.table_index_min < Index(*version) {

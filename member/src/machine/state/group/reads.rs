@@ -1,11 +1,10 @@
-//! Reads and requests to the leader: waiting for their index, passing them to a store, and routing the answer.
+//! Reads and requests to the leader: waiting for their index, passing them to a store, and routing the response.
 //!
-//! A read has a deadline until a store takes it. From then on it ends with its answer or when its client leaves.
+//! A read has a deadline until a store starts it. From then on it ends with its response or when its client
+//! disconnects.
 //!
-//! A read arrives with the log index that must be applied before it is answered. A *question* is a store's request that
-//! only an *established* leader answers: one that has applied all that earlier leaders committed. A store may *defer*
-//! an answer, and give it later. A *ticket* names who gets the answer: a local call, a command of this member, or a
-//! peer. The *lane* is where this member keeps its calls to the group, and sends them again.
+//! A read arrives with the log index that must be applied before it is served. Only an established leader serves leader
+//! requests.
 
 use std::collections::BTreeSet;
 
@@ -22,7 +21,7 @@ use crate::store::{Failure, LeaderReply};
 use crate::system::SystemStore;
 
 impl Group {
-    /// Answers `reads` if `index` is applied. Otherwise they wait for it, as far as there is room.
+    /// Serves `reads` if `index` is applied. Otherwise queues them, up to the limit.
     pub(super) fn on_reads(&mut self, turn: &mut Turn<'_>, index: Index, mut reads: Vec<Read>) -> Result<(), Fatal> {
         if index <= self.applied.position.index && self.unloaded.is_none() && !self.is_rewinding() {
             for read in reads {
@@ -30,7 +29,8 @@ impl Group {
             }
             return Ok(());
         }
-        // A question may get its index after this member's term has ended. It must go to the next leader at once.
+        // A leader request may get its index after this member's term has ended. It must go to the next leader
+        // immediately.
         if !self.role.leads() {
             for request in reads.extract_if(.., |read| matches!(read.kind, ReadKind::LeaderRequest(_))) {
                 self.respond(turn, request, None);
@@ -62,7 +62,7 @@ impl Group {
         self.answer_timed(turn, ticket, result, Timeline::default());
     }
 
-    /// Sends a result to its receiver. That of a command goes through its lane, which knows the call.
+    /// Sends a result to its receiver. That of a command goes through its pipeline, which knows the call.
     pub(super) fn answer_timed(
         &self,
         turn: &mut Turn<'_>,
@@ -76,12 +76,13 @@ impl Group {
                 let id = CommandId { session: session.0, seq };
                 turn.push_pipeline(self.id, ToPipeline::Answered { id, header: self.header(), result, timeline });
             }
-            // Without a session, the lane no longer waits for this answer. A peer repeats its question by itself.
+            // Without a session, the pipeline no longer waits for this response. A peer retries its leader request by
+            // itself.
             (Ticket::Command(_), None) | (Ticket::Peer { .. }, _) => {}
         }
     }
 
-    /// Returns the leader's response to the member that asked. `None` makes it ask again.
+    /// Returns the leader's response to the requesting member. `None` makes it retry.
     fn respond(&self, turn: &mut Turn<'_>, read: Read, response: Option<Bytes>) {
         match (read.ticket, &read.kind, response) {
             (Ticket::Peer { node, req }, _, response) => turn.send(node, self.id, &Forward::Response { req, response }),
@@ -92,7 +93,7 @@ impl Group {
         }
     }
 
-    /// Sends the waiting questions back to be asked again, because the leader has changed. Their index may never be
+    /// Sends the waiting leader requests back to be retried, because the leader has changed. Their index may never be
     /// applied here, if the disk hangs.
     pub(super) fn return_leader_requests(&mut self, turn: &mut Turn<'_>) {
         let mut requests = Vec::new();
@@ -104,7 +105,7 @@ impl Group {
         }
     }
 
-    /// Forgets these reads and deferred answers, because their clients have gone.
+    /// Forgets these reads and deferred responses, because their clients have disconnected.
     pub(in super::super) fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {
         for reads in self.reads.values_mut() {
             reads.retain(|read| !tickets.contains(&read.ticket));
@@ -121,7 +122,7 @@ impl Group {
         }
     }
 
-    /// Drops the deferred answers of commands, which the frontend has given up.
+    /// Drops the deferred responses of commands, which the frontend has abandoned.
     pub(super) fn cancel_commands(&mut self) {
         let commands = self.deferred.keys().copied().filter(|ticket| matches!(ticket, Ticket::Command(_))).collect();
         self.cancel(&commands);
@@ -154,7 +155,7 @@ impl Group {
                 self.answer(turn, ticket, Err(RequestError::Stopped));
             }
             ReadKind::Health if self.applied.is_fenced => self.answer(turn, ticket, Err(RequestError::Stopped)),
-            // A lease must not be renewed here while it runs out in the successor.
+            // A lease must not be renewed here while it expires in the successor.
             ReadKind::LeaderRequest(_) if self.applied.is_fenced => self.respond(turn, read, None),
             ReadKind::Query(query, _) => match self.stores.read(&mut self.outbox, ticket, query) {
                 Ok(Some(reply)) => self.answer_timed(turn, ticket, Ok(reply), timeline),
@@ -176,5 +177,5 @@ impl Group {
     }
 }
 
-/// How often expired reads are looked for, while any wait.
+/// How often pending reads are checked for expiry.
 const EXPIRE_READS_EVERY: Nanos = Nanos::from_millis(100);

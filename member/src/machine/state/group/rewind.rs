@@ -4,11 +4,11 @@
 //! restored rows ───────────────────────────────────────────┐
 //! a survivor applies its old log ─ forced configuration ─▶ pending ─ the next command ─▶ the stores jump, and serve
 //! ```
-//! A *survivor* is the member from which a forced recovery continues. Its log ends with a *forced configuration*, in
-//! which it is the only voter, under a new ID.
+//! A survivor is the member from which a forced recovery continues. Its log ends with a forced configuration, in which
+//! it is the only voter, under a new ID.
 //!
 //! 1. Any command ends the rewind, before its own operations. It is the first that has the time after the loss.
-//! 2. The leader proposes an empty command, so an idle group needs no client for that.
+//! 2. The leader proposes a no-op, so an idle group needs no client for that.
 //! 3. Until then, reads wait as if their index were not applied, and so do the stores' inputs, such as new watches.
 
 use triune_transport::Nanos;
@@ -26,7 +26,7 @@ pub(super) struct Hold {
     awaits_config: bool,
     /// The messages for the stores, in the order of their arrival.
     inputs: Vec<Input>,
-    /// The stores refuse new streams by themselves now, and a shutdown waits for that.
+    /// The stores reject new streams by themselves now, and a shutdown waits for that.
     pub(super) is_stopping: bool,
     /// When the leader proposes another empty command.
     pub(super) probe_at: Option<Nanos>,
@@ -38,7 +38,7 @@ impl Group {
         self.applied.rewind.is_some() || self.hold.awaits_config
     }
 
-    /// Notes that this member has started as the cluster's only voter. If the state does not know its ID, it is a
+    /// Records that this member has started as the cluster's only voter. If the state does not know its ID, it is a
     /// survivor.
     pub(in super::super) fn on_start_alone(&mut self) {
         self.hold.awaits_config = !self.applied.config.contains(self.local.node);
@@ -51,9 +51,9 @@ impl Group {
         }
     }
 
-    /// Takes over the time of the first command after a rewind, and tells the stores.
+    /// Adopts the time of the first command after a rewind, and notifies the stores.
     pub(super) fn end_rewind(&mut self, pending: PendingRewind, envelope: &Envelope) {
-        // The rows of an etcd snapshot have no time, and neither has a blank group.
+        // The rows of an etcd snapshot have no time, and neither has an empty group.
         let last = self.applied.wall_offset_ms.map(|_| self.applied.time());
         self.advance_time(envelope);
         let now = self.applied.time();
@@ -70,7 +70,7 @@ impl Group {
         self.notice(Notice::Rewound(Rewound { stamp_ms: now.log_ms, jump, is_promotion, is_forced }));
     }
 
-    /// Passes a message to its store, or keeps it while the store must not or cannot take it.
+    /// Passes a message to its store, or buffers it while the store must not or cannot handle it.
     pub(super) fn on_input(&mut self, input: Input) {
         // While an entry is paused, the only input is the result that it waits for.
         if self.holds_inputs() && !self.is_mid_entry() {

@@ -1,15 +1,14 @@
-//! One group's way to disk: its rows in a flush, the part of the log that may go, and snapshots.
+//! One group's persistence: flushes, log compaction and snapshots.
 //!
-//! The *rows* are the group's state as keys and values in a state file. A *flush* writes the changed ones, with the
-//! *mark*, the row that says how far the log is applied. The file's `Flusher` calls `take_rows`, the host commits them
-//! on another thread, and `on_flushed` or `on_flush_rejected` follows.
+//! The file's `Flusher` calls `take_rows`, the host commits them on another thread, and `on_flushed` or
+//! `on_flush_rejected` follows.
 //!
-//! 1. A flush carries the state after exactly one index: the stores' rows, the sessions and the mark.
-//! 2. The log is released only up to the last durable flush. Everything that a store needs is in its rows by then.
+//! 1. A flush carries the state after exactly one index: the stores' rows, the sessions and the applied state.
+//! 2. The log is compacted only up to the last durable flush. Everything that a store needs is in its rows by then.
 //! 3. Rows that found the disk full are merged into the next flush. Deletions since then shrink them, so a state that
 //!    does not fit can be fixed by deleting.
-//! 4. No rows leave while a snapshot is being installed. They would overwrite the new state.
-//! 5. A state that was *unloaded*, to make room for a snapshot's, is never read. Reads and inputs wait for the new one.
+//! 4. No rows are flushed while a snapshot is being installed. They would overwrite the new state.
+//! 5. A state that was unloaded, to free memory for a snapshot's, is never read. Reads and inputs wait for the new one.
 
 use triune_consensus::{Index, SnapshotMark, SnapshotOp};
 use triune_storage::StoreBatch;
@@ -21,7 +20,7 @@ use crate::list::StoredState;
 use crate::machine::queues::{KeepLog, ToPipeline, ToReplica, Turn};
 use crate::store::{FlushOutcome, Input, Notice};
 
-/// How far a group's rows are on their way to disk.
+/// The progress of a group's flushes.
 #[derive(Debug, Default)]
 pub(crate) struct FlushState {
     /// The request for a flush. The file's `Flusher` takes it after every step of the group.
@@ -60,9 +59,9 @@ pub(crate) enum Urgency {
     Idle,
     /// A store waits for its rows, or the disk is short of space.
     Early,
-    /// Somebody waits for the flush itself.
+    /// A caller is waiting for the flush itself.
     Soon,
-    /// A snapshot or a retry needs the flush, or too many changes have gathered.
+    /// A snapshot or a retry needs the flush, or too many changes have accumulated.
     Now,
 }
 
@@ -169,7 +168,7 @@ impl Group {
         self.review_survivor();
         self.sessions = stored.sessions;
         self.flush = FlushState::durable_at(mark.position.index);
-        // The disk counts as full from a refused flush until a durable one. If a flush of the old state was refused,
+        // The disk counts as full from a rejected flush until a durable one. If a flush of the old state was rejected,
         // its retry is gone now, so request another.
         self.flush.request(Urgency::Early);
         self.stores.install(&mut self.outbox, stored.stores);
@@ -180,8 +179,8 @@ impl Group {
             self.on_input(input);
         }
 
-        // A *session* is the identity of one run of a member. The snapshot may have one of an earlier run, which is of
-        // no use. The sender of this member's commands then learns which of them the snapshot includes.
+        // The snapshot may contain the session of an earlier run, which is of no use. The sender of this member's
+        // commands then learns which of them the snapshot includes.
         let own = self.sessions.of_member(self.local.node.0).filter(|(_, boot)| *boot == self.local.boot);
         self.own_session = own.map(|(session, _)| session);
         let sessions = Box::new(self.sessions.clone());

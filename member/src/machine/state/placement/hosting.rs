@@ -1,9 +1,7 @@
 //! Decides which data groups have a replica on this member. See [`crate::placement`].
 //!
-//! A *data group* has replicas on only some members. Its *row* in the placement table of group 0 names their disks,
-//! each with a replica ID that is new whenever the disk enters the row. A group's *rows*, in contrast, are its state on
-//! disk. The state machine calls `review` after each batch of inputs, and executes the actions. In a *forced recovery*,
-//! an operator continues a group from one replica, the *survivor*, which gets a new ID.
+//! The state machine calls `review` after each turn, and executes the actions. Below, "the row" is the group's row in
+//! the placement table, and "the rows" are its state on disk.
 //!
 //! ```text
 //! absent ─ the row names this disk ─▶ opening ─ rows read ─▶ open
@@ -81,7 +79,7 @@ impl Hosting {
         self.needs_review = true;
     }
 
-    /// Takes the table that group 0 has at `index`. Returns whether it is new, and so needs a flush.
+    /// Records the table that group 0 has at `index`. Returns whether it is new, and so needs a flush.
     pub(crate) fn on_table(&mut self, index: Index, table: &Arc<Placement>) -> bool {
         let last = self.applied.back().map(|(_, last)| last).or(self.durable.as_ref());
         let is_new = table.has_data_groups() && last.is_none_or(|last| !Arc::ptr_eq(last, table));
@@ -91,7 +89,7 @@ impl Hosting {
         is_new
     }
 
-    /// Notes that the group's rows were read, and returns why they were.
+    /// Records that the group's rows were read, and returns why they were.
     pub(crate) fn on_opened(&mut self, group: GroupId) -> Option<Opening> {
         let Some(&Phase::Opening(opening)) = self.phases.get(&group) else { return None };
         let next = match opening {

@@ -1,8 +1,5 @@
 //! Opens and closes the data groups on this member, as `hosting` decides from the [placement table](crate::placement).
 //!
-//! A *data group* has replicas on only some members. Its *rows* are its state on disk. The *host* does the member's
-//! I/O, and the *replicator* runs the replicas.
-//!
 //! Both take several steps, because the host has the rows and the replicator has the log:
 //!
 //! ```text
@@ -64,7 +61,7 @@ impl State {
         };
 
         turn.queues.frontend.push_back(ToFrontend::Report(id, GossipUpdate::Replica(replica)));
-        // No log entry records a group's first configuration, so a blank replica takes it from the placement table.
+        // No log entry records a group's first configuration, so an empty replica takes it from the placement table.
         if applied.is_none() {
             stored.applied.config = Arc::new(row.initial_configuration());
         }

@@ -3,28 +3,28 @@
 //! `settings`, `shell` and `source` contain the types that the shell sees. The others travel over the links between
 //! members.
 
-mod copies;
-mod embedder;
+mod coherence;
 mod pubsub;
 mod scripts;
 mod settings;
+mod shell;
 mod source;
 mod wire;
 
 use triune_transport::{GroupId, Nanos};
 
-pub(crate) use self::copies::{
+pub(crate) use self::coherence::{
     Changes, NearCopyRequest, REQUEST_BYTES_MAX, Recall, TrackerId, VALUE_BYTES_MAX, lendable_key,
-};
-pub(crate) use self::embedder::Departure;
-pub use self::embedder::{
-    Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease, Member,
-    MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
 pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, matching, publications};
 pub(crate) use self::scripts::{Context, Denied, Report, ScriptNotice, Tally, named_scripts};
 pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max, value_bytes_max};
 pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
+pub(crate) use self::shell::Departure;
+pub use self::shell::{
+    Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease, Member,
+    MemoryUsage, Mode, Reading, UserRequest, UserResult,
+};
 pub use self::source::{Load, SourceEvent, SourceValue};
 pub(crate) use self::wire::{
     Action, Assignment, ChunkAck, ChunkMessage, ChunkProbe, ClientListAnswer, ClientListQuery, Envelope, Job, Reply,

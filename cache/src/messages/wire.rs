@@ -11,7 +11,7 @@ use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
 use super::Publication;
-use super::copies::{Changes, NearCopyRequest, Recall};
+use super::coherence::{Changes, NearCopyRequest, Recall};
 use super::pubsub::{Boundary, Interest};
 use super::scripts::{Context, Report, ScriptNotice};
 use crate::model::partition::Chunk;

@@ -4,7 +4,7 @@
 //! have expired. After a write, the owner sends the names of the changed keys to the members that have
 //! `CLIENT TRACKING` clients.
 //!
-//! `Owner::run` calls this file around each command. `api/clients/near.rs` and `api/clients/tracking/` describe the
+//! `Owner::run` calls this file around each command. `api/clients/near_cache.rs` and `api/clients/tracking/` describe the
 //! members' side.
 
 use std::collections::BTreeSet;

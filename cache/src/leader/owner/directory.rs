@@ -2,7 +2,7 @@
 //! change of a key also recalls the keys of that name in other databases.
 //!
 //! A key stays listed until its entries expire, or the members acknowledge a recall. If a listed key changes, the owner
-//! stops serving until its entries are gone. `coherence.rs` calls this file, and `api/clients/near.rs` describes the
+//! stops serving until its entries are gone. `coherence.rs` calls this file, and `api/clients/near_cache.rs` describes the
 //! protocol.
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -8,8 +8,8 @@ use std::mem;
 use std::sync::Arc;
 
 use super::defragmentation::BLOCK_BYTES_MAX;
+use super::entry_meta::Marks;
 use super::label::Label;
-use super::marks::Marks;
 use crate::model::deadlines::Expiring;
 use crate::model::error::{Error, Result};
 use crate::model::s3fifo::{Usage, Weighted};

@@ -3,7 +3,7 @@
 //! A short key without a deadline needs no allocation of its own. The form depends only on the key's length and on
 //! whether there is a deadline, so that [`Label::heap_bytes`] is the same on all replicas.
 
-use super::marks::VERSION_MAX;
+use super::entry_meta::VERSION_MAX;
 
 #[derive(Clone, Debug)]
 pub(super) enum Label {

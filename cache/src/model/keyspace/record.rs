@@ -6,7 +6,7 @@
 use prost::Message;
 
 use super::entry::{Entry, Key};
-use super::marks::VERSION_MAX;
+use super::entry_meta::VERSION_MAX;
 use crate::model::error::FormatError;
 use crate::model::hash::Hasher;
 use crate::model::value::Value;

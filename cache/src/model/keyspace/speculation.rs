@@ -13,9 +13,9 @@ use std::mem;
 
 use super::changes::ChangedKeys;
 use super::defragmentation::Holes;
+use super::export_stream::Outflow;
 use super::journal::Journal;
 use super::notifications::Notifications;
-use super::outflow::Outflow;
 use super::ready::ReadyKeys;
 use super::undo::Undo;
 use super::{Keyspace, STREAM_NODE_ENTRIES, Stats};

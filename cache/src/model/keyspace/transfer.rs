@@ -15,8 +15,8 @@ use std::mem;
 use bytes::Bytes;
 use prost::Message;
 
-use super::outflow::Outflow;
-use super::pieces::{LargeKey, PIECE_BYTES};
+use super::export_stream::Outflow;
+use super::large_keys::{LargeKey, PIECE_BYTES};
 use super::record::Record;
 use super::saved::{load_element, validate};
 use super::share::{Intake, Page};

@@ -16,7 +16,7 @@
 use std::mem;
 
 use super::entry::Entry;
-use super::marks::Marks;
+use super::entry_meta::Marks;
 use super::record::sequence_of;
 use crate::model::deadlines::Index;
 use crate::model::s3fifo::Usage;

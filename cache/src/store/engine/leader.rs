@@ -21,8 +21,8 @@ use triune_member::store::{Context, LeaderState};
 use triune_storage::Epoch;
 use triune_transport::{GroupId, Nanos};
 
+use super::active_expiry::Sweeper;
 use super::lock_queue::LockQueue;
-use super::sweeper::Sweeper;
 use super::{CacheStore, Event, Op, Request};
 use crate::Class;
 use crate::store::txn::{Txn, TxnId};

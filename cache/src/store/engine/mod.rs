@@ -23,6 +23,7 @@
 //! | `participant`, `voter`, `prepared` | two-phase commit of transactions across groups |
 //! | `leader`, `lock_queue`, `gate`, `sweeper`, `evictor` | what only the leader does |
 
+mod active_expiry;
 mod background;
 mod evictor;
 mod gate;
@@ -36,7 +37,6 @@ mod op;
 mod participant;
 mod permissions;
 mod prepared;
-mod sweeper;
 mod voter;
 
 use std::collections::{BTreeSet, VecDeque};
@@ -59,6 +59,7 @@ use crate::model::partition::{GROUPS_MAX, Layout, Ownership};
 use crate::store::durable::{BatchExecution, BatchOutcome, Durable, Loader, ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Prepare, Txn, TxnError};
 use crate::{Batch, Budget, Classes, DATABASES, End, Replies};
+use active_expiry::Sweeper;
 use background::Background;
 use evictor::Evictor;
 use gate::Gate;
@@ -72,7 +73,6 @@ pub use messages::{CacheReply, Event, Input, Limits, LoanControl, Query, Report}
 pub use op::{Finish, Op};
 pub use permissions::rules_of;
 use prepared::{PreparedLocks, Uncollected};
-use sweeper::Sweeper;
 
 /// The store that decides and recovers the cache's transactions across groups. A member with several groups needs it.
 pub type CacheDecisions = Decisions<CacheStore>;

@@ -4,7 +4,7 @@ use triune_cache::testing::server::{Input, Settings};
 use triune_cache::{Classes, Mode};
 use triune_member::api::LeaseNeed;
 
-use super::world::World;
+use super::simulation::World;
 use crate::cluster::{FIRST, id};
 
 fn classes(text: &str) -> Option<Classes> {

@@ -3,7 +3,7 @@
 mod classes;
 mod pubsub;
 mod seeds;
-mod world;
+mod simulation;
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use triune_cache::testing::server::{Input, Settings};
 use triune_cache::txn::TxnId;
 use triune_transport::{GroupId, Nanos};
 
-use self::world::World;
+use self::simulation::World;
 use crate::cluster::Conn;
 use crate::failover::set_txn;
 

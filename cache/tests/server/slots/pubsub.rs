@@ -3,7 +3,7 @@
 use triune_cache::testing::server::Settings;
 use triune_cache::{Classes, Mode};
 
-use super::world::World;
+use super::simulation::World;
 use crate::cluster::Conn;
 
 /// Member 0 is the owner, and each member has a subscriber.

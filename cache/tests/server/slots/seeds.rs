@@ -18,7 +18,7 @@ use triune_cache::testing::server::{Input, Settings};
 use triune_cache::txn::TxnId;
 use triune_transport::Nanos;
 
-use super::world::World;
+use super::simulation::World;
 use crate::cluster::Conn;
 use crate::failover::set_txn;
 

@@ -11,7 +11,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::pieces::LargeKey;
+use super::large_keys::LargeKey;
 use super::share::Position;
 use super::{Entry, PerDatabase};
 use crate::model::classes::DATABASES;

@@ -2,7 +2,7 @@
 //!
 //! A member requests a near-cache entry with a `NearCopyRequest`, and the owner sends a `Recall` before the key
 //! changes. The owner also sends `Changes` to the members that have clients with `CLIENT TRACKING`. The protocols are
-//! in `api/clients/near.rs` and `api/clients/tracking/`.
+//! in `api/clients/near_cache.rs` and `api/clients/tracking/`.
 
 use bytes::Bytes;
 use prost::Message;

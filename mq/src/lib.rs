@@ -12,12 +12,13 @@
 //!
 //! # Differences from Kafka's design
 //!
-//! - Many partitions share one replicated log, a **group**. Group 0 also owns the topic table. Consumer groups and share
-//!   groups are called by their full names.
+//! - Many partitions share one replicated log, a **group**. Group 0 also owns the topic table. It is unrelated to
+//!   consumer groups and share groups.
 //! - A topic's partitions share its segment files. The unit of storage is a **chunk**: consecutive batches of one
 //!   partition, with a checksum. All other state consists of **rows** in an ordered key-value store.
 //! - Tiered storage uploads objects to a [`Bucket`]. An **extent** is one partition's part of an object.
-//! - Timeouts use **log time**, the monotonic clock in the log's entries. Record timestamps use wall-clock time.
+//! - Replicated state expires by **log time**, the monotonic clock in the log's entries. Record timestamps use
+//!   wall-clock time.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(not(feature = "server"), allow(dead_code, unused_imports, reason = "the store and the API call the rest"))]

@@ -72,7 +72,7 @@ impl UsageByFamily {
         self.by_tenant.get(&tenant).is_none_or(|own| (own + more).div_ceil(SHARE) <= free.saturating_add(1))
     }
 
-    /// Records that something of the tenant has changed its size from `old` to `new`.
+    /// Records that one of the tenant's items changed size from `old` to `new`.
     pub(crate) fn resize(&mut self, tenant: u64, old: usize, new: usize) {
         if old == new {
             return;

@@ -3,8 +3,8 @@
 //!
 //! [`Queue`] is a deterministic state machine of topics, partitions and idempotent producers. It has no sockets,
 //! threads, clock or replication, and persists itself as rows of an ordered store. [`SegmentStore`] wraps that store
-//! and moves the records into append-only files. For a checkpoint, call [`Queue::take_rows`] and [`Queue::collect_garbage`],
-//! commit the rows, and call [`Queue::rows_done`].
+//! and moves the records into append-only files. To write a checkpoint, call [`Queue::take_rows`] and
+//! [`Queue::collect_garbage`], commit the rows, and call [`Queue::rows_done`].
 //!
 //! This example uses the parts directly, and stays in memory:
 //!

@@ -4,9 +4,8 @@
 //! DescribeAcls also lists what her other roles allow, but DeleteAcls cannot revoke that.
 //!
 //! A role has etcd's permissions: read, write or both, on a key or a prefix. Two kinds of key concern the queue.
-//! `.triune/acl/<target>/<need>/<name>` encodes one ACL, where the target is Kafka's resource type and the need is its
-//! operation. A key such as `.triune/mq/<topic>` is a general permission on that name, and is described as the ACLs
-//! that it implies. `by` is the user that makes a change.
+//! `.triune/acl/<type>/<operation>/<name>` encodes one ACL. A key such as `.triune/mq/<topic>` is a general permission
+//! on that name, and is described as the ACLs that it implies. `by` is the user that makes a change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -154,14 +153,18 @@ impl KafkaApi {
     }
 
     /// Checks the cluster permission, and that authentication is enabled.
-    fn check_acl_access(&self, permissions: &Permissions, need: AclOperation) -> Result<(), ErrorCode> {
-        permissions.cluster(need)?;
+    fn check_acl_access(&self, permissions: &Permissions, operation: AclOperation) -> Result<(), ErrorCode> {
+        permissions.cluster(operation)?;
         // Kafka gives the same response when it has no authorizer. MirrorMaker then skips copying ACLs.
         if self.logins.accounts().is_enabled() { Ok(()) } else { Err(ErrorCode::SECURITY_DISABLED) }
     }
 
-    async fn read_accounts(&self, permissions: &Permissions, need: AclOperation) -> Result<Arc<Accounts>, Rejection> {
-        self.check_acl_access(permissions, need)?;
+    async fn read_accounts(
+        &self,
+        permissions: &Permissions,
+        operation: AclOperation,
+    ) -> Result<Arc<Accounts>, Rejection> {
+        self.check_acl_access(permissions, operation)?;
         Ok(self.logins.read().await?.1)
     }
 
@@ -197,7 +200,7 @@ fn audit(binding: &AclBinding, code: ErrorCode) {
 
 impl Entry<'_> {
     fn binding(&self) -> AclBinding {
-        let Acl { target, ref name, is_prefix, need } = self.acl;
+        let Acl { target, ref name, is_prefix, operation } = self.acl;
         // Kafka's wildcard, the literal name `*`, is stored as the empty prefix.
         let is_any = is_prefix && name.is_empty();
         AclBinding {
@@ -206,7 +209,7 @@ impl Entry<'_> {
             pattern_type: if is_prefix && !is_any { PREFIXED } else { LITERAL },
             principal: role_of(self.user),
             host: "*".into(),
-            operation: need as i8,
+            operation: operation as i8,
             permission_type: ALLOW,
         }
     }
@@ -258,7 +261,7 @@ fn to_acls(Permission { kind, key, range_end }: &Permission) -> (Vec<Acl>, bool)
 
     let named = ResourceType::ALL.into_iter().find_map(|(target, _)| Some((target, key_within(target.namespace()?)?)));
     let Some((target, name)) = named else { return (Vec::new(), false) };
-    let needs: &[AclOperation] = match target {
+    let operations: &[AclOperation] = match target {
         _ if *kind == Permission::READ_WRITE => &[AclOperation::All],
         ResourceType::Topic => {
             &[AclOperation::Read, AclOperation::Write, AclOperation::Create, AclOperation::DescribeConfigs]
@@ -266,8 +269,13 @@ fn to_acls(Permission { kind, key, range_end }: &Permission) -> (Vec<Acl>, bool)
         ResourceType::Group => &[AclOperation::Read, AclOperation::Delete, AclOperation::DescribeConfigs],
         _ => &[AclOperation::Write, AclOperation::Describe],
     };
-    let needs = needs.iter().filter(|need| target.follows_from(**need, has));
-    (needs.map(|&need| Acl { target, name: String::from_utf8_lossy(name).into(), is_prefix, need }).collect(), false)
+    let operations = operations.iter().filter(|operation| target.follows_from(**operation, has));
+    (
+        operations
+            .map(|&operation| Acl { target, name: String::from_utf8_lossy(name).into(), is_prefix, operation })
+            .collect(),
+        false,
+    )
 }
 
 /// Returns the user and the ACL, or why it cannot be honoured.
@@ -275,8 +283,8 @@ fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
     let AclBinding { resource_name: name, pattern_type, .. } = binding;
     let target = ResourceType::ALL.into_iter().find(|(target, _)| *target as i8 == binding.resource_type);
     let (target, _) = target.ok_or("an ACL must be for a topic, a group, a transactional id or the cluster")?;
-    let need = AclOperation::ALL.into_iter().find(|(need, _)| *need as i8 == binding.operation);
-    let (need, _) = need.ok_or("the operation is not supported")?;
+    let operation = AclOperation::ALL.into_iter().find(|(it, _)| *it as i8 == binding.operation);
+    let (operation, _) = operation.ok_or("the operation is not supported")?;
     let user = binding.principal.strip_prefix(USER).filter(|user| !user.is_empty());
     let user = user.ok_or("the principal must have the form User:<name>")?;
 
@@ -288,7 +296,7 @@ fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
         (![LITERAL, PREFIXED].contains(pattern_type), "the pattern type must be LITERAL or PREFIXED"),
         (name.is_empty(), "the name of the resource is empty"),
         (target == ResourceType::Cluster && name != CLUSTER_NAME, "the name of the cluster is kafka-cluster"),
-        (!target.takes(need), "this operation on the cluster needs the role root; grant it with etcdctl"),
+        (!target.takes(operation), "this operation on the cluster needs the role root; grant it with etcdctl"),
     ];
     if let Some((_, reason)) = rejections.into_iter().find(|(applies, _)| *applies) {
         return Err(reason);
@@ -296,14 +304,14 @@ fn to_acl(binding: &AclBinding) -> Result<(&str, Acl), &'static str> {
 
     let is_any = *pattern_type == LITERAL && name == "*";
     let name = if is_any { String::new() } else { name.clone() };
-    Ok((user, Acl { target, name, is_prefix: is_any || *pattern_type == PREFIXED, need }))
+    Ok((user, Acl { target, name, is_prefix: is_any || *pattern_type == PREFIXED, operation }))
 }
 
-/// Encodes an ACL as a permission on the key `.triune/<namespace>/<target>/<need>/<name>`, or on that prefix.
-fn to_permission(Acl { target, name, is_prefix, need }: &Acl) -> Permission {
+/// Encodes an ACL as a permission on the key `.triune/<namespace>/<target>/<operation>/<name>`, or on that prefix.
+fn to_permission(Acl { target, name, is_prefix, operation }: &Acl) -> Permission {
     let target = ResourceType::ALL.iter().find(|(it, _)| it == target).map_or("", |(_, word)| word);
-    let need = AclOperation::ALL.iter().find(|(it, _)| it == need).map_or("", |(_, word)| word);
-    let key = format!(".triune/{ACL_NAMESPACE}/{target}/{need}/{name}").into_bytes();
+    let operation = AclOperation::ALL.iter().find(|(it, _)| it == operation).map_or("", |(_, word)| word);
+    let key = format!(".triune/{ACL_NAMESPACE}/{target}/{operation}/{name}").into_bytes();
     // No byte of UTF-8 is 255, so the addition cannot overflow.
     let successor = key.split_last().map(|(last, rest)| [rest, &[last + 1]].concat());
     Permission { kind: Permission::READ, range_end: successor.filter(|_| *is_prefix).unwrap_or_default(), key }

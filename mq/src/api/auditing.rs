@@ -83,11 +83,11 @@ impl OffsetResets {
             };
             let series = self.series_of(&request.group_id, &topic.name);
             let mut is_reset = false;
-            for (partition, answer) in topic.partitions.iter().zip(&result.partitions) {
+            for (partition, reply) in topic.partitions.iter().zip(&result.partitions) {
                 let offset = partition.committed_offset;
-                let last = if answer.error_code == ErrorCode::NONE {
+                let last = if reply.error_code == ErrorCode::NONE {
                     series.insert(partition.partition_index, (offset, Instant::now()))
-                } else if answer.error_code == ErrorCode::NOT_COORDINATOR {
+                } else if reply.error_code == ErrorCode::NOT_COORDINATOR {
                     series.get(&partition.partition_index).copied()
                 } else {
                     continue;
@@ -126,11 +126,11 @@ pub(super) fn change_of_permissions(target: String, code: ErrorCode) -> Option<C
 
 /// Describes an ACL. The name of a prefix ends with `*`.
 pub(super) fn describe_acl(principal: &str, operation: i8, resource_type: i8, name: &str, is_prefix: bool) -> String {
-    let need =
-        AclOperation::ALL.into_iter().find(|(need, _)| *need as i8 == operation).map_or("unknown", |(_, word)| word);
+    let operation =
+        AclOperation::ALL.into_iter().find(|(it, _)| *it as i8 == operation).map_or("unknown", |(_, word)| word);
     let target =
         ResourceType::ALL.into_iter().find(|(it, _)| *it as i8 == resource_type).map_or("unknown", |(_, word)| word);
-    format!("{need} on {target} {name}{} for {principal}", if is_prefix { "*" } else { "" })
+    format!("{operation} on {target} {name}{} for {principal}", if is_prefix { "*" } else { "" })
 }
 
 /// Lists the changes in a call to the member. It allocates nothing for a call without any.

@@ -71,7 +71,7 @@ impl KafkaApi {
         match self.join_branch(&mut join).await {
             JoinStep::Joined => match self.log_transaction(op).await {
                 TransactionReply::Failed(NOT_JOINED) => TransactionReply::Failed(self.explain_not_joined(join).await),
-                answer => answer,
+                reply => reply,
             },
             failure => TransactionReply::Failed(code_of(failure)),
         }

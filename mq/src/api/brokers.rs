@@ -77,7 +77,7 @@ impl KafkaApi {
 
     /// Lists the brokers, and chooses one for each group. Returns `None` if this member was removed from the cluster.
     pub(super) async fn brokers(&self) -> Option<Brokers> {
-        let answers = self.probe_leaders().await;
+        let replies = self.probe_leaders().await;
         let topology = self.member_client.topology();
         let topology = topology.borrow();
         let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
@@ -96,8 +96,8 @@ impl KafkaApi {
 
         // A probed leader is advertised if it responded. Groups in which this member may lag are not probed, because
         // the read would fail anyway. For those, a connection to the leader is enough.
-        let is_named = |group, node| match answers.get(&node) {
-            Some(has_answered) => *has_answered,
+        let is_named = |group, node| match replies.get(&node) {
+            Some(has_responded) => *has_responded,
             None => self.may_lag_in(&topology, group) && self.reaches(&topology, node),
         };
         let leaders = self.global_groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, *node)));
@@ -114,7 +114,7 @@ impl KafkaApi {
             preferred: leaders.first()?.clone(),
             leaders,
             dead,
-            silent: answers.iter().filter(|(_, has_answered)| !**has_answered).map(|(node, _)| *node).collect(),
+            silent: replies.iter().filter(|(_, has_responded)| !**has_responded).map(|(node, _)| *node).collect(),
             own_id: own.1.node_id,
             all: all.into_iter().map(|(_, broker)| broker).collect(),
         })

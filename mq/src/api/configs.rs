@@ -292,8 +292,8 @@ fn describe(settings: &Settings) -> Vec<Described> {
     Setting::ALL.iter().map(|setting| describe_setting(setting.name(), *setting, settings)).collect()
 }
 
-fn check_topic(permissions: &Permissions, need: AclOperation, name: &str) -> Result<(), Rejection> {
-    permissions.topic(need, name)?;
+fn check_topic(permissions: &Permissions, operation: AclOperation, name: &str) -> Result<(), Rejection> {
+    permissions.topic(operation, name)?;
     Ok(check_topic_name(name)?)
 }
 

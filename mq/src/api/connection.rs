@@ -54,7 +54,7 @@ pub(super) struct Connection<'a, S> {
     /// any request other than a Fetch or a login.
     members_down: Option<Vec<NodeId>>,
     /// The current request's turn under its quota. A large request waits for it before it is read.
-    turn: Option<QuotaPermit>,
+    permit: Option<QuotaPermit>,
     pipelines: PipelineChain,
     stop: watch::Receiver<bool>,
 }
@@ -109,7 +109,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             output: Output::default(),
             slot: client.slot.clone(),
             members_down: Some(Vec::new()),
-            turn: None,
+            permit: None,
             pipelines: PipelineChain::default(),
             stop,
         }
@@ -158,7 +158,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                     record_rejection(self.kafka, &self.session, &header);
                     return Err(Closed::TokenExpired);
                 }
-                self.turn = Some(wait_for_turn(self.kafka, &self.session.principal.name, &header).await?);
+                self.permit = Some(acquire_quota_permit(self.kafka, &self.session.principal.name, &header).await?);
             }
             self.frames.next(bytes_max).await
         };
@@ -176,7 +176,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
 
         // Requests that precede a bad one are still answered.
         let outcome = self.handle(frame).await;
-        self.turn = None;
+        self.permit = None;
         // If no further request has arrived, the client still waits for this response. Its next request is then newer
         // than all that the member has applied by now.
         request_stamp::update(|connection| {
@@ -293,12 +293,12 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
     async fn handle_protected(&mut self, header: RequestHeader, request: Request) -> Result<(), Closed> {
         let has_lost_member = self.update_members_down(header.key);
         let bucket = self.kafka.throttle.bucket(&self.session.principal.name, &header);
-        if bucket.is_some() && self.turn.is_none() {
-            self.turn = Some(self.wait_for_quota(&header, &request).await?);
+        if bucket.is_some() && self.permit.is_none() {
+            self.permit = Some(self.wait_for_quota(&header, &request).await?);
         }
         // A Fetch is charged at its end, and its long poll must not block the others in its bucket.
         if header.key != ApiKey::Produce {
-            self.turn = None;
+            self.permit = None;
         }
 
         match request {
@@ -341,7 +341,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         let awaits_response = !matches!(request, Request::Produce(ProduceRequest { acks: 0, .. }));
         tokio::select! {
             biased;
-            turn = wait_for_turn(self.kafka, &self.session.principal.name, header) => turn,
+            permit = acquire_quota_permit(self.kafka, &self.session.principal.name, header) => permit,
             closed = self.frames.disconnected(), if awaits_response => Err(closed),
             _ = self.stop.wait_for(|stop| *stop) => Err(Closed::Stopping),
         }
@@ -424,7 +424,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
                 }
             }
         }
-        self.turn = None;
+        self.permit = None;
 
         // A producer that wanted responses and has disconnected resends these batches to another member, and then newer
         // ones. Logging them here could store them after the newer ones, so they are dropped. With acks=0 a disconnect
@@ -557,7 +557,7 @@ fn record_bytes(request: &ProduceRequest) -> usize {
 }
 
 /// Waits until the quota of `user` lets this request pass.
-async fn wait_for_turn(kafka: &KafkaApi, user: &[u8], header: &RequestHeader) -> Result<QuotaPermit, Closed> {
+async fn acquire_quota_permit(kafka: &KafkaApi, user: &[u8], header: &RequestHeader) -> Result<QuotaPermit, Closed> {
     let Some(bucket) = kafka.throttle.bucket(user, header) else { return Ok(QuotaPermit::default()) };
     let applies = || kafka.throttle.bucket(user, header).as_ref() == Some(&bucket);
     timeout(WAIT_MAX, kafka.throttle.wait(&bucket, applies)).await.or(Err(Closed::OverQuota))
@@ -913,7 +913,7 @@ mod tests {
         writer.to_bytes().to_vec()
     }
 
-    fn answer(kafka: &KafkaApi, id: RequestId, result: Result<Reply, RequestError>) {
+    fn respond(kafka: &KafkaApi, id: RequestId, result: Result<Reply, RequestError>) {
         kafka.member_client.deliver(Output::Reply {
             id,
             header: Default::default(),
@@ -968,7 +968,7 @@ mod tests {
             assert!(previous == Some(second) && began.elapsed() >= OVERLAP_AFTER);
 
             for id in [first, second, third] {
-                answer(&kafka, id, Err(RequestError::Busy));
+                respond(&kafka, id, Err(RequestError::Busy));
             }
             let mut retries = Vec::new();
             for _ in 0..3 {
@@ -977,7 +977,7 @@ mod tests {
                 retries.push(id);
             }
             for id in retries.into_iter().rev() {
-                answer(&kafka, id, Ok(applied()));
+                respond(&kafka, id, Ok(applied()));
             }
             for correlation_id in 0..3 {
                 assert_eq!(read_response(&mut producer).await, correlation_id);
@@ -999,11 +999,11 @@ mod tests {
             send_produce(&mut producer, 1).await;
             let (second, _) = writes.recv().await.unwrap();
 
-            answer(&kafka, first, Ok(applied()));
+            respond(&kafka, first, Ok(applied()));
             sleep(OVERLAP_AFTER).await;
-            answer(&kafka, second, Err(RequestError::Busy));
+            respond(&kafka, second, Err(RequestError::Busy));
             let (retry, _) = writes.recv().await.unwrap();
-            answer(&kafka, retry, Ok(applied()));
+            respond(&kafka, retry, Ok(applied()));
             sleep(OVERLAP_AFTER).await;
             for correlation_id in 0..2 {
                 assert_eq!(read_response(&mut producer).await, correlation_id);
@@ -1035,9 +1035,9 @@ mod tests {
                 drop(socket);
                 if acks_of_pipeline.len() == 1 {
                     let (second, _) = writes.try_recv().unwrap();
-                    answer(&kafka, second, Err(RequestError::Busy));
+                    respond(&kafka, second, Err(RequestError::Busy));
                 }
-                answer(&kafka, first, Ok(applied()));
+                respond(&kafka, first, Ok(applied()));
                 assert_eq!(read_response(&mut producer).await, 0);
                 assert!(timeout(WAIT_MAX / 2, writes.recv()).await.is_err(), "{acks_of_pipeline:?}");
             };

@@ -80,7 +80,7 @@ impl KafkaApi {
                     async move { super::call_with_retries(&member_client, group, call, LEADER_WAIT_MAX).await },
                 );
             match timeout(HEARTBEAT_WAIT_MAX, task).await {
-                Ok(Ok(answer)) => self.count_reply_code(&consumer_group_result(answer.map(response))),
+                Ok(Ok(reply)) => self.count_reply_code(&consumer_group_result(reply.map(response))),
                 // The leader is slow. That counts as success, as a missing leader does.
                 _ => ErrorCode::NONE,
             }
@@ -125,12 +125,12 @@ impl KafkaApi {
         permissions: &Permissions,
         request: ConsumerGroupDescribeRequest,
     ) -> ConsumerGroupDescribeResponse {
-        let answers = self.for_each_consumer_group(request.group_ids, |id| {
+        let replies = self.for_each_consumer_group(request.group_ids, |id| {
             permissions.consumer_group(AclOperation::Describe, &id)?;
             Ok(requests::read_consumer_group(Query::DescribeConsumers(id)).linearizable())
         });
-        let groups = answers.await.into_iter().map(|(group_id, answer)| {
-            let error_code = match answer {
+        let groups = replies.await.into_iter().map(|(group_id, reply)| {
+            let error_code = match reply {
                 ConsumerGroupReply::Consumers(mut group) => {
                     if request.include_authorized_operations {
                         group.authorized_operations = permissions.group_operations(&group_id);
@@ -269,11 +269,11 @@ impl KafkaApi {
 
     /// Reads the committed offsets of one consumer group.
     async fn offsets_of(&self, permissions: &Permissions, request: OffsetFetchRequest) -> OffsetFetchResponse {
-        let answer = match permissions.consumer_group(AclOperation::Describe, &request.group_id) {
+        let reply = match permissions.consumer_group(AclOperation::Describe, &request.group_id) {
             Ok(()) => self.read_consumer_group(Query::Offsets(request.clone())).await,
             Err(code) => ConsumerGroupReply::Code(code),
         };
-        let (mut topics, error_code) = match answer {
+        let (mut topics, error_code) = match reply {
             ConsumerGroupReply::Offsets(topics) => (topics, ErrorCode::NONE),
             other => (Vec::new(), self.count_reply_code(&other)),
         };
@@ -306,14 +306,14 @@ impl KafkaApi {
             .topics
             .extract_if(.., |topic| permissions.topic(AclOperation::Read, &topic.name).is_err())
             .collect();
-        let answer = match permissions.consumer_group(AclOperation::Delete, &request.group_id) {
+        let reply = match permissions.consumer_group(AclOperation::Delete, &request.group_id) {
             Ok(()) => {
                 consumer_group_result(self.write(requests::change_consumer_group(Op::DeleteOffsets(request))).await)
             }
             Err(code) => ConsumerGroupReply::Code(code),
         };
-        let ConsumerGroupReply::Committed(mut topics) = answer else {
-            return OffsetDeleteResponse { error_code: self.count_reply_code(&answer), ..Default::default() };
+        let ConsumerGroupReply::Committed(mut topics) = reply else {
+            return OffsetDeleteResponse { error_code: self.count_reply_code(&reply), ..Default::default() };
         };
         topics.extend(TopicPartitions::results(&denied, |_, _| {
             self.metrics.count(ErrorCode::TOPIC_AUTHORIZATION_FAILED)
@@ -358,11 +358,11 @@ impl KafkaApi {
         request: DescribeGroupsRequest,
         version: i16,
     ) -> DescribeGroupsResponse {
-        let answers = self.for_each_consumer_group(request.groups, |id| {
+        let replies = self.for_each_consumer_group(request.groups, |id| {
             permissions.consumer_group(AclOperation::Describe, &id)?;
             Ok(requests::read_consumer_group(Query::Describe(id)).linearizable())
         });
-        let groups = answers.await.into_iter().map(|(group_id, answer)| match answer {
+        let groups = replies.await.into_iter().map(|(group_id, reply)| match reply {
             ConsumerGroupReply::Described(group) if version >= 6 && group.group_state == "Dead" => {
                 let error_message = Some(format!("Group {group_id} not found."));
                 DescribedGroup { error_code: ErrorCode::GROUP_ID_NOT_FOUND, error_message, ..group }
@@ -381,12 +381,12 @@ impl KafkaApi {
         permissions: &Permissions,
         request: DeleteGroupsRequest,
     ) -> DeleteGroupsResponse {
-        let answers = self.for_each_consumer_group(request.groups_names, |id| {
+        let replies = self.for_each_consumer_group(request.groups_names, |id| {
             permissions.consumer_group(AclOperation::Delete, &id)?;
             Ok(requests::change_consumer_group(Op::Delete(id)))
         });
-        let result = |(group_id, answer)| DeletableGroupResult { group_id, error_code: self.count_reply_code(&answer) };
-        DeleteGroupsResponse { throttle_time_ms: 0, results: answers.await.into_iter().map(result).collect() }
+        let result = |(group_id, reply)| DeletableGroupResult { group_id, error_code: self.count_reply_code(&reply) };
+        DeleteGroupsResponse { throttle_time_ms: 0, results: replies.await.into_iter().map(result).collect() }
     }
 
     /// Logs the operation. A join or a sync may have to wait for the other consumers. The queue then returns `Wait`,
@@ -398,7 +398,7 @@ impl KafkaApi {
         let group = self.group_of_name(op.group_id());
         let wait = match consumer_group_result(self.write(requests::change_consumer_group(op)).await) {
             ConsumerGroupReply::Wait(wait) => requests::read_consumer_group(Query::Wait(wait)),
-            answer => return answer,
+            reply => return reply,
         };
         consumer_group_result(self.member_client.while_following(group, self.read_local(wait)).await)
     }
@@ -413,23 +413,23 @@ impl KafkaApi {
         ids: Vec<String>,
         call: impl Fn(String) -> Result<QueueCall<ConsumerGroupReply>, ErrorCode>,
     ) -> Vec<(String, ConsumerGroupReply)> {
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         for id in distinct(ids) {
-            let answer = match answers.last() {
+            let reply = match replies.last() {
                 Some((_, ConsumerGroupReply::Code(UNAVAILABLE))) => ConsumerGroupReply::Code(UNAVAILABLE),
                 _ => match call(id.clone()) {
                     Ok(call) => consumer_group_result(self.call(call, LEADER_WAIT_MAX).await),
                     Err(code) => ConsumerGroupReply::Code(code),
                 },
             };
-            answers.push((id, answer));
+            replies.push((id, reply));
         }
-        answers
+        replies
     }
 
     /// Returns and counts the code of a reply that has nothing else.
-    fn count_reply_code(&self, answer: &ConsumerGroupReply) -> ErrorCode {
-        match answer {
+    fn count_reply_code(&self, reply: &ConsumerGroupReply) -> ErrorCode {
+        match reply {
             ConsumerGroupReply::Code(code) => self.metrics.count(*code),
             other => unexpected(other),
         }
@@ -443,8 +443,8 @@ fn log_reason(what: &str, group: &str, reason: Option<&str>) {
     }
 }
 
-pub(super) fn consumer_group_result(answer: Result<ConsumerGroupReply, RequestError>) -> ConsumerGroupReply {
-    answer.unwrap_or_else(|error| ConsumerGroupReply::Code(code_of(&error, Kind::ConsumerGroup)))
+pub(super) fn consumer_group_result(reply: Result<ConsumerGroupReply, RequestError>) -> ConsumerGroupReply {
+    reply.unwrap_or_else(|error| ConsumerGroupReply::Code(code_of(&error, Kind::ConsumerGroup)))
 }
 
 /// How long a heartbeat waits for the leader. Some consumers stop reading meanwhile. It must exceed two round trips

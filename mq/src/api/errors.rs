@@ -189,11 +189,11 @@ pub(super) fn check_writable(topic: &str) -> Result<(), Rejection> {
 
 /// Converts the errors of a call about `count` topics.
 pub(super) fn topics_of(
-    answer: Result<ItemResults<TopicDescription>, RequestError>,
+    reply: Result<ItemResults<TopicDescription>, RequestError>,
     count: usize,
     kind: Kind,
 ) -> Results<TopicDescription> {
-    match answer {
+    match reply {
         Ok(topics) => each(topics),
         Err(error) => all_rejected(count, &error, kind),
     }

@@ -8,7 +8,7 @@
 //!
 //! 1. A large request waits for capacity in a shared budget, and then waits only briefly for records.
 //! 2. A large response holds a reservation in another budget until it is written. If that budget is exhausted, the
-//!    response is truncated, so a client that does not read blocks only the batches that exceed the default limit.
+//!    response is made smaller, so a client that does not read blocks only the batches that exceed the default limit.
 //! 3. An error that may come from lag is confirmed with a linearizable read before the client sees it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -266,7 +266,7 @@ impl KafkaApi {
         nearer
     }
 
-    /// Reads the partitions from the local replicas, and waits for records if the request requests that.
+    /// Reads the partitions from the local replicas, and waits for records if the request allows that.
     async fn fetch_partitions<'a>(
         &'a self,
         request: &FetchRequest,
@@ -301,7 +301,8 @@ impl KafkaApi {
         results
     }
 
-    /// Grows `reservation` to cover the records. If the budget is exhausted, runs the smaller fetch that `again` builds.
+    /// Extends `reservation` to cover the records. If the budget is exhausted, runs the smaller fetch that `again`
+    /// builds.
     async fn fetch_in<'a>(
         &'a self,
         group: GroupId,
@@ -310,15 +311,15 @@ impl KafkaApi {
         reservation: &mut Option<SemaphorePermit<'a>>,
     ) -> Results<Fetched> {
         let count = fetch.partitions.len();
-        let mut answer = self.plan_or_redirect(group, fetch).await;
-        if let Ok(plan) = &answer
+        let mut reply = self.plan_or_redirect(group, fetch).await;
+        if let Ok(plan) = &reply
             && !self.reserve(plan.bytes_max(), reservation)
         {
-            drop(answer);
-            answer =
+            drop(reply);
+            reply =
                 self.plan_or_redirect(group, Fetch { bytes_max: SMALL_BYTES_MAX, wait: Nanos::ZERO, ..again() }).await;
         }
-        finished(count, answer).await
+        finished(count, reply).await
     }
 
     /// Waits until any group has its share of the records, then lets the groups use up the request's limit in turn.
@@ -370,15 +371,15 @@ impl KafkaApi {
                 wait: Nanos::ZERO,
                 ..fetch_of(part)
             };
-            let mut answer = self.plan_or_redirect(part.group, rest(bytes_max)).await;
-            if let Ok(plan) = &answer
+            let mut reply = self.plan_or_redirect(part.group, rest(bytes_max)).await;
+            if let Ok(plan) = &reply
                 && !self.reserve(used + plan.bytes_max(), reservation)
             {
                 bytes_max = bytes_max.min(SMALL_BYTES_MAX);
-                answer = self.plan_or_redirect(part.group, rest(bytes_max)).await;
+                reply = self.plan_or_redirect(part.group, rest(bytes_max)).await;
             }
 
-            let mut results = finished(part.items.len(), answer).await;
+            let mut results = finished(part.items.len(), reply).await;
             for ((wanted, place), result) in part.items.iter().zip(&part.positions).zip(&mut results) {
                 let Some(fetched) = result.as_mut().ok().filter(|fetched| size(fetched) > 0) else { continue };
                 // Each group lets its first batch exceed the limits, but a response may have only one such batch. It
@@ -418,7 +419,7 @@ impl KafkaApi {
         self.plan(group, fetch).await
     }
 
-    /// Grows `reservation` for a response of this size. Returns false if the budget is used up.
+    /// Extends `reservation` for a response of this size. Returns false if the budget is used up.
     fn reserve<'a>(&'a self, bytes: usize, reservation: &mut Option<SemaphorePermit<'a>>) -> bool {
         if bytes <= SMALL_BYTES_MAX {
             return true;
@@ -435,8 +436,8 @@ impl KafkaApi {
         true
     }
 
-    /// Grows `reservation` for the `bytes` that were really read, and returns whether that succeeded. A first batch may exceed
-    /// all limits, so its size is known only once it is read.
+    /// Extends `reservation` for the `bytes` that were really read, and returns whether that succeeded. A first batch
+    /// may exceed all limits, so its size is known only once it is read.
     pub(super) fn reserve_after_read<'a>(
         &'a self,
         bytes: usize,
@@ -591,9 +592,9 @@ fn to_fetch(request: &FetchRequest) -> Fetch {
     }
 }
 
-/// Executes the plan in `answer`, which may read segment files. A request error fails all `count` partitions.
-async fn finished(count: usize, answer: Result<FetchPlan, RequestError>) -> Results<Fetched> {
-    match answer {
+/// Executes the plan in `reply`, which may read segment files. A request error fails all `count` partitions.
+async fn finished(count: usize, reply: Result<FetchPlan, RequestError>) -> Results<Fetched> {
+    match reply {
         Ok(plan) => each(finish_fetch(plan).await),
         Err(error) => all_rejected(count, &error, Kind::Read),
     }

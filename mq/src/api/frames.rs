@@ -187,7 +187,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Frames<'a, S> {
         elapsed.into()
     }
 
-    /// Writes `output`, and returns its size. A response that occupies `reservation` in a shared budget times out sooner.
+    /// Writes `output`, and returns its size. A response that holds a `reservation` in a shared budget times out
+    /// sooner.
     pub(super) async fn write(
         &mut self,
         output: &Writer,

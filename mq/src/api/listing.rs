@@ -1,11 +1,11 @@
 //! Chooses the replicas that a partition is listed with. Tools act on that list as the state of the cluster.
 //!
-//! Any [`ReplicaHost`] of a partition's group can serve it. The topic's [`Replication`](crate::Replication) determines how
-//! many of them are listed.
+//! Every [`ReplicaHost`] of a partition's group can serve it. The topic's [`Replication`](crate::Replication)
+//! determines how many of them are listed.
 //!
 //! 1. The number of replicas is the requested one, whichever members stop, join or leave.
 //! 2. The leader is among the replicas, and in sync. Any other replica is in sync only if that was measured.
-//! 3. The brokers that a client has assigned are listed in its order, as far as they are hosts.
+//! 3. The brokers that a client has assigned are listed in its order, as far as they host the group.
 //! 4. Without an assignment, a list of two or more shows a voter that is out of sync, if the group has one. Scripts
 //!    for rolling restarts wait until no partition is under-replicated, and the next stop could cost the quorum.
 

@@ -282,8 +282,8 @@ impl KafkaApi {
         self.call(query.linearizable(), LEADER_WAIT_MAX).await
     }
 
-    /// Reads this member's replica. The read needs no leader, may see old state, and waits as long as the query
-    /// requests.
+    /// Reads this member's replica. The read needs no leader, may see stale state, and waits as long as the query
+    /// allows.
     async fn read_local<T>(&self, query: QueueRead<T>) -> Result<T, RequestError> {
         self.call(query.local(), LEADER_WAIT_MAX).await
     }
@@ -353,8 +353,8 @@ fn permits(member_client: &MemberClient, limit: Limit) -> usize {
 /// Panics on a response of the wrong kind. Each kind of call has one kind of response, so any other is a bug in the
 /// store.
 #[track_caller]
-fn unexpected(answer: &dyn std::fmt::Debug) -> ! {
-    unreachable!("the response does not match the call: {answer:?}")
+fn unexpected(reply: &dyn std::fmt::Debug) -> ! {
+    unreachable!("the response does not match the call: {reply:?}")
 }
 
 /// How long a request waits for a leader: longer than an election, and shorter than the timeout of common clients.

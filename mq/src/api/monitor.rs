@@ -142,10 +142,10 @@ impl Monitor {
         }
         // The data groups have no consumer groups. They only add the offsets of their partitions to group 0's report.
         let groups = FIRST_DATA_GROUP..FIRST_DATA_GROUP + layout.data_count;
-        let answers = join_all(groups.clone().map(|group| self.ranges(group, None))).await;
-        let silent: BTreeSet<_> = groups.zip(&answers).filter(|(_, it)| it.is_none()).map(|(group, _)| group).collect();
+        let replies = join_all(groups.clone().map(|group| self.ranges(group, None))).await;
+        let silent: BTreeSet<_> = groups.zip(&replies).filter(|(_, it)| it.is_none()).map(|(group, _)| group).collect();
         let mut topics: BTreeMap<_, _> = reports.first_mut()?.topics.iter_mut().map(|it| (&it.0, &mut it.1)).collect();
-        for found in answers.into_iter().flatten().flatten() {
+        for found in replies.into_iter().flatten().flatten() {
             if let Some(offsets) = topics.get_mut(&found.name) {
                 found.copy_to(offsets);
             }

@@ -47,8 +47,8 @@ impl KafkaApi {
 
         // The read is linearizable, because a replica that lags would report the consumer's offsets as out of range.
         let call = requests::total_order(part.items).linearizable();
-        let answer = self.call_in(part.group, call, LEADER_WAIT_MAX).await;
-        let plan = answer.map_err(|error| Rejection::rejected(&error, Kind::Read))??;
+        let reply = self.call_in(part.group, call, LEADER_WAIT_MAX).await;
+        let plan = reply.map_err(|error| Rejection::rejected(&error, Kind::Read))??;
         // The response is a plan. Finishing it may read from the disk, so that runs on another thread.
         Ok(blocking(&READERS, || plan.finish()).await?)
     }

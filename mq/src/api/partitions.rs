@@ -156,12 +156,12 @@ impl KafkaApi {
 
         let count = valid.len();
         // Without a valid change there is nothing to log.
-        let answer = if mode == AlterMode::ValidateOnly || count == 0 {
+        let reply = if mode == AlterMode::ValidateOnly || count == 0 {
             self.read(requests::validate_changes(valid)).await
         } else {
             self.write(requests::alter_topics(valid)).await
         };
-        merge(checks, topics_of(answer, count, Kind::Admin)).collect()
+        merge(checks, topics_of(reply, count, Kind::Admin)).collect()
     }
 
     /// Counts an error, and returns it as the two fields of a response.

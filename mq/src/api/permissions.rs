@@ -49,24 +49,24 @@ impl Permissions {
     }
 
     /// Checks a permission on a topic. Permission to create on the cluster covers every topic.
-    pub(super) fn topic(&self, need: AclOperation, name: &str) -> Result<(), ErrorCode> {
-        let allowed = self.allows(need, ResourceType::Topic, name)
-            || (need == AclOperation::Create && self.cluster(need).is_ok());
+    pub(super) fn topic(&self, operation: AclOperation, name: &str) -> Result<(), ErrorCode> {
+        let allowed = self.allows(operation, ResourceType::Topic, name)
+            || (operation == AclOperation::Create && self.cluster(operation).is_ok());
         require(allowed, ErrorCode::TOPIC_AUTHORIZATION_FAILED)
     }
 
     /// Checks a permission on a consumer group or a share group.
-    pub(super) fn consumer_group(&self, need: AclOperation, id: &str) -> Result<(), ErrorCode> {
-        require(self.allows(need, ResourceType::Group, id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
+    pub(super) fn consumer_group(&self, operation: AclOperation, id: &str) -> Result<(), ErrorCode> {
+        require(self.allows(operation, ResourceType::Group, id), ErrorCode::GROUP_AUTHORIZATION_FAILED)
     }
 
-    pub(super) fn transactional_id(&self, need: AclOperation, id: &str) -> Result<(), ErrorCode> {
-        let allowed = self.allows(need, ResourceType::TransactionalId, id);
+    pub(super) fn transactional_id(&self, operation: AclOperation, id: &str) -> Result<(), ErrorCode> {
+        let allowed = self.allows(operation, ResourceType::TransactionalId, id);
         require(allowed, ErrorCode::TRANSACTIONAL_ID_AUTHORIZATION_FAILED)
     }
 
-    pub(super) fn cluster(&self, need: AclOperation) -> Result<(), ErrorCode> {
-        require(self.allows(need, ResourceType::Cluster, CLUSTER_NAME), ErrorCode::CLUSTER_AUTHORIZATION_FAILED)
+    pub(super) fn cluster(&self, operation: AclOperation) -> Result<(), ErrorCode> {
+        require(self.allows(operation, ResourceType::Cluster, CLUSTER_NAME), ErrorCode::CLUSTER_AUTHORIZATION_FAILED)
     }
 
     /// Checks permission to get a producer id, which follows from permission to write to any topic (KIP-679).
@@ -89,19 +89,20 @@ impl Permissions {
 
     pub(super) fn group_operations(&self, id: &str) -> i32 {
         use AclOperation::*;
-        bits([Read, Delete, Describe, DescribeConfigs, AlterConfigs], |need| self.consumer_group(need, id))
+        bits([Read, Delete, Describe, DescribeConfigs, AlterConfigs], |operation| self.consumer_group(operation, id))
     }
 
     pub(super) fn cluster_operations(&self) -> i32 {
         use AclOperation::*;
-        bits([Create, Alter, Describe, ClusterAction, DescribeConfigs, AlterConfigs], |need| self.cluster(need))
-            | bits([IdempotentWrite], |_| self.producer_id())
+        bits([Create, Alter, Describe, ClusterAction, DescribeConfigs, AlterConfigs], |operation| {
+            self.cluster(operation)
+        }) | bits([IdempotentWrite], |_| self.producer_id())
     }
 
-    fn allows(&self, need: AclOperation, target: ResourceType, name: &str) -> bool {
+    fn allows(&self, operation: AclOperation, target: ResourceType, name: &str) -> bool {
         match self {
             Self::All => true,
-            Self::Of(account) => permissions::allows(account, need, target, name),
+            Self::Of(account) => permissions::allows(account, operation, target, name),
         }
     }
 }
@@ -111,7 +112,7 @@ const fn require(is_allowed: bool, denial: ErrorCode) -> Result<(), ErrorCode> {
 }
 
 fn bits<const N: usize>(needs: [AclOperation; N], check: impl Fn(AclOperation) -> Result<(), ErrorCode>) -> i32 {
-    needs.into_iter().filter(|need| check(*need).is_ok()).map(|need| 1 << need as i32).sum()
+    needs.into_iter().filter(|operation| check(*operation).is_ok()).map(|operation| 1 << operation as i32).sum()
 }
 
 /// The only name that the cluster has in an ACL.

@@ -150,14 +150,14 @@ impl<'a> Session<'a> {
 
     /// Takes the client's next token and returns the server's. The messages are Kafka's.
     pub(super) async fn authenticate(&mut self, token: &[u8]) -> Result<Bytes, Rejection> {
-        let (answer, mechanism) = match std::mem::replace(&mut self.step, Step::Failed) {
+        let (reply, mechanism) = match std::mem::replace(&mut self.step, Step::Failed) {
             Step::Plain => return self.plain(token).await.map(|()| Bytes::new()),
             Step::Bearer => return self.bearer(token).await.map(|()| Bytes::new()),
             Step::ScramFirst(mechanism) => (self.scram_first(mechanism, token).await, mechanism),
             Step::ScramFinal(exchange, login) => (self.scram_final(&exchange, login, token).await, exchange.mechanism),
             Step::Start | Step::Done | Step::Failed => return Err(ErrorCode::ILLEGAL_SASL_STATE.into()),
         };
-        answer.map(Bytes::from).ok_or_else(|| {
+        reply.map(Bytes::from).ok_or_else(|| {
             let scram = "Authentication failed during authentication due to invalid credentials with SASL mechanism";
             let message = match mechanism {
                 Mechanism::Sha256 => format!("{scram} SCRAM-SHA-256"),
@@ -205,17 +205,17 @@ impl<'a> Session<'a> {
         let decoy = sasl::decoy(mechanism, accounts.seed(), &first.name);
         let user = accounts.user(&first.name).map(|account| &account.user).filter(|user| !user.disabled);
         let verifier = user.and_then(|user| mechanism.newest(&user.passwords)).unwrap_or(&decoy);
-        let (exchange, answer) = first.answer(mechanism, verifier, &BASE64_STANDARD.encode(random::<18>()));
+        let (exchange, reply) = first.answer(mechanism, verifier, &BASE64_STANDARD.encode(random::<18>()));
         let login = Principal::local(first.name.into(), accounts.revision());
         self.step = Step::ScramFinal(exchange.into(), login);
-        Some(answer)
+        Some(reply)
     }
 
     async fn scram_final(&mut self, exchange: &Exchange, login: Principal, token: &[u8]) -> Option<String> {
         let check = async { exchange.finish(token).ok_or_else(|| exchange.wrong_password(token)) };
-        let answer = self.logins.attempt(self.address, &login.name, check).await.ok()?;
+        let reply = self.logins.attempt(self.address, &login.name, check).await.ok()?;
         self.log_in(login);
-        Some(answer)
+        Some(reply)
     }
 
     fn log_in(&mut self, principal: Principal) {

@@ -1,7 +1,7 @@
 //! Limits this member's clients to their quotas.
 //!
-//! The clients that share a quota are one [`QuotaBucket`]. A connection waits for its [`QuotaPermit`], and then charges the
-//! request.
+//! The clients that share a quota form one [`QuotaBucket`]. A connection waits for its [`QuotaPermit`], and then
+//! charges the request.
 //!
 //! Each bucket has a debt in bytes, which shrinks at the quota's rate. A debt of up to one second is free. Beyond that,
 //! the response tells the client how long to pause (KIP-219), and its next request waits that long on any connection.

@@ -66,9 +66,9 @@ impl KafkaApi {
         // This replica may lag, so a linearizable read confirms an unknown id. It waits only briefly: clients retry
         // after UNKNOWN_TOPIC_ID, and the request's other topics must not wait for an election.
         if found.iter().any(Result::is_err)
-            && let Ok(answer) = self.call(query().linearizable(), CONFIRM_WAIT_MAX).await
+            && let Ok(reply) = self.call(query().linearizable(), CONFIRM_WAIT_MAX).await
         {
-            return topics_of(Ok(answer), ids.len(), Kind::Read);
+            return topics_of(Ok(reply), ids.len(), Kind::Read);
         }
         found
     }
@@ -98,8 +98,8 @@ impl KafkaApi {
 
         let mut by_name = BTreeMap::new();
         if !ids.is_empty() {
-            let answer = self.read(requests::describe_topics_by_id(ids.clone())).await;
-            for (found, id) in topics_of(answer, ids.len(), Kind::Admin).into_iter().zip(ids) {
+            let reply = self.read(requests::describe_topics_by_id(ids.clone())).await;
+            for (found, id) in topics_of(reply, ids.len(), Kind::Admin).into_iter().zip(ids) {
                 match found
                     .and_then(|topic| Ok(permissions.topic(AclOperation::Delete, &topic.name).and(Ok(topic.name))?))
                 {

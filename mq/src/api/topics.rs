@@ -135,12 +135,12 @@ impl KafkaApi {
         self.check_tiered_topics(&mut topics).await;
         let (checks, valid) = passed(topics);
 
-        let answer = if request.validate_only {
+        let reply = if request.validate_only {
             self.read(requests::validate_topics(valid)).await
         } else {
             self.write(requests::create_topics(valid)).await
         };
-        let mut results: Vec<_> = merge(checks, topics_of(answer, names.len(), Kind::Admin)).collect();
+        let mut results: Vec<_> = merge(checks, topics_of(reply, names.len(), Kind::Admin)).collect();
         self.prefer_already_exists(&names, &mut results).await;
 
         let topics = names.into_iter().zip(results).map(|(name, result)| match result {
@@ -198,8 +198,8 @@ impl KafkaApi {
 
         let mut deleted = Vec::new();
         for part in allowed.chunks(DELETIONS_PER_ENTRY) {
-            let answer = self.write(requests::delete_topics(part.to_vec())).await;
-            deleted.extend(topics_of(answer, part.len(), Kind::Admin));
+            let reply = self.write(requests::delete_topics(part.to_vec())).await;
+            deleted.extend(topics_of(reply, part.len(), Kind::Admin));
         }
         let results = merge(checks, deleted);
         let responses = names.into_iter().zip(results).map(|(name, result)| {
@@ -247,8 +247,8 @@ impl KafkaApi {
                 Ok(NewTopic { replication: replication.clone(), ..NewTopic::new(name, DEFAULT) })
             };
             let (checks, new) = passed(missing.iter().map(to_new).collect());
-            let answer = self.write(requests::create_topics(new)).await;
-            let created = merge(checks, topics_of(answer, missing.len(), Kind::Metadata));
+            let reply = self.write(requests::create_topics(new)).await;
+            let created = merge(checks, topics_of(reply, missing.len(), Kind::Metadata));
             // Another client may have created a topic first.
             let found = topics_of(self.read_local(query(&missing)).await, missing.len(), Kind::Metadata);
             found.into_iter().zip(created).map(|(found, created)| found.or(created)).collect()

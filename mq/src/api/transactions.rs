@@ -42,8 +42,8 @@ impl KafkaApi {
         let is_allowed = u128::from(timeout_ms.unsigned_abs()) <= self.settings.transaction_timeout_max.as_millis();
         let timeout_ms = if is_allowed { timeout_ms } else { 0 };
         let op = op(transactional_id.unwrap_or_default(), producer_id, producer_epoch, Action::Init { timeout_ms });
-        let answer = self.change_transaction(permissions, op).await;
-        let (error_code, next) = self.code_and_producer(&answer, fenced_code(version >= 4));
+        let reply = self.change_transaction(permissions, op).await;
+        let (error_code, next) = self.code_and_producer(&reply, fenced_code(version >= 4));
         InitProducerIdResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
     }
 
@@ -80,8 +80,8 @@ impl KafkaApi {
             request.producer_epoch,
             Action::AddConsumerGroup(request.group_id),
         );
-        let answer = self.change_transaction(permissions, op).await;
-        let (error_code, _) = self.code_and_producer(&answer, fenced_code(version >= 2));
+        let reply = self.change_transaction(permissions, op).await;
+        let (error_code, _) = self.code_and_producer(&reply, fenced_code(version >= 2));
         AddOffsetsToTxnResponse { throttle_time_ms: 0, error_code }
     }
 
@@ -99,12 +99,12 @@ impl KafkaApi {
         let denied = self.take_denied(permissions, &mut commit);
         let action = Action::CommitOffsets(commit.clone());
         let op = op(request.transactional_id, request.producer_id, request.producer_epoch, action);
-        let answer = if redirects {
+        let reply = if redirects {
             TransactionReply::Failed(ErrorCode::NOT_COORDINATOR)
         } else {
             self.change_transaction(permissions, Op { v2: version >= 5, ..op }).await
         };
-        let mut topics = match answer {
+        let mut topics = match reply {
             TransactionReply::Partitions(topics) => topics,
             other => commit.results(|_, _| self.code_and_producer(&other, ErrorCode::INVALID_PRODUCER_EPOCH).0),
         };
@@ -140,8 +140,8 @@ impl KafkaApi {
         let v2 = version >= 5;
         let action = if may_cancel && !commit && !v2 { Action::Cancel } else { Action::End { commit } };
         let op = Op { v2, ..op(transactional_id, producer_id, producer_epoch, action) };
-        let answer = self.change_transaction(permissions, op).await;
-        let (error_code, next) = self.code_and_producer(&answer, fenced_code(version >= 2));
+        let reply = self.change_transaction(permissions, op).await;
+        let (error_code, next) = self.code_and_producer(&reply, fenced_code(version >= 2));
         EndTxnResponse { throttle_time_ms: 0, error_code, producer_id: next.id, producer_epoch: next.epoch }
     }
 
@@ -265,8 +265,8 @@ impl KafkaApi {
     }
 
     /// Unpacks a reply, and counts its error. A fenced producer gets the code `fenced`.
-    fn code_and_producer(&self, answer: &TransactionReply, fenced: ErrorCode) -> (ErrorCode, Producer) {
-        let code = match answer {
+    fn code_and_producer(&self, reply: &TransactionReply, fenced: ErrorCode) -> (ErrorCode, Producer) {
+        let code = match reply {
             TransactionReply::Producer(producer) => return (ErrorCode::NONE, *producer),
             TransactionReply::Failed(ErrorCode::PRODUCER_FENCED) => fenced,
             TransactionReply::Failed(code) => *code,
@@ -295,8 +295,8 @@ fn to_commit(request: TxnOffsetCommitRequest) -> OffsetCommitRequest {
     OffsetCommitRequest { group_id, generation_id, member_id, group_instance_id, topics, ..Default::default() }
 }
 
-pub(super) fn transaction_result(answer: Result<TransactionReply, RequestError>) -> TransactionReply {
-    answer.unwrap_or_else(|error| TransactionReply::Failed(rejection_code(&error)))
+pub(super) fn transaction_result(reply: Result<TransactionReply, RequestError>) -> TransactionReply {
+    reply.unwrap_or_else(|error| TransactionReply::Failed(rejection_code(&error)))
 }
 
 /// Returns the code for a fenced producer. Versions from before KIP-588 do not know PRODUCER_FENCED.

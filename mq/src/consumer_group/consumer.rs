@@ -42,10 +42,10 @@ impl ConsumerGroup {
         }
         self.upgrade(rows, entry, heartbeat)?;
         // The group has changed, so the caller must store its header even if the consumer is rejected.
-        let answer = self.serve_consumer(rows, entry, heartbeat).unwrap_or_else(ConsumerGroupReply::Code);
+        let reply = self.serve_consumer(rows, entry, heartbeat).unwrap_or_else(ConsumerGroupReply::Code);
         // If the consumer was rejected, only classic members remain, and the group returns to their protocol.
         self.downgrade(rows);
-        Ok(answer)
+        Ok(reply)
     }
 
     /// Lets the sender leave, or updates its subscription and moves it towards its target.

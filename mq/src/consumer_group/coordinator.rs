@@ -44,7 +44,7 @@ impl Coordinator {
         let id = op.group_id();
         let stamp_ms = entry.stamp_ms;
         let before = tracing::enabled!(tracing::Level::DEBUG).then(|| self.summary(id));
-        let answer = match op {
+        let reply = match op {
             Op::Delete(id) => self.delete(id).map(|()| DONE),
             Op::Join(join) => self.change(id, stamp_ms, |group, rows| group.join(rows, join, entry)),
             Op::Heartbeat(request) => self.change(id, stamp_ms, |group, rows| group.heartbeat(rows, entry, request)),
@@ -74,7 +74,7 @@ impl Coordinator {
             self.log_change(op, before);
         }
         self.remove_one_unused(stamp_ms);
-        answer.unwrap_or_else(ConsumerGroupReply::Code)
+        reply.unwrap_or_else(ConsumerGroupReply::Code)
     }
 
     /// Logs a step of a rebalance, if `op` has caused one.
@@ -288,13 +288,13 @@ impl Coordinator {
         let is_new = !self.groups.contains_key(id);
         let group = self.groups.entry(id.to_owned()).or_insert_with(|| ConsumerGroup::new(id));
         let before = group.header.clone();
-        let answer = change(group, &mut self.rows);
+        let reply = change(group, &mut self.rows);
         if is_new && group.is_empty() && group.offsets.is_empty() {
             self.groups.remove(id);
-            return answer;
+            return reply;
         }
         // An error skips the update of the header, so `change` must return one only if it has changed nothing.
-        let answer = answer?;
+        let reply = reply?;
 
         self.unused.remove(&(before.expires_ms, id.to_owned()));
         group.header.expires_ms = 0;
@@ -307,7 +307,7 @@ impl Coordinator {
         if is_new || group.header != before {
             self.rows.put(id, Key::Header, &group.header);
         }
-        Ok(answer)
+        Ok(reply)
     }
 
     fn delete(&mut self, id: &str) -> Result<(), ErrorCode> {

@@ -30,12 +30,12 @@ impl<T: Copy> Waiters<T> {
         &mut self,
         coordinator: &Coordinator,
         group_id: &str,
-        mut answer: impl FnMut(T, ConsumerGroupReply),
+        mut reply: impl FnMut(T, ConsumerGroupReply),
     ) {
         let Some(waiters) = self.by_group.get_mut(group_id) else { return };
         waiters.retain(|(ticket, wait)| {
             let Some(outcome) = coordinator.outcome(wait) else { return true };
-            answer(*ticket, outcome);
+            reply(*ticket, outcome);
             false
         });
         if waiters.is_empty() {
@@ -45,9 +45,9 @@ impl<T: Copy> Waiters<T> {
 
     /// Completes the requests of all consumer groups that have an outcome, after a snapshot has replaced the
     /// coordinator.
-    pub(crate) fn wake_all(&mut self, coordinator: &Coordinator, mut answer: impl FnMut(T, ConsumerGroupReply)) {
+    pub(crate) fn wake_all(&mut self, coordinator: &Coordinator, mut reply: impl FnMut(T, ConsumerGroupReply)) {
         for group_id in self.by_group.keys().cloned().collect::<Vec<_>>() {
-            self.wake(coordinator, &group_id, &mut answer);
+            self.wake(coordinator, &group_id, &mut reply);
         }
     }
 

@@ -399,7 +399,7 @@ pub(crate) const FETCH_BYTES_MAX: usize = 16 << 20;
 /// A result keeps the store's buffers alive, which may hold 1 MiB more than it does. A smaller one is therefore copied.
 const SHARED_BYTES_MIN: usize = 512 << 10;
 
-/// The maximum that one fetch reads ahead: a quarter of the store's buffer, so that one consumer cannot take all of it.
+/// The read-ahead limit of one fetch: a quarter of the store's buffer, so that one consumer cannot take all of it.
 const PREFETCH_BYTES_MAX: usize = 8 << 20;
 
 /// The maximum number of blocks that one fetch reads ahead. A bucket has high latency, but serves many requests

@@ -1,7 +1,7 @@
 //! Garbage collection: removes the rows of records that were deleted, expired, compacted or offloaded to the bucket.
 //!
-//! A cleanup only moves a partition's bounds. `Queue::collect_garbage` later adds the removals to a checkpoint, a bounded number
-//! at a time. This is local to a replica, because replicas end their chunks at different offsets.
+//! A cleanup only moves a partition's bounds. `Queue::collect_garbage` then adds the removals to a checkpoint, a
+//! bounded number at a time. This is local to a replica, because replicas end their chunks at different offsets.
 
 use bytes::Bytes;
 use triune_storage::{StoreBatch, StoreError, StoreView, Table};

@@ -268,6 +268,6 @@ impl TimeSearch {
     }
 }
 
-/// The maximum that one search reads. A deleted record with a timestamp far ahead makes the time index useless. The
-/// search then stops and returns an earlier record, so that a consumer misses nothing.
+/// The read limit of one search. A deleted record with a timestamp far ahead makes the time index useless. The search
+/// then stops and returns an earlier record, so that a consumer misses nothing.
 const READ_BYTES_MAX: usize = 32 << 20;

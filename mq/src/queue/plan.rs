@@ -1,6 +1,6 @@
 //! Reads in two steps, so that the thread that owns the queue never waits for a disk.
 //!
-//! The queue decides a read and returns a [`Plan`]. Another thread finishes it, and gets the evicted records through
+//! The queue plans a read and returns a [`Plan`]. Another thread finishes it, and gets the evicted records through
 //! [`Store`].
 //!
 //! The store keeps a partition as two series of chunks, each chunk under its end offset: those that compaction has

@@ -60,7 +60,7 @@ impl<T: Copy + Ord> Polls<T> {
 
     /// Completes the fetches that have enough records or have reached their deadline. Call it after changing the queue
     /// and at [`Polls::next_deadline`]. With [`Nanos::MAX`], or after a topic was deleted, it completes all.
-    pub(crate) fn wake(&mut self, queue: &mut Queue, now: Nanos, mut answer: impl FnMut(T, FetchPlan)) {
+    pub(crate) fn wake(&mut self, queue: &mut Queue, now: Nanos, mut reply: impl FnMut(T, FetchPlan)) {
         let (grown, topic_deleted) = queue.partitions.take_changes();
         let due = self.by_deadline.iter().take_while(|(deadline, _)| topic_deleted || *deadline <= now);
         let mut ready: Vec<T> = due.map(|(_, ticket)| *ticket).collect();
@@ -82,7 +82,7 @@ impl<T: Copy + Ord> Polls<T> {
         }
         for ticket in ready {
             if let Some(fetch) = self.cancel(ticket) {
-                answer(ticket, queue.fetch(&fetch));
+                reply(ticket, queue.fetch(&fetch));
             }
         }
     }

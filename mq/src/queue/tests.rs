@@ -302,9 +302,9 @@ fn a_long_poll_ends_with_enough_bytes_its_deadline_or_its_topic() {
     assert!(polls.fetch(&queue, Nanos(0), 5, fetch(&[(1, 0), (0, 2)], 1)).is_some(), "an error does not wait");
     polls.cancel(3);
     let mut wake = |queue: &mut Queue, now| {
-        let mut answers = Vec::new();
-        polls.wake(queue, Nanos(now), |ticket, plan| answers.push((ticket, counts(plan)[0])));
-        answers
+        let mut replies = Vec::new();
+        polls.wake(queue, Nanos(now), |ticket, plan| replies.push((ticket, counts(plan)[0])));
+        replies
     };
     assert_eq!(wake(&mut queue, 99), []);
     for expected in [(1, Ok(1)), (2, Ok(3))] {

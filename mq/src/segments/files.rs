@@ -176,7 +176,7 @@ pub(super) fn is_compacted(key: &[u8]) -> bool {
     key.get(8).is_some_and(|byte| byte & 0x80 != 0)
 }
 
-/// The maximum number of threads of one commit, and so the most files that it has open.
+/// The maximum number of threads of one commit, and so of its open files.
 const SYNC_THREADS_MAX: usize = 64;
 const FILES_PER_THREAD_MIN: usize = 4;
 

@@ -1,6 +1,6 @@
 //! A fixed-size read-ahead buffer for consumers of old records.
 //!
-//! Large writes and reads of segment files bypass the page cache. This buffer replaces it: it is filled while a
+//! Large writes and reads of segment files bypass the page cache. This buffer takes its place: it is filled while a
 //! consumer still works on its last response, and consumers at about the same offset share it.
 //!
 //! A view's `prefetch` calls `admit` and loads the runs. Its later scan calls `find` and `fetch`.

@@ -53,7 +53,7 @@ pub struct Response {
     #[prost(int32, tag = "1")]
     error_code: i32,
     #[prost(oneof = "RemoteReply", tags = "2, 3")]
-    answer: Option<RemoteReply>,
+    reply: Option<RemoteReply>,
 }
 
 /// Rejects an encoded operation of any coordinator if it is too large.
@@ -73,7 +73,7 @@ impl ConsumerGroups {
         if self.timers.is_some() {
             self.timers = Some(Timers::new(cx.now, &self.coordinator));
         }
-        self.waiters.wake_all(&self.coordinator, |ticket, answer| cx.answer(ticket, Ok(answer.into())));
+        self.waiters.wake_all(&self.coordinator, |ticket, reply| cx.answer(ticket, Ok(reply.into())));
     }
 
     /// Applies a logged operation, and completes the requests that have waited for it.
@@ -94,19 +94,19 @@ impl ConsumerGroups {
                     .map(|it| consumer_group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
             },
         };
-        let mut answer = self.coordinator.apply(entry, op);
+        let mut reply = self.coordinator.apply(entry, op);
         // The coordinator returns the default interval, which the consumer group's own setting replaces. A consumer
         // that waits for partitions gets a shorter interval from the coordinator, and keeps it.
-        if let consumer_group::ConsumerGroupReply::Heartbeat(response) = &mut answer
+        if let consumer_group::ConsumerGroupReply::Heartbeat(response) = &mut reply
             && response.heartbeat_interval_ms == consumer_group::HEARTBEAT_INTERVAL_MS
         {
             response.heartbeat_interval_ms = queue.group_setting(op.group_id(), GroupSetting::ConsumerHeartbeatMs);
         }
-        self.waiters.wake(&self.coordinator, op.group_id(), |ticket, answer| cx.answer(ticket, Ok(answer.into())));
+        self.waiters.wake(&self.coordinator, op.group_id(), |ticket, reply| cx.answer(ticket, Ok(reply.into())));
         if let Some(timers) = &mut self.timers {
             timers.applied(cx.now, &self.coordinator, op);
         }
-        answer.into()
+        reply.into()
     }
 
     /// Serves a query, or returns `None` and completes the ticket when the rebalance has moved on.
@@ -116,7 +116,7 @@ impl ConsumerGroups {
                 self.waiters.park(ticket, wait);
                 None
             }
-            answer => Some(answer.into()),
+            reply => Some(reply.into()),
         }
     }
 
@@ -163,14 +163,14 @@ impl LeaderState for MqStore {
         let Request { group_id, generation_id, member_id, group_instance_id, query } = request;
         if let Some(query) = query {
             return match self.answer(query) {
-                Some(answer) => LeaderReply::Now(Response { error_code: 0, answer: Some(answer) }),
+                Some(reply) => LeaderReply::Now(Response { error_code: 0, reply: Some(reply) }),
                 None => LeaderReply::Retry,
             };
         }
 
         let heartbeat = HeartbeatRequest { group_id, generation_id, member_id, group_instance_id };
         let code = timers.heartbeat(cx.now, &self.consumer_groups.coordinator, &heartbeat);
-        LeaderReply::Now(Response { error_code: code.0.into(), answer: None })
+        LeaderReply::Now(Response { error_code: code.0.into(), reply: None })
     }
 
     fn next_tick(&self) -> Option<Nanos> {
@@ -205,15 +205,15 @@ impl From<RemoteQuery> for Request {
 }
 
 impl From<Response> for QueueReply {
-    fn from(Response { error_code, answer }: Response) -> Self {
+    fn from(Response { error_code, reply }: Response) -> Self {
         let code = error_code.try_into().map_or(ErrorCode::UNKNOWN_SERVER_ERROR, ErrorCode);
-        answer.map_or_else(|| consumer_group::ConsumerGroupReply::Code(code).into(), Self::from)
+        reply.map_or_else(|| consumer_group::ConsumerGroupReply::Code(code).into(), Self::from)
     }
 }
 
 impl From<consumer_group::ConsumerGroupReply> for QueueReply {
-    fn from(answer: consumer_group::ConsumerGroupReply) -> Self {
-        Self::ConsumerGroup(Box::new(answer))
+    fn from(reply: consumer_group::ConsumerGroupReply) -> Self {
+        Self::ConsumerGroup(Box::new(reply))
     }
 }
 

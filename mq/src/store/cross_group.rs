@@ -133,9 +133,9 @@ impl MqStore {
             receipts.cover(sent) || topic_changes.get(ticket).is_some_and(is_enough)
         };
         let due: Vec<_> = undelivered.extract_if(.., is_due).collect();
-        for (ticket, (_, answer)) in due {
+        for (ticket, (_, reply)) in due {
             topic_changes.remove(&ticket);
-            cx.answer(ticket, Ok(answer));
+            cx.answer(ticket, Ok(reply));
         }
     }
 
@@ -212,8 +212,8 @@ impl MqStore {
 
     /// Delays the response until the other groups have applied all messages so far. Earlier messages count too, because
     /// the operation may be a retry of one whose response was lost.
-    pub(super) fn after_delivery(&mut self, origin: &Origin, answer: QueueReply) -> Step<QueueReply> {
-        self.after_receipts(origin, self.queue.sent(), answer)
+    pub(super) fn after_delivery(&mut self, origin: &Origin, reply: QueueReply) -> Step<QueueReply> {
+        self.after_receipts(origin, self.queue.sent(), reply)
     }
 
     /// Like [`Self::after_delivery`], for an operation that has changed the topics with these names, or tried to.
@@ -222,10 +222,10 @@ impl MqStore {
         now: Nanos,
         origin: &Origin,
         names: &[String],
-        answer: QueueReply,
+        reply: QueueReply,
     ) -> Step<QueueReply> {
         let layout = self.queue.layout();
-        if let (Some(ticket), QueueReply::Topics(results)) = (origin.ticket, &answer)
+        if let (Some(ticket), QueueReply::Topics(results)) = (origin.ticket, &reply)
             && layout.data_count > 0
             && self.queue.has_messages()
         {
@@ -238,13 +238,13 @@ impl MqStore {
             let all_until = Some(now.after(UNCONCERNED_WAIT_MAX));
             self.cross_group.topic_changes.insert(ticket, TopicWait { all_until, concerned });
         }
-        self.after_delivery(origin, answer)
+        self.after_delivery(origin, reply)
     }
 
     /// Delays the response until the other groups have applied these messages.
-    pub(super) fn after_receipts(&mut self, origin: &Origin, sent: Positions, answer: QueueReply) -> Step<QueueReply> {
-        let Some(ticket) = origin.ticket.filter(|_| !sent.is_empty()) else { return Step::Done(answer) };
-        self.cross_group.undelivered.insert(ticket, (sent, answer));
+    pub(super) fn after_receipts(&mut self, origin: &Origin, sent: Positions, reply: QueueReply) -> Step<QueueReply> {
+        let Some(ticket) = origin.ticket.filter(|_| !sent.is_empty()) else { return Step::Done(reply) };
+        self.cross_group.undelivered.insert(ticket, (sent, reply));
         Step::Deferred
     }
 

@@ -1,8 +1,8 @@
 //! What the caller of a cross-store transaction does for the queue's other groups.
 //!
 //! Group 0 decides the transaction, and sends each other group its steps as a message, which that group cannot reject.
-//! So the caller runs [`check_capacity`] before the commit, and [`delivered`] after it. Both are asynchronous, and reach
-//! the member through its `MemberClient`.
+//! The caller therefore runs [`check_capacity`] before the commit, and [`delivered`] after it. Both are asynchronous,
+//! and reach the member through its `MemberClient`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

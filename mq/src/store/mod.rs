@@ -275,7 +275,7 @@ impl Engine for MqStore {
 
         // An arm that returns early decides itself when to respond. The other arms respond immediately, unless they
         // have changed topics: that response waits until the other groups have the change.
-        let answer = match op {
+        let reply = match op {
             Op::Stamped(stamped) => {
                 let (stamp, op) = *stamped;
                 // Leave sequence numbers on what the request concerns, so that `check` rejects the client's older
@@ -293,15 +293,15 @@ impl Engine for MqStore {
                 QueueReply::Layout(self.layout())
             }
             Op::Deliver(delivery) => {
-                let answer = self.deliver(&delivery, stamp_ms);
+                let reply = self.deliver(&delivery, stamp_ms);
                 self.publish_receipts(cx);
-                answer
+                reply
             }
             Op::Trim(receipts) => self.trim(&receipts),
             Op::Freeze { id, ms } => QueueReply::Frozen(queue.freeze(id, ms, stamp_ms)),
             Op::Produce(appends) => {
-                let answer = QueueReply::Produce(appends.iter().map(|append| queue.append(append, stamp_ms)).collect());
-                return Ok(self.throttle(cx, origin, answer));
+                let reply = QueueReply::Produce(appends.iter().map(|append| queue.append(append, stamp_ms)).collect());
+                return Ok(self.throttle(cx, origin, reply));
             }
             Op::CreateTopics(topics) => {
                 QueueReply::Topics(topics.iter().map(|new| queue.create_topic(new, seed)).collect())
@@ -330,8 +330,8 @@ impl Engine for MqStore {
                 QueueReply::StartOffsets(all.iter().map(|one| queue.delete_records(one)).collect())
             }
             Op::Clean(cleanups) => {
-                let answer = QueueReply::Cleaned(queue.clean(&cleanups));
-                return Ok(self.throttle(cx, origin, answer));
+                let reply = QueueReply::Cleaned(queue.clean(&cleanups));
+                return Ok(self.throttle(cx, origin, reply));
             }
             Op::Release(releases) => {
                 queue.release(&releases);
@@ -339,20 +339,20 @@ impl Engine for MqStore {
             }
             Op::ProduceAs(sender, appends) => {
                 let local = LocalState { queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-                let answer = self.transactions.produce(cx.now, local, &sender, &appends);
-                return Ok(self.throttle(cx, origin, answer));
+                let reply = self.transactions.produce(cx.now, local, &sender, &appends);
+                return Ok(self.throttle(cx, origin, reply));
             }
             Op::Transaction(op) => {
                 let before = queue.sent();
                 let local = LocalState { queue, consumer_groups: &mut self.consumer_groups.coordinator, stamp_ms };
-                let answer = self.transactions.apply(cx.now, local, &op);
+                let reply = self.transactions.apply(cx.now, local, &op);
                 if awaits_delivery && origin.ticket.is_some() {
                     // The response waits only for the groups that this transaction has messages for. Otherwise one
                     // group without a leader would block all transactions.
                     let sent = self.queue.sent_for_transaction(&op.transactional_id, &before);
-                    return Ok(self.after_receipts(origin, sent, answer));
+                    return Ok(self.after_receipts(origin, sent, reply));
                 }
-                answer
+                reply
             }
             Op::AlterQuotas(changes) => {
                 let is_changed = queue.alter_quotas(changes);
@@ -373,8 +373,8 @@ impl Engine for MqStore {
             )),
         };
         Ok(match changed_topics {
-            Some(names) => self.after_topic_change(cx.now, origin, &names, answer),
-            None => Step::Done(answer),
+            Some(names) => self.after_topic_change(cx.now, origin, &names, reply),
+            None => Step::Done(reply),
         })
     }
 
@@ -586,9 +586,9 @@ impl MqStore {
 
     /// Completes an operation that has appended records: immediately, or after a flush if too many records wait for
     /// one.
-    fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, answer: QueueReply) -> Step<QueueReply> {
-        let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(answer) };
-        self.throttled.insert(ticket, answer);
+    fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, reply: QueueReply) -> Step<QueueReply> {
+        let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(reply) };
+        self.throttled.insert(ticket, reply);
         self.release_at.get_or_insert(cx.now.after(THROTTLE_MAX));
         cx.request_flush(FlushPriority::Urgent);
         Step::Deferred
@@ -602,8 +602,8 @@ impl MqStore {
     /// Sends all throttled responses.
     fn release_producers(&mut self, cx: &mut Context<Self>) {
         self.release_at = None;
-        for (ticket, answer) in std::mem::take(&mut self.throttled) {
-            cx.answer(ticket, Ok(answer));
+        for (ticket, reply) in std::mem::take(&mut self.throttled) {
+            cx.answer(ticket, Ok(reply));
         }
     }
 

@@ -46,7 +46,7 @@ pub(crate) struct Acl {
     pub(crate) target: ResourceType,
     pub(crate) name: String,
     pub(crate) is_prefix: bool,
-    pub(crate) need: AclOperation,
+    pub(crate) operation: AclOperation,
 }
 
 impl ResourceType {
@@ -71,10 +71,10 @@ impl ResourceType {
 
     /// Whether an ACL can allow the operation on this target. Changing the cluster includes changing permissions, which
     /// only root may do.
-    pub(crate) const fn takes(self, need: AclOperation) -> bool {
+    pub(crate) const fn takes(self, operation: AclOperation) -> bool {
         !matches!(self, Self::Cluster)
             || matches!(
-                need,
+                operation,
                 AclOperation::Create
                     | AclOperation::Describe
                     | AclOperation::DescribeConfigs
@@ -83,8 +83,8 @@ impl ResourceType {
     }
 
     /// Whether the permissions to read and to write a name allow the operation.
-    pub(crate) fn follows_from(self, need: AclOperation, has: impl Fn(Access) -> bool) -> bool {
-        match (self, need) {
+    pub(crate) fn follows_from(self, operation: AclOperation, has: impl Fn(Access) -> bool) -> bool {
+        match (self, operation) {
             (_, AclOperation::Describe | AclOperation::DescribeConfigs) => has(Access::Read) || has(Access::Write),
             (_, AclOperation::Read) => has(Access::Read),
             (_, AclOperation::Write | AclOperation::Create) | (Self::Group, AclOperation::Delete) => has(Access::Write),
@@ -124,10 +124,10 @@ impl Acl {
     /// Reads the part of a permission's key behind `.triune/acl/`.
     pub(crate) fn parse(key: &[u8], is_prefix: bool) -> Option<Self> {
         let (target, rest) = str::from_utf8(key).ok()?.split_once('/')?;
-        let (need, name) = rest.split_once('/')?;
+        let (operation, name) = rest.split_once('/')?;
         let (target, _) = ResourceType::ALL.into_iter().find(|(_, word)| *word == target)?;
-        let (need, _) = AclOperation::ALL.into_iter().find(|(_, word)| *word == need)?;
-        target.takes(need).then(|| Self { target, name: name.to_owned(), is_prefix, need })
+        let (operation, _) = AclOperation::ALL.into_iter().find(|(_, word)| *word == operation)?;
+        target.takes(operation).then(|| Self { target, name: name.to_owned(), is_prefix, operation })
     }
 
     pub(crate) fn covers(&self, name: &str) -> bool {
@@ -136,35 +136,35 @@ impl Acl {
 }
 
 /// Lists the user's ACLs that allow the operation on some name.
-pub(crate) fn acls(account: &Account, need: AclOperation, target: ResourceType) -> impl Iterator<Item = &Acl> {
+pub(crate) fn acls(account: &Account, operation: AclOperation, target: ResourceType) -> impl Iterator<Item = &Acl> {
     let all: &Vec<Acl> = account.derived(|account| {
         account.names(Access::Read, ACL_NAMESPACE).filter_map(|it| Acl::parse(&it.name, it.is_prefix)).collect()
     });
-    all.iter().filter(move |acl| acl.target == target && acl.need.implies(need))
+    all.iter().filter(move |acl| acl.target == target && acl.operation.implies(operation))
 }
 
 /// Whether the user may do the operation on this name, by either form of key.
-pub(crate) fn allows(account: &Account, need: AclOperation, target: ResourceType, name: &str) -> bool {
+pub(crate) fn allows(account: &Account, operation: AclOperation, target: ResourceType, name: &str) -> bool {
     // A permission on all topics, which many applications have, must not include the audit log.
     if target == ResourceType::Topic && name == crate::AUDIT_TOPIC {
         return account.has_role(AUDITOR_ROLE)
-            && matches!(need, AclOperation::Read | AclOperation::Describe | AclOperation::DescribeConfigs);
+            && matches!(operation, AclOperation::Read | AclOperation::Describe | AclOperation::DescribeConfigs);
     }
     let has = |access| target.namespace().is_some_and(|space| account.allows(access, Resource::Named(space, name)));
-    target.follows_from(need, has) || acls(account, need, target).any(|acl| acl.covers(name))
+    target.follows_from(operation, has) || acls(account, operation, target).any(|acl| acl.covers(name))
 }
 
 /// Like [`allows`] for reading or writing, with an error that names the missing permission.
 pub(super) fn require(
     account: &Account,
-    need: AclOperation,
+    operation: AclOperation,
     target: ResourceType,
     name: &str,
 ) -> Result<(), RequestError> {
-    if allows(account, need, target, name) {
+    if allows(account, operation, target, name) {
         return Ok(());
     }
-    let access = if need == AclOperation::Read { Access::Read } else { Access::Write };
+    let access = if operation == AclOperation::Read { Access::Read } else { Access::Write };
     account.require(access, Resource::Named(target.namespace().unwrap_or_default(), name))
 }
 

@@ -124,8 +124,8 @@ impl MqStore {
 }
 
 impl From<RemoteReply> for QueueReply {
-    fn from(answer: RemoteReply) -> Self {
-        match answer {
+    fn from(reply: RemoteReply) -> Self {
+        match reply {
             RemoteReply::Arrival(Offsets(all)) => {
                 Self::Arrival(all.into_iter().map(|it| (it >= 0).then_some(it)).collect())
             }

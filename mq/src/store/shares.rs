@@ -48,20 +48,20 @@ impl MqStore {
         // A share group that exists already continues, even if a transaction has created a consumer group with its id.
         let is_taken = self.consumer_groups.coordinator.has_consumer_group(op.group_id())
             && !self.queue.has_share_group(op.group_id());
-        let answer = if may_create && is_taken {
+        let reply = if may_create && is_taken {
             share::ShareReply::Code(ErrorCode::GROUP_ID_NOT_FOUND)
         } else {
             self.queue.apply_share(op, origin.stamp_ms)
         };
-        let answer = QueueReply::Share(answer.into());
+        let reply = QueueReply::Share(reply.into());
         match op {
             // The new start offsets travel as messages to the groups that have their partitions. The response waits
             // until they have arrived, because the client expects to find them there.
-            share::Op::Reset(_) => self.after_delivery(origin, answer),
+            share::Op::Reset(_) => self.after_delivery(origin, reply),
             // Dead letters are appended like a producer's records. So the response waits, like a producer's, while too
             // many records are not written to disk yet.
-            _ if op.may_append() => self.throttle(cx, origin, answer),
-            _ => Step::Done(answer),
+            _ if op.may_append() => self.throttle(cx, origin, reply),
+            _ => Step::Done(reply),
         }
     }
 

@@ -196,7 +196,7 @@ fn the_queue_conforms() {
         ]
         .map(|query| Query::ConsumerGroup(query.into())),
     );
-    conformance::run_with::<MqStore, _>(draw, &queries, |answer| match answer {
+    conformance::run_with::<MqStore, _>(draw, &queries, |reply| match reply {
         QueueReply::Fetch(plan) => (plan.finish(), vec![], None),
         QueueReply::Offsets(plan) => (vec![], plan.finish(), None),
         other => (vec![], vec![], Some(other)),
@@ -224,7 +224,7 @@ fn share_groups_conform() {
     let state = [share::Query::Offsets("shared".into()), share::Query::Describe("shared".into(), 0)];
     let mut queries = Vec::from(state.map(|query| Query::Share(ShareQuery::State(query).into())));
     queries.push(fetch("b", 0, 0, Nanos::ZERO));
-    conformance::run_with::<MqStore, _>(draw, &queries, |answer| match answer {
+    conformance::run_with::<MqStore, _>(draw, &queries, |reply| match reply {
         QueueReply::Fetch(plan) => (plan.finish(), None),
         other => (vec![], Some(other)),
     });

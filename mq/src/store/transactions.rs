@@ -30,9 +30,9 @@ impl Transactions {
     }
 
     pub(super) fn apply(&mut self, now: Nanos, mut local: LocalState<'_>, op: &transaction::Op) -> QueueReply {
-        let answer = self.coordinator.apply(&mut local, op);
+        let reply = self.coordinator.apply(&mut local, op);
         self.follow(now, &op.transactional_id);
-        QueueReply::Transaction(answer)
+        QueueReply::Transaction(reply)
     }
 
     /// Appends the batches of a producer that has a transactional id. This can begin a transaction.

@@ -107,8 +107,8 @@ impl Service for Repair {
             let Ok(message) = RepairMessage::decode(body) else {
                 return tracing::warn!(%peer, "dropped a repair message that cannot be decoded");
             };
-            if let Some(answer) = this.repairer.lock().receive(stores, message) {
-                this.send(peer, &answer);
+            if let Some(reply) = this.repairer.lock().receive(stores, message) {
+                this.send(peer, &reply);
             }
         });
     }

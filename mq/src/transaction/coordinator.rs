@@ -81,7 +81,7 @@ impl Coordinator {
     }
 
     /// Before an abort, sends its subjects to the other groups of the transaction. A sequence number makes a group
-    /// reject the producer's older requests that arrive late. A batch or an offset that is still on its way there could
+    /// reject the producer's older requests that arrive late. A batch or an offset that is still in flight could
     /// otherwise enter the next transaction.
     pub(crate) fn sequence_in_branches(&self, queue: &mut Queue, op: &Op, subjects: &[u64]) {
         let Some(transaction) = self.by_id.get(&op.transactional_id) else { return };
@@ -340,13 +340,13 @@ impl Coordinator {
         change: impl FnOnce(&mut Transaction) -> Result<(), ErrorCode>,
     ) -> Result<TransactionReply, ErrorCode> {
         let mut transaction = self.remove(id).ok_or(UNKNOWN_ID)?;
-        let answer = change(&mut transaction).map(|()| TransactionReply::Producer(transaction.producer));
-        if answer.is_ok() {
+        let reply = change(&mut transaction).map(|()| TransactionReply::Producer(transaction.producer));
+        if reply.is_ok() {
             transaction.used_ms = stamp_ms;
             self.dirty.insert(id.to_owned());
         }
         self.insert(id, transaction);
-        answer
+        reply
     }
 
     fn insert(&mut self, id: &str, transaction: Transaction) {

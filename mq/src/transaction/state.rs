@@ -114,7 +114,7 @@ impl Transaction {
         self.participants.insert(participant);
     }
 
-    /// Commits or aborts. A retried request succeeds if it requests the same outcome.
+    /// Commits or aborts. A retried request succeeds if it has the same outcome.
     pub(super) fn end(
         &mut self,
         scope: &mut Scope<'_, '_>,

@@ -182,7 +182,7 @@ broker_messages! {
 
     struct ShareOffsetsOfGroup {
         group_id: String,
-        /// Null requests all.
+        /// Null selects all topics.
         topics: Option<Vec<TopicPartitions>>,
     }
 

@@ -4,8 +4,8 @@
 //!
 //! ```text
 //! Poll ─┬─▶ Start, if the group is new to the partition
-//!       ├─▶ Acquire ─▶ Settle ◀─▶ Copy, while dead letters lack their copies
-//!       └─▶ Settle without acknowledgements, for exhausted records
+//!       ├─▶ Acquire ─▶ Acknowledge ◀─▶ Copy, while dead letters lack their copies
+//!       └─▶ an empty Acknowledge, for exhausted records
 //! ```
 //! Each poll is a new member with a new session, so a delayed acknowledgement belongs to exactly one delivery. A worker
 //! may vanish with its locks. They expire, or another worker closes that session later.

@@ -123,8 +123,8 @@ impl Inspector {
         let topic = topics.pop().ok_or(InspectError::Unavailable)??;
 
         let mut offsets = vec![0..0; topic.partitions as usize];
-        for answer in join_all(topic.groups().map(|group| self.monitor.ranges(group, Some(name.into())))).await {
-            for found in answer.ok_or(InspectError::NoReplica)? {
+        for reply in join_all(topic.groups().map(|group| self.monitor.ranges(group, Some(name.into())))).await {
+            for found in reply.ok_or(InspectError::NoReplica)? {
                 found.copy_to(&mut offsets);
             }
         }
@@ -150,8 +150,8 @@ impl Inspector {
         let groups = BTreeSet::from_iter(topics.iter().flat_map(TopicDescription::groups));
 
         let mut sums = Vec::from_iter(topics.iter().map(|topic| vec![0; topic.partitions as usize]));
-        for answer in join_all(groups.into_iter().map(|group| self.monitor.sizes(group, names.clone()))).await {
-            for (sums, Sizes(sizes)) in sums.iter_mut().zip(answer.ok_or(InspectError::NoReplica)?) {
+        for reply in join_all(groups.into_iter().map(|group| self.monitor.sizes(group, names.clone()))).await {
+            for (sums, Sizes(sizes)) in sums.iter_mut().zip(reply.ok_or(InspectError::NoReplica)?) {
                 for (sum, size) in sums.iter_mut().zip(sizes) {
                     *sum += size;
                 }

@@ -113,7 +113,7 @@ impl KafkaApi {
         } else if is_unavailable {
             found.fail(&consumer.partitions, unavailable(RequestError::NoLeader));
         } else if !request.is_renew_ack && request.max_records > 0 {
-            // Only this case acquires records. A request that renews locks, or requests 0 records, only acknowledges.
+            // Only this case acquires records. A request that renews locks, or asks for 0 records, only acknowledges.
             let poll = Poll {
                 group_id: consumer.name.0.clone(),
                 rules,
@@ -278,10 +278,10 @@ impl KafkaApi {
             let offset = found.map_err(|Rejection { code, .. }| code)?.offset;
             starts.insert(*partition, offset);
         }
-        let answer = self.write_share(group, Op::Start(Start { group_id, starts })).await.map_err(unavailable)?;
+        let reply = self.write_share(group, Op::Start(Start { group_id, starts })).await.map_err(unavailable)?;
         // The queue returns POLICY_VIOLATION at its limit on offsets. Consumers treat that code as fatal, but retry
         // after this one.
-        code_in(&answer).into_result().or(Err(ErrorCode::KAFKA_STORAGE_ERROR))
+        code_in(&reply).into_result().or(Err(ErrorCode::KAFKA_STORAGE_ERROR))
     }
 
     /// Reads the records and locks them. Returns whether it got any.

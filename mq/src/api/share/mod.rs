@@ -43,8 +43,8 @@ fn coordinator_code(error: RequestError) -> ErrorCode {
     code_of(&error, Kind::ConsumerGroup)
 }
 
-fn code_in(answer: &share::ShareReply) -> ErrorCode {
-    match answer {
+fn code_in(reply: &share::ShareReply) -> ErrorCode {
+    match reply {
         share::ShareReply::Code(code) => *code,
         other => unexpected(other),
     }

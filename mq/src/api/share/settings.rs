@@ -60,8 +60,8 @@ impl KafkaApi {
 
     pub(in crate::api) async fn configure_group(&self, configure: Configure) -> Result<(), Rejection> {
         let outcome = self.write_share(self.group_of_name(&configure.group_id), Op::Configure(configure)).await;
-        let answer = outcome.map_err(|rejection| Rejection::rejected(&rejection, Kind::Admin))?;
-        Ok(code_in(&answer).into_result()?)
+        let reply = outcome.map_err(|rejection| Rejection::rejected(&rejection, Kind::Admin))?;
+        Ok(code_in(&reply).into_result()?)
     }
 
     /// Lists the share groups, and the names that only have settings.
@@ -70,8 +70,8 @@ impl KafkaApi {
     }
 }
 
-fn check_group(permissions: &Permissions, need: AclOperation, id: &str) -> Result<(), Rejection> {
-    permissions.consumer_group(need, id)?;
+fn check_group(permissions: &Permissions, operation: AclOperation, id: &str) -> Result<(), Rejection> {
+    permissions.consumer_group(operation, id)?;
     check_id(id).map_err(|code| Rejection::new(ErrorCode::INVALID_REQUEST, code))
 }
 

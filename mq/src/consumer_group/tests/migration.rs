@@ -25,7 +25,7 @@ impl Classic {
         join
     }
 
-    /// Joins and syncs if its heartbeat requests that. As a group leader, it takes eight partitions.
+    /// Joins and syncs if its heartbeat requires that. As a group leader, it takes eight partitions.
     fn poll(&mut self, broker: &mut Broker) -> usize {
         let code = broker.heartbeat(&self.id, self.generation);
         if code != ErrorCode::NONE {

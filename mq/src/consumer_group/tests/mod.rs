@@ -51,9 +51,9 @@ impl Broker {
         let op = Op::from_bytes(op.to_bytes()).unwrap();
         let topic = &|name: &str| (name == "t").then_some(self.topic);
         let entry = Entry { stamp_ms: self.now.as_millis(), unique: self.index, topic };
-        let answer = self.coordinator.apply(entry, &op);
+        let reply = self.coordinator.apply(entry, &op);
         self.timers.applied(self.now, &self.coordinator, &op);
-        answer
+        reply
     }
 
     /// Continues with a copy made from the rows, after an election of this length.
@@ -88,8 +88,8 @@ impl Broker {
         self.proposals_after(ms).into_iter().for_each(|op| drop(self.apply(op)));
     }
 
-    fn resume(&self, answer: ConsumerGroupReply) -> ConsumerGroupReply {
-        let ConsumerGroupReply::Wait(wait) = answer else { panic!("{answer:?} does not wait") };
+    fn resume(&self, reply: ConsumerGroupReply) -> ConsumerGroupReply {
+        let ConsumerGroupReply::Wait(wait) = reply else { panic!("{reply:?} does not wait") };
         self.coordinator.read(Query::Wait(wait))
     }
 
@@ -107,8 +107,8 @@ impl Broker {
 
     /// Lists the position, the partition and the offset of each commit.
     fn commits(&self, from: CommitsFrom) -> Vec<(i64, i32, Option<i64>)> {
-        let answer = self.coordinator.read(Query::Commits { from, bytes_max: usize::MAX });
-        let ConsumerGroupReply::Commits(page) = answer else { panic!("{answer:?}") };
+        let reply = self.coordinator.read(Query::Commits { from, bytes_max: usize::MAX });
+        let ConsumerGroupReply::Commits(page) = reply else { panic!("{reply:?}") };
         page.commits.into_iter().map(|it| (it.position, it.key.partition, it.value.map(|value| value.0))).collect()
     }
 
@@ -170,8 +170,8 @@ fn leave(id: &str) -> Op {
 }
 
 #[track_caller]
-fn joined(answer: ConsumerGroupReply) -> JoinGroupResponse {
-    let ConsumerGroupReply::Joined(response) = answer else { panic!("{answer:?} is not a JoinGroup response") };
+fn joined(reply: ConsumerGroupReply) -> JoinGroupResponse {
+    let ConsumerGroupReply::Joined(response) = reply else { panic!("{reply:?} is not a JoinGroup response") };
     response
 }
 
@@ -420,9 +420,9 @@ fn commit_widely(broker: &mut Broker, group_id: &str, count: i32) -> ErrorCode {
         (0..count).map(|partition_index| OffsetCommitRequestPartition { partition_index, ..blank.clone() });
     let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "t".into(), partitions: partitions.collect() }];
     broker.topic.partitions = count;
-    let answer =
+    let reply =
         broker.apply(Op::Commit(OffsetCommitRequest { group_id: group_id.into(), topics, ..Default::default() }));
-    let ConsumerGroupReply::Committed(topics) = answer else { panic!("{answer:?}") };
+    let ConsumerGroupReply::Committed(topics) = reply else { panic!("{reply:?}") };
     topics[0].partitions.last().unwrap().error_code
 }
 

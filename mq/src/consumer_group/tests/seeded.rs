@@ -101,8 +101,8 @@ impl Simulation {
         if self.fault(10) {
             self.duplicates.push(op.clone());
         }
-        let answer = self.apply(op);
-        self.deliver(who, answer);
+        let reply = self.apply(op);
+        self.deliver(who, reply);
     }
 
     fn consume(&mut self, who: usize, mask: u8) {
@@ -121,18 +121,18 @@ impl Simulation {
     }
 
     fn apply(&mut self, op: Op) -> ConsumerGroupReply {
-        let answer = self.broker.apply(op);
+        let reply = self.broker.apply(op);
         let mut woken = Vec::new();
-        self.waiters.wake(&self.broker.coordinator, "g", |who, answer| woken.push((who, answer)));
-        woken.into_iter().for_each(|(who, answer)| self.deliver(who, answer));
-        answer
+        self.waiters.wake(&self.broker.coordinator, "g", |who, reply| woken.push((who, reply)));
+        woken.into_iter().for_each(|(who, reply)| self.deliver(who, reply));
+        reply
     }
 
-    fn deliver(&mut self, who: usize, answer: ConsumerGroupReply) {
+    fn deliver(&mut self, who: usize, reply: ConsumerGroupReply) {
         let lost = self.fault(15);
         let consumer = &mut self.consumers[who];
         consumer.blocked = false;
-        match answer {
+        match reply {
             _ if lost => {}
             ConsumerGroupReply::Code(ErrorCode::NONE) => {}
             ConsumerGroupReply::Code(ErrorCode::UNKNOWN_MEMBER_ID) => *consumer = Consumer::default(),

@@ -1,4 +1,4 @@
-//! Applies the two operations of a share group on records: `Acquire` locks them, and `Acknowledge` releases their locks.
+//! Applies `Acquire`, which locks a share group's records, and `Acknowledge`, which releases the locks.
 //!
 //! Each changes a copy of the partition's [`Window`] and then stores it. A failed record becomes done in the entry that
 //! appends its dead letter. If the dead letter needs a copy of the record that the operation lacks, the record stays as
@@ -89,15 +89,15 @@ impl Queue {
         let mut acquired = Vec::new();
         let locked_until_ms = now_ms.saturating_add_signed(op.rules.lock_ms.into());
         let mut limit = window.limit(&op.rules, has_capacity);
-        for piece in &acquisition.ranges {
+        for requested in &acquisition.ranges {
             // Another consumer may have acquired some of the records since the proposer saw them.
-            let spans = window.spans(piece.offsets.start..piece.offsets.end.min(place.offsets.end));
+            let spans = window.spans(requested.offsets.start..requested.offsets.end.min(place.offsets.end));
             let spans: Vec<_> = spans.filter(|(_, span)| span.state(&op.rules, now_ms) == State::Available).collect();
             for (offsets, span) in spans {
                 if offsets.start >= limit {
                     break;
                 }
-                if !piece.has_records {
+                if !requested.has_records {
                     // Offsets that are done do not count against the window.
                     if has_capacity {
                         limit += offsets.end - offsets.start;

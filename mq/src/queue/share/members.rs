@@ -179,7 +179,7 @@ impl Shares {
 const JOIN: i32 = 0;
 /// The epoch in the heartbeat of a member that leaves.
 const LEAVE: i32 = -1;
-/// The maximum number of members of a share group, which is the most that Kafka can be set to.
+/// The maximum number of members of a share group, which is Kafka's upper bound.
 pub(super) const MEMBERS_MAX: usize = 1_000;
 const MEMBER_ID_BYTES_MAX: usize = 255;
 /// The maximum number of topics of a member. Each heartbeat looks all of them up.

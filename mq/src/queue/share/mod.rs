@@ -20,9 +20,9 @@
 //! 5. Every member gets every partition of its topics, so membership has no effect on records.
 //!
 //! To serve a consumer, the caller reads the [`Availability`]. It logs the resulting [`Acquisition`]s, which list the
-//! offsets to lock, and sends the records that [`Op::Acquire`] has locked. It logs acknowledgements as [`Op::Acknowledge`].
-//! The reply's [`Remainder`] names the records whose dead letters are still missing. The caller reads [`Copies`] of those,
-//! and acknowledges again until none is left.
+//! offsets to lock, and sends the records that [`Op::Acquire`] has locked. It logs acknowledgements as
+//! [`Op::Acknowledge`]. The reply's [`Remainder`] lists the records whose dead letters are still missing. The caller
+//! reads [`Copies`] of those, and acknowledges again until none is left.
 
 mod acknowledge;
 mod members;

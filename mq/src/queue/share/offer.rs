@@ -220,7 +220,7 @@ impl AvailableRanges {
             for run in runs.into_iter().chain(std::iter::once(end..end)) {
                 self.offer_gap(offset..run.start, &mut offer);
                 for (offsets, is_alone) in self.within(run.start.max(offset)..run.end) {
-                    let has_records = offer.acquisition.ranges.iter().any(|piece| piece.has_records);
+                    let has_records = offer.acquisition.ranges.iter().any(|range| range.has_records);
                     // A record that must be delivered alone waits for the next offer if this one has others.
                     if (is_alone && has_records) || offer.acquisition.ranges.len() >= RANGES_MAX {
                         return offer;

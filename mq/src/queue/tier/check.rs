@@ -206,7 +206,7 @@ fn join_adjacent(mut due: Vec<(PartitionId, &Extent)>) -> Vec<ReadBack> {
     read_backs
 }
 
-/// The maximum number of objects to withdraw, and the most ranges to read back, in one [`Checks`].
+/// The maximum number of objects to withdraw, and of ranges to read back, in one [`Checks`].
 const KEYS_MAX: usize = 100;
 /// One [`Checks`] gets no more ranges once it has this much to read.
 const READ_BACK_BYTES: u64 = 256 << 20;

@@ -1,4 +1,4 @@
-//! The queue's part of a transaction over several stores: records and offsets that take effect atomically.
+//! The queue's part of a cross-store transaction: records and offsets that take effect atomically.
 //!
 //! The transaction's compares select one of two branches, each a list of steps. The steps for one group form a
 //! subtransaction, which is sent through group 0's outbox.

@@ -312,7 +312,7 @@ fn every_step_takes_effect_once_and_in_order() {
         let names = [0, 1, 2].map(|group| c.group_in(group));
         let mut values = BTreeMap::<(String, i32), Vec<Bytes>>::new();
         let mut offsets = BTreeMap::<&String, BTreeMap<(String, i32), i64>>::new();
-        let (mut deliveries, mut answers) = (Vec::new(), Vec::new());
+        let (mut deliveries, mut replies) = (Vec::new(), Vec::new());
         for now in 0..200 {
             let (to, topic) = (rng.range(1, 3).min(2) as usize, ["t", "u"][rng.below(2) as usize]);
             match rng.below(40) {
@@ -340,7 +340,7 @@ fn every_step_takes_effect_once_and_in_order() {
                         expected.push(values.len() as i64);
                         values.push(format!("{now}.{n}").into());
                     }
-                    answers.push((decided, expected));
+                    replies.push((decided, expected));
                 }
                 16..24 => deliveries.extend(c.delivery(to).map(|delivery| (to, delivery))),
                 24..36 => {
@@ -364,7 +364,7 @@ fn every_step_takes_effect_once_and_in_order() {
         for name in &names {
             assert_eq!(c.committed(name), offsets.remove(name).unwrap_or_default(), "seed {seed}: {name}");
         }
-        for (decided, expected) in answers {
+        for (decided, expected) in replies {
             let told = c.offsets(decided).unwrap();
             assert!(told.iter().zip(expected).all(|(told, at)| told.is_none_or(|told| told == at)), "seed {seed}");
         }

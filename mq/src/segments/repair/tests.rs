@@ -121,10 +121,10 @@ impl Cluster {
             let Replica { store, repairer, .. } = &mut self.replicas[from];
             for (NodeId(to), request) in repairer.tick(self.now, &only(&**store), |_| peers.clone()) {
                 let Replica { store, repairer, .. } = &mut self.replicas[to as usize];
-                let answer = repairer.receive(&only(&**store), request).filter(|_| self.rng.below(4) > 0);
+                let reply = repairer.receive(&only(&**store), request).filter(|_| self.rng.below(4) > 0);
                 let Replica { store, repairer, .. } = &mut self.replicas[from];
-                for answer in answer.iter().chain(&answer) {
-                    assert_eq!(repairer.receive(&only(&**store), answer.clone()), None);
+                for reply in reply.iter().chain(&reply) {
+                    assert_eq!(repairer.receive(&only(&**store), reply.clone()), None);
                 }
             }
         }

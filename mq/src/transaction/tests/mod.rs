@@ -51,9 +51,9 @@ impl Broker {
             consumer_groups: &mut self.consumer_groups,
             stamp_ms: self.now.as_millis(),
         };
-        let answer = self.coordinator.apply(all, &Op::from_bytes(op.to_bytes()).unwrap());
+        let reply = self.coordinator.apply(all, &Op::from_bytes(op.to_bytes()).unwrap());
         self.timers.follow(self.now, &self.coordinator, &op.transactional_id);
-        match answer {
+        match reply {
             TransactionReply::Producer(producer) => Ok(producer),
             TransactionReply::Partitions(topics) => {
                 topics[0].partitions[0].error_code.into_result().map(|()| op.producer)

@@ -78,7 +78,7 @@ impl Group {
     fn run(&mut self, mut task: SimTask<'_>) {
         while let Some(request) = task.resume(Some(Time { log_ms: NOW_MS, wall_offset_ms: 0 })) {
             match request {
-                IoRequest::Call(call) => task.complete_call(Ok(self.answer(&call))),
+                IoRequest::Call(call) => task.complete_call(Ok(self.respond(&call))),
                 IoRequest::Bucket(request) => task.complete_bucket_request(self.use_bucket(request)),
                 IoRequest::Blocking | IoRequest::Sleep(_) => {}
             }
@@ -104,7 +104,7 @@ impl Group {
         }
     }
 
-    fn answer(&mut self, call: &Call) -> QueueReply {
+    fn respond(&mut self, call: &Call) -> QueueReply {
         match call {
             Call::Write { ops, .. } => {
                 let Some(Op::Tier(op)) = ops.as_slice()[0].get::<Op>() else { panic!("unexpected write") };

@@ -57,7 +57,7 @@ fn queue(c: &mut Criterion) {
 }
 
 fn local(c: &mut Criterion) {
-    let path = format!("{}/folder-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    let path = format!("{}/local-queue-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
     let mut local = LocalQueue::open(&path).unwrap();
     let mut group = c.benchmark_group("local");
     group.sample_size(10).warm_up_time(Duration::from_millis(300)).measurement_time(Duration::from_secs(1));

@@ -11,7 +11,7 @@ use triune_mq::{LocalQueue, NewTopic, Record};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
-    let mut queue = LocalQueue::open(arguments.next().ok_or("usage: embedded FOLDER [VALUE]...")?)?;
+    let mut queue = LocalQueue::open(arguments.next().ok_or("usage: embedded DIR [VALUE]...")?)?;
     queue.create_topic(&NewTopic::new("orders", 1))?;
     for value in arguments {
         queue.append("orders", 0, &[Record::new(value)])?;

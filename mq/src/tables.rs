@@ -41,8 +41,7 @@ pub const PRODUCERS: Table = Table(19);
 /// The time index. Partition and timestamp → an offset below which no record has a higher timestamp, and the
 /// bytes appended below it.
 pub const TIMES: Table = Table(20);
-/// a chunk: consecutive batches, back to back. The keys are the offset index. → a *chunk*: consecutive batches, back to
-/// back. The keys are the offset index.
+/// Partition and end offset → a chunk. The keys are the offset index.
 ///
 /// A checkpoint ends a chunk, so replicas with equal records may have different chunks. The chunks that compaction
 /// writes are equal on all replicas, and the highest bit of their partition index is set.

@@ -199,7 +199,7 @@ class Check:
         self.restart()
         self.cluster.processes["bucket"].send_signal(signal.SIGSTOP)
         waiting = consumer_at(self.brokers, "tiered", {0: 0})
-        with self.outage("no answer within 5s"):
+        with self.outage("no response within 5s"):
             self.await_problem("request to the bucket is stalled")
             self.cluster.processes["bucket"].send_signal(signal.SIGCONT)
         assert waiting.poll(TIMEOUT_SECONDS).value() == value_of(0, 0)

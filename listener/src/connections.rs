@@ -154,7 +154,7 @@ impl Drop for Entry {
         // An anonymous connection is missing from the table only if `ensure_capacity` has replaced it.
         let was_replaced = !*self.has_logged_in.get_mut() && table.take_anonymous(self.origin, self.number).is_none();
         if was_replaced {
-            // Its slot has already gone to its successor.
+            // Its slot has already been assigned to its successor.
             table.closing -= 1;
         } else {
             table.uncount(self.origin);

@@ -1,4 +1,4 @@
-//! What the code that is common to all ports must know about a protocol.
+//! The description of a protocol, for the code that all ports share.
 
 /// Describes a client protocol.
 #[derive(Clone, Copy, Debug)]
@@ -14,8 +14,8 @@ pub struct Protocol {
 }
 
 impl Protocol {
-    /// Describes a protocol that sends nothing to a rejected client, because an error can only answer a decoded
-    /// request.
+    /// Describes a protocol that sends nothing to a rejected client, because an error can only be sent in response to a
+    /// decoded request.
     pub const fn binary(name: &'static str) -> Self {
         Self { name, alpn: &[], plain_reply: b"", rejection: b"" }
     }

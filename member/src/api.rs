@@ -314,7 +314,7 @@ pub enum Output {
     RemovedPeer { node: NodeId, addr: String },
     /// The member has stopped for this reason.
     Fatal(Fatal),
-    /// The rows of compacted revisions are removed. Defragment the file, then answer this [`Call::Defragment`].
+    /// The rows of compacted revisions are removed. Defragment the file, then respond to this [`Call::Defragment`].
     Defragment { id: RequestId, header: Header },
     /// This member's lease on the group in term `epoch` lasts `until` this time, or has ended. An early end must take
     /// effect before any later frame is sent, because that frame may start an election.
@@ -323,7 +323,7 @@ pub enum Output {
     HandOver { group: GroupId, epoch: u64, candidates: Vec<NodeId> },
     /// The cluster's time is known, or has changed. It precedes every entry that this member stamps with it.
     Clock(ClusterClock),
-    /// Follows [`Request::Drain`] when this member no longer leads any group.
+    /// Sent after [`Request::Drain`] when this member no longer leads any group.
     Drained,
 }
 

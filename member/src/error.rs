@@ -176,7 +176,8 @@ pub enum RequestError {
     /// A quota is reached, or too many disks are full.
     #[error("no space")]
     NoSpace,
-    /// A member that would apply this write is [short of memory](crate::memory). Nothing was changed; delete data and retry.
+    /// A member that would apply this write is [short of memory](crate::memory). Nothing was changed; delete data and
+    /// retry.
     #[error("a member is near its memory budget; delete data, or raise --memory-budget")]
     NoMemory,
     /// The state is corrupt; nothing is written until the alarm is cleared.

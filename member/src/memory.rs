@@ -24,7 +24,7 @@ pub struct MemoryBudget(pub u64);
 /// A measurement of the process's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryUse {
-    /// What the process may use.
+    /// The process's memory budget.
     pub budget: MemoryBudget,
     /// The bytes that are allocated and not freed, or 0 if the allocator does not count them.
     pub allocated_bytes: u64,

@@ -109,7 +109,7 @@ pub enum Condition {
     Stalled = 3,
 }
 
-/// What a member measures of its own speed.
+/// A member's measurements of its own latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Default)]
 pub struct Health {
     /// The result of comparing `delay_ms` with that of the other members.

@@ -63,7 +63,7 @@ impl Service<Request<Body>> for Router {
     }
 }
 
-/// Adds the caller to the request's extensions: a `Principal`, or else an `AnonymousPermit` and the reason why its login failed.
+/// Adds the caller to the request's extensions: a `Principal`, or else an `AnonymousPermit` and the login error.
 async fn admit(
     logins: &Logins,
     audience: Audience,

@@ -110,7 +110,7 @@ fn public_key_only(pem: &[u8]) -> Option<Vec<u8>> {
     crate::tls::public_key(&info).map(<[u8]>::to_vec)
 }
 
-/// The length of a public key tells its type.
+/// The length of a public key determines its type.
 fn verifying_key(method: Algorithm, public: &[u8]) -> Result<DecodingKey, JwtKeyError> {
     match (method, public.len()) {
         (_, 256..) if method.family() == AlgorithmFamily::Rsa => Ok(DecodingKey::from_rsa_der(public)),

@@ -253,7 +253,7 @@ impl Logins {
     /// With single sign-on, a password in the form of a JWT goes to [`Self::login_with_token`], and `name` is ignored.
     ///
     /// # Errors
-    /// [`AuthError::Failed`], which does not tell whether the user exists, [`AuthError::NotReady`], or for a token
+    /// [`AuthError::Failed`], which does not reveal whether the user exists, [`AuthError::NotReady`], or for a token
     /// [`AuthError::Token`].
     pub async fn login(&self, from: IpAddr, name: &[u8], password: &[u8]) -> Result<Principal, AuthError> {
         if self.issuer().is_some() && oidc::is_jwt(password) {

@@ -1,4 +1,4 @@
-//! Makes and checks the verifiers of passwords: the salted hashes that the user table stores. A password has up to
+//! Creates and checks the verifiers of passwords: the salted hashes that the user table stores. A password has up to
 //! three kinds:
 //!
 //! - SCRAM, for Kafka's SCRAM logins.
@@ -86,7 +86,7 @@ impl Mechanism {
     }
 }
 
-/// Makes and checks a [`Password`]. This is an extension trait, because the type's own crate only stores it.
+/// Creates and checks a [`Password`]. This is an extension trait, because the type's own crate only stores it.
 pub trait Verifiers: Sized {
     /// Creates the verifiers for all protocols, with fresh salts.
     fn hash(password: &[u8]) -> Self {

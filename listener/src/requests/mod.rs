@@ -56,7 +56,7 @@ pub struct Requests {
     ports: Arc<Mutex<Vec<Recorder>>>,
 }
 
-/// What a member has kept of one port's requests.
+/// The slow requests and the busiest keys and clients of one port.
 #[derive(Debug)]
 pub struct PortReport {
     /// The name that the port was added with.
@@ -230,7 +230,7 @@ struct State {
     clients: Hottest<ClientId, u16>,
 }
 
-/// What the connections of one application have in common.
+/// The identity shared by the connections of one application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct ClientId {
     ip: IpAddr,

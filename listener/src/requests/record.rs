@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use triune_member::Stages;
 use triune_transport::Nanos;
 
-/// What a port knows about a request when it ends. It has no field for a value or a password.
+/// The record of a completed request. It has no field for a value or a password.
 ///
 /// Requests of one connection that are served together, such as a Redis pipeline, share one record.
 #[derive(Clone, Copy, Debug)]
@@ -142,7 +142,7 @@ impl Default for Caller {
     }
 }
 
-/// What a request is about.
+/// The target of a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Subject {
     /// A key, or the start of a range. It has the number of its database if the protocol has several.

@@ -65,10 +65,10 @@ pub struct TracedRequest {
     pub stages: Stages,
 }
 
-/// The contexts that have come with one request.
+/// The trace contexts of one request.
 #[derive(Debug, Default)]
 pub(super) struct Parents {
-    /// Whether any has come, also one that is not sampled. The request then begins no trace of its own.
+    /// Whether there is any, even one that is not sampled. The request then begins no trace of its own.
     has_any: bool,
     sampled: Vec<TraceContext>,
 }
@@ -135,7 +135,7 @@ impl Traces {
         self.0.dropped.inc_by(requests as u64);
     }
 
-    /// Records a context that has come with a request.
+    /// Records a trace context of a request.
     pub(super) fn add_parent(&self, parents: &mut Parents, context: TraceContext) {
         parents.has_any = true;
         let is_sampled = match self.0.settings.follows_caller {
@@ -148,7 +148,7 @@ impl Traces {
         }
     }
 
-    /// Queues a request that has ended, once for each trace that it belongs to.
+    /// Queues a completed request, once for each trace that it belongs to.
     pub(super) fn add(&self, port: &'static str, record: &Record, parents: &Parents) {
         // Any client can send a context, and could fill the queue with it. The audit log has these requests.
         if record.outcome == Outcome::Denied {

@@ -65,7 +65,7 @@ impl Source for Settings {
 }
 
 impl Settings {
-    /// Fails if clients and members share a CA and there is no peer name, because nothing would tell them apart.
+    /// Fails if clients and members share a CA and there is no peer name, because nothing would distinguish them.
     fn exclude_clients(&self, files: &Files, members: &RootCertStore) -> Result<(), TlsError> {
         let (None, Some(client_ca)) = (&self.0.name, &self.0.client_ca) else { return Ok(()) };
         if files.roots(client_ca)?.roots.iter().any(|root| members.roots.contains(root)) {

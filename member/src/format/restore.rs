@@ -1,7 +1,7 @@
 //! Turns the rows of a backup into the first state of a new cluster.
 //!
 //! ```text
-//! imported rows ── detach ──► data without a cluster ── formation, attach ──► the state at (epoch 0, index of the backup)
+//! imported rows ── detach ──► data without a cluster ── bootstrap, attach ──► the state at (epoch 0, index of the backup)
 //! ```
 //! Every initial member starts with these rows and an empty log, as if it had just installed a snapshot. The first
 //! leader then writes the member table, as in any new cluster.
@@ -34,7 +34,7 @@ pub struct Rewind {
     pub is_promotion: bool,
 }
 
-/// Records the initial voters in detached rows. It can be repeated until the member first runs.
+/// Records the initial voters in detached rows. It is idempotent until the member first runs.
 ///
 /// # Errors
 /// If the store fails, or the rows have no applied state.

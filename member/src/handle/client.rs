@@ -360,7 +360,8 @@ impl MemberClient {
     /// Queues a one-way request for the member.
     ///
     /// # Errors
-    /// [`RequestError::Busy`], [`RequestError::NoLeader`] before the member runs, or [`RequestError::Stopped`]. The request is dropped.
+    /// [`RequestError::Busy`], [`RequestError::NoLeader`] before the member runs, or [`RequestError::Stopped`]. The
+    /// request is dropped.
     pub fn request(&self, request: Request) -> Result<(), RequestError> {
         let port = self.port.get().ok_or(RequestError::Stopped)?;
         port.request(request).map_err(|error| match error {

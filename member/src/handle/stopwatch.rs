@@ -54,7 +54,7 @@ impl Stopwatch {
     /// Runs `work`, and adds the calls that it awaits. The caller pins it, so that a large future is not stored twice.
     ///
     /// # Cancel safety
-    /// If the future is dropped, the stopwatch has the calls that were answered until then.
+    /// If the future is dropped, the stopwatch has the calls that completed until then.
     pub fn time<F: Future>(&mut self, mut work: Pin<&mut F>) -> impl Future<Output = F::Output> {
         poll_fn(move |cx| {
             CURRENT.sync_scope(Cell::new(*self), || {

@@ -3,7 +3,7 @@
 //! It runs before the member itself does. [`Bootstrap`] is the client side, and [`Responder`] the server side, which is
 //! active for as long as the process runs. Their requests go to a peer's address, outside the links of any cluster.
 //!
-//! | this member | asks for | and gets |
+//! | this member | requests | and gets |
 //! |---|---|---|
 //! | is in `--initial-cluster`, and no cluster exists | announcements | a cluster ID, by the rules of `crate::bootstrap` |
 //! | was added to a cluster | `Join` | the member table |

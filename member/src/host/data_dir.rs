@@ -36,7 +36,7 @@ use crate::system::MemberRecord;
 use crate::system::initial_placement::Share;
 use crate::version::ClusterVersion;
 
-/// What a formed member's directory holds.
+/// The recovered contents of a formed member's directory.
 pub(super) struct Stored {
     pub(super) wal: Wal,
     pub(super) logs: Logs,

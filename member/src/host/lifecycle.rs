@@ -1,7 +1,7 @@
 //! One run of a member, from binding its peer port to a graceful shutdown or a fatal error.
 //!
 //! ```text
-//! peer port ─ formation ─ log, state files ─ services ─ Member ─ driver ─ tasks ─ serving
+//! peer port ─ bootstrap ─ log, state files ─ services ─ Member ─ driver ─ tasks ─ serving
 //!                                                                                     │ stop
 //! unlock ─ transport ─ store thread ─ driver and log ─ services ─ ports ─ leadership transferred ─ not ready
 //! ```
@@ -9,7 +9,7 @@
 //! The first line is the start, and the second, from right to left, the shutdown. The driver steps the member's core
 //! and writes its log. The services are the parts of the process that keep data outside the log.
 //!
-//! 1. When [`run`] returns, all tasks and threads of the member have ended and its directory is unlocked.
+//! 1. When [`run`] returns, all tasks and threads of the member have exited and its directory is unlocked.
 //! 2. Nothing is written after the log, the store or the state machine has failed.
 
 use std::sync::{Arc, Weak};

@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! waiting ─ due ─▶ merge all sorted runs, and empty the files with deleted chunks ─▶ rewrite each state file
-//!    ▲─────────────────────────── done, or failed and repeated sooner ◀─────────────────────┘
+//!    ▲─────────────────────────── done, or failed and retried sooner ◀──────────────────────┘
 //! ```
 //! A file records when the last complete purge began, so that restarts do not postpone the next one. The log purges
 //! itself, much more often (`machine/replicator/retention.rs`).

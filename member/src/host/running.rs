@@ -29,7 +29,7 @@ impl Host {
 
     /// Runs the member until `stop` becomes true or it fails. Calls `ready` once, when it starts serving.
     ///
-    /// When this returns, all tasks and threads of the member have ended and its directory is unlocked.
+    /// When this returns, all tasks and threads of the member have exited and its directory is unlocked.
     pub async fn run(
         self,
         network: &dyn Network,
@@ -73,7 +73,7 @@ impl Running {
     /// Like [`Self::ready`], for several members of one process.
     ///
     /// # Errors
-    /// Why the first of them has ended. The others then stop too.
+    /// Why the first of them stopped. The others then stop too.
     pub async fn all_ready(members: impl IntoIterator<Item = Self>) -> Result<Vec<Self>, End> {
         try_join_all(members.into_iter().map(Self::ready)).await
     }
@@ -83,7 +83,7 @@ impl Running {
         &self.member_client
     }
 
-    /// Transfers the member's leaderships, makes its writes durable, and waits until it has ended.
+    /// Transfers the member's leaderships, makes its writes durable, and waits until it has stopped.
     pub async fn stop(self) -> End {
         self.stop.send_replace(true);
         self.ended().await

@@ -16,7 +16,8 @@
 //!
 //! 1. `state` is replaced by rename only, when the new one is complete, checked and synced.
 //! 2. A partial snapshot does not survive a start: it can be requested again.
-//! 3. An install ends a running defragmentation or purge first. Otherwise the copy of the old state could replace the new one.
+//! 3. An install ends a running defragmentation or purge first. Otherwise the copy of the old state could replace the
+//!    new one.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -78,7 +79,7 @@ pub(super) enum Job {
 pub(super) struct StoreThread {
     /// The queues of the threads, or `None` after [`Self::stop`].
     jobs: Option<Arc<Jobs>>,
-    /// Makes the store thread end without doing the jobs that wait.
+    /// Makes the store thread exit without running the queued jobs.
     abandon: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
 }
@@ -496,7 +497,7 @@ fn deserves_spare(flush: &Flush) -> bool {
     values().any(Option::is_none) && added_bytes <= SPARE_FLUSH_BYTES_MAX
 }
 
-/// A small part of the spare, because rows take more space in the file than their values, and merges need it too.
+/// A small part of the spare space, because rows take more space in the file than their values, and merges need it too.
 const SPARE_FLUSH_BYTES_MAX: usize = 256 << 10;
 
 fn failed(group: GroupId, error: &StoreError) -> Request {

@@ -57,7 +57,7 @@ impl Outbox {
     }
 }
 
-/// What one store has read from disk.
+/// One store's state, as loaded from disk.
 pub(super) trait Loaded: fmt::Debug + Send {
     /// Builds the store, and returns it with its ID.
     fn start(self: Box<Self>, setup: &Setup) -> (u32, Box<dyn Instance>);

@@ -47,7 +47,7 @@ enum Activity {
     },
 }
 
-/// What the stores of one group have read from disk.
+/// The state of one group's stores, as loaded from disk.
 #[derive(Debug)]
 pub(crate) struct LoadedStores(pub(super) Vec<Box<dyn Loaded>>);
 

@@ -18,7 +18,7 @@ use crate::ids::{FIRST_GROUP, is_data_group};
 /// Everything that a group's rows hold.
 #[derive(Debug)]
 pub struct StoredState {
-    /// How far the log is applied, and the configuration there.
+    /// The applied position, and the configuration there.
     pub(crate) applied: AppliedState,
     /// Which commands of each member are applied, so that duplicates are discarded.
     pub(crate) sessions: SessionTable,

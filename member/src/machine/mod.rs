@@ -266,7 +266,7 @@ impl Member {
         !replicator.is_empty() || !frontend.is_empty() || state_can_run
     }
 
-    /// Whether a machine has gathered something since its `idle` that it can send immediately.
+    /// Whether a machine has batched something since its `idle` that it can send immediately.
     fn wants_turn(&self) -> bool {
         self.frontend.wants_turn() || self.replicator.wants_turn()
     }
@@ -528,8 +528,8 @@ fn route_frame(
     channel: Channel,
     frame: Bytes,
 ) {
-    // A disk that was removed or replaced gets a removal notice, which makes it stop. Each of its frames is answered,
-    // because a response may be lost.
+    // A disk that was removed or replaced gets a removal notice, which makes it stop. Each of its frames triggers one,
+    // because a notice may be lost.
     if let Some((message, addr)) = state.removal_notice(from) {
         if let Some(addr) = addr {
             turn.output(Output::RemovedPeer { node: from, addr: addr.clone() });

@@ -70,7 +70,7 @@ pub(crate) struct HealthReport {
     /// The member whose links the sender finds unreliable. See `replicator/eviction.rs`.
     #[prost(fixed64, optional, tag = "6")]
     pub(crate) suspect_disk: Option<u64>,
-    /// How often the receiver's link to the sender has ended.
+    /// How often the receiver's link to the sender has closed.
     #[prost(uint32, tag = "7")]
     pub(crate) breaks: u32,
 }

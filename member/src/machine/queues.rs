@@ -1,14 +1,13 @@
 //! The messages between a member's three machines. The machines share nothing else.
 //!
-//! Each machine has one FIFO inbox, with its own message type: [`ToFrontend`], [`ToReplicator`] and [`ToState`]. A message about
-//! one group is wrapped in these: [`ToPipeline`], [`ToReplica`] and [`ToGroup`].
+//! Each machine has one FIFO inbox, with its own message type: [`ToFrontend`], [`ToReplicator`] and [`ToState`]. A
+//! message about one group is wrapped in these: [`ToPipeline`], [`ToReplica`] and [`ToGroup`].
 //!
 //! In production all three inboxes are emptied after every input. The simulator leaves messages in them and picks the
 //! machine that runs next.
 //!
 //! 1. `replicator → state` carries entries, snapshots and role changes in the order in which the replica produced them.
-//! frontend` carries a command's response before the progress report that includes the command. → frontend` carries a
-//! command's answer before the progress report that includes the command.
+//! 2. `state → frontend` carries a command's response before the progress report that includes the command.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -116,7 +115,7 @@ pub(super) enum ToReplicator {
         session: LinkSession,
         up: bool,
     },
-    /// The process of this peer seems to be gone. The groups in `except` are not notified.
+    /// The process of this peer seems to have crashed. The groups in `except` are not notified.
     CrashHint {
         peer: NodeId,
         except: Vec<GroupId>,
@@ -301,7 +300,7 @@ pub(super) enum ToState {
     Defragment(RequestId),
     GroupList(RequestId, Vec<GroupStatus>),
     Status(RequestId, Box<Status>),
-    /// The clients of these calls are gone. The calls may wait in any group.
+    /// The clients of these calls have disconnected. The calls may wait in any group.
     Cancel(BTreeSet<Ticket>),
     Timeout,
     Drain,
@@ -316,7 +315,7 @@ pub(super) enum ToGroup {
     Following(bool),
     /// Committed entries, in order, with the times of their sync and their commit.
     Apply(Vec<Entry>, Timeline),
-    /// Answer `reads` once `index` is applied.
+    /// Serve `reads` once `index` is applied.
     Read {
         index: Index,
         reads: Vec<Read>,
@@ -444,7 +443,7 @@ pub(super) enum ToPipeline {
     Offered(Command),
     /// This member's session was opened, or closed. After a close, its pending commands will never be applied.
     Session(Option<SessionId>),
-    /// A snapshot replaced the state. `sessions` tells which commands it includes.
+    /// A snapshot replaced the state. `sessions` shows which commands it includes.
     Installed {
         session: Option<SessionId>,
         sessions: Box<SessionTable>,
@@ -533,7 +532,7 @@ pub(super) enum ReadKind {
     Digest,
 }
 
-/// What the frontend knows of group 0's applied state.
+/// The frontend's view of group 0's applied state.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Progress {
     pub(super) version: ClusterVersion,

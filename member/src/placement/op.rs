@@ -22,7 +22,7 @@ pub(crate) enum Change {
     /// Begins moves. Each takes effect only if its row still has the version that the planner saw.
     #[prost(message, tag = "2")]
     Move(Targets),
-    /// Ends a move, because the group has confirmed the target of this version.
+    /// Completes a move, because the group has confirmed the target of this version.
     #[prost(message, tag = "3")]
     Placed(Target),
     /// Sets how fast groups move.

@@ -193,9 +193,10 @@ impl StateFiles {
     }
 
     /// Lends the disk's spare space to a merge that the full disk has paused. Returns whether that took a step. No
-    /// defragmentation may be running, because that has the spare.
+    /// defragmentation may be running, because that uses the spare space.
     ///
-    /// Deleted rows keep their space until a merge drops them. Without the spare, deleting them would free nothing.
+    /// Deleted rows keep their space until a merge drops them. Without the spare space, deleting them would free
+    /// nothing.
     pub(crate) fn merge_with_spare(&self) -> Result<bool, StoreError> {
         let Some(rows) = self.row_stores().find(|rows| rows.can_retry_merge()) else { return Ok(false) };
         self.disk.release_spare()?;
@@ -216,10 +217,11 @@ impl StateFiles {
     }
 
     /// Makes a flush durable, and lets it take the disk's spare space. No defragmentation may be running, because that
-    /// has the spare.
+    /// uses the spare space.
     ///
     /// A failed commit can take the last free block for pages that it then abandons. The next commit may choose other
-    /// free pages, which are holes in the sparse file. Without the spare, no deletion could ever free such a disk.
+    /// free pages, which are holes in the sparse file. Without the spare space, no deletion could ever free such a
+    /// disk.
     pub(crate) fn commit_with_spare(&self, flush: &Flush) -> Result<(), StoreError> {
         self.disk.release_spare()?;
         let result = self.commit(flush);

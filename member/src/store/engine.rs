@@ -191,7 +191,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn can_defer_flush(&self) -> bool {
         false
     }
-    /// Ends the flush that `take_rows` began.
+    /// Completes the flush that `take_rows` began.
     fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {}
     /// A hash of the state. It must be equal on all members at equal index, and 0 as long as the store is unused.
     fn digest(&self) -> u64;
@@ -419,7 +419,7 @@ pub enum Notice {
     /// The member shuts down or was removed. Streams must close.
     Stopping,
     /// The offset of the wall-clock time has changed, or the store was loaded. Equal on all members.
-    DayOffset(Time),
+    WallTimeOffset(Time),
     /// The group's version has risen, or the store was loaded. Equal on all members, so results and rows may depend on
     /// it. A group other than 0 learns of a new version with its next command.
     ClusterVersion(ClusterVersion),
@@ -442,7 +442,7 @@ pub type Outcome<A> = Result<Step<A>, Failure>;
 /// The result of a read. `None` means that the response follows through [`Context::answer`].
 pub type Deferrable<A> = Result<Option<A>, Failure>;
 
-/// How far an operation got.
+/// The progress of an operation.
 #[derive(Debug, PartialEq)]
 pub enum Step<A> {
     /// The operation is applied, and this is its response.

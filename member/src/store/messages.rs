@@ -110,7 +110,7 @@ impl Ops {
         if let Some(principal) = principal {
             body.put_field(PRINCIPAL, principal);
         }
-        // Without this field, a single operation would be decoded as `Ops::One`, and answered differently.
+        // Without this field, a single operation would be decoded as `Ops::One`, and get a different response.
         if matches!(&self, Self::All(ops) if ops.len() == 1) {
             body.put_field(LONE_COMMIT, &());
         }

@@ -95,8 +95,8 @@ pub fn set_parent(first: &dyn OrderedStore, parent: ClusterId) -> Result<(), Sta
     Ok(first.commit(StoreBatch { ops: vec![row] })?)
 }
 
-/// Writes and returns the placement table of a cluster with `groups` global groups, whose `initial_members` are in the order of
-/// their names. It can be repeated until the member first runs.
+/// Writes and returns the placement table of a cluster with `groups` global groups, whose `initial_members` are in the
+/// order of their names. It is idempotent until the member first runs.
 ///
 /// # Errors
 /// If the store fails, or a row is corrupt.

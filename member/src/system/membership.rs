@@ -33,8 +33,8 @@ impl System {
     /// resend its request, so it must not be displaced. A request is therefore valid only while the member has the
     /// disks that it had when the request was made.
     ///
-    /// [`RequestError::MemberNotFound`] and [`RequestError::DiskIsGone`] are permanent, so they are returned only after the first
-    /// member table is written.
+    /// [`RequestError::MemberNotFound`] and [`RequestError::DiskIsGone`] are permanent, so they are returned only after
+    /// the first member table is written.
     pub(crate) fn request_replacement(&mut self, request: &MemberReplace) -> Result<(), RequestError> {
         if self.members.is_empty() {
             return Err(RequestError::Unhealthy);

@@ -2,7 +2,7 @@
 //!
 //! The frontend turns administrative calls into the operations of `op`. This file applies them to the tables
 //! ([`System`]), and serves reads. A promotion or removal is only requested here. The leader then changes the consensus
-//! configuration (`reconcile`), and the client is answered when that is applied.
+//! configuration (`reconcile`), and the client gets its response when that is applied.
 //!
 //! This store adds each result to the group's hash chain, so that diverging members have different digests.
 

@@ -72,7 +72,8 @@ pub(crate) fn steps_of_first_group(members: &[MemberRecord], config: &Configurat
     steps
 }
 
-/// The configuration that follows from the member table for the other global groups: that of group 0 without the votes of the disks that are to leave.
+/// The configuration that follows from the member table for the other global groups: that of group 0 without the votes
+/// of the disks that are to leave.
 pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -> Configuration {
     // Of a joint configuration, only the new half counts.
     let mut goal = config.left();

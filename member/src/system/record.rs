@@ -191,7 +191,8 @@ impl MemberRecord {
 /// voters run. Unlike a learner that is about to vote, or one that an operator has added as such, it is a complete
 /// member.
 ///
-/// Other learners are left out, because they may be down. So a spare may still get a vote together with one of them.
+/// Other learners are left out, because they may be down. So a spare learner may still get a vote together with one of
+/// them.
 pub fn is_spare(members: &[MemberRecord], disk: NodeId) -> bool {
     let Some(own) = members.iter().find(|record| record.node() == disk) else { return false };
     // The zone comes with the addresses.

@@ -126,7 +126,7 @@ pub struct Principal {
     pub claims: Option<Box<Claims>>,
 }
 
-/// What a verified token says about its subject. The log carries it, so that applying an entry depends on no setting.
+/// The claims of a verified token. The log carries them, so that applying an entry depends on no setting.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct Claims {
     /// The roles that the token names, and that existed at the login.

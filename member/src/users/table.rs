@@ -35,7 +35,8 @@ pub struct Account {
     pub user: User,
     is_root: bool,
     permissions: Vec<Arc<RolePermissions>>,
-    /// The stores' own forms of the permissions. They are built on first use, because a change of a role rebuilds its accounts.
+    /// The stores' own forms of the permissions. They are built on first use, because a change of a role rebuilds its
+    /// accounts.
     derived: Derived,
 }
 

@@ -457,7 +457,7 @@ impl Engine for MqStore {
             // `Nanos::MAX` completes all waiting fetches now.
             Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
             Notice::Stalled(span) => self.consumer_groups.stalled(cx.now, span),
-            Notice::DayOffset(time) => self.queue.set_wall_offset(time.wall_offset_ms),
+            Notice::WallTimeOffset(time) => self.queue.set_wall_offset(time.wall_offset_ms),
             Notice::Rewound(rewound) => self.on_rewound(cx, rewound),
             Notice::GroupRecovered { group, stamp_ms, jump } => self.on_group_recovered(group.0, stamp_ms, jump),
             _ => {}

@@ -211,7 +211,7 @@ fn a_removal_is_rejected_if_it_leaves_too_few_members_or_zones_or_too_little_spa
     assert!(rejection(c, 1).contains("in zone z1"));
     c.step(3, MachineInput::Request(Request::DiskSpace(DiskSpace { total: 4_000, free: 2_000 })));
     c.run_for(Nanos::from_secs(3));
-    assert!(rejection(c, 0).contains("no other member has room"));
+    assert!(rejection(c, 0).contains("no other member has disk space"));
 }
 
 #[test]

@@ -151,7 +151,7 @@ fn all_stores_return_to_one_time_after_the_loss_of_all_disks() {
     }
     for error in [old.restore(None, &[]).err().unwrap(), triune(&[&"archive", &"verify", &old.archive]).unwrap_err()] {
         assert!(
-            error.contains("/entries/") && error.contains("is damaged") && error.contains(" restore point"),
+            error.contains("/entries/") && error.contains("is corrupt") && error.contains(" restore point"),
             "{error}"
         );
     }

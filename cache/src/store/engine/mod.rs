@@ -374,7 +374,7 @@ impl Engine for CacheStore {
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
         match notice {
             Notice::Leader(_) => self.announce(cx),
-            Notice::DayOffset(time) => {
+            Notice::WallTimeOffset(time) => {
                 self.durable.set_wall_offset(time.log_ms, time.wall_offset_ms);
                 // When the system clock is set back, the keys that had expired by the old time are removed. Tracking
                 // clients must be notified.

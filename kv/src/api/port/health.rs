@@ -76,7 +76,7 @@ impl Check {
             }
             Self::LinearizableRead => {
                 // A read needs no disk, so it can succeed although no write does.
-                fail_if(status(member_client).await?.health.is_disk_stuck(), "the disk hangs")?;
+                fail_if(status(member_client).await?.health.is_disk_stuck(), "the disk is stalled")?;
                 read(member_client, Consistency::Linearizable).await?;
                 // The read covers only the main log. The member must also have caught up in its other groups.
                 if let Some(group) = member_client.lagging_group() {
@@ -152,7 +152,7 @@ async fn check_health(member_client: &MemberClient, uri: &Uri) -> Result<(), Str
     if !serializable {
         // The read below would fail as if there were no leader.
         if status.health.is_disk_stuck() {
-            return Err("the disk hangs".to_owned());
+            return Err("the disk is stalled".to_owned());
         }
         if !status.has_leader {
             return Err("RAFT NO LEADER".to_owned());

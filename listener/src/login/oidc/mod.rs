@@ -74,7 +74,7 @@ pub struct Issuer {
 #[derive(Default)]
 struct Known {
     keys: Arc<KeySet>,
-    /// By the token's SHA-256, so that a repeat needs no check of the signature.
+    /// By the token's SHA-256, so that a known token needs no check of the signature.
     sessions: HashMap<[u8; 32], Session>,
     /// About the memory of `sessions`.
     bytes: usize,
@@ -168,7 +168,7 @@ impl Issuer {
         let called = Instant::now();
         let mut loads = self.last_load.subscribe();
         loop {
-            // An earlier load may bring the key, but it may also have asked just before the key was published.
+            // An earlier load may bring the key, but it may also have run just before the key was published.
             let current = loads.borrow_and_update().filter(|load| load.began >= called);
             match (verify().await, current) {
                 (Err(TokenError::UnknownKey), None) => {

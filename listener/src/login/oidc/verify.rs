@@ -26,7 +26,7 @@ pub(super) struct Key {
     decoding: DecodingKey,
 }
 
-/// What a valid token says.
+/// The claims of a valid token.
 pub(in crate::login) struct Verified {
     /// The subject, with [`SUBJECT_PREFIX`].
     pub(super) name: Bytes,

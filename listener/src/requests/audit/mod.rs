@@ -77,7 +77,7 @@ impl AuditLog {
         self.0.is_started.store(true, Ordering::Relaxed);
     }
 
-    /// Creates an entry for a request that has ended. It returns immediately. `port` is `None` if that is not known.
+    /// Creates an entry for a completed request. It returns immediately. `port` is `None` if that is not known.
     pub fn add(&self, kind: AuditKind, port: Option<&'static str>, record: &Record) {
         if self.0.is_started.load(Ordering::Relaxed) {
             let queue = self.queue(kind);

@@ -64,7 +64,7 @@ pub struct AuditQuery {
 /// The first entry of a read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AuditFrom {
-    /// The one with this offset, or the next if that is gone.
+    /// The one with this offset, or the next if that was evicted.
     Offset(u64),
     /// The first whose time is at or after this Unix time in ms. The search is O(entries).
     Time(u64),

@@ -15,7 +15,8 @@
 //! has.
 //!
 //! 1. What arrives goes into a successor of the receiver's store. That store stays unchanged and in use.
-//! 2. Every byte that is used has passed a checksum: that of the rows, or that of its frame. The frames are the listed ones.
+//! 2. Every byte that is used has passed a checksum: that of the rows, or that of its frame. The frames are the listed
+//!    ones.
 //! 3. Memory is allocated only for bytes that have arrived, and for the keys of the chunks that are kept.
 
 mod incoming;

@@ -317,7 +317,7 @@ fn only_a_small_flush_that_deletes_gets_the_spare_of_a_full_disk() {
     assert!(files.commit(&deletion).unwrap_err().is_full());
     files.commit_with_spare(&deletion).unwrap();
 
-    // The spare is reserved again.
+    // The spare space is reserved again.
     memory.set_capacity(Some(memory.used()));
     assert!(files.commit(&flush(vec![chunk(2, 10_000)])).unwrap_err().is_full());
 }

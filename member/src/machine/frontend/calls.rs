@@ -210,7 +210,8 @@ impl Frontend {
         Err(RequestError::Invalid(format!("cannot raise the cluster version to {next}: {obstacles}; {advice}").into()))
     }
 
-    /// Rewrites a call about members, groups or alarms as a read or write of the system tables. Other calls stay as they are.
+    /// Rewrites a call about members, groups or alarms as a read or write of the system tables. Other calls stay as
+    /// they are.
     fn to_store_call(&self, now: Nanos, call: Call) -> Result<Call, RequestError> {
         let change = |member, intent| system::Op::MemberChange(MemberChange::new(member, intent));
         Ok(Call::write(match call {
@@ -296,7 +297,7 @@ impl Frontend {
         Ok(())
     }
 
-    /// Whether the group rejects the writes that need `Space::Spare`. Such writes stop early, to leave room on the
+    /// Whether the group rejects the writes that need `Space::Spare`. Such writes stop early, to leave space on the
     /// disks for the others.
     pub(super) fn lacks_spare(&self, group: GroupId) -> bool {
         self.state.spare_is_used || self.shortage(group).disk >= DiskLevel::Low

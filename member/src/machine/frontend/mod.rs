@@ -4,7 +4,7 @@
 //!         ┌─ rejected: invalid, an alarm is active, or too many calls are pending          calls.rs
 //! call ───┼─ local read ─▶ state machine
 //!         ├─ linearizable read or leader request ─▶ read index or leader ─▶ state machine  reads.rs
-//!         └─ write ─▶ the group's leader ─▶ log ─▶ answered by the local apply             pipeline.rs
+//!         └─ write ─▶ the group's leader ─▶ log ─▶ completed by the local apply            pipeline.rs
 //! ```
 //! `Member` calls `step` for each message, and `idle` at the end of each turn.
 //!

@@ -189,7 +189,7 @@ impl Pipeline {
         (can_send && (self.resend_all || !self.unsent.is_empty())) || self.reads.wants_turn()
     }
 
-    /// Sends everything that this turn has gathered.
+    /// Sends everything that this turn has batched.
     pub(super) fn end_turn(&mut self, turn: &mut Turn<'_>) {
         if self.needs_session() && turn.now >= self.open_at {
             self.open_at = turn.now.after(RESEND_FIRST);
@@ -501,7 +501,7 @@ impl Pipeline {
         };
         // Commands that have waited long for a session or a leader need confirmation (rule 4). A short wait is exempt.
         // Most sessions open on first use, so a first command waits for one round trip. A client that sends and closes,
-        // like `nc`, may be gone by then, and asking the API would drop its write.
+        // like `nc`, may have disconnected by then, and checking with the API would drop its write.
         let has_waited = self.blocked_at.take().is_some_and(|at| turn.now >= at.after(RESEND_FIRST));
         if std::mem::take(&mut self.resend_all) {
             self.unsent = self.window.find(|_| true);
@@ -519,8 +519,8 @@ impl Pipeline {
                 // The call itself, or a response of the API, has confirmed that the client waits. A confirmation is
                 // valid for one copy, so it is consumed.
                 let confirmed_in = pending.confirmed_in.take();
-                // Without a valid confirmation, the command is held back and the API is asked. `needs_retry` makes each
-                // tick return here until `on_resend` clears it.
+                // Without a valid confirmation, the command is held back until the API confirms it. `needs_retry` makes
+                // each tick return here until `on_resend` clears it.
                 if confirmed_in != Some(to_confirm.epoch) || has_waited {
                     pending.needs_retry = true;
                     // The deadline may have passed since the last tick, for example while the process was suspended.

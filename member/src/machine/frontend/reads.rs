@@ -1,4 +1,4 @@
-//! A pipeline's linearizable reads and its requests to the leader, until the state machine or a peer answers them.
+//! A pipeline's linearizable reads and its requests to the leader, until the state machine or a peer serves them.
 //!
 //! ```text
 //! read, or local leader request ───▶ batch ─ one read index for the turn ─▶ confirming ─▶ state machine

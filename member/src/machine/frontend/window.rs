@@ -6,10 +6,10 @@
 //! ```text
 //!  acked below = base                     next
 //!        ├──┬──┬──┬──┬──┬──┬──┬──┬──┬──┬───┤
-//!        │▓▓│  │▓▓│▓▓│  │  │▓▓│▓▓│▓▓│▓▓│▓▓ │     ▓ waits   blank: answered, abandoned
+//!        │▓▓│  │▓▓│▓▓│  │  │▓▓│▓▓│▓▓│▓▓│▓▓ │     ▓ pending   blank: completed or abandoned
 //! ```
-//! Sequence numbers are consecutive and continue across sessions. Every command below `base` was answered or abandoned,
-//! so the session table forgets it and skips late copies.
+//! Sequence numbers are consecutive and continue across sessions. Every command below `base` was completed or
+//! abandoned, so the session table forgets it and skips late copies.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -101,7 +101,7 @@ pub(super) enum Waiter {
 /// A kind of command that a member proposes by itself, one at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum InternalCommand {
-    /// Find out whether earlier commands were lost on their way to the leader.
+    /// Detect whether earlier commands were lost on their way to the leader.
     LossProbe,
     /// Write the first member table.
     Form,
@@ -152,7 +152,7 @@ impl Window {
         self.base + self.slots.len() as u64 - 1
     }
 
-    /// Removes a command that was answered or abandoned.
+    /// Removes a command that was completed or abandoned.
     pub(super) fn take(&mut self, seq: u64) -> Option<Pending> {
         let pending = self.slot(seq)?.take()?;
         self.live -= 1;
@@ -181,7 +181,7 @@ impl Window {
         Some(self.base + (self.slots.len() - 1 - from_end) as u64)
     }
 
-    /// Returns the sequence number below which every command was answered or abandoned.
+    /// Returns the sequence number below which every command was completed or abandoned.
     pub(super) const fn acked_below(&self) -> u64 {
         self.base
     }

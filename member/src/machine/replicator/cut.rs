@@ -325,7 +325,7 @@ impl Replicator {
         }
     }
 
-    /// Proposes what this turn has gathered, and returns the end of each log that this member leads.
+    /// Proposes what this turn has batched, and returns the end of each log that this member leads.
     fn ends_of_logs(&mut self, turn: &mut Turn<'_>) -> Vec<CutPoint> {
         while let Some(group) = self.gathered.pop_first() {
             self.submit(turn, group);

@@ -45,7 +45,7 @@ use crate::ids::is_data_group;
 use crate::machine::peer_status::HealthReport;
 use crate::machine::queues::{STALL_MIN, ToState, Turn};
 
-/// What the replicator knows about the speed of all members.
+/// The replicator's view of the latency of all members.
 #[derive(Debug)]
 pub(super) struct HealthMonitor {
     node: NodeId,
@@ -107,7 +107,7 @@ struct Peer {
     has_disconnected: bool,
     /// When the link last closed.
     disconnected_at: Nanos,
-    /// How often the link has closed. Only this end learns of that, so the reports tell the peer.
+    /// How often the link has closed. Only this end learns of that, so the reports inform the peer.
     breaks: u32,
     /// When the peer last reported the end of the other direction, unless this direction has closed since.
     reported_break_at: Option<Nanos>,
@@ -771,7 +771,7 @@ const LAG_PERCENT: u64 = 150;
 const RECENT_PERCENT: u64 = 250;
 /// An echo is late at this age. By default that allows for a round trip of 250 ms.
 const LATE_PERCENT: u64 = 75;
-/// A peer is gone once its echo has this age.
+/// A peer counts as dead once its echo has this age.
 const GONE_PERCENT: u64 = 400;
 /// What a repeated break of its link adds to a peer's `trouble`.
 const BREAK_PERCENT: u64 = 50;

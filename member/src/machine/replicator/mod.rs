@@ -125,7 +125,7 @@ struct ReplicaSlot {
     aliases: Aliases,
     /// The replica's role. The leader is named by its disk, also in a data group.
     role: RoleState,
-    /// The commands and reads that this turn has gathered for the replica.
+    /// The commands and reads that this turn has batched for the replica.
     proposals: Proposals,
     /// The end of the leader's lease, as last reported to the host. `None` if the replica has no lease.
     lease: Option<Nanos>,
@@ -341,7 +341,7 @@ impl Replicator {
     fn step_replica(&mut self, turn: &mut Turn<'_>, group: GroupId, message: ToReplica) {
         let Some(slot) = self.slots.get_mut(&group) else {
             match message {
-                // The last write of a replica that has ended.
+                // The last write of a replica that has stopped.
                 ToReplica::Persisted(seq) => self.on_closed_write(turn, group, seq),
                 // The replica may be about to open, and the pipeline retries only after a failure.
                 ToReplica::Read(id) => {
@@ -639,7 +639,7 @@ impl Replicator {
         if let Some(suspicion) = &mut self.health.suspicion {
             suspicion.on_leader(group, leader);
         }
-        // What was gathered or begun under the previous leadership must not continue in another term.
+        // What was batched or begun under the previous leadership must not continue in another term.
         if !state.leads_in(before.epoch) {
             slot.unfit_transfer_at = None;
             self.reject_batch(group);

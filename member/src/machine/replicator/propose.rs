@@ -22,7 +22,7 @@ use crate::ids::CommandId;
 use crate::machine::forward::{Forward, Rejection};
 use crate::machine::queues::{ToGroup, ToPipeline, Turn};
 
-/// What one group has gathered in this turn, and who sent the proposals that its replica has not resolved.
+/// What one group has batched in this turn, and who sent the proposals that its replica has not resolved.
 #[derive(Debug, Default)]
 pub(super) struct Proposals {
     /// The highest log time that this member has stamped or applied in the group.
@@ -130,7 +130,7 @@ impl Replicator {
         }
     }
 
-    /// Passes what the group has gathered to its replica.
+    /// Submits the group's batch to its replica.
     pub(super) fn submit(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(proposals) = self.slots.get_mut(&group).map(|slot| &mut slot.proposals) else { return };
         proposals.batch_bytes = 0;

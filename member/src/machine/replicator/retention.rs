@@ -37,11 +37,11 @@ pub(super) struct Retention {
 
 #[derive(Debug, Default)]
 struct History {
-    /// How far the group's state is durable now, and how far it was at each earlier step.
+    /// The group's flushed index, now and at each earlier step.
     durable: [Index; CATCH_UP_STEPS],
     /// The lowest index from which a follower has been catching up, in the current step and in each earlier one.
     follower_in_step: [Option<Index>; STEPS],
-    /// How far the group's state was durable when the current period began.
+    /// The group's flushed index when the current period began.
     durable_before_period: Index,
     /// The lowest index from which a follower has been catching up in the current period.
     follower_in_period: Option<Index>,

@@ -121,7 +121,7 @@ impl Flusher {
         Some(flush)
     }
 
-    /// Ends the flush in flight and returns its groups.
+    /// Completes the flush in flight and returns its groups.
     pub(super) fn finish(&mut self, now: Nanos, outcome: FlushOutcome) -> Vec<GroupId> {
         self.retry_at = (outcome == FlushOutcome::DiskFull).then(|| now.after(FULL_DISK_PAUSE));
         std::mem::take(&mut self.in_flight)

@@ -6,7 +6,7 @@
 //! This file routes messages to the groups (`group/`) and keeps their timers. A group without messages or timers costs
 //! nothing. `flusher.rs` schedules the flushes, after which the log can be compacted.
 //!
-//! A large entry can be paused and applied over several turns. Until it is done, no other message leaves the inbox.
+//! A large entry can be paused and applied over several turns. Until it is done, no other message is dequeued.
 //!
 //! The log and the store files share one disk, and each can block the other: rows that cannot be written prevent log
 //! compaction, and a log kept for followers takes the space that the rows need. So when either finds the disk full, the
@@ -453,7 +453,7 @@ impl State {
         }
     }
 
-    /// Ends the file's flush, and returns those of its groups that are still open.
+    /// Completes the file's flush, and returns those of its groups that are still open.
     fn finish_flush(&mut self, turn: &mut Turn<'_>, file: StoreFile, outcome: FlushOutcome) -> Vec<GroupId> {
         let was_overloaded = self.flusher(file).is_overloaded();
         let mut groups = self.flusher(file).finish(turn.now, outcome);

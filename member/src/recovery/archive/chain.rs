@@ -2,9 +2,9 @@
 //! snapshot is due.
 //!
 //! ```text
-//! cut ─ `wanted` ─ the leaders upload them ─ `manifest` ─ upload ─ `on_put`
+//! cut ─ `wanted` ─ the leaders upload entries ─ `manifest` ─ upload ─ `on_put`
 //!                                               ▲
-//!       `due_base` ─ a leader uploads it ── ─ `on_base`
+//!       `due_base` ─ a leader uploads a base ─ `on_base`
 //! ```
 //! A chain lasts for one term of group 0's leader. It must begin with the newest manifest, read in that term, and only
 //! one cut is in progress at a time. So at most one late manifest of an earlier leader can appear concurrently.

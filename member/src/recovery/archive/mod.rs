@@ -6,7 +6,7 @@
 //! imports the base snapshots that a manifest names, and applies the entries up to its cut.
 //!
 //! ```text
-//! cluster-ID/cuts/HOUR/LOG_MS-DAY_MS-SINCE_MS    a manifest; its key tells what can be restored      manifest.rs
+//! cluster-ID/cuts/HOUR/LOG_MS-WALL_MS-SINCE_MS   a manifest; its key shows what can be restored      manifest.rs
 //!            entries/HOUR/LOG_MS-JOB-N           entries of some groups, about 8 MiB at most         entries.rs
 //!            bases/LOG_MS-GROUP-JOB/N            a part of a snapshot                                base.rs
 //!            start                               the oldest cut that is kept                         prune.rs

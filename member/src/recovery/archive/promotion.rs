@@ -6,7 +6,7 @@
 //!                                             └─ wait for `end` ─ apply up to it ─ become a cluster
 //! primary:  look for `fence` each second ─ log it, and reject all clients ─ stop when there is an `end`
 //! ```
-//! 1. A standby applies a cut only if it saw no fence after it saw the cut. So `end` is never before that cut.
+//! 1. A standby applies a cut only if it saw no fence *after* it saw the cut. So `end` is never before that cut.
 //! 2. A promotion writes a lock object (`claim`), and continues only if it then finds no other. So only one uploads
 //!    `end`.
 //! 3. `end` names one standby. Any other stays a standby.

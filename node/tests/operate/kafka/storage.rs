@@ -155,7 +155,7 @@ fn a_leader_with_a_full_disk_falls_behind_and_catches_up_when_it_has_space() {
         Some(())
     };
     (0..200).for_each(|_| until("records are accepted", &mut append));
-    until("it drops behind", || put(&cluster, other).ok().filter(|_| cluster.log_text(full).contains("drops behind")));
+    until("it drops behind", || put(&cluster, other).ok().filter(|_| cluster.log_text(full).contains("fall behind")));
     until("keys are accepted", || put(&cluster, other).ok());
     until("it turns its clients away", || (put(&cluster, full) == Err(tonic::Code::Unavailable)).then_some(()));
     for member in [full, other] {

@@ -2,9 +2,10 @@
 //!
 //! In every cluster, the leader of group 0 chooses that group's voters whenever it has measured its followers.
 //!
-//! In a cluster with data groups, every member sends and receives `gossip` about the data groups. From that and the replicated tables
-//! it can build an `overview` of the cluster. The leader of group 0 passes it to the planner each second and after each
-//! change of the tables, and proposes the resulting moves. `recovery` plans an operator's forced recovery.
+//! In a cluster with data groups, every member sends and receives `gossip` about the data groups. From that and the
+//! replicated tables it can build an `overview` of the cluster. The leader of group 0 passes it to the planner each
+//! second and after each change of the tables, and proposes the resulting moves. `recovery` plans an operator's forced
+//! recovery.
 
 mod gossip;
 mod overview;
@@ -154,7 +155,7 @@ impl Frontend {
         Host { state, spare_bytes: self.spare_bytes(disk), is_fit, is_awaited, ..record.as_host() }
     }
 
-    /// Since when the process with this disk has not answered, or `None` if it does.
+    /// Since when the process with this disk has been unresponsive, or `None` if it responds.
     fn absent_since(&self, now: Nanos, disk: NodeId) -> Option<Nanos> {
         // A member that has never been connected counts as down since this member's start.
         let down_since = self.down_since.get(&disk).copied().or(self.started_at).unwrap_or(now);

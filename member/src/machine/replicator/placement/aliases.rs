@@ -67,7 +67,7 @@ impl Aliases {
         if to != own {
             return None;
         }
-        // This member's placement table may not have the sender yet. Its first frame then tells which disk it is on.
+        // This member's placement table may not have the sender yet. Its first frame then shows which disk it is on.
         let known_disk = *self.disks.entry(from).or_insert(disk);
         (known_disk == disk).then_some(from)
     }

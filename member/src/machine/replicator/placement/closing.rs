@@ -21,7 +21,7 @@ use crate::machine::queues::{ToState, Turn};
 use crate::system::op::ConfigContext;
 
 impl Replicator {
-    /// Stops the replica and empties its log. `on_closed_write` answers when that is durable.
+    /// Stops the replica and empties its log. `on_closed_write` responds when that is durable.
     pub(crate) fn erase_group(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.stop_replica(turn, group);
         let batch = self.factory.data_logs.entry(group).or_default().erase(group);
@@ -34,7 +34,7 @@ impl Replicator {
         let log = self.factory.data_logs.entry(group).or_default();
         // `log` describes the disk for the next replica. It must not list the entries that this one has dropped.
         log.release(slot.replica.view().base);
-        // If a write is still in flight, `on_closed_write` answers when it is durable.
+        // If a write is still in flight, `on_closed_write` responds when it is durable.
         if slot.synced == slot.written {
             turn.queues.state.push_back(ToState::Closed(group, log.owner()));
         }

@@ -71,7 +71,7 @@ pub(crate) struct Reconciler {
     default_goal: Arc<Configuration>,
     /// The placement table.
     pub(crate) table: Arc<placement::Placement>,
-    /// How far this member has applied group 0.
+    /// This member's applied index in group 0.
     pub(crate) table_index: Index,
     /// The administrative request in flight for each group. There is at most one.
     pub(crate) in_flight: BTreeMap<GroupId, AdminId>,
@@ -117,7 +117,7 @@ impl Reconciler {
         self.review_at = Some(now);
     }
 
-    /// A request has ended. If it failed, the next review retries it.
+    /// A request has completed. If it failed, the next review retries it.
     pub(crate) fn on_done(&mut self, now: Nanos, group: GroupId, id: AdminId) {
         if self.in_flight.get(&group) == Some(&id) {
             self.in_flight.remove(&group);

@@ -95,7 +95,7 @@ impl Group {
         self.answer_ready_reads(turn)
     }
 
-    /// Ends an entry.
+    /// Completes an entry.
     fn advance(&mut self, turn: &mut Turn<'_>, position: Position) {
         self.execute_effects(turn);
         self.applied.position = position;

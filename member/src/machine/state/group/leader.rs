@@ -1,8 +1,8 @@
 //! The leader's term as the stores see it, and the preparation of commands before they are proposed.
 //!
 //! To prepare an operation, its store may replace it with one that includes what only the leader knows. The cache, for
-//! example, locks unreplicated keys and adds their values. `conclude` later tells the store that the command has ended,
-//! so that it can release them. A leader is established once it has applied the log that it had at its election.
+//! example, locks unreplicated keys and adds their values. `conclude` later notifies the store that the command has
+//! ended, so that it can release them. A leader is established once it has applied the log that it had at its election.
 //!
 //! ```text
 //! follower ─ elected ─▶ catching up ─ its whole log applied ─▶ established ─ new role or epoch ─▶ follower
@@ -82,7 +82,7 @@ impl Group {
         if !std::mem::take(&mut self.established) {
             return;
         }
-        // The senders repeat these commands when they learn of the next leader.
+        // The senders resend these commands when they learn of the next leader.
         self.preparations.clear();
         self.stores.end(&mut self.outbox);
         self.execute_effects(turn);
@@ -92,7 +92,7 @@ impl Group {
     pub(super) fn prepare(&mut self, turn: &mut Turn<'_>, from: Option<NodeId>, command: Command) {
         let Command { envelope, head, sections } = command;
         let id = envelope.id;
-        // The sender has repeated a command whose first copy is still in progress (rule 3).
+        // The sender resent a command whose first copy is still in progress (rule 3).
         if self.preparations.contains_key(&id) {
             return;
         }

@@ -18,7 +18,7 @@ use crate::ids::is_data_group;
 use crate::machine::queues::{GossipUpdate, ToFrontend, ToPipeline, Turn};
 use crate::placement::Row;
 
-/// What a group remembers of its placement.
+/// A group's local placement state.
 #[derive(Debug, Default)]
 pub(crate) struct Moving {
     /// The ID of the replica, in a data group.
@@ -38,7 +38,7 @@ enum MoveStep {
     RequireTable(u64),
     /// Log that the configuration at this index is applied. Once that commits, a quorum has it on disk.
     Settle(Index),
-    /// Notify group 0 that the move with this version has ended.
+    /// Notify group 0 that the move with this version is complete.
     Report(u64),
 }
 

@@ -19,7 +19,7 @@ use crate::machine::queues::Turn;
 use crate::rewind::{Jump, PendingRewind, Rewound, is_behind};
 use crate::store::{Input, Notice};
 
-/// What one member keeps for a rewind. It is not replicated.
+/// One member's local state during a rewind. It is not replicated.
 #[derive(Debug, Default)]
 pub(super) struct Hold {
     /// This member is a survivor, and has not applied the forced configuration yet.

@@ -21,7 +21,7 @@ impl Group {
     /// Notifies the stores of the offset. Call it whenever that has changed, or the stores were loaded.
     pub(super) fn pass_wall_offset(&mut self) {
         if self.applied.wall_offset_ms.is_some() {
-            self.notice(Notice::DayOffset(self.applied.time()));
+            self.notice(Notice::WallTimeOffset(self.applied.time()));
         }
     }
 

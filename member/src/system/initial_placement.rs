@@ -49,6 +49,7 @@ impl Share {
 
 impl fmt::Display for Share {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // The file `restored` stores this text, so it must not change.
         write!(f, "founder {} of {}", self.position + 1, self.initial_members)
     }
 }

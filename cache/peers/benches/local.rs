@@ -17,7 +17,7 @@ type Quick = quick_cache::sync::Cache<u64, u64, UnitWeighter, RandomState>;
 
 trait Peer: Sync {
     const NAME: &str;
-    fn with_room(entries: u64) -> Self;
+    fn bounded_to(entries: u64) -> Self;
     fn read(&self, key: u64) -> Option<u64>;
     fn write(&self, key: u64);
     /// Reads through the call that lets many misses share one load.
@@ -32,7 +32,7 @@ trait Peer: Sync {
 impl Peer for Triune {
     const NAME: &str = "triune";
 
-    fn with_room(entries: u64) -> Self {
+    fn bounded_to(entries: u64) -> Self {
         Self::new(entries)
     }
 
@@ -52,7 +52,7 @@ impl Peer for Triune {
 impl Peer for Moka {
     const NAME: &str = "moka";
 
-    fn with_room(entries: u64) -> Self {
+    fn bounded_to(entries: u64) -> Self {
         Self::new(entries)
     }
 
@@ -72,7 +72,7 @@ impl Peer for Moka {
 impl Peer for Quick {
     const NAME: &str = "quick_cache";
 
-    fn with_room(entries: u64) -> Self {
+    fn bounded_to(entries: u64) -> Self {
         Self::with(entries as usize, entries, UnitWeighter, RandomState::new(), DefaultLifecycle::default())
     }
 
@@ -99,7 +99,7 @@ fn zipf(exponent: f64) -> Vec<u64> {
 
 /// The first third of the trace warms the cache up.
 fn hit_percent<P: Peer>(trace: &[u64], entries: u64) -> f64 {
-    let (cache, (warm, rest)) = (P::with_room(entries), trace.split_at(trace.len() / 3));
+    let (cache, (warm, rest)) = (P::bounded_to(entries), trace.split_at(trace.len() / 3));
     warm.iter().for_each(|key| _ = cache.access(*key));
     100.0 * rest.iter().filter(|key| cache.access(**key)).count() as f64 / rest.len() as f64
 }
@@ -129,7 +129,7 @@ fn measure<P: Peer>(criterion: &mut Criterion, trace: &[u64]) {
         ("get or load", |cache, key| _ = black_box(cache.load(key))),
     ];
     for (name, operation) in cases {
-        let cache = P::with_room(KEYS / 10);
+        let cache = P::bounded_to(KEYS / 10);
         trace.iter().take(KEYS as usize).for_each(|key| _ = cache.access(*key));
         for threads in [1, thread::available_parallelism().map_or(2, usize::from).max(2)] {
             let (mut group, mut done) = (criterion.benchmark_group(format!("{name}, threads: {threads}")), 0);

@@ -1,6 +1,6 @@
 //! The coherence messages for near caches and client-side caches.
 //!
-//! A member requests a near-cache entry with a `NearCopyRequest`, and the owner sends a `Recall` before the key
+//! A member requests a near-cache entry with a `NearCacheRequest`, and the owner sends a `Recall` before the key
 //! changes. The owner also sends `Changes` to the members that have clients with `CLIENT TRACKING`. The protocols are
 //! in `api/clients/near_cache.rs` and `api/clients/tracking/`.
 
@@ -11,21 +11,21 @@ use crate::{Batch, Command};
 
 /// A member's request for a near-cache entry. The owner fills in the entry and sends it back.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct NearCopyRequest {
+pub(crate) struct NearCacheRequest {
     /// The read whose reply is wanted: one command.
     #[prost(message, required, tag = "1")]
     pub(crate) read: Batch,
     /// When the member sent the request, by its own clock.
     #[prost(uint64, tag = "2")]
-    pub(crate) asked_at_ns: u64,
+    pub(crate) requested_at_ns: u64,
     /// The key that the command reads. The owner sets this field and the following ones.
     #[prost(bytes = "vec", tag = "3")]
     pub(crate) key: Vec<u8>,
     #[prost(bytes = "vec", tag = "4")]
     pub(crate) reply: Vec<u8>,
-    /// The entry's TTL, counted from `asked_at_ns`.
+    /// The entry's TTL, counted from `requested_at_ns`.
     #[prost(uint64, tag = "5")]
-    pub(crate) life_ns: u64,
+    pub(crate) ttl_ns: u64,
 }
 
 /// The owner's request to drop all near-cache entries of a key. The member drops them and sends the same message back.
@@ -68,7 +68,7 @@ impl Changes {
 }
 
 /// Returns the key of a short request whose reply depends only on that key's value.
-pub(crate) fn lendable_key<'a>(command: &Command, args: &[&'a [u8]]) -> Option<&'a [u8]> {
+pub(crate) fn cacheable_key<'a>(command: &Command, args: &[&'a [u8]]) -> Option<&'a [u8]> {
     let is_lendable = match command.name {
         "get" | "strlen" | "getrange" | "getbit" | "hget" | "hmget" | "hgetall" | "hexists" | "hlen" => true,
         "lindex" | "lrange" | "llen" | "sismember" | "smembers" | "scard" => true,

@@ -14,10 +14,10 @@ mod wire;
 use triune_transport::{GroupId, Nanos};
 
 pub(crate) use self::coherence::{
-    Changes, NearCopyRequest, REQUEST_BYTES_MAX, Recall, TrackerId, VALUE_BYTES_MAX, lendable_key,
+    Changes, NearCacheRequest, REQUEST_BYTES_MAX, Recall, TrackerId, VALUE_BYTES_MAX, cacheable_key,
 };
 pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, matching, publications};
-pub(crate) use self::scripts::{Context, Denied, Report, ScriptNotice, Tally, named_scripts};
+pub(crate) use self::scripts::{CallStats, Context, Denied, Report, ScriptNotification, named_scripts};
 pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max, value_bytes_max};
 pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
 pub(crate) use self::shell::Departure;
@@ -27,14 +27,14 @@ pub use self::shell::{
 };
 pub use self::source::{Load, SourceEvent, SourceValue};
 pub(crate) use self::wire::{
-    Action, Assignment, ChunkAck, ChunkMessage, ChunkProbe, ClientListAnswer, ClientListQuery, Envelope, Job, Reply,
-    Status, ToClients, ToOwner, Usage, for_each_command,
+    Action, ChunkAck, ChunkMessage, ChunkProbe, ClientListQuery, ClientListResponse, ConfigUpdate, Envelope, Job,
+    Reply, Status, ToClients, ToOwner, Usage, for_each_command,
 };
 pub(crate) use crate::model::publication::Publication;
 pub(crate) use crate::store::txn::TxnId;
 
 /// The global group. It handles users, transactions across stores, and commands without keys.
-pub(crate) const FIRST: GroupId = GroupId(0);
+pub(crate) const GLOBAL_GROUP: GroupId = GroupId(0);
 /// The interval of housekeeping, as with Redis' default `hz`.
 pub(crate) const TICK: Nanos = Nanos::from_millis(100);
 /// A connection or a job runs no further command once it has produced this much unsent output.

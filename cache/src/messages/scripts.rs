@@ -1,7 +1,7 @@
 //! The messages about Lua scripts between the member that has the client and the owner, which runs the scripts.
 //!
 //! The client's member sends a job with a `Context`. The owner runs the waiting jobs together on another thread, as one
-//! round. Each job's reply carries a `Report`. A `ScriptNotice` goes to all members, outside any job.
+//! round. Each job's reply carries a `Report`. A `ScriptNotification` goes to all members, outside any job.
 //!
 //! A job is durable if its writes go through the log. The same log entry stores a receipt, a hidden key with the job's
 //! reply. A job that is resent after an election finds its receipt, and does not run twice.
@@ -73,7 +73,7 @@ pub(crate) struct Context {
 
 /// An owner's broadcast to all members. The default means that no script is busy.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct ScriptNotice {
+pub(crate) struct ScriptNotification {
     /// The `BUSY` error that members return for other commands while a script runs too long. The owner repeats the
     /// notification every 100 ms, and a member drops it after a second of silence.
     #[prost(string, optional, tag = "1")]
@@ -96,7 +96,7 @@ pub(crate) struct ScriptNotice {
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Report {
     #[prost(message, repeated, tag = "1")]
-    pub(crate) tallies: Vec<Tally>,
+    pub(crate) tallies: Vec<CallStats>,
     #[prost(message, repeated, tag = "2")]
     pub(crate) denied: Vec<Denied>,
     /// The commands that the scripts have called, for `MONITOR`. Each is one byte for its database, followed by its
@@ -110,7 +110,7 @@ pub(crate) struct Report {
 
 /// The calls of one command that had the same outcome.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Tally {
+pub(crate) struct CallStats {
     /// The name of the command. Empty for an unknown command.
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) name: Bytes,

@@ -39,7 +39,7 @@ pub struct Settings {
     pub process_usage: Option<fn() -> ProcessUsage>,
     /// The TTL of near-cache entries. A new owner waits this long before it serves. 0 disables the near cache. Must be
     /// equal on all members.
-    pub copy_life: Nanos,
+    pub near_cache_ttl: Nanos,
     /// The maximum clock drift, in parts per million.
     pub drift_ppm: u32,
     /// The read-through prefix mappings (`--cache-bind`). Must be equal on all members.

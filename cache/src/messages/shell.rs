@@ -159,7 +159,7 @@ pub enum DurableRequest {
 /// The outcome of a [`DurableRequest`] or a [`CommitRequest`].
 #[derive(Debug)]
 pub enum DurableResult {
-    /// The response to `Write` and the reads of a batch. With [`End::TurnedAway`](crate::End::TurnedAway) also to
+    /// The response to `Write` and the reads of a batch. With [`End::TryAgain`](crate::End::TryAgain) also to
     /// `Versions`.
     Replies(Replies),
     /// The response to `Versions`, with one version for each key, in order.

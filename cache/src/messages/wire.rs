@@ -11,9 +11,9 @@ use bytes::Bytes;
 use prost::{Enumeration, Message, Oneof};
 
 use super::Publication;
-use super::coherence::{Changes, NearCopyRequest, Recall};
+use super::coherence::{Changes, NearCacheRequest, Recall};
 use super::pubsub::{Boundary, Interest};
-use super::scripts::{Context, Report, ScriptNotice};
+use super::scripts::{Context, Report, ScriptNotification};
 use crate::model::partition::Chunk;
 use crate::{Batch, Command, Parser, Stats};
 
@@ -39,10 +39,10 @@ pub(crate) enum ToOwner {
     #[prost(message, tag = "3")]
     Interest(Interest),
     #[prost(message, tag = "20")]
-    Assignment(Assignment),
+    ConfigUpdate(ConfigUpdate),
     /// Requests a near-cache entry.
     #[prost(message, tag = "30")]
-    Borrow(NearCopyRequest),
+    Borrow(NearCacheRequest),
     /// Confirms that the near-cache entries of a recalled key are dropped.
     #[prost(message, tag = "31")]
     Returned(Recall),
@@ -53,7 +53,7 @@ pub(crate) enum ToOwner {
     #[prost(uint64, tag = "33")]
     Sync(u64),
     #[prost(message, tag = "34")]
-    ClientList(ClientListAnswer),
+    ClientList(ClientListResponse),
 }
 
 /// A message from an owner to a member.
@@ -66,9 +66,9 @@ pub(crate) enum ToClients {
     #[prost(message, tag = "10")]
     Boundary(Boundary),
     #[prost(message, tag = "21")]
-    Assignment(Assignment),
+    ConfigUpdate(ConfigUpdate),
     #[prost(message, tag = "35")]
-    NearCopy(NearCopyRequest),
+    NearCacheEntry(NearCacheRequest),
     #[prost(message, tag = "36")]
     Recall(Recall),
     #[prost(message, tag = "37")]
@@ -79,7 +79,7 @@ pub(crate) enum ToClients {
     #[prost(message, tag = "39")]
     ClientList(ClientListQuery),
     #[prost(message, tag = "40")]
-    Scripts(ScriptNotice),
+    Scripts(ScriptNotification),
 }
 
 /// A request to an owner, with all that the owner needs to know about the connection.
@@ -138,7 +138,7 @@ pub(crate) struct ClientListQuery {
 
 /// A member's part of the result of a [`ClientListQuery`].
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct ClientListAnswer {
+pub(crate) struct ClientListResponse {
     #[prost(uint64, tag = "1")]
     pub(crate) number: u64,
     /// One line for each connection that was listed or closed.
@@ -162,7 +162,7 @@ pub(crate) struct Reply {
     pub(crate) versions: Vec<u64>,
     #[prost(message, optional, boxed, tag = "6")]
     pub(crate) usage: Option<Box<Usage>>,
-    /// With [`Status::TurnedAway`], the version of the last slot layout in the group's log. Otherwise 0.
+    /// With [`Status::TryAgain`], the version of the last slot layout in the group's log. Otherwise 0.
     #[prost(uint64, tag = "15")]
     pub(crate) layout_version: u64,
     #[prost(message, optional, boxed, tag = "40")]
@@ -188,7 +188,7 @@ pub(crate) enum Status {
     Unknown = 42,
     /// Nothing ran, because the group does not have the slots, a database has changed its class, or a transaction has
     /// locked a durable key. The client's member resends the commands when one of these has changed.
-    TurnedAway = 8,
+    TryAgain = 8,
     /// An earlier attempt has run, and its reply is lost.
     ReplyLost = 9,
     /// Nothing ran, because writes are paused and a script may write.
@@ -197,7 +197,7 @@ pub(crate) enum Status {
 
 /// The value that `CONFIG SET` has given to a parameter.
 #[derive(Clone, PartialEq, PartialOrd, Message)]
-pub(crate) struct Assignment {
+pub(crate) struct ConfigUpdate {
     /// The higher version wins. It is Unix milliseconds, or more if the previous version was not lower.
     #[prost(uint64, tag = "1")]
     pub(crate) version: u64,
@@ -278,7 +278,7 @@ impl ToClients {
     pub(crate) fn can_pile_up(&self) -> bool {
         matches!(
             self,
-            Self::Publication(_) | Self::Boundary(_) | Self::Changes(_) | Self::NearCopy(_) | Self::ClientList(_)
+            Self::Publication(_) | Self::Boundary(_) | Self::Changes(_) | Self::NearCacheEntry(_) | Self::ClientList(_)
         )
     }
 }

@@ -192,7 +192,7 @@ impl ActiveImport<'_> {
         }
         self.translator.selected = reader.stream_database;
         self.pipeline.is_unordered = false;
-        self.pipeline.settle(&mut || None)
+        self.pipeline.drain(&mut || None)
     }
 
     /// Applies the source's commands until the switch, and reconnects whenever the link breaks.
@@ -224,7 +224,7 @@ impl ActiveImport<'_> {
             let received = replica.receive(|replica, args| {
                 self.translator.command(args, now_ms, &mut Live { pipeline: &mut self.pipeline, replica })
             })?;
-            self.pipeline.settle(&mut || heartbeat_in_wait(replica))?;
+            self.pipeline.drain(&mut || heartbeat_in_wait(replica))?;
             // The commands of an open `MULTI` have not been sent yet, so they must not be acknowledged.
             if !self.translator.is_in_transaction() {
                 replica.applied = replica.offset;
@@ -269,7 +269,7 @@ impl ActiveImport<'_> {
                 replica.resume()?;
             }
         }
-        self.pipeline.settle(&mut || None)?;
+        self.pipeline.drain(&mut || None)?;
         Ok(count)
     }
 

@@ -20,7 +20,7 @@ use crate::model::resp::encode_request;
 
 pub(super) struct Pipeline<'a> {
     triune: &'a Server,
-    lanes: BTreeMap<LaneId, Lane>,
+    channels: BTreeMap<ChannelId, Channel>,
     /// Whether commands on different keys may overtake each other, as those of a snapshot may.
     pub(super) is_unordered: bool,
     pub(super) report: &'a mut dyn FnMut(Event<'_>),
@@ -31,13 +31,13 @@ pub(super) struct Pipeline<'a> {
 pub(super) type OnWait<'a> = dyn FnMut() -> Option<Event<'static>> + 'a;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct LaneId {
+struct ChannelId {
     database: u8,
     number: u16,
 }
 
 /// One connection to Triune, with its next batch.
-struct Lane {
+struct Channel {
     connection: Connection,
     batch: Vec<u8>,
     /// The commands without a reply. The last `unsent` ones are in `batch`.
@@ -50,7 +50,7 @@ struct Lane {
 
 impl<'a> Pipeline<'a> {
     pub(super) fn new(triune: &'a Server, report: &'a mut dyn FnMut(Event<'_>)) -> Self {
-        Self { triune, lanes: BTreeMap::new(), is_unordered: false, report, losses: Losses::default() }
+        Self { triune, channels: BTreeMap::new(), is_unordered: false, report, losses: Losses::default() }
     }
 
     /// Like [`Sink::send`], for a caller that has something to do during a wait.
@@ -64,8 +64,8 @@ impl<'a> Pipeline<'a> {
         let is_named = |name: &[u8]| args.first().is_some_and(|first| first.eq_ignore_ascii_case(name));
         if is_named(b"flushdb") || is_named(b"swapdb") {
             // These concern the keys of several channels, so they run alone, after all earlier commands.
-            self.settle(on_wait)?;
-            self.lane(LaneId { database, number: 0 }, on_wait)?.connection.call(args)?;
+            self.drain(on_wait)?;
+            self.channel(ChannelId { database, number: 0 }, on_wait)?.connection.call(args)?;
             if let (Some(a), Some(b)) = (number_at(args, 1), number_at(args, 2)) {
                 self.losses.swap(a, b);
             }
@@ -74,34 +74,39 @@ impl<'a> Pipeline<'a> {
 
         let footprint = Footprint::of(database, key, args);
         let databases = footprint.databases();
-        let earlier = self.lanes.iter().filter(|(id, lane)| id.database != database && lane.databases & databases != 0);
+        let earlier =
+            self.channels.iter().filter(|(id, channel)| id.database != database && channel.databases & databases != 0);
         for id in earlier.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.drain_lane(id, on_wait)?;
+            self.drain_channel(id, on_wait)?;
         }
 
-        let number = if self.is_unordered { crate::slot(key) % SNAPSHOT_LANES } else { 0 };
-        let id = LaneId { database, number };
-        let lane = self.lane(id, on_wait)?;
-        encode_request(args, &mut lane.batch);
-        lane.waiting.push_back(footprint);
-        lane.unsent += 1;
-        lane.databases |= databases;
-        let unsent = lane.unsent;
+        let number = if self.is_unordered { crate::slot(key) % SNAPSHOT_CHANNELS } else { 0 };
+        let id = ChannelId { database, number };
+        let channel = self.channel(id, on_wait)?;
+        encode_request(args, &mut channel.batch);
+        channel.waiting.push_back(footprint);
+        channel.unsent += 1;
+        channel.databases |= databases;
+        let unsent = channel.unsent;
         // A full batch is sent, but only the replies to the batch before it are awaited. So Triune runs this batch
         // while the next is encoded.
-        if unsent < BATCH_COMMANDS && lane.batch.len() < BATCH_BYTES { Ok(()) } else { self.flush(id, unsent, on_wait) }
+        if unsent < BATCH_COMMANDS && channel.batch.len() < BATCH_BYTES {
+            Ok(())
+        } else {
+            self.flush(id, unsent, on_wait)
+        }
     }
 
     /// Sends all batches and waits for all replies.
-    pub(super) fn settle(&mut self, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
+    pub(super) fn drain(&mut self, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
         // All batches go out before the first reply is awaited, so that the channels share the log's syncs.
-        for lane in self.lanes.values_mut() {
-            lane.send_batch()?;
+        for channel in self.channels.values_mut() {
+            channel.send_batch()?;
         }
-        for id in self.lanes.keys().copied().collect::<Vec<_>>() {
-            self.drain_lane(id, on_wait)?;
+        for id in self.channels.keys().copied().collect::<Vec<_>>() {
+            self.drain_channel(id, on_wait)?;
         }
-        self.lanes.retain(|_, lane| !lane.is_stale());
+        self.channels.retain(|_, channel| !channel.is_stale());
         Ok(())
     }
 
@@ -111,42 +116,42 @@ impl<'a> Pipeline<'a> {
         for (database, key) in self.losses.to_remove() {
             self.send(database, &key, &[b"UNLINK", &key])?;
         }
-        self.settle(&mut || None)
+        self.drain(&mut || None)
     }
 
     /// Returns a channel, opening it if necessary.
-    fn lane(&mut self, id: LaneId, on_wait: &mut OnWait<'_>) -> Result<&mut Lane, Error> {
-        if self.lanes.get(&id).is_none_or(Lane::is_stale) {
+    fn channel(&mut self, id: ChannelId, on_wait: &mut OnWait<'_>) -> Result<&mut Channel, Error> {
+        if self.channels.get(&id).is_none_or(Channel::is_stale) {
             // A snapshot that continues to its next database must not leave batches unsent in the channels of the last.
-            self.settle(on_wait)?;
-            self.lanes.insert(id, Lane::open(self.triune, id.database)?);
+            self.drain(on_wait)?;
+            self.channels.insert(id, Channel::open(self.triune, id.database)?);
         }
-        Ok(self.lanes.get_mut(&id).expect("the channel is open"))
+        Ok(self.channels.get_mut(&id).expect("the channel is open"))
     }
 
     /// Sends the channel's batch, and reads all outstanding replies.
-    fn drain_lane(&mut self, id: LaneId, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
+    fn drain_channel(&mut self, id: ChannelId, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
         self.flush(id, 0, on_wait)
     }
 
     /// Sends the channel's batch, and reads replies until at most `unanswered_max` are outstanding.
-    fn flush(&mut self, id: LaneId, unanswered_max: usize, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
-        let Some(lane) = self.lanes.get_mut(&id) else { return Ok(()) };
-        lane.send_batch()?;
-        while lane.waiting.len() > unanswered_max
-            && let Some(command) = lane.waiting.pop_front()
+    fn flush(&mut self, id: ChannelId, unanswered_max: usize, on_wait: &mut OnWait<'_>) -> Result<(), Error> {
+        let Some(channel) = self.channels.get_mut(&id) else { return Ok(()) };
+        channel.send_batch()?;
+        while channel.waiting.len() > unanswered_max
+            && let Some(command) = channel.waiting.pop_front()
         {
-            await_reply(&mut lane.connection, on_wait, self.report)?;
-            let error = match lane.connection.receive()? {
+            await_reply(&mut channel.connection, on_wait, self.report)?;
+            let error = match channel.connection.receive()? {
                 Reply::Error(reply) if concerns_one_key(&reply) => Some(reply),
-                Reply::Error(reply) => return Err(lane.connection.rejected(&command.name, reply)),
+                Reply::Error(reply) => return Err(channel.connection.rejected(&command.name, reply)),
                 _ => None,
             };
             self.losses.record(&command, error.as_deref(), self.report);
-            lane.used_at = Instant::now();
+            channel.used_at = Instant::now();
         }
-        if lane.waiting.is_empty() {
-            lane.databases = 0;
+        if channel.waiting.is_empty() {
+            channel.databases = 0;
         }
         Ok(())
     }
@@ -162,7 +167,7 @@ impl Sink for Pipeline<'_> {
     }
 }
 
-impl Lane {
+impl Channel {
     fn open(triune: &Server, database: u8) -> Result<Self, Error> {
         let mut connection = Connection::open_triune(triune)?;
         connection.lift_work_limit()?;
@@ -220,7 +225,7 @@ fn concerns_one_key(reply: &str) -> bool {
 
 /// The channels of one database during a snapshot. Each has one log entry in flight, so with only one the members would
 /// take turns to be idle.
-const SNAPSHOT_LANES: u16 = 4;
+const SNAPSHOT_CHANNELS: u16 = 4;
 const BATCH_COMMANDS: usize = 2000;
 const BATCH_BYTES: usize = 1 << 20;
 const IDLE_MAX: Duration = Duration::from_secs(10);

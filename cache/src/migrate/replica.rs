@@ -30,7 +30,7 @@ pub(super) struct Replica<'a> {
     /// The beginning of the next command.
     input: Vec<u8>,
     parser: Parser,
-    last_heard: Instant,
+    last_received_at: Instant,
     /// When the lag was last measured on this link.
     measured_at: Option<Instant>,
 }
@@ -54,7 +54,7 @@ impl<'a> Replica<'a> {
             applied: offset,
             input: Vec::new(),
             parser: Parser::default(),
-            last_heard: Instant::now(),
+            last_received_at: Instant::now(),
             measured_at: None,
         })
     }
@@ -147,7 +147,7 @@ impl<'a> Replica<'a> {
     fn begin_commands(&mut self) -> Result<(), Error> {
         self.input = Vec::new();
         self.parser = Parser::default();
-        self.last_heard = Instant::now();
+        self.last_received_at = Instant::now();
         self.measured_at = None;
         self.link.set_read_timeout(POLL_INTERVAL)
     }
@@ -155,7 +155,7 @@ impl<'a> Replica<'a> {
     fn read(&mut self) -> io::Result<()> {
         let length = match self.link.stream.fill_buf() {
             // A source sends a `PING` every ten seconds.
-            Err(error) if is_pause(&error) && self.last_heard.elapsed() < TIMEOUT => return Ok(()),
+            Err(error) if is_pause(&error) && self.last_received_at.elapsed() < TIMEOUT => return Ok(()),
             Err(error) => return Err(error),
             Ok([]) => return Err(closed()),
             Ok(bytes) => {
@@ -164,7 +164,7 @@ impl<'a> Replica<'a> {
             }
         };
         self.link.stream.consume(length);
-        self.last_heard = Instant::now();
+        self.last_received_at = Instant::now();
         Ok(())
     }
 }

@@ -90,7 +90,7 @@ impl S3Fifo {
 
     /// Returns an item that the caller must remove and [forget](Self::forget).
     pub(crate) fn victim<T: Weighted>(&mut self, tables: &mut [Table<T>]) -> Option<(u8, Place)> {
-        let mut reprieves = 0;
+        let mut reinsertions = 0;
         loop {
             // Evict from the small queue while it has more than a tenth of the weight.
             let from_small = self.small.weight * 9 > self.main.weight;
@@ -99,14 +99,14 @@ impl S3Fifo {
             let Some(place) = ticket.find(tables) else { continue };
             let item = &mut tables.get_mut(usize::from(ticket.table))?[place];
             let hits = item.usage().hits();
-            if hits == 0 || reprieves == REPRIEVES_MAX {
+            if hits == 0 || reinsertions == REINSERTIONS_MAX {
                 if from_small {
                     self.add_ghost(ticket.hash);
                 }
                 return Some((ticket.table, place));
             }
             // The item was used, so it gets another round in the main queue.
-            reprieves += 1;
+            reinsertions += 1;
             self.forget(item, item.weight());
             self.enqueue(ticket.table, item, MAIN | (hits - 1));
         }
@@ -205,4 +205,4 @@ const SERIAL_STEP: u16 = 1 << 4;
 /// The memory for each item: a ticket in a queue that is two thirds full, and a ghost.
 const ITEM_BYTES: u64 = 16;
 /// Bounds the time of one eviction when nearly all keys were used recently.
-const REPRIEVES_MAX: usize = 1024;
+const REINSERTIONS_MAX: usize = 1024;

@@ -15,11 +15,11 @@ use crate::Command;
 pub(crate) type Key = (u8, Bytes);
 
 /// Names the waiters at one key that compete for the same elements. If the first finds nothing, so would the others.
-pub(crate) type WaitQueue = (Key, Rivals);
+pub(crate) type WaitQueue = (Key, AwaitedResource);
 
 /// What the waiters of a queue compete for.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Rivals {
+pub(crate) enum AwaitedResource {
     /// The elements of a collection, with the family of the command: a pop from a list finds nothing in a sorted set.
     Pops(&'static str),
     /// A value that another client is loading after a miss. `FILL.GET` waits for it.
@@ -62,7 +62,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
         }
         self.arrivals += 1;
         for queue in &mut queues {
-            if let Rivals::None(arrival) = &mut queue.1 {
+            if let AwaitedResource::None(arrival) = &mut queue.1 {
                 *arrival = self.arrivals;
             }
             self.queues.insert((queue.clone(), self.arrivals), id);
@@ -102,8 +102,9 @@ impl<Id: Copy + Ord> Waiters<Id> {
     pub(crate) fn queues_at(&self, key: &Key) -> Vec<WaitQueue> {
         // Jump from each queue to the next one. `Pops("")` sorts before all other resources.
         let next = |after: (WaitQueue, u64)| self.queues.range(after..).next().map(|((queue, _), _)| queue);
-        let queues =
-            std::iter::successors(next(((key.clone(), Rivals::Pops("")), 0)), |&queue| next((queue.clone(), u64::MAX)));
+        let queues = std::iter::successors(next(((key.clone(), AwaitedResource::Pops("")), 0)), |&queue| {
+            next((queue.clone(), u64::MAX))
+        });
         queues.take_while(|queue| queue.0 == *key).cloned().collect()
     }
 
@@ -152,13 +153,13 @@ impl<Id: Copy + Ord> Waiters<Id> {
 /// The queues in which a blocking command waits. `BLMOVE` and `BRPOPLPUSH` wait only for their source.
 pub(crate) fn queues_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<WaitQueue> {
     // `stream_read` is `Some` for `XREAD` and `XREADGROUP`, and only the latter has a consumer group.
-    let rivals = match command.stream_read(args).map(|read| read.group) {
-        None if command.name == "fill.get" => Rivals::Fills,
-        None => Rivals::Pops(command.group()),
-        Some(Some(group)) => Rivals::Group(Bytes::copy_from_slice(group)),
+    let resource = match command.stream_read(args).map(|read| read.group) {
+        None if command.name == "fill.get" => AwaitedResource::Fills,
+        None => AwaitedResource::Pops(command.group()),
+        Some(Some(group)) => AwaitedResource::Group(Bytes::copy_from_slice(group)),
         // `Waiters::insert` replaces the 0 with the number of the arrival.
-        Some(None) => Rivals::None(0),
+        Some(None) => AwaitedResource::None(0),
     };
     let count = if matches!(command.name, "blmove" | "brpoplpush") { 1 } else { usize::MAX };
-    command.keys(args).take(count).map(|key| ((db, Bytes::copy_from_slice(key)), rivals.clone())).collect()
+    command.keys(args).take(count).map(|key| ((db, Bytes::copy_from_slice(key)), resource.clone())).collect()
 }

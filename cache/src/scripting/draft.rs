@@ -207,7 +207,7 @@ impl Draft {
         read: impl FnOnce(Option<&[u8]>) -> R,
     ) -> Result<R, Interruption> {
         self.with_keyspace(|draft, keyspace| {
-            draft.note_read(keyspace, db, key);
+            draft.record_read(keyspace, db, key);
             read(keyspace.peek(db, key, draft.now_ms()).and_then(|entry| entry.string().ok()))
         })
     }
@@ -218,7 +218,7 @@ impl Draft {
             let mut all_hold = true;
             for Watch { db, key, version } in watches {
                 let db = *db as u8 % DATABASES;
-                draft.note_read(keyspace, db, key);
+                draft.record_read(keyspace, db, key);
                 all_hold &= keyspace.version(db, key, draft.now_ms()) == *version;
             }
             if all_hold {
@@ -268,7 +268,7 @@ impl Draft {
     }
 
     fn run(&mut self, keyspace: &mut Keyspace, call: Call<'_>, out: &mut Writer<'_>) -> Result<(), Interruption> {
-        self.note_reads(keyspace, call);
+        self.record_reads(keyspace, call);
         let estimate = cost_of(keyspace, call, Batch::REVISION);
         self.check_short(estimate.total())?;
         if call.command.is_write() {
@@ -280,12 +280,12 @@ impl Draft {
             keyspace.rng = Rng(seeds.next());
         }
 
-        let mark = keyspace.change_mark();
+        let mark = keyspace.change_marker();
         let reply_start = out.buffer.len();
-        let spare_work = if self.is_short { SHORT_WORK_MAX } else { u64::MAX };
-        keyspace.spare_work.set(spare_work);
+        let work_reserve = if self.is_short { SHORT_WORK_MAX } else { u64::MAX };
+        keyspace.work_reserve.set(work_reserve);
         keyspace.execute(call, out);
-        let spent = spare_work - keyspace.spare_work.replace(u64::MAX);
+        let spent = work_reserve - keyspace.work_reserve.replace(u64::MAX);
         let cost = estimate.total().saturating_add(spent);
         // A command that exhausted its work budget has failed, and the script must not see that.
         self.check_short(cost)?;
@@ -293,7 +293,7 @@ impl Draft {
         self.used_bytes = keyspace.used_bytes();
 
         // `LTRIM` has a notification even if it removes nothing, and only logged commands are notified.
-        if keyspace.change_mark() != mark || call.command.name == "ltrim" {
+        if keyspace.change_marker() != mark || call.command.name == "ltrim" {
             self.append(call.db, call.args);
             self.flags |= Batch::flags_of(call.command);
             let reply_cost = 4 * copy_cost((out.buffer.len() - reply_start) as u64);
@@ -334,22 +334,22 @@ impl Draft {
     }
 
     /// Makes the commit depend on every key that the command can touch.
-    fn note_reads(&mut self, keyspace: &Keyspace, Call { command, args, db, .. }: Call<'_>) {
+    fn record_reads(&mut self, keyspace: &Keyspace, Call { command, args, db, .. }: Call<'_>) {
         if command.reaches_any_key(args) {
             self.depend_on_all_keys();
         }
         for key in command.keys(args) {
-            self.note_read(keyspace, db, key);
+            self.record_read(keyspace, db, key);
         }
         if matches!(command.name, "move" | "copy") {
             let is_named = |db: &u8| args.iter().any(|arg| parse_int(arg) == Some((*db).into()));
             for other in keyspace.classes.databases(Class::Durable).filter(is_named) {
-                command.keys(args).for_each(|key| self.note_read(keyspace, other, key));
+                command.keys(args).for_each(|key| self.record_read(keyspace, other, key));
             }
         }
     }
 
-    fn note_read(&mut self, keyspace: &Keyspace, db: u8, key: &[u8]) {
+    fn record_read(&mut self, keyspace: &Keyspace, db: u8, key: &[u8]) {
         // The digest covers all keys. After a `FLUSHDB`, a version in the speculation would not be the replica's
         // anyway.
         if self.read_set.digest.is_some() {

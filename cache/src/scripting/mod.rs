@@ -43,12 +43,12 @@ pub use self::draft::{CallOrigin, Draft, Interruption};
 use self::functions::KnownCatalog;
 pub(crate) use self::functions::write_stats;
 pub use self::round::Round;
-pub(crate) use self::round::{FAILURES_MAX, Latecomers, Task};
+pub(crate) use self::round::{FAILURES_MAX, LateJobs, Task};
 use self::runtime::Runtime;
 pub(crate) use self::session::Store;
 pub(crate) use self::workspace::{Failure, Workspace};
 use crate::Protocol;
-use crate::messages::{Clock, DurableRequest, DurableResult, Mode, ScriptNotice};
+use crate::messages::{Clock, DurableRequest, DurableResult, Mode, ScriptNotification};
 use crate::model::families::args::keyword;
 use crate::model::hash::Rng;
 
@@ -56,8 +56,8 @@ use crate::model::hash::Rng;
 pub trait ScriptHost: Clock {
     /// Executes a request as for [`Effect::Durable`](crate::api::server::Effect::Durable).
     fn durable(&mut self, group: GroupId, request: DurableRequest) -> DurableResult;
-    /// Returns the result of [`Server::answer`](crate::api::server::Server::answer), or nothing if the server has stopped.
-    fn ask(&mut self, command: ServerCommand) -> Vec<u8>;
+    /// Returns the result of [`Server::run_script_command`](crate::api::server::Server::run_script_command), or nothing if the server has stopped.
+    fn run_on_server(&mut self, command: ServerCommand) -> Vec<u8>;
     /// Writes a line of `redis.log`. The level is from 0 (debug) to 3 (warning).
     fn log(&mut self, level: u8, line: &str);
 }
@@ -68,7 +68,7 @@ pub(crate) struct Engine {
     pub(crate) runtime: Runtime,
     catalog: KnownCatalog,
     rng: Rng,
-    pub(crate) notice: ScriptNotice,
+    pub(crate) notification: ScriptNotification,
 }
 
 /// A script's command that only the server can run, such as `INFO`.

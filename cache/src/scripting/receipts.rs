@@ -79,17 +79,17 @@ impl Receipts {
 
     /// Whether a connection that has no receipt yet may get one. Scripts that delete run even above the limit.
     /// `bytes_max` is the group's memory limit, or 0 for no limit.
-    pub(super) fn has_room(&self, draft: &Draft, bytes_max: u64) -> bool {
+    pub(super) fn has_capacity(&self, draft: &Draft, bytes_max: u64) -> bool {
         self.fits(draft, 0, bytes_max) || self.total_bytes(draft) < replies_bytes_max(bytes_max) + RESERVE_BYTES
     }
 
     /// Returns the reply if a receipt has space for it, and otherwise one that says that the result is unknown.
     pub(super) fn reply_to_keep(&self, draft: &Draft, reply: &Reply, bytes_max: u64) -> Reply {
         let bytes = reply.encoded_len() as u64;
-        let has_room = bytes <= REPLY_BYTES_MAX
+        let has_capacity = bytes <= REPLY_BYTES_MAX
             && self.fits(draft, bytes, bytes_max)
             && self.total_bytes(draft) + bytes <= replies_bytes_max(bytes_max);
-        if bytes <= SHORT_REPLY_BYTES || has_room { reply.clone() } else { Reply::with_status(Status::Unknown) }
+        if bytes <= SHORT_REPLY_BYTES || has_capacity { reply.clone() } else { Reply::with_status(Status::Unknown) }
     }
 
     const fn fits(&self, draft: &Draft, bytes: u64, bytes_max: u64) -> bool {

@@ -6,7 +6,7 @@
 use triune_transport::Nanos;
 
 use crate::encode_request;
-use crate::messages::{Denied, Report, Tally};
+use crate::messages::{CallStats, Denied, Report};
 
 #[derive(Default)]
 pub(super) struct Reporter {
@@ -24,7 +24,7 @@ impl Reporter {
         let known =
             tallies.iter().position(|tally| tally.name == name && tally.code == code && tally.has_run == has_run);
         let at = known.unwrap_or_else(|| {
-            tallies.push(Tally { name: name.into(), code: code.into(), has_run, ..Tally::default() });
+            tallies.push(CallStats { name: name.into(), code: code.into(), has_run, ..CallStats::default() });
             tallies.len() - 1
         });
         if let Some(tally) = tallies.get_mut(at) {

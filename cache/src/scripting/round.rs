@@ -17,7 +17,7 @@ use super::session::{Session, Store};
 use super::workspace::Failure;
 use super::{Engine, ScriptHost, is_flush_mode};
 use crate::messages::{
-    Context, Job, OUTPUT_PAUSE_BYTES, Publication, Reply, ScriptNotice, Status, for_each_command, named_scripts,
+    Context, Job, OUTPUT_PAUSE_BYTES, Publication, Reply, ScriptNotification, Status, for_each_command, named_scripts,
 };
 use crate::model::error::Result;
 use crate::model::hash::Rng;
@@ -31,13 +31,13 @@ pub struct Round {
     pub(crate) engine: Engine,
     pub(crate) store: Store,
     pub(crate) tasks: Vec<Task>,
-    pub(crate) latecomers: Latecomers,
+    pub(crate) late_jobs: LateJobs,
 }
 
 /// The jobs that have arrived since a durable round began. It takes them when it runs out of others, so that they share
 /// its commit. Otherwise they would wait for that, and then for their own.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Latecomers(Arc<Mutex<Vec<Task>>>);
+pub(crate) struct LateJobs(Arc<Mutex<Vec<Task>>>);
 
 #[derive(Debug, Default)]
 pub(crate) struct Task {
@@ -98,13 +98,13 @@ impl Round {
 
     /// Runs up to `jobs_max` jobs, until the time is up or the store fails. Returns how many it has begun.
     fn attempt(&mut self, host: &mut dyn ScriptHost, jobs_max: usize) -> usize {
-        let Self { group, control, engine, store, tasks, latecomers } = self;
+        let Self { group, control, engine, store, tasks, late_jobs } = self;
         let ends_at = host.read().now.after(ROUND_TIME);
         engine.catalog.is_current = false;
         let mut begun = 0;
         while begun < jobs_max && store.failure().is_none() {
             if begun == tasks.len() {
-                tasks.append(&mut latecomers.lock());
+                tasks.append(&mut late_jobs.lock());
             }
             let Some(task) = tasks.get_mut(begun) else { break };
             let context = task.job.context.as_deref_mut().expect("only such jobs join a round");
@@ -136,7 +136,7 @@ impl Round {
     }
 }
 
-impl Latecomers {
+impl LateJobs {
     pub(crate) fn lock(&self) -> MutexGuard<'_, Vec<Task>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -155,7 +155,7 @@ impl Engine {
             runtime: Runtime::default(),
             catalog: KnownCatalog::default(),
             rng: Rng(seed),
-            notice: ScriptNotice::default(),
+            notification: ScriptNotification::default(),
         }
     }
 
@@ -177,7 +177,7 @@ impl Engine {
         if workspace.failure.is_some() {
             return Reply::default();
         }
-        session.may_write = receipt.is_some() || workspace.has_room_for_receipt(session.batch.bytes_max);
+        session.may_write = receipt.is_some() || workspace.has_capacity_for_receipt(session.batch.bytes_max);
         if let Some(receipt) = receipt.as_ref().filter(|receipt| receipt.reply.call >= context.serial) {
             return receipt.reply.clone();
         }
@@ -247,7 +247,7 @@ impl Engine {
         match context.rejected {
             _ if !batch.multi => {}
             Some(_) => return Reply::rejected(&context.rejection),
-            None if batch.has(Flags::DENYOOM) && !session.make_room() => return Reply::rejected(Error::OOM),
+            None if batch.has(Flags::DENYOOM) && !session.perform_evictions() => return Reply::rejected(Error::OOM),
             None if !session.watches_hold() => return Reply::with_status(Status::WatchFailed),
             None => {}
         }
@@ -289,7 +289,7 @@ impl Engine {
         if let (Some(reason), None | Some(Failure::Recalled)) = (session.control.end(), session.store.failure()) {
             session.store.fail(Failure::Rejected(reason));
         }
-        self.runtime.tidy();
+        self.runtime.collect_garbage();
     }
 
     /// `EVAL script`, `EVALSHA sha1` or `FCALL function`, then `numkeys [key ...] [arg ...]`
@@ -324,7 +324,7 @@ impl Engine {
         match (subcommand, operands) {
             ("load", [source]) => {
                 out.bulk(self.runtime.add_script(source)?.as_bytes());
-                self.notice.loaded.push(Bytes::copy_from_slice(source));
+                self.notification.loaded.push(Bytes::copy_from_slice(source));
             }
             ("exists", shas) => {
                 out.array(shas.len());
@@ -332,7 +332,7 @@ impl Engine {
             }
             ("flush", _) if is_flush_mode(operands) => {
                 self.runtime.flush_scripts();
-                self.notice = ScriptNotice { flushed: true, ..ScriptNotice::default() };
+                self.notification = ScriptNotification { flushed: true, ..ScriptNotification::default() };
                 out.ok();
             }
             ("flush", _) => return Err(Error::new("ERR SCRIPT FLUSH only support SYNC|ASYNC option")),

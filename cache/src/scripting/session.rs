@@ -129,12 +129,12 @@ impl<'a> Session<'a> {
             || self.host.read().now >= self.ends_at
     }
 
-    /// See [`Keyspace::make_room`]. As in Redis, there is never space if the request alone exceeds the limit.
-    pub(super) fn make_room(&mut self) -> bool {
+    /// See [`Keyspace::perform_evictions`]. As in Redis, there is never space if the request alone exceeds the limit.
+    pub(super) fn perform_evictions(&mut self) -> bool {
         if (1..self.batch.commands.len() as u64).contains(&self.bytes_max()) {
             return false;
         }
-        if let Store::Memory(keyspace) = self.store { keyspace.make_room() } else { !self.exceeds_limit_by(0) }
+        if let Store::Memory(keyspace) = self.store { keyspace.perform_evictions() } else { !self.exceeds_limit_by(0) }
     }
 
     pub(super) fn watches_hold(&mut self) -> bool {
@@ -153,7 +153,7 @@ impl<'a> Session<'a> {
             (self.mode == Mode::Cluster, flags.is_some() && !has(ScriptFlags::NO_WRITES));
         self.script = Script {
             is_read_only: is_read_only || has(ScriptFlags::NO_WRITES),
-            is_out_of_memory: !has(ScriptFlags::ALLOW_OOM) && !self.make_room(),
+            is_out_of_memory: !has(ScriptFlags::ALLOW_OOM) && !self.perform_evictions(),
             has_written: false,
             stays_in_slot: is_cluster && flags.is_some() && !has(ScriptFlags::ALLOW_CROSS_SLOT),
             slot: keys.first().copied().map(slot),
@@ -196,11 +196,11 @@ impl<'a> Session<'a> {
                 if self.published_bytes > PUBLISHED_BYTES_MAX {
                     return out.error("LIMIT a script may publish 32 MiB");
                 }
-                self.ask_server(&[word, channel, b""], out);
+                self.call_server(&[word, channel, b""], out);
                 let (channel, payload) = (Bytes::copy_from_slice(channel), Bytes::copy_from_slice(payload));
                 self.publications.push(Publication { sharded: name == "spublish", channel, payload });
             }
-            _ => self.ask_server(args, out),
+            _ => self.call_server(args, out),
         }
     }
 
@@ -220,9 +220,14 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn ask_server(&mut self, args: &[&[u8]], out: &mut Writer<'_>) {
+    fn call_server(&mut self, args: &[&[u8]], out: &mut Writer<'_>) {
         let args = args.iter().map(|arg| arg.to_vec()).collect();
-        out.raw(&self.host.ask(ServerCommand { group: self.group, mode: self.mode, protocol: out.protocol(), args }));
+        out.raw(&self.host.run_on_server(ServerCommand {
+            group: self.group,
+            mode: self.mode,
+            protocol: out.protocol(),
+            args,
+        }));
     }
 
     fn exceeds_limit_by(&self, margin: u64) -> bool {

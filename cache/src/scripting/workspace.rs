@@ -135,8 +135,8 @@ impl Workspace {
         })
     }
 
-    pub(super) fn has_room_for_receipt(&self, bytes_max: u64) -> bool {
-        self.receipts.has_room(self.draft(), bytes_max)
+    pub(super) fn has_capacity_for_receipt(&self, bytes_max: u64) -> bool {
+        self.receipts.has_capacity(self.draft(), bytes_max)
     }
 
     /// Replaces the connection's receipt, which was `old`. `bytes_max` is the group's memory limit, or 0 for no limit.

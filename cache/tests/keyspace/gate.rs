@@ -155,7 +155,7 @@ fn a_second_attempt_commits_however_long_others_wait() {
     let commit = draft.finish(&Batch::default());
     leader.advance(100);
     leader.propose(commit);
-    assert_eq!(leader.apply_log(), ["", "TurnedAway"]);
+    assert_eq!(leader.apply_log(), ["", "TryAgain"]);
     assert_eq!(describe(&leader.read(batch("GET k")).unwrap()), "$2 11");
 }
 
@@ -177,12 +177,12 @@ fn a_script_that_cannot_be_stopped_loses_its_loan() {
     leader.propose(batch("INCR k"));
     leader.advance(35_000);
     leader.propose(batch("INCR k"));
-    assert_eq!(leader.apply_log(), ["TurnedAway", ":2"]);
+    assert_eq!(leader.apply_log(), ["TryAgain", ":2"]);
 }
 
 #[test]
 fn a_write_must_be_sent_again_after_a_long_wait() {
-    for (waited_ms, result) in [(2_000, ":2"), (2_001, "TurnedAway")] {
+    for (waited_ms, result) in [(2_000, ":2"), (2_001, "TryAgain")] {
         let mut leader = Leader::new();
         let draft = leader.borrow(1);
         leader.propose(batch("INCR k"));

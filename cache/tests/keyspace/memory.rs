@@ -45,15 +45,15 @@ fn after_any_commands_eviction_restores_the_limit_and_frees_every_byte() {
             for _ in 0..500 {
                 client.call(&grammar.command());
                 client.now_ms += 10_000_000;
-                let (has_room, stats) = (client.keyspace.make_room(), client.keyspace.stats());
-                assert_eq!(has_room, stats.used_bytes <= 4_000, "seed {seed}");
+                let (has_capacity, stats) = (client.keyspace.perform_evictions(), client.keyspace.stats());
+                assert_eq!(has_capacity, stats.used_bytes <= 4_000, "seed {seed}");
                 let no_victim = policy.starts_with("volatile") && stats.databases.iter().all(|db| db.expires == 0);
-                assert!(has_room || no_victim || policy == "noeviction", "seed {seed}, {policy}");
+                assert!(has_capacity || no_victim || policy == "noeviction", "seed {seed}, {policy}");
             }
             client.keyspace.check_invariants();
         }
         client.keyspace.set_limit(1, "allkeys-lru".parse().unwrap());
-        assert!(client.keyspace.make_room());
+        assert!(client.keyspace.perform_evictions());
         assert_eq!((client.keyspace.stats().used_bytes, client.keyspace.next_expiry()), (0, None), "seed {seed}");
     }
 }

@@ -14,7 +14,7 @@ use triune_cache::{Load, SourceEvent, SourceValue};
 use triune_sim::Rng;
 use triune_transport::Nanos;
 
-use crate::cluster::{Cluster, Conn, FIRST, Node, id};
+use crate::cluster::{Cluster, Conn, GLOBAL_GROUP, Node, id};
 use crate::failover::set_txn;
 use crate::near;
 
@@ -23,7 +23,7 @@ use crate::near;
 fn no_copy_of_a_value_is_stale_under_faults() {
     let mut seen = BTreeSet::new();
     for seed in crate::seeds(3) {
-        seen.extend(World::new(seed, None).run().unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+        seen.extend(Simulation::new(seed, None).run().unwrap_or_else(|error| panic!("seed {seed}: {error}")));
     }
     assert_eq!(seen, ["abort", "commit", "eviction", "fill", "near hit", "refused fill", "sync"].into());
 }
@@ -41,7 +41,8 @@ fn each_checker_catches_a_planted_mistake() {
         (Mistake::NoMemoryLimit, "I9:"),
         (Mistake::AbortIsApplied, "I12:"),
     ] {
-        let is_caught = |seed| World::new(seed, Some(mistake)).run().is_err_and(|error| error.starts_with(invariant));
+        let is_caught =
+            |seed| Simulation::new(seed, Some(mistake)).run().is_err_and(|error| error.starts_with(invariant));
         assert!((0..30).any(is_caught), "{mistake:?}");
     }
 }
@@ -60,7 +61,7 @@ enum Mistake {
 
 type Floors = BTreeMap<String, u64>;
 
-struct World {
+struct Simulation {
     cluster: Cluster,
     rng: Rng,
     mistake: Option<Mistake>,
@@ -126,7 +127,7 @@ enum State {
     Herding(u64, Nanos),
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64, mistake: Option<Mistake>) -> Self {
         let mut cluster = Cluster::new();
         let mut clients = Vec::new();
@@ -134,7 +135,7 @@ impl World {
             let conn = cluster.connect(member);
             clients.push(Client { role, conn, state: State::Idle, served_at: cluster.now, cache: Floors::new() });
         }
-        let mut world = Self {
+        let mut sim = Self {
             cluster,
             rng: Rng::new(seed),
             mistake,
@@ -151,8 +152,8 @@ impl World {
             tokens: Vec::new(),
             seen: BTreeSet::new(),
         };
-        (0..3).for_each(|member| world.restart(member));
-        world
+        (0..3).for_each(|member| sim.restart(member));
+        sim
     }
 
     /// Returns which kinds of events have occurred.
@@ -197,7 +198,7 @@ impl World {
         let maxmemory = if self.makes(Mistake::NoMemoryLimit) { 0 } else { MAXMEMORY };
         let mut settings = Settings { maxmemory, policy: "volatile-ttl".parse().unwrap(), ..near::settings() };
         if self.makes(Mistake::OwnerDoesNotWait) {
-            settings.copy_life = Nanos::from_millis(if member == 0 { 200 } else { 1 });
+            settings.near_cache_ttl = Nanos::from_millis(if member == 0 { 200 } else { 1 });
         }
         self.cluster.nodes[member] = Node::start_with(member, self.cluster.now, settings);
         self.cluster.effects.retain(|(at, _)| *at != member);
@@ -272,7 +273,7 @@ impl World {
             self.cluster.grant_lease(member, now.after(LEASE));
         } else {
             let leader = self.leader.filter(|leader| self.is_reachable(*leader));
-            self.cluster.step(member, Input::Leader(FIRST, leader.map(id), self.cluster.epoch));
+            self.cluster.step(member, Input::Leader(GLOBAL_GROUP, leader.map(id), self.cluster.epoch));
         }
     }
 

@@ -96,7 +96,7 @@ fn a_batch_that_ends_early_runs_each_remaining_command_once() {
 
 #[test]
 fn what_one_part_may_have_caused_is_not_the_result_of_the_others() {
-    let moved = DurableResult::Replies(Replies { end: End::TurnedAway, ..Replies::default() });
+    let moved = DurableResult::Replies(Replies { end: End::TryAgain, ..Replies::default() });
     for result in [moved, DurableResult::Rejected("MISCONF full".into())] {
         let mut busy = Busy::new("SET a 1");
         let conns @ [_, _, gone] = ["SET b 1", "DEL a", "DEL a"].map(|commands| busy.send(commands));

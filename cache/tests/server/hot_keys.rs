@@ -10,14 +10,14 @@ use triune_sim::Rng;
 use crate::cluster::{Cluster, Conn};
 
 /// Three members, each with its own replica. Member 0 leads.
-struct World {
+struct Simulation {
     cluster: Cluster,
     replicas: [Durable; 3],
     entries: u64,
     version_reads: u64,
 }
 
-impl World {
+impl Simulation {
     fn new() -> Self {
         Self { cluster: Cluster::new(), replicas: Default::default(), entries: 0, version_reads: 0 }
     }
@@ -116,225 +116,225 @@ fn a_push_and_the_pops_of_its_elements_take_one_entry() {
         ("BLMPOP 0 1 q LEFT", "RPUSH q a b", "*2 $1 q *1 $1 a", "*2 $1 q *1 $1 b"),
         ("BZPOPMIN q 0", "ZADD q 1 a 2 b", "*3 $1 q $1 a $1 1", "*3 $1 q $1 b $1 2"),
     ] {
-        let mut world = World::new();
-        let waiters = world.block(0, pop);
-        world.send(0, push);
-        assert_eq!(world.settle(), 1, "{pop}");
-        assert_eq!(world.outputs(waiters), [first, second, "", ""]);
+        let mut sim = Simulation::new();
+        let waiters = sim.block(0, pop);
+        sim.send(0, push);
+        assert_eq!(sim.settle(), 1, "{pop}");
+        assert_eq!(sim.outputs(waiters), [first, second, "", ""]);
     }
 }
 
 #[test]
 fn the_pushes_of_many_clients_and_their_pops_share_an_entry() {
-    let mut world = World::new();
-    let waiters: [_; 25] = world.block(0, "BRPOP q 0");
-    world.occupy_log();
+    let mut sim = Simulation::new();
+    let waiters: [_; 25] = sim.block(0, "BRPOP q 0");
+    sim.occupy_log();
     for element in 10..30 {
-        world.send(0, &format!("LPUSH q {element}"));
+        sim.send(0, &format!("LPUSH q {element}"));
     }
-    assert_eq!(world.settle(), 2);
+    assert_eq!(sim.settle(), 2);
     let expected = (10..35).map(|element| if element < 30 { format!("*2 $1 q $2 {element}") } else { String::new() });
-    assert_eq!(Vec::from(world.outputs(waiters)), Vec::from_iter(expected));
+    assert_eq!(Vec::from(sim.outputs(waiters)), Vec::from_iter(expected));
 }
 
 #[test]
 fn a_push_at_another_member_wakes_as_many_waiters_as_it_has_elements() {
     // A follower shares no entry, but has all its attempts in flight immediately.
     for (member, entries) in [(0, 1), (2, 3)] {
-        let mut world = World::new();
-        let waiters = world.block(member, "BLPOP q 0");
-        world.send(1, "RPUSH q a b c");
-        world.serve_next();
-        assert_eq!(world.cluster.effects.len() as u64, entries);
+        let mut sim = Simulation::new();
+        let waiters = sim.block(member, "BLPOP q 0");
+        sim.send(1, "RPUSH q a b c");
+        sim.serve_next();
+        assert_eq!(sim.cluster.effects.len() as u64, entries);
         // While a follower's pops are applied individually, the elements that remain may wake further waiters.
-        assert!(world.settle() < 2 * entries);
-        assert_eq!(world.outputs(waiters), ["*2 $1 q $1 a", "*2 $1 q $1 b", "*2 $1 q $1 c", "", ""]);
+        assert!(sim.settle() < 2 * entries);
+        assert_eq!(sim.outputs(waiters), ["*2 $1 q $1 a", "*2 $1 q $1 b", "*2 $1 q $1 c", "", ""]);
     }
 }
 
 #[test]
 fn a_long_queue_of_waiters_is_served_in_order_and_in_few_entries() {
     for member in [0, 1] {
-        let mut world = World::new();
-        let waiters: [_; 300] = world.block(0, "BLPOP q 0");
-        world.send(member, &format!("RPUSH q {}", Vec::from_iter((100..400).map(|n| n.to_string())).join(" ")));
-        assert!(world.settle() <= 5);
-        assert!(world.outputs(waiters).into_iter().eq((100..400).map(|n| format!("*2 $1 q $3 {n}"))));
+        let mut sim = Simulation::new();
+        let waiters: [_; 300] = sim.block(0, "BLPOP q 0");
+        sim.send(member, &format!("RPUSH q {}", Vec::from_iter((100..400).map(|n| n.to_string())).join(" ")));
+        assert!(sim.settle() <= 5);
+        assert!(sim.outputs(waiters).into_iter().eq((100..400).map(|n| format!("*2 $1 q $3 {n}"))));
     }
 }
 
 #[test]
 fn a_waiter_that_leaves_the_element_in_place_is_followed_by_the_next() {
     for member in [0, 1] {
-        let mut world = World::new();
-        world.call(0, "SET string 1");
-        let [failing] = world.block(0, "BLMOVE q string LEFT LEFT 0");
-        let [next] = world.block(0, "BLPOP q 0");
-        world.call(member, "RPUSH q a");
-        assert!(world.cluster.output(failing).starts_with("-WRONGTYPE"));
-        world.cluster.expect(next, "*2 $1 q $1 a");
+        let mut sim = Simulation::new();
+        sim.call(0, "SET string 1");
+        let [failing] = sim.block(0, "BLMOVE q string LEFT LEFT 0");
+        let [next] = sim.block(0, "BLPOP q 0");
+        sim.call(member, "RPUSH q a");
+        assert!(sim.cluster.output(failing).starts_with("-WRONGTYPE"));
+        sim.cluster.expect(next, "*2 $1 q $1 a");
     }
 }
 
 #[test]
 fn waiters_keep_their_order_while_the_oldest_checks_for_what_another_has_left() {
     for member in [0, 1] {
-        let mut world = World::new();
-        let [leaving, first, second] = world.block(0, "BLPOP q 0");
-        let admin = world.connect(0);
-        world.cluster.check(admin, &format!("CLIENT UNBLOCK {}", leaving.1.0), ":1");
-        world.call(member, "RPUSH q a b");
-        assert_eq!(world.outputs([first, second]), ["*2 $1 q $1 a", "*2 $1 q $1 b"]);
+        let mut sim = Simulation::new();
+        let [leaving, first, second] = sim.block(0, "BLPOP q 0");
+        let admin = sim.connect(0);
+        sim.cluster.check(admin, &format!("CLIENT UNBLOCK {}", leaving.1.0), ":1");
+        sim.call(member, "RPUSH q a b");
+        assert_eq!(sim.outputs([first, second]), ["*2 $1 q $1 a", "*2 $1 q $1 b"]);
     }
 }
 
 #[test]
 fn a_rider_of_a_push_that_fails_keeps_its_place() {
-    let mut world = World::new();
-    let waiters = world.block(0, "BZPOPMIN q 0");
-    assert!(world.call(0, "ZADD q nonsense a").starts_with("-ERR"));
-    world.call(0, "ZADD q 1 b");
-    assert_eq!(world.outputs(waiters), ["*3 $1 q $1 b $1 1", ""]);
+    let mut sim = Simulation::new();
+    let waiters = sim.block(0, "BZPOPMIN q 0");
+    assert!(sim.call(0, "ZADD q nonsense a").starts_with("-ERR"));
+    sim.call(0, "ZADD q 1 b");
+    assert_eq!(sim.outputs(waiters), ["*3 $1 q $1 b $1 1", ""]);
 }
 
 #[test]
 fn a_rider_gets_its_element_although_it_times_out_or_is_unblocked_meanwhile() {
-    let mut world = World::new();
-    let waiters @ [_, unblocked] = world.block(0, "BLPOP q 0.05");
-    world.send(0, "RPUSH q a b");
-    let admin = world.connect(0);
-    world.cluster.check(admin, &format!("CLIENT UNBLOCK {}", unblocked.1.0), ":1");
-    world.cluster.advance(100);
-    assert_eq!(world.outputs(waiters), ["", ""]);
-    world.settle();
-    assert_eq!(world.outputs(waiters), ["*2 $1 q $1 a", "*2 $1 q $1 b"]);
+    let mut sim = Simulation::new();
+    let waiters @ [_, unblocked] = sim.block(0, "BLPOP q 0.05");
+    sim.send(0, "RPUSH q a b");
+    let admin = sim.connect(0);
+    sim.cluster.check(admin, &format!("CLIENT UNBLOCK {}", unblocked.1.0), ":1");
+    sim.cluster.advance(100);
+    assert_eq!(sim.outputs(waiters), ["", ""]);
+    sim.settle();
+    assert_eq!(sim.outputs(waiters), ["*2 $1 q $1 a", "*2 $1 q $1 b"]);
 }
 
 #[test]
 fn the_next_waiter_replaces_a_rider_that_hangs_up_before_the_entry_is_sent() {
-    let mut world = World::new();
-    let [gone, next] = world.block(0, "BLPOP q 0");
-    world.occupy_log();
-    world.send(0, "RPUSH q a");
-    world.cluster.step(0, Input::Closed(gone.1));
-    assert_eq!(world.settle(), 2);
-    world.cluster.expect(next, "*2 $1 q $1 a");
+    let mut sim = Simulation::new();
+    let [gone, next] = sim.block(0, "BLPOP q 0");
+    sim.occupy_log();
+    sim.send(0, "RPUSH q a");
+    sim.cluster.step(0, Input::Closed(gone.1));
+    assert_eq!(sim.settle(), 2);
+    sim.cluster.expect(next, "*2 $1 q $1 a");
 }
 
 #[test]
 fn a_tracking_waiter_is_not_overtaken_by_riders() {
-    let mut world = World::new();
-    let tracking = world.send(0, "CLIENT TRACKING ON;BLPOP q 0");
-    world.settle();
-    let [next] = world.block(0, "BLPOP q 0");
-    world.call(0, "RPUSH q a");
-    assert_eq!(world.outputs([tracking, next]), ["+OK *2 $1 q $1 a", ""]);
+    let mut sim = Simulation::new();
+    let tracking = sim.send(0, "CLIENT TRACKING ON;BLPOP q 0");
+    sim.settle();
+    let [next] = sim.block(0, "BLPOP q 0");
+    sim.call(0, "RPUSH q a");
+    assert_eq!(sim.outputs([tracking, next]), ["+OK *2 $1 q $1 a", ""]);
 }
 
 #[test]
 fn a_consumer_of_a_stream_rides_and_the_others_do_not_take_turns() {
-    let mut world = World::new();
-    world.call(0, "XGROUP CREATE s g $ MKSTREAM");
-    let [first, others @ ..]: [_; 32] = world.block(0, "XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS s >");
-    world.send(0, &format!("{}XADD s * f v", "XADD s * f v;".repeat(31)));
-    world.serve_next();
-    assert!(world.cluster.output(first).starts_with("*1 *2 $1 s"));
-    assert!(world.settle() <= 5);
-    assert!(world.outputs(others).iter().all(|output| output.starts_with("*1 *2 $1 s")));
+    let mut sim = Simulation::new();
+    sim.call(0, "XGROUP CREATE s g $ MKSTREAM");
+    let [first, others @ ..]: [_; 32] = sim.block(0, "XREADGROUP GROUP g c COUNT 1 BLOCK 0 STREAMS s >");
+    sim.send(0, &format!("{}XADD s * f v", "XADD s * f v;".repeat(31)));
+    sim.serve_next();
+    assert!(sim.cluster.output(first).starts_with("*1 *2 $1 s"));
+    assert!(sim.settle() <= 5);
+    assert!(sim.outputs(others).iter().all(|output| output.starts_with("*1 *2 $1 s")));
 }
 
 #[test]
 fn watches_share_a_read_and_transactions_an_entry_in_which_each_fails_alone() {
-    let mut world = World::new();
-    world.call(0, "MSET hot 0 cold 0");
-    let conns = ["hot", "cold missing", "hot", "hot"].map(|keys| world.send(0, &format!("WATCH {keys}")));
-    world.settle();
-    assert_eq!(world.version_reads, 2);
+    let mut sim = Simulation::new();
+    sim.call(0, "MSET hot 0 cold 0");
+    let conns = ["hot", "cold missing", "hot", "hot"].map(|keys| sim.send(0, &format!("WATCH {keys}")));
+    sim.settle();
+    assert_eq!(sim.version_reads, 2);
 
-    world.occupy_log();
+    sim.occupy_log();
     for conn in conns {
-        world.cluster.send(conn, "MULTI;INCR hot;GET hot;EXEC");
+        sim.cluster.send(conn, "MULTI;INCR hot;GET hot;EXEC");
     }
-    assert_eq!(world.settle(), 2);
+    assert_eq!(sim.settle(), 2);
     let results = ["*2 :1 $1 1", "*2 :2 $1 2", "*-1", "*-1"];
-    assert_eq!(world.outputs(conns), results.map(|result| format!("+OK +OK +QUEUED +QUEUED {result}")));
+    assert_eq!(sim.outputs(conns), results.map(|result| format!("+OK +OK +QUEUED +QUEUED {result}")));
 }
 
 #[test]
 fn each_section_has_its_own_database_and_protocol() {
-    let mut world = World::new();
-    world.occupy_log();
+    let mut sim = Simulation::new();
+    sim.occupy_log();
     let [moves, blocks, resp3, other, plain] =
         ["MULTI;SELECT 9;INCR n;EXEC", "BLPOP none 0", "HELLO 3;LPOP none", "SELECT 9;INCR n", "INCR n;LPOP none"]
-            .map(|commands| world.send(0, commands));
-    assert_eq!(world.settle(), 2);
-    assert!(world.cluster.output(resp3).ends_with(" _"));
-    assert_eq!(world.outputs([moves, blocks, other, plain]), ["+OK +QUEUED +QUEUED *2 +OK :1", "", "+OK :2", ":1 $-1"]);
+            .map(|commands| sim.send(0, commands));
+    assert_eq!(sim.settle(), 2);
+    assert!(sim.cluster.output(resp3).ends_with(" _"));
+    assert_eq!(sim.outputs([moves, blocks, other, plain]), ["+OK +QUEUED +QUEUED *2 +OK :1", "", "+OK :2", ":1 $-1"]);
 }
 
 #[test]
 fn sections_beyond_the_work_of_an_entry_run_once_and_only_the_long_one_is_rejected() {
-    let mut world = World::new();
-    world.call(0, &format!("RPUSH long {}", "1 ".repeat(1_000)));
-    for replica in &mut world.replicas {
+    let mut sim = Simulation::new();
+    sim.call(0, &format!("RPUSH long {}", "1 ".repeat(1_000)));
+    for replica in &mut sim.replicas {
         replica.set_work_max(200_000);
     }
     for (long, error) in [("MULTI;COPY long copy;EXEC", "-EXECABORT"), ("COPY long copy", "-LIMIT")] {
-        world.call(0, "DEL n");
-        world.occupy_log();
-        let [before, long, after] = ["MULTI;INCR n;EXEC", long, "INCR n"].map(|commands| world.send(0, commands));
-        assert_eq!(world.settle(), 4);
-        assert_eq!(world.outputs([before, after]), ["+OK +QUEUED *1 :1", ":2"]);
-        assert!(world.cluster.output(long).contains(error));
+        sim.call(0, "DEL n");
+        sim.occupy_log();
+        let [before, long, after] = ["MULTI;INCR n;EXEC", long, "INCR n"].map(|commands| sim.send(0, commands));
+        assert_eq!(sim.settle(), 4);
+        assert_eq!(sim.outputs([before, after]), ["+OK +QUEUED *1 :1", ":2"]);
+        assert!(sim.cluster.output(long).contains(error));
     }
 }
 
 #[test]
 fn a_full_memory_discards_only_the_transactions_that_add_data() {
-    let mut world = World::new();
-    world.call(0, "MSET a 1 b 1");
-    world.occupy_log();
-    let [adds, removes] = ["MULTI;SET c 1;EXEC", "MULTI;DEL a;EXEC"].map(|commands| world.send(0, commands));
-    world.serve_next();
-    let [(_, Effect::Durable(_, _, DurableRequest::Write(batch)))] = &mut *world.cluster.effects else {
+    let mut sim = Simulation::new();
+    sim.call(0, "MSET a 1 b 1");
+    sim.occupy_log();
+    let [adds, removes] = ["MULTI;SET c 1;EXEC", "MULTI;DEL a;EXEC"].map(|commands| sim.send(0, commands));
+    sim.serve_next();
+    let [(_, Effect::Durable(_, _, DurableRequest::Write(batch)))] = &mut *sim.cluster.effects else {
         panic!("the transactions do not share an entry");
     };
     batch.bytes_max = 1;
-    assert_eq!(world.settle(), 1);
-    assert!(world.cluster.output(adds).contains("OOM"));
-    world.cluster.expect(removes, "+OK +QUEUED *1 :1");
+    assert_eq!(sim.settle(), 1);
+    assert!(sim.cluster.output(adds).contains("OOM"));
+    sim.cluster.expect(removes, "+OK +QUEUED *1 :1");
 }
 
 #[test]
 fn every_element_is_popped_once_and_no_waiter_sleeps_beside_one() {
     for seed in crate::seeds(40) {
         let mut rng = Rng::new(seed);
-        let mut world = World::new();
+        let mut sim = Simulation::new();
         let mut waiters = Vec::new();
         let mut pushed = 0;
         for _ in 0..150 {
             let member = *rng.pick(&[0, 0, 0, 1]).unwrap();
             let keys = *rng.pick(&["a", "b", "a b", "b a"]).unwrap();
             match rng.below(8) {
-                0 | 1 => waiters.push((world.send(member, &format!("BLPOP {keys} 0")), keys)),
+                0 | 1 => waiters.push((sim.send(member, &format!("BLPOP {keys} 0")), keys)),
                 2 => {
-                    world.send(member, &format!("RPUSH {} e{pushed} e{}", &keys[..1], pushed + 1));
+                    sim.send(member, &format!("RPUSH {} e{pushed} e{}", &keys[..1], pushed + 1));
                     pushed += 2;
                 }
                 3 => {
                     if let Some(((member, id), _)) = rng.pick(&waiters) {
-                        world.send(*member, &format!("CLIENT UNBLOCK {}", id.0));
+                        sim.send(*member, &format!("CLIENT UNBLOCK {}", id.0));
                     }
                 }
-                _ => _ = world.serve_next(),
+                _ => _ = sim.serve_next(),
             }
         }
-        world.settle();
+        sim.settle();
 
-        let left = ["a", "b"].map(|key| (key, world.call(2, &format!("LRANGE {key} 0 -1"))));
+        let left = ["a", "b"].map(|key| (key, sim.call(2, &format!("LRANGE {key} 0 -1"))));
         let mut outputs = Vec::from_iter(left.iter().map(|(_, list)| list.clone()));
         for (conn, keys) in waiters {
-            let output = world.cluster.output(conn);
+            let output = sim.cluster.output(conn);
             let has_element = left.iter().any(|(key, list)| keys.contains(key) && list != "*0");
             assert!(!output.is_empty() || !has_element, "seed {seed}: a waiter for {keys} sleeps beside {left:?}");
             outputs.push(output);

@@ -177,13 +177,13 @@ fn blocked_readers_are_woken_no_faster_than_the_link_takes_their_replies() {
 fn greedy_clients_never_take_a_member_past_its_limit_under_seeds() {
     let mut closed = BTreeSet::new();
     for seed in crate::seeds(3) {
-        closed.extend(World::new(seed, MAXMEMORY).run().unwrap_or_else(|error| panic!("seed {seed}: {error}")));
+        closed.extend(Simulation::new(seed, MAXMEMORY).run().unwrap_or_else(|error| panic!("seed {seed}: {error}")));
     }
     assert!(HABITS.iter().all(|habit| closed.contains(habit)), "only {closed:?} were closed");
-    assert!(World::new(0, 0).run().is_err_and(|error| error.starts_with("I9")));
+    assert!(Simulation::new(0, 0).run().is_err_and(|error| error.starts_with("I9")));
 }
 
-struct World {
+struct Simulation {
     cluster: Cluster,
     rng: Rng,
     evicts: bool,
@@ -212,7 +212,7 @@ enum Habit {
     Listen,
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64, maxmemory: u64) -> Self {
         let policy = ["allkeys-lru", "noeviction", "volatile-lru"][seed as usize % 3];
         let mut cluster = start(maxmemory, policy);

@@ -8,7 +8,11 @@ use crate::cluster::{Cluster, Conn, Node};
 use crate::failover::set_txn;
 
 pub(crate) fn settings() -> Settings {
-    Settings { copy_life: Nanos::from_millis(50), bindings: "0/u:=/users/".parse().unwrap(), ..Settings::default() }
+    Settings {
+        near_cache_ttl: Nanos::from_millis(50),
+        bindings: "0/u:=/users/".parse().unwrap(),
+        ..Settings::default()
+    }
 }
 
 /// Returns a cluster whose owner is member 0, and a connection to each member.
@@ -16,7 +20,7 @@ pub(crate) fn start(settings: &Settings) -> (Cluster, [Conn; 3]) {
     let mut cluster = Cluster::new();
     cluster.nodes = (0..3).map(|index| Node::start_with(index, cluster.now, settings.clone())).collect();
     cluster.elect(0);
-    cluster.advance(settings.copy_life.as_millis());
+    cluster.advance(settings.near_cache_ttl.as_millis());
     let conns = [0, 1, 2].map(|member| cluster.connect(member));
     (cluster, conns)
 }

@@ -16,24 +16,25 @@ use triune_cache::txn::TxnId;
 use triune_sim::Rng;
 use triune_transport::Nanos;
 
-use crate::cluster::{Cluster, Conn, FIRST, Node, id};
+use crate::cluster::{Cluster, Conn, GLOBAL_GROUP, Node, id};
 use crate::failover::set_txn;
 
 #[test]
 #[ignore = "slow: .ci/long has it"]
 fn no_read_is_stale_under_crashes_pauses_and_partitions() {
     for seed in crate::seeds(12) {
-        assert_eq!(World::new(seed, LEASE).run(), Ok(()), "seed {seed}");
+        assert_eq!(Simulation::new(seed, LEASE).run(), Ok(()), "seed {seed}");
     }
 }
 
 #[test]
 fn a_lease_that_outlasts_the_election_timeout_is_caught() {
-    let is_caught = |seed| World::new(seed, Nanos::from_secs(3)).run().is_err_and(|error| error.starts_with("stale"));
+    let is_caught =
+        |seed| Simulation::new(seed, Nanos::from_secs(3)).run().is_err_and(|error| error.starts_with("stale"));
     assert!((0..12).any(is_caught));
 }
 
-struct World {
+struct Simulation {
     cluster: Cluster,
     rng: Rng,
     /// What the leader is told. Elections always wait for [`LEASE`].
@@ -75,7 +76,7 @@ enum State {
     Committed(Write),
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64, lease: Nanos) -> Self {
         let mut cluster = Cluster::new();
         let now = cluster.now;
@@ -167,7 +168,7 @@ impl World {
             self.cluster.grant_lease(member, now.after(self.lease));
         } else {
             let leader = self.leader.filter(|leader| self.is_reachable(*leader));
-            self.cluster.step(member, Input::Leader(FIRST, leader.map(id), self.cluster.epoch));
+            self.cluster.step(member, Input::Leader(GLOBAL_GROUP, leader.map(id), self.cluster.epoch));
         }
     }
 

@@ -108,7 +108,7 @@ impl ScriptHost for Host {
         }
     }
 
-    fn ask(&mut self, _: ServerCommand) -> Vec<u8> {
+    fn run_on_server(&mut self, _: ServerCommand) -> Vec<u8> {
         unreachable!("the script calls no command")
     }
 

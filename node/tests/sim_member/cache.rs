@@ -145,7 +145,7 @@ impl CacheClients {
         let (_, client) = self.open.remove(&id).expect("the caller checked");
         let history = self.histories.entry(client.group).or_default();
         let step = match (&result, client.step) {
-            (Ok(Reply::Cache(CacheReply::Replies(replies))), step) if replies.end == End::TurnedAway => {
+            (Ok(Reply::Cache(CacheReply::Replies(replies))), step) if replies.end == End::TryAgain => {
                 counters.hit("cache batch was stale");
                 history.check_stale(&client, replies, clocks).map(|()| step)
             }

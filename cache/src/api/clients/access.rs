@@ -31,7 +31,7 @@ impl Connection {
         self.login.as_ref().is_some_and(|login| !login.has_expired && login.check(command, args).is_ok())
     }
 
-    /// Whether the client has a login that has not [expired](Self::notice_expiry).
+    /// Whether the client has a login that has not [expired](Self::check_token_expiry).
     pub(super) fn is_logged_in(&self) -> bool {
         self.login.as_ref().is_some_and(|login| !login.has_expired)
     }
@@ -39,7 +39,7 @@ impl Connection {
     /// Expires a login whose token has expired, unless the current command started earlier (invariant 4). `pause` is
     /// how long the connection has been idle.
     #[inline]
-    pub(super) fn notice_expiry(&mut self, now: Nanos, pause: Nanos) {
+    pub(super) fn check_token_expiry(&mut self, now: Nanos, pause: Nanos) {
         if let Some(login) = &mut self.login
             && login.expiry.is_some_and(|expiry| expiry.is_due(now, pause))
             && self.pending.started_at.is_none()
@@ -54,8 +54,8 @@ impl Connection {
     }
 
     /// The user, if the client authenticated with a password or a certificate.
-    pub(super) fn proven_user(&self) -> Option<Arc<User>> {
-        self.login.as_ref().filter(|login| login.proven).map(|login| Arc::clone(&login.user))
+    pub(super) fn authenticated_user(&self) -> Option<Arc<User>> {
+        self.login.as_ref().filter(|login| login.authenticated).map(|login| Arc::clone(&login.user))
     }
 
     /// Whether the user has permission for all of the connection's subscriptions.
@@ -116,7 +116,7 @@ impl Clients {
             let name = String::from_utf8_lossy(name).into_owned();
             let remote = conn.client.remote.clone();
             let request = UserRequest::LogIn { name, password: Password(password.to_vec()), remote };
-            match self.ask_users(conn, request)? {
+            match self.call_user_table(conn, request)? {
                 UserResult::Verified(generation) => verified = Some(generation),
                 UserResult::Token { subject, lifetime, grace } => {
                     let ends_at = self.router.time.now.after(lifetime);
@@ -140,7 +140,7 @@ impl Clients {
         };
         // Only a password proves who the client is.
         let mut login = Login::new(&self.users, &user);
-        login.proven = needs_password;
+        login.authenticated = needs_password;
         self.set_login(conn, login);
         Ok(())
     }
@@ -162,7 +162,7 @@ impl Clients {
     }
 
     /// Returns the result of a request to the user table, or sends the request and returns `Stop::Wait`.
-    pub(super) fn ask_users(&mut self, conn: &mut Connection, request: UserRequest) -> Result<UserResult, Stop> {
+    pub(super) fn call_user_table(&mut self, conn: &mut Connection, request: UserRequest) -> Result<UserResult, Stop> {
         match mem::take(&mut conn.pending.kind) {
             CommandKind::Users(UserResult::Rejected(error)) => Err(error.into()),
             CommandKind::Users(result) => Ok(result),
@@ -201,10 +201,10 @@ impl Clients {
     /// Closes connections that never authenticate, which could otherwise exhaust the connection limit, and those that
     /// receive messages after their token's grace period. Also enforces `timeout`.
     pub(crate) fn close_unused(&mut self) {
-        if self.router.time.now < self.next_sweep {
+        if self.router.time.now < self.next_idle_check {
             return;
         }
-        self.next_sweep = self.router.time.now.after(Nanos::from_secs(1));
+        self.next_idle_check = self.router.time.now.after(Nanos::from_secs(1));
 
         let now = self.router.time.now;
         let mut overdue = Vec::new();
@@ -256,7 +256,7 @@ impl Clients {
     /// Applies a new user table to a connection: renews its login, and cancels what it may no longer do.
     fn renew_login(&mut self, conn: &mut Connection) {
         // When authentication is turned on, an anonymous client stays connected and can log in.
-        let before = conn.login.take().filter(|login| login.proven || !self.users.login_required);
+        let before = conn.login.take().filter(|login| login.authenticated || !self.users.login_required);
         conn.login = match &before {
             Some(login) => login.renewed(&self.users),
             None => Login::initial(&self.users, &conn.client),
@@ -286,8 +286,8 @@ impl Clients {
     }
 }
 
-/// Whether the command may call [`Clients::ask_users`]. A transaction cannot wait for that.
-pub(super) fn asks_users(command: &Command, args: &[&[u8]]) -> bool {
+/// Whether the command may call [`Clients::call_user_table`]. A transaction cannot wait for that.
+pub(super) fn calls_user_table(command: &Command, args: &[&[u8]]) -> bool {
     match command.name {
         "hello" => args.iter().any(|arg| arg.eq_ignore_ascii_case(b"auth")),
         name => matches!(name, "auth" | "acl|setuser" | "acl|deluser" | "acl|genpass"),
@@ -300,7 +300,7 @@ pub(super) fn asks_users(command: &Command, args: &[&[u8]]) -> bool {
 pub(super) fn needs_current_users(conn: &Connection, command: &Command, args: &[&[u8]]) -> bool {
     command.flags.contains(Flags::ADMIN)
         || matches!(command.group(), "cluster" | "pubsub")
-        || asks_users(command, args)
+        || calls_user_table(command, args)
         || !command.flags.contains(Flags::NO_AUTH) && !conn.may_run(command, args)
 }
 

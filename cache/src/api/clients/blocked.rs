@@ -32,7 +32,7 @@ use super::Clients;
 use super::connection::Connection;
 use super::progress::{Blocking, Progress};
 use crate::messages::{ConnectionId, Reply};
-use crate::model::waiters::{Key, Rivals, WaitQueue};
+use crate::model::waiters::{AwaitedResource, Key, WaitQueue};
 use crate::{Batch, Call, Command, Protocol, ReadyKey};
 
 impl Clients {
@@ -42,7 +42,7 @@ impl Clients {
         for ReadyKey { db, key, elements } in keys {
             for queue in self.durable_waiters.queues_at(&(db, key)) {
                 // The length of a stream does not say how many entries are new to its readers.
-                let count = if matches!(queue.1, Rivals::Pops(_)) { elements } else { 1 };
+                let count = if matches!(queue.1, AwaitedResource::Pops(_)) { elements } else { 1 };
                 // A waiter that is checking can only retry after its attempt, so those behind it would come first.
                 let checking = self.front_of(&queue).take(count).position(Connection::is_checking);
                 let count = checking.map_or(count, |position| position + 1);
@@ -53,10 +53,10 @@ impl Clients {
 
     /// Returns the sleeping waiters for which the batch is likely to bring an element. Signal them once the batch waits
     /// in `group_commit`, so that they join its entry.
-    pub(super) fn riders_of(&self, batch: &Batch) -> Vec<ConnectionId> {
-        let mut riders = Vec::new();
+    pub(super) fn waiters_to_piggyback(&self, batch: &Batch) -> Vec<ConnectionId> {
+        let mut piggybacked = Vec::new();
         if self.durable_waiters.is_empty() {
-            return riders;
+            return piggybacked;
         }
         for ((key, family), elements) in pushes_of(batch) {
             for queue in self.durable_waiters.queues_at(&key) {
@@ -65,18 +65,18 @@ impl Clients {
                 let front = self.front_of(&queue).take_while(|conn| conn.tracker.is_none() && !conn.is_checking());
                 match queue.1 {
                     // The waiters that are awake have been promised the elements of earlier pushes.
-                    Rivals::Pops(of) if of == family => {
-                        riders.extend(front.filter(|conn| conn.sleeps()).take(elements).map(|conn| conn.id));
+                    AwaitedResource::Pops(of) if of == family => {
+                        piggybacked.extend(front.filter(|conn| conn.sleeps()).take(elements).map(|conn| conn.id));
                     }
                     // One consumer may take all new entries.
-                    Rivals::Group(_) if family == "stream" => {
-                        riders.extend(front.take(1).filter(|conn| conn.sleeps()).map(|conn| conn.id));
+                    AwaitedResource::Group(_) if family == "stream" => {
+                        piggybacked.extend(front.take(1).filter(|conn| conn.sleeps()).map(|conn| conn.id));
                     }
                     _ => {}
                 }
             }
         }
-        riders
+        piggybacked
     }
 
     /// Makes these blocked commands retry.
@@ -112,7 +112,7 @@ impl Clients {
         for queue in self.durable_waiters.remove(id) {
             // An answered pop without a signal has nothing to pass on. Either it was never signalled, or it was woken,
             // and the replica then reports the elements that it has left behind.
-            if matches!(queue.1, Rivals::Pops(_)) && blocking.is_answered && !blocking.signalled {
+            if matches!(queue.1, AwaitedResource::Pops(_)) && blocking.is_answered && !blocking.signalled {
                 continue;
             }
             let mut next = Vec::from_iter(self.front_of(&queue).find(|conn| !conn.pending.is_signalled()));
@@ -120,8 +120,8 @@ impl Clients {
             // The number of stream entries left for a consumer group is unknown. Where attempts share a log entry, a
             // consumer that was served wakes two sleeping ones, so each log entry can serve twice as many as the one
             // before.
-            let ((_, key), rivals) = &queue;
-            let is_served_consumer = matches!(rivals, Rivals::Group(_)) && blocking.is_answered;
+            let ((_, key), resource) = &queue;
+            let is_served_consumer = matches!(resource, AwaitedResource::Group(_)) && blocking.is_answered;
             if is_served_consumer && self.shares_writes(self.router.group_of(key)) {
                 next.extend(self.front_of(&queue).filter(|conn| conn.sleeps()).take(2));
             }

@@ -29,12 +29,12 @@ use crate::{Batch, Class};
 
 impl Clients {
     /// Returns the owner's reply, or sends the job and returns [`Stop::Wait`].
-    pub(super) fn ask_owner(&mut self, conn: &mut Connection, action: Action, batch: Batch) -> Result<Reply, Stop> {
+    pub(super) fn call_owner(&mut self, conn: &mut Connection, action: Action, batch: Batch) -> Result<Reply, Stop> {
         if let Some(reply) = conn.pending.reply(Class::Memory) {
             return accepted(reply);
         }
         self.require_leader(conn)?;
-        self.require_room_in_link(conn, &batch)?;
+        self.require_link_capacity(conn, &batch)?;
 
         self.tracking.begin_call(&batch);
         let waited_ms = conn.pending.started_at.map_or(0, |at| self.router.time.now.since(at).as_millis());
@@ -58,8 +58,8 @@ impl Clients {
         Err(Stop::Wait)
     }
 
-    /// Like [`Self::ask_owner`], for the durable class.
-    pub(super) fn ask_log(&mut self, conn: &mut Connection, request: DurableRequest) -> Result<Reply, Stop> {
+    /// Like [`Self::call_owner`], for the durable class.
+    pub(super) fn call_log(&mut self, conn: &mut Connection, request: DurableRequest) -> Result<Reply, Stop> {
         let may_share = mem::take(&mut conn.pending.may_share);
         if let Some(reply) = conn.pending.reply(Class::Durable) {
             return accepted(reply);
@@ -84,11 +84,11 @@ impl Clients {
         match request {
             // `group_commit` joins the requests of several connections into one.
             DurableRequest::Write(mut batch) if may_share => {
-                let riders = self.riders_of(&batch);
+                let piggybacked = self.waiters_to_piggyback(&batch);
                 let part =
                     Part { may_block: conn.pending.is_blocking(), ..Part::take_from(&mut batch, call, commands) };
                 self.group_commit.push(&mut self.router, Kind { group, access: Access::Write, batch }, part);
-                self.signal(riders);
+                self.signal(piggybacked);
             }
             DurableRequest::Read(mut batch) if may_share => {
                 let part = Part::take_from(&mut batch, call, commands);
@@ -120,18 +120,18 @@ impl Clients {
     /// Queries the groups sequentially and returns all replies. A command can do so once for each class.
     ///
     /// After each wait the handler runs again from the start, and finds the earlier replies in [`PendingCommand`].
-    pub(super) fn ask_each(
+    pub(super) fn call_each(
         &mut self,
         conn: &mut Connection,
         class: Class,
         groups: impl IntoIterator<Item = GroupId>,
-        ask: impl Fn(&mut Self, &mut Connection) -> Result<Reply, Stop>,
+        call_batch: impl Fn(&mut Self, &mut Connection) -> Result<Reply, Stop>,
     ) -> Result<Vec<Reply>, Stop> {
         let mut replies = Vec::new();
         for group in groups {
             conn.pending.group = group;
             conn.pending.select_reply(class, group);
-            replies.push(ask(self, conn)?);
+            replies.push(call_batch(self, conn)?);
         }
         Ok(replies)
     }
@@ -149,8 +149,8 @@ impl Clients {
     pub(super) fn reach_owners(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         conn.pending.withholds_output = true;
         let barrier =
-            |clients: &mut Self, conn: &mut Connection| clients.ask_owner(conn, Action::Barrier, Batch::default());
-        self.ask_each(conn, Class::Memory, self.router.groups(), barrier)?;
+            |clients: &mut Self, conn: &mut Connection| clients.call_owner(conn, Action::Barrier, Batch::default());
+        self.call_each(conn, Class::Memory, self.router.groups(), barrier)?;
         Ok(())
     }
 
@@ -163,7 +163,7 @@ impl Clients {
         let has_leader = self.has_leader(conn.pending.group);
         // A group rejects a command if its slot has moved or its key is locked. A retry is futile until this member
         // learns of a slot change or a released lock. Each of those increments `routing_updates`.
-        let reachable = has_leader && conn.pending.turned_away_at != Some(self.router.routing_updates);
+        let reachable = has_leader && conn.pending.rejected_at != Some(self.router.routing_updates);
 
         let gives_up = conn.pending.overdue || (conn.pending.optional && !reachable);
         if gives_up {
@@ -171,7 +171,7 @@ impl Clients {
                 self.counters.unavailable += 1;
             }
             // Unless slots move, only a locked key makes a group reject a command.
-            if has_leader && conn.pending.turned_away_at.is_some() && self.router.layout.moving.is_none() {
+            if has_leader && conn.pending.rejected_at.is_some() && self.router.layout.moving.is_none() {
                 return Err(KEY_LOCKED.into());
             }
             return Err(if conn.client.mode == Mode::Cluster { CLUSTER_DOWN } else { LOADING }.into());
@@ -184,7 +184,7 @@ impl Clients {
     }
 
     /// Delays a large batch while the link to the owner is backlogged.
-    pub(super) fn require_room_in_link(&mut self, conn: &mut Connection, batch: &Batch) -> Result<(), Stop> {
+    pub(super) fn require_link_capacity(&mut self, conn: &mut Connection, batch: &Batch) -> Result<(), Stop> {
         if batch.commands.len() > BATCH_BYTES_MAX && self.router.is_uplink_full(conn.pending.group) {
             self.start_call(conn, Progress::AwaitsLink);
             return Err(Stop::Wait);
@@ -209,14 +209,14 @@ impl Clients {
     pub(super) fn complete_call(&mut self, conn: &mut Connection, reply: Reply) {
         match reply.status() {
             Status::ReplyLost => return self.close_in_doubt(conn),
-            Status::TurnedAway => {
-                conn.pending.turned_away_at = Some(conn.pending.routed_at);
+            Status::TryAgain => {
+                conn.pending.rejected_at = Some(conn.pending.routed_at);
                 // One locked key stops a whole batch, and a short one is less likely to have any.
                 conn.batch_limit = BatchLimit::SHORT;
             }
             _ => {}
         }
-        if matches!(reply.status(), Status::NotRun | Status::TurnedAway) {
+        if matches!(reply.status(), Status::NotRun | Status::TryAgain) {
             // Nothing has run. If the reply has bytes, they are a blocking command's request for its later attempts.
             conn.pending.rewrite(&reply.bytes);
             return self.retry_call(conn);
@@ -235,7 +235,7 @@ impl Clients {
         if let CommandKind::Pipeline(pipeline) = &mut conn.pending.kind {
             let pipeline = mem::take(pipeline);
             conn.pending.kind = CommandKind::Single;
-            self.answer_pipeline(conn, pipeline, &reply);
+            self.reply_to_pipeline(conn, pipeline, &reply);
         } else {
             let class = if matches!(ended, Progress::AtOwner(_)) { Class::Memory } else { Class::Durable };
             // Scripts always run at the owner, even those of the durable class.
@@ -350,7 +350,7 @@ impl Clients {
     pub(crate) fn on_end_of_input(&mut self, id: ConnectionId) {
         self.with_connection(id, |clients, conn| {
             conn.input_ended = true;
-            let waited = clients.router.time.now.since(conn.active_at) >= IMPATIENT_WAIT;
+            let waited = clients.router.time.now.since(conn.active_at) >= SHORT_TIMEOUT;
             if waited && !conn.progress.is_ready() {
                 clients.close(conn, Flow::Finish);
             } else {
@@ -432,7 +432,7 @@ impl Clients {
     }
 
     /// Writes the replies to a pipeline, and removes the commands that they answer from the input.
-    fn answer_pipeline(&mut self, conn: &mut Connection, pipeline: SentPipeline, reply: &Reply) {
+    fn reply_to_pipeline(&mut self, conn: &mut Connection, pipeline: SentPipeline, reply: &Reply) {
         let SentPipeline { mut sizes, slow_commands, splices } = pipeline;
         let limit = conn.batch_limit;
         conn.batch_limit = limit.after(sizes.len(), reply.ends.len());
@@ -446,7 +446,7 @@ impl Clients {
         // A full disk rejects the whole entry, although its reads and deletions would succeed. So the first command is
         // dispatched again, in a batch of its own.
         if reply.status() == Status::Rejected && reply.bytes.starts_with(b"MISCONF") && sizes.len() > 1 {
-            conn.pending.travels_alone = true;
+            conn.pending.needs_own_batch = true;
             return;
         }
 
@@ -471,7 +471,7 @@ impl Clients {
         self.record_pipeline(conn, sizes.len(), slow_commands, reply);
         let input_bytes: usize = sizes.iter().sum();
         self.end_batch(conn, self.router.time.now, input_bytes + conn.output_bytes() - earlier_output_bytes);
-        conn.obey_reply_mode(start);
+        conn.apply_reply_mode(start);
         conn.input.advance(input_bytes);
         self.counters.commands += sizes.len() as u64;
         self.finish_command(conn);
@@ -490,8 +490,8 @@ pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
 fn wait_limit(conn: &Connection) -> Nanos {
     let is_durable_script = conn.pending.script.as_ref().is_some_and(|script| script.class == Class::Durable);
     match conn.library.as_str() {
-        "redis-rs" if conn.client.mode == Mode::Standalone => IMPATIENT_WAIT,
-        name if name.starts_with("Glide") => IMPATIENT_WAIT,
+        "redis-rs" if conn.client.mode == Mode::Standalone => SHORT_TIMEOUT,
+        name if name.starts_with("Glide") => SHORT_TIMEOUT,
         _ if is_durable_script && matches!(conn.progress, Progress::AtOwner(_)) => SCRIPT_WAIT,
         "" => Nanos::from_millis(2500),
         _ => Nanos::from_secs(4),
@@ -499,7 +499,7 @@ fn wait_limit(conn: &Connection) -> Nanos {
 }
 
 /// The timeout for clients whose library has a short timeout of its own.
-const IMPATIENT_WAIT: Nanos = Nanos::from_millis(200);
+const SHORT_TIMEOUT: Nanos = Nanos::from_millis(200);
 /// The timeout for a durable script that has found its leader. It may be behind a long script, which runs for up to 5 s
 /// before others get `BUSY`, and whose commit then takes about as long.
 const SCRIPT_WAIT: Nanos = Nanos::from_secs(10);

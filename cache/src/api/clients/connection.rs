@@ -82,7 +82,7 @@ pub(crate) struct Connection {
     /// The term of the first memory-class watch. Versions of different terms are not comparable.
     pub(super) watch_epoch: Option<u64>,
     /// Whether a watched key has changed its class since `WATCH`, which makes `EXEC` fail.
-    pub(super) has_void_watch: bool,
+    pub(super) has_invalid_watch: bool,
     pub(super) subscriptions: Subscriptions,
 }
 
@@ -161,7 +161,7 @@ impl Connection {
             watches: Vec::new(),
             watched_key_bytes: 0,
             watch_epoch: None,
-            has_void_watch: false,
+            has_invalid_watch: false,
             subscriptions: Subscriptions::default(),
         }
     }
@@ -245,7 +245,7 @@ impl Connection {
     pub(super) fn adopt_classes(&mut self, classes: Classes) {
         if self.classes != classes && !self.pending.has_run() {
             let has_changed = |watch: &Watched| classes.of(watch.db as u8) != self.classes.of(watch.db as u8);
-            self.has_void_watch |= self.watches.iter().any(has_changed);
+            self.has_invalid_watch |= self.watches.iter().any(has_changed);
             self.classes = classes;
         }
     }
@@ -271,7 +271,7 @@ impl Connection {
         self.watches = Vec::new();
         self.watched_key_bytes = 0;
         self.watch_epoch = None;
-        self.has_void_watch = false;
+        self.has_invalid_watch = false;
     }
 
     /// Whether a durable script may have committed. The client must then get no error, which would say that it has not.

@@ -16,15 +16,15 @@ use bytes::Buf as _;
 use triune_transport::{GroupId, Nanos};
 
 use super::Clients;
-use super::access::{asks_users, needs_current_users};
-use super::activity::{Answered, error_at};
+use super::access::{calls_user_table, needs_current_users};
+use super::activity::{CompletedCommand, error_at};
 use super::batch_limit::BatchLimit;
 use super::connection::{Connection, ReplyMode};
 use super::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use super::progress::{CommandKind, Progress, Sent, SentPipeline, Stage, Stop};
 use super::route::{Route, has_effect, locate, slot_of};
 use crate::leader::router::Node;
-use crate::messages::{Clock, FIRST, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
+use crate::messages::{Clock, Flow, GLOBAL_GROUP, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
 use crate::model::partition::SlotMap;
 use crate::model::waiters::queues_of;
 use crate::{Batch, Call, Class, Command, Flags, Parser, encode_request};
@@ -57,7 +57,7 @@ impl Clients {
             // even if its user has lost the login meanwhile.
             parser.before_login = conn.login.is_none() && !conn.pending.has_run();
             parser.accepts_tokens = self.users.subjects.is_some();
-            conn.notice_expiry(self.router.time.now, Nanos::ZERO);
+            conn.check_token_expiry(self.router.time.now, Nanos::ZERO);
 
             let mut consumed = self.run_in_place(clock, conn, &mut parser, &input);
             if consumed == 0 && conn.progress.is_ready() {
@@ -157,7 +157,7 @@ impl Clients {
                 self.activity.batches.add(conn.db, command, &request, Nanos::ZERO);
             } else {
                 let duration = lap(&mut self.router.time, clock);
-                self.record(conn, Answered { command, args: &request, error, duration });
+                self.record(conn, CompletedCommand { command, args: &request, error, duration });
             }
             consumed += request.consumed;
             writes |= command.is_write();
@@ -228,14 +228,14 @@ impl Clients {
         }
         self.record_reply(conn, &request, start, self.router.time.now.since(began));
         self.end_batch(conn, began, request.consumed + conn.output.len().saturating_sub(start));
-        conn.obey_reply_mode(start);
+        conn.apply_reply_mode(start);
         self.counters.commands += 1;
         request.consumed
     }
 
     /// Runs one command, or forwards it. The command is the first `size` bytes of `input`.
     fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: &[u8], size: usize) -> Result<(), Stop> {
-        conn.pending.group = FIRST;
+        conn.pending.group = GLOBAL_GROUP;
         let command = match self.admit(conn, args) {
             Ok(command) => command,
             Err(stop) => {
@@ -258,7 +258,7 @@ impl Clients {
             conn.output.extend_from_slice(&reply);
             return Ok(());
         }
-        self.obey_pause(conn, command)?;
+        self.enforce_pause(conn, command)?;
         if command.name == "multi" {
             self.send_transactions(conn, input)?;
         }
@@ -276,7 +276,7 @@ impl Clients {
         };
         conn.pending.group = group;
         // A hot read may be served from the near cache.
-        if class == Class::Memory && self.copies.read(&mut self.router, conn, command, args) {
+        if class == Class::Memory && self.near_cache.read(&mut self.router, conn, command, args) {
             self.counters.near_hits += 1;
             return Ok(());
         }
@@ -324,8 +324,8 @@ impl Clients {
         });
 
         if pipeline.has_scripts {
-            // This returns `Stop::Wait`, as does `ask` below. `complete_call` later writes the replies of a pipeline.
-            self.ask_scripts(conn, class, conn.batch(pipeline.commands))?;
+            // This returns `Stop::Wait`, as does `call_batch` below. `complete_call` later writes the replies of a pipeline.
+            self.call_scripts(conn, class, conn.batch(pipeline.commands))?;
             return Ok(());
         }
         // A durable read is logged if a blocked pop of its key is in the log, so that it sees the result of that pop.
@@ -335,7 +335,7 @@ impl Clients {
         let flags = (class == Class::Durable).then_some(pipeline.flags);
         let no_work_limit = conn.no_work_limit;
         let accepts_splices = class == Class::Durable && !writes;
-        self.ask(
+        self.call_batch(
             conn,
             class,
             Batch { flags, no_work_limit, accepts_splices, ..conn.batch(pipeline.commands) },
@@ -350,14 +350,14 @@ impl Clients {
         let needs_no_redirect = conn.client.mode == Mode::Standalone || self.router.by_group[group].owner.is_some();
         // `CLIENT REPLY` drops replies individually.
         let wants_all_replies = conn.reply_mode == ReplyMode::On;
-        !conn.pending.travels_alone && wants_all_replies && needs_no_redirect
+        !conn.pending.needs_own_batch && wants_all_replies && needs_no_redirect
     }
 
     /// Whether a durable pipeline may share one log entry or one read with those of other connections, as
     /// `group_commit` does.
     pub(super) fn may_share(&self, conn: &Connection, pipeline: &Pipeline, writes: bool) -> bool {
         // A long read would delay the others.
-        let needs_own_request = pipeline.needs_own_request || conn.pending.travels_alone;
+        let needs_own_request = pipeline.needs_own_request || conn.pending.needs_own_batch;
         // A command that blocks ends its batch, and only a log entry has sections that continue after it.
         let may_end_read = !writes && conn.pending.is_blocking();
         // In a log entry, replies of unknown size could use up the space for the replies of the others.
@@ -408,7 +408,7 @@ impl Clients {
             return Err(if name == "exec" { conn.abort_multi(&error) } else { error.into() });
         }
 
-        if conn.multi.is_some() && (command.flags.contains(Flags::NO_MULTI) || asks_users(command, args)) {
+        if conn.multi.is_some() && (command.flags.contains(Flags::NO_MULTI) || calls_user_table(command, args)) {
             return Err("ERR Command not allowed inside a transaction".into());
         }
         if command.is_data() && self.activity.monitors.contains(&conn.id) {
@@ -463,7 +463,7 @@ pub(super) struct Pipeline {
     /// The number of commands that have an effect.
     pub(super) writes: usize,
     /// Whether a command reads hash fields, and so has a reply of unknown size. See
-    /// [`GroupCommit::admits_beside_writes`].
+    /// [`GroupCommit::admits_with_writes`].
     reads_fields: bool,
     /// Whether a command may be a long read, which must not delay other connections. [`GroupCommit::admits`] decides.
     needs_own_request: bool,
@@ -493,7 +493,7 @@ impl Pipeline {
         self.slow_commands += usize::from(!command.is_quick());
         self.flags |= Batch::flags_of(command);
         self.writes += usize::from(has_effect(command));
-        self.reads_fields |= !GroupCommit::admits_beside_writes(command);
+        self.reads_fields |= !GroupCommit::admits_with_writes(command);
         self.needs_own_request |= !GroupCommit::admits(command);
         self.has_scripts = command.is_scripting();
     }
@@ -509,7 +509,7 @@ impl Pipeline {
         self.needs_own_request |= other.needs_own_request;
     }
 
-    fn has_room_for(&self, command: &Command, limit: BatchLimit) -> bool {
+    fn has_capacity_for(&self, command: &Command, limit: BatchLimit) -> bool {
         let writes = self.writes + usize::from(has_effect(command));
         limit.admits(writes, self.len() + 1 - writes)
     }
@@ -520,11 +520,11 @@ impl Pipeline {
         let mut rest = input.get(..limit.bytes().saturating_sub(self.commands.len())).unwrap_or(input);
         while let Ok(Some(request)) = parser.parse(rest)
             && let Some(command) = batchable(conn, class, &request)
-            && self.has_room_for(command, limit)
+            && self.has_capacity_for(command, limit)
             && locate(map, command, &request) == Ok(conn.pending.group)
             && command.is_scripting() == self.has_scripts
             // Function libraries are stored in group 0.
-            && (conn.pending.group == FIRST || !command.changes_functions())
+            && (conn.pending.group == GLOBAL_GROUP || !command.changes_functions())
         {
             let (own, later) = rest.split_at(request.consumed);
             self.push(command, &request, own);

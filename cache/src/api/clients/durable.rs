@@ -1,6 +1,6 @@
 //! The client's side of the durable class: requests to the log, and their results.
 //!
-//! Handlers call `ask` for both classes. The server calls `on_durable_result` with each result. A command that has to
+//! Handlers call `call_batch` for both classes. The server calls `on_durable_result` with each result. A command that has to
 //! wait for an element continues in `blocked`.
 
 use std::mem;
@@ -13,7 +13,7 @@ use crate::{Batch, ChangedKeys, Class, End, Error, Replies};
 
 impl Clients {
     /// Runs a batch at the owner or through the log.
-    pub(super) fn ask(
+    pub(super) fn call_batch(
         &mut self,
         conn: &mut Connection,
         class: Class,
@@ -24,10 +24,10 @@ impl Clients {
         let has_blocked = conn.pending.has_blocked();
         let batch = Batch { stream_node_entries, has_blocked, ..batch };
         match (class, writes) {
-            (Class::Memory, false) => self.ask_owner(conn, Action::Read, batch),
-            (Class::Memory, true) => self.ask_owner(conn, Action::Write, batch),
-            (Class::Durable, false) => self.ask_log(conn, DurableRequest::Read(batch)),
-            (Class::Durable, true) => self.ask_log(
+            (Class::Memory, false) => self.call_owner(conn, Action::Read, batch),
+            (Class::Memory, true) => self.call_owner(conn, Action::Write, batch),
+            (Class::Durable, false) => self.call_log(conn, DurableRequest::Read(batch)),
+            (Class::Durable, true) => self.call_log(
                 conn,
                 DurableRequest::Write(Batch { bytes_max: self.router.durable_bytes_max(conn.pending.group), ..batch }),
             ),
@@ -47,7 +47,7 @@ impl Clients {
             if let CommandKind::Transactions(units) = &mut conn.pending.kind {
                 let units = mem::take(units);
                 conn.pending.kind = CommandKind::Single;
-                return clients.answer_transactions(conn, &units, result);
+                return clients.reply_to_transactions(conn, &units, result);
             }
             let reply = match result {
                 DurableResult::Replies(Replies { bytes, ends, splices, end, .. }) => match end {
@@ -65,7 +65,7 @@ impl Clients {
                         conn.pending.rewrite(&bytes);
                         return clients.await_element(conn, timeout_ms);
                     }
-                    End::TurnedAway => Reply::with_status(Status::TurnedAway),
+                    End::TryAgain => Reply::with_status(Status::TryAgain),
                     End::WatchFailed => Reply::with_status(Status::WatchFailed),
                     End::TooMuchWork => Reply::rejected(Error::TOO_MUCH_WORK),
                     End::OutOfMemory => Reply::rejected(Error::OOM),

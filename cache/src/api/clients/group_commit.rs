@@ -94,7 +94,7 @@ impl GroupCommit {
 
     /// Whether a command may share a log entry. No estimate knows the size of the replies of `HGET` and `HMGET`, so
     /// they could use up the space for the others' replies.
-    pub(super) fn admits_beside_writes(command: &Command) -> bool {
+    pub(super) fn admits_with_writes(command: &Command) -> bool {
         !matches!(command.name, "hget" | "hmget")
     }
 

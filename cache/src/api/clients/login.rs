@@ -13,7 +13,7 @@ use crate::{Command, Flags};
 pub(crate) struct Login {
     pub(super) user: Arc<User>,
     /// Whether the client authenticated with a password or a certificate.
-    pub(super) proven: bool,
+    pub(super) authenticated: bool,
     /// Whether all commands are allowed without a check, except those that manage users.
     pub(super) unrestricted: bool,
     may_manage_users: bool,
@@ -52,7 +52,14 @@ impl Login {
     pub(super) fn new(users: &Users, user: &Arc<User>) -> Self {
         let unrestricted = user.is_root || user.rules.get().allows_everything();
         let may_manage_users = user.is_root || !users.login_required;
-        Self { user: Arc::clone(user), proven: true, unrestricted, may_manage_users, expiry: None, has_expired: false }
+        Self {
+            user: Arc::clone(user),
+            authenticated: true,
+            unrestricted,
+            may_manage_users,
+            expiry: None,
+            has_expired: false,
+        }
     }
 
     /// The login of a token's subject, or `None` if that has no permissions.
@@ -71,8 +78,8 @@ impl Login {
             users.by_name.get(DEFAULT_USER).filter(|user| !users.needs_password(user))
         };
         // While a login is required, the name comes from a verified certificate.
-        let proven = users.login_required;
-        user.filter(|user| user.enabled).map(|user| Self { proven, ..Self::new(users, user) })
+        let authenticated = users.login_required;
+        user.filter(|user| user.enabled).map(|user| Self { authenticated, ..Self::new(users, user) })
     }
 
     #[inline]
@@ -100,8 +107,8 @@ impl Login {
         }
         let user = users.by_name.get(&self.user.name)?;
         // The generation changes when the user's earlier logins become invalid.
-        let proven = self.proven && user.enabled && user.generation == self.user.generation;
-        (proven || !users.login_required).then(|| Self { proven, ..Self::new(users, user) })
+        let authenticated = self.authenticated && user.enabled && user.generation == self.user.generation;
+        (authenticated || !users.login_required).then(|| Self { authenticated, ..Self::new(users, user) })
     }
 }
 

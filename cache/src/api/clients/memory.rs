@@ -45,12 +45,13 @@ impl Clients {
     }
 
     /// Whether the connections can allocate `bytes` more, without an eviction and without one of them being closed.
-    pub(super) fn has_room_for(&self, bytes: u64) -> bool {
-        self.router.settings.maxmemory == 0 || self.client_bytes + bytes <= self.room_for_clients(Policy::NO_EVICTION)
+    pub(super) fn has_capacity_for(&self, bytes: u64) -> bool {
+        self.router.settings.maxmemory == 0
+            || self.client_bytes + bytes <= self.capacity_for_clients(Policy::NO_EVICTION)
     }
 
     /// The bytes that the connections may use together. If `policy` evicts, some values count as free.
-    fn room_for_clients(&self, policy: Policy) -> u64 {
+    fn capacity_for_clients(&self, policy: Policy) -> u64 {
         let limit = self.router.settings.maxmemory;
         let MemoryUsage { values, links, .. } = self.memory_usage();
         let kept = if policy.evicts() { values.min(limit - limit / EVICTED_PART) } else { values };
@@ -60,13 +61,13 @@ impl Clients {
     #[cold]
     fn free_memory(&mut self) {
         // Closing comes first, so that nothing is evicted for a connection that is too large anyway.
-        self.close_largest(self.room_for_clients(self.router.settings.policy));
+        self.close_largest(self.capacity_for_clients(self.router.settings.policy));
         if self.memory_usage().total() <= self.router.settings.maxmemory {
             return;
         }
-        let has_room = self.router.evict_for_buffers(self.client_bytes);
-        if !has_room {
-            self.close_largest(self.room_for_clients(Policy::NO_EVICTION));
+        let has_capacity = self.router.evict_for_buffers(self.client_bytes);
+        if !has_capacity {
+            self.close_largest(self.capacity_for_clients(Policy::NO_EVICTION));
         }
     }
 

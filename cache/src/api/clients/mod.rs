@@ -42,11 +42,11 @@ use triune_transport::{GroupId, Nanos};
 
 use self::activity::Activity;
 pub use self::activity::{ChangeKind, CommandSink, KeyKind, ServedBatch};
-use self::commands::{AclLog, Assignments, Pause, ServerStats};
+use self::commands::{AclLog, ConfigOverrides, Pause, ServerStats};
 use self::connection::{Connection, Subscriptions};
 use self::group_commit::GroupCommit;
 use self::login::Login;
-use self::near_cache::Copies;
+use self::near_cache::NearCache;
 use self::progress::Progress;
 use self::scripts::KnownScripts;
 use self::tracking::Tracking;
@@ -54,7 +54,7 @@ use crate::Splices;
 use crate::leader::owner::{Effect, Owner};
 use crate::leader::router::Router;
 use crate::messages::{
-    Assignment, Capacities, Client, Clock, ConnectionId, Counters, Flow, Kind, Mode, ToClients, ToOwner, Topic,
+    Capacities, Client, Clock, ConfigUpdate, ConnectionId, Counters, Flow, Kind, Mode, ToClients, ToOwner, Topic,
 };
 use crate::model::acl::Users;
 use crate::model::waiters::Waiters;
@@ -92,16 +92,16 @@ pub(crate) struct Clients {
     /// The last owner's address, for `+switch-master`.
     announced_master: Option<String>,
     /// The near cache: replies to hot reads, leased from the owners.
-    copies: Copies,
+    near_cache: NearCache,
     tracking: Tracking,
     scripts: KnownScripts,
 
     users: Users,
     /// When to check for unauthenticated connections.
-    next_sweep: Nanos,
+    next_idle_check: Nanos,
     acl_log: AclLog,
     /// The values of `CONFIG SET`.
-    assignments: Assignments,
+    config_overrides: ConfigOverrides,
     activity: Activity,
     stats: ServerStats,
 }
@@ -125,13 +125,13 @@ impl Clients {
             had_contact: true,
             untracked_at: now,
             announced_master: None,
-            copies: Copies::default(),
+            near_cache: NearCache::default(),
             tracking: Tracking::default(),
             scripts: KnownScripts::default(),
             users: Users::default().with_default(),
-            next_sweep: now,
+            next_idle_check: now,
             acl_log: AclLog::default(),
-            assignments: Assignments::default(),
+            config_overrides: ConfigOverrides::default(),
             activity: Activity::default(),
             stats: ServerStats::new(now),
         }
@@ -165,7 +165,7 @@ impl Clients {
             } else if conn.is_open() {
                 let now = clients.router.time.now;
                 if conn.input.is_empty() {
-                    conn.notice_expiry(now, now.since(conn.active_at));
+                    conn.check_token_expiry(now, now.since(conn.active_at));
                 }
                 conn.active_at = now;
                 conn.input.extend_from_slice(bytes);
@@ -236,35 +236,35 @@ impl Clients {
                     clients.complete_call(conn, reply);
                 }
             }),
-            ToClients::Scripts(notice) => self.on_script_notice(group, notice),
+            ToClients::Scripts(notification) => self.on_script_notification(group, notification),
             ToClients::Publication(publication) => self.deliver(&publication),
             ToClients::Boundary(boundary) => self.on_boundary(group, boundary),
-            ToClients::Assignment(assignment) => self.on_assignment(assignment),
-            ToClients::NearCopy(copy) => self.copies.insert(copy, self.router.settings.drift_ppm),
+            ToClients::ConfigUpdate(config_update) => self.on_config_update(config_update),
+            ToClients::NearCacheEntry(copy) => self.near_cache.insert(copy, self.router.settings.drift_ppm),
             ToClients::Recall(recall) => {
-                self.copies.remove(&recall.key);
+                self.near_cache.remove(&recall.key);
                 self.router.send_to_owner(group, ToOwner::Returned(recall));
             }
             ToClients::Changes(changes) => self.tracking.on_changes(changes),
             ToClients::Synced(revision) => self.router.on_synced(group, revision),
             ToClients::ClientList(query) => {
-                let answer = self.answer_client_list(&query);
+                let answer = self.serve_client_list(&query);
                 self.router.send_to_owner(group, ToOwner::ClientList(answer));
             }
         }
     }
 
-    pub(crate) fn on_assignment(&mut self, assignment: Assignment) {
-        self.assignments.adopt(&mut self.router, assignment);
+    pub(crate) fn on_config_update(&mut self, config_update: ConfigUpdate) {
+        self.config_overrides.adopt(&mut self.router, config_update);
     }
 
     /// Sends all values of `CONFIG SET` over all links. Call it when a link has opened.
-    pub(crate) fn spread_assignments(&mut self) {
-        self.assignments.spread_all(&mut self.router);
+    pub(crate) fn gossip_config(&mut self) {
+        self.config_overrides.gossip_all(&mut self.router);
     }
 
     pub(crate) fn configure_store(&mut self, group: GroupId) {
-        self.assignments.configure_store(&mut self.router, group);
+        self.config_overrides.configure_store(&mut self.router, group);
     }
 
     /// Registers this member's subscriptions and trackers with a new owner, or over a new link.
@@ -295,12 +295,12 @@ impl Clients {
         if self.pause.is_some_and(|pause| pause.until <= self.router.time.now) {
             self.end_pause();
         }
-        self.scripts.expire_notices(self.router.time.now);
+        self.scripts.expire_busy_scripts(self.router.time.now);
     }
 
     /// Does the periodic work: expiry of near-cache entries and trackers, stats, and the time limits of calls.
     pub(crate) fn tick(&mut self) {
-        self.copies.tick(self.router.time.now);
+        self.near_cache.tick(self.router.time.now);
         self.stats.sample(self.router.time.now, self.counters.commands, self.memory_usage().total());
         self.check_following();
         self.tick_trackers();

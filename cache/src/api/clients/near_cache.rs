@@ -1,10 +1,10 @@
 //! The near cache: a member serves hot reads of a memory-class key without contacting its owner.
 //!
-//! This file is the caching member's side. `dispatch` calls `Copies::read` before it sends a read to the owner.
+//! This file is the caching member's side. `dispatch` calls `NearCache::read` before it sends a read to the owner.
 //!
 //! ```text
-//! member ── hot read ── Borrow ─┐     ┌─▶ answers reads ──────┬─ drops the copy ─┐
-//!                               ▼  NearCopy                Recall             Returned
+//! member ── hot read ── Borrow ─┐     ┌─▶ serves reads ───────┬─ drops the entry ┐
+//!                               ▼  NearCacheEntry          Recall             Returned
 //! owner  ───────────────────────┴─────┴──── a write arrives ──┴──── it waits ────┴─▶ the write runs
 //! ```
 //! An entry is the reply to one request. It is a lease in the sense of Gray and Cheriton (1989), short enough to need
@@ -23,13 +23,13 @@ use triune_transport::Nanos;
 
 use super::connection::Connection;
 use crate::leader::router::Router;
-use crate::messages::{NearCopyRequest, REQUEST_BYTES_MAX, ToOwner, lendable_key};
+use crate::messages::{NearCacheRequest, REQUEST_BYTES_MAX, ToOwner, cacheable_key};
 use crate::model::hash::Hasher;
 use crate::{Batch, Command, Protocol, encode_request};
 
 #[derive(Debug, Default)]
-pub(crate) struct Copies {
-    by_key: BTreeMap<Vec<u8>, Vec<NearCopy>>,
+pub(crate) struct NearCache {
+    by_key: BTreeMap<Vec<u8>, Vec<NearCacheEntry>>,
     /// The size of all entries. Recalled and replaced ones count until the next tick.
     bytes: usize,
     /// Finds frequent requests. Each falls into a bucket by its hash. A bucket has the hash of its most frequent
@@ -40,7 +40,7 @@ pub(crate) struct Copies {
 }
 
 #[derive(Debug)]
-struct NearCopy {
+struct NearCacheEntry {
     read: Batch,
     reply: Vec<u8>,
     until: Nanos,
@@ -48,7 +48,7 @@ struct NearCopy {
     renew_at: Nanos,
 }
 
-impl Copies {
+impl NearCache {
     /// Serves a memory-class command from the near cache if possible. Requests an entry if the read is hot.
     pub(super) fn read(
         &mut self,
@@ -62,35 +62,36 @@ impl Copies {
         // Caching pays only with a remote owner. A tracking client has its own cache, and the owner must see its read.
         // Granting an entry counts as an access to the key, which `CLIENT NO-TOUCH` forbids.
         let is_useful = router.by_group[group].uplink.is_some() && conn.tracker.is_none() && !conn.no_touch;
-        if !is_useful || router.settings.copy_life == Nanos::ZERO {
+        if !is_useful || router.settings.near_cache_ttl == Nanos::ZERO {
             return false;
         }
-        let Some(key) = lendable_key(command, args) else { return false };
+        let Some(key) = cacheable_key(command, args) else { return false };
 
         self.request.clear();
         encode_request(args, &mut self.request);
         let wanted = (u32::from(conn.db), conn.protocol == Protocol::Resp3, &*self.request);
-        let fits =
-            |NearCopy { read, until, .. }: &&NearCopy| now < *until && (read.db, read.resp3, &*read.commands) == wanted;
-        let copy = self.by_key.get(key).into_iter().flatten().find(fits);
-        if let Some(copy) = copy {
-            conn.reply().raw(&copy.reply);
+        let fits = |NearCacheEntry { read, until, .. }: &&NearCacheEntry| {
+            now < *until && (read.db, read.resp3, &*read.commands) == wanted
+        };
+        let entry = self.by_key.get(key).into_iter().flatten().find(fits);
+        if let Some(entry) = entry {
+            conn.reply().raw(&entry.reply);
         }
-        let is_answered = copy.is_some();
-        let needs_copy = copy.is_none_or(|copy| copy.renew_at <= now);
+        let is_answered = entry.is_some();
+        let needs_copy = entry.is_none_or(|entry| entry.renew_at <= now);
 
         if needs_copy && self.becomes_hot(Hasher(router.settings.seed)) {
             let read = conn.batch(self.request.clone());
             // One renewal is enough, however many reads arrive before its response.
-            for copy in self.by_key.get_mut(key).into_iter().flatten() {
-                if copy.read == read {
-                    copy.renew_at = Nanos::MAX;
+            for entry in self.by_key.get_mut(key).into_iter().flatten() {
+                if entry.read == read {
+                    entry.renew_at = Nanos::MAX;
                 }
             }
             if router.reachable_leader(group).is_some() {
                 router.send_to_owner(
                     group,
-                    ToOwner::Borrow(NearCopyRequest { read, asked_at_ns: now.0, ..NearCopyRequest::default() }),
+                    ToOwner::Borrow(NearCacheRequest { read, requested_at_ns: now.0, ..NearCacheRequest::default() }),
                 );
             }
         }
@@ -98,24 +99,24 @@ impl Copies {
     }
 
     /// Stores the entry that the owner sent, if it fits.
-    pub(super) fn insert(&mut self, request: NearCopyRequest, drift_ppm: u32) {
-        let NearCopyRequest { mut read, asked_at_ns, key, reply, life_ns } = request;
-        if self.bytes >= COPIES_BYTES_MAX {
+    pub(super) fn insert(&mut self, request: NearCacheRequest, drift_ppm: u32) {
+        let NearCacheRequest { mut read, requested_at_ns, key, reply, ttl_ns } = request;
+        if self.bytes >= CACHE_BYTES_MAX {
             return;
         }
         // The entry must expire here before it does at the owner. This clock may be slow while the owner's is fast, so
         // the TTL is shortened by twice the drift.
-        let life_ns = life_ns / 1_000_000 * 1_000_000_u64.saturating_sub(2 * u64::from(drift_ppm));
-        let renew_at = Nanos(asked_at_ns.saturating_add(life_ns / 2));
-        let until = Nanos(asked_at_ns.saturating_add(life_ns));
+        let ttl_ns = ttl_ns / 1_000_000 * 1_000_000_u64.saturating_sub(2 * u64::from(drift_ppm));
+        let renew_at = Nanos(requested_at_ns.saturating_add(ttl_ns / 2));
+        let until = Nanos(requested_at_ns.saturating_add(ttl_ns));
 
         // Copied, so that the request does not keep the link's buffer alive.
         read.commands = Bytes::copy_from_slice(&read.commands);
-        let copies = self.by_key.entry(key).or_default();
-        copies.retain(|copy| copy.read != read);
-        if copies.len() < COPIES_PER_KEY_MAX {
-            self.bytes += reply.len() + COPY_BYTES;
-            copies.push(NearCopy { read, reply, until, renew_at });
+        let entries = self.by_key.entry(key).or_default();
+        entries.retain(|entry| entry.read != read);
+        if entries.len() < ENTRIES_PER_KEY_MAX {
+            self.bytes += reply.len() + ENTRY_BYTES;
+            entries.push(NearCacheEntry { read, reply, until, renew_at });
         }
     }
 
@@ -125,11 +126,11 @@ impl Copies {
 
     pub(super) fn tick(&mut self, now: Nanos) {
         self.heat.clear();
-        self.by_key.retain(|_, copies| {
-            copies.retain(|copy| now < copy.until);
-            !copies.is_empty()
+        self.by_key.retain(|_, entries| {
+            entries.retain(|entry| now < entry.until);
+            !entries.is_empty()
         });
-        self.bytes = self.by_key.values().flatten().map(|copy| copy.reply.len() + COPY_BYTES).sum();
+        self.bytes = self.by_key.values().flatten().map(|entry| entry.reply.len() + ENTRY_BYTES).sum();
     }
 
     /// Counts the current request by Boyer and Moore's majority vote. Returns true once for every [`HOT_READS`].
@@ -148,9 +149,9 @@ impl Copies {
 }
 
 /// What an entry costs in addition to its reply: the key and the request.
-const COPY_BYTES: usize = 2 * REQUEST_BYTES_MAX;
-const COPIES_BYTES_MAX: usize = 16 << 20;
-const COPIES_PER_KEY_MAX: usize = 32;
+const ENTRY_BYTES: usize = 2 * REQUEST_BYTES_MAX;
+const CACHE_BYTES_MAX: usize = 16 << 20;
+const ENTRIES_PER_KEY_MAX: usize = 32;
 const HOT_READS: u8 = 8;
 const HEAT_BUCKETS: usize = 1024;
 
@@ -160,17 +161,17 @@ mod tests {
 
     #[test]
     fn copies_take_bounded_memory_and_allow_for_clock_drift() {
-        let mut copies = Copies::default();
+        let mut entries = NearCache::default();
         for key in 0..=u8::MAX {
-            let reply = vec![0; COPIES_BYTES_MAX / 4];
-            copies.insert(
-                NearCopyRequest { key: vec![key], reply, life_ns: 50_000_000, ..NearCopyRequest::default() },
+            let reply = vec![0; CACHE_BYTES_MAX / 4];
+            entries.insert(
+                NearCacheRequest { key: vec![key], reply, ttl_ns: 50_000_000, ..NearCacheRequest::default() },
                 100_000,
             );
         }
-        copies.tick(Nanos::from_millis(39));
-        assert_eq!(copies.by_key.len(), 4);
-        copies.tick(Nanos::from_millis(40));
-        assert_eq!((copies.by_key.len(), copies.bytes), (0, 0));
+        entries.tick(Nanos::from_millis(39));
+        assert_eq!(entries.by_key.len(), 4);
+        entries.tick(Nanos::from_millis(40));
+        assert_eq!((entries.by_key.len(), entries.bytes), (0, 0));
     }
 }

@@ -57,7 +57,7 @@ pub(crate) struct PendingCommand {
     pub(super) routed_at: u64,
     /// The value of `routed_at` for a call that the group rejected, because a slot has moved or a key is locked. The
     /// command waits until the router's count differs from it.
-    pub(super) turned_away_at: Option<u64>,
+    pub(super) rejected_at: Option<u64>,
     pub(super) gathered: GatheredReplies,
     /// When the first call began.
     pub(super) started_at: Option<Nanos>,
@@ -80,7 +80,7 @@ pub(crate) struct PendingCommand {
     /// Whether the command can do without the result, and so waits only briefly.
     pub(super) optional: bool,
     /// Whether the command must not share a batch with the following ones.
-    pub(super) travels_alone: bool,
+    pub(super) needs_own_batch: bool,
     /// Whether the next request to the log may be joined with those of other connections.
     pub(super) may_share: bool,
     /// Whether the reply is written, but must not be sent until the owners have confirmed the command's messages. For

@@ -21,8 +21,8 @@ use super::login::Login;
 use super::progress::{AccessDenied, Attempts, Progress, Sent, Stop};
 use super::route::Route;
 use crate::messages::{
-    Action, Client, ConnectionId, Context, FIRST, Job, Mode, Reply, Report, SUSPECT_AFTER, ScriptNotice, Status,
-    ToOwner, for_each_command, named_scripts,
+    Action, Client, ConnectionId, Context, GLOBAL_GROUP, Job, Mode, Reply, Report, SUSPECT_AFTER, ScriptNotification,
+    Status, ToOwner, for_each_command, named_scripts,
 };
 use crate::model::acl::PackedRules;
 use crate::model::command::slices;
@@ -42,7 +42,10 @@ pub(crate) struct KnownScripts {
 
 impl Clients {
     /// Runs a non-data command that a script called.
-    pub(crate) fn answer(&mut self, ServerCommand { group, mode, protocol, args }: ServerCommand) -> Vec<u8> {
+    pub(crate) fn run_script_command(
+        &mut self,
+        ServerCommand { group, mode, protocol, args }: ServerCommand,
+    ) -> Vec<u8> {
         let args: Vec<_> = args.iter().map(Vec::as_slice).collect();
         let command = Command::resolve(&args).expect("the round has resolved it");
         let mut conn =
@@ -53,15 +56,15 @@ impl Clients {
         conn.protocol = protocol;
         conn.multi = Some(Multi::default());
         if Route::of(command, 0, &conn) != Route::Here {
-            self.router.with_owner(group, |owner, _| owner.answer_script(command, &args, &mut conn.reply()));
+            self.router.with_owner(group, |owner, _| owner.run_for_script(command, &args, &mut conn.reply()));
         } else if let Err(Stop::Error(text)) = self.run_here(&mut conn, command, &args) {
             conn.reply().error(text);
         }
         conn.output
     }
 
-    /// Like [`Self::ask`], for a batch with scripts.
-    pub(super) fn ask_scripts(&mut self, conn: &mut Connection, class: Class, batch: Batch) -> Result<Reply, Stop> {
+    /// Like [`Self::call_batch`], for a batch with scripts.
+    pub(super) fn call_scripts(&mut self, conn: &mut Connection, class: Class, batch: Batch) -> Result<Reply, Stop> {
         if let Some(reply) = conn.pending.reply(class) {
             return accepted(reply);
         }
@@ -78,7 +81,7 @@ impl Clients {
             }
         }
         self.require_leader(conn)?;
-        self.require_room_in_link(conn, &batch)?;
+        self.require_link_capacity(conn, &batch)?;
 
         self.tracking.begin_call(&batch);
         let is_paused = self.pause.is_some() && !conn.pending.has_run();
@@ -228,31 +231,31 @@ impl Clients {
         // A command such as `SCRIPT KILL` must reach the busy script. Function libraries are stored in group 0.
         match self.scripts.busy.keys().next() {
             Some(group) if command.flags.contains(Flags::ALLOW_BUSY) => Some(*group),
-            _ if command.changes_functions() => Some(FIRST),
+            _ if command.changes_functions() => Some(GLOBAL_GROUP),
             _ => None,
         }
     }
 
     /// Handles an owner's notification of a busy script, or of a change to the script cache.
-    pub(super) fn on_script_notice(&mut self, group: GroupId, notice: ScriptNotice) {
+    pub(super) fn on_script_notification(&mut self, group: GroupId, notification: ScriptNotification) {
         self.scripts.busy.remove(&group);
-        if let Some(error) = notice.busy {
+        if let Some(error) = notification.busy {
             self.scripts.busy.insert(group, (error, self.router.time.now));
         }
-        if notice.node == self.router.settings.node.0 {
-            self.with_caller(notice.call, |_, conn| {
+        if notification.node == self.router.settings.node.0 {
+            self.with_caller(notification.call, |_, conn| {
                 if let Some(script) = &mut conn.pending.script {
                     script.was_busy = true;
                 }
             });
         }
-        if notice.flushed {
+        if notification.flushed {
             self.scripts.sources = Sources::default();
             for other in self.router.groups().filter(|other| *other != group) {
                 self.router.with_owner(other, |owner, _| owner.flush_scripts());
             }
         }
-        for source in notice.loaded {
+        for source in notification.loaded {
             self.scripts.sources.insert(&sha1(&source), &source, self.router.settings.capacities.script_bytes);
         }
     }
@@ -285,8 +288,8 @@ impl Clients {
 impl KnownScripts {
     /// Drops busy scripts that have not been reported for a while. An owner repeats its notification at every tick, so
     /// an old one comes from an owner that is gone.
-    pub(super) fn expire_notices(&mut self, now: Nanos) {
-        self.busy.retain(|_, (_, heard_at)| now.since(*heard_at) < SUSPECT_AFTER);
+    pub(super) fn expire_busy_scripts(&mut self, now: Nanos) {
+        self.busy.retain(|_, (_, last_received_at)| now.since(*last_received_at) < SUSPECT_AFTER);
     }
 
     /// Caches the sources in the batch, and passes those that it names by SHA-1 to `on_named`.

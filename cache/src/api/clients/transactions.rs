@@ -22,7 +22,7 @@ use bytes::{Buf as _, Bytes};
 use triune_transport::{GroupId, Nanos};
 
 use super::Clients;
-use super::activity::{Answered, error_at};
+use super::activity::{CompletedCommand, error_at};
 use super::batch_limit::BatchLimit;
 use super::connection::Connection;
 use super::dispatch::{Pipeline, batchable};
@@ -92,17 +92,17 @@ impl Clients {
         conn.pending.may_share = writes && self.may_share(conn, &all, writes);
         let batch = Batch { flags: Some(all.flags), ..conn.batch(all.commands) };
         let sent = if writes {
-            self.ask(conn, Class::Durable, Batch { sections, ..batch }, writes)
+            self.call_batch(conn, Class::Durable, Batch { sections, ..batch }, writes)
         } else {
             // A long read gets no replies. Together, the units could exceed a limit that each of them respects.
-            self.ask_log(conn, DurableRequest::TryRead(Batch { multi: true, ..batch }))
+            self.call_log(conn, DurableRequest::TryRead(Batch { multi: true, ..batch }))
         };
         assert!(matches!(sent, Err(Stop::Wait)), "a command with a leader is refused only when it is overdue");
         Err(Stop::Wait)
     }
 
     /// Writes the replies to the units that have run, and removes those from the input.
-    pub(super) fn answer_transactions(&mut self, conn: &mut Connection, units: &[Unit], result: DurableResult) {
+    pub(super) fn reply_to_transactions(&mut self, conn: &mut Connection, units: &[Unit], result: DurableResult) {
         let results = match result {
             DurableResult::Replies(replies) if replies.sections.is_empty() => split_read(&replies, units),
             DurableResult::Replies(replies) => replies.sections,
@@ -118,7 +118,7 @@ impl Clients {
         let commands_in = |count| units.iter().take(count).map(|unit| unit.commands).sum();
         conn.batch_limit = conn.batch_limit.after(commands_in(units.len()), commands_in(results.len()));
         if results.is_empty() {
-            conn.pending.travels_alone = true;
+            conn.pending.needs_own_batch = true;
             return;
         }
 
@@ -146,7 +146,7 @@ impl Clients {
             || conn.tracker.is_some()
             || conn.no_work_limit
             || self.activity.monitors.contains(&conn.id);
-        let has_failed = conn.pending.travels_alone || conn.pending.overdue;
+        let has_failed = conn.pending.needs_own_batch || conn.pending.overdue;
         conn.class() == Class::Durable && !is_restricted && !has_special_mode && !has_failed
     }
 
@@ -159,7 +159,7 @@ impl Clients {
         while let Ok(Some(args)) = parser.parse(input)
             && let Ok(command) = Command::lookup(&args)
         {
-            let answered = Answered { command, args: &args, error: None, duration: Nanos::ZERO };
+            let answered = CompletedCommand { command, args: &args, error: None, duration: Nanos::ZERO };
             match command.name {
                 "multi" => {
                     is_queued = true;
@@ -167,12 +167,12 @@ impl Clients {
                 }
                 "exec" => {
                     let error = (!has_run).then_some(DISCARDED.as_bytes());
-                    self.record(conn, Answered { error, duration, ..answered });
+                    self.record(conn, CompletedCommand { error, duration, ..answered });
                 }
                 _ if has_run => {
                     let error = starts.next().and_then(|start| error_at(&replies.bytes, start));
                     let duration = if is_queued { Nanos::ZERO } else { duration };
-                    self.record(conn, Answered { error, duration, ..answered });
+                    self.record(conn, CompletedCommand { error, duration, ..answered });
                 }
                 _ => {}
             }
@@ -185,7 +185,7 @@ impl Clients {
     /// The limit on the connection's next batch for the log. A long batch is a copy of its input, and must not be the
     /// reason why a connection is closed for its memory.
     pub(super) fn durable_batch_limit(&self, conn: &Connection) -> BatchLimit {
-        if self.has_room_for(4 * BatchLimit::BYTES_MAX as u64) { conn.batch_limit } else { BatchLimit::SHORT }
+        if self.has_capacity_for(4 * BatchLimit::BYTES_MAX as u64) { conn.batch_limit } else { BatchLimit::SHORT }
     }
 }
 

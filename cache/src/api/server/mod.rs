@@ -72,7 +72,7 @@ impl Server {
     pub fn receive(&mut self, clock: &dyn Clock, id: ConnectionId, bytes: &[u8]) {
         self.clients.router.time = clock.read();
         self.clients.receive(clock, id, bytes);
-        self.settle(clock);
+        self.run_until_idle(clock);
     }
 
     /// Moves the connection's output into `buffer` if that is empty, and returns what to do next.
@@ -102,7 +102,7 @@ impl Server {
             self.handle(input);
         }
         self.transfers.advance(&mut self.clients.router);
-        self.settle(clock);
+        self.run_until_idle(clock);
     }
 
     /// Whether `input` concerns no group, or one that can have slots. The member reports on its other groups too.
@@ -218,9 +218,9 @@ impl Server {
         self.clients.callers_of(call)
     }
 
-    /// Runs a command for [`ScriptHost::ask`]. The round has checked the user's permissions.
-    pub fn answer(&mut self, command: ServerCommand) -> Vec<u8> {
-        self.clients.answer(command)
+    /// Runs a command for [`ScriptHost::run_on_server`]. The round has checked the user's permissions.
+    pub fn run_script_command(&mut self, command: ServerCommand) -> Vec<u8> {
+        self.clients.run_script_command(command)
     }
 
     /// Whether a client needs [`Input::DurableChanges`]. While this is false, the shell may drop them.
@@ -313,7 +313,7 @@ impl Server {
 
         if now >= self.next_tick {
             self.next_tick = now.after(TICK);
-            self.clients.router.evict_for_shortage();
+            self.clients.router.evict_under_pressure();
             let is_listening = self.clients.is_listening();
             let router = &mut self.clients.router;
             router.for_each_owner(|owner, _| owner.allow_lease_request());
@@ -327,7 +327,7 @@ impl Server {
     }
 
     /// Runs the owners and the connections alternately until neither can make progress.
-    fn settle(&mut self, clock: &dyn Clock) {
+    fn run_until_idle(&mut self, clock: &dyn Clock) {
         loop {
             self.run_owners(clock);
             if self.clients.limit_memory() {

@@ -12,7 +12,7 @@ use triune_transport::{GroupId, NodeId};
 use super::Server;
 use crate::leader::owner::Owner;
 use crate::leader::router::{Frame, Router};
-use crate::messages::{Action, DurableResult, FIRST, Job, ScriptNotice, ToClients, ToOwner};
+use crate::messages::{Action, DurableResult, GLOBAL_GROUP, Job, ScriptNotification, ToClients, ToOwner};
 use crate::model::partition::Ownership;
 use crate::scripting::Round;
 
@@ -75,7 +75,7 @@ impl Server {
 
         router.by_group[group].ownership = ownership;
         router.routing_updates += 1;
-        self.transfers.plan_move(&router.by_group[FIRST].ownership);
+        self.transfers.plan_move(&router.by_group[GLOBAL_GROUP].ownership);
         self.clients.retry_unsent_calls();
         if has_new_layout {
             self.clients.router.share_memory();
@@ -161,7 +161,7 @@ impl Server {
         let group = round.group;
         let call = router.next_number();
         let Some(owner) = router.by_group[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
-        let (notice, effect) = owner.end_round(&router.time, round, call);
+        let (notification, effect) = owner.end_round(&router.time, round, call);
         // The round had borrowed the keyspace, which may therefore have missed a `CONFIG SET`.
         router.configure_owners();
         // Eviction and defragmentation need the keyspace. Under steady load the next round takes it in this same step,
@@ -169,25 +169,25 @@ impl Server {
         self.clients.limit_memory();
         self.defragment();
         self.clients.router.effects.extend(effect);
-        self.announce_scripts(group, notice);
+        self.announce_scripts(group, notification);
     }
 
     /// Notifies all members of scripts that have run for too long.
     pub(super) fn watch_rounds(&mut self) {
         for group in self.clients.router.groups() {
             let Router { by_group, time, .. } = &mut self.clients.router;
-            let notice = by_group[group].owner.as_mut().and_then(|owner| owner.watch_round(time));
-            self.announce_scripts(group, notice);
+            let notification = by_group[group].owner.as_mut().and_then(|owner| owner.watch_round(time));
+            self.announce_scripts(group, notification);
         }
     }
 
-    fn announce_scripts(&mut self, group: GroupId, notice: Option<ScriptNotice>) {
-        let Some(notice) = notice else { return };
+    fn announce_scripts(&mut self, group: GroupId, notification: Option<ScriptNotification>) {
+        let Some(notification) = notification else { return };
         let router = &self.clients.router;
         let links =
             router.by_group[group].downlinks.iter().filter(|(_, link)| link.backlog_bytes() < BACKLOG_BYTES_MAX);
         for node in links.map(|(node, _)| *node).chain([router.settings.node]).collect::<Vec<_>>() {
-            self.send_to_clients(group, node, ToClients::Scripts(notice.clone()));
+            self.send_to_clients(group, node, ToClients::Scripts(notification.clone()));
         }
     }
 
@@ -225,7 +225,7 @@ impl Server {
     fn open_uplink(&mut self, group: GroupId, node: NodeId) {
         self.clients.router.open_uplink(group, node);
         // The owner gets the values of `CONFIG SET`, and then what the clients here need, such as their subscriptions.
-        self.clients.spread_assignments();
+        self.clients.gossip_config();
         self.clients.register_with_owner(group);
         // The barrier tells the owner that the registration is complete, and its reply shows that the owner is
         // reachable.
@@ -237,13 +237,13 @@ impl Server {
         let Some((envelopes, is_new)) = self.clients.router.receive_from_member(group, from, frame) else { return };
         for message in envelopes.into_iter().filter_map(|envelope| envelope.to_owner) {
             match message {
-                ToOwner::Assignment(assignment) => self.clients.on_assignment(assignment),
+                ToOwner::ConfigUpdate(config_update) => self.clients.on_config_update(config_update),
                 message => self.clients.router.with_owner(group, |owner, time| owner.receive(time, from, message)),
             }
         }
         // The member behind a new link may have missed a `CONFIG SET`.
         if is_new {
-            self.clients.spread_assignments();
+            self.clients.gossip_config();
         }
         self.clients.router.pace_owner(group);
     }
@@ -272,8 +272,8 @@ impl Server {
             }
         }
 
-        let has_new_room = was_full && !self.clients.router.is_uplink_full(group);
-        if !was_connected || has_new_room {
+        let has_new_capacity = was_full && !self.clients.router.is_uplink_full(group);
+        if !was_connected || has_new_capacity {
             self.clients.retry_unsent_calls();
         }
     }

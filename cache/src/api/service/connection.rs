@@ -88,7 +88,7 @@ impl Redis {
     /// A command that is followed by the end of the input normally runs, as `nc` expects. But after a stall it is more
     /// likely from a client that has timed out, and has since written newer values through another member, if there is
     /// one.
-    pub(super) fn notice_stall(&self) -> bool {
+    pub(super) fn detect_stall(&self) -> bool {
         let now = (self.clock.now)();
         let last_run = self.ran_at.replace(Some(now));
         if last_run.is_none_or(|at| now.since(at) < STALL_MIN) {
@@ -190,7 +190,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
     /// Writes pending output and reads at most once. Ready when the connection has closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         // The client has disconnected during a stall, so its unread commands must not run.
-        if self.redis.notice_stall() && DisconnectSignal::current().has_hung_up() {
+        if self.redis.detect_stall() && DisconnectSignal::current().has_hung_up() {
             return Poll::Ready(Ok(()));
         }
 

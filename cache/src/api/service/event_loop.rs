@@ -26,7 +26,7 @@ use triune_transport::Nanos;
 use super::commits::{self, Commits};
 use super::connection::{self, Redis};
 use super::handle::{Inbox, Message, Port, ServiceStats};
-use super::scripts::{Asked, Host};
+use super::scripts::{Host, ScriptRequest};
 use super::users::{self, UserFeed};
 use super::{Source, durable, recording, saved};
 use crate::api::hosting::{self, SERVICE};
@@ -49,8 +49,8 @@ pub(super) struct EventLoop {
     /// The tasks of the server's calls, by number, so that they can be cancelled.
     calls: HashMap<u64, AbortHandle>,
     /// The channel on which script threads send commands to the server.
-    ask: mpsc::UnboundedSender<Asked>,
-    server_commands: mpsc::UnboundedReceiver<Asked>,
+    script_requests: mpsc::UnboundedSender<ScriptRequest>,
+    server_commands: mpsc::UnboundedReceiver<ScriptRequest>,
     /// Set once the service is to save its values and stop, with the time of that request.
     saving: Option<(Arc<dyn Disk>, Instant)>,
 }
@@ -67,7 +67,7 @@ impl EventLoop {
         let users = UserFeed::new(logins.clone());
         let redis = Rc::new(Redis::new(settings, Arc::clone(&inbox.shared), users, member_client.topology()));
         redis.server.borrow_mut().set_command_sink(Box::new(recorder));
-        let (ask, server_commands) = mpsc::unbounded_channel();
+        let (script_requests, server_commands) = mpsc::unbounded_channel();
         Self {
             redis,
             inbox,
@@ -78,7 +78,7 @@ impl EventLoop {
             limit: None,
             tasks: JoinSet::new(),
             calls: HashMap::new(),
-            ask,
+            script_requests,
             server_commands,
             saving: None,
         }
@@ -114,7 +114,7 @@ impl EventLoop {
                     }
                 },
                 Some((command, answer)) = self.server_commands.recv() => {
-                    let _round_ended = answer.send(self.redis.current_server().answer(command));
+                    let _round_ended = answer.send(self.redis.current_server().run_script_command(command));
                 }
                 () = self.redis.has_effects.notified() => {}
                 () = &mut timer => {
@@ -126,7 +126,7 @@ impl EventLoop {
             }
 
             // If the process was paused, the clients that disconnected meanwhile are dropped before anything else runs.
-            self.redis.notice_stall();
+            self.redis.detect_stall();
             for message in messages.drain(..) {
                 if self.handle(message).is_break() {
                     return Ok(());
@@ -249,7 +249,7 @@ impl EventLoop {
             Effect::Scripts(round) => {
                 let clock = Arc::clone(&self.inbox.shared);
                 let member_client = Arc::clone(&self.member_client);
-                let mut host = Host { clock, member_client, server_commands: self.ask.clone() };
+                let mut host = Host { clock, member_client, server_commands: self.script_requests.clone() };
                 self.tasks.spawn_blocking(move || Ok(Some(round.run(&mut host))));
             }
             Effect::Cancel(call) => {
@@ -257,24 +257,26 @@ impl EventLoop {
                     task.abort();
                 }
             }
-            Effect::Prepared(id, txn) => self.tell_member(move || hosting::prepared(id, txn.clone())),
-            Effect::Lease(group, need) => self.tell_member(move || Request::Lease { group, need }),
-            Effect::HandedOver(group, epoch, to) => self.tell_member(move || Request::HandedOver { group, epoch, to }),
+            Effect::Prepared(id, txn) => self.notify_member(move || hosting::prepared(id, txn.clone())),
+            Effect::Lease(group, need) => self.notify_member(move || Request::Lease { group, need }),
+            Effect::HandedOver(group, epoch, to) => {
+                self.notify_member(move || Request::HandedOver { group, epoch, to })
+            }
             Effect::DurablePolicy(group) => {
                 // Retries can overtake each other, so each one reads the newest value.
                 let redis = Rc::clone(&self.redis);
-                self.tell_member(move || hosting::durable_policy(group, redis.server.borrow().durable_policy()));
+                self.notify_member(move || hosting::durable_policy(group, redis.server.borrow().durable_policy()));
             }
             Effect::Warn(text) => tracing::warn!("{text}"),
             Effect::Resign(group) => {
                 tracing::warn!(%group, "the cache has no lease after a failed leadership transfer; starting another transfer");
-                self.tell_member(move || Request::Resign(group));
+                self.notify_member(move || Request::Resign(group));
             }
         }
     }
 
     /// Sends a request in the background, and retries it while the member is busy.
-    fn tell_member(&mut self, request: impl Fn() -> Request + 'static) {
+    fn notify_member(&mut self, request: impl Fn() -> Request + 'static) {
         let member_client = Arc::clone(&self.member_client);
         self.tasks.spawn_local(async move {
             member_client.request_with_retry(request).await;

@@ -175,7 +175,7 @@ fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::
         durable_policy: settings.durable_policy,
         // The near-cache TTL is part of the protocol between members: a new owner waits this long for its predecessor's
         // entries to expire.
-        copy_life: Nanos::from_millis(50),
+        near_cache_ttl: Nanos::from_millis(50),
         drift_ppm: member.consensus.drift_ppm,
         bindings: settings.bind.clone(),
         tracking_table_max_keys: 1_000_000,

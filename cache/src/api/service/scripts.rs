@@ -15,13 +15,13 @@ use super::handle::Shared;
 use crate::api::server::{Clock, DurableRequest, DurableResult, Reading, ScriptHost, ServerCommand};
 
 /// A command and its response channel. A round has at most one in flight.
-pub(super) type Asked = (ServerCommand, oneshot::Sender<Vec<u8>>);
+pub(super) type ScriptRequest = (ServerCommand, oneshot::Sender<Vec<u8>>);
 
 /// What a round needs from outside its thread. Its calls block that thread, and return when the service stops.
 pub(super) struct Host {
     pub(super) clock: Arc<Shared>,
     pub(super) member_client: Arc<MemberClient>,
-    pub(super) server_commands: mpsc::UnboundedSender<Asked>,
+    pub(super) server_commands: mpsc::UnboundedSender<ScriptRequest>,
 }
 
 impl Clock for Host {
@@ -41,7 +41,7 @@ impl ScriptHost for Host {
         })
     }
 
-    fn ask(&mut self, command: ServerCommand) -> Vec<u8> {
+    fn run_on_server(&mut self, command: ServerCommand) -> Vec<u8> {
         let (sender, answer) = oneshot::channel();
         let _service_ended = self.server_commands.send((command, sender));
         answer.blocking_recv().unwrap_or_default()

@@ -10,7 +10,7 @@ use bytes::Bytes;
 use triune_transport::{Nanos, NodeId};
 
 use super::{Caller, Owner};
-use crate::messages::{ClientListAnswer, ClientListQuery, Reply, ToClients};
+use crate::messages::{ClientListQuery, ClientListResponse, Reply, ToClients};
 
 /// The queries that wait for the responses of members.
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ impl Owner {
         self.client_lists.open.retain(|_, open| open.caller.0 != node);
     }
 
-    pub(super) fn on_client_list_answer(&mut self, now: Nanos, from: NodeId, answer: &ClientListAnswer) {
+    pub(super) fn on_client_list_response(&mut self, now: Nanos, from: NodeId, answer: &ClientListResponse) {
         if let Some(open) = self.client_lists.open.get_mut(&answer.number)
             && open.awaited.remove(&from)
         {

@@ -17,8 +17,8 @@ use triune_transport::{Nanos, NodeId};
 use super::directory::Directory;
 use super::{Owner, database};
 use crate::messages::{
-    Changes, NearCopyRequest, Reading, Recall, Settings, ToClients, TrackerId, VALUE_BYTES_MAX, for_each_command,
-    lendable_key, publications,
+    Changes, NearCacheRequest, Reading, Recall, Settings, ToClients, TrackerId, VALUE_BYTES_MAX, cacheable_key,
+    for_each_command, publications,
 };
 use crate::store::txn::Txn;
 use crate::{Batch, Call, Class, Command, Protocol, Writer, parse_int};
@@ -27,10 +27,10 @@ use crate::{Batch, Call, Class, Command, Protocol, Writer, parse_int};
 #[derive(Debug, Default)]
 pub(super) struct Coherence {
     pub(super) directory: Directory,
-    copy_life: Nanos,
+    near_cache_ttl: Nanos,
     /// Requests for near-cache entries. They are served after the queue, so that a write that waited for a recall goes
     /// first.
-    pub(super) borrows: Vec<(NodeId, NearCopyRequest)>,
+    pub(super) borrows: Vec<(NodeId, NearCacheRequest)>,
     /// The members that have tracking clients.
     pub(super) tracking_members: BTreeSet<NodeId>,
     /// The changes that are not yet sent to the tracking members.
@@ -38,10 +38,10 @@ pub(super) struct Coherence {
 }
 
 impl Coherence {
-    pub(super) fn new(&Settings { copy_life, .. }: &Settings, now: Nanos) -> Self {
-        // The previous owner may have granted entries that this one cannot recall. They expire within `copy_life`.
-        let directory = Directory::new((copy_life > Nanos::ZERO).then(|| now.after(copy_life)));
-        Self { directory, copy_life, ..Self::default() }
+    pub(super) fn new(&Settings { near_cache_ttl, .. }: &Settings, now: Nanos) -> Self {
+        // The previous owner may have granted entries that this one cannot recall. They expire within `near_cache_ttl`.
+        let directory = Directory::new((near_cache_ttl > Nanos::ZERO).then(|| now.after(near_cache_ttl)));
+        Self { directory, near_cache_ttl, ..Self::default() }
     }
 
     /// Records a change of `key`, or of all keys for `None`. `by` is the tracker of the client that made it.
@@ -84,7 +84,7 @@ impl Owner {
         }
     }
 
-    pub(super) fn expire_copies(&mut self, time: &Reading) {
+    pub(super) fn expire_near_caches(&mut self, time: &Reading) {
         self.coherence.directory.expire(time.now);
         self.update_reporting();
     }
@@ -192,8 +192,8 @@ impl Owner {
     }
 
     /// Runs the read and sends its reply as a near-cache entry, unless the key is locked, expired or too large.
-    fn lend(&mut self, time: &Reading, node: NodeId, call: Call<'_>, request: &NearCopyRequest) {
-        let Some(key) = lendable_key(call.command, call.args) else { return };
+    fn lend(&mut self, time: &Reading, node: NodeId, call: Call<'_>, request: &NearCacheRequest) {
+        let Some(key) = cacheable_key(call.command, call.args) else { return };
         if self.must_defer(call.command, call.args) {
             return;
         }
@@ -212,10 +212,10 @@ impl Owner {
             return;
         }
 
-        let Coherence { directory, copy_life, .. } = &mut self.coherence;
+        let Coherence { directory, near_cache_ttl, .. } = &mut self.coherence;
         copy.key = key.to_vec();
-        copy.life_ns = copy_life.0.min(ttl_ms.saturating_mul(1_000_000));
-        directory.lend(key, node, time.now.after(*copy_life));
-        directory.outbox.push((node, ToClients::NearCopy(copy)));
+        copy.ttl_ns = near_cache_ttl.0.min(ttl_ms.saturating_mul(1_000_000));
+        directory.lend(key, node, time.now.after(*near_cache_ttl));
+        directory.outbox.push((node, ToClients::NearCacheEntry(copy)));
     }
 }

@@ -19,7 +19,7 @@ pub(crate) struct Directory {
     /// The keys that are being recalled, by the expiry of their entries.
     recalls: BTreeSet<(Nanos, Bytes)>,
     /// Whether a key has changed before its recall was acknowledged.
-    has_stale_copy: bool,
+    has_stale_entry: bool,
     /// Until this time, entries of an earlier owner may exist.
     inherited_until: Option<Nanos>,
     /// The messages to send. Each goes to the part of a member that serves its client connections.
@@ -30,7 +30,7 @@ impl Directory {
     /// Until `inherited_until`, the directory counts as stale, because it does not know what earlier owners have
     /// granted.
     pub(super) fn new(inherited_until: Option<Nanos>) -> Self {
-        Self { inherited_until, has_stale_copy: inherited_until.is_some(), ..Self::default() }
+        Self { inherited_until, has_stale_entry: inherited_until.is_some(), ..Self::default() }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -39,7 +39,7 @@ impl Directory {
 
     /// Whether every entry equals the owner's value.
     pub(super) fn is_coherent(&self) -> bool {
-        !self.has_stale_copy
+        !self.has_stale_entry
     }
 
     /// Whether another entry may be granted. None is during a recall. Otherwise a write to several keys could starve,
@@ -74,7 +74,7 @@ impl Directory {
     pub(super) fn invalidate(&mut self, key: Option<&[u8]>) {
         match key {
             // Time 0 makes every entry that is still listed count as valid, so no clock is needed here.
-            Some(key) => self.has_stale_copy |= self.recall(key, Nanos::ZERO),
+            Some(key) => self.has_stale_entry |= self.recall(key, Nanos::ZERO),
             None => {
                 for key in self.lent.keys().cloned().collect::<Vec<_>>() {
                     self.invalidate(Some(&key));
@@ -94,7 +94,7 @@ impl Directory {
             // acknowledged. `inherited_until` cannot be set here: until it passes, the owner does not serve, and so
             // grants nothing.
             if self.recalls.is_empty() {
-                self.has_stale_copy = false;
+                self.has_stale_entry = false;
             }
         }
     }
@@ -107,7 +107,7 @@ impl Directory {
         self.recalls.retain(|(until, _)| now < *until);
         let waits_for_nothing = self.next_deadline() == Nanos::MAX;
         if waits_for_nothing {
-            self.has_stale_copy = false;
+            self.has_stale_entry = false;
         }
     }
 

@@ -58,13 +58,13 @@ impl Owner {
             return true;
         }
         // To the keyspace, a limit of 0 means no limit.
-        let has_room = self.keyspace.evict_to(bytes_max.max(1));
+        let has_capacity = self.keyspace.evict_to(bytes_max.max(1));
         self.drain_changes(None);
-        has_room
+        has_capacity
     }
 
     /// Evicts a small part of the values, if the member is under memory pressure and the policy allows it.
-    pub(crate) fn evict_for_shortage(&mut self, time: &Reading) {
+    pub(crate) fn evict_under_pressure(&mut self, time: &Reading) {
         if self.serves(time)
             && self.scripts.lent.is_none()
             && let Some(bytes_max) = self.keyspace.lower_ceiling()

@@ -60,7 +60,7 @@ use self::scripts::Scripts;
 pub(crate) use self::transfer::{RetainedValues, Stage, Unanswered};
 use self::transfer::{TransferState, set_up};
 use crate::messages::{
-    Action, CLOSE_AFTER, Clock, FIRST, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status,
+    Action, CLOSE_AFTER, Clock, GLOBAL_GROUP, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status,
     ToClients, ToOwner, TxnId, for_each_command,
 };
 use crate::model::partition::{SlotMap, SlotSet};
@@ -86,7 +86,7 @@ pub(crate) struct Owner {
     /// Whether `Effect::Lease` may be sent in this tick.
     may_request_lease: bool,
     /// Whether a lease for the whole term was requested.
-    has_standing_lease: bool,
+    has_term_lease: bool,
     /// The last time that there was a lease, even an expired one.
     had_lease_at: Nanos,
     /// Whether expired keys are left over from the last slice of deletions, so that the next one is due immediately.
@@ -164,7 +164,7 @@ impl Owner {
             transfer: TransferState::default(),
             is_used: false,
             may_request_lease: true,
-            has_standing_lease: false,
+            has_term_lease: false,
             had_lease_at: now,
             expiry_due: false,
             queue: VecDeque::new(),
@@ -293,12 +293,12 @@ impl Owner {
             },
             ToOwner::Cancel(call) => self.cancel((from, call)..=(from, call)),
             ToOwner::Interest(interest) => self.interests.set(from, &interest),
-            ToOwner::Assignment(_) => unreachable!("the server handles it"),
+            ToOwner::ConfigUpdate(_) => unreachable!("the server handles it"),
             ToOwner::Borrow(request) => self.coherence.borrows.push((from, request)),
             ToOwner::Returned(recall) => self.on_returned(from, recall),
             ToOwner::Follow(has_trackers) => self.set_has_trackers(from, has_trackers),
             ToOwner::Sync(revision) => self.read_through.on_sync(from, revision),
-            ToOwner::ClientList(answer) => self.on_client_list_answer(time.now, from, &answer),
+            ToOwner::ClientList(answer) => self.on_client_list_response(time.now, from, &answer),
         }
     }
 
@@ -343,8 +343,8 @@ impl Owner {
     /// Times out expired waits, removes expired keys and near-cache entries, and retries the deferred tasks.
     pub(crate) fn wake(&mut self, time: &Reading) {
         // A quiescent group has no lease either. Unless work waits, that time must not count towards `RESIGN_WAIT`.
-        let may_be_asleep = self.group != FIRST && !self.needs_lease();
-        if self.keeps_lease(time) || may_be_asleep {
+        let may_be_quiescent = self.group != GLOBAL_GROUP && !self.needs_lease();
+        if self.keeps_lease(time) || may_be_quiescent {
             self.had_lease_at = time.now;
         }
         if time.now.since(self.elected_at) >= REGISTRATION_WAIT {
@@ -361,8 +361,8 @@ impl Owner {
         }
 
         self.end_client_lists(time.now);
-        self.remove_outdated(time);
-        self.expire_copies(time);
+        self.remove_expired_and_orphans(time);
+        self.expire_near_caches(time);
         self.serve_fill_waiters(time);
         self.retry_deferred();
     }
@@ -373,7 +373,7 @@ impl Owner {
             Nanos::ZERO
         } else {
             let waits = self.waiters.next_deadline().min(self.scripts.next_deadline());
-            waits.min(self.coherence.directory.next_deadline()).min(self.transfer.next_sweep.unwrap_or(Nanos::MAX))
+            waits.min(self.coherence.directory.next_deadline()).min(self.transfer.next_gc.unwrap_or(Nanos::MAX))
         }
     }
 
@@ -431,15 +431,15 @@ impl Owner {
         if self.transfer.stage == Stage::Starting {
             return;
         }
-        let is_due_without_use = self.group == FIRST && self.has_memory_databases() && !self.has_standing_lease;
+        let is_due_without_use = self.group == GLOBAL_GROUP && self.has_memory_databases() && !self.has_term_lease;
         if (self.may_request_lease && self.is_used) || is_due_without_use {
             // A group that has never had slots has the default layout, whose classes are not those of the cluster.
-            let knows_classes = self.group == FIRST || self.transfer.layout.map.slots_of(self.group).count() > 0;
-            let is_standing = knows_classes && self.has_memory_databases();
+            let knows_classes = self.group == GLOBAL_GROUP || self.transfer.layout.map.slots_of(self.group).count() > 0;
+            let is_for_term = knows_classes && self.has_memory_databases();
             self.is_used = false;
             self.may_request_lease = false;
-            self.has_standing_lease |= is_standing;
-            effects.push(Effect::Lease(self.group, if is_standing { LeaseNeed::Continuous } else { LeaseNeed::Brief }));
+            self.has_term_lease |= is_for_term;
+            effects.push(Effect::Lease(self.group, if is_for_term { LeaseNeed::Continuous } else { LeaseNeed::Brief }));
         }
     }
 
@@ -492,7 +492,7 @@ impl Owner {
         }
 
         // The evaluation needs no lease: if the entry commits, it precedes everything that a later owner does.
-        self.keyspace.make_room();
+        self.keyspace.perform_evictions();
         if self.txn_awaits_load(&txn) || self.txn_awaits_recall(time, &txn) {
             return Some(txn);
         }
@@ -559,7 +559,7 @@ impl Owner {
             if stopped.is_some() {
                 return Attempt::Deferred;
             }
-            if grows && !self.keyspace.make_room() {
+            if grows && !self.keyspace.perform_evictions() {
                 return Attempt::Done(Reply::rejected(Error::OOM));
             }
             if self.batch_awaits_keys(time, batch) {

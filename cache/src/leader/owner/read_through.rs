@@ -5,7 +5,7 @@
 //! the owner confirms once it has seen the revision. `messages/source.rs` has the protocol.
 //!
 //! `Owner::run` calls `run_read_through`, and the server passes each event of the source to `on_source`. While Lua
-//! scripts have taken the keyspace to their thread, loads go into a placeholder keyspace. `note_bound_key` records
+//! scripts have taken the keyspace to their thread, loads go into a placeholder keyspace. `record_bound_key` records
 //! those keys, so that they are copied when the keyspace returns.
 
 use std::collections::BTreeMap;
@@ -65,13 +65,13 @@ impl Owner {
         if !self.keyspace.needs_load(db, key) {
             return false;
         }
-        let has_room = self.keyspace.make_room();
+        let has_capacity = self.keyspace.perform_evictions();
         self.drain_changes(None);
         // At the limit the read waits without a load. It is retried when one of the other loads ends.
-        if has_room && self.read_through.loads.len() < LOADS_MAX {
+        if has_capacity && self.read_through.loads.len() < LOADS_MAX {
             self.read_through.start_load(Some(Bytes::copy_from_slice(key)));
         }
-        has_room
+        has_capacity
     }
 
     /// Like [`Self::awaits_load`], for the commands and watches of a transaction.
@@ -99,7 +99,7 @@ impl Owner {
             }
             SourceEvent::Reset => {
                 self.keyspace.unload_all(time.unix_ms);
-                self.scripts.note_bound_key(None);
+                self.scripts.record_bound_key(None);
                 for race in self.read_through.loads.values_mut() {
                     *race = Race::Reset;
                 }
@@ -143,7 +143,7 @@ impl Owner {
     fn on_source_change(&mut self, time: &Reading, source_key: &[u8], value: &SourceValue) {
         for key in self.keyspace.bindings().cache_keys(source_key) {
             self.keyspace.unload(&key, time.unix_ms);
-            self.scripts.note_bound_key(Some(&key));
+            self.scripts.record_bound_key(Some(&key));
             if let Some(race) = self.read_through.loads.get_mut(&Some(key.clone())) {
                 *race = Race::Changed(value.clone());
             }
@@ -164,7 +164,7 @@ impl Owner {
 
         // The slot of the key may have moved to another group during the load.
         if let Some(key) = load.key.clone().filter(|key| self.keyspace.serves_key(key)) {
-            self.scripts.note_bound_key(Some(&key));
+            self.scripts.record_bound_key(Some(&key));
             self.keyspace.load(key, newest.value.as_deref(), time.unix_ms);
         }
     }

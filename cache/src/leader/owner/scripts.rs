@@ -25,13 +25,13 @@ use super::effect::Effect;
 use super::txn_scripts::ScriptedTxn;
 use super::{Attempt, Caller, Owner};
 use crate::messages::{
-    DurableRequest, DurableResult, Job, Publication, Reading, Reply, ScriptNotice, Settings, Status, TICK,
+    DurableRequest, DurableResult, Job, Publication, Reading, Reply, ScriptNotification, Settings, Status, TICK,
     for_each_command,
 };
 use crate::model::error::LOADING;
 use crate::model::hash::Hasher;
 use crate::scripting::runtime::{Control, KILLED};
-use crate::scripting::{Engine, FAILURES_MAX, Failure, Latecomers, Round, Store, Task, Workspace, write_stats};
+use crate::scripting::{Engine, FAILURES_MAX, Failure, LateJobs, Round, Store, Task, Workspace, write_stats};
 use crate::store::durable::RequestLimit;
 use crate::{Batch, Class, Command, End, Error, Flags, Keyspace, Protocol, Stats, Writer};
 
@@ -70,11 +70,11 @@ struct Watched {
     control: Arc<Control>,
     callers: Vec<Caller>,
     /// Set if further jobs may join the round: its queue, and the tracker that they must have.
-    open_to: Option<(Latecomers, Option<u64>)>,
+    open_to: Option<(LateJobs, Option<u64>)>,
     /// A round keeps the slots that the group had when it began. It would reject the keys of those that came later.
     has_old_slots: bool,
     began: Nanos,
-    next_notice: Nanos,
+    next_notification: Nanos,
     is_busy: bool,
 }
 
@@ -93,9 +93,9 @@ impl Watched {
     }
 
     /// Takes back the jobs that have joined, and that the round has not started.
-    fn take_latecomers(&mut self) -> Vec<Task> {
-        let Some((latecomers, _)) = self.open_to.take() else { return Vec::new() };
-        let mut tasks = mem::take(&mut *latecomers.lock());
+    fn take_late_jobs(&mut self) -> Vec<Task> {
+        let Some((late_jobs, _)) = self.open_to.take() else { return Vec::new() };
+        let mut tasks = mem::take(&mut *late_jobs.lock());
         let callers = self.callers.split_off(self.callers.len() - tasks.len());
         adopt_calls(&mut tasks, &callers);
         tasks
@@ -152,7 +152,7 @@ impl Scripts {
     }
 
     /// Records that a read-through key has changed while a round has the keyspace. `None` represents all such keys.
-    pub(super) fn note_bound_key(&mut self, key: Option<&Bytes>) {
+    pub(super) fn record_bound_key(&mut self, key: Option<&Bytes>) {
         let Some(lent) = &mut self.lent else { return };
         match (&mut lent.bound_keys, key) {
             (Some(keys), Some(key)) if keys.len() < BOUND_KEYS_MAX => _ = keys.insert(key.clone()),
@@ -161,14 +161,14 @@ impl Scripts {
     }
 
     /// Records that the group has a new layout of slots. Later jobs wait for the next round.
-    pub(super) const fn note_new_layout(&mut self) {
+    pub(super) const fn record_new_layout(&mut self) {
         if let Some(round) = &mut self.running {
             round.has_old_slots = true;
         }
     }
 
     pub(super) fn next_deadline(&self) -> Nanos {
-        self.running.as_ref().map_or(Nanos::MAX, |round| round.next_notice)
+        self.running.as_ref().map_or(Nanos::MAX, |round| round.next_notification)
     }
 
     pub(super) fn check_invariants(&self) {
@@ -220,9 +220,9 @@ impl Owner {
         }
         if class == Class::Memory && job.batch.multi && job.watch_epoch.is_some_and(|epoch| epoch != self.epoch) {
             self.reply((node, job.call), Reply::with_status(Status::WatchFailed));
-        } else if let Some(Watched { callers, open_to: Some((latecomers, _)), .. }) = &mut self.scripts.running {
+        } else if let Some(Watched { callers, open_to: Some((late_jobs, _)), .. }) = &mut self.scripts.running {
             callers.push((node, job.call));
-            latecomers.lock().push(Task { arrived, node, job, ..Task::default() });
+            late_jobs.lock().push(Task { arrived, node, job, ..Task::default() });
         } else {
             self.scripts.gathered.push(Task { arrived, node, job, ..Task::default() });
         }
@@ -253,22 +253,22 @@ impl Owner {
         };
         let tasks = mem::take(&mut scripts.gathered);
         let control = Arc::<Control>::default();
-        let latecomers = Latecomers::default();
+        let late_jobs = LateJobs::default();
         let is_open = |first: &&Task| scripts.lent.is_none() && scripts.conflicts == 0 && !runs_alone(&first.job);
-        let open_to = tasks.first().filter(is_open).map(|first| (latecomers.clone(), first.job.batch.tracker));
+        let open_to = tasks.first().filter(is_open).map(|first| (late_jobs.clone(), first.job.batch.tracker));
         scripts.running = Some(Watched {
             open_to,
             has_old_slots: false,
             control: Arc::clone(&control),
             callers: tasks.iter().map(|task| (task.node, task.job.call)).collect(),
             began: time.now,
-            next_notice: match scripts.busy_after_ms {
+            next_notification: match scripts.busy_after_ms {
                 0 => Nanos::MAX,
                 ms => time.now.after(Nanos::from_millis(ms.min(u32::MAX.into()))),
             },
             is_busy: false,
         });
-        effects.push(Effect::Scripts(Box::new(Round { group: self.group, control, engine, store, tasks, latecomers })));
+        effects.push(Effect::Scripts(Box::new(Round { group: self.group, control, engine, store, tasks, late_jobs })));
     }
 
     pub(crate) fn end_scripts(&mut self, time: &Reading) {
@@ -298,14 +298,14 @@ impl Owner {
         time: &Reading,
         round: Round,
         call: u64,
-    ) -> (Option<ScriptNotice>, Option<Effect>) {
+    ) -> (Option<ScriptNotification>, Option<Effect>) {
         let Round { mut engine, store, mut tasks, .. } = round;
         let mut watched = self.scripts.running.take().expect("the round is awaited");
-        let notice =
-            Some(mem::take(&mut engine.notice)).filter(|notice| watched.is_busy || *notice != ScriptNotice::default());
+        let notification = Some(mem::take(&mut engine.notification))
+            .filter(|notification| watched.is_busy || *notification != ScriptNotification::default());
         self.scripts.engine = Some(engine);
         adopt_calls(&mut tasks, &watched.callers);
-        tasks.append(&mut watched.take_latecomers());
+        tasks.append(&mut watched.take_late_jobs());
         self.retry_deferred();
         match store {
             Store::Memory(keyspace) => {
@@ -313,7 +313,7 @@ impl Owner {
                 self.finish_tasks(tasks);
             }
             Store::Durable(workspace) if self.scripts.txn.is_some() => {
-                return (notice, Some(self.end_txn_scripts(*workspace, tasks)));
+                return (notification, Some(self.end_txn_scripts(*workspace, tasks)));
             }
             Store::Durable(workspace) => match (workspace.commit, workspace.failure) {
                 // The messages could no longer be delivered. The round has changed nothing, so the next owner runs it
@@ -322,19 +322,19 @@ impl Owner {
                     self.defer_tasks(tasks);
                     if let DurableRequest::Write(Batch { read_set: Some(read_set), .. }) = commit {
                         let request = DurableRequest::ReleaseLoan(read_set.loan);
-                        return (notice, Some(Effect::Durable(call, self.group, request)));
+                        return (notification, Some(Effect::Durable(call, self.group, request)));
                     }
                 }
                 (Some(commit), _) => {
                     self.scripts.committing = Some((call, tasks));
-                    return (notice, Some(Effect::Durable(call, self.group, commit)));
+                    return (notification, Some(Effect::Durable(call, self.group, commit)));
                 }
                 (None, Some(Failure::Unavailable(error))) => self.reject_round(tasks, &Reply::rejected(error)),
-                (None, Some(Failure::Recalled)) => self.give_up_first(tasks),
+                (None, Some(Failure::Recalled)) => self.reject_first(tasks),
                 (None, _) => self.defer_tasks(tasks),
             },
         }
-        (notice, None)
+        (notification, None)
     }
 
     pub(crate) fn commits_under(&self, call: u64) -> bool {
@@ -348,11 +348,11 @@ impl Owner {
         match result {
             DurableResult::Replies(replies) if replies.end == End::Complete => self.finish_tasks(tasks),
             // One job's locked key must not delay the others.
-            DurableResult::Replies(replies) if replies.end == End::TurnedAway && tasks.len() > 1 => {
+            DurableResult::Replies(replies) if replies.end == End::TryAgain && tasks.len() > 1 => {
                 self.retry_alone(tasks)
             }
-            DurableResult::Replies(replies) if replies.end == End::TurnedAway => self.defer_tasks(tasks),
-            DurableResult::Replies(_) if conflicts == FAILURES_MAX => self.give_up_first(tasks),
+            DurableResult::Replies(replies) if replies.end == End::TryAgain => self.defer_tasks(tasks),
+            DurableResult::Replies(_) if conflicts == FAILURES_MAX => self.reject_first(tasks),
             DurableResult::Replies(_) => {
                 self.scripts.conflicts = conflicts;
                 tasks.iter_mut().for_each(Task::reset);
@@ -370,7 +370,7 @@ impl Owner {
     }
 
     /// Enforces the time limits. Returns a notification if a script is busy.
-    pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<ScriptNotice> {
+    pub(crate) fn watch_round(&mut self, time: &Reading) -> Option<ScriptNotification> {
         let round = self.scripts.running.as_mut()?;
         if self.scripts.lent.is_none() && time.now.since(round.began) > DURABLE_TIME_MAX {
             let has_stopped_script = round.control.stop(TOO_SLOW);
@@ -382,16 +382,16 @@ impl Owner {
         if let Some(ScriptedTxn::Running { stopwatch, .. }) = &mut self.scripts.txn {
             stopwatch.enforce_limit(time.now, &round.control);
         }
-        if time.now < round.next_notice {
+        if time.now < round.next_notification {
             return None;
         }
-        round.next_notice = time.now.after(TICK);
+        round.next_notification = time.now.after(TICK);
         let script = round.control.current()?;
         let &(node, call) = round.callers.get(script.job)?;
         round.is_busy = true;
         // A script is busy, so all waiting jobs go back to their members, which reply with `BUSY`.
-        let latecomers = round.take_latecomers();
-        self.defer_tasks(latecomers);
+        let late_jobs = round.take_late_jobs();
+        self.defer_tasks(late_jobs);
         self.retry_deferred();
         for (arrived, task) in mem::take(&mut self.queue) {
             match task {
@@ -399,11 +399,11 @@ impl Owner {
                 task => self.queue.push_back((arrived, task)),
             }
         }
-        Some(ScriptNotice {
+        Some(ScriptNotification {
             busy: Some(busy_error(script.function.is_some())),
             node: node.0,
             call,
-            ..ScriptNotice::default()
+            ..ScriptNotification::default()
         })
     }
 
@@ -422,7 +422,7 @@ impl Owner {
 
     /// Runs a script's `PUBLISH` or `PUBSUB`. For `PUBLISH` it only counts the receivers. `finish_tasks` sends the
     /// message after the round.
-    pub(crate) fn answer_script(&mut self, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
+    pub(crate) fn run_for_script(&mut self, command: &Command, args: &[&[u8]], out: &mut Writer<'_>) {
         match (command.name, args) {
             (name @ ("publish" | "spublish"), [_, channel, _]) => {
                 let sharded = name == "spublish";
@@ -479,7 +479,7 @@ impl Owner {
         self.keyspace.track_ready(!self.blocked.is_empty());
         // Expired keys are normally removed at a wake-up. Under steady load the next round takes the keyspace in this
         // same step, so this is the only chance.
-        self.remove_outdated(time);
+        self.remove_expired_and_orphans(time);
         self.drain_changes(None);
         self.serve_waiters(time);
     }
@@ -525,7 +525,7 @@ impl Owner {
     }
 
     /// Rejects the first job of a round that has failed too often. The others go back to the queue.
-    fn give_up_first(&mut self, mut tasks: Vec<Task>) {
+    fn reject_first(&mut self, mut tasks: Vec<Task>) {
         self.scripts.conflicts = 0;
         let mut others = tasks.split_off(1);
         others.iter_mut().for_each(Task::reset);

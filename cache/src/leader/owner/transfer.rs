@@ -35,7 +35,7 @@ pub(crate) struct TransferState {
     /// time.
     pub(crate) early_commits: Vec<(Txn, bool, u64)>,
     /// Set while orphan keys are being deleted.
-    pub(crate) next_sweep: Option<Nanos>,
+    pub(crate) next_gc: Option<Nanos>,
 }
 
 /// The values of an owner whose term has ended. Only the next owner that serves may inherit them.
@@ -112,9 +112,9 @@ impl Owner {
             has_lost && layout.phase() == Phase::Released && self.transfer.stage == Stage::Serving;
         self.transfer.layout = layout.clone();
         self.transfer.has_received = false;
-        self.scripts.note_new_layout();
+        self.scripts.record_new_layout();
         // A new layout cancels the import that is in progress, if there is one.
-        self.keyspace.share.intake = None;
+        self.keyspace.share.import_stream = None;
         self.keyspace.classes = layout.classes();
 
         if before.includes(&slots) {
@@ -122,8 +122,8 @@ impl Owner {
         } else {
             // The group gains slots whose values this owner has not received. Any keys that it still has in them may be
             // stale, so they are deleted first.
-            while self.keyspace.needs_sweep() {
-                self.keyspace.sweep();
+            while self.keyspace.needs_gc() {
+                self.keyspace.delete_orphans();
             }
             self.keyspace.acquire(slots);
         }
@@ -223,7 +223,7 @@ impl Owner {
         }
 
         self.is_used = true;
-        self.keyspace.make_room();
+        self.keyspace.perform_evictions();
         let result = self.keyspace.import(chunk);
         if result == StepResult::Done && chunk.is_last {
             debug!(
@@ -248,7 +248,7 @@ impl Owner {
 
     /// Records as possibly lost the replies that wait here for a check of the lease, and those in `sent`, which their
     /// members have not acknowledged.
-    pub(crate) fn note_unanswered(&mut self, time: &Reading, sent: impl Iterator<Item = Caller>) {
+    pub(crate) fn record_unanswered(&mut self, time: &Reading, sent: impl Iterator<Item = Caller>) {
         let waiting = self.unconfirmed.iter().filter_map(|(node, message)| match message {
             ToClients::Reply(reply) => Some((*node, reply.call)),
             _ => None,
@@ -267,29 +267,29 @@ impl Owner {
             // The job's member knows already that the slots are coming here.
             return Some(Attempt::Deferred);
         } else {
-            Status::TurnedAway
+            Status::TryAgain
         };
         Some(Attempt::Done(Reply { layout_version: layout.version, ..Reply::with_status(status) }))
     }
 
     /// Deletes and frees a limited number of expired keys and orphan keys, and releases expired fill tokens.
-    pub(super) fn remove_outdated(&mut self, time: &Reading) {
+    pub(super) fn remove_expired_and_orphans(&mut self, time: &Reading) {
         self.keyspace.set_wall_offset(time.unix_ms, time.wall_offset_ms);
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
         self.keyspace.expire_fills(time.unix_ms);
         self.keyspace.free_slice();
-        if self.transfer.next_sweep.is_none_or(|at| at <= time.now) {
-            if self.needs_sweep() {
-                self.keyspace.sweep();
+        if self.transfer.next_gc.is_none_or(|at| at <= time.now) {
+            if self.needs_gc() {
+                self.keyspace.delete_orphans();
             }
-            self.transfer.next_sweep = self.needs_sweep().then(|| time.now.after(SWEEP_PAUSE));
+            self.transfer.next_gc = self.needs_gc().then(|| time.now.after(GC_PAUSE));
         }
         self.expiry_due = self.keyspace.next_expiry().is_some_and(|at| at <= time.unix_ms);
     }
 
     /// Whether orphan keys may be deleted now. They must stay until the target has their values.
-    fn needs_sweep(&self) -> bool {
-        self.keyspace.needs_sweep() && !self.transfer.owes_values
+    fn needs_gc(&self) -> bool {
+        self.keyspace.needs_gc() && !self.transfer.owes_values
     }
 
     /// Queues the blocked commands whose slots have left. Their next attempt sends them to the new group.
@@ -319,4 +319,4 @@ pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupI
 const UNANSWERED_KEPT_MS: u64 = 120_000;
 const EXPIRY_SLICE_KEYS: usize = 2000;
 /// The pause between two time slices of garbage collection. It leaves most of the time after a move to the clients.
-const SWEEP_PAUSE: Nanos = Nanos::from_millis(4);
+const GC_PAUSE: Nanos = Nanos::from_millis(4);

@@ -84,7 +84,7 @@ impl Frame {
 pub(crate) struct Link {
     pub(crate) id: u64,
     /// When the last frame arrived.
-    pub(crate) heard_at: Nanos,
+    pub(crate) last_received_at: Nanos,
     group: GroupId,
     epoch: u64,
 
@@ -120,7 +120,7 @@ pub(crate) struct Link {
 
 impl Link {
     pub(crate) fn new(group: GroupId, epoch: u64, id: u64, now: Nanos) -> Self {
-        Self { group, epoch, id, heard_at: now, ..Self::default() }
+        Self { group, epoch, id, last_received_at: now, ..Self::default() }
     }
 
     pub(crate) fn send(&mut self, envelope: &Envelope) {
@@ -191,7 +191,7 @@ impl Link {
 
     /// Returns the messages that the frame completes.
     pub(crate) fn receive(&mut self, now: Nanos, frame: &Frame) -> Vec<Envelope> {
-        self.heard_at = now;
+        self.last_received_at = now;
         self.acknowledge(frame.received);
         if frame.gap_in_pass == Some(self.pass) {
             self.pass += 1;

@@ -59,25 +59,25 @@ impl Router {
         let limit = self.settings.maxmemory;
         // This much is left for values. The share of each owner shrinks in the same proportion.
         let left = limit - (client_bytes + self.link_bytes).min(limit / EVICTED_PART);
-        let mut has_room = self.settings.policy.evicts();
+        let mut has_capacity = self.settings.policy.evicts();
         for group in self.groups() {
             let share = self.memory_share(group, |state| state.owner.is_some());
             let bytes_max = (u128::from(share) * u128::from(left) / u128::from(limit)) as u64;
             self.with_owner(group, |owner, time| {
                 let has_evicted_enough = owner.evict_to(time, bytes_max);
                 if !has_evicted_enough {
-                    has_room = false;
+                    has_capacity = false;
                 }
             });
         }
-        has_room
+        has_capacity
     }
 
     /// Makes each owner evict some values under memory pressure. Call it once per tick.
-    pub(crate) fn evict_for_shortage(&mut self) {
+    pub(crate) fn evict_under_pressure(&mut self) {
         if self.is_short_of_memory {
             for group in self.groups() {
-                self.with_owner(group, |owner, time| owner.evict_for_shortage(time));
+                self.with_owner(group, |owner, time| owner.evict_under_pressure(time));
             }
         }
     }

@@ -29,7 +29,10 @@ impl Router {
 
     /// How long an owner on another member has sent nothing. While calls wait, it is probed at every tick.
     pub(crate) fn owner_silence(&self, group: GroupId) -> Nanos {
-        self.by_group[group].uplink.as_ref().map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.heard_at))
+        self.by_group[group]
+            .uplink
+            .as_ref()
+            .map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.last_received_at))
     }
 
     /// Whether the group's changes reach this member: it follows the log, and its link to the owner has not timed out.
@@ -40,7 +43,8 @@ impl Router {
     /// Whether the group's owner has sent its last publication, and each responsive member has what its clients need.
     pub(crate) fn is_drained(&self, group: GroupId) -> bool {
         let GroupState { owner: Some(owner), downlinks, .. } = &self.by_group[group] else { return true };
-        let mut responsive = downlinks.iter().filter(|(_, link)| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
+        let mut responsive =
+            downlinks.iter().filter(|(_, link)| self.time.now.since(link.last_received_at) < SUSPECT_AFTER);
         let is_behind = |(node, link): (&NodeId, &Link)| {
             (link.publication_bytes > 0 && owner.has_subscribers_at(*node)) || link.unconfirmed_calls().next().is_some()
         };
@@ -120,7 +124,7 @@ impl Router {
             link.tick();
             // Even an idle link is probed periodically. The owner may have closed it, and could then not pass another
             // member's `CLIENT KILL` on to this one.
-            if !*connected || is_listening || self.time.now.since(link.heard_at) >= IDLE_PROBE_AFTER {
+            if !*connected || is_listening || self.time.now.since(link.last_received_at) >= IDLE_PROBE_AFTER {
                 link.probe();
             }
         }
@@ -129,7 +133,7 @@ impl Router {
         let mut dead = Vec::new();
         for (node, link) in downlinks {
             link.tick();
-            let silence = self.time.now.since(link.heard_at);
+            let silence = self.time.now.since(link.last_received_at);
             // An element that is popped for a dead member would be lost. A live member resends its jobs.
             if silence >= SUSPECT_AFTER {
                 owner.cancel_member(*node);
@@ -160,8 +164,10 @@ impl Router {
     /// Reports the backlog of its links to the owner. Neither replies nor publishers may outrun the link to a live
     /// member. A dead member must not stop a publisher.
     pub(crate) fn pace_owner(&mut self, group: GroupId) {
-        let mut living =
-            self.by_group[group].downlinks.values().filter(|link| self.time.now.since(link.heard_at) < SUSPECT_AFTER);
+        let mut living = self.by_group[group]
+            .downlinks
+            .values()
+            .filter(|link| self.time.now.since(link.last_received_at) < SUSPECT_AFTER);
         let congested = living.any(|link| link.publication_bytes > CONGESTION_BYTES);
         let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
         owner.set_congested(congested);
@@ -172,10 +178,10 @@ impl Router {
 
     /// Records the replies that the members have not acknowledged, so that no later owner runs their jobs again. Call
     /// it before values leave the owner.
-    pub(crate) fn note_unanswered(&mut self, group: GroupId) {
+    pub(crate) fn record_unanswered(&mut self, group: GroupId) {
         let GroupState { owner: Some(owner), downlinks, .. } = &mut self.by_group[group] else { return };
         let sent = downlinks.iter().flat_map(|(node, link)| link.unconfirmed_calls().map(|call| (*node, call)));
-        owner.note_unanswered(&self.time, sent);
+        owner.record_unanswered(&self.time, sent);
     }
 
     fn close_downlink(&mut self, group: GroupId, node: NodeId, reason: &str) {
@@ -186,7 +192,7 @@ impl Router {
             reason,
             "cache owner closed a member's link"
         );
-        self.note_unanswered(group);
+        self.record_unanswered(group);
         if let Some(link) = self.by_group[group].downlinks.remove(&node) {
             self.by_group[group].closed_links.insert((node, link.id));
             self.with_owner(group, |owner, _| owner.forget(node));

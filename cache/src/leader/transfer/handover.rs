@@ -190,7 +190,7 @@ impl Transfers {
         let Some(owner) = &router.by_group[group].owner else { return Copying::NoValues };
         let is_frozen = owner.transfer.stage == Stage::Frozen;
         if is_frozen {
-            router.note_unanswered(group);
+            router.record_unanswered(group);
         }
 
         let to = Address { node, group, epoch: router.by_group[group].epoch };

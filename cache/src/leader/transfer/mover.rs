@@ -26,7 +26,7 @@ use super::Transfers;
 use super::stream::{Sender, State, leader_address, new_stream};
 use crate::leader::owner::{Effect, Stage};
 use crate::leader::router::Router;
-use crate::messages::{ChunkMessage, DurableRequest, FIRST, TICK};
+use crate::messages::{ChunkMessage, DurableRequest, GLOBAL_GROUP, TICK};
 use crate::model::partition::{Chunk, Export, Import, Layout, Phase, Span, Step, StepResult};
 
 /// What one owner knows about its attempt at one move.
@@ -40,7 +40,7 @@ pub(super) struct Mover {
     /// The newest layout that this mover has written. The server may not have seen it yet.
     written_version: u64,
     /// Whether the source has deleted the durable keys that it transferred.
-    is_swept: bool,
+    orphans_deleted: bool,
 
     /// The ID of the stream of the durable class. `None` makes the next export start a new one.
     stream: Option<u64>,
@@ -79,14 +79,14 @@ enum PendingStep {
     /// Exports or imports a durable chunk.
     Copy,
     /// Deletes durable keys at the source.
-    Sweep,
+    DeleteOrphans,
 }
 
 impl PendingStep {
     /// Why this step follows in a phase.
     fn reason(self, phase: Phase) -> &'static str {
         match (self, phase) {
-            (Self::Sweep, _) => "the source must delete the migrated keys",
+            (Self::DeleteOrphans, _) => "the source must delete the migrated keys",
             (_, Phase::Settled) => "the slots differ from the goal",
             (_, Phase::Planned) => "the target must accept keys before they are copied",
             (_, Phase::Importing) => "the copies have caught up, so the source can release the slots",
@@ -112,7 +112,7 @@ impl Mover {
             // The step is not finished. Nothing changes here, so `next_step` chooses it again.
             (_, StepResult::Again) => {}
             (PendingStep::Layout(version), StepResult::Done) => self.written_version = version,
-            (PendingStep::Sweep, StepResult::Done) => self.is_swept = true,
+            (PendingStep::DeleteOrphans, StepResult::Done) => self.orphans_deleted = true,
             (PendingStep::Copy, StepResult::Chunk(chunk)) => self.chunk = Some(chunk),
             (PendingStep::Copy, StepResult::Done) => {
                 self.has_caught_up = self.chunk.take().is_some_and(|chunk| chunk.has_caught_up);
@@ -139,7 +139,7 @@ impl Transfers {
         let layout = &router.layout;
         let moving = layout.moving;
         // The source drives a move that has begun, and group 0 begins the next one.
-        let group = if layout.moving.is_some() { layout.source() } else { FIRST };
+        let group = if layout.moving.is_some() { layout.source() } else { GLOBAL_GROUP };
         let id = MoveId { number: layout.move_number(), group, epoch: router.by_group[group].epoch };
         let is_serving =
             router.by_group[group].owner.as_ref().is_some_and(|owner| owner.transfer.stage == Stage::Serving);
@@ -242,9 +242,11 @@ impl Transfers {
             // waits and the move continues. In any other phase, the move waits for the next owner.
             _ if is_leaving && layout.phase() != Phase::Released => None,
             Phase::Settled => self.plan.clone().map(advance),
-            Phase::Acquired if !mover.is_swept => {
-                Some(NextStep { group: source, step: Step::Sweep(move_number), pending: PendingStep::Sweep })
-            }
+            Phase::Acquired if !mover.orphans_deleted => Some(NextStep {
+                group: source,
+                step: Step::DeleteOrphans(move_number),
+                pending: PendingStep::DeleteOrphans,
+            }),
             Phase::Planned | Phase::Acquired => Some(advance(layout.next())),
             Phase::Importing if mover.has_caught_up && mover.sender.as_ref().is_some_and(is_copied) => {
                 Some(advance(layout.next()))
@@ -290,7 +292,7 @@ impl Transfers {
         let Some(owner) = &router.by_group[source].owner else { return };
         let is_released = owner.transfer.layout.is_at(move_number, Phase::Released);
         if is_released && mover.sender.as_ref().is_some_and(|sender| sender.state == State::Confirmed) {
-            router.note_unanswered(source);
+            router.record_unanswered(source);
         }
 
         let Some(owner) = &mut router.by_group[source].owner else { return };

@@ -24,7 +24,7 @@ use super::stream::{Address, Sender, State, leader_address, new_stream};
 use super::{STALL_TIMEOUT, Succession, Transfers};
 use crate::leader::owner::{Effect, Owner, RetainedValues, Stage, Unanswered};
 use crate::leader::router::{Frame, GroupState, Router};
-use crate::messages::{ChunkMessage, DurableRequest, FIRST, TICK};
+use crate::messages::{ChunkMessage, DurableRequest, GLOBAL_GROUP, TICK};
 use crate::model::keyspace::ExportPhase;
 use crate::model::partition::{OwnerRegistration, Reclassify, Step, StepResult};
 use crate::{Class, Classes, Keyspace};
@@ -36,7 +36,7 @@ pub(super) struct Arrival {
     stream: u64,
     /// The values so far. `None` once they are complete, and have moved to [`Succession`].
     retained: Option<RetainedValues>,
-    heard_at: Nanos,
+    last_received_at: Nanos,
     /// The read that shows that this member is up to date, and so can take the leadership without delay.
     catch_up_call: Option<u64>,
 }
@@ -124,7 +124,7 @@ impl Transfers {
 
     /// Retains the values of an owner whose term ends, and drops all transfers of that term.
     pub(crate) fn end_succession(&mut self, router: &mut Router, group: GroupId) {
-        router.note_unanswered(group);
+        router.record_unanswered(group);
         let owner = &mut router.by_group[group].owner;
         let succession = &mut self.successions[group];
         // The registration of a starting owner may be in the log. Its number must not keep the next owner from these
@@ -164,7 +164,7 @@ impl Transfers {
         let Some(owner_number) = owner.transfer.owner_number else {
             let classes = router.settings.classes.unwrap_or(Classes::ALL_DURABLE);
             // The first registration in group 0 decides which databases of a new cluster are in the memory class.
-            let memory_databases = classes.to_field().filter(|_| group == FIRST);
+            let memory_databases = classes.to_field().filter(|_| group == GLOBAL_GROUP);
             let registration = OwnerRegistration { epoch: *epoch, memory_databases };
             debug!(node = router.settings.node.0, group = group.0, epoch, "registering a new cache owner");
             return self.take_start_step(router, group, Step::RegisterOwner(registration));
@@ -229,7 +229,7 @@ impl Transfers {
     fn wanted_change(&self, router: &Router, group: GroupId, owner_number: u64) -> Option<Reclassify> {
         let Succession { start, retained, .. } = &self.successions[group];
         let layout = &router.by_group[group].ownership.layout;
-        let is_due = start.as_ref()?.task == Task::Reclassify && group == FIRST;
+        let is_due = start.as_ref()?.task == Task::Reclassify && group == GLOBAL_GROUP;
         let has_keys = |db| retained.as_ref().is_some_and(|retained| retained.keyspace.has_keys(db));
         let classes = layout.classes().changed_to(router.settings.classes?, has_keys);
         (is_due && classes != layout.classes() && layout.is_all_in_first_group()).then(|| Reclassify {
@@ -255,7 +255,7 @@ impl Transfers {
     pub(super) fn advance_offer(&mut self, router: &mut Router, group: GroupId) {
         let now = router.time.now;
         let succession = &mut self.successions[group];
-        if succession.arrival.as_ref().is_some_and(|arrival| now.since(arrival.heard_at) >= STALL_TIMEOUT) {
+        if succession.arrival.as_ref().is_some_and(|arrival| now.since(arrival.last_received_at) >= STALL_TIMEOUT) {
             succession.arrival = None;
         }
 
@@ -322,7 +322,7 @@ impl Transfers {
         let mut arrived = arrival.iter().flat_map(|arrival| &arrival.retained);
         if router.is_short_of_memory
             && !is_new
-            && arrived.any(|arrived| arrived.keyspace.exceeds(SHORTAGE_ARRIVAL_BYTES_MAX))
+            && arrived.any(|arrived| arrived.keyspace.exceeds(PRESSURE_ARRIVAL_BYTES_MAX))
         {
             self.successions[group].arrival = None;
             return Some(StepResult::Rejected);
@@ -386,17 +386,17 @@ impl Transfers {
                     from,
                     stream,
                     retained: Some(retained),
-                    heard_at: router.time.now,
+                    last_received_at: router.time.now,
                     catch_up_call: None,
                 })
             }
             _ => return StepResult::Rejected,
         };
 
-        arrival.heard_at = router.time.now;
+        arrival.last_received_at = router.time.now;
         // The stream is complete, and the sender retransmits its last chunk because the ack was lost.
         let Some(retained) = &mut arrival.retained else { return StepResult::Done };
-        retained.keyspace.make_room();
+        retained.keyspace.perform_evictions();
         retained.unanswered.merge(&message.unanswered);
         let result = retained.keyspace.import(&message.chunk);
         if result == StepResult::Done && message.chunk.is_last {
@@ -422,7 +422,8 @@ fn has_memory_class(router: &Router, group: GroupId) -> bool {
 /// Warns if the classes still differ from the settings, and says what to do.
 fn report_kept_classes(router: &mut Router, group: GroupId) {
     let layout = &router.by_group[group].ownership.layout;
-    if let Some(wanted) = router.settings.classes.filter(|wanted| group == FIRST && *wanted != layout.classes()) {
+    if let Some(wanted) = router.settings.classes.filter(|wanted| group == GLOBAL_GROUP && *wanted != layout.classes())
+    {
         let remedy = if layout.is_all_in_first_group() {
             "only an empty database can change its class; empty the others"
         } else {
@@ -439,7 +440,7 @@ fn report_kept_classes(router: &mut Router, group: GroupId) {
 }
 
 /// A member under memory pressure rejects a handover or an offer once more than this has arrived.
-const SHORTAGE_ARRIVAL_BYTES_MAX: u64 = 1 << 20;
+const PRESSURE_ARRIVAL_BYTES_MAX: u64 = 1 << 20;
 /// How long a new owner waits for an offer, and for its end. Clients wait meanwhile.
 const WARM_WAITS: [Nanos; 2] = [Nanos::from_millis(100), Nanos::from_secs(1)];
 /// How long the first owner after a start waits for an offer, and for its end. Clients expect `LOADING` then.

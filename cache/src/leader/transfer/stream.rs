@@ -37,7 +37,7 @@ pub(super) struct Sender {
     /// When the next probe is due, unless the ack arrives.
     probe_at: Nanos,
     transmissions: u64,
-    heard_at: Nanos,
+    last_received_at: Nanos,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,11 +72,19 @@ impl ChunkMessage {
 
 impl Sender {
     pub(super) fn new(now: Nanos, to: Address, message: ChunkMessage) -> Self {
-        Self { to, message, state: State::InFlight, sent_at: None, probe_at: now, transmissions: 0, heard_at: now }
+        Self {
+            to,
+            message,
+            state: State::InFlight,
+            sent_at: None,
+            probe_at: now,
+            transmissions: 0,
+            last_received_at: now,
+        }
     }
 
     pub(super) fn has_stalled(&self, now: Nanos) -> bool {
-        now.since(self.heard_at) >= STALL_TIMEOUT
+        now.since(self.last_received_at) >= STALL_TIMEOUT
     }
 
     pub(super) fn fail(&mut self) {
@@ -88,7 +96,7 @@ impl Sender {
         if ack.stream != chunk.stream || self.state != State::InFlight {
             return;
         }
-        self.heard_at = now;
+        self.last_received_at = now;
         match ack.next {
             None => self.fail(),
             // The receiver is still deleting its old keys of these slots, and requests the first chunk again.
@@ -118,14 +126,14 @@ impl Sender {
         self.message.chunk = chunk;
         self.state = State::InFlight;
         self.sent_at = None;
-        self.heard_at = time.now;
+        self.last_received_at = time.now;
     }
 
     /// When the next chunk may follow, for a caller that pauses between chunks to leave time for clients. A slow ack
     /// means that either end is busy, so the pause grows with it. `None` unless the newest chunk is confirmed.
     pub(super) fn end_of_pause(&self) -> Option<Nanos> {
-        let round_trip = self.heard_at.since(self.sent_at.filter(|_| self.state == State::Confirmed)?);
-        Some(self.heard_at.after(Nanos(round_trip.0.saturating_mul(PAUSE_PER_ROUND_TRIP)).min(PAUSE_MAX)))
+        let round_trip = self.last_received_at.since(self.sent_at.filter(|_| self.state == State::Confirmed)?);
+        Some(self.last_received_at.after(Nanos(round_trip.0.saturating_mul(PAUSE_PER_ROUND_TRIP)).min(PAUSE_MAX)))
     }
 
     fn probe(&self) -> ChunkProbe {

@@ -29,7 +29,7 @@ pub struct Call<'a> {
     /// wall-clock time.
     pub now_ms: u64,
     /// Whether the command is inside a transaction. It then never blocks, and the caller has called
-    /// [`Keyspace::make_room`] beforehand.
+    /// [`Keyspace::perform_evictions`] beforehand.
     pub in_multi: bool,
 }
 
@@ -57,7 +57,7 @@ impl Keyspace {
             out.error(Error::OTHER_GROUP);
             return Outcome::Done;
         }
-        if call.command.flags.contains(Flags::DENYOOM) && !call.in_multi && !self.make_room() {
+        if call.command.flags.contains(Flags::DENYOOM) && !call.in_multi && !self.perform_evictions() {
             out.error(Error::OOM);
             return Outcome::Done;
         }

@@ -275,8 +275,8 @@ fn bucket(name: &[u8]) -> usize {
 fn unknown_command(args: &[&[u8]]) -> Error {
     let mut quoted = Vec::new();
     for arg in args.iter().skip(1) {
-        let Some(room @ 1..) = QUOTED_MAX.checked_sub(quoted.len()) else { break };
-        quoted.extend([b"'", excerpt(arg, room), b"' "].concat());
+        let Some(capacity @ 1..) = QUOTED_MAX.checked_sub(quoted.len()) else { break };
+        quoted.extend([b"'", excerpt(arg, capacity), b"' "].concat());
     }
     let name = excerpt(args.first().copied().unwrap_or_default(), QUOTED_MAX);
     let lead = if args.len() > 1 { "', with args beginning with: " } else { "'" };

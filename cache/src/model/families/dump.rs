@@ -52,7 +52,7 @@ pub(crate) fn restore(cx: &mut Context, args: Args) -> Result {
     let string_bytes = if cx.db.class() == Class::Durable { cx.db.durable_string_bytes_max() } else { BULK_BYTES_MAX };
     // Only decoding tells what a compressed payload expands to. So the decoder stops at the size that the remaining
     // work pays for.
-    let affordable = usize::try_from(cx.db.spare_work() / WORK_PER_BYTE).unwrap_or(usize::MAX);
+    let affordable = usize::try_from(cx.db.work_reserve() / WORK_PER_BYTE).unwrap_or(usize::MAX);
     let limits = Limits { string_bytes: string_bytes.min(affordable), value_bytes: affordable.min(4 * string_bytes) };
     let Ok(value) = payload.value(Target { clocks: cx.db.clocks(), hasher: cx.db.hasher(), limits }) else {
         // The decoder does not say whether the payload is malformed or has hit a limit. So assume that it has expanded

@@ -275,7 +275,7 @@ fn deadline(cx: &Context, unit: TimeUnit, time: &[u8]) -> Result<u64> {
         return Err(Error::new("ERR invalid expire time, must be >= 0"));
     }
     let deadline = unit.deadline(cx, time, 0)?;
-    if cx.db.clocks().wall_time_ms(deadline) > DAY_MS_MAX { Err(invalid_time(cx.command.name)) } else { Ok(deadline) }
+    if cx.db.clocks().wall_time_ms(deadline) > UNIX_MS_MAX { Err(invalid_time(cx.command.name)) } else { Ok(deadline) }
 }
 
 /// Parses a command that has no options.
@@ -315,4 +315,4 @@ const DELETED: i64 = 2;
 const FIELDS_REPEATED: Error = Error::new("ERR FIELDS keyword specified multiple times");
 const FIELDS_MISSING: Error = Error::new("ERR missing FIELDS argument");
 /// Redis' limit, in the year 4199.
-const DAY_MS_MAX: u64 = (1 << 46) - 1;
+const UNIX_MS_MAX: u64 = (1 << 46) - 1;

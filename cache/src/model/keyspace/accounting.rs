@@ -11,7 +11,7 @@ use super::changes::ChangedKeys;
 use super::defragmentation::Holes;
 use super::entry::Entry;
 use super::eviction::{Eviction, Policy};
-use super::export_stream::Outflow;
+use super::export_stream::ExportStream;
 use super::fragments::long_len;
 use super::garbage::Garbage;
 use super::journal::{Journal, KeyChange};
@@ -66,7 +66,7 @@ pub(super) struct Accounting {
     /// The hash at which the leader's next sample of keys to evict begins, in the durable class. It is not replicated.
     pub(super) victim_hand: u32,
     /// Set while keys are copied to another keyspace.
-    pub(super) outflow: Option<Box<Outflow>>,
+    pub(super) export_stream: Option<Box<ExportStream>>,
     /// Set during a speculation, whose changes are rolled back. The journal and the lists of keys are set aside then.
     pub(super) undo: Option<Undo>,
 }
@@ -117,8 +117,8 @@ impl Accounting {
         if self.journal.is_some() {
             self.garbage.add_fragments(db, entry);
         }
-        if let Some(outflow) = &mut self.outflow {
-            outflow.value_replaced(db, entry);
+        if let Some(export_stream) = &mut self.export_stream {
+            export_stream.value_replaced(db, entry);
         }
         if matches!(entry.value(), Some(Value::Stream(stream)) if !stream.groups().is_empty()) {
             self.mark_ready(db, entry);
@@ -145,12 +145,12 @@ impl Accounting {
 
     /// Records a write to an entry, and gives it a new version.
     pub(super) fn changed(&mut self, db: u8, entry: &mut Entry, before: Footprint) {
-        entry.marks.set_version(self.next_number());
-        self.note_change(db, entry.name());
+        entry.meta.set_version(self.next_number());
+        self.record_change(db, entry.name());
         self.account(db, entry.hash(), before, Footprint::of(entry));
         self.eviction.update(db, entry, before.bytes);
-        if let Some(outflow) = &mut self.outflow {
-            outflow.key_changed(db, entry);
+        if let Some(export_stream) = &mut self.export_stream {
+            export_stream.key_changed(db, entry);
         }
         if let Some(journal) = &mut self.journal {
             journal.key_changed(db, entry, KeyChange::Stored);
@@ -167,11 +167,11 @@ impl Accounting {
             return;
         }
         self.eviction.queues.forget(entry, before.bytes);
-        self.note_change(db, entry.name());
+        self.record_change(db, entry.name());
         self.raise_tombstone(bucket, entry.version());
         self.vacated(db, entry);
-        if let Some(outflow) = &mut self.outflow {
-            outflow.key_changed(db, entry);
+        if let Some(export_stream) = &mut self.export_stream {
+            export_stream.key_changed(db, entry);
         }
         if let Some(journal) = &mut self.journal {
             journal.key_changed(db, entry, KeyChange::Removed);
@@ -224,7 +224,7 @@ impl Accounting {
 
     /// Reports a write to the members and tracking clients that cache the key, and to clients that are loading it.
     #[inline]
-    pub(super) fn note_change(&mut self, db: u8, key: &[u8]) {
+    pub(super) fn record_change(&mut self, db: u8, key: &[u8]) {
         self.written(db, key);
         // Databases from `DATABASES` on are internal, so no client caches their keys.
         if let Some(changes) = &mut self.changes
@@ -236,7 +236,7 @@ impl Accounting {
     }
 
     /// Marks the last change as an expiry or an eviction, so that even a client with `NOLOOP` is notified.
-    pub(super) fn note_no_writer(&mut self) {
+    pub(super) fn record_no_writer(&mut self) {
         if let Some((_, is_written)) = self.changes.as_mut().and_then(|changes| changes.keys.last_mut()) {
             *is_written = false;
         }

@@ -8,7 +8,7 @@ use std::mem;
 use std::sync::Arc;
 
 use super::defragmentation::BLOCK_BYTES_MAX;
-use super::entry_meta::Marks;
+use super::entry_meta::EntryMeta;
 use super::label::Label;
 use crate::model::deadlines::Expiring;
 use crate::model::error::{Error, Result};
@@ -20,11 +20,11 @@ use crate::model::value::{Collection, Value, Variant};
 pub(crate) struct Entry {
     body: Body,
     /// The version and the access time.
-    pub(super) marks: Marks,
+    pub(super) meta: EntryMeta,
     hash: u32,
     /// The entry's state in the eviction queues.
     pub(super) usage: Usage,
-    /// The length of the key in a packed body. With [`Marks::has_deadline`] it tells where the string lies.
+    /// The length of the key in a packed body. With [`EntryMeta::has_deadline`] it tells where the string lies.
     key_len: u8,
 }
 
@@ -57,31 +57,31 @@ impl Entry {
         };
         let trailer = deadline.map(u64::to_le_bytes);
         let body = Body::Packed([key.name, string, trailer.as_slice().as_flattened()].concat().into());
-        let marks = Marks::UNUSED.with_deadline(deadline.is_some());
-        Self { body, marks, hash: key.hash, usage: Usage::default(), key_len }
+        let meta = EntryMeta::UNUSED.with_deadline(deadline.is_some());
+        Self { body, meta, hash: key.hash, usage: Usage::default(), key_len }
     }
 
     pub(super) fn with_value(key: Key<'_>, value: Value, id: u64, deadline: Option<u64>) -> Self {
         let body = Body::Boxed(Box::new(Boxed { label: Label::new(key.name, id, deadline), value }));
-        Self { body, marks: Marks::UNUSED, hash: key.hash, usage: Usage::default(), key_len: 0 }
+        Self { body, meta: EntryMeta::UNUSED, hash: key.hash, usage: Usage::default(), key_len: 0 }
     }
 
     /// Marks a key that a command creates as used now.
     pub(super) fn used_at(mut self, now_ms: u64) -> Self {
-        self.marks.touch(now_ms);
+        self.meta.touch(now_ms);
         self
     }
 
     /// The keyspace's change counter at the last write.
     pub(super) fn version(&self) -> u64 {
-        self.marks.version()
+        self.meta.version()
     }
 
     /// The last millisecond in which the key exists. It is either elapsed time or a wall-clock time, so pass it through
     /// `Keyspace::resolve` before comparing it.
     pub(crate) fn deadline(&self) -> Option<u64> {
         match &self.body {
-            Body::Packed(bytes) if self.marks.has_deadline() => bytes.last_chunk().copied().map(u64::from_le_bytes),
+            Body::Packed(bytes) if self.meta.has_deadline() => bytes.last_chunk().copied().map(u64::from_le_bytes),
             Body::Packed(_) => None,
             Body::Boxed(boxed) => boxed.label.deadline(),
         }
@@ -97,7 +97,7 @@ impl Entry {
     pub(crate) fn string(&self) -> Result<&[u8]> {
         match (&self.body, self.value()) {
             (Body::Packed(bytes), _) => {
-                let end = bytes.len() - 8 * usize::from(self.marks.has_deadline());
+                let end = bytes.len() - 8 * usize::from(self.meta.has_deadline());
                 Ok(bytes.get(self.key_len.into()..end).unwrap_or_default())
             }
             (_, Some(Value::String(string))) => Ok(string),
@@ -208,7 +208,7 @@ impl Entry {
     pub(super) fn set_string(&mut self, string: &[u8], deadline: Option<u64>) {
         let packed_len = usize::from(self.key_len) + string.len() + 8 * usize::from(deadline.is_some());
         if let Body::Packed(bytes) = &mut self.body
-            && self.marks.has_deadline() == deadline.is_some()
+            && self.meta.has_deadline() == deadline.is_some()
             && bytes.len() == packed_len
         {
             let (old, trailer) = bytes.split_at_mut(self.key_len.into()).1.split_at_mut(string.len());
@@ -261,7 +261,7 @@ impl Entry {
     /// Returns an entry with the same key, version and usage, but another string and deadline.
     fn rebuilt(&self, string: &[u8], deadline: Option<u64>) -> Self {
         let new = Self::with_string(Key { name: self.name(), hash: self.hash }, string, deadline);
-        Self { usage: self.usage, marks: self.marks.with_deadline(new.marks.has_deadline()), ..new }
+        Self { usage: self.usage, meta: self.meta.with_deadline(new.meta.has_deadline()), ..new }
     }
 }
 

@@ -11,13 +11,13 @@ use std::num::NonZeroU8;
 
 #[derive(Clone, Copy, Debug)]
 #[repr(C, packed)]
-pub(super) struct Marks {
+pub(super) struct EntryMeta {
     word: u64,
     /// Never 0, so that an empty slot of a table needs no flag.
     high: NonZeroU8,
 }
 
-impl Marks {
+impl EntryMeta {
     /// Version 0, no deadline, and never used.
     pub(super) const UNUSED: Self = Self { word: 0, high: NonZeroU8::MAX };
 
@@ -82,14 +82,14 @@ mod tests {
     #[test]
     fn the_idle_time_is_at_most_one_tick_too_low_and_leaves_the_other_fields_alone() {
         for used_ms in [0, 7999, (TICK_MS << LOW_BITS) - 1, TICKS * TICK_MS - 1, 1_800_000_000_123] {
-            let mut marks = Marks::UNUSED.with_deadline(true);
-            marks.set_version(VERSION_MAX);
-            assert_eq!(marks.idle_ms(used_ms), None);
-            marks.touch(used_ms);
-            assert_eq!((marks.version(), marks.has_deadline()), (VERSION_MAX, true));
-            assert_eq!(marks.idle_ms(used_ms.saturating_sub(60_000)), Some(0));
+            let mut meta = EntryMeta::UNUSED.with_deadline(true);
+            meta.set_version(VERSION_MAX);
+            assert_eq!(meta.idle_ms(used_ms), None);
+            meta.touch(used_ms);
+            assert_eq!((meta.version(), meta.has_deadline()), (VERSION_MAX, true));
+            assert_eq!(meta.idle_ms(used_ms.saturating_sub(60_000)), Some(0));
             for idle_ms in [0, 1, 8000, 100_000, 192 * 86_400_000] {
-                let found_ms = marks.idle_ms(used_ms + idle_ms).unwrap();
+                let found_ms = meta.idle_ms(used_ms + idle_ms).unwrap();
                 assert!((found_ms..=found_ms + TICK_MS).contains(&idle_ms), "{used_ms} {idle_ms} {found_ms}");
             }
         }

@@ -131,7 +131,7 @@ mod tests {
         assert!(keyspace.lower_ceiling().unwrap() > 3 << 20);
         for _ in 0..500 {
             keyspace.lower_ceiling().unwrap();
-            assert!(keyspace.make_room());
+            assert!(keyspace.perform_evictions());
         }
         assert_eq!(keyspace.lower_ceiling(), Some(2 << 20));
         assert!(!keyspace.exceeds(2 << 20));

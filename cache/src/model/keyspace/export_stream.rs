@@ -3,7 +3,7 @@
 //! When hash slots move or a leader hands over, the keys travel as a stream of numbered chunks while commands continue.
 //!
 //! The first pass scans the tables, and each further pass sends the keys that changed during the one before.
-//! `transfer.rs` runs the passes, and the keyspace reports every write to [`Outflow::key_changed`]. Of a
+//! `transfer.rs` runs the passes, and the keyspace reports every write to [`ExportStream::key_changed`]. Of a
 //! large key, a further pass sends only the rows that changed, so the keyspace reports those too.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,7 +21,7 @@ use crate::model::value::Row;
 
 /// The sending end of a stream. It is not replicated.
 #[derive(Debug, Default)]
-pub(super) struct Outflow {
+pub(super) struct ExportStream {
     /// The random number that identifies the stream.
     pub(super) stream: u64,
     /// The number of the last chunk.
@@ -46,7 +46,7 @@ pub(super) struct Outflow {
     pub(super) is_ending: bool,
 }
 
-impl Outflow {
+impl ExportStream {
     /// Queues the key for the next pass, unless the first pass has yet to reach it.
     #[cold]
     pub(super) fn key_changed(&mut self, db: u8, entry: &Entry) {

@@ -55,7 +55,7 @@ pub(crate) use entry::Entry;
 use entry::Key;
 use eviction::Victims;
 pub use eviction::{Policy, UnknownPolicy};
-use export_stream::Outflow;
+use export_stream::ExportStream;
 pub(crate) use fragments::FRAGMENT_BYTES_MIN;
 pub use garbage::{DeadRows, Garbage};
 pub(crate) use journal::key_row;
@@ -64,7 +64,7 @@ use notifications::Notifications;
 pub(crate) use notifications::{Event, Notification};
 pub(crate) use record::is_long;
 pub(crate) use saved::{RowLoader, Totals};
-pub(crate) use share::Intake;
+pub(crate) use share::ImportStream;
 use share::Share;
 pub(crate) use speculation::Speculation;
 pub(crate) use transfer::ExportPhase;
@@ -122,7 +122,7 @@ pub struct Keyspace {
     pub(crate) work_max: u64,
     /// What is left for work that no estimate can foresee, such as the lookups of `SORT`. Commands take from it with
     /// [`View::spend`]. `u64::MAX` means no limit.
-    pub(crate) spare_work: Cell<u64>,
+    pub(crate) work_reserve: Cell<u64>,
     /// The defragmentation pass in progress.
     pass: Option<Box<Pass>>,
     /// Only the event counters are kept here. `stats` adds the rest.
@@ -208,7 +208,7 @@ impl Keyspace {
             in_script: false,
             bytes_max: 0,
             work_max: u64::MAX,
-            spare_work: Cell::new(u64::MAX),
+            work_reserve: Cell::new(u64::MAX),
             pass: None,
             counters: Stats::default(),
             ceiling_bytes: None,
@@ -252,11 +252,11 @@ impl Keyspace {
     /// As in Redis, this happens before a write, so the last write may exceed the limit. After the limit was lowered
     /// substantially, each call does only a part of the work.
     #[inline]
-    pub fn make_room(&mut self) -> bool {
+    pub fn perform_evictions(&mut self) -> bool {
         !self.is_full() || self.evict_to(self.bytes_max)
     }
 
-    /// Like [`Self::make_room`], for another limit.
+    /// Like [`Self::perform_evictions`], for another limit.
     pub(crate) fn evict_to(&mut self, bytes_max: u64) -> bool {
         for _ in 0..EVICTIONS_MAX {
             if !self.exceeds(bytes_max) {
@@ -328,16 +328,16 @@ impl Keyspace {
     }
 
     fn discard_evicted(&mut self, db: u8, place: Place) {
-        self.note_eviction(db, place);
+        self.record_eviction(db, place);
         self.discard_as(('e', "evicted"), db, place);
         self.counters.evicted += 1;
-        self.accounting.note_no_writer();
+        self.accounting.record_no_writer();
     }
 
     fn discard_expired(&mut self, db: u8, place: Place) {
         self.discard_as(('x', "expired"), db, place);
         self.counters.expired += 1;
-        self.accounting.note_no_writer();
+        self.accounting.record_no_writer();
     }
 
     /// The time from which [`Self::expire`] has work.
@@ -378,7 +378,7 @@ impl Keyspace {
     pub(crate) fn keys(&self, db: u8, now_ms: u64) -> impl Iterator<Item = &[u8]> {
         self.databases[db]
             .iter()
-            .filter(move |entry| !self.is_stray(db, entry) && self.is_visible(entry, now_ms))
+            .filter(move |entry| !self.is_orphan(db, entry) && self.is_visible(entry, now_ms))
             .map(Item::name)
     }
 
@@ -600,16 +600,17 @@ impl Keyspace {
     /// While slots move, the table stays, because it has keys of other groups. A small database is emptied key by key,
     /// so that `WATCH` can tell exactly which keys have changed.
     pub(crate) fn clears_lazily(&self, db: u8) -> bool {
-        let may_have_strays = self.share.strays_from.is_some();
+        let may_have_orphans = self.share.orphans_from.is_some();
         let is_large = self.databases[db].len() > usize::from(BUCKETS);
         // Taking the table cancels a copy to another keyspace. A slot migration restarts. A handover, which copies all
         // slots of the memory class, would fail instead, and the other databases would be lost.
-        let may_be_handover =
-            |outflow: &Outflow| self.accounting.journal.is_none() && outflow.slots.includes(&self.slots());
+        let may_be_handover = |export_stream: &ExportStream| {
+            self.accounting.journal.is_none() && export_stream.slots.includes(&self.slots())
+        };
         self.frees_lazily()
-            && !may_have_strays
+            && !may_have_orphans
             && is_large
-            && !self.accounting.outflow.as_deref().is_some_and(may_be_handover)
+            && !self.accounting.export_stream.as_deref().is_some_and(may_be_handover)
     }
 
     /// Returns the deleted values if there are so many that another thread must free them. `take_rows` frees a small
@@ -656,7 +657,7 @@ impl Keyspace {
     fn discard_as(&mut self, event: Event, db: u8, place: Place) {
         let entry = self.take(db, place);
         // The group that serves the key sends its notifications.
-        if !self.is_stray(db, &entry) {
+        if !self.is_orphan(db, &entry) {
             self.notify(event, db, entry.name());
         }
         self.accounting.dispose(db, entry);

@@ -52,11 +52,11 @@ impl Record {
             return Self::of(entry);
         }
         let (version, deadline) = (entry.version(), entry.deadline());
-        Self { version, deadline, long_len: len as u32, is_split: entry.is_split(), ..Self::outline(entry) }
+        Self { version, deadline, long_len: len as u32, is_split: entry.is_split(), ..Self::stub(entry) }
     }
 
     /// Like [`Self::of`], without the value of a string and without the deadline.
-    pub(super) fn outline(entry: &Entry) -> Self {
+    pub(super) fn stub(entry: &Entry) -> Self {
         Self { type_name: entry.type_name().to_owned(), sequence: sequence_of(entry), ..Self::default() }
     }
 
@@ -91,7 +91,7 @@ impl Record {
         if self.version > VERSION_MAX {
             return Err(FormatError("key version"));
         }
-        entry.marks.set_version(self.version);
+        entry.meta.set_version(self.version);
         Ok(entry)
     }
 }

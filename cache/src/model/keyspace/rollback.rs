@@ -22,11 +22,11 @@ impl Keyspace {
             match step {
                 Step::Inserted(name) => taken = Some(self.take_out(&name)),
                 Step::Removed(db, entry) => self.put_back(db, entry),
-                Step::Renamed(Name { db, hash, key }, marks, usage) => {
+                Step::Renamed(Name { db, hash, key }, meta, usage) => {
                     let moved: Entry = taken.take().expect("a renamed entry was inserted again");
                     let id = moved.id();
                     let mut entry = moved.renamed(Key { name: &key, hash }, id);
-                    entry.marks = marks;
+                    entry.meta = meta;
                     entry.usage = usage;
                     self.put_back(db, entry);
                 }
@@ -40,16 +40,16 @@ impl Keyspace {
     /// Empties a database speculatively, in constant time. It must have no keys of other groups.
     pub(super) fn clear_speculatively(&mut self, db: u8) {
         let database = self.replace_database(db, Database::empty());
-        self.note_whole_change(Step::Cleared(db, Box::new(database)));
+        self.record_whole_change(Step::Cleared(db, Box::new(database)));
     }
 
     /// Exchanges two databases speculatively, in constant time. They must have no keys of other groups.
     pub(super) fn swap_speculatively(&mut self, first: u8, second: u8) {
         self.swap_databases(first, second);
-        self.note_whole_change(Step::Swapped(first, second));
+        self.record_whole_change(Step::Swapped(first, second));
     }
 
-    fn note_whole_change(&mut self, step: Step) {
+    fn record_whole_change(&mut self, step: Step) {
         // No entry gets a new version, but the command must count as a change.
         self.accounting.next_number();
         self.accounting.undo.as_mut().expect("a speculation has an undo log").push(step);
@@ -112,7 +112,7 @@ impl Keyspace {
         }
         entry.set_deadline(before.deadline);
         set_sequence(entry, before.sequence);
-        entry.marks = before.marks;
+        entry.meta = before.meta;
         self.accounting.account(name.db, name.hash, changed, Footprint::of(entry));
     }
 

@@ -284,7 +284,7 @@ impl RowLoader {
 
     /// Adds a key with its type, version and deadline, but an empty value, for a read that needs no more. Skips a dead
     /// row. Returns false if the row is not that of a key.
-    pub(crate) fn add_outline(&mut self, key: &[u8], value: &[u8]) -> Result<bool, FormatError> {
+    pub(crate) fn add_stub(&mut self, key: &[u8], value: &[u8]) -> Result<bool, FormatError> {
         let ([KEY, db @ 0..TABLES, name @ ..], Some((keyspace, _))) = (key, &mut self.state) else {
             return Ok(false);
         };

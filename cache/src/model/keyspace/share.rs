@@ -1,7 +1,7 @@
 //! The hash slots that a keyspace serves: its share.
 //!
 //! In a migration, keys travel to another group as a stream of chunks. The receiver then calls `acquire`, and the
-//! sender calls `sweep` until its copies are gone.
+//! sender calls `delete_orphans` until its copies are gone.
 //!
 //! Keys are not indexed by slot, which would cost memory for every key. During a move, the tables therefore also hold
 //! orphans: keys that have arrived early or have not been deleted yet. No command sees or changes an orphan.
@@ -21,14 +21,14 @@ pub(crate) struct Share {
     /// The slots that are served. `None` represents all.
     pub(crate) slots: Option<SlotSet>,
     /// Where garbage collection continues. `Some(0)` means that any key may be an orphan, and `None` that none is.
-    pub(crate) strays_from: Option<Position>,
+    pub(crate) orphans_from: Option<Position>,
     /// Set while keys arrive from another keyspace.
-    pub(crate) intake: Option<Intake>,
+    pub(crate) import_stream: Option<ImportStream>,
 }
 
 /// The receiving end of a stream.
 #[derive(Debug)]
-pub(crate) struct Intake {
+pub(crate) struct ImportStream {
     /// The random number that identifies the stream.
     pub(crate) stream: u64,
     /// The number of the last chunk.
@@ -39,7 +39,7 @@ pub(crate) struct Intake {
     pub(super) evicted: BTreeSet<(u8, Vec<u8>)>,
 }
 
-impl Intake {
+impl ImportStream {
     pub(crate) const fn new(stream: u64, number: u64, parts: Vec<Bytes>) -> Self {
         Self { stream, number, parts, evicted: BTreeSet::new() }
     }
@@ -66,7 +66,7 @@ impl Keyspace {
     /// Serves these slots from now on. The keys of lost slots become orphan keys.
     pub(crate) fn set_slots(&mut self, slots: SlotSet) {
         if !slots.includes(&self.slots()) {
-            self.share.strays_from = Some(0);
+            self.share.orphans_from = Some(0);
         }
         let has_all = slots.count() >= usize::from(SLOTS);
         self.share.slots = if has_all { None } else { Some(slots) };
@@ -74,8 +74,8 @@ impl Keyspace {
 
     /// Serves further slots, whose keys have arrived. All orphan keys must belong to them.
     pub(crate) fn acquire(&mut self, slots: SlotSet) {
-        self.share.strays_from = None;
-        self.share.intake = None;
+        self.share.orphans_from = None;
+        self.share.import_stream = None;
         self.set_slots(slots);
         // Make `WATCH` fail for missing keys. Such a key may have been created and deleted in the other group.
         self.accounting.change_all_versions();
@@ -90,32 +90,32 @@ impl Keyspace {
         self.share.slots.as_ref().is_none_or(|slots| slots.contains_key(key))
     }
 
-    pub(crate) fn is_stray(&self, db: u8, entry: &Entry) -> bool {
-        self.share.strays_from.is_some() && self.is_foreign(db, entry.name())
+    pub(crate) fn is_orphan(&self, db: u8, entry: &Entry) -> bool {
+        self.share.orphans_from.is_some() && self.is_foreign(db, entry.name())
     }
 
-    /// Whether [`Self::sweep`] has work. While a stream arrives, the orphan keys are its keys and must stay.
-    pub(crate) fn needs_sweep(&self) -> bool {
-        self.share.strays_from.is_some() && self.share.intake.is_none()
+    /// Whether [`Self::delete_orphans`] has work. While a stream arrives, the orphan keys are its keys and must stay.
+    pub(crate) fn needs_gc(&self) -> bool {
+        self.share.orphans_from.is_some() && self.share.import_stream.is_none()
     }
 
     /// Deletes the orphan keys among the next few thousand keys.
-    pub(crate) fn sweep(&mut self) {
-        if !self.needs_sweep() {
+    pub(crate) fn delete_orphans(&mut self) {
+        if !self.needs_gc() {
             return;
         }
-        let Some(Page { db, entries, next }) = self.next_strays() else { return };
+        let Some(Page { db, entries, next }) = self.next_orphans() else { return };
         let keys: Vec<_> = entries.into_iter().map(|entry| entry.name().to_vec()).collect();
         for key in keys {
             self.remove_stored(db, &key);
         }
-        self.share.strays_from = next;
+        self.share.orphans_from = next;
     }
 
-    /// Returns the orphan keys that the next [`Self::sweep`] would delete.
-    pub(crate) fn next_strays(&self) -> Option<Page<'_>> {
-        let mut page = self.page_at(self.share.strays_from?);
-        page.entries.retain(|entry| self.is_stray(page.db, entry));
+    /// Returns the orphan keys that the next [`Self::delete_orphans`] would delete.
+    pub(crate) fn next_orphans(&self) -> Option<Page<'_>> {
+        let mut page = self.page_at(self.share.orphans_from?);
+        page.entries.retain(|entry| self.is_orphan(page.db, entry));
         Some(page)
     }
 

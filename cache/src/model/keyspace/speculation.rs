@@ -13,7 +13,7 @@ use std::mem;
 
 use super::changes::ChangedKeys;
 use super::defragmentation::Holes;
-use super::export_stream::Outflow;
+use super::export_stream::ExportStream;
 use super::journal::Journal;
 use super::notifications::Notifications;
 use super::ready::ReadyKeys;
@@ -28,7 +28,7 @@ pub(crate) struct Speculation {
     journal: Option<Journal>,
     changes: Option<ChangedKeys>,
     ready: Option<ReadyKeys>,
-    outflow: Option<Box<Outflow>>,
+    export_stream: Option<Box<ExportStream>>,
     holes: Holes,
     notifications: Notifications,
     counter: u64,
@@ -51,7 +51,7 @@ impl Keyspace {
             journal: accounting.journal.take(),
             changes: accounting.changes.take(),
             ready: accounting.ready.take(),
-            outflow: accounting.outflow.take(),
+            export_stream: accounting.export_stream.take(),
             holes: mem::take(&mut accounting.holes),
             notifications: mem::take(&mut self.notifications),
             counter: accounting.counter,
@@ -74,7 +74,7 @@ impl Keyspace {
         self.accounting.journal = speculation.journal;
         self.accounting.changes = speculation.changes;
         self.accounting.ready = speculation.ready;
-        self.accounting.outflow = speculation.outflow;
+        self.accounting.export_stream = speculation.export_stream;
         self.accounting.holes = speculation.holes;
         self.notifications = speculation.notifications;
         self.accounting.counter = speculation.counter;
@@ -93,7 +93,7 @@ impl Keyspace {
     }
 
     /// Differs after every command that has changed something.
-    pub(crate) fn change_mark(&self) -> (u64, u64) {
+    pub(crate) fn change_marker(&self) -> (u64, u64) {
         (self.accounting.counter, self.accounting.bytes)
     }
 

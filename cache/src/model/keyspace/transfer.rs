@@ -8,18 +8,18 @@
 //! travels in row batches, and after those only its changed rows do (`large_keys/`).
 //!
 //! The keys travel as a stream of numbered [`Chunk`]s. The sender calls [`Keyspace::begin_export`] and then
-//! [`Keyspace::export`], and keeps its state in an [`Outflow`]. The receiver calls [`Keyspace::import`].
+//! [`Keyspace::export`], and keeps its state in an [`ExportStream`]. The receiver calls [`Keyspace::import`].
 
 use std::mem;
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::export_stream::Outflow;
-use super::large_keys::{LargeKey, PIECE_BYTES};
+use super::export_stream::ExportStream;
+use super::large_keys::{LargeKey, ROW_BATCH_BYTES};
 use super::record::Record;
 use super::saved::{load_element, validate};
-use super::share::{Intake, Page};
+use super::share::{ImportStream, Page};
 use super::{Entry, Keyspace, field_names};
 use crate::model::classes::DATABASES;
 use crate::model::error::FormatError;
@@ -42,7 +42,7 @@ struct Transferred {
     elements: Vec<Vec<u8>>,
     /// Whether this changes the key instead of replacing it. The rows are then in any order.
     #[prost(bool, tag = "5")]
-    is_piece: bool,
+    is_row_batch: bool,
     /// In a row batch, the names of the rows to remove.
     #[prost(bytes = "vec", repeated, tag = "6")]
     removed: Vec<Vec<u8>>,
@@ -71,26 +71,26 @@ impl Keyspace {
         // The first pass begins at position 0. Without slots there is nothing to scan.
         let scan_from = (slots.count() > 0).then_some(0);
         let changed_max = (0..DATABASES).map(|db| self.databases[db].len()).sum::<usize>() + NEW_KEYS_MAX;
-        self.accounting.outflow =
-            Some(Box::new(Outflow { stream, slots, scan_from, changed_max, ..Outflow::default() }));
+        self.accounting.export_stream =
+            Some(Box::new(ExportStream { stream, slots, scan_from, changed_max, ..ExportStream::default() }));
         Chunk { stream, ..Chunk::default() }
     }
 
     pub(crate) fn end_export(&mut self) {
-        self.accounting.outflow = None;
+        self.accounting.export_stream = None;
     }
 
     /// Whether every change so far has been put into a chunk.
     pub(crate) fn is_exported(&self) -> bool {
-        self.accounting.outflow.as_ref().is_some_and(|outflow| outflow.is_drained())
+        self.accounting.export_stream.as_ref().is_some_and(|export_stream| export_stream.is_drained())
     }
 
     /// Whether the sender should stop pausing between chunks. That is so if changes pile up, or several passes have not
     /// shrunk them to one chunk.
     pub(crate) fn is_export_behind(&self) -> bool {
-        self.accounting.outflow.as_ref().is_some_and(|outflow| {
-            let is_piling_up = outflow.changed.len() > outflow.changed_max / 8;
-            let is_taking_long = outflow.passes > USUAL_PASSES && !outflow.queue.is_empty();
+        self.accounting.export_stream.as_ref().is_some_and(|export_stream| {
+            let is_piling_up = export_stream.changed.len() > export_stream.changed_max / 8;
+            let is_taking_long = export_stream.passes > USUAL_PASSES && !export_stream.queue.is_empty();
             is_piling_up || is_taking_long
         })
     }
@@ -98,8 +98,9 @@ impl Keyspace {
     /// Returns the next chunk, or `None` if the stream has failed or was replaced.
     pub(crate) fn export(&mut self, stream: u64, now_ms: u64, phase: ExportPhase) -> Option<Chunk> {
         let plan = self.plan_export(now_ms, phase);
-        let mut outflow = self.accounting.outflow.take_if(|outflow| outflow.stream == stream)?;
-        if outflow.has_failed() {
+        let mut export_stream =
+            self.accounting.export_stream.take_if(|export_stream| export_stream.stream == stream)?;
+        if export_stream.has_failed() {
             return None;
         }
 
@@ -107,35 +108,37 @@ impl Keyspace {
         if plan.keys > 0 {
             let mut bytes = Vec::new();
             for _ in 0..plan.keys {
-                let Some((db, key)) = outflow.queue.pop_first() else { break };
-                self.pack_next(&mut outflow, db, key, now_ms, &mut bytes);
+                let Some((db, key)) = export_stream.queue.pop_first() else { break };
+                self.pack_next(&mut export_stream, db, key, now_ms, &mut bytes);
             }
-            outflow.unsent = bytes.into();
+            export_stream.unsent = bytes.into();
         }
 
-        outflow.chunks += 1;
-        let bytes = outflow.unsent.split_to(outflow.unsent.len().min(CHUNK_BYTES_MAX));
+        export_stream.chunks += 1;
+        let bytes = export_stream.unsent.split_to(export_stream.unsent.len().min(CHUNK_BYTES_MAX));
         let chunk = Chunk {
             stream,
-            number: outflow.chunks,
+            number: export_stream.chunks,
             bytes,
-            is_partial: !outflow.unsent.is_empty(),
-            has_caught_up: outflow.is_drained() || outflow.passes > PASSES_MAX,
-            is_last: phase == ExportPhase::Final && outflow.is_drained(),
+            is_partial: !export_stream.unsent.is_empty(),
+            has_caught_up: export_stream.is_drained() || export_stream.passes > PASSES_MAX,
+            is_last: phase == ExportPhase::Final && export_stream.is_drained(),
         };
         // The last chunk ends the stream.
-        self.accounting.outflow = (!chunk.is_last).then_some(outflow);
+        self.accounting.export_stream = (!chunk.is_last).then_some(export_stream);
         Some(chunk)
     }
 
     /// Chooses the keys that the next chunk encodes. There are none while the rest of a large element waits to be sent.
     pub(crate) fn plan_export(&mut self, now_ms: u64, phase: ExportPhase) -> ExportPlan {
         let mut plan = ExportPlan::default();
-        let Some(mut outflow) = self.accounting.outflow.take_if(|outflow| outflow.unsent.is_empty()) else {
+        let Some(mut export_stream) =
+            self.accounting.export_stream.take_if(|export_stream| export_stream.unsent.is_empty())
+        else {
             return plan;
         };
-        if phase == ExportPhase::Final && !outflow.is_ending {
-            outflow.is_ending = true;
+        if phase == ExportPhase::Final && !export_stream.is_ending {
+            export_stream.is_ending = true;
             // A key that was copied may have expired since, and a client may have seen it as missing. If the target's
             // clock is a little behind, the key would come back there. So it is queued again, and is sent as a
             // deletion.
@@ -143,29 +146,29 @@ impl Keyspace {
                 self.accounting.deadlines.expired(now_ms).chain(self.accounting.field_deadlines.expired(now_ms));
             for (_, db, hash) in expired {
                 for entry in self.databases[db].scan(hash, 1).0 {
-                    outflow.key_changed(db, entry);
+                    export_stream.key_changed(db, entry);
                 }
             }
-            self.end_large_keys(&mut outflow, now_ms);
+            self.end_large_keys(&mut export_stream, now_ms);
         }
-        if outflow.queue.is_empty() && !outflow.has_failed() {
-            self.refill(&mut outflow);
+        if export_stream.queue.is_empty() && !export_stream.has_failed() {
+            self.refill(&mut export_stream);
         }
 
-        for (db, key) in &outflow.queue {
+        for (db, key) in &export_stream.queue {
             plan.keys += 1;
             // A missing key is sent as a deletion, which has little more than its name.
             let name_bytes = key.len() as u64 + 64;
-            plan.bytes += match (self.stored(*db, key), outflow.large[*db].get(key)) {
-                (Some(entry), Some(large)) => name_bytes + large.unsent_bytes(entry).min(PIECE_BYTES),
-                (Some(entry), None) => entry.expanded_bytes().min(PIECE_BYTES),
+            plan.bytes += match (self.stored(*db, key), export_stream.large[*db].get(key)) {
+                (Some(entry), Some(large)) => name_bytes + large.unsent_bytes(entry).min(ROW_BATCH_BYTES),
+                (Some(entry), None) => entry.expanded_bytes().min(ROW_BATCH_BYTES),
                 (None, _) => name_bytes,
             };
-            if plan.bytes >= PIECE_BYTES {
+            if plan.bytes >= ROW_BATCH_BYTES {
                 break;
             }
         }
-        self.accounting.outflow = Some(outflow);
+        self.accounting.export_stream = Some(export_stream);
         plan
     }
 
@@ -174,29 +177,29 @@ impl Keyspace {
     /// Chunk 0 opens a stream. An earlier attempt may have left orphan keys, which could since have been deleted at the
     /// source. So each chunk 0 deletes some, and gets `Again` until none is left.
     pub(crate) fn import(&mut self, chunk: &Chunk) -> StepResult {
-        match self.share.intake.as_mut().filter(|intake| intake.stream == chunk.stream) {
-            Some(intake) if chunk.number <= intake.number => StepResult::Done,
-            Some(intake) if chunk.number - 1 == intake.number => {
-                intake.number = chunk.number;
-                intake.parts.push(chunk.bytes.clone());
+        match self.share.import_stream.as_mut().filter(|import_stream| import_stream.stream == chunk.stream) {
+            Some(import_stream) if chunk.number <= import_stream.number => StepResult::Done,
+            Some(import_stream) if chunk.number - 1 == import_stream.number => {
+                import_stream.number = chunk.number;
+                import_stream.parts.push(chunk.bytes.clone());
                 // A partial chunk ends in the middle of a key or a row batch, so nothing is decoded until the rest has
                 // arrived.
-                let complete = if chunk.is_partial { Vec::new() } else { mem::take(&mut intake.parts).concat() };
+                let complete = if chunk.is_partial { Vec::new() } else { mem::take(&mut import_stream.parts).concat() };
                 if self.unpack(&complete).is_err() {
-                    self.share.intake = None;
+                    self.share.import_stream = None;
                     return StepResult::Rejected;
                 }
                 StepResult::Done
             }
             None if chunk.number == 0 => {
-                self.share.intake = None;
-                self.sweep();
-                if self.needs_sweep() {
+                self.share.import_stream = None;
+                self.delete_orphans();
+                if self.needs_gc() {
                     return StepResult::Again;
                 }
-                self.share.intake = Some(Intake::new(chunk.stream, 0, Vec::new()));
+                self.share.import_stream = Some(ImportStream::new(chunk.stream, 0, Vec::new()));
                 // The keys that arrive are orphan keys until this keyspace acquires their slots.
-                self.share.strays_from = Some(0);
+                self.share.orphans_from = Some(0);
                 StepResult::Done
             }
             _ => StepResult::Rejected,
@@ -212,26 +215,26 @@ impl Keyspace {
     }
 
     /// Queues the next page of the first pass, or else the keys of the next pass.
-    fn refill(&self, outflow: &mut Outflow) {
-        if let Some(position) = outflow.scan_from {
+    fn refill(&self, export_stream: &mut ExportStream) {
+        if let Some(position) = export_stream.scan_from {
             let Page { db, entries, next } = self.page_at(position);
-            let keys = entries.into_iter().map(Item::name).filter(|key| outflow.slots.contains_key(key));
-            outflow.queue = keys.map(|key| (db, key.to_vec())).collect();
-            outflow.scan_from = next;
+            let keys = entries.into_iter().map(Item::name).filter(|key| export_stream.slots.contains_key(key));
+            export_stream.queue = keys.map(|key| (db, key.to_vec())).collect();
+            export_stream.scan_from = next;
         } else {
-            outflow.queue = mem::take(&mut outflow.changed);
-            outflow.passes = outflow.passes.saturating_add(1);
+            export_stream.queue = mem::take(&mut export_stream.changed);
+            export_stream.passes = export_stream.passes.saturating_add(1);
         }
     }
 
     /// Queues the last row batch of each large key that has a deadline, and the removal of its expired fields.
-    fn end_large_keys(&self, outflow: &mut Outflow, now_ms: u64) {
+    fn end_large_keys(&self, export_stream: &mut ExportStream, now_ms: u64) {
         for db in 0..DATABASES {
-            for (key, large) in &mut outflow.large[db] {
+            for (key, large) in &mut export_stream.large[db] {
                 let Some(entry) = self.stored(db, key) else { continue };
                 self.remove_expired_rows(large, entry, now_ms);
                 if entry.deadline().is_some() {
-                    outflow.changed.insert((db, key.clone()));
+                    export_stream.changed.insert((db, key.clone()));
                 }
             }
         }
@@ -244,10 +247,10 @@ impl Keyspace {
     }
 
     /// Encodes a key that has left the queue, or its next row batch. It is queued again if more batches follow.
-    fn pack_next(&self, outflow: &mut Outflow, db: u8, key: Vec<u8>, now_ms: u64, out: &mut Vec<u8>) {
+    fn pack_next(&self, export_stream: &mut ExportStream, db: u8, key: Vec<u8>, now_ms: u64, out: &mut Vec<u8>) {
         let mut put = |transferred: Transferred| transferred.encode_length_delimited(out).expect("the buffer grows");
-        let begun = outflow.large[db].remove(&key);
-        let is_large = |entry: &&Entry| begun.is_some() || entry.expanded_bytes() > PIECE_BYTES;
+        let begun = export_stream.large[db].remove(&key);
+        let is_large = |entry: &&Entry| begun.is_some() || entry.expanded_bytes() > ROW_BATCH_BYTES;
         let Some(entry) = self.stored(db, &key).filter(|entry| !self.is_expired(entry, now_ms)).filter(is_large) else {
             return put(self.pack(db, key, now_ms));
         };
@@ -257,27 +260,27 @@ impl Keyspace {
             // The receiver may have an earlier value.
             put(deletion.clone());
             let mut large = LargeKey::new(entry);
-            if outflow.is_ending {
+            if export_stream.is_ending {
                 self.remove_expired_rows(&mut large, entry, now_ms);
             }
             large
         });
-        let mut piece = Transferred { is_piece: true, ..deletion };
-        for Row { name, value } in large.take_piece(entry) {
+        let mut batch = Transferred { is_row_batch: true, ..deletion };
+        for Row { name, value } in large.take_row_batch(entry) {
             match value {
-                Some(value) => piece.elements.extend([name, value]),
-                None => piece.removed.push(name),
+                Some(value) => batch.elements.extend([name, value]),
+                None => batch.removed.push(name),
             }
         }
-        let deadline = entry.deadline().filter(|_| outflow.is_ending && large.is_sent());
-        put(Transferred { record: Some(Record { deadline, ..Record::outline(entry) }), ..piece });
+        let deadline = entry.deadline().filter(|_| export_stream.is_ending && large.is_sent());
+        put(Transferred { record: Some(Record { deadline, ..Record::stub(entry) }), ..batch });
 
         if large.has_allowance() {
-            outflow.queue.insert((db, key.clone()));
+            export_stream.queue.insert((db, key.clone()));
         } else if !large.is_sent() {
-            outflow.changed.insert((db, key.clone()));
+            export_stream.changed.insert((db, key.clone()));
         }
-        outflow.large[db].insert(key, large);
+        export_stream.large[db].insert(key, large);
     }
 
     /// Encodes these keys for [`Self::unpack`], which deletes those that are missing here.
@@ -307,7 +310,7 @@ impl Keyspace {
     /// Stores or deletes the encoded keys. At malformed bytes it stops, and the keys before them stay stored.
     pub(crate) fn unpack(&mut self, mut bytes: &[u8]) -> Result<(), FormatError> {
         while !bytes.is_empty() {
-            let Transferred { db, key, record, elements, is_piece, removed } =
+            let Transferred { db, key, record, elements, is_row_batch, removed } =
                 Transferred::decode_length_delimited(&mut bytes).map_err(|_| FormatError("record"))?;
             let db = u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(FormatError("database number"))?;
             // The key has no access time. Its idle time counts from the next command.
@@ -315,19 +318,19 @@ impl Keyspace {
                 self.loaded_at_ms = None;
             }
             let mut record = match record {
-                Some(record) if is_piece => {
+                Some(record) if is_row_batch => {
                     let removed = removed.into_iter().map(|name| Row { name, value: None });
                     let stored =
                         elements.as_chunks().0.iter().cloned().map(|[name, value]| Row { name, value: Some(value) });
-                    self.merge_piece(db, &key, record, removed.chain(stored).collect())?;
+                    self.merge_row_batch(db, &key, record, removed.chain(stored).collect())?;
                     continue;
                 }
                 Some(record) => record,
                 None => {
                     self.remove_stored(db, &key);
                     // A large key begins with its deletion, so its row batches count again.
-                    if let Some(intake) = &mut self.share.intake {
-                        intake.evicted.remove(&(db, key));
+                    if let Some(import_stream) = &mut self.share.import_stream {
+                        import_stream.evicted.remove(&(db, key));
                     }
                     continue;
                 }
@@ -368,11 +371,11 @@ mod tests {
         let mut keyspace = Keyspace::new(1);
         keyspace.begin_export(7, SlotSet::all());
         assert!(keyspace.export(7, 0, ExportPhase::Live).unwrap().has_caught_up);
-        keyspace.accounting.outflow.as_mut().unwrap().changed_max = 3;
+        keyspace.accounting.export_stream.as_mut().unwrap().changed_max = 3;
         assert!(!keyspace.is_export_behind());
         (0..9).for_each(|key| keyspace.view(0, 0, Access::Write).set(&[key], b"", None));
         assert!(keyspace.is_export_behind());
-        assert_eq!(keyspace.accounting.outflow.as_ref().unwrap().changed.len(), 4);
+        assert_eq!(keyspace.accounting.export_stream.as_ref().unwrap().changed.len(), 4);
         assert_eq!(keyspace.export(7, 0, ExportPhase::Final), None);
     }
 

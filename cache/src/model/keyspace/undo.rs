@@ -16,7 +16,7 @@
 use std::mem;
 
 use super::entry::Entry;
-use super::entry_meta::Marks;
+use super::entry_meta::EntryMeta;
 use super::record::sequence_of;
 use crate::model::deadlines::Index;
 use crate::model::s3fifo::Usage;
@@ -37,7 +37,7 @@ pub(super) enum Step {
     Inserted(Name),
     Removed(u8, Entry),
     /// The entry has left this name. Its value is in the next entry that was inserted.
-    Renamed(Name, Marks, Usage),
+    Renamed(Name, EntryMeta, Usage),
     Changed(Name, Before, Content),
     Cleared(u8, Box<Database>),
     Swapped(u8, u8),
@@ -54,7 +54,7 @@ pub(super) struct Name {
 /// What an entry had, besides its elements or bytes, before it was changed in place.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Before {
-    pub(super) marks: Marks,
+    pub(super) meta: EntryMeta,
     pub(super) deadline: Option<u64>,
     pub(super) sequence: u64,
     pub(super) bytes: u64,
@@ -105,7 +105,7 @@ impl Undo {
     /// Records that an entry has left its table, and will be inserted under another name.
     pub(super) fn renaming(&mut self, db: u8, entry: &Entry) {
         self.is_renaming = true;
-        self.push(Step::Renamed(Name::of(db, entry), entry.marks, entry.usage));
+        self.push(Step::Renamed(Name::of(db, entry), entry.meta, entry.usage));
     }
 
     /// Records a change to a collection. `rows` are the changed rows as they were before.
@@ -160,7 +160,7 @@ impl Name {
 
 impl Before {
     pub(super) fn of(entry: &Entry) -> Self {
-        Self { marks: entry.marks, deadline: entry.deadline(), sequence: sequence_of(entry), bytes: entry.bytes() }
+        Self { meta: entry.meta, deadline: entry.deadline(), sequence: sequence_of(entry), bytes: entry.bytes() }
     }
 }
 

@@ -83,7 +83,7 @@ impl Keyspace {
             let entries = self.databases[db].iter_from(hand).take(2 * SAMPLE_KEYS);
             entries.take_while(move |entry| end.is_none_or(|end| entry.hash() < end)).map(move |entry| (db, entry))
         };
-        let sample = (0..DATABASES).flat_map(of).filter(|(db, entry)| !self.is_stray(*db, entry));
+        let sample = (0..DATABASES).flat_map(of).filter(|(db, entry)| !self.is_orphan(*db, entry));
         (sample.collect(), end.unwrap_or(0))
     }
 
@@ -95,7 +95,7 @@ impl Keyspace {
                 Some((db, &table[table.find(hash, |entry| entry.deadline() == Some(deadline))?]))
             })
         };
-        let mut keys: Vec<_> = (0..DATABASES).flat_map(of).filter(|(db, e)| !self.is_stray(*db, e)).collect();
+        let mut keys: Vec<_> = (0..DATABASES).flat_map(of).filter(|(db, e)| !self.is_orphan(*db, e)).collect();
         keys.sort_by_key(|(_, entry)| self.expiry(entry));
         keys.truncate(SAMPLE_KEYS / 4);
         keys

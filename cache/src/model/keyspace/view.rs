@@ -97,13 +97,13 @@ impl View<'_> {
     /// A durable command delays the log, so its work is limited, and is estimated beforehand from the sizes of its
     /// keys. This method is for what that estimate cannot foresee, such as the lookups of `SORT`.
     pub(crate) fn spend(&self, work: u64) -> Result {
-        let left = self.spare_work().checked_sub(work);
-        self.keyspace.spare_work.set(left.unwrap_or(0));
+        let left = self.work_reserve().checked_sub(work);
+        self.keyspace.work_reserve.set(left.unwrap_or(0));
         left.map(drop).ok_or(Error::TOO_MUCH_WORK)
     }
 
-    pub(crate) fn spare_work(&self) -> u64 {
-        self.keyspace.spare_work.get()
+    pub(crate) fn work_reserve(&self) -> u64 {
+        self.keyspace.work_reserve.get()
     }
 
     /// Names the event that the following changes are reported as.
@@ -127,14 +127,14 @@ impl View<'_> {
 
     /// Whether commands that list keys show this one. While slots move, the table also has keys of other groups.
     pub(crate) fn is_listed(&self, entry: &Entry) -> bool {
-        !self.keyspace.is_stray(self.number, entry) && self.is_visible(entry)
+        !self.keyspace.is_orphan(self.number, entry) && self.is_visible(entry)
     }
 
     /// The number of keys, including expired ones that are not removed yet. O(keys) while slots move.
     pub(crate) fn count(&self) -> usize {
-        match self.keyspace.share.strays_from {
+        match self.keyspace.share.orphans_from {
             None => self.table().len(),
-            Some(_) => self.table().iter().filter(|entry| !self.keyspace.is_stray(self.number, entry)).count(),
+            Some(_) => self.table().iter().filter(|entry| !self.keyspace.is_orphan(self.number, entry)).count(),
         }
     }
 
@@ -145,7 +145,7 @@ impl View<'_> {
 
     pub(crate) fn idle_ms(&self, entry: &Entry) -> u64 {
         let since_load = || self.keyspace.loaded_at_ms.map_or(0, |at_ms| self.now_ms.saturating_sub(at_ms));
-        entry.marks.idle_ms(self.now_ms).unwrap_or_else(since_load)
+        entry.meta.idle_ms(self.now_ms).unwrap_or_else(since_load)
     }
 
     /// Looks a key up, and counts the access and the hit or miss.
@@ -183,7 +183,7 @@ impl View<'_> {
             return;
         }
         // The group that serves an orphan key sends its notifications.
-        let event = (!self.keyspace.is_stray(self.number, entry)).then_some(('h', "hexpired"));
+        let event = (!self.keyspace.is_orphan(self.number, entry)).then_some(('h', "hexpired"));
         let command_event = mem::replace(&mut self.keyspace.notifications.current, event);
         let counted_uses = mem::take(&mut self.counts_uses);
 
@@ -196,7 +196,7 @@ impl View<'_> {
 
         self.keyspace.notifications.current = command_event;
         self.counts_uses = counted_uses;
-        self.keyspace.accounting.note_no_writer();
+        self.keyspace.accounting.record_no_writer();
     }
 
     /// Finds a key for a command, and counts the hit or the miss.
@@ -271,8 +271,12 @@ impl View<'_> {
         match found {
             Ok(place) => {
                 let Keyspace { databases, accounting, .. } = &mut *self.keyspace;
-                if let Some(outflow) = &mut accounting.outflow {
-                    outflow.bytes_changed(self.number, &databases[self.number][place], offset..offset + bytes.len());
+                if let Some(export_stream) = &mut accounting.export_stream {
+                    export_stream.bytes_changed(
+                        self.number,
+                        &databases[self.number][place],
+                        offset..offset + bytes.len(),
+                    );
                 }
                 if let Some(undo) = &mut accounting.undo {
                     undo.overwriting(self.number, &databases[self.number][place], offset, bytes.len());
@@ -331,7 +335,8 @@ impl View<'_> {
         let to_restore = (found.is_ok() && accounting.undo.is_some()).then(|| Before::of(entry));
 
         let collection = entry.value_mut().and_then(T::of_mut).ok_or(Error::WRONG_TYPE)?;
-        let is_exported = accounting.outflow.as_ref().is_some_and(|outflow| outflow.wants_rows(db, key.name));
+        let is_exported =
+            accounting.export_stream.as_ref().is_some_and(|export_stream| export_stream.wants_rows(db, key.name));
         let mut edit = if accounting.journal.is_some() || is_exported {
             Edit::recorded(collection, *hasher)
         } else {
@@ -347,8 +352,8 @@ impl View<'_> {
         {
             undo.edited(db, entry, before, rows);
         }
-        if let (Some(outflow), Some(rows)) = (&mut accounting.outflow, &changes.rows) {
-            outflow.rows_changed(db, entry, rows);
+        if let (Some(export_stream), Some(rows)) = (&mut accounting.export_stream, &changes.rows) {
+            export_stream.rows_changed(db, entry, rows);
         }
         if let (Some(journal), Some(rows)) = (&mut accounting.journal, changes.rows) {
             for row in rows {
@@ -479,7 +484,7 @@ impl View<'_> {
     /// Deletes all keys. O(keys), unless the database is [cleared lazily](Keyspace::clears_lazily).
     pub(crate) fn clear(&mut self) {
         let db = self.number;
-        if self.keyspace.is_speculating() && self.keyspace.share.strays_from.is_none() {
+        if self.keyspace.is_speculating() && self.keyspace.share.orphans_from.is_none() {
             return self.keyspace.clear_speculatively(db);
         }
         if self.keyspace.clears_lazily(db) {
@@ -509,7 +514,7 @@ impl View<'_> {
     fn drain(&mut self, mut receive: impl FnMut(&mut Accounting, Entry)) {
         self.keyspace.invalidate_all();
         for mut entry in mem::replace(&mut self.keyspace.databases[self.number], Table::new()).into_items() {
-            if self.keyspace.is_stray(self.number, &entry) {
+            if self.keyspace.is_orphan(self.number, &entry) {
                 let table = &mut self.keyspace.databases[self.number];
                 let (Ok(place) | Err(place)) = table.search(entry.hash(), entry.name());
                 table.insert(place, entry);
@@ -570,7 +575,7 @@ impl View<'_> {
             if self.counts_uses {
                 let entry = &mut self.keyspace.databases[self.number][place];
                 entry.usage.touch();
-                entry.marks.touch(self.now_ms);
+                entry.meta.touch(self.now_ms);
             }
             return Ok(place);
         }

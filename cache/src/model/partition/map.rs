@@ -96,17 +96,17 @@ impl SlotMap {
     pub(crate) fn balanced(&self, groups: u32) -> Self {
         let groups = groups.clamp(1, GROUPS_MAX as u32);
         // How many more slots each group should get. Adding `group` gives the remainder to the last groups.
-        let mut room: Vec<_> = (0..groups).map(|group| (u32::from(SLOTS) + group) / groups).collect();
+        let mut capacity: Vec<_> = (0..groups).map(|group| (u32::from(SLOTS) + group) / groups).collect();
         let mut spans = Vec::new();
         let mut rest = self.spans().to_vec();
         // Gives a group as many slots from the start of a span as it has space for.
         let mut give = |from: &mut Span, group: u32| {
-            let Some(room) = room.get_mut(group as usize) else { return };
-            let count = (from.last + 1 - from.first).min(*room);
+            let Some(capacity) = capacity.get_mut(group as usize) else { return };
+            let count = (from.last + 1 - from.first).min(*capacity);
             if count > 0 {
                 spans.push(Span { first: from.first, last: from.first + count - 1, group });
                 from.first += count;
-                *room -= count;
+                *capacity -= count;
             }
         };
         // First every group keeps what it can. Then the rest goes to the groups that still have space.

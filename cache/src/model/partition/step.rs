@@ -30,7 +30,7 @@ pub enum Step {
     Import(Import),
     /// Deletes some keys of slots that the group has released in the move with this number.
     #[prost(uint64, tag = "6")]
-    Sweep(u64),
+    DeleteOrphans(u64),
     /// Announces an owner of the memory class, before it serves. The log gives each owner the next owner number.
     #[prost(message, tag = "7")]
     RegisterOwner(OwnerRegistration),

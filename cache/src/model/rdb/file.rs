@@ -312,7 +312,7 @@ impl<R: BufRead> FileReader<R> {
     fn text(&mut self) -> io::Result<Vec<u8>> {
         let start = self.taken.len();
         self.skip_string()?;
-        let mut decoder = Decoder { rest: self.taken.split_at(start).1, room: usize::MAX, version: self.version };
+        let mut decoder = Decoder { rest: self.taken.split_at(start).1, capacity: usize::MAX, version: self.version };
         Ok(decoder.string().map_err(|_| invalid("a compressed string is malformed"))?.into_owned())
     }
 
@@ -388,8 +388,8 @@ impl Payload {
         let bytes = self.plain_bytes.saturating_mul(256).min(self.plain_bytes.saturating_mul(4).max(1 << 30));
         let bytes = bytes.saturating_add(1 << 16);
         let target = Target { clocks, hasher, limits: Limits { string_bytes: bytes, value_bytes: bytes } };
-        // `value` sets `room` from the limits.
-        Decoder { rest: &self.body, room: 0, version: self.version }.value(target).ok()
+        // `value` sets `capacity` from the limits.
+        Decoder { rest: &self.body, capacity: 0, version: self.version }.value(target).ok()
     }
 }
 

@@ -33,7 +33,7 @@ pub(crate) struct Encoder {
 pub(crate) struct Decoder<'a> {
     rest: &'a [u8],
     /// How many more bytes decompression may produce.
-    room: usize,
+    capacity: usize,
     /// The version of the format. Redis and Valkey give different meanings to the same type numbers.
     version: u16,
 }
@@ -78,7 +78,7 @@ impl<'a> Decoder<'a> {
         let (body, version) = checked.split_last_chunk()?;
         let version = u16::from_le_bytes(*version);
         (matches!(version, 0..=REDIS_8_8 | VALKEY_9) && u64::from_le_bytes(*checksum) == crc64(0, checked))
-            .then_some(Self { rest: body, room: INFLATED_BYTES_MAX, version })
+            .then_some(Self { rest: body, capacity: INFLATED_BYTES_MAX, version })
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -110,7 +110,7 @@ impl<'a> Decoder<'a> {
             3 => {
                 let compressed = self.length()?;
                 let length = narrow(self.length()?)?;
-                self.room = self.room.checked_sub(length).ok_or(Malformed)?;
+                self.capacity = self.capacity.checked_sub(length).ok_or(Malformed)?;
                 inflate(self.bytes(compressed)?, length).map(Cow::Owned).ok_or(Malformed)
             }
             _ => Err(Malformed),

@@ -41,8 +41,8 @@ impl<'a> Packed<'a> {
             Packing::Integers => bytes.get(8..).filter(|_| matches!(first, 2 | 4 | 8)),
         };
         let rest = rest.ok_or(Malformed)?;
-        // Elements are never compressed and do not depend on the version, so `room` and `version` are unused.
-        Ok(Self { input: Decoder { rest, room: 0, version: 0 }, packing, width: first })
+        // Elements are never compressed and do not depend on the version, so `capacity` and `version` are unused.
+        Ok(Self { input: Decoder { rest, capacity: 0, version: 0 }, packing, width: first })
     }
 
     pub(super) fn is_empty(&self) -> bool {

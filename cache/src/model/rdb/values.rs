@@ -94,7 +94,7 @@ impl Encoder {
 impl Decoder<'_> {
     /// Reads any value that Redis 4.0 to 8.8 or Valkey 9 writes, except arrays and those of modules.
     pub(crate) fn value(mut self, target: Target<'_>) -> Decoded<Value> {
-        self.room = target.limits.string_bytes;
+        self.capacity = target.limits.string_bytes;
         let tag = self.byte()?;
         // A payload must not have a type that is newer than its version.
         let last_tag = match self.version {
@@ -253,7 +253,7 @@ mod tests {
 
     fn decode(rest: &[u8], string_bytes: usize, value_bytes: usize) -> Decoded<Value> {
         let limits = Limits { string_bytes, value_bytes };
-        Decoder { rest, room: 0, version: REDIS_7_0 }.value(Target {
+        Decoder { rest, capacity: 0, version: REDIS_7_0 }.value(Target {
             clocks: &Keyspace::new(1),
             hasher: Hasher(1),
             limits,

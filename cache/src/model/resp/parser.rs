@@ -205,9 +205,9 @@ const LINE_BYTES_MAX: usize = 64 << 10;
 mod tests {
     use super::*;
 
-    fn parse_in_pieces(input: &[u8], piece: usize) -> Result<Vec<String>, ProtocolError> {
+    fn parse_in_chunks(input: &[u8], chunk_len: usize) -> Result<Vec<String>, ProtocolError> {
         let (mut parser, mut start, mut requests) = (Parser::default(), 0, Vec::new());
-        for end in (0..input.len()).step_by(piece).chain([input.len()]) {
+        for end in (0..input.len()).step_by(chunk_len).chain([input.len()]) {
             while let Some(request) = parser.parse(&input[start..end])? {
                 requests.push(String::from_utf8(request.join(&b'|')).unwrap());
                 start += request.consumed;
@@ -220,8 +220,8 @@ mod tests {
     fn the_result_does_not_depend_on_how_the_input_is_cut() {
         let input =
             b"*2\r\n$3\r\na\r\n\r\n$0\r\n\r\n*-1\r\n\r\nset \"\\x41\\n\" 'b\\'c'\r\n1 2 3 4 5 6 7\n*2147483647\r\n";
-        for piece in 1..input.len() {
-            assert_eq!(parse_in_pieces(input, piece).unwrap(), ["a\r\n|", "", "", "set|A\n|b'c", "1|2|3|4|5|6|7"]);
+        for chunk_len in 1..input.len() {
+            assert_eq!(parse_in_chunks(input, chunk_len).unwrap(), ["a\r\n|", "", "", "set|A\n|b'c", "1|2|3|4|5|6|7"]);
         }
     }
 
@@ -238,7 +238,7 @@ mod tests {
             (&format!("*{long}"), "too big mbulk count string"),
             (&format!("*1\r\n${long}"), "too big bulk count string"),
         ] {
-            let error = parse_in_pieces(input.as_bytes(), 1).unwrap_err();
+            let error = parse_in_chunks(input.as_bytes(), 1).unwrap_err();
             assert_eq!(error.to_string(), format!("ERR Protocol error: {text}"));
         }
     }

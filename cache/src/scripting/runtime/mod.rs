@@ -112,9 +112,9 @@ impl Runtime {
     }
 
     /// Frees garbage, or drops an interpreter that must not be used again. Call it after each command.
-    pub(crate) fn tidy(&mut self) {
+    pub(crate) fn collect_garbage(&mut self) {
         let Some(interpreter) = &self.interpreter else { return };
-        if !interpreter.tidy() {
+        if !interpreter.collect_garbage() {
             self.interpreter = None;
             self.scripts.clear();
             self.libraries.clear();

@@ -27,7 +27,7 @@ impl Interpreter {
         match *code {}
     }
 
-    pub(super) fn tidy(&self) -> bool {
+    pub(super) fn collect_garbage(&self) -> bool {
         true
     }
 }

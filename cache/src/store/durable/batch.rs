@@ -256,5 +256,5 @@ pub enum End {
     TooMuchWork,
     /// The group does not have the slots, a database has changed its class, or a key is locked by a transaction.
     /// Nothing ran. Retry when one of these has changed. A [stale](Batch::is_stale) batch also ends this way.
-    TurnedAway,
+    TryAgain,
 }

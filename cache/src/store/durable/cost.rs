@@ -224,7 +224,7 @@ impl<'a> Estimate<'a> {
             "cluster|countkeysinslot" | "cluster|getkeysinslot" => self.own_keys().cost(ELEMENT),
             "cluster|slot-stats" => self.own_keys().cost(ELEMENT).saturating_add(u64::from(crate::SLOTS) * ELEMENT),
             // During a slot migration the database also has keys of other groups, which these commands must skip.
-            "dbsize" | "randomkey" if self.keyspace.share.strays_from.is_some() => self.own_keys().cost(ELEMENT),
+            "dbsize" | "randomkey" if self.keyspace.share.orphans_from.is_some() => self.own_keys().cost(ELEMENT),
             // `RANDOMKEY` skips expired keys individually.
             "randomkey" => match self.keyspace.expired(self.call.now_ms).take(COUNTED_MAX).count() {
                 COUNTED_MAX => self.own_keys().cost(ELEMENT).max(COUNTED_MAX as u64 * LOOKUP),

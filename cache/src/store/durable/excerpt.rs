@@ -35,11 +35,11 @@ struct Needs {
     /// The row keys of the keys that are needed whole.
     values: BTreeSet<Vec<u8>>,
     /// The row keys of the keys that are needed as stubs.
-    outlines: BTreeSet<Vec<u8>>,
+    stubs: BTreeSet<Vec<u8>>,
     /// The databases whose keys are all needed whole, for the patterns of `SORT`.
     all_values: BTreeSet<u8>,
     /// The databases whose keys are all needed at least as stubs. It includes `all_values`.
-    all_outlines: BTreeSet<u8>,
+    all_stubs: BTreeSet<u8>,
 }
 
 impl Durable {
@@ -87,13 +87,13 @@ impl Needs {
                 needs.all_values.insert(call.db);
             }
             if call.command.spans_slots() || call.command.name.ends_with("keysinslot") {
-                needs.all_outlines.insert(call.db);
+                needs.all_stubs.insert(call.db);
             }
             true
         });
         let row = |watch: &Watch| key_row(database(watch.db), &watch.key);
-        needs.outlines.extend(batch.watches.iter().map(row));
-        needs.all_outlines.extend(&needs.all_values);
+        needs.stubs.extend(batch.watches.iter().map(row));
+        needs.all_stubs.extend(&needs.all_values);
         needs
     }
 
@@ -113,11 +113,11 @@ impl Needs {
         load(&[], &key_row(0, b""), &mut loader)?;
         load(&[STATE], &[STATE, 0], &mut loader)?;
 
-        for &db in &self.all_outlines {
+        for &db in &self.all_stubs {
             load(&key_row(db, b""), &key_row(db + 1, b""), &mut loader)?;
         }
-        for row in self.values.union(&self.outlines) {
-            let is_loaded = row.get(1).is_some_and(|db| self.all_outlines.contains(db));
+        for row in self.values.union(&self.stubs) {
+            let is_loaded = row.get(1).is_some_and(|db| self.all_stubs.contains(db));
             if !is_loaded {
                 load(row, &[row.as_slice(), &[0]].concat(), &mut loader)?;
             }
@@ -133,7 +133,7 @@ impl Needs {
     /// Adds a row. The second byte of a key's row is its database.
     fn add(&self, loader: &mut Loader, key: &[u8], value: &[u8]) -> Result<(), FormatError> {
         let needs_value = self.values.contains(key) || key.get(1).is_some_and(|db| self.all_values.contains(db));
-        if !needs_value && loader.keys.add_outline(key, value)? {
+        if !needs_value && loader.keys.add_stub(key, value)? {
             return Ok(());
         }
         loader.add(key, value)

@@ -54,7 +54,7 @@ pub struct BatchExecution {
     kind: Kind,
     /// The estimate of a transaction, or of the commands of a pipeline that have run.
     work: u64,
-    spare_work: SpareWork,
+    work_reserve: WorkReserve,
     /// A read above this estimate is a [`Kind::LongRead`]. `u64::MAX` means that no read is.
     read_work_max: u64,
     /// Set while a section runs. `batch` and `replies` are then those of that section.
@@ -90,7 +90,7 @@ impl ReplyPolicy {
 ///
 /// Reads count separately, because only one replica runs them and the writes must do the same on all.
 #[derive(Clone, Copy, Debug)]
-struct SpareWork {
+struct WorkReserve {
     for_reads: u64,
     for_writes: u64,
 }
@@ -120,7 +120,7 @@ enum Kind {
     Checked,
 }
 
-impl SpareWork {
+impl WorkReserve {
     const fn each(work: u64) -> Self {
         Self { for_reads: work, for_writes: work }
     }
@@ -145,7 +145,7 @@ impl BatchExecution {
             seeds,
             kind: Kind::Unlimited,
             work: 0,
-            spare_work: SpareWork::each(u64::MAX),
+            work_reserve: WorkReserve::each(u64::MAX),
             read_work_max: u64::MAX,
             sections: None,
         }
@@ -178,7 +178,7 @@ impl BatchExecution {
 
     /// Prepares a read that does not go through the log, and so skips [`Self::begin`].
     pub(super) fn on_this_replica(self, keyspace: &Keyspace) -> Self {
-        Self { spare_work: SpareWork::each(keyspace.work_max), makes_splices: self.batch.accepts_splices, ..self }
+        Self { work_reserve: WorkReserve::each(keyspace.work_max), makes_splices: self.batch.accepts_splices, ..self }
     }
 
     /// Returns the replies to the commands that have run.
@@ -217,7 +217,7 @@ impl BatchExecution {
     fn reason_not_to_run(&self, keyspace: &Keyspace, locked_keys: &LockedKeys, before_ms: u64) -> Option<End> {
         let batch = &self.batch;
         if batch.is_stale || !batch.belongs_to(keyspace) || locked_keys.blocks(batch) {
-            return Some(End::TurnedAway);
+            return Some(End::TryAgain);
         }
         if let Some(end) = self.reason_to_discard(keyspace) {
             return Some(end);
@@ -271,7 +271,7 @@ impl BatchExecution {
 
         // Each section gets a new work reserve. A pipeline has already added what it has spent to the entry's work.
         if self.batch.multi {
-            self.work = self.work.saturating_add(keyspace.work_max.saturating_sub(self.spare_work.for_writes));
+            self.work = self.work.saturating_add(keyspace.work_max.saturating_sub(self.work_reserve.for_writes));
         }
         sections.reply_bytes += replies.total_bytes();
         sections.results.push(replies);
@@ -308,7 +308,7 @@ impl BatchExecution {
         } else if self.read_work_max != u64::MAX {
             // With a read budget, the read runs in the member's turn, so its unforeseen work is limited too. Without
             // one it is on another thread, and may take as long as it needs.
-            self.spare_work = SpareWork::each(work_max);
+            self.work_reserve = WorkReserve::each(work_max);
         }
     }
 
@@ -328,7 +328,7 @@ impl BatchExecution {
 
     fn set_limit(&mut self, work_max: u64) {
         self.kind = Kind::Limited(work_max);
-        self.spare_work = SpareWork::each(if self.batch.no_work_limit { u64::MAX } else { work_max });
+        self.work_reserve = WorkReserve::each(if self.batch.no_work_limit { u64::MAX } else { work_max });
     }
 
     /// Runs commands until the batch ends. Returns false if the budget does not cover the next command.
@@ -461,7 +461,7 @@ impl BatchExecution {
         }
     }
 
-    /// Runs a command on its [`SpareWork`]. Returns how much of that a write has spent, and 0 for a read.
+    /// Runs a command on its [`WorkReserve`]. Returns how much of that a write has spent, and 0 for a read.
     fn execute_metered(
         &mut self,
         keyspace: &mut Keyspace,
@@ -470,8 +470,8 @@ impl BatchExecution {
     ) -> u64 {
         let is_write = command.as_ref().is_ok_and(|command| command.is_write());
         let reply_start = self.replies.bytes.len();
-        let SpareWork { for_reads, for_writes } = self.spare_work;
-        keyspace.spare_work.set(if is_write { for_writes } else { for_reads });
+        let WorkReserve { for_reads, for_writes } = self.work_reserve;
+        keyspace.work_reserve.set(if is_write { for_writes } else { for_reads });
 
         let command = match command {
             // An estimate assumes that elements are of average size, but these commands can return the largest
@@ -481,13 +481,13 @@ impl BatchExecution {
         };
         self.execute(keyspace, command, args);
 
-        let left = keyspace.spare_work.replace(u64::MAX);
+        let left = keyspace.work_reserve.replace(u64::MAX);
         if !is_write {
-            self.spare_work.for_reads = left;
+            self.work_reserve.for_reads = left;
             return 0;
         }
         let reply_bytes = (self.replies.bytes.len() - reply_start) as u64;
-        self.spare_work.for_writes = left.saturating_sub(2 * reply_bytes);
+        self.work_reserve.for_writes = left.saturating_sub(2 * reply_bytes);
         for_writes - left
     }
 

@@ -68,7 +68,7 @@ impl Durable {
         let change_count = self.keyspace.change_count();
         let stats = self.keyspace.stats();
 
-        let mut keyspace = self.stand_in.take().unwrap_or_else(|| Box::new(Keyspace::new(0)));
+        let mut keyspace = self.placeholder.take().unwrap_or_else(|| Box::new(Keyspace::new(0)));
         mem::swap(&mut self.keyspace, &mut keyspace);
         let speculation = Some(keyspace.begin_speculation());
         let loan = Loan(Arc::new(Shared {
@@ -93,7 +93,7 @@ impl Durable {
         let mut slot = lent.loan.lock().take().expect("only the replica empties the slot");
         slot.end_speculation();
         mem::swap(&mut self.keyspace, &mut slot.keyspace);
-        self.stand_in = Some(slot.keyspace);
+        self.placeholder = Some(slot.keyspace);
     }
 
     /// Stops the borrower at its next command, without waiting. Returns the handle if [`Self::reclaim`] could take long

@@ -3,7 +3,7 @@
 //!
 //! `Durable` checks these locks before it runs a batch of Redis commands, removes keys, or adopts a slot layout.
 //!
-//! 1. A batch that could read or change a locked key does not run. It ends with `End::TurnedAway`.
+//! 1. A batch that could read or change a locked key does not run. It ends with `End::TryAgain`.
 //! 2. A locked key is not evicted, and its slot does not move.
 //! 3. A transaction runs at the time of its vote, so a key that has expired since is hidden but not removed.
 
@@ -98,7 +98,7 @@ impl Durable {
 
     /// Begins to apply a vote on these keys, and removes those that have expired. Otherwise, if the system clock were
     /// set back before the commit, the commit could find a value that the vote has not seen.
-    pub(crate) fn settle_keys<'a>(&mut self, keys: impl Iterator<Item = (u8, &'a Bytes)>, stamp: Stamp) {
+    pub(crate) fn expire_before_vote<'a>(&mut self, keys: impl Iterator<Item = (u8, &'a Bytes)>, stamp: Stamp) {
         let keyspace = self.advance(stamp);
         for (db, key) in keys {
             keyspace.expire_key(db, key, stamp.now_ms);

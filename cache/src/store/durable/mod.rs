@@ -68,7 +68,7 @@ pub struct Durable {
     /// Set while scripts have the keyspace. `keyspace` is an empty placeholder meanwhile.
     lent: Option<Box<Lent>>,
     /// The placeholder, kept for reuse while the keyspace is not lent.
-    stand_in: Option<Box<Keyspace>>,
+    placeholder: Option<Box<Keyspace>>,
 }
 
 /// What the leader adds to a log entry.
@@ -149,7 +149,7 @@ impl Durable {
             return None;
         }
         if !batch.belongs_to(&self.keyspace) || self.locked_keys.blocks(batch) {
-            return Some(Replies { end: End::TurnedAway, ..Replies::default() });
+            return Some(Replies { end: End::TryAgain, ..Replies::default() });
         }
         if let Some(read_set) = &batch.read_set {
             // A commit that fails here may still succeed in the log, whose clock then catches up with the scripts'.
@@ -360,7 +360,7 @@ impl Default for Durable {
             slot_rows: SlotRows::default(),
             locked_keys: LockedKeys::default(),
             lent: None,
-            stand_in: None,
+            placeholder: None,
         }
     }
 }

@@ -8,7 +8,7 @@
 //! that is being imported. Orphans are keys in slots that the group does not serve: they have arrived early, or are not
 //! deleted yet.
 //!
-//! The keyspace has the progress of a move in its `share`: the position of garbage collection, and the `intake`, which
+//! The keyspace has the progress of a move in its `share`: the position of garbage collection, and the `import_stream`, which
 //! is the stream being imported. A new owner logs a registration, which gives it the next number. A layout's `home` is
 //! the group whose log has it.
 
@@ -19,7 +19,7 @@ use super::cost::removal_cost;
 use super::{Durable, ReplyPolicy, Stamp};
 use crate::model::classes::Classes;
 use crate::model::error::FormatError;
-use crate::model::keyspace::{ExportPhase, Intake};
+use crate::model::keyspace::{ExportPhase, ImportStream};
 use crate::model::partition::{
     Export, Import, Layout, OwnerRegistration, Ownership, Phase, Reclassify, Step, StepResult,
 };
@@ -38,7 +38,7 @@ struct State {
     #[prost(message, required, tag = "1")]
     ownership: Ownership,
     #[prost(uint64, optional, tag = "2")]
-    strays_from: Option<u64>,
+    orphans_from: Option<u64>,
     #[prost(fixed64, optional, tag = "3")]
     stream: Option<u64>,
     #[prost(uint64, optional, tag = "4")]
@@ -85,7 +85,7 @@ impl Durable {
             // Another member reads the chunks now, so a stream that this one has begun is obsolete.
             Step::Export(_) => self.keyspace.end_export(),
             Step::Import(import) => return self.import(&import),
-            Step::Sweep(move_number) => return self.sweep(move_number),
+            Step::DeleteOrphans(move_number) => return self.delete_orphans(move_number),
             Step::Reclassify(change) => self.reclassify(&change),
             Step::RegisterOwner(OwnerRegistration { epoch, .. }) => {
                 return StepResult::OwnerNumber(self.ownership.register_owner(epoch));
@@ -104,8 +104,8 @@ impl Durable {
                 64 * self.parts().iter().chain([&chunk.bytes]).map(|part| part.len() as u64).sum::<u64>()
             }
             // Opening a stream also deletes orphan keys.
-            Step::Import(_) | Step::Sweep(_) => {
-                self.keyspace.next_strays().map_or(0, |page| page.entries.into_iter().map(removal_cost).sum())
+            Step::Import(_) | Step::DeleteOrphans(_) => {
+                self.keyspace.next_orphans().map_or(0, |page| page.entries.into_iter().map(removal_cost).sum())
             }
             _ => 0,
         }
@@ -114,8 +114,9 @@ impl Durable {
     /// Passes the rows that have changed to `put`. `None` deletes a row.
     pub(super) fn take_slot_rows(&mut self, mut put: impl FnMut(Vec<u8>, Option<Vec<u8>>)) {
         let share = &self.keyspace.share;
-        let (stream, chunk_number) = share.intake.as_ref().map(|intake| (intake.stream, intake.number)).unzip();
-        let state = State { ownership: self.ownership.clone(), strays_from: share.strays_from, stream, chunk_number };
+        let (stream, chunk_number) =
+            share.import_stream.as_ref().map(|import_stream| (import_stream.stream, import_stream.number)).unzip();
+        let state = State { ownership: self.ownership.clone(), orphans_from: share.orphans_from, stream, chunk_number };
         if state == self.slot_rows.state {
             return;
         }
@@ -133,11 +134,11 @@ impl Durable {
 
     /// Restores the state that was loaded from the rows.
     pub(super) fn with_slot_rows(mut self, rows: SlotRows) -> Self {
-        let State { ownership, strays_from, stream, chunk_number } = rows.state.clone();
+        let State { ownership, orphans_from, stream, chunk_number } = rows.state.clone();
         self.adopt(ownership.layout.clone());
-        self.keyspace.share.strays_from = strays_from;
-        self.keyspace.share.intake =
-            stream.zip(chunk_number).map(|(stream, number)| Intake::new(stream, number, rows.parts.clone()));
+        self.keyspace.share.orphans_from = orphans_from;
+        self.keyspace.share.import_stream =
+            stream.zip(chunk_number).map(|(stream, number)| ImportStream::new(stream, number, rows.parts.clone()));
         Self { ownership, slot_rows: rows, ..self }
     }
 
@@ -188,18 +189,18 @@ impl Durable {
         result
     }
 
-    fn sweep(&mut self, move_number: u64) -> StepResult {
+    fn delete_orphans(&mut self, move_number: u64) -> StepResult {
         // A late garbage collection step of an earlier move would delete keys that have not been copied yet.
         if !self.ownership.layout.is_at(move_number, Phase::Released) {
             return StepResult::Rejected;
         }
         self.keyspace.end_export();
-        self.keyspace.sweep();
-        if self.keyspace.needs_sweep() { StepResult::Again } else { StepResult::Done }
+        self.keyspace.delete_orphans();
+        if self.keyspace.needs_gc() { StepResult::Again } else { StepResult::Done }
     }
 
     fn parts(&self) -> &[Bytes] {
-        self.keyspace.share.intake.as_ref().map_or(&[], |intake| &intake.parts)
+        self.keyspace.share.import_stream.as_ref().map_or(&[], |import_stream| &import_stream.parts)
     }
 }
 

@@ -12,7 +12,7 @@ use crate::store::durable::Durable;
 
 /// The timer for expiry cycles, which are log entries that remove expired keys. It is reset in every term.
 #[derive(Debug, Default)]
-pub(super) struct Sweeper {
+pub(super) struct ActiveExpiry {
     /// When the last entry was applied.
     applied_at: Option<Nanos>,
     /// When the last cycle was proposed.
@@ -21,7 +21,7 @@ pub(super) struct Sweeper {
     in_flight: bool,
 }
 
-impl Sweeper {
+impl ActiveExpiry {
     /// Returns when the next cycle is due, or `None` if no key can be removed.
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
         // A transaction across groups commits at the time of its vote, so a key that has expired since must stay until
@@ -50,7 +50,7 @@ impl Sweeper {
         }
         self.proposed_at = Some(now);
         self.in_flight = true;
-        Some(Op::Expire(KEYS_PER_SWEEP))
+        Some(Op::Expire(KEYS_PER_CYCLE))
     }
 
     pub(super) fn applied(&mut self, now: Nanos, op: &Op) {
@@ -61,7 +61,7 @@ impl Sweeper {
     }
 }
 
-const KEYS_PER_SWEEP: u32 = 2_000;
+const KEYS_PER_CYCLE: u32 = 2_000;
 /// The minimum time between two cycles, unless expired keys are left over.
 const PAUSE: Nanos = Nanos::from_millis(100);
 const PAUSE_WITH_BACKLOG: Nanos = Nanos::from_millis(10);

@@ -21,12 +21,12 @@ pub(super) struct Evictor {
     pub(super) retry_at: Option<Nanos>,
     /// Whether the last proposal neither named a key nor changed the policy. Retrying it immediately would only fill
     /// the log.
-    is_fruitless: bool,
+    was_no_op: bool,
 }
 
 impl Evictor {
     pub(super) const fn new(policy: Policy, bytes_max: u64) -> Self {
-        Self { policy, bytes_max, retry_at: None, is_fruitless: false }
+        Self { policy, bytes_max, retry_at: None, was_no_op: false }
     }
 
     pub(super) fn next_tick(&self, durable: &Durable) -> Option<Nanos> {
@@ -41,7 +41,7 @@ impl Evictor {
         }
         let eviction = durable.plan_eviction(self.policy, self.bytes_max);
         // There may be no victim although memory is full: while slots move, all keys here may belong to another group.
-        self.is_fruitless = eviction.is_empty() && durable.policy() == self.policy;
+        self.was_no_op = eviction.is_empty() && durable.policy() == self.policy;
         self.retry_at = Some(now.after(RETRY_AFTER));
         Some(Op::Evict(eviction))
     }
@@ -49,7 +49,7 @@ impl Evictor {
     /// Follows the log: an eviction allows the next one, and a write states the memory limit.
     pub(super) fn applied(&mut self, op: &Op) {
         match op {
-            Op::Evict(_) if !self.is_fruitless => self.retry_at = None,
+            Op::Evict(_) if !self.was_no_op => self.retry_at = None,
             Op::Txn(txn) if txn.adds_data() => self.bytes_max = txn.bytes_max,
             Op::Batch(batch) => self.bytes_max = batch.memory_limit().unwrap_or(self.bytes_max),
             _ => {}

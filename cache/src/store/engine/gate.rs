@@ -87,7 +87,7 @@ impl Gate {
     }
 
     /// Records that a request waits for the keyspace, which starts the idle timeout.
-    pub(super) fn note_waiter(&mut self, now: Nanos) {
+    pub(super) fn record_waiter(&mut self, now: Nanos) {
         if let State::Lent { idle_timeout, ends_at, .. } = &mut self.state {
             *ends_at = now.after(*idle_timeout).min(*ends_at);
         }
@@ -142,14 +142,19 @@ impl CacheStore {
             self.gate.in_flight.insert(command);
             return Some(op);
         }
-        self.gate.note_waiter(cx.now);
+        self.gate.record_waiter(cx.now);
         self.gate.held.push(Held { command, op, since: cx.now });
         None
     }
 
     /// Handles a request to borrow the keyspace. The response follows from [`Self::lend_if_drained`], or is a
     /// rejection.
-    pub(super) fn ask_for_loan(&mut self, cx: &mut Context<Self>, ticket: Ticket, failures: u32) -> Option<CacheReply> {
+    pub(super) fn request_keyspace(
+        &mut self,
+        cx: &mut Context<Self>,
+        ticket: Ticket,
+        failures: u32,
+    ) -> Option<CacheReply> {
         if matches!(self.gate.state, State::Unused) {
             return Some(CacheReply::LoanUnavailable);
         }
@@ -178,7 +183,7 @@ impl CacheStore {
         let ends_at = cx.now.after(LOAN_MAX);
         self.gate.state = State::Lent { idle_timeout, ends_at, renews_until: (failures > 0).then_some(ends_at) };
         if !self.gate.held.is_empty() || !self.reads.is_empty() {
-            self.gate.note_waiter(cx.now);
+            self.gate.record_waiter(cx.now);
         }
         self.gate.last_loan += 1;
         cx.answer(ticket, Ok(CacheReply::Loan(self.durable.lend(self.gate.last_loan))));

@@ -21,7 +21,7 @@ use triune_member::store::{Context, LeaderState};
 use triune_storage::Epoch;
 use triune_transport::{GroupId, Nanos};
 
-use super::active_expiry::Sweeper;
+use super::active_expiry::ActiveExpiry;
 use super::lock_queue::LockQueue;
 use super::{CacheStore, Event, Op, Request};
 use crate::Class;
@@ -76,7 +76,7 @@ impl LeaderState for CacheStore {
     type Response = ();
 
     fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {
-        self.sweeper = Sweeper::default();
+        self.active_expiry = ActiveExpiry::default();
         self.gate.begin_term();
         self.evictor.retry_at = None;
         self.lock_queue = LockQueue::default();
@@ -116,7 +116,7 @@ impl LeaderState for CacheStore {
     }
 
     fn next_tick(&self) -> Option<Nanos> {
-        let housekeeping = || [self.evictor.next_tick(&self.durable), self.sweeper.next_tick(&self.durable)];
+        let housekeeping = || [self.evictor.next_tick(&self.durable), self.active_expiry.next_tick(&self.durable)];
         // Eviction and expiry need the keyspace, so they wait while the gate is closed.
         let own = self.gate.opens_at().or_else(|| housekeeping().into_iter().flatten().min());
         [own, self.lock_queue.next_tick()].into_iter().flatten().min()
@@ -139,7 +139,7 @@ impl LeaderState for CacheStore {
         if let Some(op) = self.evictor.tick(cx.now, &mut self.durable) {
             cx.propose(op);
         }
-        if let Some(op) = self.sweeper.tick(cx.now, &self.durable) {
+        if let Some(op) = self.active_expiry.tick(cx.now, &self.durable) {
             cx.propose(op);
         }
     }

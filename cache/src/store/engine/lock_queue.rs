@@ -30,7 +30,7 @@ pub(super) struct LockQueue {
     waiting: VecDeque<Waiter>,
     /// The keys of the prepares that have left the queue and are not applied yet. They count as locked already, because
     /// a later entry for them would only be rejected.
-    claims: BTreeMap<Bytes, CommandId>,
+    reserved_keys: BTreeMap<Bytes, CommandId>,
     /// Set while the queue is closed.
     opens_at: Option<Nanos>,
     /// Set if keys have become free since the waiters last checked.
@@ -92,9 +92,9 @@ impl LockQueue {
     /// Drops a command that has been applied or dropped, together with its reserved keys.
     pub(super) fn concluded(&mut self, now: Nanos, command: CommandId) {
         self.waiting.retain(|waiter| waiter.command != command);
-        let claims_before = self.claims.len();
-        self.claims.retain(|_, claimant| *claimant != command);
-        if self.claims.len() < claims_before {
+        let reserved_before = self.reserved_keys.len();
+        self.reserved_keys.retain(|_, claimant| *claimant != command);
+        if self.reserved_keys.len() < reserved_before {
             self.freed_at = Some(now);
         }
     }
@@ -108,7 +108,7 @@ impl LockQueue {
         let Waiter { command, op, .. } = waiter;
         match &op {
             Op::Txn(txn) if txn.prepare.is_some_and(|prepare| prepare.waits) => {
-                self.claims.extend(txn.key_names().map(|key| (key.clone(), command)));
+                self.reserved_keys.extend(txn.key_names().map(|key| (key.clone(), command)));
             }
             // The queue was closed for a batch on all keys, and one passes now. Open it immediately, or a loop of
             // `SCAN`s would keep it closed.
@@ -122,7 +122,7 @@ impl LockQueue {
     }
 
     fn must_wait(&self, now: Nanos, locked: &LockedKeys, op: &Op) -> bool {
-        let is_taken = |key: &[u8]| locked.contains(key) || self.claims.contains_key(key);
+        let is_taken = |key: &[u8]| locked.contains(key) || self.reserved_keys.contains_key(key);
         match op {
             Op::Txn(txn) if txn.prepare.is_some() && self.opens_at.is_some_and(|at| now < at) => true,
             Op::Txn(txn) => self.has_taken_keys(locked) && txn.may_wait() && txn.key_names().any(|key| is_taken(key)),
@@ -134,7 +134,7 @@ impl LockQueue {
     }
 
     fn has_taken_keys(&self, locked: &LockedKeys) -> bool {
-        !locked.is_empty() || !self.claims.is_empty()
+        !locked.is_empty() || !self.reserved_keys.is_empty()
     }
 }
 

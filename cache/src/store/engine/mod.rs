@@ -10,7 +10,7 @@
 //! rows of the next flush.
 //!
 //! A transaction with keys in several groups uses two-phase commit. From this group's vote until the outcome it is
-//! prepared, and its keys are locked. A request that hits such a lock ends with `End::TurnedAway`, like one for a slot
+//! prepared, and its keys are locked. A request that hits such a lock ends with `End::TryAgain`, like one for a slot
 //! of another group, and the service retries it after `Event::Released`.
 //!
 //! `preparations` and `Input::Prepared` mean something else. Before the leader proposes a transaction, it has the
@@ -21,7 +21,7 @@
 //! | `op`, `messages`, `limits`, `permissions` | what goes in and out |
 //! | `job`, `background`, `long_read` | work that is too long for a turn |
 //! | `participant`, `voter`, `prepared` | two-phase commit of transactions across groups |
-//! | `leader`, `lock_queue`, `gate`, `sweeper`, `evictor` | what only the leader does |
+//! | `leader`, `lock_queue`, `gate`, `active_expiry`, `evictor` | what only the leader does |
 
 mod active_expiry;
 mod background;
@@ -59,7 +59,7 @@ use crate::model::partition::{GROUPS_MAX, Layout, Ownership};
 use crate::store::durable::{BatchExecution, BatchOutcome, Durable, Loader, ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Prepare, Txn, TxnError};
 use crate::{Batch, Budget, Classes, DATABASES, End, Replies};
-use active_expiry::Sweeper;
+use active_expiry::ActiveExpiry;
 use background::Background;
 use evictor::Evictor;
 use gate::Gate;
@@ -87,7 +87,7 @@ pub struct CacheStore {
     /// At the leader: the operations that wait for locked keys before they are proposed.
     lock_queue: LockQueue,
     /// Whether a request at this member has hit a locked key since the last release.
-    has_turned_away: bool,
+    has_lock_conflict: bool,
     /// Set while a commit runs whose results the coordinator will request later.
     keeps_results: Option<Uncollected>,
     /// In group 0: the newest slot layout in this member's other replicas.
@@ -95,7 +95,7 @@ pub struct CacheStore {
     /// The slots and owners as last reported to this member's service.
     announced: Ownership,
     /// At the leader: decides when to log the removal of expired keys.
-    sweeper: Sweeper,
+    active_expiry: ActiveExpiry,
     /// At the leader: decides when to log an eviction.
     evictor: Evictor,
     /// The long reads, and the deleted values that wait to be freed.
@@ -177,11 +177,11 @@ impl Engine for CacheStore {
             durable: *durable,
             prepared,
             lock_queue: LockQueue::default(),
-            has_turned_away: false,
+            has_lock_conflict: false,
             keeps_results: None,
             other_layout: Layout::default(),
             announced: Ownership::default(),
-            sweeper: Sweeper::default(),
+            active_expiry: ActiveExpiry::default(),
             evictor: Evictor::new(limits.policy, limits.maxmemory),
             background: Background::new(rows),
             gate: Gate::default(),
@@ -208,7 +208,7 @@ impl Engine for CacheStore {
         self.gate.bypassed();
         self.durable = *durable;
         self.prepared = prepared;
-        self.wake_turned_away(cx);
+        self.notify_locks_released(cx);
         self.background.install(rows);
         self.rows = StoreBatch::default();
         cx.emit(Event::Installed);
@@ -260,7 +260,7 @@ impl Engine for CacheStore {
             return Ok(Step::Done(CacheReply::Done));
         }
         self.preparations.executed(origin.command, succeeded);
-        self.sweeper.applied(cx.now, &op);
+        self.active_expiry.applied(cx.now, &op);
         self.evictor.applied(&op);
         // Every replica applies the entry, but only the member whose client waits has a ticket, and needs replies.
         self.ticket = origin.ticket;
@@ -291,8 +291,8 @@ impl Engine for CacheStore {
             Op::Batch(batch) => {
                 // Its sender may retry immediately, and must not wait for the release of a lock.
                 if batch.is_stale && origin.ticket.is_some() {
-                    self.has_turned_away = true;
-                    self.wake_turned_away(cx);
+                    self.has_lock_conflict = true;
+                    self.notify_locks_released(cx);
                 }
                 let execution = BatchExecution::new(batch, stamp, reply_policy).with_read_budget(self.turn_budget);
                 Work::Batch(Box::new(execution))
@@ -333,7 +333,7 @@ impl Engine for CacheStore {
             Query::Stats | Query::Ownership | Query::Slots | Query::Loan(_) => false,
         };
         if must_wait {
-            self.gate.note_waiter(cx.now);
+            self.gate.record_waiter(cx.now);
             self.reads.push_back((ticket, query));
             return Ok(None);
         }
@@ -360,7 +360,7 @@ impl Engine for CacheStore {
                 }
                 JobResult::Read(ticket, replies) => {
                     // The lock that the read hit may be gone already, and then no release would wake its client.
-                    if replies.as_ref().is_some_and(|replies| replies.end == End::TurnedAway) {
+                    if replies.as_ref().is_some_and(|replies| replies.end == End::TryAgain) {
                         cx.emit(Event::Released);
                     }
                     self.background.on_read(cx, ticket, replies);
@@ -486,7 +486,7 @@ impl CacheStore {
             None => return Step::Paused,
             Some(Applied::Batch(execution)) => self.finish_batch(cx, *execution),
             Some(Applied::Txn(commit)) => {
-                self.note_work(cx.now, commit.work());
+                self.record_work(cx.now, commit.work());
                 let publications = commit.publications();
                 if !publications.is_empty() {
                     cx.emit(Event::Published(publications));
@@ -518,9 +518,9 @@ impl CacheStore {
 
     /// Returns the response to a batch, or `None` for a long read, which completes later.
     fn finish_batch(&mut self, cx: &mut Context<Self>, execution: BatchExecution) -> Option<CacheReply> {
-        self.note_work(cx.now, execution.work());
+        self.record_work(cx.now, execution.work());
         match execution.finish() {
-            BatchOutcome::Executed(replies) => Some(self.answer_with(replies)),
+            BatchOutcome::Executed(replies) => Some(self.reply_with(replies)),
             // Only the member whose client waits runs it.
             BatchOutcome::LongRead(batch) => {
                 if let Some(ticket) = self.ticket {
@@ -531,7 +531,7 @@ impl CacheStore {
         }
     }
 
-    fn note_work(&mut self, now: Nanos, work: u64) {
+    fn record_work(&mut self, now: Nanos, work: u64) {
         if work >= self.peak_work {
             self.peak_work = work;
             self.peak_forgotten_at = now.after(PEAK_KEPT);
@@ -560,7 +560,7 @@ impl CacheStore {
             Query::Versions { db, keys } => match durable.versions(db, &keys) {
                 Some(versions) => CacheReply::Versions(versions),
                 // A key belongs to another group, or is locked.
-                None => self.answer_with(Replies { end: End::TurnedAway, ..Replies::default() }),
+                None => self.reply_with(Replies { end: End::TryAgain, ..Replies::default() }),
             },
             Query::Ownership => CacheReply::Ownership(Box::new(durable.ownership().clone())),
             Query::Slots => {
@@ -577,7 +577,7 @@ impl CacheStore {
                 let (version, encoded) = self.durable.catalog(known);
                 CacheReply::Catalog(version, encoded)
             }
-            Query::Loan(LoanControl::Acquire { failures }) => return Ok(self.ask_for_loan(cx, ticket, failures)),
+            Query::Loan(LoanControl::Acquire { failures }) => return Ok(self.request_keyspace(cx, ticket, failures)),
             Query::Loan(LoanControl::Release(loan)) => {
                 self.end_loan(cx, loan);
                 CacheReply::Done
@@ -599,13 +599,13 @@ impl CacheStore {
         let mut left = self.turn_budget;
         let replies = self.durable.read(&batch, now_ms, &mut left);
         self.budget.0 = self.budget.0.saturating_sub(self.turn_budget.0 - left.0);
-        replies.map_or(CacheReply::NeedsLog(batch), |replies| self.answer_with(replies))
+        replies.map_or(CacheReply::NeedsLog(batch), |replies| self.reply_with(replies))
     }
 
     /// Wraps the replies, and records whether a lock caused a rejection.
-    fn answer_with(&mut self, replies: Replies) -> CacheReply {
-        if replies.end == End::TurnedAway && !self.durable.locked_keys().is_empty() {
-            self.has_turned_away = true;
+    fn reply_with(&mut self, replies: Replies) -> CacheReply {
+        if replies.end == End::TryAgain && !self.durable.locked_keys().is_empty() {
+            self.has_lock_conflict = true;
         }
         CacheReply::Replies(replies)
     }

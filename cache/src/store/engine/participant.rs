@@ -122,22 +122,22 @@ impl SlotShares {
         map: &SlotMap,
         blank: &Txn,
     ) -> Result<Vec<(Step, Vec<GroupId>)>, TxnError> {
-        let pieces = steps.iter().map(|step| step.split(map)).collect::<Result<Vec<_>, _>>()?;
+        let parts = steps.iter().map(|step| step.split(map)).collect::<Result<Vec<_>, _>>()?;
         // The copies would be made without the scripts' writes, and the scripts would not see the copies'.
-        if blank.scripts.is_some() && pieces.iter().any(Vec::is_empty) {
+        if blank.scripts.is_some() && parts.iter().any(Vec::is_empty) {
             return Err(TxnError::ScriptAcrossGroups);
         }
         // A step without parts could not be split. It runs on copies, and so do the steps that share a key with it.
-        let spanning = pieces.iter().enumerate().filter(|(_, pieces)| pieces.is_empty()).map(|(at, _)| at);
+        let spanning = parts.iter().enumerate().filter(|(_, parts)| parts.is_empty()).map(|(at, _)| at);
         let on_copies = self.optimistic.take(branch == Branch::Success, &steps, spanning.collect())?;
 
         let mut distributed = Vec::new();
-        for (at, (step, pieces)) in steps.into_iter().zip(pieces).enumerate() {
+        for (at, (step, parts)) in steps.into_iter().zip(parts).enumerate() {
             let mut groups = Vec::new();
             if !on_copies.contains(&at) {
-                for (group, piece) in pieces {
+                for (group, part) in parts {
                     let share = self.shares.entry(group).or_insert_with(|| blank.clone());
-                    Participant::steps(share, branch).push(piece);
+                    Participant::steps(share, branch).push(part);
                     groups.push(group);
                 }
             }
@@ -195,11 +195,11 @@ impl Shares for SlotShares {
                 merged.push(from_copies.next()?.clone());
                 continue;
             }
-            let mut pieces = Vec::new();
+            let mut parts = Vec::new();
             for group in groups {
-                pieces.push(results.get_mut(group)?.next()?);
+                parts.push(results.get_mut(group)?.next()?);
             }
-            merged.push(step.merge(pieces));
+            merged.push(step.merge(parts));
         }
         Some(Reply::of(CacheReply::Txn(merged)))
     }

@@ -106,7 +106,7 @@ impl Replica {
 fn whatever_could_touch_a_locked_key_is_turned_away_until_the_outcome() {
     let mut replica = Replica::with_prepared_txn();
     let commands = ["GET k\n", "SELECT 9\nMOVE k 8\n", "FLUSHDB\n", "SWAPDB 8 9\n", "KEYS *\n", "SORT l BY *\n"];
-    assert_eq!(commands.map(|it| replica.run(it)), [End::TurnedAway; 6]);
+    assert_eq!(commands.map(|it| replica.run(it)), [End::TryAgain; 6]);
     assert_eq!(replica.run("GET other\n"), End::Complete);
     assert_eq!(replica.0.durable.versions(8, &["k".into()]), None);
     let read = Txn::new(vec![], vec![txn::Step::get(8, "k".into())], vec![]);
@@ -187,14 +187,14 @@ fn a_new_leader_locks_the_prepared_memory_keys_before_it_serves_and_until_the_ou
 
 #[test]
 fn a_new_leader_learns_the_time_with_one_sweep_and_then_waits_for_the_deadline() {
-    let (mut durable, mut sweeper, at) = (Durable::default(), Sweeper::default(), Nanos::from_millis);
-    assert_eq!(sweeper.next_tick(&durable), None);
+    let (mut durable, mut active_expiry, at) = (Durable::default(), ActiveExpiry::default(), Nanos::from_millis);
+    assert_eq!(active_expiry.next_tick(&durable), None);
     durable.apply(&batch("SET a 1 PXAT 9999\n".into()), Stamp { now_ms: 1_000, seed: 1 }, ReplyPolicy::Discard);
 
-    let op = sweeper.tick(at(50), &durable).unwrap();
-    assert_eq!(sweeper.next_tick(&durable), Some(at(1_050)), "a lost proposal is retried");
+    let op = active_expiry.tick(at(50), &durable).unwrap();
+    assert_eq!(active_expiry.next_tick(&durable), Some(at(1_050)), "a lost proposal is retried");
     durable.expire(Stamp { now_ms: 7_000, seed: 2 }, 1);
-    sweeper.applied(at(60), &op);
-    assert_eq!(sweeper.tick(at(3_059), &durable), None);
-    assert_eq!(sweeper.tick(at(3_060), &durable), Some(op));
+    active_expiry.applied(at(60), &op);
+    assert_eq!(active_expiry.tick(at(3_059), &durable), None);
+    assert_eq!(active_expiry.tick(at(3_060), &durable), Some(op));
 }

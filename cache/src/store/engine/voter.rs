@@ -69,7 +69,7 @@ impl CacheStore {
         }
 
         // Keys that have expired are removed now, so that the commit cannot find a value that the vote has not seen.
-        self.durable.settle_keys(txn.keys(Class::Durable), Stamp { now_ms, seed: origin.seed });
+        self.durable.expire_before_vote(txn.keys(Class::Durable), Stamp { now_ms, seed: origin.seed });
         // The service's locks must now stay until the outcome, too.
         self.preparations.voted(origin.command, id);
         // Only the coordinator's member has a ticket for this entry.
@@ -96,7 +96,7 @@ impl CacheStore {
 
         self.durable.advance(Stamp { now_ms: origin.stamp_ms, seed: origin.seed });
         self.lock_queue.released(cx.now, self.durable.locked_keys());
-        self.wake_turned_away(cx);
+        self.notify_locks_released(cx);
         if let Some(locks_id) = self.preparations.finished(id) {
             cx.emit(Event::Conclude(locks_id, succeeded));
         }
@@ -127,8 +127,8 @@ impl CacheStore {
     }
 
     /// Notifies the service to retry the requests that were rejected for locked keys, if there were any.
-    pub(super) fn wake_turned_away(&mut self, cx: &mut Context<Self>) {
-        if std::mem::take(&mut self.has_turned_away) {
+    pub(super) fn notify_locks_released(&mut self, cx: &mut Context<Self>) {
+        if std::mem::take(&mut self.has_lock_conflict) {
             cx.emit(Event::Released);
         }
     }

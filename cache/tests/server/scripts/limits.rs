@@ -4,7 +4,7 @@ use triune_cache::testing::RequestLimit;
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input, Settings};
 use triune_cache::{Batch, ReadSet};
 
-use super::{World, assert_has};
+use super::{Simulation, assert_has};
 
 /// Writes without adding data, and returns as many bytes as its argument says.
 const POP: &str = "redis.call('lpop', 'list') return ('x'):rep(ARGV[1])";
@@ -13,138 +13,138 @@ const TOKEN: &str = "*2 $-1 $16 ";
 #[test]
 #[ignore = "slow: .ci/run has it"]
 fn keys_expire_as_fast_as_an_unbroken_series_of_rounds_creates_them() {
-    let mut world = World::with(Settings { maxmemory: 1 << 20, ..Settings::default() });
-    let conns = [0, 0].map(|member| world.connect(member, 0));
+    let mut sim = Simulation::with(Settings { maxmemory: 1 << 20, ..Settings::default() });
+    let conns = [0, 0].map(|member| sim.connect(member, 0));
     // More keys than one slice of expiry removes.
     let script = "for i = 1, 4000 do redis.call('set', ARGV[1] .. i, '', 'px', 1) end return 1";
-    world.send(conns[0], &["EVAL", script, "0", "first"]);
+    sim.send(conns[0], &["EVAL", script, "0", "first"]);
     for round in 0..8 {
-        world.send(conns[1 - round % 2], &["EVAL", script, "0", &format!("{round}:")]);
-        world.end_round_after(10);
-        assert_eq!(world.cluster.output(conns[round % 2]), ":1", "round {round}");
+        sim.send(conns[1 - round % 2], &["EVAL", script, "0", &format!("{round}:")]);
+        sim.end_round_after(10);
+        assert_eq!(sim.cluster.output(conns[round % 2]), ":1", "round {round}");
     }
 }
 
 #[test]
 fn a_fill_token_expires_during_an_unbroken_series_of_rounds() {
-    let mut world = World::new();
-    let [filler, waiter, first, second] = [0; 4].map(|member| world.connect(member, 0));
-    assert_has(world.call(filler, &["FILL.GET", "k", "50", "5000"]), TOKEN);
-    world.check(waiter, "FILL.GET k 50 5000", "");
-    [first, second].into_iter().for_each(|conn| world.send(conn, &["EVAL", "return 1", "0"]));
-    world.end_round_after(100);
-    assert_has(world.cluster.output(waiter), TOKEN);
+    let mut sim = Simulation::new();
+    let [filler, waiter, first, second] = [0; 4].map(|member| sim.connect(member, 0));
+    assert_has(sim.call(filler, &["FILL.GET", "k", "50", "5000"]), TOKEN);
+    sim.check(waiter, "FILL.GET k 50 5000", "");
+    [first, second].into_iter().for_each(|conn| sim.send(conn, &["EVAL", "return 1", "0"]));
+    sim.end_round_after(100);
+    assert_has(sim.cluster.output(waiter), TOKEN);
 }
 
 #[test]
 fn replies_in_receipts_leave_the_memory_to_the_keys() {
-    let mut world = World::with_list(1 << 20);
-    (0..30).for_each(|_| assert_has(world.pop_on_new_connection(60_000), "$60000"));
-    assert!(world.durable_bytes() < 100_000);
-    let conn = world.connect(0, 9);
-    world.check(conn, "SET k 1", "+OK");
+    let mut sim = Simulation::with_list(1 << 20);
+    (0..30).for_each(|_| assert_has(sim.pop_on_new_connection(60_000), "$60000"));
+    assert!(sim.durable_bytes() < 100_000);
+    let conn = sim.connect(0, 9);
+    sim.check(conn, "SET k 1", "+OK");
 }
 
 #[test]
 fn above_maxmemory_a_script_deletes_once_and_its_receipt_is_small() {
-    let mut world = World::with_list(1 << 20);
-    let conn = world.connect(2, 9);
-    world.check(conn, "SETRANGE large 1100000 x", ":1100001");
-    let before = world.durable_bytes();
-    world.send(conn, &["EVAL", POP, "0", "10000"]);
-    world.carry_out(0, &mut |_| ());
-    world.cluster.elect(1);
-    assert_eq!(world.output(conn), "CLOSED");
-    assert!(world.durable_bytes() < before + 300);
-    let conn = world.connect(2, 9);
-    world.check(conn, "LLEN list", ":39");
+    let mut sim = Simulation::with_list(1 << 20);
+    let conn = sim.connect(2, 9);
+    sim.check(conn, "SETRANGE large 1100000 x", ":1100001");
+    let before = sim.durable_bytes();
+    sim.send(conn, &["EVAL", POP, "0", "10000"]);
+    sim.carry_out(0, &mut |_| ());
+    sim.cluster.elect(1);
+    assert_eq!(sim.output(conn), "CLOSED");
+    assert!(sim.durable_bytes() < before + 300);
+    let conn = sim.connect(2, 9);
+    sim.check(conn, "LLEN list", ":39");
 }
 
 #[test]
 fn above_maxmemory_the_number_of_receipts_is_limited() {
-    let mut world = World::with_list(1 << 20);
-    let known = world.connect(0, 9);
-    assert_eq!(world.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
+    let mut sim = Simulation::with_list(1 << 20);
+    let known = sim.connect(0, 9);
+    assert_eq!(sim.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
     // This represents the receipts of many connections.
-    let read_set = Some(Box::new(ReadSet { now_ms: world.cluster.now.as_millis(), ..ReadSet::default() }));
+    let read_set = Some(Box::new(ReadSet { now_ms: sim.cluster.now.as_millis(), ..ReadSet::default() }));
     let commands = "SELECT 17\nSETRANGE others 18000000 x\n".into();
     let others = Batch { db: 8, commands, read_set, revision: Batch::REVISION, ..Batch::default() };
-    world.log.serve(DurableRequest::Write(others), world.cluster.now);
-    assert_has(world.pop_on_new_connection(1), "-OOM");
-    assert_eq!(world.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
-    let reader = world.connect(0, 9);
-    assert_eq!(world.eval(reader, "return redis.call('llen', 'list')"), ":38");
+    sim.log.serve(DurableRequest::Write(others), sim.cluster.now);
+    assert_has(sim.pop_on_new_connection(1), "-OOM");
+    assert_eq!(sim.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
+    let reader = sim.connect(0, 9);
+    assert_eq!(sim.eval(reader, "return redis.call('llen', 'list')"), ":38");
 }
 
 #[test]
 fn reads_do_not_count_towards_the_size_limit() {
-    let mut world = World::with(Settings { request_limit: RequestLimit(1_000), ..Settings::default() });
-    let conn = world.connect(0, 9);
+    let mut sim = Simulation::with(Settings { request_limit: RequestLimit(1_000), ..Settings::default() });
+    let conn = sim.connect(0, 9);
     let script = "local name = ('x'):rep(1024):rep(1024) for i = 1, 20 do redis.call('get', name .. i) end
         return redis.call('incr', 'n')";
-    assert_eq!(world.eval(conn, script), ":1");
+    assert_eq!(sim.eval(conn, script), ":1");
 }
 
 #[test]
 fn each_script_of_a_round_has_the_whole_size_limit() {
-    let mut world = World::with(Settings { request_limit: RequestLimit(1_000), ..Settings::default() });
+    let mut sim = Simulation::with(Settings { request_limit: RequestLimit(1_000), ..Settings::default() });
     // The first entry of a log sets the hash seed, which a commit of scripts cannot know.
-    world.log.write("DEL k", world.cluster.now);
+    sim.log.write("DEL k", sim.cluster.now);
     let [first, second, too_large, last] = [900, 900, 1_000, 900].map(|bytes| {
-        let conn = world.connect(0, 9);
-        world.send(conn, &["EVAL", &format!("return redis.call('append', 'k', ('x'):rep({bytes}))"), "0"]);
+        let conn = sim.connect(0, 9);
+        sim.send(conn, &["EVAL", &format!("return redis.call('append', 'k', ('x'):rep({bytes}))"), "0"]);
         conn
     });
-    assert_eq!([first, second, last].map(|conn| world.output(conn)), [":900", ":1800", ":2700"]);
-    assert_has(world.output(too_large), "-LIMIT request is too large");
-    assert_eq!(world.log.entries.len(), 2, "the scripts share one entry");
+    assert_eq!([first, second, last].map(|conn| sim.output(conn)), [":900", ":1800", ":2700"]);
+    assert_has(sim.output(too_large), "-LIMIT request is too large");
+    assert_eq!(sim.log.entries.len(), 2, "the scripts share one entry");
 }
 
 #[test]
 fn the_scripts_of_a_multi_share_the_size_limit() {
-    let mut world = World::with(Settings { request_limit: RequestLimit(1_000), ..Settings::default() });
-    let conn = world.connect(0, 9);
+    let mut sim = Simulation::with(Settings { request_limit: RequestLimit(1_000), ..Settings::default() });
+    let conn = sim.connect(0, 9);
     let eval = "EVAL \"redis.call('append', 'k', ('x'):rep(600))\" 0";
-    world.cluster.send(conn, &format!("MULTI;{eval};{eval};EXEC"));
-    assert_has(world.output(conn), "-EXECABORT Transaction discarded because of: LIMIT");
-    world.check(conn, "EXISTS k", ":0");
+    sim.cluster.send(conn, &format!("MULTI;{eval};{eval};EXEC"));
+    assert_has(sim.output(conn), "-EXECABORT Transaction discarded because of: LIMIT");
+    sim.check(conn, "EXISTS k", ":0");
 }
 
 #[test]
 fn a_script_waits_for_the_long_commit_of_another() {
-    let mut world = World::with_list(0);
-    let [first, second] = [0, 1].map(|member| world.connect(member, 9));
-    world.send(first, &["EVAL", "return redis.call('incr', 'n')", "0"]);
-    world.carry_out(0, &mut |_| ());
-    world.send(second, &["EVAL", "return redis.call('incr', 'n')", "0"]);
-    world.cluster.advance(6_000);
-    assert_eq!(world.output(second), ":2");
+    let mut sim = Simulation::with_list(0);
+    let [first, second] = [0, 1].map(|member| sim.connect(member, 9));
+    sim.send(first, &["EVAL", "return redis.call('incr', 'n')", "0"]);
+    sim.carry_out(0, &mut |_| ());
+    sim.send(second, &["EVAL", "return redis.call('incr', 'n')", "0"]);
+    sim.cluster.advance(6_000);
+    assert_eq!(sim.output(second), ":2");
 }
 
 #[test]
 fn a_busy_script_is_answered_although_its_commit_times_out() {
-    let mut world = World::with_list(0);
-    let conn = world.connect(0, 9);
-    world.send(conn, &["EVAL", "redis.log(redis.LOG_WARNING, 'slow') return redis.call('incr', 'n')", "0"]);
-    world.while_running(|cluster| cluster.advance(6_000));
-    let Some((member, Effect::Durable(call, _, commit))) = world.cluster.effects.pop() else { panic!("no commit") };
-    world.log.serve(commit, world.cluster.now);
-    world.cluster.step(member, Input::Durable(call, DurableResult::Unknown));
-    assert_eq!(world.output(conn), ":1");
+    let mut sim = Simulation::with_list(0);
+    let conn = sim.connect(0, 9);
+    sim.send(conn, &["EVAL", "redis.log(redis.LOG_WARNING, 'slow') return redis.call('incr', 'n')", "0"]);
+    sim.while_running(|cluster| cluster.advance(6_000));
+    let Some((member, Effect::Durable(call, _, commit))) = sim.cluster.effects.pop() else { panic!("no commit") };
+    sim.log.serve(commit, sim.cluster.now);
+    sim.cluster.step(member, Input::Durable(call, DurableResult::Unknown));
+    assert_eq!(sim.output(conn), ":1");
 }
 
 #[test]
 fn blocked_clients_are_served_after_a_script_has_made_too_many_keys_ready_to_list() {
-    let mut world = World::new();
-    let [conn, early, late, unserved] = [0; 4].map(|member| world.connect(member, 0));
+    let mut sim = Simulation::new();
+    let [conn, early, late, unserved] = [0; 4].map(|member| sim.connect(member, 0));
     for (conn, key) in [(early, "early"), (late, "late"), (unserved, "other")] {
-        world.check(conn, &format!("BLPOP {key} 0"), "");
+        sim.check(conn, &format!("BLPOP {key} 0"), "");
     }
     let script = "redis.call('rpush', 'early', 1) local name = ('x'):rep(1024):rep(100)
         for i = 1, 20 do redis.call('rpush', name .. i, 1) redis.call('del', name .. i) end
         return redis.call('rpush', 'late', 2)";
-    assert_eq!(world.eval(conn, script), ":1");
-    assert_eq!([early, late, unserved].map(|conn| world.output(conn)), ["*2 $5 early $1 1", "*2 $4 late $1 2", ""]);
+    assert_eq!(sim.eval(conn, script), ":1");
+    assert_eq!([early, late, unserved].map(|conn| sim.output(conn)), ["*2 $5 early $1 1", "*2 $4 late $1 2", ""]);
 }
 
 #[test]
@@ -160,76 +160,76 @@ fn the_rejection_of_a_shared_entry_reaches_only_the_script_that_causes_it() {
 
 /// Runs four scripts, of which only the third adds data.
 fn replies_if_new_data_is_rejected(error: &str) -> [String; 4] {
-    let mut world = World::with_list(0);
+    let mut sim = Simulation::with_list(0);
     let calls = ["'ping'", "'llen', 'list'", "'set', 'k', 1", "'lpop', 'list'"];
-    let conns = calls.map(|_| world.connect(0, 9));
+    let conns = calls.map(|_| sim.connect(0, 9));
     // They all share the first round.
     for (conn, call) in conns.into_iter().zip(calls) {
-        world.send(conn, &["EVAL", &format!("return redis.call({call})"), "0"]);
+        sim.send(conn, &["EVAL", &format!("return redis.call({call})"), "0"]);
     }
-    while let Some((member, effect)) = world.cluster.effects.first() {
+    while let Some((member, effect)) = sim.cluster.effects.first() {
         match effect {
             Effect::Durable(call, _, DurableRequest::Write(batch)) if batch.adds_data() => {
                 let (member, rejection) = (*member, Input::Durable(*call, DurableResult::Rejected(error.into())));
-                world.cluster.effects.remove(0);
-                world.cluster.step(member, rejection);
+                sim.cluster.effects.remove(0);
+                sim.cluster.step(member, rejection);
             }
-            _ => world.carry_out(0, &mut |_| ()),
+            _ => sim.carry_out(0, &mut |_| ()),
         }
     }
-    conns.map(|conn| world.output(conn))
+    conns.map(|conn| sim.output(conn))
 }
 
 #[test]
 #[ignore = "slow: .ci/run has it"]
 fn a_script_is_not_rejected_for_its_reads_or_the_number_of_its_writes() {
-    let mut world = World::with_list(0);
-    world.log.replica.set_work_max(10_000);
-    let conn = world.connect(0, 9);
-    assert_eq!(world.eval(conn, "for i = 1, 100 do redis.call('sort_ro', 'list', 'alpha') end"), "$-1");
-    assert_eq!(world.eval(conn, "for i = 1, 1000 do redis.call('rpush', 'jobs', i) end"), "$-1");
-    assert_eq!(world.eval(conn, "for i = 1, 999 do redis.call('lpop', 'jobs') end"), "$-1");
-    world.check(conn, "LLEN jobs", ":1");
+    let mut sim = Simulation::with_list(0);
+    sim.log.replica.set_work_max(10_000);
+    let conn = sim.connect(0, 9);
+    assert_eq!(sim.eval(conn, "for i = 1, 100 do redis.call('sort_ro', 'list', 'alpha') end"), "$-1");
+    assert_eq!(sim.eval(conn, "for i = 1, 1000 do redis.call('rpush', 'jobs', i) end"), "$-1");
+    assert_eq!(sim.eval(conn, "for i = 1, 999 do redis.call('lpop', 'jobs') end"), "$-1");
+    sim.check(conn, "LLEN jobs", ":1");
 }
 
 #[test]
 fn a_script_may_repeat_an_expensive_write_only_up_to_a_multiple_of_the_limit_on_work() {
-    let mut world = World::with_list(0);
+    let mut sim = Simulation::with_list(0);
     // One sort takes about half of this.
-    world.log.replica.set_work_max(100_000);
-    let conn = world.connect(0, 9);
+    sim.log.replica.set_work_max(100_000);
+    let conn = sim.connect(0, 9);
     let sorts = |count: u32| format!("for i = 1, {count} do redis.pcall('sort', 'list', 'alpha', 'store', 'out') end");
-    assert_has(world.eval(conn, &sorts(25)), "-LIMIT the request would block the log");
-    world.check(conn, "EXISTS out", ":0");
-    assert_eq!(world.eval(conn, &sorts(8)), "$-1");
-    world.check(conn, "LLEN out", ":40");
+    assert_has(sim.eval(conn, &sorts(25)), "-LIMIT the request would block the log");
+    sim.check(conn, "EXISTS out", ":0");
+    assert_eq!(sim.eval(conn, &sorts(8)), "$-1");
+    sim.check(conn, "LLEN out", ":40");
 }
 
 #[test]
 fn a_script_does_not_lift_the_limit_on_work_for_the_rest_of_its_multi() {
-    let mut world = World::with_list(0);
-    world.log.replica.set_work_max(100_000);
-    let conn = world.connect(0, 9);
+    let mut sim = Simulation::with_list(0);
+    sim.log.replica.set_work_max(100_000);
+    let conn = sim.connect(0, 9);
     let sorts = "SORT list ALPHA STORE out;".repeat(8);
-    world.cluster.send(conn, &format!("MULTI;EVAL return 0;{sorts}EXEC"));
-    assert_has(world.output(conn), "LIMIT the request would block the log");
-    world.check(conn, "EXISTS out", ":0");
+    sim.cluster.send(conn, &format!("MULTI;EVAL return 0;{sorts}EXEC"));
+    assert_has(sim.output(conn), "LIMIT the request would block the log");
+    sim.check(conn, "EXISTS out", ":0");
 }
 
 #[test]
 fn a_script_does_not_see_that_its_first_attempt_ran_out_of_spare_work() {
-    let mut world = World::with_list(0);
-    let conn = world.connect(0, 9);
-    world.check(conn, "SETRANGE x 500000 x", ":500001");
-    assert_eq!(world.eval(conn, "return #redis.pcall('sort_ro', 'list', 'by', '*', 'alpha')"), ":40");
+    let mut sim = Simulation::with_list(0);
+    let conn = sim.connect(0, 9);
+    sim.check(conn, "SETRANGE x 500000 x", ":500001");
+    assert_eq!(sim.eval(conn, "return #redis.pcall('sort_ro', 'list', 'by', '*', 'alpha')"), ":40");
 }
 
-impl World {
+impl Simulation {
     /// Database 9 has a list of 40 elements.
     fn with_list(maxmemory: u64) -> Self {
-        let mut world = Self::with(Settings { maxmemory, ..Settings::default() });
-        world.log.write(&format!("RPUSH list{}", " x".repeat(40)), world.cluster.now);
-        world
+        let mut sim = Self::with(Settings { maxmemory, ..Settings::default() });
+        sim.log.write(&format!("RPUSH list{}", " x".repeat(40)), sim.cluster.now);
+        sim
     }
 
     fn pop_on_new_connection(&mut self, reply_bytes: usize) -> String {

@@ -18,7 +18,7 @@ use triune_transport::{GroupId, Nanos};
 
 use crate::cluster::{Cluster, Conn};
 
-struct World {
+struct Simulation {
     cluster: Cluster,
     log: Log,
 }
@@ -38,13 +38,13 @@ struct Host<'a> {
     on_log: &'a mut (dyn FnMut(&mut Log) + Send),
 }
 
-impl World {
+impl Simulation {
     fn new() -> Self {
         Self::with(crate::near::settings())
     }
 
     fn with(settings: Settings) -> Self {
-        let settings = Settings { busy_reply_threshold_ms: 5000, copy_life: Nanos::ZERO, ..settings };
+        let settings = Settings { busy_reply_threshold_ms: 5000, near_cache_ttl: Nanos::ZERO, ..settings };
         Self { cluster: crate::near::start(&settings).0, log: Log::default() }
     }
 
@@ -178,8 +178,8 @@ impl ScriptHost for Host<'_> {
         self.log.serve(request, self.now)
     }
 
-    fn ask(&mut self, command: ServerCommand) -> Vec<u8> {
-        self.server.as_mut().unwrap().answer(command)
+    fn run_on_server(&mut self, command: ServerCommand) -> Vec<u8> {
+        self.server.as_mut().unwrap().run_script_command(command)
     }
 
     fn log(&mut self, _: u8, _: &str) {

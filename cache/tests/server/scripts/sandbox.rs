@@ -1,15 +1,15 @@
 //! The libraries and the guards of the interpreter. Each input for a guard is harmless without the guard.
 
-use super::{World, assert_has};
+use super::{Simulation, assert_has};
 
 #[test]
 fn the_libraries_give_the_replies_of_redis() {
-    let mut world = World::new();
-    let conn = world.connect(0, 0);
+    let mut sim = Simulation::new();
+    let conn = sim.connect(0, 0);
     let lines: Vec<_> = include_str!("libraries.txt").lines().skip(1).collect();
     let mut differences = Vec::new();
     for [script, expected] in lines.as_chunks().0 {
-        let reply = world.eval(conn, script);
+        let reply = sim.eval(conn, script);
         if reply != expected.trim_start() {
             differences.push(format!("{script}\n{expected}\n    {reply}"));
         }
@@ -19,10 +19,10 @@ fn the_libraries_give_the_replies_of_redis() {
 
 #[test]
 fn a_script_cannot_reach_what_is_unsafe_or_change_what_others_see() {
-    let mut world = World::new();
-    let conn = world.connect(0, 0);
+    let mut sim = Simulation::new();
+    let conn = sim.connect(0, 0);
     for name in ["getfenv", "setfenv", "newproxy", "debug", "io", "require", "dofile", "loadfile", "print"] {
-        assert_has(world.eval(conn, &format!("return loadstring('return {name}')()")), "nonexistent global variable");
+        assert_has(sim.eval(conn, &format!("return loadstring('return {name}')()")), "nonexistent global variable");
     }
     for table in [
         "_G",
@@ -35,17 +35,17 @@ fn a_script_cannot_reach_what_is_unsafe_or_change_what_others_see() {
         "select(2, pairs(math))",
     ] {
         for change in ["t.x = 1", "rawset(t, 'x', 1)", "table.insert(t, 1)", "setmetatable(t, nil)"] {
-            assert_has(world.eval(conn, &format!("local t = {table} {change}")), "Attempt to modify a readonly table");
+            assert_has(sim.eval(conn, &format!("local t = {table} {change}")), "Attempt to modify a readonly table");
         }
     }
-    world.eval(conn, "cjson.encode_number_precision(1) redis.setresp(3)");
-    assert_eq!(world.eval(conn, "return {cjson.encode(123), false}"), "*2 $3 123 $-1");
+    sim.eval(conn, "cjson.encode_number_precision(1) redis.setresp(3)");
+    assert_eq!(sim.eval(conn, "return {cjson.encode(123), false}"), "*2 $3 123 $-1");
 }
 
 #[test]
 fn sizes_and_depths_are_limited() {
-    let mut world = World::new();
-    let conn = world.connect(0, 0);
+    let mut sim = Simulation::new();
+    let conn = sim.connect(0, 0);
     for (script, error) in [
         ("assert(loadstring(string.dump(function() end)))", "binary chunks cannot be loaded"),
         ("assert(loadstring((' '):rep(1024):rep(4097)))", "larger than 4 MiB"),
@@ -62,8 +62,8 @@ fn sizes_and_depths_are_limited() {
         ("local function f(n) return n > 0 and ('a'):gsub('a', function() f(n - 1) end) end f(250)", "stack overflow"),
         ("local s = 'x' for _ = 1, 28 do s = s .. s end", "not enough memory"),
     ] {
-        assert_has(world.eval(conn, script), error);
-        assert_eq!(world.eval(conn, "return 1"), ":1");
+        assert_has(sim.eval(conn, script), error);
+        assert_eq!(sim.eval(conn, "return 1"), ":1");
     }
 }
 
@@ -72,16 +72,16 @@ fn a_script_cannot_catch_its_kill() {
     for catch in
         ["pcall(f)", "xpcall(f, tostring)", "coroutine.resume(coroutine.create(f))", "pcall(string.gsub, 'a', 'a', f)"]
     {
-        let mut world = World::new();
-        let (conn, other) = (world.connect(0, 0), world.connect(1, 0));
+        let mut sim = Simulation::new();
+        let (conn, other) = (sim.connect(0, 0), sim.connect(1, 0));
         let script = format!("local function f() redis.log(0, '') while true do end end {catch} error('caught')");
-        world.send(conn, &["EVAL", &script, "0"]);
-        world.while_running(|cluster| {
+        sim.send(conn, &["EVAL", &script, "0"]);
+        sim.while_running(|cluster| {
             cluster.advance(1000);
             cluster.check(other, "SCRIPT KILL", "+OK");
         });
-        assert_has(world.output(conn), "-ERR Script killed by user");
-        assert_eq!(world.eval(conn, "return 1"), ":1");
+        assert_has(sim.output(conn), "-ERR Script killed by user");
+        assert_eq!(sim.eval(conn, "return 1"), ":1");
     }
 }
 
@@ -94,23 +94,23 @@ fn a_kill_interrupts_the_loops_of_the_libraries() {
         "table.foreachi(t, getmetatable)",
         "bit.bor('1', '2')",
     ] {
-        let mut world = World::new();
-        let (conn, other) = (world.connect(0, 0), world.connect(1, 0));
+        let mut sim = Simulation::new();
+        let (conn, other) = (sim.connect(0, 0), sim.connect(1, 0));
         let script = format!("local t = {{}} for i = 1, 2000 do t[i] = i end redis.log(0, '') {call} error('ended')");
-        world.send(conn, &["EVAL", &script, "0"]);
-        world.while_running(|cluster| {
+        sim.send(conn, &["EVAL", &script, "0"]);
+        sim.while_running(|cluster| {
             cluster.advance(1000);
             cluster.check(other, "SCRIPT KILL", "+OK");
         });
-        assert_has(format!("{call}: {}", world.output(conn)), "-ERR Script killed by user");
+        assert_has(format!("{call}: {}", sim.output(conn)), "-ERR Script killed by user");
     }
 }
 
 #[test]
 fn os_has_only_a_clock() {
-    let mut world = World::new();
-    let conn = world.connect(1, 9);
-    assert_eq!(world.eval(conn, "return {next(os), next(os, 'clock')}"), "*1 $5 clock");
-    world.cluster.advance(2000);
-    assert_eq!(world.eval(conn, "return os.clock()"), format!(":{}", world.cluster.now.as_millis() / 1000));
+    let mut sim = Simulation::new();
+    let conn = sim.connect(1, 9);
+    assert_eq!(sim.eval(conn, "return {next(os), next(os, 'clock')}"), "*1 $5 clock");
+    sim.cluster.advance(2000);
+    assert_eq!(sim.eval(conn, "return os.clock()"), format!(":{}", sim.cluster.now.as_millis() / 1000));
 }

@@ -11,7 +11,7 @@ use triune_cache::testing::{Durable, ReplyPolicy};
 use triune_sim::Rng;
 
 use self::grammar::Grammar;
-use super::World;
+use super::Simulation;
 use crate::cluster::Conn;
 
 /// Appends a token in a way that goes wrong unless it is atomic, and stores what no two runs would compute alike.
@@ -45,16 +45,16 @@ const RUN_AND_DESCRIBE: &str = "
 #[ignore = "slow: .ci/run has it"]
 fn a_replica_ends_up_with_exactly_what_the_script_saw() {
     for seed in crate::seeds(3) {
-        let (mut world, mut grammar) = (World::new(), Grammar::new(seed));
-        let conn = world.connect(0, 8);
+        let (mut sim, mut grammar) = (Simulation::new(), Grammar::new(seed));
+        let conn = sim.connect(0, 8);
         for _ in 0..30 {
             let commands: Vec<_> = (0..25).map(|_| grammar.command().join("\x01") + "\x01").collect();
             let args: Vec<_> =
                 ["EVAL", RUN_AND_DESCRIBE, "0"].into_iter().chain(commands.iter().map(String::as_str)).collect();
-            let seen = world.call(conn, &args);
+            let seen = sim.call(conn, &args);
             assert!(seen.starts_with('*'), "seed {seed}: {seen}");
-            assert_eq!(world.eval(conn, RUN_AND_DESCRIBE), seen, "seed {seed}: {commands:?}");
-            world.cluster.advance(10);
+            assert_eq!(sim.eval(conn, RUN_AND_DESCRIBE), seen, "seed {seed}: {commands:?}");
+            sim.cluster.advance(10);
         }
     }
 }
@@ -64,28 +64,28 @@ fn a_replica_ends_up_with_exactly_what_the_script_saw() {
 #[ignore = "slow: .ci/long has it"]
 fn a_script_is_atomic_and_runs_once_under_contention_and_faults() {
     for seed in crate::seeds(8) {
-        let (mut world, mut rng) = (World::new(), Rng::new(seed));
-        let mut clients: Vec<(Conn, Option<u64>)> = (0..6).map(|index| (world.connect(index % 3, 9), None)).collect();
+        let (mut sim, mut rng) = (Simulation::new(), Rng::new(seed));
+        let mut clients: Vec<(Conn, Option<u64>)> = (0..6).map(|index| (sim.connect(index % 3, 9), None)).collect();
         let mut replies = BTreeMap::new();
         for step in 0..1000 {
             let has_faults = step < 800;
             for (conn, token) in &mut clients {
-                if let reply @ [_, ..] = world.cluster.output(*conn).as_bytes() {
+                if let reply @ [_, ..] = sim.cluster.output(*conn).as_bytes() {
                     replies.insert(token.take().unwrap(), String::from_utf8_lossy(reply).into_owned());
-                    *conn = if reply == b"CLOSED" { world.connect(conn.0, 9) } else { *conn };
+                    *conn = if reply == b"CLOSED" { sim.connect(conn.0, 9) } else { *conn };
                 }
             }
             if let (true, (conn, token @ None)) = (has_faults, &mut clients[rng.index(6).unwrap()]) {
                 let text = token.insert(step).to_string();
                 let args: &[&str] =
                     if rng.below(8) == 0 { &["RPUSH", "list", &text] } else { &["EVAL", APPEND, "0", &text] };
-                world.send(*conn, args);
+                sim.send(*conn, args);
             }
-            world.take_step(&mut rng, has_faults);
+            sim.take_step(&mut rng, has_faults);
         }
         assert!(clients.iter().all(|(_, token)| token.is_none()), "seed {seed}: a client is stuck");
 
-        let list = world.call(clients[0].0, &["LRANGE", "list", "0", "-1"]);
+        let list = sim.call(clients[0].0, &["LRANGE", "list", "0", "-1"]);
         let list: Vec<_> = list.split(' ').step_by(2).collect();
         assert!(list.len() > 100 && !list.contains(&"half"), "seed {seed}: {list:?}");
         for (token, reply) in replies {
@@ -99,12 +99,12 @@ fn a_script_is_atomic_and_runs_once_under_contention_and_faults() {
             assert!(is_right, "seed {seed}: {token} got {reply} and is at {positions:?}");
         }
         let mut follower = Durable::default();
-        world.log.entries.iter().for_each(|(batch, stamp)| drop(follower.apply(batch, *stamp, ReplyPolicy::Discard)));
-        assert_eq!(follower.digest(), world.log.replica.digest(), "seed {seed}");
+        sim.log.entries.iter().for_each(|(batch, stamp)| drop(follower.apply(batch, *stamp, ReplyPolicy::Discard)));
+        assert_eq!(follower.digest(), sim.log.replica.digest(), "seed {seed}");
     }
 }
 
-impl World {
+impl Simulation {
     fn take_step(&mut self, rng: &mut Rng, has_faults: bool) {
         let now = self.cluster.now;
         match (if has_faults { rng.below(40) } else { 40 }, rng.index(self.cluster.effects.len())) {

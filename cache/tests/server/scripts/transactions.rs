@@ -11,10 +11,10 @@ use crate::access::user;
 const ID: TxnId = TxnId(1);
 
 /// A replica gets its hash seed with the first entry. In a server, that is the registration of the first owner.
-fn start() -> World {
-    let mut world = World::new();
-    world.log.write("SET n 1", world.cluster.now);
-    world
+fn start() -> Simulation {
+    let mut sim = Simulation::new();
+    sim.log.write("SET n 1", sim.cluster.now);
+    sim
 }
 
 /// The transaction of a SQL source, on the durable database 9.
@@ -25,7 +25,7 @@ fn unattended(rules: Option<&Rules>, commands: &[&[&'static str]]) -> Txn {
     txn
 }
 
-impl World {
+impl Simulation {
     /// Sends a `MULTI` with these commands and a guard, and returns the cache's part of the transaction.
     fn multi(&mut self, conn: Conn, commands: &[&[&str]]) -> Txn {
         self.cluster.send(conn, "MULTI;TXN.ONCE id 9");
@@ -73,8 +73,8 @@ impl World {
 
 #[test]
 fn a_script_runs_between_the_other_commands_and_takes_effect_only_with_the_entry() {
-    let mut world = start();
-    let [conn, reader] = [1, 2].map(|member| world.connect(member, 9));
+    let mut sim = start();
+    let [conn, reader] = [1, 2].map(|member| sim.connect(member, 9));
     let script = "redis.call('set', 'undeclared', ARGV[1]) return redis.call('incrby', KEYS[1], 10)";
     let commands: [&[&str]; 6] = [
         &["INCR", "n"],
@@ -84,65 +84,65 @@ fn a_script_runs_between_the_other_commands_and_takes_effect_only_with_the_entry
         &["SELECT", "0"],
         &["SET", "page", "new"],
     ];
-    let txn = world.multi(conn, &commands);
-    let txn = world.evaluate(0, txn);
+    let txn = sim.multi(conn, &commands);
+    let txn = sim.evaluate(0, txn);
     assert!(!format!("{txn:?}").contains("redis.call"), "the log has no Lua");
-    world.check(reader, "MGET n undeclared", "*2 $1 1 $-1");
+    sim.check(reader, "MGET n undeclared", "*2 $1 1 $-1");
 
-    assert_eq!(world.apply(&txn).unwrap(), ":2 :12 -NO thanks $2 13 +OK");
-    world.cluster.step(0, Input::Conclude(ID, Some(true)));
-    world.check(reader, "MGET n undeclared", "*2 $2 13 $1 x");
-    world.check(reader, "SELECT 0;GET page", "+OK $3 new");
+    assert_eq!(sim.apply(&txn).unwrap(), ":2 :12 -NO thanks $2 13 +OK");
+    sim.cluster.step(0, Input::Conclude(ID, Some(true)));
+    sim.check(reader, "MGET n undeclared", "*2 $2 13 $1 x");
+    sim.check(reader, "SELECT 0;GET page", "+OK $3 new");
 }
 
 #[test]
 fn a_replica_makes_the_random_choices_that_the_script_has_seen() {
-    let mut world = start();
-    let reader = world.connect(0, 9);
+    let mut sim = start();
+    let reader = sim.connect(0, 9);
     let members = String::from_iter((0..1000).map(|n| format!(" m{n}")));
-    world.log.write(&format!("SADD set{members}"), world.cluster.now);
+    sim.log.write(&format!("SADD set{members}"), sim.cluster.now);
     let script = "redis.call('set', 'taken', redis.call('spop', 'set'))";
-    let txn = world.evaluate(0, unattended(None, &[&["SPOP", "set"], &["EVAL", script, "0"]]));
-    world.apply(&txn).unwrap();
+    let txn = sim.evaluate(0, unattended(None, &[&["SPOP", "set"], &["EVAL", script, "0"]]));
+    sim.apply(&txn).unwrap();
     let check = "return {redis.call('scard', 'set'), redis.call('sismember', 'set', redis.call('get', 'taken'))}";
-    assert_eq!(world.eval(reader, check), "*2 :998 :0");
+    assert_eq!(sim.eval(reader, check), "*2 :998 :0");
 }
 
 #[test]
 fn an_outcome_is_rejected_if_an_undeclared_key_has_changed_since_the_script_read_it() {
     for (meanwhile, expected) in [("SET other 5", Ok(String::new())), ("SET n 5", Err(TxnError::Stale))] {
-        let mut world = start();
+        let mut sim = start();
         let txn = unattended(None, &[&["EVAL", "redis.call('set', 'copy', redis.call('get', 'n'))", "0"]]);
-        let txn = world.evaluate(0, txn);
-        world.log.write(meanwhile, world.cluster.now);
-        assert_eq!(world.apply(&txn), expected, "{meanwhile}");
+        let txn = sim.evaluate(0, txn);
+        sim.log.write(meanwhile, sim.cluster.now);
+        assert_eq!(sim.apply(&txn), expected, "{meanwhile}");
     }
 }
 
 #[test]
 fn a_failure_does_not_count_if_a_key_has_changed_since_the_script_read_it() {
     for (meanwhile, expected) in [("SET other 5", TxnError::ScriptFailed), ("SET job 5", TxnError::Stale)] {
-        let mut world = start();
-        let txn = world.evaluate(0, unattended(None, &[&["EVAL", "assert(redis.call('get', 'job'))", "0"]]));
-        world.log.write(meanwhile, world.cluster.now);
-        assert_eq!(world.apply(&txn), Err(expected), "{meanwhile}");
+        let mut sim = start();
+        let txn = sim.evaluate(0, unattended(None, &[&["EVAL", "assert(redis.call('get', 'job'))", "0"]]));
+        sim.log.write(meanwhile, sim.cluster.now);
+        assert_eq!(sim.apply(&txn), Err(expected), "{meanwhile}");
     }
 }
 
 #[test]
 fn a_vote_is_rejected_if_a_key_of_the_script_has_expired_or_cannot_be_locked() {
     let vote = |txn: &Txn| Txn { prepare: Some(Prepare { id: 1, deadline_ms: 1, waits: false }), ..txn.clone() };
-    let mut world = start();
-    let now_ms = world.cluster.now.as_millis();
-    world.log.write("PEXPIRE n 50", world.cluster.now);
-    let txn = world.evaluate(0, unattended(None, &[&["EVAL", "redis.call('incr', 'n')", "0"]]));
+    let mut sim = start();
+    let now_ms = sim.cluster.now.as_millis();
+    sim.log.write("PEXPIRE n 50", sim.cluster.now);
+    let txn = sim.evaluate(0, unattended(None, &[&["EVAL", "redis.call('incr', 'n')", "0"]]));
     assert!(vote(&txn).keys(triune_cache::Class::Durable).any(|(db, key)| db == 9 && key == "n"));
-    assert_eq!(world.log.replica.check(&vote(&txn), true, now_ms + 10), Ok(()));
-    assert_eq!(world.log.replica.check(&vote(&txn), true, now_ms + 100), Err(TxnError::Stale));
+    assert_eq!(sim.log.replica.check(&vote(&txn), true, now_ms + 10), Ok(()));
+    assert_eq!(sim.log.replica.check(&vote(&txn), true, now_ms + 100), Err(TxnError::Stale));
 
-    let txn = world.evaluate(0, unattended(None, &[&["EVAL", "redis.call('dbsize')", "0"]]));
-    assert_eq!(world.log.replica.check(&txn, true, now_ms), Ok(()));
-    assert_eq!(world.log.replica.check(&vote(&txn), true, now_ms), Err(TxnError::SpansGroups));
+    let txn = sim.evaluate(0, unattended(None, &[&["EVAL", "redis.call('dbsize')", "0"]]));
+    assert_eq!(sim.log.replica.check(&txn, true, now_ms), Ok(()));
+    assert_eq!(sim.log.replica.check(&vote(&txn), true, now_ms), Err(TxnError::SpansGroups));
 }
 
 #[test]
@@ -157,24 +157,24 @@ fn an_unattended_script_that_fails_takes_its_transaction_along() {
         (["EVAL", "redis.call('select', 0)"], "cannot use both"),
         (["EVAL", "redis.call('set', 'n', string.rep('x', 5e6))"], "may have 4 MiB"),
     ] {
-        let mut world = start();
-        let reader = world.connect(0, 9);
-        let txn = world.evaluate(0, unattended(Some(&rules), &[&["INCR", "n"], &[script[0], script[1], "0"]]));
-        assert_eq!(world.apply(&txn), Err(TxnError::ScriptFailed), "{script:?}");
+        let mut sim = start();
+        let reader = sim.connect(0, 9);
+        let txn = sim.evaluate(0, unattended(Some(&rules), &[&["INCR", "n"], &[script[0], script[1], "0"]]));
+        assert_eq!(sim.apply(&txn), Err(TxnError::ScriptFailed), "{script:?}");
         assert_has(format!("{txn:?}"), reason);
-        assert_eq!(world.log.replica.check(&txn, false, 0), Ok(()), "a failed guard goes first");
-        world.check(reader, "GET n", "$1 1");
+        assert_eq!(sim.log.replica.check(&txn, false, 0), Ok(()), "a failed guard goes first");
+        sim.check(reader, "GET n", "$1 1");
     }
 }
 
 #[test]
 fn a_full_store_rejects_the_outcome_and_does_not_fail_the_script() {
-    let mut world = start();
+    let mut sim = start();
     for (script, expected) in
         [("redis.call('set', 'k', 1)", Err(TxnError::OutOfMemory)), ("redis.call('del', 'n')", Ok(()))]
     {
-        let txn = world.evaluate(0, Txn { bytes_max: 1, ..unattended(None, &[&["EVAL", script, "0"]]) });
-        assert_eq!(world.apply(&txn).map(drop), expected, "{script}");
+        let txn = sim.evaluate(0, Txn { bytes_max: 1, ..unattended(None, &[&["EVAL", script, "0"]]) });
+        assert_eq!(sim.apply(&txn).map(drop), expected, "{script}");
     }
 }
 
@@ -182,76 +182,76 @@ fn a_full_store_rejects_the_outcome_and_does_not_fail_the_script() {
 fn a_script_is_stopped_after_a_second_but_not_for_a_pause_of_the_process() {
     let script = "redis.call('incr', 'n') redis.log(redis.LOG_WARNING, 'waits') for i = 1, 1e5 do end";
     for (is_paused, expected) in [(true, Ok(String::new())), (false, Err(TxnError::ScriptFailed))] {
-        let mut world = start();
-        world.cluster.step(0, Input::Prepare(ID, unattended(None, &[&["EVAL", script, "0"]])));
-        world.while_running(|cluster| {
+        let mut sim = start();
+        sim.cluster.step(0, Input::Prepare(ID, unattended(None, &[&["EVAL", script, "0"]])));
+        sim.while_running(|cluster| {
             if is_paused {
                 cluster.now = cluster.now.after(Nanos::from_secs(3));
             }
             cluster.advance(if is_paused { 10 } else { 1200 });
         });
-        let txn = world.propose();
-        assert_eq!(world.apply(&txn), expected);
+        let txn = sim.propose();
+        assert_eq!(sim.apply(&txn), expected);
     }
 }
 
 #[test]
 fn the_next_round_waits_until_the_store_has_the_transaction() {
-    let mut world = start();
-    let conn = world.connect(0, 9);
-    world.cluster.step(0, Input::Prepare(ID, unattended(None, &[&["EVAL", "redis.call('incr', 'n')", "0"]])));
-    world.send(conn, &["EVAL", "return redis.call('incr', 'n')", "0"]);
-    world.carry_out(0, &mut |_| ());
-    world.cluster.advance(200);
-    assert!(matches!(world.cluster.effects[..], [(0, Effect::Prepared(..))]));
-    let txn = world.propose();
-    world.apply(&txn).unwrap();
-    assert_eq!(world.output(conn), ":3");
+    let mut sim = start();
+    let conn = sim.connect(0, 9);
+    sim.cluster.step(0, Input::Prepare(ID, unattended(None, &[&["EVAL", "redis.call('incr', 'n')", "0"]])));
+    sim.send(conn, &["EVAL", "return redis.call('incr', 'n')", "0"]);
+    sim.carry_out(0, &mut |_| ());
+    sim.cluster.advance(200);
+    assert!(matches!(sim.cluster.effects[..], [(0, Effect::Prepared(..))]));
+    let txn = sim.propose();
+    sim.apply(&txn).unwrap();
+    assert_eq!(sim.output(conn), ":3");
 }
 
 #[test]
 fn a_script_has_the_permissions_of_the_client_and_stays_known_to_it_under_a_new_owner() {
-    let mut world = start();
-    world.cluster.set_users(true, &[user("a", "~n +@all")]);
-    let conn = world.cluster.log_in(1, "a");
-    world.check(conn, "SELECT 9", "+OK");
-    let loaded = world.call(conn, &["SCRIPT", "LOAD", "return redis.call('incr', ARGV[1])"]);
+    let mut sim = start();
+    sim.cluster.set_users(true, &[user("a", "~n +@all")]);
+    let conn = sim.cluster.log_in(1, "a");
+    sim.check(conn, "SELECT 9", "+OK");
+    let loaded = sim.call(conn, &["SCRIPT", "LOAD", "return redis.call('incr', ARGV[1])"]);
     let sha = loaded.strip_prefix("$40 ").unwrap();
-    world.cluster.elect(2);
-    let txn = world.multi(conn, &[&["EVALSHA", sha, "0", "n"], &["EVALSHA", sha, "0", "secret"]]);
-    let txn = world.evaluate(2, txn);
-    assert_has(world.apply(&txn).unwrap(), ":2 -ERR The user executing the script can't access");
+    sim.cluster.elect(2);
+    let txn = sim.multi(conn, &[&["EVALSHA", sha, "0", "n"], &["EVALSHA", sha, "0", "secret"]]);
+    let txn = sim.evaluate(2, txn);
+    assert_has(sim.apply(&txn).unwrap(), ":2 -ERR The user executing the script can't access");
     assert_eq!(txn.denied_key(&"~n +@all".parse().unwrap()), None);
     assert_eq!(txn.denied_key(&"~n +@all -evalsha".parse().unwrap()).unwrap(), "EVALSHA");
 }
 
 #[test]
 fn messages_leave_with_the_entry_and_in_the_order_of_the_steps() {
-    let mut world = start();
-    let subscriber = world.connect(2, 0);
-    world.check(subscriber, "SUBSCRIBE c", "*3 $9 subscribe $1 c :1");
+    let mut sim = start();
+    let subscriber = sim.connect(2, 0);
+    sim.check(subscriber, "SUBSCRIBE c", "*3 $9 subscribe $1 c :1");
     let messages =
         |texts: &[&str]| Vec::from_iter(texts.iter().map(|it| format!("*3 $7 message $1 c $1 {it}"))).join(" ");
 
     let script = ["EVAL", "redis.call('publish', 'c', 2)", "0"];
-    let txn = world.evaluate(0, unattended(None, &[&["PUBLISH", "c", "1"], &script, &["PUBLISH", "c", "3"]]));
-    assert_eq!(world.output(subscriber), "");
-    world.apply(&txn).unwrap();
-    assert_eq!(world.output(subscriber), messages(&["1", "2", "3"]));
+    let txn = sim.evaluate(0, unattended(None, &[&["PUBLISH", "c", "1"], &script, &["PUBLISH", "c", "3"]]));
+    assert_eq!(sim.output(subscriber), "");
+    sim.apply(&txn).unwrap();
+    assert_eq!(sim.output(subscriber), messages(&["1", "2", "3"]));
 
     // Without a script there is no speculation, and the database does not matter.
     let mut txn = unattended(None, &[&["INCR", "n"]]);
     txn.success.insert(0, Step::any_command(0, &["PUBLISH", "c", "4"].map(Bytes::from)).unwrap());
-    assert_eq!(world.apply(&txn).unwrap(), ":2");
-    assert_eq!(world.output(subscriber), messages(&["4"]));
+    assert_eq!(sim.apply(&txn).unwrap(), ":2");
+    assert_eq!(sim.output(subscriber), messages(&["4"]));
     assert_eq!(txn.denied_key(&"~* &other +@all".parse().unwrap()).unwrap(), "c");
 }
 
 #[test]
 fn a_script_without_permission_or_without_speculation_is_rejected() {
-    let mut world = start();
+    let mut sim = start();
     let txn = unattended(None, &[&["EVAL", "return 1", "0"]]);
-    assert_eq!(world.apply(&txn), Err(TxnError::Stale));
-    assert_eq!(world.apply(&Txn { scripts: None, ..txn.clone() }), Err(TxnError::ScriptNotAllowed));
-    assert_eq!(world.apply(&Txn { failure: txn.success.clone(), ..txn }), Err(TxnError::ScriptNotAllowed));
+    assert_eq!(sim.apply(&txn), Err(TxnError::Stale));
+    assert_eq!(sim.apply(&Txn { scripts: None, ..txn.clone() }), Err(TxnError::ScriptNotAllowed));
+    assert_eq!(sim.apply(&Txn { failure: txn.success.clone(), ..txn }), Err(TxnError::ScriptNotAllowed));
 }

@@ -18,7 +18,7 @@ use triune_cache::testing::server::{Input, Settings};
 use triune_cache::txn::TxnId;
 use triune_transport::Nanos;
 
-use super::simulation::World;
+use super::simulation::Simulation;
 use crate::cluster::Conn;
 use crate::failover::set_txn;
 
@@ -43,7 +43,7 @@ fn seeds() -> impl Iterator<Item = u64> {
 }
 
 struct Run {
-    world: World,
+    sim: Simulation,
     clients: Vec<Client>,
     /// By key: the newest acknowledged value, and when it was sent.
     floors: Vec<Option<(u64, Nanos)>>,
@@ -76,14 +76,14 @@ enum Expect {
 
 impl Run {
     fn new(seed: u64) -> Self {
-        let mut world = World::new(seed, Settings::default());
-        let conn = world.connect(0, Mode::Standalone);
+        let mut sim = Simulation::new(seed, Settings::default());
+        let conn = sim.connect(0, Mode::Standalone);
         for db in [1, 9] {
-            world.call(conn, &format!("SELECT {db}"));
-            (0..12).for_each(|key| assert_eq!(world.call(conn, &format!("SET {key} x PXAT 99999999")), "+OK"));
+            sim.call(conn, &format!("SELECT {db}"));
+            (0..12).for_each(|key| assert_eq!(sim.call(conn, &format!("SET {key} x PXAT 99999999")), "+OK"));
         }
-        world.is_lossy = true;
-        let mut run = Self { world, clients: Vec::new(), floors: Vec::new(), last_value: 0 };
+        sim.is_lossy = true;
+        let mut run = Self { sim, clients: Vec::new(), floors: Vec::new(), last_value: 0 };
         run.clients = (0..9).map(|index| run.connect(index % 3, if index < 6 { 0 } else { 8 })).collect();
         run
     }
@@ -91,46 +91,46 @@ impl Run {
     fn run(mut self, with_failures: bool) {
         for phase in [Phase::Planned, Phase::Importing, Phase::Released, Phase::Acquired] {
             for party in 0..3 {
-                let first = self.world.rng.below(8000) as u16;
-                let target = (self.world.layout().map.group_of(first).0 + 1 + self.world.rng.below(2) as u32) % 3;
-                self.world.assign(first..=first + 8383, target);
-                self.until(|run| run.world.layout().phase() == phase || run.world.is_settled());
-                let group = [0, self.world.layout().source().0, target][party] as usize;
-                (0..self.world.rng.below(if phase == Phase::Importing { 25 } else { 5 })).for_each(|_| self.step());
+                let first = self.sim.rng.below(8000) as u16;
+                let target = (self.sim.layout().map.group_of(first).0 + 1 + self.sim.rng.below(2) as u32) % 3;
+                self.sim.assign(first..=first + 8383, target);
+                self.until(|run| run.sim.layout().phase() == phase || run.sim.is_settled());
+                let group = [0, self.sim.layout().source().0, target][party] as usize;
+                (0..self.sim.rng.below(if phase == Phase::Importing { 25 } else { 5 })).for_each(|_| self.step());
                 self.disturb(group, with_failures);
-                self.until(|run| run.world.is_settled());
+                self.until(|run| run.sim.is_settled());
             }
         }
         for index in 0..self.clients.len() {
             self.until(|run| run.clients[index].script.is_empty());
         }
-        self.world.compare_replicas();
+        self.sim.compare_replicas();
     }
 
     fn disturb(&mut self, group: usize, with_failures: bool) {
-        let Some(mut member) = self.world.groups[group].leader.filter(|_| with_failures) else {
-            return self.world.hand_over(group);
+        let Some(mut member) = self.sim.groups[group].leader.filter(|_| with_failures) else {
+            return self.sim.hand_over(group);
         };
-        if self.world.rng.below(4) == 0 {
+        if self.sim.rng.below(4) == 0 {
             return self.depose_successor(group);
         }
-        if self.world.rng.below(3) == 0 {
-            self.world.hand_over(group);
-            (0..self.world.rng.below(20)).for_each(|_| self.step());
-            member = (member + self.world.rng.index(2).unwrap()) % 3;
+        if self.sim.rng.below(3) == 0 {
+            self.sim.hand_over(group);
+            (0..self.sim.rng.below(20)).for_each(|_| self.step());
+            member = (member + self.sim.rng.index(2).unwrap()) % 3;
         }
-        self.world.failed_over_at = self.world.now;
-        let file = match self.world.rng.below(4) {
+        self.sim.failed_over_at = self.sim.now;
+        let file = match self.sim.rng.below(4) {
             0 => {
-                self.world.isolated = Some(member);
-                (0..self.world.rng.below(100)).for_each(|_| self.step());
-                self.world.isolated = None;
+                self.sim.isolated = Some(member);
+                (0..self.sim.rng.below(100)).for_each(|_| self.step());
+                self.sim.isolated = None;
                 return;
             }
-            1 => self.world.save(member),
+            1 => self.sim.save(member),
             _ => Vec::new(),
         };
-        self.world.restart(member, &file);
+        self.sim.restart(member, &file);
         for index in (member..self.clients.len()).step_by(3) {
             self.clients[index] = self.connect(member, self.clients[index].db);
         }
@@ -138,22 +138,22 @@ impl Run {
 
     /// Hands the leadership over, and ends the successor's term at about the time when it starts to serve.
     fn depose_successor(&mut self, group: usize) {
-        let epoch = self.world.groups[group].epoch;
-        self.world.hand_over(group);
+        let epoch = self.sim.groups[group].epoch;
+        self.sim.hand_over(group);
         for _ in 0..100 {
-            if self.world.groups[group].epoch == epoch {
+            if self.sim.groups[group].epoch == epoch {
                 self.step();
             }
         }
-        (0..self.world.rng.below(6)).for_each(|_| self.step());
-        self.world.failed_over_at = self.world.now;
-        self.world.depose(group);
+        (0..self.sim.rng.below(6)).for_each(|_| self.step());
+        self.sim.failed_over_at = self.sim.now;
+        self.sim.depose(group);
     }
 
     fn until(&mut self, is_done: impl Fn(&Self) -> bool) {
-        let deadline = self.world.now.after(Nanos::from_secs(60));
+        let deadline = self.sim.now.after(Nanos::from_secs(60));
         while !is_done(self) {
-            assert!(self.world.now < deadline, "stuck at {:?}", self.world.layout());
+            assert!(self.sim.now < deadline, "stuck at {:?}", self.sim.layout());
             self.step();
         }
     }
@@ -162,15 +162,15 @@ impl Run {
     fn connect(&mut self, member: usize, db: u8) -> Client {
         self.floors.push(None);
         let (conn, script) =
-            (self.world.connect(member, Mode::Standalone), [(format!("SELECT {db}"), Expect::Anything)].into());
+            (self.sim.connect(member, Mode::Standalone), [(format!("SELECT {db}"), Expect::Anything)].into());
         Client { conn, db, key: self.floors.len() - 1, script, sent_at: None, has_seen_expiry: false }
     }
 
     fn step(&mut self) {
-        self.world.step();
+        self.sim.step();
         (0..self.clients.len()).for_each(|index| self.step_client(index));
-        let key = self.world.rng.below(100).to_string();
-        assert!((0..3).filter(|member| self.world.serves(*member, &key)).count() <= 1, "a slot has two owners");
+        let key = self.sim.rng.below(100).to_string();
+        assert!((0..3).filter(|member| self.sim.serves(*member, &key)).count() <= 1, "a slot has two owners");
     }
 
     fn step_client(&mut self, index: usize) {
@@ -181,15 +181,15 @@ impl Run {
             return;
         };
         let Some(sent_at) = sent_at else {
-            self.clients[index].sent_at = Some(self.world.now);
-            return self.world.send(conn, &command);
+            self.clients[index].sent_at = Some(self.sim.now);
+            return self.sim.send(conn, &command);
         };
-        let reply = self.world.output(conn);
-        let may_miss = |since| db == 0 && since <= self.world.failed_over_at;
+        let reply = self.sim.output(conn);
+        let may_miss = |since| db == 0 && since <= self.sim.failed_over_at;
         match (expect, &*reply) {
-            (Expect::Txn { value, epoch }, _) => match self.world.txns.get(&TxnId(value)) {
+            (Expect::Txn { value, epoch }, _) => match self.sim.txns.get(&TxnId(value)) {
                 Some(true) => self.floors[key] = Some((value, sent_at.since(Nanos::from_millis(10)))),
-                None if epoch == self.world.groups[0].epoch && self.world.now.since(sent_at).as_millis() < 1000 => {
+                None if epoch == self.sim.groups[0].epoch && self.sim.now.since(sent_at).as_millis() < 1000 => {
                     return;
                 }
                 None => return self.clients[index] = self.connect(conn.0, db),
@@ -207,7 +207,7 @@ impl Run {
                 if reply.split_once(' ').map(|(_, value)| value.parse().unwrap()) >= floor.map(|(value, _)| value) => {}
             (Expect::Expiring, ":0") => self.clients[index].has_seen_expiry = true,
             (Expect::Expiring, ":1") if !self.clients[index].has_seen_expiry => {}
-            _ => panic!("{command} in database {db} got {reply}, expected {expect:?}, at {:?}", self.world.layout()),
+            _ => panic!("{command} in database {db} got {reply}, expected {expect:?}, at {:?}", self.sim.layout()),
         }
         self.clients[index].script.pop_front();
         self.clients[index].sent_at = None;
@@ -217,8 +217,8 @@ impl Run {
         self.last_value += 1;
         let (value, any) = (self.last_value, |command: String| (command, Expect::Anything));
         let peers: Vec<_> = self.clients.iter().filter(|client| client.db == db).map(|client| client.key).collect();
-        let other = *self.world.rng.pick(&peers).unwrap();
-        match (self.world.rng.below(20), self.world.groups[0].leader) {
+        let other = *self.sim.rng.pick(&peers).unwrap();
+        match (self.sim.rng.below(20), self.sim.groups[0].leader) {
             (0, _) => vec![
                 any(format!("WATCH w{key}")),
                 any(format!("SET w{key} x")),
@@ -237,8 +237,8 @@ impl Run {
                 any(format!("SELECT {db}")),
             ],
             (3..=5, Some(leader)) if db == 0 => {
-                self.world.input(leader, Input::Prepare(TxnId(value), set_txn(&key.to_string(), &value.to_string())));
-                vec![(String::new(), Expect::Txn { value, epoch: self.world.groups[0].epoch })]
+                self.sim.input(leader, Input::Prepare(TxnId(value), set_txn(&key.to_string(), &value.to_string())));
+                vec![(String::new(), Expect::Txn { value, epoch: self.sim.groups[0].epoch })]
             }
             (6..=8, _) => vec![(format!("SADD s{key} {value}"), Expect::Exactly(":1"))],
             (9..=12, _) => vec![(format!("SET {key} {value}"), Expect::Written(value))],

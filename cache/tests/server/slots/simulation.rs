@@ -19,7 +19,7 @@ use triune_transport::{GroupId, Nanos};
 use crate::cluster::{Auditor, Conn, id};
 use crate::commits::echo;
 
-pub(super) struct World {
+pub(super) struct Simulation {
     pub(super) rng: Rng,
     pub(super) now: Nanos,
     pub(super) members: Vec<Member>,
@@ -103,27 +103,27 @@ impl ScriptHost for Member {
         }
     }
 
-    fn ask(&mut self, command: ServerCommand) -> Vec<u8> {
-        self.server.answer(command)
+    fn run_on_server(&mut self, command: ServerCommand) -> Vec<u8> {
+        self.server.run_script_command(command)
     }
 
     fn log(&mut self, _: u8, _: &str) {}
 }
 
-impl World {
+impl Simulation {
     /// Returns when the slots have spread. Member *n* leads group *n*.
     pub(super) fn new(seed: u64, settings: Settings) -> Self {
-        let mut world =
+        let mut sim =
             Self::start(seed, Settings { classes: settings.classes.or(Some(Classes::default())), ..settings });
         let request = DurableRequest::Step(Step::Rebalance(3));
-        world.groups[0].proposals.push(Entry::Request { boot: 0, call: 0, request });
-        world.until(|world| world.layout().map.sole_group().is_none() && world.is_settled());
-        world
+        sim.groups[0].proposals.push(Entry::Request { boot: 0, call: 0, request });
+        sim.until(|sim| sim.layout().map.sole_group().is_none() && sim.is_settled());
+        sim
     }
 
     /// Like [`Self::new`], but all slots stay in group 0.
     pub(super) fn start(seed: u64, settings: Settings) -> Self {
-        let mut world = Self {
+        let mut sim = Self {
             rng: Rng::new(seed),
             now: Nanos::from_secs(1000),
             members: Vec::new(),
@@ -141,12 +141,12 @@ impl World {
             settings: Settings { groups: 3, ..settings },
         };
         for index in 0..3 {
-            let member = world.boot(index, Default::default());
-            world.members.push(member);
-            world.elect(index, index);
+            let member = sim.boot(index, Default::default());
+            sim.members.push(member);
+            sim.elect(index, index);
         }
-        world.until(|world| world.owns(0));
-        world
+        sim.until(|sim| sim.owns(0));
+        sim
     }
 
     #[track_caller]
@@ -230,11 +230,10 @@ impl World {
 
     /// Requires equal rows on all replicas.
     pub(super) fn compare_replicas(&mut self) {
-        self.until(|world| {
-            world
-                .members
+        self.until(|sim| {
+            sim.members
                 .iter()
-                .all(|member| (0..3).all(|group| member.replicas[group].applied == world.groups[group].log.len()))
+                .all(|member| (0..3).all(|group| member.replicas[group].applied == sim.groups[group].log.len()))
         });
         self.members.iter_mut().flat_map(|member| &mut member.replicas).for_each(Replica::flush);
         for member in &self.members {
@@ -262,8 +261,8 @@ impl World {
     #[track_caller]
     pub(super) fn reply(&mut self, conn: Conn) -> String {
         let mut reply = String::new();
-        self.until(|world| {
-            reply = world.output(conn);
+        self.until(|sim| {
+            reply = sim.output(conn);
             !reply.is_empty()
         });
         reply
@@ -505,7 +504,7 @@ impl Replica {
 }
 
 fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own: bool) -> DurableResult {
-    let moved = DurableResult::Replies(Replies { end: End::TurnedAway, ..Replies::default() });
+    let moved = DurableResult::Replies(Replies { end: End::TryAgain, ..Replies::default() });
     match request {
         DurableRequest::Write(batch) | DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
             DurableResult::Replies(durable.apply(batch, stamp, ReplyPolicy::collect_if(is_own)))

@@ -229,7 +229,7 @@ impl ScriptHost for Host {
     }
 
     /// Only `PUBLISH` calls this, and no script uses its number of receivers.
-    fn ask(&mut self, _: ServerCommand) -> Vec<u8> {
+    fn run_on_server(&mut self, _: ServerCommand) -> Vec<u8> {
         b":0\r\n".to_vec()
     }
 

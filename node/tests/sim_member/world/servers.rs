@@ -46,7 +46,7 @@ impl Simulation {
             seed: self.rng.below(u64::MAX),
             groups: self.groups,
             classes: Some("0-7".parse().unwrap()),
-            copy_life: Nanos::from_millis(50),
+            near_cache_ttl: Nanos::from_millis(50),
             // No client expects `BUSY`, which a pause of the process in the middle of a script would cause.
             busy_reply_threshold_ms: 0,
             drift_ppm: triune_consensus::Config::new(GroupId(0), self.nodes[n].id, 0).drift_ppm,

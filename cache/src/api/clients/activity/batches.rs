@@ -233,7 +233,7 @@ impl<'a> ServedBatch<'a> {
         Self {
             command: conn.last_command,
             key: None,
-            user: conn.login.as_ref().filter(|login| login.proven).map(|login| login.user.name.as_str()),
+            user: conn.login.as_ref().filter(|login| login.authenticated).map(|login| login.user.name.as_str()),
             remote: &conn.client.remote,
             client_name: if conn.name.is_empty() { &conn.library } else { &conn.name },
             count: 1,

@@ -4,7 +4,7 @@ use super::batches::{Change, ChangeKind, ChangeOutcome};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::parameters::Parameter;
-use crate::messages::Tally;
+use crate::messages::CallStats;
 use crate::model::command::{slices, split_command};
 use crate::{Command, Parser};
 
@@ -29,7 +29,7 @@ impl Clients {
     }
 
     /// Reports the calls of a script, if they are such changes. Their arguments are not known here.
-    pub(crate) fn audit_script_calls(&mut self, conn: &Connection, command: &'static Command, tally: &Tally) {
+    pub(crate) fn audit_script_calls(&mut self, conn: &Connection, command: &'static Command, tally: &CallStats) {
         if tally.has_run
             && let Some((kind, _)) = change_of(command, &[], conn.db)
         {

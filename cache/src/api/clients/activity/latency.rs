@@ -72,7 +72,7 @@ impl Activity {
         Ok(())
     }
 
-    pub(super) fn note_if_spike(&mut self, router: &Router, command: &Command, duration: Nanos) {
+    pub(super) fn record_if_spike(&mut self, router: &Router, command: &Command, duration: Nanos) {
         let second = router.time.wall_time_ms() / 1000;
         let ms = duration.as_millis();
         let threshold_ms = router.settings.tuning.latency_threshold_ms;

@@ -45,7 +45,7 @@ pub(crate) struct Activity {
 
 /// A command that has its reply.
 #[derive(Clone, Copy)]
-pub(crate) struct Answered<'a> {
+pub(crate) struct CompletedCommand<'a> {
     pub(super) command: &'static Command,
     pub(super) args: &'a [&'a [u8]],
     /// The text of an error reply, without the leading `-`.
@@ -79,20 +79,20 @@ impl Clients {
     }
 
     /// Counts a command. Unless it was rejected, it also goes to the slow log, the latency monitor and `MONITOR`.
-    pub(crate) fn record(&mut self, conn: &Connection, answered: Answered<'_>) {
-        let Answered { command, args, error, duration } = answered;
+    pub(crate) fn record(&mut self, conn: &Connection, answered: CompletedCommand<'_>) {
+        let CompletedCommand { command, args, error, duration } = answered;
         self.activity.batches.add(conn.db, command, args, duration);
         if error.is_some() {
             self.activity.batches.add_error();
-            self.activity.rejections.note(self.router.time.now, conn, answered);
+            self.activity.rejections.record(self.router.time.now, conn, answered);
         }
         self.audit(conn, command, args, error);
         let has_run = self.activity.statistics.count(command, error, duration);
         if !has_run {
             return;
         }
-        self.activity.note_if_slow(&self.router, conn, answered);
-        self.activity.note_if_spike(&self.router, command, duration);
+        self.activity.record_if_slow(&self.router, conn, answered);
+        self.activity.record_if_spike(&self.router, command, duration);
         self.show_to_monitors(conn.db, &conn.client.remote, command, args);
     }
 
@@ -102,7 +102,7 @@ impl Clients {
             (Stage::Admitted(command), error) => {
                 // The commands in a `TXN.EXEC` are recorded individually, which hides passwords and admin commands.
                 let args = if command.name == "txn.exec" { args.split_at(1).0 } else { args };
-                self.record(conn, Answered { command, args, error, duration });
+                self.record(conn, CompletedCommand { command, args, error, duration });
             }
             (Stage::Received, Some(error)) => {
                 let command = Command::lookup(args).ok();
@@ -133,7 +133,7 @@ impl Clients {
             });
             let rejection = (reply.status() == Status::Rejected).then_some(&*reply.bytes);
             let error = rejection.or_else(|| error_at(reply.part(index)?, 0));
-            self.record(conn, Answered { command, args: &args, error, duration });
+            self.record(conn, CompletedCommand { command, args: &args, error, duration });
             rest = rest.split_at(args.consumed).1;
         }
     }

@@ -2,7 +2,7 @@
 
 use triune_transport::Nanos;
 
-use super::Answered;
+use super::CompletedCommand;
 use crate::api::clients::connection::Connection;
 use crate::model::error::{DISCARDED, printable};
 use crate::scripting::runtime::sha1;
@@ -15,7 +15,12 @@ pub(super) struct RejectionLog {
 
 impl RejectionLog {
     /// Logs the command if its error has the code `LIMIT`.
-    pub(super) fn note(&mut self, now: Nanos, conn: &Connection, Answered { command, args, error, .. }: Answered<'_>) {
+    pub(super) fn record(
+        &mut self,
+        now: Nanos,
+        conn: &Connection,
+        CompletedCommand { command, args, error, .. }: CompletedCommand<'_>,
+    ) {
         let Some(error) = error else { return };
         let error = error.strip_prefix(DISCARDED.as_bytes()).unwrap_or(error);
         if !error.starts_with(b"LIMIT ") || now < self.silent_until {

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::{Activity, Answered, redacted};
+use super::{Activity, CompletedCommand, redacted};
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
 use crate::leader::router::Router;
@@ -46,11 +46,11 @@ impl Activity {
         Ok(())
     }
 
-    pub(super) fn note_if_slow(
+    pub(super) fn record_if_slow(
         &mut self,
         router: &Router,
         conn: &Connection,
-        Answered { command, args, duration, .. }: Answered<'_>,
+        CompletedCommand { command, args, duration, .. }: CompletedCommand<'_>,
     ) {
         let tuning = &router.settings.tuning;
         let us = (duration.0 / 1000).cast_signed();

@@ -3,7 +3,7 @@
 //! As in Redis, a rejected call did not run, and a failed call ran and returned an error.
 //!
 //! Reading the clock for each short command would cost too much. So `count_untimed` only counts such calls, and
-//! `share_time` later divides the time of the whole run among them. A `Tally` sums up the calls that a script has made
+//! `share_time` later divides the time of the whole run among them. A `CallStats` sums up the calls that a script has made
 //! at the leader.
 
 use std::collections::BTreeMap;
@@ -12,7 +12,7 @@ use std::ptr;
 use triune_transport::Nanos;
 
 use crate::Command;
-use crate::messages::Tally;
+use crate::messages::CallStats;
 
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {
@@ -81,7 +81,7 @@ impl Statistics {
     }
 
     /// Adds commands that scripts have called.
-    pub(crate) fn add_calls(&mut self, command: Option<&'static Command>, tally: &Tally) {
+    pub(crate) fn add_calls(&mut self, command: Option<&'static Command>, tally: &CallStats) {
         let errors = if tally.code.is_empty() { 0 } else { tally.calls };
         if errors > tally.returned {
             // `count_error` takes an error text, and recognizes its code only if a space follows it. The errors that

@@ -24,7 +24,7 @@ impl Clients {
                 // have produced.
                 if !matches!(conn.pending.kind, CommandKind::Users(UserResult::Changed(_))) {
                     let update = Box::new(Update::parse(&self.users, name, modifiers)?);
-                    self.ask_users(conn, UserRequest::Update { update, by: conn.proven_user() })?;
+                    self.call_user_table(conn, UserRequest::Update { update, by: conn.authenticated_user() })?;
                 }
                 conn.reply().ok();
             }
@@ -64,8 +64,8 @@ impl Clients {
             return Err("ERR The 'default' user cannot be removed".into());
         }
         let names = names.iter().filter_map(|name| String::from_utf8(name.to_vec()).ok()).collect();
-        let request = UserRequest::Delete { names, by: conn.proven_user() };
-        let UserResult::Changed(count) = self.ask_users(conn, request)? else {
+        let request = UserRequest::Delete { names, by: conn.authenticated_user() };
+        let UserResult::Changed(count) = self.call_user_table(conn, request)? else {
             unreachable!("the result belongs to another request")
         };
         conn.reply().count(count);
@@ -74,7 +74,7 @@ impl Clients {
 
     fn generate_password(&mut self, conn: &mut Connection, bits: i64) -> Result<(), Stop> {
         let Ok(bits @ 1..=4096) = usize::try_from(bits) else { return Err(PASSWORD_BITS.into()) };
-        let UserResult::Random(bytes) = self.ask_users(conn, UserRequest::Random(bits.div_ceil(4)))? else {
+        let UserResult::Random(bytes) = self.call_user_table(conn, UserRequest::Random(bits.div_ceil(4)))? else {
             unreachable!("the result belongs to another request")
         };
         conn.reply().bulk(bytes.iter().map(|byte| format!("{:x}", byte % 16)).collect::<String>().as_bytes());

@@ -1,6 +1,6 @@
 //! `CLIENT`. On the standalone port, `LIST` and `KILL` cover all members. Everything else concerns this member.
 //!
-//! The leader of group 0 forwards `LIST` or `KILL` to the other members, which run `answer_client_list`, and
+//! The leader of group 0 forwards `LIST` or `KILL` to the other members, which run `serve_client_list`, and
 //! concatenates their lines.
 
 use bytes::Bytes;
@@ -10,7 +10,7 @@ use super::{SYNTAX, keyword};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::messages::{Action, ClientListAnswer, ClientListQuery, ConnectionId, Flow, Mode};
+use crate::messages::{Action, ClientListQuery, ClientListResponse, ConnectionId, Flow, Mode};
 use crate::model::error::printable;
 use crate::{Batch, Parser, encode_request, parse_int};
 
@@ -92,10 +92,10 @@ impl Clients {
     }
 
     /// Runs the `CLIENT LIST` or `CLIENT KILL` of another member's client.
-    pub(crate) fn answer_client_list(
+    pub(crate) fn serve_client_list(
         &mut self,
         ClientListQuery { number, request }: &ClientListQuery,
-    ) -> ClientListAnswer {
+    ) -> ClientListResponse {
         let mut lines = String::new();
         if let Ok(Some(args)) = Parser::default().parse(request)
             && let [subcommand, operands @ ..] = &*args
@@ -108,7 +108,7 @@ impl Clients {
                 self.kill_clients(&ids);
             }
         }
-        ClientListAnswer { number: *number, lines: lines.into() }
+        ClientListResponse { number: *number, lines: lines.into() }
     }
 
     /// Runs `CLIENT LIST` or `CLIENT KILL` for a client of this member.
@@ -119,7 +119,8 @@ impl Clients {
             filters.iter().any(|filter| matches!(filter, Filter::Ids(ids) if ids.iter().all(is_here)));
         // The other members are asked first. The handler runs again when their response arrives, and would otherwise
         // kill the local connections in its first run and miss them in its count.
-        let elsewhere = if names_only_local_ids { Bytes::new() } else { self.ask_other_members(conn, name, operands)? };
+        let elsewhere =
+            if names_only_local_ids { Bytes::new() } else { self.query_other_members(conn, name, operands)? };
         let selected = self.select_clients(Some(conn), &filters);
         if name == "list" {
             let text: String = selected.into_iter().map(|conn| self.describe(conn)).collect();
@@ -142,7 +143,7 @@ impl Clients {
 
     /// Returns the lines of the members that respond in time. An operator needs these commands most during an outage,
     /// so they do not fail without an owner.
-    fn ask_other_members(
+    fn query_other_members(
         &mut self,
         conn: &mut Connection,
         subcommand: &str,
@@ -156,7 +157,7 @@ impl Clients {
         encode_request(&[&[subcommand.as_bytes()], operands].concat(), &mut request);
         // The command then waits only briefly for the owner.
         conn.pending.optional = true;
-        match self.ask_owner(conn, Action::ClientList, Batch { commands: request.into(), ..Batch::default() }) {
+        match self.call_owner(conn, Action::ClientList, Batch { commands: request.into(), ..Batch::default() }) {
             Ok(reply) => Ok(reply.bytes),
             Err(Stop::Wait) => Err(Stop::Wait),
             Err(Stop::Error(_)) => Ok(Bytes::new()),

@@ -14,7 +14,7 @@ use crate::api::clients::progress::{AccessDenied, CommandKind, Progress, Sent, S
 use crate::api::clients::route::group_of_keys;
 use crate::api::clients::scripts::has_denied_script;
 use crate::leader::owner::Effect;
-use crate::messages::{CommitRequest, FIRST, Reply, Status};
+use crate::messages::{CommitRequest, GLOBAL_GROUP, Reply, Status};
 use crate::model::command::slices;
 use crate::model::partition::SlotMap;
 use crate::store::txn::{TxnError, Watched};
@@ -24,7 +24,7 @@ impl Clients {
     /// Runs a command outside `MULTI`. It leaves the connection's watches alone.
     pub(super) fn commit_alone(&mut self, conn: &mut Connection, args: &[&[u8]]) -> Result<(), Stop> {
         let args = args.iter().map(|arg| Bytes::copy_from_slice(arg)).collect();
-        let reply = self.ask_commit(conn, vec![(conn.db, args)], Vec::new())?;
+        let reply = self.call_commit(conn, vec![(conn.db, args)], Vec::new())?;
         // There are no watches, so this status means that the command's own condition has failed.
         if reply.status() == Status::WatchFailed {
             conn.reply().null()
@@ -36,7 +36,7 @@ impl Clients {
 
     /// Returns the result of the commit, or starts it and returns [`Stop::Wait`]. The reply has a part for each
     /// command, or [`Status::WatchFailed`].
-    pub(super) fn ask_commit(
+    pub(super) fn call_commit(
         &mut self,
         conn: &mut Connection,
         commands: Vec<(u8, Vec<Bytes>)>,
@@ -51,7 +51,7 @@ impl Clients {
         }
         let request_bytes = commands.iter().flat_map(|(_, args)| args).map(Bytes::len).sum();
         self.router.settings.request_limit.check(request_bytes)?;
-        conn.pending.group = FIRST;
+        conn.pending.group = GLOBAL_GROUP;
         self.require_leader(conn)?;
 
         // Client-side caching must know the keys that are read before the request is sent, or it could miss a change.
@@ -68,7 +68,7 @@ impl Clients {
         let call = self.start_call(conn, |call| Progress::InLog(Sent { call, writes: true, bytes }));
         let traceparent = commands.iter().find_map(|(_, args)| traceparent_of(args));
         conn.pending.kind = CommandKind::Commit { traceparent };
-        let by = conn.proven_user();
+        let by = conn.authenticated_user();
         let resp3 = conn.protocol == Protocol::Resp3;
         let scripts = self.scripts_of_commit(conn, &commands);
         let request = CommitRequest { by, resp3, watches, tracker: conn.tracker, commands, scripts };
@@ -91,11 +91,11 @@ pub(super) fn crosses_groups(map: &SlotMap, command: &Command, args: &[&[u8]]) -
     if command.runs_script() {
         return group_of_keys(map, command, args).is_err();
     }
-    command.reaches_any_key(args) && map.sole_group() != Some(FIRST)
+    command.reaches_any_key(args) && map.sole_group() != Some(GLOBAL_GROUP)
 }
 
 /// Returns why a command cannot be part of the commit. The log would reject it too, but could not name it.
-pub(super) fn misfit(command: &Command, db: u8, classes: Classes) -> Option<String> {
+pub(super) fn unsupported_reason(command: &Command, db: u8, classes: Classes) -> Option<String> {
     if command.is_foreign() {
         return None;
     }

@@ -1,6 +1,6 @@
 //! `CONFIG`. A value that is set on one member propagates to all, and lasts as long as one of them runs.
 //!
-//! Each assignment has a version, and the highest version of a parameter wins. A member gossips each new assignment
+//! Each update has a version, and the highest version of a parameter wins. A member gossips each new update
 //! over all its links, and both ends of a new link send all that they have. Nothing here is replicated state: a command
 //! that goes through the log carries the settings that it depends on.
 
@@ -16,26 +16,26 @@ use crate::api::clients::progress::Stop;
 use crate::glob_match;
 use crate::leader::owner::Effect;
 use crate::leader::router::Router;
-use crate::messages::{Assignment, Settings, ToClients, ToOwner};
+use crate::messages::{ConfigUpdate, Settings, ToClients, ToOwner};
 use crate::model::error::{LOADING, printable};
 
 /// The values from `CONFIG SET`, by the parameter's canonical name.
 #[derive(Debug, Default)]
-pub(crate) struct Assignments(BTreeMap<&'static str, Assignment>);
+pub(crate) struct ConfigOverrides(BTreeMap<&'static str, ConfigUpdate>);
 
-impl Assignments {
-    /// Applies an assignment and propagates it, unless this member has a newer one or the value is invalid.
-    pub(crate) fn adopt(&mut self, router: &mut Router, assignment: Assignment) {
-        let Some(parameter) = Parameter::find(assignment.name.as_bytes()) else { return };
-        // Assignments are ordered by version. The value breaks a tie, so that all members choose the same one.
-        let is_new = self.0.get(parameter.name()).is_none_or(|known| *known < assignment);
+impl ConfigOverrides {
+    /// Applies an update and propagates it, unless this member has a newer one or the value is invalid.
+    pub(crate) fn adopt(&mut self, router: &mut Router, config_update: ConfigUpdate) {
+        let Some(parameter) = Parameter::find(config_update.name.as_bytes()) else { return };
+        // Updates are ordered by version. The value breaks a tie, so that all members choose the same one.
+        let is_new = self.0.get(parameter.name()).is_none_or(|known| *known < config_update);
         if !is_new {
             return;
         }
-        if parameter.set(&mut router.settings, &assignment.value).is_ok() {
+        if parameter.set(&mut router.settings, &config_update.value).is_ok() {
             router.configure_owners();
-            spread(router, &assignment);
-            self.0.insert(parameter.name(), assignment);
+            gossip(router, &config_update);
+            self.0.insert(parameter.name(), config_update);
             for group in router.groups() {
                 self.configure_store(router, group);
             }
@@ -49,9 +49,9 @@ impl Assignments {
         }
     }
 
-    pub(crate) fn spread_all(&self, router: &mut Router) {
-        for assignment in self.0.values() {
-            spread(router, assignment);
+    pub(crate) fn gossip_all(&self, router: &mut Router) {
+        for config_update in self.0.values() {
+            gossip(router, config_update);
         }
     }
 }
@@ -95,8 +95,8 @@ impl Clients {
         if conn.multi.is_some() || !conn.pending.withholds_output {
             self.await_classes(conn, operands)?;
             for (name, value) in validate(self.router.settings.clone(), conn, operands)? {
-                let next = self.assignments.0.get(name).map_or(0, |last| last.version.saturating_add(1));
-                self.on_assignment(Assignment {
+                let next = self.config_overrides.0.get(name).map_or(0, |last| last.version.saturating_add(1));
+                self.on_config_update(ConfigUpdate {
                     version: next.max(self.router.time.unix_ms),
                     name: name.into(),
                     value,
@@ -150,14 +150,14 @@ fn validate(
     Ok(valid)
 }
 
-/// Sends an assignment over all of this member's links.
-fn spread(router: &mut Router, assignment: &Assignment) {
+/// Sends an update over all of this member's links.
+fn gossip(router: &mut Router, config_update: &ConfigUpdate) {
     for group in router.groups() {
         if router.by_group[group].uplink.is_some() {
-            router.send_to_owner(group, ToOwner::Assignment(assignment.clone()));
+            router.send_to_owner(group, ToOwner::ConfigUpdate(config_update.clone()));
         }
         for node in router.by_group[group].downlinks.keys().copied().collect::<Vec<_>>() {
-            router.send_to_member(group, node, ToClients::Assignment(assignment.clone()));
+            router.send_to_member(group, node, ToClients::ConfigUpdate(config_update.clone()));
         }
     }
 }

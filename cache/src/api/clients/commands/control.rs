@@ -44,7 +44,7 @@ impl Clients {
     }
 
     /// Makes the command wait if a pause applies to it.
-    pub(crate) fn obey_pause(&mut self, conn: &mut Connection, command: &Command) -> Result<(), Stop> {
+    pub(crate) fn enforce_pause(&mut self, conn: &mut Connection, command: &Command) -> Result<(), Stop> {
         let Some(pause) = self.pause.filter(|_| !conn.pending.has_run()) else { return Ok(()) };
         let writes = match &conn.multi {
             Some(multi) if matches!(command.name, "exec" | "txn.exec") => {
@@ -58,7 +58,7 @@ impl Clients {
             return Err(Stop::Wait);
         }
         // This command may run during the pause. A write behind it must not slip through in the same batch.
-        conn.pending.travels_alone = true;
+        conn.pending.needs_own_batch = true;
         Ok(())
     }
 
@@ -107,7 +107,7 @@ impl Connection {
     }
 
     /// Discards the reply that begins at `start` if the client does not want it.
-    pub(crate) fn obey_reply_mode(&mut self, start: usize) {
+    pub(crate) fn apply_reply_mode(&mut self, start: usize) {
         self.reply_mode = match self.reply_mode {
             ReplyMode::On => return,
             ReplyMode::Off => ReplyMode::Off,

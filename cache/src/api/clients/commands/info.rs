@@ -11,7 +11,7 @@ use super::{REDIS_VERSION, integer_field};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::messages::{Action, DurableRequest, FIRST, Kind, Mode, Reply, Usage};
+use crate::messages::{Action, DurableRequest, GLOBAL_GROUP, Kind, Mode, Reply, Usage};
 use crate::{Batch, Class, DATABASES};
 
 /// What `INFO` remembers between its calls.
@@ -54,14 +54,14 @@ impl ServerStats {
 
 impl Clients {
     pub(super) fn info(&mut self, conn: &mut Connection, operands: &[&[u8]]) -> Result<(), Stop> {
-        let asks_for = |name: &str| operands.iter().any(|operand| operand.eq_ignore_ascii_case(name.as_bytes()));
-        let all = operands.is_empty() || ["default", "all", "everything"].into_iter().any(asks_for);
-        if all || ["memory", "stats", "keyspace"].into_iter().any(asks_for) {
+        let is_requested = |name: &str| operands.iter().any(|operand| operand.eq_ignore_ascii_case(name.as_bytes()));
+        let all = operands.is_empty() || ["default", "all", "everything"].into_iter().any(is_requested);
+        if all || ["memory", "stats", "keyspace"].into_iter().any(is_requested) {
             self.refresh_usage(conn)?;
         }
         self.stats.peak_bytes = self.stats.peak_bytes.max(self.used_memory());
-        let long = LONG_SECTIONS.into_iter().filter(|name| [name, "all", "everything"].into_iter().any(asks_for));
-        let names = SECTIONS.into_iter().filter(|name| all || asks_for(name)).chain(long);
+        let long = LONG_SECTIONS.into_iter().filter(|name| [name, "all", "everything"].into_iter().any(is_requested));
+        let names = SECTIONS.into_iter().filter(|name| all || is_requested(name)).chain(long);
         let sections: Vec<_> = names.map(|name| format!("# {name}\r\n{}", self.info_section(conn, name))).collect();
         conn.reply().verbatim(sections.join("\r\n").as_bytes());
         Ok(())
@@ -147,13 +147,13 @@ impl Clients {
         conn.pending.optional = true;
         let groups = self.router.groups_shown(conn.client.mode);
 
-        let durable = self.ask_each(conn, Class::Durable, groups.clone(), |clients, conn| {
-            clients.ask_log(conn, DurableRequest::Stats)
+        let durable = self.call_each(conn, Class::Durable, groups.clone(), |clients, conn| {
+            clients.call_log(conn, DurableRequest::Stats)
         });
         update_usage(&mut self.stats.durable_usage, durable)?;
 
-        let memory = self.ask_each(conn, Class::Memory, groups, |clients, conn| {
-            clients.ask_owner(conn, Action::Usage, Batch::default())
+        let memory = self.call_each(conn, Class::Memory, groups, |clients, conn| {
+            clients.call_owner(conn, Action::Usage, Batch::default())
         });
         update_usage(&mut self.stats.memory_usage, memory)
     }
@@ -239,7 +239,7 @@ impl Clients {
                 ("connected_slaves", &0),
                 ("master_repl_offset", &0),
                 ("triune_owner", &u8::from(self.router.owners().next().is_some())),
-                ("triune_term", &self.router.by_group[FIRST].epoch),
+                ("triune_term", &self.router.by_group[GLOBAL_GROUP].epoch),
             ]),
             "Cluster" => lines(&[("cluster_enabled", &u8::from(cluster))]),
             _ => (0..DATABASES.into()).filter_map(|db| self.database_line(db)).collect(),

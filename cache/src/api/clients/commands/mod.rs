@@ -20,7 +20,7 @@ mod session;
 mod spanning;
 
 pub(crate) use self::acl_log::{AclLog, Violation};
-pub(crate) use self::config::Assignments;
+pub(crate) use self::config::ConfigOverrides;
 pub(crate) use self::control::Pause;
 pub(crate) use self::info::ServerStats;
 use super::Clients;

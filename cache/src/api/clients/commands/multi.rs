@@ -17,14 +17,14 @@ use std::mem;
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use super::commit::{crosses_groups, misfit};
+use super::commit::{crosses_groups, unsupported_reason};
 use crate::api::clients::Clients;
-use crate::api::clients::activity::{Answered, error_at};
+use crate::api::clients::activity::{CompletedCommand, error_at};
 use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use crate::api::clients::progress::{AccessDenied, Stop};
 use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect, require_one_database};
-use crate::messages::{Action, DurableRequest, FIRST, Flow, Mode, Reply, Status};
+use crate::messages::{Action, DurableRequest, Flow, GLOBAL_GROUP, Mode, Reply, Status};
 use crate::model::acl::Denial;
 use crate::model::command::{slices, split_command};
 use crate::model::error::DISCARDED;
@@ -122,13 +122,13 @@ impl Clients {
 
         // If slots move while a reply is in flight, the keys are regrouped and read again.
         conn.pending.gathered.generation = Some(self.router.layout.generation());
-        let replies = self.ask_each(conn, class, keys_of.keys().copied(), |clients, conn| {
+        let replies = self.call_each(conn, class, keys_of.keys().copied(), |clients, conn| {
             let keys = keys_of.get(&conn.pending.group).cloned().unwrap_or_default();
             if class == Class::Durable {
-                return clients.ask_log(conn, DurableRequest::Versions(db, keys));
+                return clients.call_log(conn, DurableRequest::Versions(db, keys));
             }
             let watches = keys.into_iter().map(|key| Watch { db: db.into(), key, version: 0 }).collect();
-            clients.ask_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })
+            clients.call_owner(conn, Action::Versions, Batch { watches, ..Batch::default() })
         })?;
 
         for ((group, keys), reply) in keys_of.into_iter().zip(replies) {
@@ -180,7 +180,7 @@ impl Clients {
             words = later;
         }
         // Only now is it known whether the transaction writes.
-        self.obey_pause(conn, command)?;
+        self.enforce_pause(conn, command)?;
 
         let multi = conn.multi.as_ref().expect("the caller has opened the transaction");
         let mut plan = Plan::new(&self.router.layout.map, conn, multi);
@@ -241,8 +241,8 @@ impl Clients {
 
         // If slots have moved since the first part ran, the keys may now be in several groups. Only the part without
         // keys is left then, and it goes to group 0.
-        conn.pending.group = plan.group().unwrap_or(FIRST);
-        if !has_run && has_void_watch(&self.router.layout.map, conn) {
+        conn.pending.group = plan.group().unwrap_or(GLOBAL_GROUP);
+        if !has_run && has_invalid_watch(&self.router.layout.map, conn) {
             // If an earlier attempt may have run, the null reply would wrongly say that nothing did.
             if conn.unknown_writes.calls.is_empty() {
                 conn.reply().null_array()
@@ -266,7 +266,7 @@ impl Clients {
     fn run_commit(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         // A member that has just started does not know the classes yet, and would reject commands by the wrong ones.
         if self.router.awaits_first_owner() && !conn.pending.has_run() {
-            conn.pending.group = FIRST;
+            conn.pending.group = GLOBAL_GROUP;
             self.require_leader(conn).map_err(discarded)?;
         }
 
@@ -288,7 +288,7 @@ impl Clients {
             }
             // Only publications are in `plan.groups`. The channels of `SPUBLISH` have slots, and must be in one group.
             plan.group()?;
-            if has_void_watch(map, conn) {
+            if has_invalid_watch(map, conn) {
                 conn.reply().null_array();
                 return Ok(());
             }
@@ -298,13 +298,13 @@ impl Clients {
                 if crosses_groups(map, command, &args) {
                     return Err(CROSS_SLOT.into());
                 }
-                if let Some(reason) = misfit(command, *db, conn.classes) {
+                if let Some(reason) = unsupported_reason(command, *db, conn.classes) {
                     return Err(discarded(reason.into()));
                 }
             }
         }
 
-        plan.durable.reply = self.ask_commit(conn, commands, conn.watches.clone()).map_err(discarded)?;
+        plan.durable.reply = self.call_commit(conn, commands, conn.watches.clone()).map_err(discarded)?;
         if plan.durable.reply.status() == Status::WatchFailed {
             conn.reply().null_array();
             return Ok(());
@@ -312,7 +312,7 @@ impl Clients {
         // The commit has checked the watches. They are dropped now, because the publications go to an owner as another
         // job. That owner would fail the job if the watches were set in another term.
         conn.unwatch();
-        conn.pending.group = plan.group().unwrap_or(FIRST);
+        conn.pending.group = plan.group().unwrap_or(GLOBAL_GROUP);
         self.finish_multi(conn, plan, Class::Memory)
     }
 
@@ -346,7 +346,10 @@ impl Clients {
                     }
                 }
             }
-            self.record(conn, Answered { command, args, error: error_at(&conn.output, start), duration: Nanos::ZERO });
+            self.record(
+                conn,
+                CompletedCommand { command, args, error: error_at(&conn.output, start), duration: Nanos::ZERO },
+            );
         }
         // A `SUBSCRIBE` may have lost its permission while the batch was in flight.
         if !conn.may_keep_subscriptions() {
@@ -363,9 +366,9 @@ impl Clients {
             let watches = mem::take(&mut part.watches);
             let batch = Batch { db, multi: true, watches, ..conn.batch(mem::take(&mut part.commands)) };
             part.reply = if part.has_scripts {
-                self.ask_scripts(conn, class, batch)?
+                self.call_scripts(conn, class, batch)?
             } else {
-                self.ask(conn, class, batch, part.writes)?
+                self.call_batch(conn, class, batch, part.writes)?
             };
         }
         Ok(())
@@ -386,8 +389,8 @@ fn is_never_queued(command: &Command) -> bool {
 }
 
 /// Whether a watched key has changed its class or its group. Its versions are then not comparable.
-fn has_void_watch(map: &SlotMap, conn: &Connection) -> bool {
-    conn.has_void_watch || conn.watches.iter().any(|watch| map.group_of(slot(&watch.key)).0 != watch.group)
+fn has_invalid_watch(map: &SlotMap, conn: &Connection) -> bool {
+    conn.has_invalid_watch || conn.watches.iter().any(|watch| map.group_of(slot(&watch.key)).0 != watch.group)
 }
 
 impl Plan {
@@ -482,7 +485,7 @@ impl Plan {
 
     /// The one group of all keys, or an error if there are several.
     fn group(&self) -> Result<GroupId, &'static str> {
-        common(self.groups.iter().copied())?.unwrap_or(Ok(FIRST))
+        common(self.groups.iter().copied())?.unwrap_or(Ok(GLOBAL_GROUP))
     }
 
     fn part(&mut self, class: Class) -> &mut Part {
@@ -506,7 +509,7 @@ impl Part {
         encode_request(args, &mut self.commands);
         self.writes |= has_effect(command);
         self.has_scripts |= command.is_scripting();
-        self.needs_own_entry |= !GroupCommit::admits(command) || !GroupCommit::admits_beside_writes(command);
+        self.needs_own_entry |= !GroupCommit::admits(command) || !GroupCommit::admits_with_writes(command);
         self.count += 1;
         self.count - 1
     }

@@ -34,7 +34,7 @@ pub(crate) fn xdel(cx: &mut Context, args: Args) -> Result {
             }
         }
         cx.out.count(count);
-        note_deleted(stream, highest);
+        record_deleted(stream, highest);
     })
 }
 
@@ -96,7 +96,7 @@ fn delete(cx: &mut Context, key: &[u8], group: Option<&[u8]>, options: Options) 
             }
             cx.out.int(if existed || group.is_some() { DELETED } else { MISSING });
         }
-        note_deleted(stream, deleted.iter().copied());
+        record_deleted(stream, deleted.iter().copied());
     })?;
     if !deleted.is_empty() {
         cx.db.notify(('t', "xdel"), key);
@@ -123,7 +123,7 @@ fn parse_options(mut options: Options<'_>) -> Result<(Policy, Args<'_>)> {
 }
 
 /// Records the highest deleted ID in the header. The lag of a group is unknown across such a gap.
-fn note_deleted(stream: &mut Edit<'_, Stream>, ids: impl IntoIterator<Item = Id>) {
+fn record_deleted(stream: &mut Edit<'_, Stream>, ids: impl IntoIterator<Item = Id>) {
     if let Some(deleted_id) = ids.into_iter().max().filter(|id| *id > stream.header().deleted_id) {
         stream.set_header(Header { deleted_id, ..stream.header() });
     }

@@ -63,7 +63,7 @@ impl LargeKey {
 
     /// Whether sending the key again is cheaper than sending its changes. This bounds their memory.
     pub(super) fn is_outdated(&self, entry: &Entry) -> bool {
-        self.changed_bytes > 2 * entry.expanded_bytes() + PIECE_BYTES
+        self.changed_bytes > 2 * entry.expanded_bytes() + ROW_BATCH_BYTES
     }
 
     pub(super) fn is_sent(&self) -> bool {
@@ -82,7 +82,7 @@ impl LargeKey {
     }
 
     /// Takes the rows of the next batch.
-    pub(super) fn take_piece(&mut self, entry: &Entry) -> Vec<Row> {
+    pub(super) fn take_row_batch(&mut self, entry: &Entry) -> Vec<Row> {
         if !self.has_allowance() {
             self.allowance_bytes = self.pass_bytes;
         }
@@ -92,14 +92,14 @@ impl LargeKey {
         let mut take = |row: Row| {
             bytes += weight(row.name.len(), row.value.as_deref());
             rows.push(row);
-            bytes < PIECE_BYTES
+            bytes < ROW_BATCH_BYTES
         };
 
         match (self.scan_from.take(), entry.collection()) {
             (Some(from), Some(collection)) => self.scan_from = collection.page(&from, &mut take),
             (Some(from), None) => {
                 let string = string.unwrap_or_default();
-                let end = offset_of(&from) + PIECE_BYTES as usize;
+                let end = offset_of(&from) + ROW_BATCH_BYTES as usize;
                 take(part_of(string, offset_of(&from)..end));
                 self.scan_from = (end < string.len()).then(|| offset_name(end));
             }
@@ -123,14 +123,19 @@ impl LargeKey {
 
 impl Keyspace {
     /// Adds a batch to its key. `record` has no value. If the batch is malformed, the key is deleted.
-    pub(super) fn merge_piece(
+    pub(super) fn merge_row_batch(
         &mut self,
         db: u8,
         key: &[u8],
         mut record: Record,
         rows: Vec<Row>,
     ) -> Result<(), FormatError> {
-        if self.share.intake.as_ref().is_some_and(|intake| intake.evicted.contains(&(db, key.to_vec()))) {
+        if self
+            .share
+            .import_stream
+            .as_ref()
+            .is_some_and(|import_stream| import_stream.evicted.contains(&(db, key.to_vec())))
+        {
             return Ok(());
         }
         // The sender's collection ID may be in use here.
@@ -164,15 +169,15 @@ impl Keyspace {
     }
 
     /// Records the eviction of a key whose further batches may be in flight (invariant 3).
-    pub(super) fn note_eviction(&mut self, db: u8, place: Place) {
+    pub(super) fn record_eviction(&mut self, db: u8, place: Place) {
         let entry = &self.databases[db][place];
         // A keyspace that serves all slots takes keys only before it serves, so any of them may be arriving.
         let may_be_arriving = || entry.value().is_some() && (self.has_all_slots() || !self.serves_key(entry.name()));
-        if self.share.intake.is_some()
+        if self.share.import_stream.is_some()
             && may_be_arriving()
-            && let Some(intake) = &mut self.share.intake
+            && let Some(import_stream) = &mut self.share.import_stream
         {
-            intake.evicted.insert((db, entry.name().to_vec()));
+            import_stream.evicted.insert((db, entry.name().to_vec()));
         }
     }
 }
@@ -204,7 +209,7 @@ fn weight(name_bytes: usize, value: Option<&[u8]>) -> u64 {
 }
 
 /// A key above this size travels in batches of about this size. Encoding one takes less than a millisecond.
-pub(super) const PIECE_BYTES: u64 = 96 << 10;
+pub(super) const ROW_BATCH_BYTES: u64 = 96 << 10;
 /// The unit in which the changes of a string are sent. It is small, because a busy bitmap changes all over.
 const BLOCK_BYTES: usize = 256;
 /// The maximum number of blocks that one write lists: a few milliseconds of work.

@@ -209,7 +209,7 @@ fn an_evicted_key_does_not_come_back_in_part() {
     let mut copy = Move::new(Keyspace::new(2), fill("HSET k f{n} {v}", ELEMENTS));
     copy.step(ExportPhase::Live);
     copy.target.set_limit(1, "allkeys-lru".parse().unwrap());
-    copy.target.make_room();
+    copy.target.perform_evictions();
     while !copy.step(ExportPhase::Final) {}
     assert!(copy.target.stored(0, b"k").is_none());
 }

@@ -120,7 +120,7 @@ impl<K: Key> Block<K> {
         Self::join(left, record, right)
     }
 
-    pub(super) fn has_room_for(&self, element: &[u8]) -> bool {
+    pub(super) fn has_capacity_for(&self, element: &[u8]) -> bool {
         element.len() <= ELEMENT_BYTES_MAX && self.records().len < LEN_MAX && self.0.len() + element.len() <= BYTES_MAX
     }
 

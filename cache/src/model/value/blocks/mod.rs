@@ -140,7 +140,7 @@ impl<K: Key> Blocks<K> {
     /// Inserts an element before the one at `rank`. The key must lie between those of its neighbours.
     pub(super) fn insert(&mut self, rank: usize, key: K, element: Cow<'_, [u8]>) {
         match &mut self.0 {
-            Form::Packed(block) if block.has_room_for(&element) => {
+            Form::Packed(block) if block.has_capacity_for(&element) => {
                 *block = block.spliced(rank..rank, Some((key, &element)));
             }
             Form::Packed(block) => {

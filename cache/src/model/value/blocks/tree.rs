@@ -217,7 +217,7 @@ fn insert_into<K: Key>(children: &mut Vec<Node<K>>, index: usize, offset: usize,
                 children.insert(index + 1, upper);
             }
         }
-        Content::Block(block) if block.has_room_for(&element) => {
+        Content::Block(block) if block.has_capacity_for(&element) => {
             *child = Node::block(block.spliced(offset..offset, Some((key, &element))));
         }
         Content::Block(block) if 0 < offset && offset < child.len => {

@@ -132,7 +132,7 @@ impl Interpreter {
     }
 
     /// Collects garbage if there is a lot. Returns false if the interpreter must be replaced.
-    pub(super) fn tidy(&self) -> bool {
+    pub(super) fn collect_garbage(&self) -> bool {
         let is_corrupt = state(&self.lua).is_corrupt;
         self.lua.expire_registry_values();
         if is_corrupt {

@@ -88,17 +88,17 @@ fn substitute(args: Args<'_>) -> Result<MultiValue> {
         let replacement = matcher.replacement(&found)?;
         out.extend_from_slice(matcher.slice(copied..found.start));
         out.extend(replacement);
-        if out.len() > PIECE_BYTES {
+        if out.len() > CHUNK_BYTES {
             earlier.push(args.lua.create_string(std::mem::take(&mut out))?.as_bytes());
-            check_buffer(args.lua, earlier.iter().map(|piece| piece.len()).sum())?;
+            check_buffer(args.lua, earlier.iter().map(|chunk| chunk.len()).sum())?;
         }
         copied = found.end;
         // After an empty match the search must move on.
         from = found.end.max(found.start + 1);
         count += 1;
     }
-    let pieces = earlier.iter().map(|piece| &**piece);
-    let whole = pieces.chain([&out, matcher.slice(copied..text.len())]).collect::<Vec<_>>().concat();
+    let chunks = earlier.iter().map(|chunk| &**chunk);
+    let whole = chunks.chain([&out, matcher.slice(copied..text.len())]).collect::<Vec<_>>().concat();
     Ok(MultiValue::from_vec(vec![string(args.lua, &whole)?, Value::Integer(count)]))
 }
 
@@ -393,4 +393,4 @@ fn is_named_by(letter: u8, byte: u8) -> bool {
 /// The limit of Lua 5.2 and later.
 const DEPTH_MAX: usize = 200;
 const CAPTURES_MAX: usize = 32;
-const PIECE_BYTES: usize = 256 << 10;
+const CHUNK_BYTES: usize = 256 << 10;

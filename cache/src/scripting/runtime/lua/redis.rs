@@ -13,10 +13,10 @@ use crate::scripting::runtime::Host;
 use crate::{Command, Protocol, Writer};
 
 pub(super) const FUNCTIONS: &[Native] = &[
-    ("call", |args| ask_host(args, Request::Call)),
-    ("pcall", |args| ask_host(args, Request::ProtectedCall)),
-    ("acl_check_cmd", |args| ask_host(args, Request::Check)),
-    ("log", |args| ask_host(args, Request::Log)),
+    ("call", |args| call_host(args, Request::Call)),
+    ("pcall", |args| call_host(args, Request::ProtectedCall)),
+    ("acl_check_cmd", |args| call_host(args, Request::Check)),
+    ("log", |args| call_host(args, Request::Log)),
     ("sha1hex", sha1_hex),
     ("status_reply", |args| tag_text(&args, "ok", <[u8]>::to_vec)),
     ("error_reply", |args| tag_text(&args, "err", with_error_code)),
@@ -27,7 +27,7 @@ pub(super) const FUNCTIONS: &[Native] = &[
 pub(super) const MATH: &[Native] = &[("random", random), ("randomseed", seed_random)];
 
 /// Replicas get the commands of a script and never run it, so it may read a clock.
-pub(super) const OS: &[Native] = &[("clock", |args| ask_host(args, Request::Clock))];
+pub(super) const OS: &[Native] = &[("clock", |args| call_host(args, Request::Clock))];
 
 /// A script's request to its [`Host`].
 #[derive(Clone, Copy, PartialEq)]
@@ -46,7 +46,7 @@ pub(super) fn lend_host<R>(host: &mut dyn Host, work: impl FnOnce() -> R) -> R {
     HOST.set(host, work)
 }
 
-fn ask_host(Args { lua, values, .. }: Args<'_>, request: Request) -> Result<MultiValue> {
+fn call_host(Args { lua, values, .. }: Args<'_>, request: Request) -> Result<MultiValue> {
     // Fails if the script was stopped, as by `SCRIPT KILL`, or if a library takes too long to load.
     check_stop(lua)?;
     one(HOST.with(|host| serve(lua, host, request, values))?)

@@ -14,7 +14,7 @@ use triune_cache::member::transport::tcp::TcpNetwork;
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let peers = [("a", "127.0.0.1:7201"), ("b", "127.0.0.1:7202"), ("c", "127.0.0.1:7203")];
     let mut members = Vec::new();
-    // In production, each turn of this loop is a process on a machine of its own.
+    // In production, each iteration is a separate process on its own machine.
     for ((name, peer_addr), port) in peers.into_iter().zip([6379, 6380, 6381]) {
         let mut host = Host::open(Settings::new(name, format!("cache-data/{name}"), &peers)).await?;
         let listeners = Listeners::new(&mut host, listener::Settings::default());

@@ -30,7 +30,7 @@ fn main() -> Result<(), Infallible> {
         .time_to_live(Duration::from_secs(60))
         .build();
 
-    // Many threads miss immediately, and one of them asks the database.
+    // Many threads miss concurrently, and one of them queries the database.
     thread::scope(|scope| {
         for _ in 0..32 {
             scope.spawn(|| pages.get_or_load(&7, || database.render(7)));

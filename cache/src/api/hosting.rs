@@ -101,7 +101,7 @@ impl DurableCall {
     /// If `result` belongs to a different call.
     pub fn answered(&self, result: Result<Reply, RequestError>) -> ControlFlow<DurableResult, Call> {
         Break(match result.map(Reply::answer) {
-            // `NeedsLog` is a read that the replica cannot answer without a log entry. A `TryRead` then gets no
+            // `NeedsLog` is a read that the replica cannot serve without a log entry. A `TryRead` then gets no
             // replies, and any other read is resent as a write.
             Ok(Some(CacheReply::NeedsLog(_))) if !self.may_use_log => DurableResult::Replies(crate::Replies::default()),
             Ok(Some(CacheReply::NeedsLog(batch))) => {
@@ -115,7 +115,7 @@ impl DurableCall {
             Ok(Some(CacheReply::LoanUnavailable)) => DurableResult::LoanUnavailable,
             Ok(Some(CacheReply::Catalog(version, encoded))) => DurableResult::Catalog(version, encoded),
             Ok(Some(CacheReply::Ownership(_) | CacheReply::Done)) => DurableResult::Step(StepResult::Done),
-            Ok(other) => unreachable!("the cache answered {other:?}"),
+            Ok(other) => unreachable!("unexpected response {other:?}"),
             Err(error) if self.writes && is_in_doubt(&error) => DurableResult::Unknown,
             Err(error) => DurableResult::Rejected(error_text(&error)),
         })

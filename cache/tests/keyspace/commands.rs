@@ -1,4 +1,4 @@
-//! What the differential test cannot show: time, chance, cursors, blocking and versions.
+//! What the differential test cannot show: time, randomness, cursors, blocking and versions.
 
 use std::collections::{BTreeMap, BTreeSet};
 

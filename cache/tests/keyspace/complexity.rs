@@ -4,7 +4,7 @@
 //! whether a command is rejected or leaves the member's thread. The allocated bytes represent the real work. They show
 //! every copy, reply and changed row, but not a search that only compares. Nothing is timed.
 //!
-//! The table runs once for a client and once for a script. A script's command also pays for the loan of the keyspace, for
+//! The table runs once for a client and once for a script. A script's command also pays for borrowing the keyspace, for
 //! the undo and for the commit. The Lua interpreter has no part in that, and is left out.
 
 use std::collections::BTreeSet;

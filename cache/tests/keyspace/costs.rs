@@ -13,7 +13,7 @@ use crate::request;
 struct Counting;
 
 thread_local! {
-    /// Tests run beside each other, so each thread counts its own.
+    /// Tests run concurrently, so each thread counts its own.
     static ALLOCATIONS: Cell<usize> = const { Cell::new(0) };
     static ALLOCATED_BYTES: Cell<usize> = const { Cell::new(0) };
     static FREED_BYTES: Cell<usize> = const { Cell::new(0) };

@@ -24,7 +24,7 @@ impl Grammar {
         self.rules.insert(rule.to_owned(), choices.split(" | ").map(str::to_owned).collect());
     }
 
-    /// One command in ten is corrupt.
+    /// One command in ten is mutated.
     pub(crate) fn command(&mut self) -> Vec<String> {
         let mut words = self.draw("command");
         let at = self.rng.index(words.len()).unwrap();

@@ -22,7 +22,7 @@ use crate::seeds;
 struct Model {
     /// The value and the last millisecond of its life.
     values: BTreeMap<u64, (u64, u64)>,
-    /// The step that got the live token, and when that ends.
+    /// The step that got the live token, and when that expires.
     tokens: BTreeMap<u64, (u64, u64)>,
 }
 
@@ -120,7 +120,7 @@ fn keys_that_are_used_once_do_not_displace_hot_keys() {
 
 #[test]
 fn many_threads_that_miss_cause_one_load_after_an_error_and_a_panic() {
-    // Nobody gets past a lost wake-up by waiting for the lease.
+    // A lost wake-up must not be masked by the lease's expiry.
     let (cache, loads) = (Cache::<String, u64>::builder(10).fill_lease(Duration::MAX).build(), AtomicU64::new(0));
     let load = || {
         // Each of the other threads misses twice before it sleeps.

@@ -45,7 +45,7 @@ pub(crate) fn free(replica: &mut Replica) {
     }
 }
 
-/// Applies a batch with this budget for one turn, and answers a long read from the rows.
+/// Applies a batch with this budget for one turn, and serves a long read from the rows.
 pub(crate) fn apply_within(replica: &mut Replica, batch: Batch, budget: u64) -> (Replies, bool) {
     let mut run = BatchExecution::new(batch, STAMP, ReplyPolicy::Collect).with_read_budget(Budget(budget));
     assert!(replica.state.resume(&mut run, &mut Budget(budget)), "the entry takes more than one turn");

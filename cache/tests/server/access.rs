@@ -1,4 +1,4 @@
-//! Logins and permissions. The test plays the user table, in which every password is `pw`.
+//! Authentication and permissions. The test simulates the user table, in which every password is `pw`.
 
 use std::sync::Arc;
 

@@ -289,7 +289,7 @@ fn waitaof_tells_whether_the_database_is_on_disk() {
 }
 
 #[test]
-fn a_field_that_expires_is_notified_and_its_near_copy_ends() {
+fn a_field_that_expires_is_notified_and_leaves_the_near_cache() {
     let mut cluster = Cluster::new();
     let (conn, subscriber) = (cluster.connect(1), cluster.connect(2));
     call(&mut cluster, subscriber, "CONFIG SET notify-keyspace-events Khg;SUBSCRIBE __keyspace@0__:h");

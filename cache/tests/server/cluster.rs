@@ -41,7 +41,7 @@ pub(crate) struct Node {
 pub(crate) struct TestClock {
     now: Nanos,
     pub(crate) lease: Cell<Option<Lease>>,
-    /// Makes the lease end in the middle of the next step.
+    /// Makes the lease expire in the middle of the next step.
     pub(crate) revoke_after_read: Cell<bool>,
 }
 
@@ -104,7 +104,7 @@ impl Cluster {
         cluster
     }
 
-    /// Starts a term with an endless lease. Isolated members do not hear of it.
+    /// Starts a term with an endless lease. Isolated members do not learn of it.
     pub(crate) fn elect(&mut self, leader: usize) {
         self.nodes.iter().for_each(|node| node.clock.lease.set(None));
         self.begin_term(leader);

@@ -3,7 +3,8 @@
 //! invariants.
 //!
 //! Values are rising numbers. A key's floor is the highest one that was acknowledged, and no later read may be lower.
-//! Unlike in `seeds.rs`, a step is much shorter than a copy's life. `SEED` is the first seed, and `SEEDS` their number.
+//! Unlike in `seeds.rs`, a step is much shorter than the near-cache TTL. `SEED` is the first seed, and `SEEDS` their
+//! number.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -76,7 +77,7 @@ struct Simulation {
     last_value: u64,
     aborted: BTreeSet<u64>,
     source: Source,
-    /// Changes with every term and flush, which end all fill tokens. `u64::MAX` while a flush may be in flight.
+    /// Changes with every term and flush, which revoke all fill tokens. `u64::MAX` while a flush may be in flight.
     era: u64,
     /// The era of each token of [`HERD`], and when it was requested and received.
     tokens: Vec<(u64, Nanos, Nanos)>,
@@ -187,7 +188,7 @@ impl Simulation {
             4 => self.restart(member),
             _ => {}
         }
-        // A transfer ends the lease immediately, although copies are still alive.
+        // A transfer revokes the lease immediately, although near-cache entries are still alive.
         if let Some(leader) = self.leader.take_if(|_| self.rng.coin()) {
             self.cluster.nodes[leader].clock.lease.set(None);
             self.heartbeat_at = Nanos::ZERO;
@@ -244,7 +245,7 @@ impl Simulation {
         }
         (0..3).filter(|member| self.paused != Some(*member)).for_each(|member| self.cluster.wake_if_due(member));
         for (from, to, frame) in mem::take(&mut self.cluster.frames) {
-            // 0 loses the frame, 1 delays it and 2 repeats it.
+            // 0 loses the frame, 1 delays it and 2 duplicates it.
             let fate = if self.paused == Some(to) { 1 } else { self.rng.below(1500) };
             if matches!(fate, 1 | 2) {
                 self.cluster.frames.push_back((from, to, frame.clone()));
@@ -334,7 +335,7 @@ impl Simulation {
             (Role::Reader, _) => return self.read_hot_key(index),
             (Role::Tracker, _) => {
                 let key = self.rng.pick(&self.keys).filter(|key| !cache.contains_key(*key)).map_or("none", |key| key);
-                // A transaction's invalidations leave when the owner applies it.
+                // A transaction's invalidations are sent when the owner applies it.
                 let mut floors = self.floors.clone();
                 for writer in self.clients.iter().filter(|client| matches!(client.state, State::Committing(..))) {
                     floors.remove(&self.keys[writer.conn.0]);
@@ -390,7 +391,7 @@ impl Simulation {
         }
         self.seen.insert("near hit");
         let (reply, is_cut_off) = (self.cluster.output(conn), !self.is_reachable(conn.0));
-        // No recall reaches such a copy, so the owner should have waited for its end.
+        // No recall reaches such an entry, so the owner should have waited for its expiry.
         let blame = |error: String| if is_cut_off { format!("I5: an unknown copy caused {error}") } else { error };
         self.on_reply(index, State::Reading(key, floors), &reply).map_err(blame)
     }
@@ -477,7 +478,7 @@ impl Simulation {
         require(stale.is_none(), || format!("I8: {stale:?} is still cached after {floors:?}"))
     }
 
-    /// Nobody redeems the tokens of [`HERD`], so within an era they are at least their life apart.
+    /// The tokens of [`HERD`] are never redeemed, so within an era they are at least one TTL apart.
     fn check_token(&mut self, era: u64, asked_at: Nanos) -> Result<(), String> {
         let is_flushing = self.clients.iter().any(|client| matches!(client.state, State::Flushing));
         if era != self.era || era == u64::MAX || is_flushing {

@@ -1,4 +1,4 @@
-//! Transactions that go to the shell. The test plays it.
+//! Transactions that go to the application, which the test simulates.
 
 use bytes::Bytes;
 use triune_cache::testing::server::{CommitRequest, DurableResult, Effect, Input, Settings};

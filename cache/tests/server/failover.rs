@@ -117,12 +117,12 @@ fn a_leader_that_gave_up_its_lease_resigns_when_commands_wait() {
 }
 
 #[test]
-fn an_owner_with_memory_databases_asks_for_a_standing_lease_before_any_use() {
+fn an_owner_with_memory_databases_requests_a_term_lease_before_any_use() {
     assert_eq!(Cluster::new().nodes[0].lease_requests, [LeaseNeed::Continuous]);
 }
 
 #[test]
-fn an_owner_without_memory_databases_asks_for_a_lease_only_to_publish() {
+fn an_owner_without_memory_databases_requests_a_lease_only_to_publish() {
     let mut cluster = Cluster::new();
     let layout = Layout::default().with_classes(Classes::ALL_DURABLE);
     let ownership = Ownership { owner_number: 1, layout, ..Ownership::default() };

@@ -139,7 +139,7 @@ fn the_pushes_of_many_clients_and_their_pops_share_an_entry() {
 
 #[test]
 fn a_push_at_another_member_wakes_as_many_waiters_as_it_has_elements() {
-    // A follower shares no entry, but has all its attempts in flight immediately.
+    // A follower shares no entry, but has all its attempts in flight concurrently.
     for (member, entries) in [(0, 1), (2, 3)] {
         let mut sim = Simulation::new();
         let waiters = sim.block(member, "BLPOP q 0");
@@ -222,7 +222,7 @@ fn the_next_waiter_replaces_a_rider_that_hangs_up_before_the_entry_is_sent() {
 }
 
 #[test]
-fn a_tracking_waiter_is_not_overtaken_by_riders() {
+fn a_tracking_waiter_is_not_overtaken_by_piggybacked_waiters() {
     let mut sim = Simulation::new();
     let tracking = sim.send(0, "CLIENT TRACKING ON;BLPOP q 0");
     sim.settle();

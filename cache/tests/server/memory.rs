@@ -120,7 +120,7 @@ fn a_transaction_whose_replies_exceed_the_limit_runs_and_loses_its_connection() 
 }
 
 #[test]
-fn large_requests_and_replies_wait_for_room_in_the_link_and_all_arrive() {
+fn large_requests_and_replies_wait_for_link_capacity_and_all_arrive() {
     let mut cluster = start(0, "noeviction");
     let conns = [(); 20].map(|()| cluster.connect(1));
     let value = vec![b'x'; MIB as usize];

@@ -1,4 +1,4 @@
-//! Near-cache entries: when they answer, and what a write waits for.
+//! The near cache: when it serves reads, and what a write waits for.
 
 use triune_cache::testing::server::{Effect, Input, Settings};
 use triune_cache::txn::TxnId;
@@ -33,7 +33,7 @@ pub(crate) fn heat(cluster: &mut Cluster, conn: Conn, read: &str, reply: &str) {
     assert_eq!(cluster.output(conn), reply, "there is no near copy");
 }
 
-/// Member 1 holds a copy of `k` and cannot hear a recall.
+/// Member 1 caches `k` and cannot receive a recall.
 pub(crate) fn with_unreachable_copy(settings: &Settings) -> (Cluster, [Conn; 3]) {
     let (mut cluster, conns) = start(settings);
     cluster.check(conns[0], "SET k 1", "+OK");
@@ -43,7 +43,7 @@ pub(crate) fn with_unreachable_copy(settings: &Settings) -> (Cluster, [Conn; 3])
 }
 
 #[test]
-fn a_copy_answers_only_its_own_request_and_is_recalled_in_one_round_trip() {
+fn an_entry_serves_only_its_own_request_and_is_recalled_in_one_round_trip() {
     let (mut cluster, [owner, near, _]) = start(&settings());
     cluster.check(owner, "HSET k a 1 b 2", ":2");
     heat(&mut cluster, near, "HGET k a", "$1 1");
@@ -103,7 +103,7 @@ fn a_transaction_is_not_proposed_while_a_copy_exists() {
 }
 
 #[test]
-fn a_new_owner_waits_for_the_copies_of_the_last_one() {
+fn a_new_owner_waits_for_the_near_cache_entries_of_the_last_one() {
     let (mut cluster, [_, near, successor]) = with_unreachable_copy(&settings());
     cluster.elect(2);
     cluster.check(successor, "SET k 2", "");

@@ -1,4 +1,4 @@
-//! Bound keys. The test plays the source.
+//! Bound keys. The test simulates the source.
 
 use triune_cache::testing::server::{Effect, Input, Settings};
 use triune_cache::{Load, SourceEvent, SourceValue};
@@ -67,7 +67,7 @@ fn a_load_that_is_overtaken_does_not_store_the_old_value() {
 }
 
 #[test]
-fn a_put_is_acknowledged_after_the_owner_and_the_near_copies_have_dropped_the_key() {
+fn a_put_is_acknowledged_after_the_owner_and_the_near_caches_have_dropped_the_key() {
     let (mut cluster, [owner, near, _]) = start(&settings());
     cluster.send(owner, "GET u:1");
     load(&mut cluster, 1, None);

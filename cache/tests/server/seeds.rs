@@ -1,6 +1,6 @@
-//! Seeded runs with crashes, pauses, partitions, leadership transfers, and lost, repeated and reordered frames.
+//! Seeded runs with crashes, pauses, partitions, leadership transfers, and lost, duplicated and reordered frames.
 //!
-//! Each client writes rising numbers to a key of its own, by `SET` or by a transaction, and reads everybody's keys.
+//! Each client writes rising numbers to a key of its own, by `SET` or by a transaction, and reads all clients' keys.
 //!
 //! 1. A read never returns less than was acknowledged, or committed by a transaction, before the read began.
 //! 2. Such a value is missing only if the term has changed.
@@ -138,7 +138,7 @@ impl Simulation {
         self.step_consensus();
         (0..3).filter(|member| self.paused != Some(*member)).for_each(|member| self.cluster.wake_if_due(member));
         for (from, to, frame) in std::mem::take(&mut self.cluster.frames) {
-            // 0 loses the frame, 1 delays it and 2 repeats it.
+            // 0 loses the frame, 1 delays it and 2 duplicates it.
             let fate = if self.paused == Some(to) { 1 } else { self.rng.below(60) };
             if matches!(fate, 1 | 2) {
                 self.cluster.frames.push_back((from, to, frame.clone()));

@@ -38,7 +38,7 @@ fn an_invalidation_never_overtakes_the_reply_that_it_concerns() {
 }
 
 #[test]
-fn a_read_that_could_not_be_tracked_is_invalidated_at_once() {
+fn a_read_that_could_not_be_tracked_is_invalidated_immediately() {
     let (mut cluster, _) = start(&settings());
     let reader = tracker(&mut cluster, 1, "OPTIN");
     cluster.check(reader, "MULTI;CLIENT CACHING YES;GET k;EXEC", &format!("+OK +QUEUED +QUEUED *2 +OK _ {ALL}"));
@@ -60,7 +60,7 @@ fn a_client_drops_everything_when_changes_may_be_lost() {
         let (mut cluster, [writer, ..]) = start(&settings());
         let reader = tracker(&mut cluster, 1, "");
         cluster.check(reader, "GET k", "_");
-        // Too many ready keys are no gap.
+        // Too many ready keys are not a gap.
         cluster.step(1, Input::DurableReady(None));
         cluster.advance(5000);
         cluster.expect(reader, "");

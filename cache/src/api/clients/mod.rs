@@ -1,11 +1,11 @@
 //! The Redis protocol: one member's connections, and their commands in flight.
 //!
 //! ```text
-//!                    ┌─ connection and server commands: answered here (`commands/`)
+//!                    ┌─ connection and server commands: run here (`commands/`)
 //! client ─ dispatch ─┼─ memory class ─┬─ this member is the owner: run in place
 //!                    │                └─ job ─ link ─▶ the owner on another member
 //!                    ├─ durable class ─ `group_commit` ─ Effect::Durable ─▶ the log
-//!                    └─ other stores, both classes, or several groups ── Effect::Commit ─▶ the embedder
+//!                    └─ other stores, both classes, or several groups ── Effect::Commit ─▶ the application
 //! ```
 //!
 //! A connection's state stays at the member that accepted it. The owner sees only self-contained jobs. So a change of

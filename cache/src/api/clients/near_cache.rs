@@ -78,9 +78,9 @@ impl NearCache {
             conn.reply().raw(&entry.reply);
         }
         let is_answered = entry.is_some();
-        let needs_copy = entry.is_none_or(|entry| entry.renew_at <= now);
+        let needs_entry = entry.is_none_or(|entry| entry.renew_at <= now);
 
-        if needs_copy && self.becomes_hot(Hasher(router.settings.seed)) {
+        if needs_entry && self.becomes_hot(Hasher(router.settings.seed)) {
             let read = conn.batch(self.request.clone());
             // One renewal is enough, however many reads arrive before its response.
             for entry in self.by_key.get_mut(key).into_iter().flatten() {
@@ -160,7 +160,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_take_bounded_memory_and_allow_for_clock_drift() {
+    fn entries_take_bounded_memory_and_allow_for_clock_drift() {
         let mut entries = NearCache::default();
         for key in 0..=u8::MAX {
             let reply = vec![0; CACHE_BYTES_MAX / 4];

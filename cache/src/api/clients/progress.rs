@@ -127,13 +127,13 @@ pub(crate) struct SentPipeline {
 /// The results of a command's earlier calls.
 #[derive(Debug, Default)]
 pub(crate) struct GatheredReplies {
-    /// The group is set if the command asks several.
+    /// The group is set if the command queries several.
     pub(super) replies: Vec<(Class, Option<GroupId>, Reply)>,
     /// For each group that has replied, its term at that time.
     pub(super) epochs: BTreeMap<GroupId, u64>,
     /// The generation of the slot map, if the replies depend on it.
     pub(super) generation: Option<u64>,
-    /// Set while the command asks one of several groups.
+    /// Set while the command queries one of several groups.
     one_of_several: Option<(Class, GroupId)>,
 }
 
@@ -254,7 +254,7 @@ impl UnknownWrites {
         self.commands = self.commands.max(commands);
     }
 
-    /// Drops the calls once all their commands have been answered.
+    /// Drops the calls once all their commands have completed.
     pub(super) fn on_command_finished(&mut self) {
         self.commands = self.commands.saturating_sub(1);
         if self.commands == 0 {
@@ -305,7 +305,7 @@ impl PendingCommand {
         }
     }
 
-    /// The group that the command is asking, if it asks several in this class.
+    /// The group that the command is querying, if it queries several in this class.
     pub(super) fn selected(&self, class: Class) -> Option<GroupId> {
         self.gathered.one_of_several.filter(|(of, _)| *of == class).map(|(_, group)| group)
     }

@@ -97,7 +97,7 @@ impl Clients {
             // A long read gets no replies. Together, the units could exceed a limit that each of them respects.
             self.call_log(conn, DurableRequest::TryRead(Batch { multi: true, ..batch }))
         };
-        assert!(matches!(sent, Err(Stop::Wait)), "a command with a leader is refused only when it is overdue");
+        assert!(matches!(sent, Err(Stop::Wait)), "a command with a leader is rejected only when it is overdue");
         Err(Stop::Wait)
     }
 

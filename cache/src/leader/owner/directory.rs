@@ -134,7 +134,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_late_answer_does_not_end_a_later_loan() {
+    fn a_late_ack_does_not_remove_a_later_entry() {
         let mut directory = Directory::default();
         directory.lend(b"k", NodeId(1), Nanos(10));
         directory.invalidate(None);

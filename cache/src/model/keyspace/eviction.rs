@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_keyspace_has_room_in_a_shortage_only_if_it_evicts() {
+    fn an_empty_keyspace_accepts_writes_under_memory_pressure_only_if_it_evicts() {
         for (policy, bytes_max) in [("allkeys-lru", 2 << 20), ("noeviction", 1)] {
             let mut keyspace = Keyspace::new(1);
             keyspace.set_limit(16 << 20, policy.parse().unwrap());

@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_value_or_database_is_gone_at_once_and_freed_in_slices() {
+    fn a_large_value_or_database_is_deleted_immediately_and_freed_lazily() {
         assert_eq!(slices_after(|db| assert!(db.delete(b"set"))), 3);
         assert_eq!(slices_after(|db| db.set(b"set", b"", None)), 3);
         assert_eq!(slices_after(|db| db.keyspace.expire(6, 1)), 3);

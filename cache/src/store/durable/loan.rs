@@ -5,7 +5,7 @@
 //!
 //! ```text
 //! replica ─ lend ─▶ speculating ─ end_speculation ─▶ undone ─ reclaim ─▶ replica
-//!                      └────────────── reclaim: a *recall* ──────────────────▲
+//!                      └────────────── reclaim: a recall ────────────────────▲
 //! ```
 //! The keyspace is in a slot that both threads share, and the borrower locks it for one command at a time.
 //!

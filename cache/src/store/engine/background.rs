@@ -1,7 +1,7 @@
 //! Background work that runs concurrently with the log: long reads, and freeing deleted values.
 //!
 //! ```text
-//! long read ─▶ waiting ─ take_rows ─▶ covered ─ the rows are durable ─▶ job on a view of them ─▶ answer
+//! long read ─▶ waiting ─ take_rows ─▶ covered ─ the rows are durable ─▶ job on a view of them ─▶ reply
 //! deletion ──▶ garbage ─ job ─▶ dead rows ─ a slice in each flush ─▶ gone
 //! ```
 //! A long read runs on another thread, on the saved rows. It must see all entries up to its own, so it waits for the

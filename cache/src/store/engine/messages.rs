@@ -74,7 +74,7 @@ pub enum CacheReply {
     Loan(Loan),
     /// The response to [`LoanControl::Acquire`] if this member does not lead or is busy. Retry later.
     LoanUnavailable,
-    /// Answers a transaction that is being [prepared](Txn::prepare).
+    /// The response to a transaction that is being [prepared](Txn::prepare).
     Vote(Vote),
     /// The operation has no result.
     Done,

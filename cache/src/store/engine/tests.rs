@@ -103,7 +103,7 @@ impl Replica {
 }
 
 #[test]
-fn whatever_could_touch_a_locked_key_is_turned_away_until_the_outcome() {
+fn whatever_could_touch_a_locked_key_is_rejected_until_the_outcome() {
     let mut replica = Replica::with_prepared_txn();
     let commands = ["GET k\n", "SELECT 9\nMOVE k 8\n", "FLUSHDB\n", "SWAPDB 8 9\n", "KEYS *\n", "SORT l BY *\n"];
     assert_eq!(commands.map(|it| replica.run(it)), [End::TryAgain; 6]);
@@ -186,7 +186,7 @@ fn a_new_leader_locks_the_prepared_memory_keys_before_it_serves_and_until_the_ou
 }
 
 #[test]
-fn a_new_leader_learns_the_time_with_one_sweep_and_then_waits_for_the_deadline() {
+fn a_new_leader_learns_the_time_with_one_expiry_cycle_and_then_waits_for_the_deadline() {
     let (mut durable, mut active_expiry, at) = (Durable::default(), ActiveExpiry::default(), Nanos::from_millis);
     assert_eq!(active_expiry.next_tick(&durable), None);
     durable.apply(&batch("SET a 1 PXAT 9999\n".into()), Stamp { now_ms: 1_000, seed: 1 }, ReplyPolicy::Discard);

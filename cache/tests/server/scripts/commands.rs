@@ -1,4 +1,4 @@
-//! Scripts beside other commands, other users, and changes of owner.
+//! Scripts together with other commands, other users, and changes of owner.
 
 use std::sync::Arc;
 

@@ -15,7 +15,7 @@ const TOKEN: &str = "*2 $-1 $16 ";
 fn keys_expire_as_fast_as_an_unbroken_series_of_rounds_creates_them() {
     let mut sim = Simulation::with(Settings { maxmemory: 1 << 20, ..Settings::default() });
     let conns = [0, 0].map(|member| sim.connect(member, 0));
-    // More keys than one slice of expiry removes.
+    // More keys than one active expiry cycle removes.
     let script = "for i = 1, 4000 do redis.call('set', ARGV[1] .. i, '', 'px', 1) end return 1";
     sim.send(conns[0], &["EVAL", script, "0", "first"]);
     for round in 0..8 {
@@ -217,7 +217,7 @@ fn a_script_does_not_lift_the_limit_on_work_for_the_rest_of_its_multi() {
 }
 
 #[test]
-fn a_script_does_not_see_that_its_first_attempt_ran_out_of_spare_work() {
+fn a_script_does_not_see_that_its_first_attempt_exhausted_its_work_reserve() {
     let mut sim = Simulation::with_list(0);
     let conn = sim.connect(0, 9);
     sim.check(conn, "SETRANGE x 500000 x", ":500001");

@@ -1,4 +1,4 @@
-//! Scripts and functions. The test runs the rounds, and plays the log with one replica that all members share.
+//! Scripts and functions. The test runs the rounds, and simulates the log with one replica that all members share.
 
 mod commands;
 mod limits;

@@ -1,4 +1,4 @@
-//! Scripts in transactions that go to the shell. The test plays it, and the store.
+//! Scripts in transactions that go to the application. The test simulates it and the store.
 
 use bytes::Bytes;
 use triune_cache::acl::Rules;

@@ -150,7 +150,7 @@ fn a_new_owner_waits_for_the_values_of_one_that_only_seemed_to_have_crashed() {
 }
 
 #[test]
-fn a_group_without_slots_takes_no_standing_lease_if_all_databases_are_durable() {
+fn a_group_without_slots_takes_no_term_lease_if_all_databases_are_durable() {
     let mut sim = Simulation::start(1, Settings::default());
     // A tracking client uses the owners of all groups.
     assert_eq!(call(&mut sim, "HELLO 3;CLIENT TRACKING ON BCAST"), "+OK");

@@ -296,7 +296,7 @@ fn the_values_survive_successors_that_lose_their_term_before_they_serve() {
 }
 
 #[test]
-fn a_near_copy_ends_before_its_key_is_written_in_another_group() {
+fn a_near_cache_entry_is_dropped_before_its_key_is_written_in_another_group() {
     let mut sim = Simulation::new(1, Settings { near_cache_ttl: Nanos::from_secs(2), ..Settings::default() });
     let [reader, writer] = [1, 0].map(|member| sim.connect(member, Mode::Standalone));
     sim.call(writer, "SET b old");
@@ -322,7 +322,7 @@ fn values_that_the_target_has_changed_are_not_sent_again_after_its_crash() {
     let conn = sim.connect(1, Mode::Standalone);
     sim.assign(0..=5460, 1);
     sim.until(|sim| sim.layout().phase() == Phase::Importing);
-    // The source never gets the receipt for the last chunk.
+    // The source never gets the ack for the last chunk.
     sim.until(|sim| sim.serves(1, "b"));
     sim.send(conn, "SET b new");
     assert_eq!(sim.output(conn), "+OK");

@@ -1,4 +1,5 @@
-//! Seeded runs in which slots move all the time. Each party crashes, is cut off or hands over in each phase of a move.
+//! Seeded runs in which slots move all the time. Each party crashes, is partitioned or hands over in each phase of a
+//! move.
 //!
 //! 1. At no moment do two members serve a slot.
 //! 2. A key's version never repeats: `WATCH` notices a write, wherever the key has been since.

@@ -311,7 +311,7 @@ impl Simulation {
             (0..3).for_each(|index| self.step_replica(index, group));
         }
         for (from, to, frame) in mem::take(&mut self.frames) {
-            // 0 loses the frame, 1 delays it and 2 repeats it.
+            // 0 loses the frame, 1 delays it and 2 duplicates it.
             let fate = if self.is_lossy { self.rng.below(60) } else { 3 };
             if matches!(fate, 1 | 2) {
                 self.frames.push((from, to, frame.clone()));

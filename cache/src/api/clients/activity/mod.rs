@@ -79,19 +79,19 @@ impl Clients {
     }
 
     /// Counts a command. Unless it was rejected, it also goes to the slow log, the latency monitor and `MONITOR`.
-    pub(crate) fn record(&mut self, conn: &Connection, answered: CompletedCommand<'_>) {
-        let CompletedCommand { command, args, error, duration } = answered;
+    pub(crate) fn record(&mut self, conn: &Connection, completed: CompletedCommand<'_>) {
+        let CompletedCommand { command, args, error, duration } = completed;
         self.activity.batches.add(conn.db, command, args, duration);
         if error.is_some() {
             self.activity.batches.add_error();
-            self.activity.rejections.record(self.router.time.now, conn, answered);
+            self.activity.rejections.record(self.router.time.now, conn, completed);
         }
         self.audit(conn, command, args, error);
         let has_run = self.activity.statistics.count(command, error, duration);
         if !has_run {
             return;
         }
-        self.activity.record_if_slow(&self.router, conn, answered);
+        self.activity.record_if_slow(&self.router, conn, completed);
         self.activity.record_if_spike(&self.router, command, duration);
         self.show_to_monitors(conn.db, &conn.client.remote, command, args);
     }

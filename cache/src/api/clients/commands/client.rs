@@ -117,7 +117,7 @@ impl Clients {
         let is_here = |id: &u64| self.connections.contains_key(&ConnectionId(*id));
         let names_only_local_ids =
             filters.iter().any(|filter| matches!(filter, Filter::Ids(ids) if ids.iter().all(is_here)));
-        // The other members are asked first. The handler runs again when their response arrives, and would otherwise
+        // The other members are queried first. The handler runs again when their response arrives, and would otherwise
         // kill the local connections in its first run and miss them in its count.
         let elsewhere =
             if names_only_local_ids { Bytes::new() } else { self.query_other_members(conn, name, operands)? };
@@ -149,7 +149,7 @@ impl Clients {
         subcommand: &str,
         operands: &[&[u8]],
     ) -> Result<Bytes, Stop> {
-        // A cluster client asks each node itself. Handlers cannot wait inside a transaction.
+        // A cluster client queries each node itself. Handlers cannot wait inside a transaction.
         if conn.client.mode == Mode::Cluster || conn.multi.is_some() || self.router.members.len() < 2 {
             return Ok(Bytes::new());
         }

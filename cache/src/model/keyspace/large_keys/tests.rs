@@ -142,7 +142,7 @@ fn draw(templates: &[&str], n: usize, rng: &mut Rng) -> String {
 }
 
 #[test]
-fn a_busy_large_key_travels_once_in_small_pieces() {
+fn a_busy_large_key_travels_once_in_small_batches() {
     for (add, changes) in TYPES {
         let mut rng = Rng(1);
         let mut copy = Move::new(Keyspace::new(2), fill(add, ELEMENTS));

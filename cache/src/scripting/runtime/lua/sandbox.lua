@@ -14,10 +14,10 @@ end
 -- A read-only table is an empty proxy. This maps each proxy to what it shows.
 local contents = {}
 
-local function refuse_write() error("Attempt to modify a readonly table") end
+local function reject_write() error("Attempt to modify a readonly table") end
 
 local function proxy(shown, metatable)
-  local empty = setmetatable({}, { __index = shown, __newindex = refuse_write, __metatable = metatable or false })
+  local empty = setmetatable({}, { __index = shown, __newindex = reject_write, __metatable = metatable or false })
   contents[empty] = shown
   return empty
 end
@@ -50,12 +50,12 @@ end
 function globals.rawget(t, key) return rawget(contents[t] or t, key) end
 
 function globals.rawset(t, key, value)
-  if contents[t] then refuse_write() end
+  if contents[t] then reject_write() end
   return rawset(t, key, value)
 end
 
 function globals.setmetatable(t, ...)
-  if contents[t] then refuse_write() end
+  if contents[t] then reject_write() end
   return setmetatable(t, ...)
 end
 
@@ -69,7 +69,7 @@ end
 local insert, remove, rep = table.insert, table.remove, string.rep
 
 function table.insert(t, ...)
-  if contents[t] then refuse_write() end
+  if contents[t] then reject_write() end
   if select("#", ...) > 1 and (is_huge((...)) or is_huge(#t)) then error("position out of bounds") end
   return insert(t, ...)
 end

@@ -26,7 +26,7 @@ fn no_copy_of_a_value_is_stale_under_faults() {
     for seed in crate::seeds(3) {
         seen.extend(Simulation::new(seed, None).run().unwrap_or_else(|error| panic!("seed {seed}: {error}")));
     }
-    assert_eq!(seen, ["abort", "commit", "eviction", "fill", "near hit", "refused fill", "sync"].into());
+    assert_eq!(seen, ["abort", "commit", "eviction", "fill", "near hit", "rejected fill", "sync"].into());
 }
 
 #[test]
@@ -447,7 +447,7 @@ impl Simulation {
             (State::Writing(key, value), _) => return Ok(self.raise_floor(&key, value)),
             (State::Flushing, _) => self.era = self.era.saturating_add(1),
             (State::Missing, Some(token)) => return Ok(State::Loading(token.into(), self.last_value)),
-            (State::Filling, _) => self.seen.extend([if reply == ":1" { "fill" } else { "refused fill" }]),
+            (State::Filling, _) => self.seen.extend([if reply == ":1" { "fill" } else { "rejected fill" }]),
             (State::Herding(era, asked_at), Some(_)) => self.check_token(era, asked_at)?,
             _ => {}
         }

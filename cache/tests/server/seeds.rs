@@ -110,7 +110,10 @@ impl Simulation {
         if let Some(client) = self.clients.iter().find(|client| client.served_at <= healed_at) {
             return Err(format!("a client is stuck in {:?}", client.state));
         }
-        self.seen.intersection(&self.rejected).next().map_or(Ok(()), |value| Err(format!("read refused value {value}")))
+        self.seen
+            .intersection(&self.rejected)
+            .next()
+            .map_or(Ok(()), |value| Err(format!("read rejected value {value}")))
     }
 
     fn inject_fault(&mut self) {

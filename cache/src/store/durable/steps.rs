@@ -8,9 +8,9 @@
 //! that is being imported. Orphans are keys in slots that the group does not serve: they have arrived early, or are not
 //! deleted yet.
 //!
-//! The keyspace has the progress of a move in its `share`: the position of garbage collection, and the `import_stream`, which
-//! is the stream being imported. A new owner logs a registration, which gives it the next number. A layout's `home` is
-//! the group whose log has it.
+//! The keyspace keeps the progress of a move in its `share`: the position of garbage collection, and the
+//! `import_stream`, which is the stream being imported. A new owner logs a registration, which gives it the next
+//! number. A layout's `home` is the group whose log has it.
 
 use bytes::Bytes;
 use prost::Message;

@@ -25,7 +25,7 @@ struct Count(u64);
 impl App for Count {
     type Response = u64;
     type Query = ();
-    type Answer = u64;
+    type QueryResult = u64;
 
     fn apply(&mut self, _entry: &Entry) -> u64 {
         self.0 += 1;

@@ -18,7 +18,7 @@ struct Counter(u64);
 impl App for Counter {
     type Response = u64;
     type Query = ();
-    type Answer = u64;
+    type QueryResult = u64;
 
     fn apply(&mut self, entry: &Entry) -> u64 {
         self.0 += entry.head.clone().try_get_u64().unwrap_or(0);

@@ -89,8 +89,8 @@ pub use quorum::{ConfigChange, ConfigEntry, Configuration, QuorumError, QuorumSy
 pub use triune_storage::{Entry, Epoch, EpochRange, Index, IoSeq, Position, StreamBatch};
 pub use types::{
     AdminError, AdminId, AdminOp, Effect, Effects, EntryKind, FetchId, Input, LeaseNeed, Proposal, ProposalId,
-    ProposeError, ProposeOutcome, ReadError, ReadId, RecoverError, Recovered, Role, RoleChange, SnapshotEvent,
-    SnapshotMark, SnapshotMeta, SnapshotOp, View, Wake,
+    ProposeError, ProposeOutcome, ReadError, ReadId, RecoverError, Recovered, Role, RoleChange, SnapshotDescriptor,
+    SnapshotEvent, SnapshotMeta, SnapshotOp, View, Wake,
 };
 pub use wire::{Wire, WireError};
 

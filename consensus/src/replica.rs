@@ -30,7 +30,7 @@ use self::snapshots::decode_saved;
 use crate::{
     AdminError, AdminId, AdminOp, BufferedReplica, Config, ConfigEntry, Effect, EntryKind, Input, Machine,
     MachineEffect, MachineInput, Proposal, ProposalId, ProposeError, ProposeOutcome, Protocol, ReadError, ReadId,
-    RecoverError, Recovered, RoleChange, SnapshotMark, SnapshotMeta, View,
+    RecoverError, Recovered, RoleChange, SnapshotDescriptor, SnapshotMeta, View,
 };
 
 /// An application's state machine. Apply must be deterministic: same entries, same state, same results.
@@ -40,13 +40,13 @@ pub trait App: Send + 'static {
     /// A read-only request.
     type Query: Send + 'static;
     /// The result of a query.
-    type Answer: Send + 'static;
+    type QueryResult: Send + 'static;
 
     /// Applies one command. The entry has the proposal's head and sections.
     fn apply(&mut self, entry: &Entry) -> Self::Response;
 
     /// Runs a query against the current state.
-    fn query(&self, query: Self::Query) -> Self::Answer;
+    fn query(&self, query: Self::Query) -> Self::QueryResult;
 
     /// Serializes the whole state for [`App::restore`].
     fn snapshot(&self) -> Bytes;
@@ -98,7 +98,7 @@ pub enum ReplicaOutput<R, N, D> {
     /// The command may or may not have been applied: this replica skipped its index with a snapshot, or failed.
     Unknown { token: Token },
     /// The response to a read or peek.
-    Answer {
+    QueryResult {
         token: Token,
         /// The query result, or why the read was rejected.
         answer: Result<N, ReadError>,
@@ -121,7 +121,7 @@ pub enum ReplicaOutput<R, N, D> {
 }
 
 /// The outputs of a replica of protocol `P` with app `A`.
-pub type OutputOf<P, A> = ReplicaOutput<<A as App>::Response, <A as App>::Answer, <P as Protocol>::Detail>;
+pub type OutputOf<P, A> = ReplicaOutput<<A as App>::Response, <A as App>::QueryResult, <P as Protocol>::Detail>;
 
 /// Why a command was rejected.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -187,7 +187,7 @@ pub struct Replica<P: Protocol, A: App> {
     app: A,
     config: ReplicaConfig,
     /// The last applied position and its configuration.
-    mark: SnapshotMark,
+    descriptor: SnapshotDescriptor,
     /// The effects that are being executed. Empty between steps.
     effects: Vec<Effect<FrameParts>>,
     /// The effects that the protocol has produced and that wait for execution. Empty between steps.
@@ -229,7 +229,7 @@ pub struct Replica<P: Protocol, A: App> {
 
 /// A state that the application has been asked to save.
 struct Saving {
-    mark: SnapshotMark,
+    descriptor: SnapshotDescriptor,
     /// Whether the state is a peer's snapshot, whose install ends with this save.
     is_received: bool,
 }
@@ -252,20 +252,20 @@ impl<P: Protocol, A: App> Replica<P, A> {
         saved: Option<Bytes>,
     ) -> Result<Self, ReplicaError> {
         let formed = recovered.formed.clone().unwrap_or_default();
-        let mut mark = SnapshotMark { config: formed, ..SnapshotMark::default() };
+        let mut descriptor = SnapshotDescriptor { config: formed, ..SnapshotDescriptor::default() };
         if let Some(saved) = saved {
-            let (saved_mark, state) = decode_saved(saved).ok_or(ReplicaError::Malformed)?;
+            let (saved_descriptor, state) = decode_saved(saved).ok_or(ReplicaError::Malformed)?;
             app.restore(state).map_err(ReplicaError::App)?;
-            recovered.applied = Some(saved_mark.clone());
-            mark = saved_mark;
+            recovered.applied = Some(saved_descriptor.clone());
+            descriptor = saved_descriptor;
         }
         Ok(Self {
             group: protocol.group,
             inner: BufferedReplica::recover(protocol, now, recovered)?,
             app,
             config,
-            saved: mark.position.index,
-            mark,
+            saved: descriptor.position.index,
+            descriptor,
             effects: Vec::new(),
             scratch: Vec::new(),
             next_id: 0,
@@ -297,7 +297,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
 
     /// The last position applied.
     pub const fn applied(&self) -> Position {
-        self.mark.position
+        self.descriptor.position
     }
 
     fn next_id(&mut self) -> u64 {
@@ -392,7 +392,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
                 // The entry was applied before this reply came: replies and applies wait in separate queues.
                 Some(response) => Some(ReplicaOutput::Applied { token, position, response }),
                 // The index is already applied and no result was kept, for example because a snapshot skipped it.
-                None if position.index <= self.mark.position.index => Some(ReplicaOutput::Unknown { token }),
+                None if position.index <= self.descriptor.position.index => Some(ReplicaOutput::Unknown { token }),
                 None => {
                     let replaced = self.accepted.insert(position.index, (position.epoch, token));
                     // Two commands share an index only if this replica led twice and the first was lost.
@@ -415,12 +415,12 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
         self.serve_ready_reads(out);
         self.save_if_due(out);
-        entries.last().map(|_| Input::Applied { upto: self.mark.position.index })
+        entries.last().map(|_| Input::Applied { upto: self.descriptor.position.index })
     }
 
     /// Serves reads whose index has been applied or installed.
     fn serve_ready_reads(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        let upto = self.mark.position.index;
+        let upto = self.descriptor.position.index;
         if self.ready.first_key_value().is_some_and(|(index, _)| *index <= upto) {
             let rest = self.ready.split_off(&upto.next());
             for (token, query) in std::mem::replace(&mut self.ready, rest).into_values().flatten() {
@@ -431,14 +431,14 @@ impl<P: Protocol, A: App> Replica<P, A> {
 
     fn apply_one(&mut self, entry: &Entry, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let position = entry.position;
-        assert_eq!(position.index, self.mark.position.index.next(), "entries are applied in order, each once");
-        self.mark.position = position;
+        assert_eq!(position.index, self.descriptor.position.index.next(), "entries are applied in order, each once");
+        self.descriptor.position = position;
         let response = match EntryKind::from_u8(entry.kind) {
             Some(EntryKind::Command) => Some(self.app.apply(entry)),
             Some(EntryKind::Config) => {
                 if let Ok(changed) = ConfigEntry::decode(entry.head.clone()) {
-                    self.mark.config = changed.config;
-                    self.mark.config_index = position.index;
+                    self.descriptor.config = changed.config;
+                    self.descriptor.config_index = position.index;
                 }
                 None
             }
@@ -462,9 +462,9 @@ impl<P: Protocol, A: App> Replica<P, A> {
         out.push(MachineEffect::Output(output));
     }
 
-    /// Fails proposals at or below a snapshot's mark, whose results are unknown.
+    /// Fails proposals at or below a snapshot's position, whose results are unknown.
     fn fail_skipped(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        while let Some((_, token)) = self.accepted.pop_upto(&self.mark.position.index) {
+        while let Some((_, token)) = self.accepted.pop_upto(&self.descriptor.position.index) {
             out.push(MachineEffect::Output(ReplicaOutput::Unknown { token }));
         }
     }
@@ -475,7 +475,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
     fn on_query(&mut self, token: Token, query: A::Query, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         if self.queries.len() + self.ready.len() >= self.config.pending_max {
             let answer = Err(ReadError::Busy);
-            out.push(MachineEffect::Output(ReplicaOutput::Answer { token, answer }));
+            out.push(MachineEffect::Output(ReplicaOutput::QueryResult { token, answer }));
             return;
         }
         let id = ReadId(self.next_id());
@@ -486,15 +486,15 @@ impl<P: Protocol, A: App> Replica<P, A> {
     fn on_read(&mut self, id: ReadId, outcome: Result<Index, ReadError>, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let Some((token, query)) = self.queries.remove(&id) else { return };
         match outcome {
-            Ok(index) if index <= self.mark.position.index => self.answer(token, query, out),
+            Ok(index) if index <= self.descriptor.position.index => self.answer(token, query, out),
             Ok(index) => self.ready.entry(index).or_default().push((token, query)),
-            Err(error) => out.push(MachineEffect::Output(ReplicaOutput::Answer { token, answer: Err(error) })),
+            Err(error) => out.push(MachineEffect::Output(ReplicaOutput::QueryResult { token, answer: Err(error) })),
         }
     }
 
     fn answer(&self, token: Token, query: A::Query, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let answer = Ok(self.app.query(query));
-        out.push(MachineEffect::Output(ReplicaOutput::Answer { token, answer }));
+        out.push(MachineEffect::Output(ReplicaOutput::QueryResult { token, answer }));
     }
 }
 
@@ -572,7 +572,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
             }
             ReplicaRequest::Read { token, .. } if self.failed => {
                 let answer = Err(ReadError::NoLeader);
-                out.push(MachineEffect::Output(ReplicaOutput::Answer { token, answer }));
+                out.push(MachineEffect::Output(ReplicaOutput::QueryResult { token, answer }));
             }
             ReplicaRequest::Propose { token, head, sections } => self.on_propose(token, head, sections, out),
             ReplicaRequest::Read { token, query } => self.on_query(token, query, out),
@@ -602,7 +602,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         }
         let ready = std::mem::take(&mut self.ready).into_values().flatten();
         for (token, _) in std::mem::take(&mut self.queries).into_values().chain(ready) {
-            out.push(MachineEffect::Output(ReplicaOutput::Answer { token, answer: Err(ReadError::NoLeader) }));
+            out.push(MachineEffect::Output(ReplicaOutput::QueryResult { token, answer: Err(ReadError::NoLeader) }));
         }
         for token in std::mem::take(&mut self.admins).into_values() {
             out.push(MachineEffect::Output(ReplicaOutput::Admin { token, outcome: Err(AdminError::Unknown) }));
@@ -612,6 +612,9 @@ impl<P: Protocol, A: App> Replica<P, A> {
 
 impl<P: Protocol, A: App> fmt::Debug for Replica<P, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Replica").field("group", &self.group).field("mark", &self.mark).finish_non_exhaustive()
+        f.debug_struct("Replica")
+            .field("group", &self.group)
+            .field("descriptor", &self.descriptor)
+            .finish_non_exhaustive()
     }
 }

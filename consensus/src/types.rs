@@ -53,7 +53,7 @@ pub struct Recovered {
     ///
     /// If it is before `base`, the state was lost. The replica then votes and stores entries, but neither applies nor
     /// leads until it has installed a snapshot from a leader.
-    pub applied: Option<SnapshotMark>,
+    pub applied: Option<SnapshotDescriptor>,
     /// The number of the last write found durable; numbering continues after it.
     pub last_seq: IoSeq,
     /// The initial configuration. Used only if nothing newer is on disk.
@@ -244,7 +244,7 @@ pub enum Wake {
 
 /// Identifies a snapshot by its last position and configuration.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
-pub struct SnapshotMark {
+pub struct SnapshotDescriptor {
     /// The last position in the snapshot.
     pub position: Position,
     /// The configuration that is active at `position`.
@@ -253,14 +253,14 @@ pub struct SnapshotMark {
     pub config_index: Index,
 }
 
-/// A snapshot that can be sent: its mark, size and checksum.
+/// A snapshot that can be sent: its descriptor, size and checksum.
 #[derive(Clone, Debug, PartialEq, Eq, Default)]
 pub struct SnapshotMeta {
     /// The state that the snapshot contains.
-    pub mark: SnapshotMark,
+    pub descriptor: SnapshotDescriptor,
     /// The snapshot's length in bytes.
     pub bytes: u64,
-    /// A checksum that distinguishes snapshots with the same mark, such as the CRC32C of all bytes.
+    /// A checksum that distinguishes snapshots with the same descriptor, such as the CRC32C of all bytes.
     pub crc: u32,
 }
 
@@ -320,7 +320,7 @@ pub enum SnapshotEvent {
     /// An application that skips must respond to a write beyond its own offset, or an early install, with `Failed`.
     Written { position: Position, upto: u64 },
     /// The state is now the snapshot's, durably.
-    Installed(SnapshotMark),
+    Installed(SnapshotDescriptor),
     /// The snapshot is corrupt or could not be stored. The transfer restarts.
     Failed { position: Position },
 }

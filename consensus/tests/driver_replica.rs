@@ -27,7 +27,7 @@ struct Journal(Vec<u64>);
 impl App for Journal {
     type Response = usize;
     type Query = ();
-    type Answer = Vec<u64>;
+    type QueryResult = Vec<u64>;
 
     fn apply(&mut self, entry: &Entry) -> usize {
         self.0.push(entry.head.clone().get_u64());
@@ -167,7 +167,7 @@ impl Cluster {
         loop {
             self.ask(node, ReplicaRequest::Read { token: Token(0), query: () });
             loop {
-                if let (at, ReplicaOutput::Answer { answer, .. }) = self.next().await
+                if let (at, ReplicaOutput::QueryResult { answer, .. }) = self.next().await
                     && at == node
                 {
                     match answer {
@@ -371,7 +371,7 @@ async fn a_replica_on_the_real_log_survives_the_loss_of_power() {
     let (handle, _transport) = boot(after, 2);
     loop {
         handle.request(ReplicaRequest::Read { token: Token(8), query: () }).unwrap();
-        if let Some(ReplicaOutput::Answer { answer: Ok(journal), .. }) = next_response(&mut outputs).await {
+        if let Some(ReplicaOutput::QueryResult { answer: Ok(journal), .. }) = next_response(&mut outputs).await {
             assert_eq!(journal, vec![7]);
             break;
         }
@@ -392,7 +392,7 @@ async fn applied_or_rejected(outputs: &mut mpsc::UnboundedReceiver<Output>) -> O
 async fn next_response(outputs: &mut mpsc::UnboundedReceiver<Output>) -> Option<Output> {
     loop {
         let output = tokio::time::timeout(TIMEOUT, outputs.recv()).await.unwrap()?;
-        if matches!(output, ReplicaOutput::Answer { .. }) {
+        if matches!(output, ReplicaOutput::QueryResult { .. }) {
             return Some(output);
         }
     }

@@ -12,7 +12,7 @@ use triune_consensus::paxos::{Accept, PaxosMsg};
 use triune_consensus::raft::{AppendOutcome, RaftMsg};
 use triune_consensus::zab::{HistorySummary, LeaderPhase, SyncId, ZabMsg};
 use triune_consensus::{
-    Configuration, Entry, Epoch, EpochRange, Index, Position, PullKind, RoundId, SnapshotMark, SnapshotMeta, Wire,
+    Configuration, Entry, Epoch, EpochRange, Index, Position, PullKind, RoundId, SnapshotDescriptor, SnapshotMeta, Wire,
 };
 use triune_transport::{Nanos, NodeId};
 
@@ -36,8 +36,8 @@ fn config() -> Configuration {
 }
 
 fn meta() -> Box<SnapshotMeta> {
-    let mark = SnapshotMark { position: PREV, config: config(), config_index: COMMIT };
-    Box::new(SnapshotMeta { mark, bytes: 500, crc: 600 })
+    let descriptor = SnapshotDescriptor { position: PREV, config: config(), config_index: COMMIT };
+    Box::new(SnapshotMeta { descriptor, bytes: 500, crc: 600 })
 }
 
 fn data() -> Bytes {

@@ -20,7 +20,7 @@ struct Sum(u64);
 impl App for Sum {
     type Response = u64;
     type Query = ();
-    type Answer = u64;
+    type QueryResult = u64;
 
     fn apply(&mut self, entry: &Entry) -> u64 {
         self.0 += entry.head.clone().get_u64();

@@ -102,7 +102,8 @@ impl Recorder {
     pub(crate) async fn report(&self) -> Report {
         // The member's own loop times out its calls, so a stalled member never completes them. The report is then sent
         // without their results, before the poll times out after a second.
-        let calls = join3(self.member_client.status(), self.member_client.ask(calls::groups()), self.placed_groups());
+        let calls =
+            join3(self.member_client.status(), self.member_client.execute(calls::groups()), self.placed_groups());
         let (status, hosted, groups) = match tokio::time::timeout(RESPONSE_TIMEOUT, calls).await {
             Ok((Some((_, status)), Ok(hosted), groups)) => (Some(status), hosted, groups),
             _ => (None, Vec::new(), None),
@@ -143,8 +144,8 @@ impl Recorder {
         // Read the members from this member's applied state, which needs no leader. `MemberClient::topology` is a copy of
         // that table and may lag, so a client that waits for a removal could see an older table there.
         let calls = join3(
-            self.member_client.ask(calls::placement()),
-            self.member_client.ask(calls::list_members(Consistency::Local)),
+            self.member_client.execute(calls::placement()),
+            self.member_client.execute(calls::list_members(Consistency::Local)),
             requests::layout().local().send(&self.member_client),
         );
         let (status, members, queue) =

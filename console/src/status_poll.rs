@@ -87,7 +87,7 @@ impl StatusPoll {
         let Topology { members, .. } = &topology;
         let asked = Instant::now();
         let reports =
-            join_all(members.iter().map(|member| async move { (self.ask(member).await, asked.elapsed()) })).await;
+            join_all(members.iter().map(|member| async move { (self.call(member).await, asked.elapsed()) })).await;
         let mut responses = Vec::new();
         for (member, (report, took)) in members.iter().zip(reports) {
             responses.push(match report {
@@ -111,7 +111,7 @@ impl StatusPoll {
     }
 
     /// Returns `None` if the member is not connected, or does not respond in time.
-    async fn ask(&self, member: &MemberRecord) -> Option<Report> {
+    async fn call(&self, member: &MemberRecord) -> Option<Report> {
         if member.name == self.recorder.name {
             return Some(self.recorder.report().await);
         }
@@ -119,7 +119,7 @@ impl StatusPoll {
         if !self.recorder.member_client.transport().is_some_and(|transport| transport.is_connected(node)) {
             return None;
         }
-        let json = timeout(RESPONSE_TIMEOUT, self.relay.ask(node, Bytes::new())).await.ok()?;
+        let json = timeout(RESPONSE_TIMEOUT, self.relay.call(node, Bytes::new())).await.ok()?;
         serde_json::from_slice(&json).ok()
     }
 }

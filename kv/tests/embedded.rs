@@ -27,9 +27,11 @@ async fn a_member_without_the_store_rejects_its_calls() {
     let cluster =
         LocalCluster::start(async |host| Ok(Handle::<KvStore>::new(host.member_client().clone()))).await.unwrap();
     let kv = &cluster.members[0].1;
-    for result in
-        [kv.write(Op::Put(PutOp::default())).await, kv.read(Query::Leases).await, kv.ask(Request::keep_alive(1)).await]
-    {
+    for result in [
+        kv.write(Op::Put(PutOp::default())).await,
+        kv.read(Query::Leases).await,
+        kv.leader_request(Request::keep_alive(1)).await,
+    ] {
         assert!(matches!(result, Err(RequestError::Invalid(_))), "{result:?}");
     }
     cluster.stop().await;

@@ -14,7 +14,7 @@ fn replicated(c: &mut Criterion) {
     let cluster = runtime.block_on(LocalCluster::start(async |_| Ok(()))).unwrap();
     let leader = cluster.members[cluster.leader().unwrap()].0.member_client();
     for (name, call) in [("empty write", Call::Probe { group: 0 }), ("linearizable read", Call::Health)] {
-        c.bench_function(name, |b| b.iter(|| runtime.block_on(leader.ask(call.clone())).unwrap()));
+        c.bench_function(name, |b| b.iter(|| runtime.block_on(leader.execute(call.clone())).unwrap()));
     }
     runtime.block_on(cluster.stop());
 }

@@ -48,7 +48,7 @@ struct Counter(u64);
 impl Engine for Counter {
     type Op = Add;
     type Query = ();
-    type Answer = u64;
+    type Reply = u64;
     type Input = Infallible;
     type Event = Infallible;
     type Settings = ();

@@ -24,17 +24,17 @@ struct Map;
 impl PlainStore for Map {
     type Op = Set;
     type Query = String;
-    type Answer = Result<Option<Bytes>, RowTooLarge>;
+    type Reply = Result<Option<Bytes>, RowTooLarge>;
 
     // Every member runs this, in the order of the log. It must not read a clock or draw a random number.
-    fn apply(rows: &mut Rows, Set { key, value }: Set) -> Self::Answer {
+    fn apply(rows: &mut Rows, Set { key, value }: Set) -> Self::Reply {
         match value {
             Some(value) => rows.insert(key, value),
             None => Ok(rows.remove(key)),
         }
     }
 
-    fn read(rows: &Rows, key: String) -> Self::Answer {
+    fn read(rows: &Rows, key: String) -> Self::Reply {
         Ok(rows.get(key))
     }
 }

@@ -134,7 +134,7 @@ pub enum Call {
     /// Served from this member's state.
     Read { group: GroupId, query: Query, consistency: Consistency },
     /// Served by the group's leader.
-    Ask { group: GroupId, request: LeaderRequest },
+    LeaderRequest { group: GroupId, request: LeaderRequest },
     /// Like `call`, but a write or read is rejected unless `principal` has the permissions. Outside group 0, the
     /// permissions are those that this member knows when the call arrives. For any other call, the API must check them.
     By { principal: Principal, call: Box<Self> },
@@ -224,8 +224,8 @@ impl Call {
     }
 
     /// Sends a request to the leader.
-    pub fn ask<E: LeaderState>(request: &E::Request) -> Self {
-        Self::Ask { group: FIRST_GROUP, request: LeaderRequest::new::<E>(request) }
+    pub fn leader_request<E: LeaderState>(request: &E::Request) -> Self {
+        Self::LeaderRequest { group: FIRST_GROUP, request: LeaderRequest::new::<E>(request) }
     }
 
     /// Directs a write, a read or a leader request to another group.
@@ -234,7 +234,7 @@ impl Call {
         if let Self::Write { group, .. }
         | Self::WriteAfter { group, .. }
         | Self::Read { group, .. }
-        | Self::Ask { group, .. } = &mut self
+        | Self::LeaderRequest { group, .. } = &mut self
         {
             *group = other;
         }

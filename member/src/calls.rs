@@ -5,7 +5,7 @@
 //! use triune_member::api::Consistency;
 //! use triune_member::calls;
 //!
-//! for member in client.ask(calls::list_members(Consistency::Linearizable)).await? {
+//! for member in client.execute(calls::list_members(Consistency::Linearizable)).await? {
 //!     println!("{} is at {}", member.name, member.peer_addr);
 //! }
 //! # Ok(())
@@ -109,7 +109,7 @@ pub fn list_members(consistency: Consistency) -> TypedCall<Vec<MemberRecord>> {
 pub fn add_member(NewMember { peer_addr, name, learner }: NewMember) -> TypedCall<(MemberRecord, Vec<MemberRecord>)> {
     TypedCall {
         call: Call::MemberAdd { peer_addr, name, learner },
-        response: |reply| unpack!(reply.answer(), Some(MembershipReply::MemberAdd { member, members }) => (*member, members)),
+        response: |reply| unpack!(reply.downcast(), Some(MembershipReply::MemberAdd { member, members }) => (*member, members)),
     }
 }
 
@@ -142,7 +142,7 @@ pub(crate) fn replace_disk(name: String, disk: NodeId, peer_addr: String) -> Typ
 pub fn removed_ordinals() -> TypedCall<Vec<u32>> {
     TypedCall {
         call: Call::read_local::<SystemStore>(Query::RemovedOrdinals),
-        response: |reply| unpack!(reply.answer(), Some(MembershipReply::Ordinals(ordinals)) => ordinals),
+        response: |reply| unpack!(reply.downcast(), Some(MembershipReply::Ordinals(ordinals)) => ordinals),
     }
 }
 
@@ -150,7 +150,7 @@ pub fn removed_ordinals() -> TypedCall<Vec<u32>> {
 pub fn versions() -> TypedCall<(ClusterVersion, Vec<MemberRecord>)> {
     TypedCall {
         call: Call::read::<SystemStore>(Query::Versions),
-        response: |reply| unpack!(reply.answer(), Some(MembershipReply::Versions { cluster, members }) => (cluster, members)),
+        response: |reply| unpack!(reply.downcast(), Some(MembershipReply::Versions { cluster, members }) => (cluster, members)),
     }
 }
 
@@ -158,7 +158,7 @@ pub fn versions() -> TypedCall<(ClusterVersion, Vec<MemberRecord>)> {
 pub fn alarm(action: AlarmAction, member: u64, alarm: Option<AlarmKind>) -> TypedCall<Vec<(u64, AlarmKind)>> {
     TypedCall {
         call: Call::Alarm { action, member, alarm },
-        response: |reply| unpack!(reply.answer(), Some(MembershipReply::Alarms(alarms)) => alarms),
+        response: |reply| unpack!(reply.downcast(), Some(MembershipReply::Alarms(alarms)) => alarms),
     }
 }
 
@@ -166,10 +166,10 @@ pub fn alarm(action: AlarmAction, member: u64, alarm: Option<AlarmKind>) -> Type
 pub fn accounts(consistency: Consistency) -> TypedCall<Arc<Accounts>> {
     TypedCall {
         call: Call::read_with::<UserStore>(UserQuery::Accounts, consistency),
-        response: |reply| unpack!(reply.answer(), Some(UserReply::Accounts(accounts)) => accounts),
+        response: |reply| unpack!(reply.downcast(), Some(UserReply::Accounts(accounts)) => accounts),
     }
 }
 
 fn member_list(reply: Reply) -> Vec<MemberRecord> {
-    unpack!(reply.answer(), Some(MembershipReply::MemberList(members)) => members)
+    unpack!(reply.downcast(), Some(MembershipReply::MemberList(members)) => members)
 }

@@ -4,7 +4,7 @@
 //! ```text
 //! number
 //!   │                      ╭──── second restore
-//!   │            ╭──── first restore                 both start on the *floor*, a line that rises with the time
+//!   │            ╭──── first restore                 both start on the floor, a line that rises with the time
 //!   │  ── backup ── lost
 //!   ╰──────────────────────────────▶ time
 //! ```

@@ -7,7 +7,7 @@
 //! use triune_member::settings::{local, positive, size};
 //!
 //! triune_member::settings! {
-//!     /// The settings of a store of one's own.
+//!     /// The settings of a custom store.
 //!     pub struct Settings: Default {
 //!         /// Maximum number of counters
 //!         counters_max: u32 = positive, local("own.counters_max", "own-counters-max", "1000");

@@ -83,7 +83,7 @@ impl Source for KvSource {
         let key = load.source_key.clone().unwrap_or_else(|| "\0".into());
         let query = kv::Query::Range(RangeOp { key, count_only: load.source_key.is_none(), ..RangeOp::default() });
         Box::pin(async move {
-            match member_client.ask(Call::read::<KvStore>(query)).await.map(Reply::answer) {
+            match member_client.execute(Call::read::<KvStore>(query)).await.map(Reply::downcast) {
                 Ok(Some(kv::KvReply::Range(range))) => {
                     let value = range.kvs.into_iter().next().map(|kv| kv.value);
                     Some(SourceValue { revision: range.revision.cast_unsigned(), value })

@@ -27,7 +27,7 @@ fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
     // Traces are exported, but the caller does not record this one.
     let requests = Requests::new(Nanos::MAX.into(), Default::default(), Some(Traces::new(Default::default())));
     let recorder = requests.add_port("etcd");
-    let plain = || cost_of(async { member_client.ask(Call::Health).await.unwrap() });
+    let plain = || cost_of(async { member_client.execute(Call::Health).await.unwrap() });
     // The first call allocates the member client's table.
     plain();
 
@@ -36,7 +36,7 @@ fn a_recorded_call_allocates_and_wakes_no_more_than_a_plain_one() {
         let recorded = cost_of(async {
             let mut open = recorder.open("Put", caller(number));
             open.join_traces([TraceContext { trace_id: 1, span_id: 1, flags: 0 }]);
-            open.stopwatch.time(pin!(member_client.ask(Call::Health))).await.unwrap();
+            open.stopwatch.time(pin!(member_client.execute(Call::Health))).await.unwrap();
             assert_eq!(open.stopwatch.stages().syncing, SYNC);
             recorder.count_use(&Subject::Key(None, open.record.caller.name), ONE);
             open.record.outcome = Outcome::Ok;

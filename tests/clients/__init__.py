@@ -1,1 +1,1 @@
-"""Compatibility with stock clients, frameworks and upstream test suites."""
+"""Compatibility with unmodified clients, frameworks and upstream test suites."""

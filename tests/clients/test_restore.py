@@ -1,4 +1,4 @@
-"""Stock clients keep running through point-in-time recovery, a failover to a standby and a switchover.
+"""Unmodified clients keep running through point-in-time recovery, a failover to a standby and a switchover.
 
 The cluster is restored to an earlier time, then lost and replaced by its standby, and then switched to another standby
 with `--drain`. Each successor has the same client addresses. The first two lose writes that the clients have seen. The

@@ -87,7 +87,7 @@ class Load:
         return ["kcat", "-b", host, "-m", 60, *(login if self.ca else [])]
 
     def verify(self, host):
-        """Reads the keys back with a stock client for each store."""
+        """Reads the keys back with an unmodified client for each store."""
         redis, kafka = self.redis_cli(host), self.kcat(host)
         keys = sorted(self.etcdctl(host, "get", "--prefix", f"{self.noun}/", "--keys-only").split())
         assert not (lost := self.acknowledged - set(keys)), f"{host} lost {len(lost)} commits, such as {min(lost)}"

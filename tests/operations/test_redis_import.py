@@ -457,7 +457,7 @@ def check_bad_files(cluster, source, target):
         triune(cluster, "import redis bad.rdb", text, status=1)
         assert target.dbsize() == 0
     triune(cluster, "import redis source.rdb", "imported 1000 keys")
-    triune(cluster, "import redis source.rdb", "database 0 of Triune has keys", status=1)
+    triune(cluster, "import redis source.rdb", "target database 0 is not empty", status=1)
     target.set("other", 1)
     triune(cluster, "import redis source.rdb --merge")
     assert target.dbsize() == 1001
@@ -491,7 +491,7 @@ def check_bad_sources(cluster, source, target):
     triune(
         cluster, f"import redis --replace --follow {source.address} --source-user mover", "WRONGPASS", status=1, env=env
     )
-    assert "incomplete" not in triune(cluster, f"import redis --follow {source.address}", "has keys", status=1)
+    assert "incomplete" not in triune(cluster, f"import redis --follow {source.address}", "is not empty", status=1)
     assert target.dbsize() == 1000
 
     follower = Follower(

@@ -17,41 +17,41 @@ use triune_transport::{Binding, Channel, ClusterId, Event, EventSink, Network, N
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 
-const FOUNDER: &str = "127.0.0.1:17301";
+const SEED: &str = "127.0.0.1:17301";
 const JOINER: &str = "127.0.0.1:17302";
 
 #[tokio::main]
 async fn main() -> Result<()> {
     let memory = MemNetwork::default();
     run("memory", &memory, &memory).await?;
-    run("TCP", &TcpNetwork::new(FOUNDER.parse()?), &TcpNetwork::new(JOINER.parse()?)).await?;
-    run("gRPC", &GrpcNetwork::new(FOUNDER.parse()?), &GrpcNetwork::new(JOINER.parse()?)).await
+    run("TCP", &TcpNetwork::new(SEED.parse()?), &TcpNetwork::new(JOINER.parse()?)).await?;
+    run("gRPC", &GrpcNetwork::new(SEED.parse()?), &GrpcNetwork::new(JOINER.parse()?)).await
 }
 
-async fn run(kind: &str, founders: &dyn Network, joiners: &dyn Network) -> Result<()> {
+async fn run(kind: &str, seed_network: &dyn Network, joiner_network: &dyn Network) -> Result<()> {
     let (frames, mut received) = mpsc::unbounded_channel();
     let sink = Arc::new(Frames(frames));
-    let founder = founders.bind(binding(1, ClusterId(7), FOUNDER, sink.clone())).await?;
-    let joiner = joiners.bind(binding(2, ClusterId(0), JOINER, sink)).await?;
+    let seed = seed_network.bind(binding(1, ClusterId(7), SEED, sink.clone())).await?;
+    let joiner = joiner_network.bind(binding(2, ClusterId(0), JOINER, sink)).await?;
 
     // An exchange needs only an address.
-    let (reply, ()) = tokio::join!(joiner.exchange(FOUNDER, "which cluster?".into(), Duration::from_secs(5)), async {
-        if let Some(exchange) = founder.recv_exchange().await {
+    let (reply, ()) = tokio::join!(joiner.exchange(SEED, "which cluster?".into(), Duration::from_secs(5)), async {
+        if let Some(exchange) = seed.recv_exchange().await {
             exchange.reply(7_u64.to_be_bytes().to_vec().into());
         }
     });
     joiner.set_cluster(ClusterId(reply?.try_get_u64()?));
 
     // A link needs the peer's id and the same cluster. It comes up in the background.
-    joiner.set_peer(founder.local(), FOUNDER);
-    while !joiner.is_connected(founder.local()) {
+    joiner.set_peer(seed.local(), SEED);
+    while !joiner.is_connected(seed.local()) {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    joiner.send(founder.local(), Channel::Log, "hello".into())?;
+    joiner.send(seed.local(), Channel::Log, "hello".into())?;
     println!("{kind}: {:?}", received.recv().await.ok_or("no frame arrived")?);
 
     joiner.shutdown(1_000).await;
-    founder.shutdown(1_000).await;
+    seed.shutdown(1_000).await;
     Ok(())
 }
 

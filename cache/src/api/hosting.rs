@@ -100,7 +100,7 @@ impl DurableCall {
     /// # Panics
     /// If `result` belongs to a different call.
     pub fn answered(&self, result: Result<Reply, RequestError>) -> ControlFlow<DurableResult, Call> {
-        Break(match result.map(Reply::answer) {
+        Break(match result.map(Reply::downcast) {
             // `NeedsLog` is a read that the replica cannot serve without a log entry. A `TryRead` then gets no
             // replies, and any other read is resent as a write.
             Ok(Some(CacheReply::NeedsLog(_))) if !self.may_use_log => DurableResult::Replies(crate::Replies::default()),

@@ -70,10 +70,10 @@ impl Translator {
             (b"select", [number]) => self.selected = database_number(number),
             // When a slot of a Redis Cluster moves, its old node removes the keys. The import from the new node may
             // have sent them here already, so following that removal would lose them.
-            (b"cluster" | b"trimslots", _) => return Err(Error::Unfollowable("a slot migration".into())),
+            (b"cluster" | b"trimslots", _) => return Err(Error::NotReplicable("a slot migration".into())),
             // With `Merge`, the databases also have keys from elsewhere, which these commands would remove or move.
             (b"flushall" | b"flushdb" | b"swapdb", _) if self.databases.existing == Existing::Merge => {
-                return Err(Error::Unfollowable(format!(
+                return Err(Error::NotReplicable(format!(
                     "{}, because of --merge",
                     name.to_ascii_uppercase().escape_ascii()
                 )));
@@ -87,7 +87,7 @@ impl Translator {
             (b"swapdb", [a, b]) => match (self.destination(a, sink)?, self.destination(b, sink)?) {
                 (Some(a), Some(b)) => sink.send(0, &name, &[&name, a.as_bytes(), b.as_bytes()])?,
                 (None, None) => {}
-                _ => return Err(Error::Unfollowable("SWAPDB with a database that is not imported".into())),
+                _ => return Err(Error::NotReplicable("SWAPDB with a database that is not imported".into())),
             },
             (b"function", [action, code @ ..]) => function(action, code, sink)?,
             _ => self.write(&name, args, now_ms, sink)?,
@@ -123,7 +123,7 @@ impl Translator {
                 return self.values.send(Destination { sink, database, key }, Payload::of_dump(dump), deadline_ms);
             }
             (b"eval" | b"evalsha", _) => {
-                return Err(Error::Unfollowable("a script; set lua-replicate-commands to yes".into()));
+                return Err(Error::NotReplicable("a script; set lua-replicate-commands to yes".into()));
             }
             // The condition has held at the source. Without it, the command can be split.
             (b"msetnx", [_, pairs @ ..]) => {
@@ -284,7 +284,7 @@ mod tests {
             translate(sent).unwrap(),
             "4: MOVE a 5; 4: UNLINK b; 5: skipped g; 0: swapdb 4 5; 4: FLUSHDB; 5: FLUSHDB"
         );
-        assert!(matches!(translate("SWAPDB 0 2"), Err(Error::Unfollowable(_))));
+        assert!(matches!(translate("SWAPDB 0 2"), Err(Error::NotReplicable(_))));
     }
 
     #[test]

@@ -109,7 +109,7 @@ pub enum Error {
         reply: String,
     },
     /// Choose another database, or another [`Existing`].
-    #[error("database {0} of Triune has keys; choose --replace or --merge, or another database with --database")]
+    #[error("target database {0} is not empty; choose --replace or --merge, or another database with --database")]
     NotEmpty(u8),
     /// Name the database in [`Import::databases`].
     #[error("Triune has no durable database {0}; specify a destination for its keys, as in --database {0}=1")]
@@ -118,8 +118,8 @@ pub enum Error {
     #[error("database {0} cannot be a destination: each must be from 0 to 15, and be named only once")]
     Destination(u8),
     /// The source has done something that would harm keys from elsewhere.
-    #[error("the import cannot follow the source through {0}")]
-    Unfollowable(String),
+    #[error("the import cannot replicate {0}")]
+    NotReplicable(String),
     /// The source can only send a new snapshot.
     #[error(
         "the source no longer has the commands after offset {0}: it has restarted or failed over, or its \

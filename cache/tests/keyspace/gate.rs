@@ -48,7 +48,7 @@ impl Leader {
         for effect in cx.effects {
             match effect {
                 Effect::Prepared(id, op) => self.log.push((id, op)),
-                Effect::Answer(_, answer) => self.answers.push(answer.unwrap()),
+                Effect::Reply(_, answer) => self.answers.push(answer.unwrap()),
                 Effect::Offload(job) => self.jobs.push(job),
                 _ => {}
             }

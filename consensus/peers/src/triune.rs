@@ -209,7 +209,7 @@ struct Count(u64);
 impl App for Count {
     type Response = u64;
     type Query = ();
-    type Answer = u64;
+    type QueryResult = u64;
 
     fn apply(&mut self, entry: &Entry) -> u64 {
         std::hint::black_box(&entry.head);

@@ -62,7 +62,7 @@ struct Waiting<A: App> {
     /// Whether the driver has stopped, so that new calls fail.
     is_stopped: bool,
     commands: BTreeMap<Token, Reply<A::Response>>,
-    queries: BTreeMap<Token, Reply<A::Answer>>,
+    queries: BTreeMap<Token, Reply<A::QueryResult>>,
     changes: BTreeMap<Token, Reply<()>>,
 }
 
@@ -133,7 +133,7 @@ where
     ///
     /// # Cancel safety
     /// Cancel safe.
-    pub async fn read(&self, query: A::Query) -> Result<A::Answer, CallError> {
+    pub async fn read(&self, query: A::Query) -> Result<A::QueryResult, CallError> {
         self.call(|waiting| &mut waiting.queries, |token| ReplicaRequest::Read { token, query }).await
     }
 
@@ -200,13 +200,13 @@ impl<A: App> Waiting<A> {
         Ok(token)
     }
 
-    fn answer<D>(&mut self, output: ReplicaOutput<A::Response, A::Answer, D>) {
+    fn answer<D>(&mut self, output: ReplicaOutput<A::Response, A::QueryResult, D>) {
         match output {
             ReplicaOutput::Applied { token, response, .. } => reply(&mut self.commands, token, Ok(response)),
             ReplicaOutput::Rejected { token, error } => reply(&mut self.commands, token, Err(error.into())),
             ReplicaOutput::Lost { token } => reply(&mut self.commands, token, Err(CallError::Lost)),
             ReplicaOutput::Unknown { token } => reply(&mut self.commands, token, Err(CallError::Unknown)),
-            ReplicaOutput::Answer { token, answer } => {
+            ReplicaOutput::QueryResult { token, answer } => {
                 reply(&mut self.queries, token, answer.map_err(CallError::from));
             }
             ReplicaOutput::Admin { token, outcome } => {

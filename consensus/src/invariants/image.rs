@@ -8,7 +8,7 @@ use std::collections::{BTreeSet, VecDeque};
 use bytes::Bytes;
 use triune_storage::{Entry, EpochRange, Index, IoSeq, Position, StreamBatch};
 
-use crate::{Configuration, Recovered, SnapshotMark};
+use crate::{Configuration, Recovered, SnapshotDescriptor};
 
 /// The durable log and hard state of one replica.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -125,7 +125,7 @@ impl Image {
     }
 
     /// The state that recovery would find.
-    pub fn recovered(&self, applied: Option<SnapshotMark>, formed: Option<Configuration>) -> Recovered {
+    pub fn recovered(&self, applied: Option<SnapshotDescriptor>, formed: Option<Configuration>) -> Recovered {
         let mut runs: Vec<EpochRange> = Vec::new();
         let mut holes: Vec<(Index, Index)> = Vec::new();
         for entry in &self.entries {

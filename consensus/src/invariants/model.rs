@@ -9,7 +9,7 @@ use triune_storage::StreamBatch;
 use triune_transport::NodeId;
 
 use super::Image;
-use crate::SnapshotMark;
+use crate::SnapshotDescriptor;
 
 /// The specification of `S`. An error names the closest action and its failed precondition.
 pub trait Model<S>: Clone + fmt::Debug + Default {
@@ -26,7 +26,7 @@ pub trait Model<S>: Clone + fmt::Debug + Default {
     ///
     /// # Errors
     /// If no peer could have sent that snapshot.
-    fn installed(&mut self, node: NodeId, mark: &SnapshotMark) -> Result<(), String>;
+    fn installed(&mut self, node: NodeId, descriptor: &SnapshotDescriptor) -> Result<(), String>;
 
     /// Checks that `replica`, which `node` has just recovered, matches its disk `image`.
     ///
@@ -43,7 +43,7 @@ impl<S> Model<S> for () {
 
     fn durable(&mut self, _: NodeId, _: &Image) {}
 
-    fn installed(&mut self, _: NodeId, _: &SnapshotMark) -> Result<(), String> {
+    fn installed(&mut self, _: NodeId, _: &SnapshotDescriptor) -> Result<(), String> {
         Ok(())
     }
 

@@ -24,7 +24,7 @@ use triune_storage::{Entry, Epoch, Index, Position, StreamBatch};
 use triune_transport::NodeId;
 
 use super::{Cluster, DurabilityRequirement, Image, Ledger, State, Subject, Watch};
-use crate::{Role, SnapshotMark, StateHash};
+use crate::{Role, SnapshotDescriptor, StateHash};
 
 /// Records a cluster's history and checks the invariants against it.
 #[derive(Clone, Debug)]
@@ -191,8 +191,8 @@ impl<S: Subject> Observer<S> {
     }
 
     /// Checks a snapshot that `node` has installed.
-    pub fn installed(&self, node: NodeId, mark: &SnapshotMark) {
-        let at = mark.position;
+    pub fn installed(&self, node: NodeId, descriptor: &SnapshotDescriptor) {
+        let at = descriptor.position;
         let committed = self.ledger.committed_epoch(at.index);
         assert_eq!(committed, Some(at.epoch), "R10: {node} installed {at:?}, not committed");
         let before = self.seen.get(&node).map_or(Index::ZERO, |seen| seen.state.commit);

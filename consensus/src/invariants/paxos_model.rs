@@ -17,7 +17,7 @@
 //! | `Decide` | leader of b, from `synced` on: once on a quorum's disks with b accepted | the decided prefix |
 //! | `Migrate` | not a leader | its log is a prefix of what is decided |
 //! | `InstallSnapshot` | the snapshot ends at a decided position | its log ends there |
-//! | `Learn` | its log agrees with the decided prefix so far | its decided mark |
+//! | `Learn` | its log agrees with the decided prefix so far | its decided index |
 //! | `Ground` | a stop-sign is decided here, and always then (P4) | promised and accepted, at least the next configuration's |
 //! | `Restart` | any time | the contents of its disk, up to the first hole above what is applied |
 //! | `Repair` | while its log is corrupt | the corrupt suffix is truncated |
@@ -32,7 +32,7 @@ use triune_transport::NodeId;
 
 use super::{Image, Model};
 use crate::paxos::{Paxos, PaxosState, ceiling, config_of, ground_after, hard_state_of, repair_target_of};
-use crate::{EntryKind, Role, SnapshotMark};
+use crate::{EntryKind, Role, SnapshotDescriptor};
 
 /// The specification's state.
 #[derive(Clone, Debug, Default)]
@@ -143,9 +143,9 @@ impl Model<Paxos> for PaxosModel {
         }
     }
 
-    fn installed(&mut self, _: NodeId, mark: &SnapshotMark) -> Result<(), String> {
-        if !has_position(&self.decided, mark.position) {
-            return Err(format!("InstallSnapshot: {:?} is not decided", mark.position));
+    fn installed(&mut self, _: NodeId, descriptor: &SnapshotDescriptor) -> Result<(), String> {
+        if !has_position(&self.decided, descriptor.position) {
+            return Err(format!("InstallSnapshot: {:?} is not decided", descriptor.position));
         }
         Ok(())
     }

@@ -28,7 +28,7 @@ use triune_transport::NodeId;
 
 use super::{Image, Model};
 use crate::raft::{Raft, RaftState, hard_state_of, repair_target_of};
-use crate::{Role, SnapshotMark};
+use crate::{Role, SnapshotDescriptor};
 
 /// The specification's state.
 #[derive(Clone, Debug, Default)]
@@ -116,14 +116,14 @@ impl Model<Raft> for RaftModel {
         }
     }
 
-    fn installed(&mut self, node: NodeId, mark: &SnapshotMark) -> Result<(), String> {
+    fn installed(&mut self, node: NodeId, descriptor: &SnapshotDescriptor) -> Result<(), String> {
         let server = self.servers.entry(node).or_default();
         // A snapshot does not remove corrupt entries from the log. The next write does, as the action `Repair`.
-        if !server.repairing() && mark.position.index > server.intact.index {
-            server.intact = mark.position;
+        if !server.repairing() && descriptor.position.index > server.intact.index {
+            server.intact = descriptor.position;
         }
-        if mark.position.index > server.durable.index {
-            server.durable = mark.position;
+        if descriptor.position.index > server.durable.index {
+            server.durable = descriptor.position;
         }
         Ok(())
     }
@@ -257,7 +257,7 @@ impl RaftModel {
             let term = led.ok_or("LearnCommit: no leader committed so far")?;
             let history = self.history.get(&term).ok_or("AdvanceCommit: it never became leader")?;
             if at(history, commit) != Some(term) {
-                return Err(format!("AdvanceCommit: the entry at {commit:?} is of another term"));
+                return Err(format!("AdvanceCommit: the entry at {commit:?} is from another term"));
             }
             let has_stored = |node: NodeId| {
                 let durable = self.servers.get(&node).map_or(Position::ZERO, |server| server.durable);
@@ -309,7 +309,8 @@ mod tests {
         let (node, last, mut model) = (NodeId(1), Position::new(1, intact), RaftModel::default());
         model.history.insert(Epoch(1), vec![Epoch(1); 10]);
         model.servers.insert(node, Server { last, intact: last, durable: Position::new(1, 8), ..Server::default() });
-        model.installed(node, &SnapshotMark { position: Position::new(1, 10), ..SnapshotMark::default() })?;
+        model
+            .installed(node, &SnapshotDescriptor { position: Position::new(1, 10), ..SnapshotDescriptor::default() })?;
         let write = StreamBatch { truncate_from: Some(Index(first)), ..StreamBatch::default() };
         model.append_entries(Epoch(2), &model.servers[&node], &[write])
     }

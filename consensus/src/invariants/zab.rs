@@ -191,7 +191,7 @@ impl Watch<Zab> for ZabWatch {
             ZabMsg::Offer { meta, .. } => {
                 // The stream continues after the snapshot. It may already have, because only the offer waits for a
                 // write.
-                let place = meta.mark.position;
+                let place = meta.descriptor.position;
                 if let Some(stream) = self.streams.get_mut(&(from, to)) {
                     stream.last = stream.last.filter(|last| *last >= place);
                 }

@@ -10,7 +10,7 @@
 //! | become (phase 2, or the pull of phase 1) | h → h' | f.a < f.p; towards I_e ∘ β_e, if e = f.p has begun |
 //! | take (f.2.1) | f.a → e | f.p = e, and I_e is a prefix of h, h one of I_e ∘ β_e |
 //! | accept (f.3.2) | h grows | f.a = f.p = e, and h stays a prefix of I_e ∘ β_e |
-//! | install (SNAP) | h → nothing after a mark | the mark is committed (checked where it is installed) |
+//! | install (SNAP) | h → nothing after a snapshot | the snapshot is committed (checked where it is installed) |
 //! | repair | h → what was left of it, and grows | it was corrupted, and its hard state says so until the repair ends |
 //!
 //! Several may be one write. While it is repaired, h still counts as it was. Not modelled: quorum membership (checked

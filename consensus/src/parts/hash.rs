@@ -16,7 +16,7 @@ use triune_storage::{Entry, Epoch, Index, IoSeq, Position};
 use triune_transport::{Nanos, NodeId};
 
 use super::RoundId;
-use crate::{ConfigEntry, Configuration, EntryKind, QuorumSystem, SnapshotMark, SnapshotMeta, Wire};
+use crate::{ConfigEntry, Configuration, EntryKind, QuorumSystem, SnapshotDescriptor, SnapshotMeta, Wire};
 
 /// A replica or message that exhaustive search can hash.
 pub trait Hashed {
@@ -257,7 +257,7 @@ impl<'a> StateHash<'a> {
     }
 
     pub(crate) fn meta(&mut self, meta: &SnapshotMeta) {
-        let SnapshotMeta { mark: SnapshotMark { position, config, config_index }, bytes, crc } = meta;
+        let SnapshotMeta { descriptor: SnapshotDescriptor { position, config, config_index }, bytes, crc } = meta;
         self.position(*position);
         self.config(config);
         self.index(*config_index);

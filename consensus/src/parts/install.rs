@@ -3,7 +3,7 @@
 use triune_storage::Index;
 
 use super::{Applying, ConfigStack, LogParts, Replicates};
-use crate::{Effects, SnapshotMark};
+use crate::{Effects, SnapshotDescriptor};
 
 /// A replica that installs snapshots. The protocol decides when it may, and how it responds to the sender.
 pub(crate) trait InstallsSnapshots: Replicates {
@@ -18,11 +18,11 @@ pub(crate) trait InstallsSnapshots: Replicates {
 
     /// Declines a snapshot that the log already covers, and returns whether it did. Entries after the snapshot may be
     /// acknowledged, so they must never be truncated.
-    fn decline(&mut self, mark: &SnapshotMark, out: &mut Effects<Self::Msg>) -> bool {
-        let index = mark.position.index;
+    fn decline(&mut self, descriptor: &SnapshotDescriptor, out: &mut Effects<Self::Msg>) -> bool {
+        let index = descriptor.position.index;
         let LogParts { log, commit, .. } = self.log_parts();
         // A snapshot contains only committed entries, so a log that has its last position is committed up to there.
-        if index > *commit && log.matches(mark.position) {
+        if index > *commit && log.matches(descriptor.position) {
             self.commit_by_snapshot(index, out);
         }
         let LogParts { commit, apply, .. } = self.log_parts();
@@ -40,8 +40,8 @@ pub(crate) trait InstallsSnapshots: Replicates {
             return;
         };
         // The log may have caught up while the chunks arrived.
-        let mark = meta.mark.clone();
-        if self.decline(&mark, out) {
+        let descriptor = meta.descriptor.clone();
+        if self.decline(&descriptor, out) {
             self.log_parts().receiver.drop_partial(out);
         } else if self.prepare_install(out) {
             let LogParts { apply, receiver, .. } = self.log_parts();
@@ -51,13 +51,13 @@ pub(crate) trait InstallsSnapshots: Replicates {
     }
 
     /// Replaces the log, the configurations and the commit index with those of an installed snapshot.
-    fn reset_to_snapshot(&mut self, mark: &SnapshotMark) {
+    fn reset_to_snapshot(&mut self, descriptor: &SnapshotDescriptor) {
         let LogParts { log, configs, commit, apply, io, batch, .. } = self.log_parts();
-        let position = mark.position;
+        let position = descriptor.position;
         log.reset(position);
         io.reset(position.index);
-        tracing::debug!(index = ?mark.config_index, config = ?mark.config, "configuration restored from a snapshot");
-        *configs = ConfigStack::new(mark.config_index, mark.config.clone());
+        tracing::debug!(index = ?descriptor.config_index, config = ?descriptor.config, "configuration restored from a snapshot");
+        *configs = ConfigStack::new(descriptor.config_index, descriptor.config.clone());
         *commit = position.index;
         *apply = Applying::new(position.index);
         assert!(batch.entries.is_empty(), "a step resets the log before it appends");

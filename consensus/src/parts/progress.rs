@@ -259,7 +259,7 @@ impl Progress {
         // acknowledgements it may need first.
         if at_least <= applied {
             self.snapshot_request = Some(SnapshotRequest { at_least, heard_at: now });
-            self.sending.take_if(|sending| sending.meta.mark.position.index < at_least);
+            self.sending.take_if(|sending| sending.meta.descriptor.position.index < at_least);
         }
     }
 
@@ -417,7 +417,7 @@ impl Progress {
 
     /// Where the snapshot being sent ends.
     pub(crate) fn sending_position(&self) -> Option<Position> {
-        self.sending.as_ref().map(|sending| sending.meta.mark.position)
+        self.sending.as_ref().map(|sending| sending.meta.descriptor.position)
     }
 
     #[cfg(feature = "check")]

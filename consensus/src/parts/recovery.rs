@@ -10,7 +10,7 @@ use crate::{Configuration, RecoverError, Recovered};
 
 /// The index that the state machine has durably applied. It is before the start of the log if the state was lost.
 pub(crate) fn recover_applied(from: &Recovered) -> Index {
-    from.applied.as_ref().map_or(Index::ZERO, |mark| mark.position.index)
+    from.applied.as_ref().map_or(Index::ZERO, |descriptor| descriptor.position.index)
 }
 
 /// Fails if the state is lost, and `config` has no voter besides `node` that could lead and send a snapshot.
@@ -41,10 +41,10 @@ pub(crate) fn recover_configs(
 ) -> Result<(ConfigStack, Batch), RecoverError> {
     // A crash after a snapshot's install and before the log's reset leaves the state machine ahead of the log.
     let is_ahead = |applied: Position| applied.index >= log.base().index && !log.matches(applied);
-    if let Some(mark) = from.applied.as_ref().filter(|mark| is_ahead(mark.position)) {
-        log.reset(mark.position);
-        let batch = Batch { reset: Some(mark.position), hard_state_changed: true, ..Batch::default() };
-        return Ok((ConfigStack::new(mark.config_index, mark.config.clone()), batch));
+    if let Some(descriptor) = from.applied.as_ref().filter(|descriptor| is_ahead(descriptor.position)) {
+        log.reset(descriptor.position);
+        let batch = Batch { reset: Some(descriptor.position), hard_state_changed: true, ..Batch::default() };
+        return Ok((ConfigStack::new(descriptor.config_index, descriptor.config.clone()), batch));
     }
     let configs = if stored.is_empty() {
         // The replica has not written a hard state yet.

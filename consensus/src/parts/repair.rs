@@ -45,7 +45,8 @@ pub(crate) struct Intact {
 /// Finds the usable part of a log with holes.
 pub(crate) fn intact(from: &Recovered) -> Intact {
     // A state from before the start of the log covers none of its entries.
-    let applied = from.applied.as_ref().map(|mark| mark.position).filter(|applied| applied.index >= from.base.index);
+    let applied =
+        from.applied.as_ref().map(|descriptor| descriptor.position).filter(|applied| applied.index >= from.base.index);
     let applied = applied.unwrap_or(from.base);
     let run_ends = from.runs.iter().map(|run| run.last);
     let hole_ends = from.holes.iter().map(|(_, last)| *last);
@@ -170,7 +171,7 @@ mod tests {
     use triune_storage::Epoch;
 
     use super::*;
-    use crate::{Configuration, SnapshotMark};
+    use crate::{Configuration, SnapshotDescriptor};
 
     fn run(epoch: u64, first: u64, last: u64) -> EpochRange {
         EpochRange { epoch: Epoch(epoch), first: Index(first), last: Index(last) }
@@ -183,11 +184,12 @@ mod tests {
     }
 
     fn check(runs: &[EpochRange], holes: &[(u64, u64)], applied: Position, expected: Expected<'_>) {
-        let mark = SnapshotMark { position: applied, config: Configuration::default(), config_index: Index::ZERO };
+        let descriptor =
+            SnapshotDescriptor { position: applied, config: Configuration::default(), config_index: Index::ZERO };
         let from = Recovered {
             runs: runs.to_vec(),
             holes: holes.iter().map(|(first, last)| (Index(*first), Index(*last))).collect(),
-            applied: Some(mark),
+            applied: Some(descriptor),
             ..Recovered::default()
         };
         let Expected { base, runs, lost } = expected;

@@ -34,7 +34,7 @@ use triune_transport::{Channel, Nanos, NodeId};
 #[cfg(feature = "check")]
 use super::StateHash;
 use super::{Fetches, Progress, SendContext, Sending};
-use crate::{Config, Effect, Effects, FetchId, SnapshotMark, SnapshotMeta, SnapshotOp};
+use crate::{Config, Effect, Effects, FetchId, SnapshotDescriptor, SnapshotMeta, SnapshotOp};
 
 /// The limit on chunks in flight to one peer.
 const CHUNKS_MAX: u64 = 4;
@@ -129,7 +129,7 @@ impl Snapshots {
         let at_least = peer.snapshot_request.map_or(base, |request| request.at_least.max(base));
         match &self.meta {
             // A snapshot is useful only if both logs can continue from it.
-            Some(meta) if meta.mark.position.index >= at_least => {
+            Some(meta) if meta.descriptor.position.index >= at_least => {
                 let meta = meta.clone();
                 let progressed_at = send_context.now;
                 peer.sending = Some(Sending {
@@ -173,11 +173,11 @@ impl Snapshots {
         // There may be a snapshot already, for example because an earlier leadership of this replica also requested
         // one. Transfers may still use it, so it moves to `old`.
         if let Some(meta) = meta {
-            let position = meta.mark.position;
+            let position = meta.descriptor.position;
             if let Some(before) = self.meta.replace(meta)
-                && before.mark.position != position
+                && before.descriptor.position != position
             {
-                self.old.push(before.mark.position);
+                self.old.push(before.descriptor.position);
             }
         }
     }
@@ -203,7 +203,7 @@ impl Snapshots {
         };
 
         sending.reading = None;
-        let position = sending.meta.mark.position;
+        let position = sending.meta.descriptor.position;
         match data {
             Some(data) if !data.is_empty() && offset == sending.sent => {
                 sending.sent += data.len() as u64;
@@ -219,9 +219,9 @@ impl Snapshots {
                 // transfer of it begins again.
                 peer.sending = None;
                 for (_, other) in others {
-                    other.sending.take_if(|sending| sending.meta.mark.position == position);
+                    other.sending.take_if(|sending| sending.meta.descriptor.position == position);
                 }
-                if self.meta.take_if(|meta| meta.mark.position == position).is_some() {
+                if self.meta.take_if(|meta| meta.descriptor.position == position).is_some() {
                     out.push(Effect::snapshot(SnapshotOp::Drop { position }));
                 }
             }
@@ -237,7 +237,7 @@ impl Snapshots {
         upto: u64,
         out: &mut Effects<M>,
     ) {
-        let Some(sending) = peer.sending.as_mut().filter(|s| s.meta.mark.position == position) else {
+        let Some(sending) = peer.sending.as_mut().filter(|s| s.meta.descriptor.position == position) else {
             return;
         };
         if upto > sending.meta.bytes {
@@ -283,14 +283,14 @@ impl Snapshots {
         }
         // A snapshot below the base is useless, because the entries after it are compacted.
         let is_wanted = peers.any(Progress::wants_snapshot);
-        if let Some(meta) = self.meta.take_if(|meta| !is_wanted || meta.mark.position.index < base) {
-            out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position }));
+        if let Some(meta) = self.meta.take_if(|meta| !is_wanted || meta.descriptor.position.index < base) {
+            out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.descriptor.position }));
         }
     }
 
     /// Drops all snapshots when the leadership ends.
     pub(crate) fn drop_all<M>(self, out: &mut Effects<M>) {
-        let newest = self.meta.map(|meta| meta.mark.position);
+        let newest = self.meta.map(|meta| meta.descriptor.position);
         for position in self.old.into_iter().chain(newest) {
             out.push(Effect::snapshot(SnapshotOp::Drop { position }));
         }
@@ -321,7 +321,7 @@ fn read_chunk<M>(cfg: &Config, peer: &mut Progress, fetches: &mut Fetches, out: 
     if sending.sent < sending.meta.bytes && in_flight < window {
         let req = fetches.next();
         sending.reading = Some(req);
-        let position = sending.meta.mark.position;
+        let position = sending.meta.descriptor.position;
         let offset = sending.sent;
         out.push(Effect::snapshot(SnapshotOp::Read { req, position, offset, len_max: cfg.chunk_bytes_max }));
     }
@@ -375,7 +375,7 @@ impl Receiver {
             return false;
         };
         incoming.offered_in = send_context.epoch;
-        let reply = M::chunk_reply(send_context.epoch, meta.mark.position, incoming.submitted);
+        let reply = M::chunk_reply(send_context.epoch, meta.descriptor.position, incoming.submitted);
         send_context.send(from, Channel::Bulk, reply, out);
         true
     }
@@ -390,7 +390,7 @@ impl Receiver {
     ) {
         assert!(!self.is_installing(), "only one snapshot can be installed at a time");
         let empty = meta.bytes == 0;
-        let position = meta.mark.position;
+        let position = meta.descriptor.position;
         self.drop_partial(out);
         let offered_in = send_context.epoch;
         self.0 = Some(Incoming { meta, offered_in, submitted: 0, kept: 0, stage: Stage::Accepted });
@@ -404,7 +404,7 @@ impl Receiver {
     /// Stores a chunk if it contains the next byte. After a skip, that byte may be in its middle.
     pub(crate) fn on_chunk<M>(&mut self, position: Position, offset: u64, data: Bytes, out: &mut Effects<M>) {
         let Some(incoming) =
-            self.0.as_ref().filter(|i| i.meta.mark.position == position && i.stage != Stage::Installing)
+            self.0.as_ref().filter(|i| i.meta.descriptor.position == position && i.stage != Stage::Installing)
         else {
             return;
         };
@@ -439,7 +439,7 @@ impl Receiver {
         upto: u64,
         out: &mut Effects<M>,
     ) {
-        let Some(incoming) = self.0.as_mut().filter(|incoming| incoming.meta.mark.position == position) else {
+        let Some(incoming) = self.0.as_mut().filter(|incoming| incoming.meta.descriptor.position == position) else {
             return;
         };
         // `upto` may lie beyond the submitted bytes, if the application already has them. It may also be a late
@@ -465,7 +465,7 @@ impl Receiver {
         position: Position,
         out: &mut Effects<M>,
     ) {
-        if self.0.take_if(|incoming| incoming.meta.mark.position == position).is_some()
+        if self.0.take_if(|incoming| incoming.meta.descriptor.position == position).is_some()
             && let Some(leader) = leader
         {
             send_context.send(leader, Channel::Bulk, M::chunk_reply(send_context.epoch, position, 0), out);
@@ -479,9 +479,10 @@ impl Receiver {
 
     /// Drops a partial snapshot at or below `index`.
     pub(crate) fn drop_upto<M>(&mut self, index: Index, out: &mut Effects<M>) {
-        if let Some(incoming) = self.0.take_if(|i| i.stage != Stage::Installing && i.meta.mark.position.index <= index)
+        if let Some(incoming) =
+            self.0.take_if(|i| i.stage != Stage::Installing && i.meta.descriptor.position.index <= index)
         {
-            out.push(Effect::snapshot(SnapshotOp::Drop { position: incoming.meta.mark.position }));
+            out.push(Effect::snapshot(SnapshotOp::Drop { position: incoming.meta.descriptor.position }));
         }
     }
 
@@ -499,9 +500,11 @@ impl Receiver {
         }
     }
 
-    /// Ends the install. Returns whether `mark` is the expected snapshot.
-    pub(crate) fn installed(&mut self, mark: &SnapshotMark) -> bool {
-        self.0.take_if(|incoming| incoming.stage == Stage::Installing && incoming.meta.mark == *mark).is_some()
+    /// Ends the install. Returns whether `descriptor` is the expected snapshot.
+    pub(crate) fn installed(&mut self, descriptor: &SnapshotDescriptor) -> bool {
+        self.0
+            .take_if(|incoming| incoming.stage == Stage::Installing && incoming.meta.descriptor == *descriptor)
+            .is_some()
     }
 
     #[cfg(feature = "check")]

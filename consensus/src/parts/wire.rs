@@ -6,7 +6,7 @@
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::{Entry, Epoch, Index, Position};
 
-use crate::{Configuration, SnapshotMark, SnapshotMeta, WireError};
+use crate::{Configuration, SnapshotDescriptor, SnapshotMeta, WireError};
 
 /// Identifies a heartbeat round, uniquely across restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
@@ -66,9 +66,9 @@ pub(crate) fn entries_len(entries: &[Entry]) -> usize {
 }
 
 pub(crate) fn put_meta(buf: &mut BytesMut, meta: &SnapshotMeta) {
-    put_position(buf, meta.mark.position);
-    buf.put_u64_le(meta.mark.config_index.0);
-    meta.mark.config.put(buf);
+    put_position(buf, meta.descriptor.position);
+    buf.put_u64_le(meta.descriptor.config_index.0);
+    meta.descriptor.config.put(buf);
     buf.put_u64_le(meta.bytes);
     buf.put_u32_le(meta.crc);
 }
@@ -163,8 +163,8 @@ impl Cursor {
     pub(crate) fn meta(&mut self) -> Result<SnapshotMeta, WireError> {
         let position = self.position()?;
         let config_index = self.index()?;
-        let mark = SnapshotMark { position, config: self.configuration()?, config_index };
-        Ok(SnapshotMeta { mark, bytes: self.u64()?, crc: self.u32()? })
+        let descriptor = SnapshotDescriptor { position, config: self.configuration()?, config_index };
+        Ok(SnapshotMeta { descriptor, bytes: self.u64()?, crc: self.u32()? })
     }
 
     /// Reads the entries that follow `prev`, into the vector from `spare`.

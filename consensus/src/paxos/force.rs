@@ -51,7 +51,7 @@ mod tests {
     use super::*;
     use crate::parts::written;
     use crate::paxos::Paxos;
-    use crate::{Config, ConfigEntry, Configuration, Effect, Effects, Input, Protocol as _, Role, SnapshotMark};
+    use crate::{Config, ConfigEntry, Configuration, Effect, Effects, Input, Protocol as _, Role, SnapshotDescriptor};
 
     const GROUP: GroupId = GroupId(3);
     const NEW: NodeId = NodeId(77);
@@ -145,8 +145,8 @@ mod tests {
     fn a_state_ahead_of_its_log_is_kept_and_the_log_begins_after_it() {
         let [config, _] = before_and_after();
         let position = Position { epoch: drawn(1, 4, 0), index: Index(20) };
-        let mark = SnapshotMark { position, config, config_index: Index(0) };
-        let before = Recovered { applied: Some(mark), ..survivor() };
+        let descriptor = SnapshotDescriptor { position, config, config_index: Index(0) };
+        let before = Recovered { applied: Some(descriptor), ..survivor() };
         let batch = force(&before).batch.unwrap();
         assert_eq!((batch.reset, batch.entries[0].position.index), (Some(position), Index(21)));
         let paxos = Paxos::recover(Config::new(GROUP, NEW, 9), Nanos::ZERO, written(GROUP, &before, &batch)).unwrap();

@@ -13,7 +13,7 @@ use triune_transport::{Channel, NodeId};
 
 use super::{Leader, Paxos, SnapshotMigration, ballot, wire::PaxosMsg};
 use crate::parts::{Applying, InstallsSnapshots, SendContext, SnapshotMsg, Snapshots};
-use crate::{Effect, Effects, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
+use crate::{Effect, Effects, Role, SnapshotDescriptor, SnapshotEvent, SnapshotMeta, SnapshotOp};
 
 impl SnapshotMsg for PaxosMsg {
     fn offer(ballot: Epoch, meta: SnapshotMeta) -> Self {
@@ -119,7 +119,7 @@ impl Paxos {
         }
 
         self.snapshot_source = Some((from, ballot));
-        if self.decline(&meta.mark, out) {
+        if self.decline(&meta.descriptor, out) {
             // Drop a partial copy. This replica may now send the same snapshot itself.
             self.receiver.drop_upto(self.decided, out);
             return;
@@ -168,34 +168,34 @@ impl Paxos {
         }
     }
 
-    fn on_installed(&mut self, mark: SnapshotMark, out: &mut Effects<PaxosMsg>) {
-        if !self.receiver.installed(&mark) {
+    fn on_installed(&mut self, descriptor: SnapshotDescriptor, out: &mut Effects<PaxosMsg>) {
+        if !self.receiver.installed(&descriptor) {
             return;
         }
-        if self.apply.has_lost_state() && mark.position.index <= self.decided {
-            self.apply = Applying::new(mark.position.index);
+        if self.apply.has_lost_state() && descriptor.position.index <= self.decided {
+            self.apply = Applying::new(descriptor.position.index);
             self.confirm_to_source(out);
             return;
         }
-        assert!(mark.position.index > self.decided, "P5: a snapshot at or below what is decided was installed");
-        self.rebase(&mark);
+        assert!(descriptor.position.index > self.decided, "P5: a snapshot at or below what is decided was installed");
+        self.rebase(&descriptor);
         self.check_repaired();
         self.confirm_to_source(out);
     }
 
     /// Resets the log to an installed snapshot, and raises the ballots to match.
-    fn rebase(&mut self, mark: &SnapshotMark) {
-        let position = mark.position;
+    fn rebase(&mut self, descriptor: &SnapshotDescriptor) {
+        let position = descriptor.position;
         if position.index < self.log.last().index && matches!(self.snapshot_source, Some((_, Epoch::ZERO))) {
             // A log migration shortens the log. A leader that counted the removed entries must be rejected, or its
             // messages would look like proof of a lost disk (`migration`, invariant 3).
             self.promise(ballot::ceiling(self.promised));
         }
-        if mark.config_index > self.configuration().0 {
+        if descriptor.config_index > self.configuration().0 {
             self.connectivity.clear_config_acks();
         }
 
-        self.reset_to_snapshot(mark);
+        self.reset_to_snapshot(descriptor);
         // A log never ends in a ballot above the promised one. The snapshot may also have begun a new configuration.
         self.promise(position.epoch.max(self.promised));
         self.accept_ground_ballot();
@@ -223,7 +223,7 @@ impl Paxos {
             SnapshotEvent::Written { position, upto } => {
                 self.receiver.on_written(&send_context, source, position, upto, out);
             }
-            SnapshotEvent::Installed(mark) => self.on_installed(mark, out),
+            SnapshotEvent::Installed(descriptor) => self.on_installed(descriptor, out),
             SnapshotEvent::Failed { position } => self.receiver.on_failed(&send_context, source, position, out),
         }
     }
@@ -235,7 +235,7 @@ impl Paxos {
         let of_migration = self.snapshot_migration.as_mut().map(|migration| &mut migration.snapshots);
         match (of_leader.or(of_migration), meta) {
             (Some(snapshots), meta) => snapshots.on_taken(&send_context, meta),
-            (None, Some(meta)) => out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position })),
+            (None, Some(meta)) => out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.descriptor.position })),
             (None, None) => {}
         }
     }

@@ -464,7 +464,7 @@ mod tests {
     use triune_transport::NodeId;
 
     use super::*;
-    use crate::{Configuration, SnapshotMark};
+    use crate::{Configuration, SnapshotDescriptor};
 
     fn position() -> impl Strategy<Value = Position> {
         (0..1_u64 << 60, 0..1_u64 << 40).prop_map(|(ballot, index)| Position::new(ballot, index))
@@ -506,8 +506,8 @@ mod tests {
         let nodes = || prop::collection::btree_set((1..9_u64).prop_map(NodeId), 0..5);
         (position(), nodes(), nodes(), any::<u64>()).prop_map(|(position, voters, learners, n)| {
             let config = Configuration { voters, learners, ..Configuration::default() };
-            let mark = SnapshotMark { position, config, config_index: position.index };
-            PaxosMsg::Offer { ballot: position.epoch, meta: Box::new(SnapshotMeta { mark, bytes: n, crc: 7 }) }
+            let descriptor = SnapshotDescriptor { position, config, config_index: position.index };
+            PaxosMsg::Offer { ballot: position.epoch, meta: Box::new(SnapshotMeta { descriptor, bytes: n, crc: 7 }) }
         })
     }
 

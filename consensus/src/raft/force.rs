@@ -42,7 +42,7 @@ mod tests {
     use super::*;
     use crate::parts::written;
     use crate::raft::Raft;
-    use crate::{Config, ConfigEntry, Configuration, Effect, Effects, Input, Protocol as _, Role, SnapshotMark};
+    use crate::{Config, ConfigEntry, Configuration, Effect, Effects, Input, Protocol as _, Role, SnapshotDescriptor};
     use triune_storage::{Epoch, EpochRange, Index, IoSeq, Position};
 
     const GROUP: GroupId = GroupId(3);
@@ -117,8 +117,8 @@ mod tests {
     #[test]
     fn a_state_ahead_of_its_log_is_kept_and_the_log_begins_after_it() {
         let config = Configuration::of([1, 2, 3].map(NodeId));
-        let mark = SnapshotMark { position: Position::new(4, 20), config, config_index: Index(0) };
-        let before = Recovered { applied: Some(mark), ..survivor() };
+        let descriptor = SnapshotDescriptor { position: Position::new(4, 20), config, config_index: Index(0) };
+        let before = Recovered { applied: Some(descriptor), ..survivor() };
         let forced = force(&before);
         let batch = forced.batch.unwrap();
         assert_eq!((batch.reset, forced.at), (Some(Position::new(4, 20)), Position::new(5, 21)));
@@ -139,9 +139,9 @@ mod tests {
     #[test]
     fn corruption_below_the_applied_index_is_ignored() {
         let config = Configuration::of([1, 2, 3].map(NodeId));
-        let mark = SnapshotMark { position: Position::new(2, 4), config, config_index: Index(0) };
+        let descriptor = SnapshotDescriptor { position: Position::new(2, 4), config, config_index: Index(0) };
         let runs = vec![run(2, 1, 2), run(2, 4, 5), run(4, 6, 9)];
-        let before = Recovered { runs, holes: vec![(Index(3), Index(3))], applied: Some(mark), ..survivor() };
+        let before = Recovered { runs, holes: vec![(Index(3), Index(3))], applied: Some(descriptor), ..survivor() };
         let forced = force(&before);
         assert_eq!((forced.at, forced.commit), (Position::new(5, 10), Index(6)));
         let after = written(GROUP, &before, &forced.batch.unwrap());

@@ -12,7 +12,7 @@ use triune_transport::{Channel, NodeId};
 
 use super::{Leader, Raft, wire::RaftMsg};
 use crate::parts::{Applying, InstallsSnapshots, SendContext, SnapshotMsg, Snapshots};
-use crate::{Effect, Effects, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
+use crate::{Effect, Effects, Role, SnapshotDescriptor, SnapshotEvent, SnapshotMeta, SnapshotOp};
 
 impl SnapshotMsg for RaftMsg {
     fn offer(term: Epoch, meta: SnapshotMeta) -> Self {
@@ -96,7 +96,7 @@ impl Raft {
         if is_repeated || self.receiver.is_installing() {
             return;
         }
-        let is_declined = self.decline(&meta.mark, out);
+        let is_declined = self.decline(&meta.descriptor, out);
         if is_declined {
             return;
         }
@@ -128,22 +128,22 @@ impl Raft {
         }
     }
 
-    fn on_installed(&mut self, mark: SnapshotMark, out: &mut Effects<RaftMsg>) {
-        if !self.receiver.installed(&mark) {
+    fn on_installed(&mut self, descriptor: SnapshotDescriptor, out: &mut Effects<RaftMsg>) {
+        if !self.receiver.installed(&descriptor) {
             return;
         }
-        if self.apply.has_lost_state() && mark.position.index <= self.commit {
-            self.apply = Applying::new(mark.position.index);
+        if self.apply.has_lost_state() && descriptor.position.index <= self.commit {
+            self.apply = Applying::new(descriptor.position.index);
             if let Some(leader) = self.leader {
                 self.acknowledge_to(leader, self.commit, out);
             }
             return;
         }
-        assert!(mark.position.index > self.commit, "R10: a snapshot at or below the commit was installed");
-        self.reset_to_snapshot(&mark);
-        self.repair_by_snapshot(mark.position.index);
+        assert!(descriptor.position.index > self.commit, "R10: a snapshot at or below the commit was installed");
+        self.reset_to_snapshot(&descriptor);
+        self.repair_by_snapshot(descriptor.position.index);
         if let Some(leader) = self.leader {
-            self.acknowledge_to(leader, mark.position.index, out);
+            self.acknowledge_to(leader, descriptor.position.index, out);
         }
     }
 
@@ -154,7 +154,9 @@ impl Raft {
         match event {
             SnapshotEvent::Taken(meta) => match (self.lead.as_mut(), meta) {
                 (Some(lead), meta) => lead.snapshots.on_taken(&send_context, meta),
-                (None, Some(meta)) => out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position })),
+                (None, Some(meta)) => {
+                    out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.descriptor.position }))
+                }
                 (None, None) => {}
             },
             SnapshotEvent::Chunk { req, offset, data } => {
@@ -166,7 +168,7 @@ impl Raft {
             SnapshotEvent::Written { position, upto } => {
                 self.receiver.on_written(&send_context, leader, position, upto, out);
             }
-            SnapshotEvent::Installed(mark) => self.on_installed(mark, out),
+            SnapshotEvent::Installed(descriptor) => self.on_installed(descriptor, out),
             SnapshotEvent::Failed { position } => self.receiver.on_failed(&send_context, leader, position, out),
         }
     }
@@ -203,8 +205,8 @@ mod tests {
         let (seq, _) = step(&mut raft, 1, Input::Timeout);
         step(&mut raft, 1, Input::Persisted(triune_storage::IoSeq(seq)));
         let taken = |index| {
-            let mark = SnapshotMark { position: Position::new(1, index), ..SnapshotMark::default() };
-            Input::Snapshot(SnapshotEvent::Taken(Some(SnapshotMeta { mark, bytes: 9, crc: 0 })))
+            let descriptor = SnapshotDescriptor { position: Position::new(1, index), ..SnapshotDescriptor::default() };
+            Input::Snapshot(SnapshotEvent::Taken(Some(SnapshotMeta { descriptor, bytes: 9, crc: 0 })))
         };
         for index in [5, 6, 6] {
             step(&mut raft, 1, taken(index));

@@ -402,7 +402,7 @@ mod tests {
     use triune_transport::NodeId;
 
     use super::*;
-    use crate::{Configuration, SnapshotMark};
+    use crate::{Configuration, SnapshotDescriptor};
 
     fn position() -> impl Strategy<Value = Position> {
         (0..1_u64 << 40, 0..1_u64 << 40).prop_map(|(epoch, index)| Position::new(epoch, index))
@@ -430,8 +430,8 @@ mod tests {
         let nodes = || prop::collection::btree_set((1..9_u64).prop_map(NodeId), 0..5);
         (position(), nodes(), nodes(), nodes(), any::<u64>()).prop_map(|(position, voters, outgoing, learners, n)| {
             let config = Configuration { voters, outgoing, learners, ..Configuration::default() };
-            let mark = SnapshotMark { position, config, config_index: position.index };
-            RaftMsg::Offer { term: position.epoch, meta: Box::new(SnapshotMeta { mark, bytes: n, crc: 7 }) }
+            let descriptor = SnapshotDescriptor { position, config, config_index: position.index };
+            RaftMsg::Offer { term: position.epoch, meta: Box::new(SnapshotMeta { descriptor, bytes: n, crc: 7 }) }
         })
     }
 

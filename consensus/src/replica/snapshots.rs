@@ -12,7 +12,8 @@ use triune_transport::Nanos;
 
 use super::{App, OUTGOING_MAX, OutputOf, Replica, ReplicaOutput, Saving};
 use crate::{
-    ConfigEntry, Configuration, Input, MachineEffect, Protocol, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp,
+    ConfigEntry, Configuration, Input, MachineEffect, Protocol, SnapshotDescriptor, SnapshotEvent, SnapshotMeta,
+    SnapshotOp,
 };
 
 const SAVED_VERSION: u8 = 1;
@@ -34,7 +35,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
             SnapshotOp::Install { meta } => self.install(&meta, out),
             SnapshotOp::Drop { position } => {
                 self.outgoing.remove(&position);
-                self.incoming.take_if(|(meta, _)| meta.mark.position == position);
+                self.incoming.take_if(|(meta, _)| meta.descriptor.position == position);
                 None
             }
         }
@@ -42,12 +43,16 @@ impl<P: Protocol, A: App> Replica<P, A> {
 
     /// Serializes the state for peers, unless it is older than `at_least`.
     fn take(&mut self, at_least: Index) -> Option<SnapshotMeta> {
-        if self.mark.position.index < at_least || self.mark.position == Position::ZERO {
+        if self.descriptor.position.index < at_least || self.descriptor.position == Position::ZERO {
             return None;
         }
         let state = self.app.snapshot();
-        let meta = SnapshotMeta { mark: self.mark.clone(), bytes: state.len() as u64, crc: crc32c::crc32c(&state) };
-        self.outgoing.insert(self.mark.position, (meta.clone(), state));
+        let meta = SnapshotMeta {
+            descriptor: self.descriptor.clone(),
+            bytes: state.len() as u64,
+            crc: crc32c::crc32c(&state),
+        };
+        self.outgoing.insert(self.descriptor.position, (meta.clone(), state));
         while self.outgoing.len() > OUTGOING_MAX {
             self.outgoing.pop_first();
         }
@@ -56,7 +61,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
 
     /// Appends a chunk to the incoming snapshot. A duplicate chunk is ignored, and a gap fails the transfer.
     fn receive(&mut self, meta: SnapshotMeta, offset: u64, data: &[u8]) -> SnapshotEvent {
-        let position = meta.mark.position;
+        let position = meta.descriptor.position;
         // The first chunk of another snapshot replaces a partial one.
         if offset == 0 {
             self.incoming.take_if(|(receiving, _)| *receiving != meta);
@@ -77,7 +82,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
     /// Verifies and restores the received snapshot. Returns `None` if the response has to wait until the state is
     /// saved.
     fn install(&mut self, meta: &SnapshotMeta, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) -> Option<SnapshotEvent> {
-        let position = meta.mark.position;
+        let position = meta.descriptor.position;
         let received = self.incoming.take().filter(|(receiving, _)| receiving == meta).map(|(_, state)| state.freeze());
         // An empty state needs no chunk.
         let state = received.unwrap_or_default();
@@ -85,23 +90,23 @@ impl<P: Protocol, A: App> Replica<P, A> {
             return Some(SnapshotEvent::Failed { position });
         }
 
-        assert!(position.index > self.mark.position.index, "a snapshot is never installed below what is applied");
+        assert!(position.index > self.descriptor.position.index, "a snapshot is never installed below what is applied");
         if let Err(error) = self.app.restore(state) {
             tracing::warn!(?position, error, "the application rejected a snapshot");
             return Some(SnapshotEvent::Failed { position });
         }
 
-        self.mark = meta.mark.clone();
+        self.descriptor = meta.descriptor.clone();
         // Forget the results that were kept for pending proposals. Their outcome is now reported as unknown.
         self.early.clear();
         // The protocol discards its log once it receives `Installed`, so the state must be saved before that.
         let installed = if self.config.durable {
-            self.saving.push_back(Saving { mark: self.mark.clone(), is_received: true });
+            self.saving.push_back(Saving { descriptor: self.descriptor.clone(), is_received: true });
             out.push(MachineEffect::Output(ReplicaOutput::Save(self.encode_saved())));
             None
         } else {
             self.saved = position.index;
-            Some(SnapshotEvent::Installed(self.mark.clone()))
+            Some(SnapshotEvent::Installed(self.descriptor.clone()))
         };
         self.fail_skipped(out);
         self.serve_ready_reads(out);
@@ -111,11 +116,11 @@ impl<P: Protocol, A: App> Replica<P, A> {
     pub(super) fn save_if_due(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
         let due = self.config.save_every > 0
             && self.saving.is_empty()
-            && self.mark.position.index.0 - self.saved.0 >= self.config.save_every;
+            && self.descriptor.position.index.0 - self.saved.0 >= self.config.save_every;
         if !due {
             return;
         }
-        self.saving.push_back(Saving { mark: self.mark.clone(), is_received: false });
+        self.saving.push_back(Saving { descriptor: self.descriptor.clone(), is_received: false });
         if self.config.durable {
             out.push(MachineEffect::Output(ReplicaOutput::Save(self.encode_saved())));
         }
@@ -124,10 +129,10 @@ impl<P: Protocol, A: App> Replica<P, A> {
     /// Notifies the protocol that the oldest state in `saving` is durable. That ends an install, or lets the log be
     /// compacted. On a full disk, `ForceCompact` compacts it further than usual.
     pub(super) fn on_saved(&mut self, now: Nanos, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        let Some(Saving { mark, is_received }) = self.saving.pop_front() else { return };
-        self.saved = mark.position.index;
+        let Some(Saving { descriptor, is_received }) = self.saving.pop_front() else { return };
+        self.saved = descriptor.position.index;
         let input = if is_received {
-            Input::Snapshot(SnapshotEvent::Installed(mark))
+            Input::Snapshot(SnapshotEvent::Installed(descriptor))
         } else if self.full {
             Input::ForceCompact { upto: self.saved }
         } else {
@@ -138,13 +143,13 @@ impl<P: Protocol, A: App> Replica<P, A> {
 
     fn encode_saved(&self) -> Bytes {
         let state = self.app.snapshot();
-        let config = ConfigEntry { config: self.mark.config.clone(), context: Bytes::new() }.encode();
+        let config = ConfigEntry { config: self.descriptor.config.clone(), context: Bytes::new() }.encode();
         let mut buf = BytesMut::with_capacity(40 + config.len() + state.len());
         buf.put_u8(SAVED_VERSION);
         buf.put_u32_le(crc32c::crc32c(&state));
-        buf.put_u64_le(self.mark.position.epoch.0);
-        buf.put_u64_le(self.mark.position.index.0);
-        buf.put_u64_le(self.mark.config_index.0);
+        buf.put_u64_le(self.descriptor.position.epoch.0);
+        buf.put_u64_le(self.descriptor.position.index.0);
+        buf.put_u64_le(self.descriptor.config_index.0);
         buf.put_u32_le(u32::try_from(config.len()).unwrap_or(u32::MAX));
         buf.put_slice(&config);
         buf.put_slice(&state);
@@ -158,9 +163,9 @@ fn chunk(state: &Bytes, offset: u64, len_max: usize) -> Option<Bytes> {
     Some(state.slice(offset..offset.saturating_add(len_max).min(state.len())))
 }
 
-/// Decodes the bytes of a [`ReplicaOutput::Save`] into the mark and the application's state. `None` if they are
+/// Decodes the bytes of a [`ReplicaOutput::Save`] into the descriptor and the application's state. `None` if they are
 /// corrupt.
-pub(super) fn decode_saved(mut saved: Bytes) -> Option<(SnapshotMark, Bytes)> {
+pub(super) fn decode_saved(mut saved: Bytes) -> Option<(SnapshotDescriptor, Bytes)> {
     if saved.try_get_u8().ok()? != SAVED_VERSION {
         return None;
     }
@@ -174,5 +179,5 @@ pub(super) fn decode_saved(mut saved: Bytes) -> Option<(SnapshotMark, Bytes)> {
     let config: Configuration = ConfigEntry::decode(saved.split_to(config_len)).ok()?.config;
     // The same bound as on the wire, so that incrementing the position cannot overflow.
     let intact = crc32c::crc32c(&saved) == crc && position.epoch.0.max(position.index.0) <= u64::MAX / 2;
-    intact.then_some((SnapshotMark { position, config, config_index }, saved))
+    intact.then_some((SnapshotDescriptor { position, config, config_index }, saved))
 }

@@ -20,7 +20,7 @@ use super::Registers;
 use crate::invariants::{Image, Subject};
 use crate::{
     AdminError, AdminId, Config, Configuration, Effect, Effects, Gate, Input, ProposalId, ProposeOutcome, ReadError,
-    ReadId, RecoverError, RoleChange, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp,
+    ReadId, RecoverError, RoleChange, SnapshotDescriptor, SnapshotEvent, SnapshotMeta, SnapshotOp,
 };
 
 /// An output of a member, other than a message.
@@ -35,7 +35,7 @@ pub enum Notification {
     /// An entry was applied.
     Applied(Entry),
     /// The state was replaced by a snapshot.
-    Installed(SnapshotMark),
+    Installed(SnapshotDescriptor),
     /// The role, leader or epoch changed.
     Role(RoleChange),
     /// The replica reports that its disk lost acknowledged entries.
@@ -166,7 +166,7 @@ impl<S: Subject> Node<S> {
     /// # Errors
     /// As [`crate::Protocol::recover`].
     pub(super) fn recover_replica(&self, now: Nanos) -> Result<S, RecoverError> {
-        let applied = (self.machine.mark.position != Position::ZERO).then(|| self.machine.mark.clone());
+        let applied = (self.machine.descriptor.position != Position::ZERO).then(|| self.machine.descriptor.clone());
         S::recover(self.cfg.clone(), now, self.image.recovered(applied, self.formed.clone()))
     }
 
@@ -195,8 +195,8 @@ impl<S: Subject> Node<S> {
     /// Makes the state machine durable, and returns its index.
     fn save(&mut self) -> Index {
         self.durable_machine = self.machine.clone();
-        self.image.applied = self.machine.mark.position;
-        self.machine.mark.position.index
+        self.image.applied = self.machine.descriptor.position;
+        self.machine.descriptor.position.index
     }
 
     /// Steps the replica and executes its effects. Does nothing while it is down.
@@ -231,7 +231,7 @@ impl<S: Subject> Node<S> {
                     self.machine.apply(&entry);
                     out.notifications.push(Notification::Applied(entry));
                 }
-                self.local.push_back(Input::Applied { upto: self.machine.mark.position.index });
+                self.local.push_back(Input::Applied { upto: self.machine.descriptor.position.index });
             }
             Effect::Reply { id, outcome, .. } => out.notifications.push(Notification::Reply(id, outcome)),
             Effect::Read { id, outcome } => out.notifications.push(Notification::Read(id, outcome)),
@@ -252,10 +252,11 @@ impl<S: Subject> Node<S> {
     fn snapshot(&mut self, op: SnapshotOp, out: &mut Output<S::Msg>) {
         match op {
             SnapshotOp::Take { at_least } => {
-                assert!(self.machine.mark.position.index >= at_least, "asked for more than is applied");
+                assert!(self.machine.descriptor.position.index >= at_least, "asked for more than is applied");
                 let bytes = self.machine.encode();
-                let meta = SnapshotMeta { mark: self.machine.mark.clone(), bytes: bytes.len() as u64, crc: 0 };
-                self.outgoing.insert(meta.mark.position, bytes);
+                let meta =
+                    SnapshotMeta { descriptor: self.machine.descriptor.clone(), bytes: bytes.len() as u64, crc: 0 };
+                self.outgoing.insert(meta.descriptor.position, bytes);
                 self.local.push_back(Input::Snapshot(SnapshotEvent::Taken(Some(meta))));
             }
             SnapshotOp::Read { req, position, offset, len_max } => {
@@ -269,7 +270,7 @@ impl<S: Subject> Node<S> {
             SnapshotOp::Install { meta } => self.install(&meta, out),
             SnapshotOp::Drop { position } => {
                 self.outgoing.remove(&position);
-                self.incoming.take_if(|(meta, _)| meta.mark.position == position);
+                self.incoming.take_if(|(meta, _)| meta.descriptor.position == position);
             }
         }
     }
@@ -278,7 +279,7 @@ impl<S: Subject> Node<S> {
         if offset == 0 {
             self.incoming = Some((meta.clone(), Vec::new()));
         }
-        let position = meta.mark.position;
+        let position = meta.descriptor.position;
         let (_, bytes) = self.incoming.as_mut().filter(|(of, _)| *of == meta).expect("a chunk of what is received");
         assert_eq!(bytes.len() as u64, offset, "chunks are written in order");
         bytes.extend_from_slice(data);
@@ -291,13 +292,13 @@ impl<S: Subject> Node<S> {
         assert_eq!(of, *meta, "another snapshot is installed than was received");
         assert_eq!(bytes.len() as u64, meta.bytes, "half a snapshot is installed");
         assert!(
-            meta.mark.position.index > self.machine.mark.position.index,
+            meta.descriptor.position.index > self.machine.descriptor.position.index,
             "installed a snapshot below the applied index"
         );
-        self.machine = Registers::decode(meta.mark.clone(), bytes.into());
+        self.machine = Registers::decode(meta.descriptor.clone(), bytes.into());
         self.durable_machine = self.machine.clone();
-        self.image.applied = self.machine.mark.position;
-        out.notifications.push(Notification::Installed(meta.mark.clone()));
-        self.local.push_back(Input::Snapshot(SnapshotEvent::Installed(meta.mark.clone())));
+        self.image.applied = self.machine.descriptor.position;
+        out.notifications.push(Notification::Installed(meta.descriptor.clone()));
+        self.local.push_back(Input::Snapshot(SnapshotEvent::Installed(meta.descriptor.clone())));
     }
 }

@@ -5,7 +5,7 @@
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 
-use crate::{ConfigEntry, Configuration, Entry, EntryKind, SnapshotMark};
+use crate::{ConfigEntry, Configuration, Entry, EntryKind, SnapshotDescriptor};
 
 /// How many registers there are.
 pub(super) const KEYS: usize = 4;
@@ -19,7 +19,7 @@ const PADDING_BYTES: usize = 100;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Registers {
     /// The last position applied, and the configuration there.
-    pub mark: SnapshotMark,
+    pub descriptor: SnapshotDescriptor,
     /// The value of each register.
     pub values: [u64; KEYS],
     /// A hash of all applied entries, in order.
@@ -29,8 +29,8 @@ pub struct Registers {
 impl Registers {
     /// The registers of a member that begins under this configuration.
     pub(super) fn formed(config: Option<Configuration>) -> Self {
-        let mark = SnapshotMark { config: config.unwrap_or_default(), ..SnapshotMark::default() };
-        Self { mark, ..Self::default() }
+        let descriptor = SnapshotDescriptor { config: config.unwrap_or_default(), ..SnapshotDescriptor::default() };
+        Self { descriptor, ..Self::default() }
     }
 
     /// Applies the next entry.
@@ -38,8 +38,8 @@ impl Registers {
     /// # Panics
     /// If the entry is out of order or malformed.
     pub fn apply(&mut self, entry: &Entry) {
-        assert_eq!(entry.position.index, self.mark.position.index.next(), "G7: applied out of order");
-        self.mark.position = entry.position;
+        assert_eq!(entry.position.index, self.descriptor.position.index.next(), "G7: applied out of order");
+        self.descriptor.position = entry.position;
         for word in [entry.position.epoch.0, entry.position.index.0, u64::from(entry.kind)] {
             self.mix(word);
         }
@@ -57,8 +57,8 @@ impl Registers {
             EntryKind::Barrier | EntryKind::Withheld => {}
             EntryKind::Config => {
                 let change = ConfigEntry::decode(entry.head.clone()).expect("a configuration that a replica writes");
-                self.mark.config = change.config;
-                self.mark.config_index = entry.position.index;
+                self.descriptor.config = change.config;
+                self.descriptor.config_index = entry.position.index;
             }
         }
     }
@@ -83,8 +83,8 @@ impl Registers {
     ///
     /// # Panics
     /// If the snapshot is truncated.
-    pub(super) fn decode(mark: SnapshotMark, mut bytes: Bytes) -> Self {
-        let mut registers = Self { mark, ..Self::default() };
+    pub(super) fn decode(descriptor: SnapshotDescriptor, mut bytes: Bytes) -> Self {
+        let mut registers = Self { descriptor, ..Self::default() };
         for value in &mut registers.values {
             *value = bytes.get_u64_le();
         }

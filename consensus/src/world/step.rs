@@ -11,7 +11,7 @@ use triune_transport::{Nanos, NodeId};
 use super::{Call, Event, Frame, Member, Notification, Simulation, trace, value_of};
 use crate::invariants::{Cluster, Model, Subject};
 use crate::{
-    AdminError, AdminId, AdminOp, Entry, Input, IoSeq, ProposalId, ProposeOutcome, Role, SnapshotMark, Wake, Wire,
+    AdminError, AdminId, AdminOp, Entry, Input, IoSeq, ProposalId, ProposeOutcome, Role, SnapshotDescriptor, Wake, Wire,
 };
 
 impl<S: Subject> Simulation<S> {
@@ -56,8 +56,8 @@ impl<S: Subject> Simulation<S> {
         // The observer checks an install against the replica's commit index from before the step, so this precedes
         // `stepped`.
         for notification in &out.notifications {
-            if let Notification::Installed(mark) = notification {
-                self.on_installed(id, mark);
+            if let Notification::Installed(descriptor) = notification {
+                self.on_installed(id, descriptor);
             }
         }
         self.observer.stepped(id, &self.members);
@@ -220,9 +220,9 @@ impl<S: Subject> Simulation<S> {
         }
     }
 
-    fn on_installed(&mut self, id: NodeId, mark: &SnapshotMark) {
-        self.observer.installed(id, mark);
-        if let Err(reason) = self.model.installed(id, mark) {
+    fn on_installed(&mut self, id: NodeId, descriptor: &SnapshotDescriptor) {
+        self.observer.installed(id, descriptor);
+        if let Err(reason) = self.model.installed(id, descriptor) {
             panic!("refinement: {id}: {reason}");
         }
         self.counters.hit("snapshot installs");
@@ -232,7 +232,7 @@ impl<S: Subject> Simulation<S> {
     fn serve_applied_reads(&mut self, id: NodeId) {
         let member = self.members.at_mut(id);
         let machine = &member.node.machine;
-        let applied = machine.mark.position.index;
+        let applied = machine.descriptor.position.index;
         let first = *self.digests.entry(applied).or_insert(machine.digest);
         assert_eq!(first, machine.digest, "G8: {id} differs from another that has applied {applied:?}");
         for (_, op) in member.reads_awaiting_apply.extract_if(.., |(index, _)| *index <= applied) {

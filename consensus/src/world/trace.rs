@@ -105,7 +105,7 @@ pub(super) fn trace_outputs<M: fmt::Debug>(
         Notification::Role(change) => {
             own("role", format!("{:?} of {:?}, leader {:?}", change.role, change.epoch, change.leader))
         }
-        Notification::Installed(mark) => own("install", format!("{:?}", mark.position)),
+        Notification::Installed(descriptor) => own("install", format!("{:?}", descriptor.position)),
         Notification::Released(index) => own("release", format!("up to {index:?}")),
         Notification::Reply(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),
         Notification::Read(id, outcome) => own("reply", format!("{id:?} {outcome:?}")),

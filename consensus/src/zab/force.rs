@@ -44,7 +44,7 @@ mod tests {
     use super::*;
     use crate::parts::written;
     use crate::zab::Zab;
-    use crate::{Config, ConfigEntry, Configuration, Effect, Effects, Input, Protocol as _, Role, SnapshotMark};
+    use crate::{Config, ConfigEntry, Configuration, Effect, Effects, Input, Protocol as _, Role, SnapshotDescriptor};
     use triune_storage::{Epoch, EpochRange, Index, IoSeq, Position};
     use triune_transport::Nanos;
 
@@ -132,8 +132,8 @@ mod tests {
     #[test]
     fn a_state_ahead_of_its_log_is_kept_and_the_log_begins_after_it() {
         let config = Configuration::of([1, 2, 3].map(NodeId));
-        let mark = SnapshotMark { position: Position::new(4, 20), config, config_index: Index(0) };
-        let before = Recovered { applied: Some(mark), ..survivor() };
+        let descriptor = SnapshotDescriptor { position: Position::new(4, 20), config, config_index: Index(0) };
+        let before = Recovered { applied: Some(descriptor), ..survivor() };
         let forced = force(&before);
         let batch = forced.batch.unwrap();
         assert_eq!((batch.reset, forced.at), (Some(Position::new(4, 20)), Position::new(7, 21)));

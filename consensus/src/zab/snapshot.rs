@@ -2,9 +2,9 @@
 //!
 //! ```text
 //!   leader: peer in SNAP ── Offer, Chunk … ──▶   follower, stage Promised: Write …, Install
-//!                                                Installed: history reset to the mark, durable
-//!                        ◀── ACK(mark) ──
-//!   DIFF from the mark on, NEWLEADER: f.a is written only there (Z4, Z8)
+//!                                                Installed: history reset to the snapshot, durable
+//!                        ◀── ACK(zxid) ──
+//!   DIFF from the snapshot on, NEWLEADER: f.a is written only there (Z4, Z8)
 //! ```
 //! Discovery uses it in reverse: a prospective leader that needs compacted entries receives a snapshot from the
 //! follower with the best history, then pulls the rest.
@@ -21,7 +21,9 @@ use super::{Leader, Phase, Pulling, Stage, Zab, wire::ZabMsg};
 #[cfg(feature = "check")]
 use crate::parts::StateHash;
 use crate::parts::{Applying, Fetched, InstallsSnapshots, Progress, Replicates, SendContext, SnapshotMsg, Snapshots};
-use crate::{Effect, Effects, Entry, FetchId, PullKind, Role, SnapshotEvent, SnapshotMark, SnapshotMeta, SnapshotOp};
+use crate::{
+    Effect, Effects, Entry, FetchId, PullKind, Role, SnapshotDescriptor, SnapshotEvent, SnapshotMeta, SnapshotOp,
+};
 
 impl SnapshotMsg for ZabMsg {
     fn offer(epoch: Epoch, meta: SnapshotMeta) -> Self {
@@ -138,7 +140,7 @@ impl Zab {
         let sender = self.lead.as_deref_mut().map(|lead| &mut lead.snapshots);
         match (sender.or(self.upload.as_deref_mut().map(|upload| &mut upload.snapshots)), meta) {
             (Some(snapshots), meta) => snapshots.on_taken(&send_context, meta),
-            (None, Some(meta)) => out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.mark.position })),
+            (None, Some(meta)) => out.push(Effect::snapshot(SnapshotOp::Drop { position: meta.descriptor.position })),
             (None, None) => {}
         }
     }
@@ -202,7 +204,7 @@ impl Zab {
     }
 
     pub(super) fn on_offer(&mut self, from: NodeId, epoch: Epoch, meta: SnapshotMeta, out: &mut Effects<ZabMsg>) {
-        if !self.accepts_snapshot_from(from, epoch, meta.mark.position.index) {
+        if !self.accepts_snapshot_from(from, epoch, meta.descriptor.position.index) {
             return;
         }
         self.record_sync_progress();
@@ -211,7 +213,7 @@ impl Zab {
         if is_repeated || self.receiver.is_installing() {
             return;
         }
-        if self.decline(&meta.mark, out) {
+        if self.decline(&meta.descriptor, out) {
             return;
         }
         let mut receiver = std::mem::take(&mut self.receiver);
@@ -242,18 +244,18 @@ impl Zab {
         }
     }
 
-    fn on_installed(&mut self, mark: &SnapshotMark, out: &mut Effects<ZabMsg>) {
-        if !self.receiver.installed(mark) {
+    fn on_installed(&mut self, descriptor: &SnapshotDescriptor, out: &mut Effects<ZabMsg>) {
+        if !self.receiver.installed(descriptor) {
             return;
         }
-        if self.apply.has_lost_state() && mark.position.index <= self.commit {
-            self.apply = Applying::new(mark.position.index);
+        if self.apply.has_lost_state() && descriptor.position.index <= self.commit {
+            self.apply = Applying::new(descriptor.position.index);
             // Proposals were dropped during the install.
             self.resync(out);
             return;
         }
-        assert!(mark.position.index > self.commit, "a snapshot at or below the commit was installed");
-        self.reset_to_snapshot(mark);
+        assert!(descriptor.position.index > self.commit, "a snapshot at or below the commit was installed");
+        self.reset_to_snapshot(descriptor);
         self.unapplied_removal = None;
         // A follower acknowledges the snapshot. A prospective leader pulls the entries after it.
         if self.follow.as_ref().is_some_and(|follow| follow.stage == Stage::Promised) {
@@ -273,7 +275,7 @@ impl Zab {
             SnapshotEvent::Written { position, upto } => {
                 self.receiver.on_written(&send_context, sender, position, upto, out)
             }
-            SnapshotEvent::Installed(mark) => self.on_installed(&mark, out),
+            SnapshotEvent::Installed(descriptor) => self.on_installed(&descriptor, out),
             SnapshotEvent::Failed { position } => {
                 let leader = self.follow.as_ref().map(|follow| follow.leader);
                 self.receiver.on_failed(&send_context, leader, position, out);

@@ -9,7 +9,7 @@ use triune_consensus::paxos::{AcceptOutcome, Paxos, PaxosMsg};
 use triune_consensus::world::Notification;
 use triune_consensus::{
     AdminError, ConfigChange, Configuration, Epoch, Index, Input, Protocol as _, QuorumError, QuorumSystem,
-    RecoverError, Role, SnapshotMark, SnapshotMeta, View,
+    RecoverError, Role, SnapshotDescriptor, SnapshotMeta, View,
 };
 use triune_transport::{LinkSession, Nanos, NodeId};
 
@@ -329,8 +329,8 @@ fn a_candidate_of_an_ended_configuration_campaigns_in_the_next() {
     inject(&mut pump, A, C, PaxosMsg::Lead { ballot });
     assert_eq!(pump.role(C), Role::Candidate);
     let View { last: position, config, .. } = pump.view(C);
-    let mark = SnapshotMark { position, config, config_index: position.index };
-    let meta = Box::new(SnapshotMeta { mark, ..SnapshotMeta::default() });
+    let descriptor = SnapshotDescriptor { position, config, config_index: position.index };
+    let meta = Box::new(SnapshotMeta { descriptor, ..SnapshotMeta::default() });
     pump.now = pump.now.after(Nanos::from_secs(5)); // No leader was heard of late.
     inject(&mut pump, B, C, PaxosMsg::Offer { ballot: Epoch::ZERO, meta });
     assert_eq!((pump.role(C), pump.view(C).commit), (Role::Follower, Index(11)));
@@ -437,8 +437,8 @@ fn a_late_sync_does_not_truncate_an_acknowledged_entry_after_a_restart() {
 fn an_entry_acknowledged_by_declining_a_snapshot_is_repaired() {
     let (mut pump, sync) = migrated();
     let View { last: position, config, epoch: ballot, .. } = pump.view(B);
-    let mark = SnapshotMark { position, config, config_index: Index::ZERO };
-    let meta = Box::new(SnapshotMeta { mark, ..SnapshotMeta::default() });
+    let descriptor = SnapshotDescriptor { position, config, config_index: Index::ZERO };
+    let meta = Box::new(SnapshotMeta { descriptor, ..SnapshotMeta::default() });
     acknowledge(&mut pump, PaxosMsg::Offer { ballot, meta });
     corrupt_entries(&mut pump, C, 11, 11);
     pump.restart(C);

@@ -66,7 +66,12 @@ impl ScriptFormat for Paxos {
             }
             PaxosMsg::Lead { ballot } => format!("Lead ballot={}", number(*ballot)),
             PaxosMsg::Offer { ballot, meta } => {
-                format!("Offer ballot={} snapshot={} bytes={}", number(*ballot), place(meta.mark.position), meta.bytes)
+                format!(
+                    "Offer ballot={} snapshot={} bytes={}",
+                    number(*ballot),
+                    place(meta.descriptor.position),
+                    meta.bytes
+                )
             }
             PaxosMsg::Chunk { ballot, position, offset, data } => {
                 let end = offset + data.len() as u64;

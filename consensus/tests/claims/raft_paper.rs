@@ -12,7 +12,7 @@ use bytes::Bytes;
 use triune_consensus::raft::{AppendOutcome, Raft, RaftMsg};
 use triune_consensus::{
     AdminError, AdminOp, ConfigChange, Entry, EntryKind, Epoch, Index, Input, Position, Protocol, ReadMode, Role,
-    RoundId, SnapshotMark, SnapshotMeta,
+    RoundId, SnapshotDescriptor, SnapshotMeta,
 };
 use triune_transport::{LinkSession, Nanos, NodeId};
 
@@ -150,9 +150,9 @@ fn a_snapshot_overtaken_by_the_log_is_not_installed_over_it() {
     let mut machine = common::Registers::default();
     entries(1, &[5; 10]).iter().for_each(|entry| machine.apply(entry));
     let data = machine.encode();
-    let mark =
-        SnapshotMark { position: Position::new(5, 10), config: common::voters(1..=3), config_index: Index::ZERO };
-    let meta = SnapshotMeta { mark, bytes: data.len() as u64, crc: 0 };
+    let descriptor =
+        SnapshotDescriptor { position: Position::new(5, 10), config: common::voters(1..=3), config_index: Index::ZERO };
+    let meta = SnapshotMeta { descriptor, bytes: data.len() as u64, crc: 0 };
     inject(&mut pump, 1, 3, RaftMsg::Offer { term: Epoch(5), meta: Box::new(meta) });
     inject(&mut pump, 1, 3, RaftMsg::Chunk { term: Epoch(5), position: Position::new(5, 10), offset: 0, data });
     // Before the disk has kept the chunk, the next leader sends the entries themselves.

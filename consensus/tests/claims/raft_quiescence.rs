@@ -214,7 +214,7 @@ impl Cluster {
     }
 
     fn applied(&self, id: NodeId) -> u64 {
-        self.nodes[&id].machine.mark.position.index.0
+        self.nodes[&id].machine.descriptor.position.index.0
     }
 }
 

@@ -45,7 +45,7 @@ impl ScriptFormat for Raft {
             }
             RaftMsg::TimeoutNow { term } => format!("TimeoutNow term={}", term.0),
             RaftMsg::Offer { term, meta } => {
-                format!("Offer term={} snapshot={} bytes={}", term.0, place(meta.mark.position), meta.bytes)
+                format!("Offer term={} snapshot={} bytes={}", term.0, place(meta.descriptor.position), meta.bytes)
             }
             RaftMsg::Chunk { term, position, offset, data } => {
                 let end = offset + data.len() as u64;

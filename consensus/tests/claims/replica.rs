@@ -7,7 +7,7 @@ use triune_consensus::raft::{Raft, RaftDetail, RaftMsg};
 use triune_consensus::replica::{App, AppError, Replica, ReplicaConfig, ReplicaOutput, ReplicaRequest, Token};
 use triune_consensus::{
     Config, Configuration, Entry, EntryKind, Epoch, FRAME_HEADER_BYTES, FRAME_VERSION, Index, Machine as _,
-    MachineEffect, MachineInput, Position, Recovered, RoundId, SnapshotMark, SnapshotMeta, Wire as _,
+    MachineEffect, MachineInput, Position, Recovered, RoundId, SnapshotDescriptor, SnapshotMeta, Wire as _,
 };
 use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
 
@@ -23,7 +23,7 @@ struct Journal(Vec<u64>);
 impl App for Journal {
     type Response = usize;
     type Query = ();
-    type Answer = Vec<u64>;
+    type QueryResult = Vec<u64>;
 
     fn apply(&mut self, entry: &Entry) -> usize {
         self.0.push(entry.head.clone().get_u64());
@@ -112,8 +112,8 @@ impl Follower {
     fn receive(&mut self, journal: &Journal, index: Index) {
         let (state, config) = (journal.snapshot(), Configuration::of([LEADER, NodeId(2), ME]));
         let position = Position { epoch: TERM, index };
-        let mark = SnapshotMark { position, config, config_index: Index::ZERO };
-        let meta = SnapshotMeta { mark, bytes: state.len() as u64, crc: crc32c::crc32c(&state) };
+        let descriptor = SnapshotDescriptor { position, config, config_index: Index::ZERO };
+        let meta = SnapshotMeta { descriptor, bytes: state.len() as u64, crc: crc32c::crc32c(&state) };
         self.inject(&RaftMsg::Offer { term: TERM, meta: Box::new(meta) });
         self.inject(&RaftMsg::Chunk { term: TERM, position, offset: 0, data: state });
     }
@@ -135,7 +135,7 @@ fn a_snapshot_is_output_for_saving_before_it_serves_a_read() {
     follower.receive(&Journal(vec![1, 2]), Index(5));
     // Only the snapshot can serve the read. The state must be handed out before the response.
     match follower.outputs().as_slice() {
-        [ReplicaOutput::Save(_), ReplicaOutput::Answer { token: Token(7), answer: Ok(journal) }] => {
+        [ReplicaOutput::Save(_), ReplicaOutput::QueryResult { token: Token(7), answer: Ok(journal) }] => {
             assert_eq!(journal, &[1, 2]);
         }
         other => panic!("{other:?}"),
@@ -151,7 +151,10 @@ fn a_read_is_answered_by_an_unsaved_snapshot() {
     follower.read_waiting_for(Token(7), Index(5));
     follower.receive(&Journal(vec![1, 2]), Index(5));
     let outputs = follower.outputs();
-    assert!(matches!(outputs.as_slice(), [ReplicaOutput::Answer { token: Token(7), answer: Ok(_) }]), "{outputs:?}");
+    assert!(
+        matches!(outputs.as_slice(), [ReplicaOutput::QueryResult { token: Token(7), answer: Ok(_) }]),
+        "{outputs:?}"
+    );
     assert_eq!(follower.base(), Index(5));
 }
 
@@ -169,7 +172,7 @@ fn a_read_beyond_a_snapshot_waits_for_its_entry() {
     let entries = vec![Entry { position: next, kind: EntryKind::Command as u8, head, sections: Vec::new() }];
     follower.inject(&RaftMsg::Append { term: TERM, prev, commit: Index(6), matched: Index(5), entries });
     match follower.outputs().as_slice() {
-        [ReplicaOutput::Answer { token: Token(7), answer: Ok(journal) }] => assert_eq!(journal, &[1, 2, 3]),
+        [ReplicaOutput::QueryResult { token: Token(7), answer: Ok(journal) }] => assert_eq!(journal, &[1, 2, 3]),
         other => panic!("{other:?}"),
     }
 }

@@ -48,7 +48,7 @@ impl ScriptFormat for Zab {
             ZabMsg::SyncReply { index, .. } => format!("SyncReply index={}", index.0),
             ZabMsg::Lead { epoch } => format!("Lead epoch={}", epoch.0),
             ZabMsg::Offer { epoch, meta } => {
-                format!("Offer epoch={} snapshot={} bytes={}", epoch.0, place(meta.mark.position), meta.bytes)
+                format!("Offer epoch={} snapshot={} bytes={}", epoch.0, place(meta.descriptor.position), meta.bytes)
             }
             ZabMsg::Chunk { epoch, position, offset, data } => {
                 let end = offset + data.len() as u64;

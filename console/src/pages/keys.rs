@@ -29,7 +29,7 @@ async fn content(request: &PageRequest) -> Result<Markup, Failure> {
     let range = RangeOp { key, range_end: prefix_end(prefix).into(), limit: ROWS_MAX as i64, ..RangeOp::default() };
     let call = Call::read_local::<KvStore>(Query::Range(range)).by(request.visitor.principal.clone());
     // With large values, the store returns a first chunk and does not count the keys.
-    let (pairs, total) = match request.member_client().ask(call).await.map(|reply| reply.answer()) {
+    let (pairs, total) = match request.member_client().execute(call).await.map(|reply| reply.downcast()) {
         Ok(Some(KvReply::Range(found))) => (found.kvs, Some(found.count)),
         Ok(Some(KvReply::RangeChunk { kvs, .. })) => (kvs, None),
         Ok(_) => unreachable!("the store returns a range result for a range query"),

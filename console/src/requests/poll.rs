@@ -42,7 +42,7 @@ impl RequestPoll {
             relay: Arc::clone(&relay),
         });
         let asked = Arc::clone(&poll);
-        host.spawn(relay.serve(move |question| std::future::ready(asked.respond(&question))));
+        host.spawn(relay.serve(move |request| std::future::ready(asked.respond(&request))));
         poll
     }
 
@@ -60,10 +60,10 @@ impl RequestPoll {
     }
 
     /// Returns the peers' responses, and the names of those that timed out.
-    async fn query_peers<A: DeserializeOwned>(&self, question: &'static [u8]) -> (Vec<A>, Vec<String>) {
+    async fn query_peers<A: DeserializeOwned>(&self, request: &'static [u8]) -> (Vec<A>, Vec<String>) {
         let mut members = self.member_client.topology().borrow().members.clone();
         members.retain(|member| member.name != self.name);
-        let results = join_all(members.iter().map(|member| self.ask(member.node(), question))).await;
+        let results = join_all(members.iter().map(|member| self.call(member.node(), request))).await;
 
         let mut responses = Vec::new();
         let mut unreachable = Vec::new();
@@ -76,16 +76,16 @@ impl RequestPoll {
         (responses, unreachable)
     }
 
-    async fn ask<A: DeserializeOwned>(&self, node: NodeId, question: &'static [u8]) -> Option<A> {
+    async fn call<A: DeserializeOwned>(&self, node: NodeId, request: &'static [u8]) -> Option<A> {
         if !self.member_client.transport()?.is_connected(node) {
             return None;
         }
-        let json = timeout(RESPONSE_TIMEOUT, self.relay.ask(node, Bytes::from_static(question))).await.ok()?;
+        let json = timeout(RESPONSE_TIMEOUT, self.relay.call(node, Bytes::from_static(request))).await.ok()?;
         serde_json::from_slice(&json).ok()
     }
 
-    fn respond(&self, question: &[u8]) -> Bytes {
-        match question {
+    fn respond(&self, request: &[u8]) -> Bytes {
+        match request {
             SLOW => to_json(&self.own_slow()),
             TOP => to_json(&self.own_hottest()),
             // An unknown request from a newer release, which then lists this member as unreachable.

@@ -120,8 +120,8 @@ pub(super) fn hard_state_seeds() -> Vec<Vec<u8>> {
     let mut seeds = Vec::from(ProtocolKind::ALL.map(forced));
     let config = ConfigEntry { config: weighted(), context: Bytes::new() }.encode();
     let version_and_crc = [1; 5];
-    let mark = [1, 2, 1].map(u64::to_le_bytes).concat();
-    let saved = [&version_and_crc[..], &mark, &(config.len() as u32).to_le_bytes(), &config, PAYLOAD.as_bytes()];
+    let descriptor = [1, 2, 1].map(u64::to_le_bytes).concat();
+    let saved = [&version_and_crc[..], &descriptor, &(config.len() as u32).to_le_bytes(), &config, PAYLOAD.as_bytes()];
     seeds.push(with_selector(2, saved.concat()));
     seeds
 }
@@ -139,7 +139,7 @@ struct Stateless;
 impl App for Stateless {
     type Response = ();
     type Query = ();
-    type Answer = ();
+    type QueryResult = ();
 
     fn apply(&mut self, _: &Entry) {}
 

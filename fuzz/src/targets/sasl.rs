@@ -14,7 +14,7 @@ pub(super) fn tokens(input: &[u8]) -> bool {
     let tokens = split(input);
     let verifier = &*VERIFIER;
     let [first, last] = &tokens[..] else { return tokens.iter().any(|token| plain(token).is_some()) };
-    let run = || ClientFirst::parse(first)?.answer(Sha256, verifier, SERVER_NONCE).0.finish(last);
+    let run = || ClientFirst::parse(first)?.respond(Sha256, verifier, SERVER_NONCE).0.finish(last);
     let Some(signature) = Cap::BINARY.check(input.len(), run) else { return false };
     assert_eq!(tokens, example(), "a changed exchange was accepted");
     assert_eq!(signature, "v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=");

@@ -165,7 +165,7 @@ impl EtcdApi {
             tokio::task::yield_now().await;
         }
         let (h, reply) = self.call(options, call).await?;
-        match reply.answer() {
+        match reply.downcast() {
             Some(kv::KvReply::Range(result)) => Ok((convert::range(Some(h), result), None)),
             Some(kv::KvReply::RangeChunk { kvs, rest }) => {
                 Ok((pb::RangeResponse { kvs, ..Default::default() }, Some(rest)))

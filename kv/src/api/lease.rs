@@ -142,13 +142,13 @@ impl EtcdApi {
 
         let attempt = || {
             self.member_client
-                .call(Call::ask::<kv::KvStore>(&kv::Request::keep_alive(id)))
+                .call(Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(id)))
                 .wait_policy(WaitPolicy { timeout: None, ..options.wait })
                 .start()
                 .map_err(|error| error.rejection)
         };
         let (h, reply) = retry_busy(attempt).await?;
-        match reply.answer() {
+        match reply.downcast() {
             Some(kv::KvReply::LeaseKeepAlive { id, ttl }) => {
                 Ok(pb::LeaseKeepAliveResponse { header: header(h), id, ttl })
             }
@@ -174,7 +174,7 @@ impl EtcdApi {
         // A member whose disk is stalled applies nothing, but still reaches the leader. So its own state decides, as
         // for a serializable read. An unknown lease may hold any user's keys.
         let (_, reply) = check(Consistency::Local).await?;
-        if matches!(reply.answer(), Some(kv::KvReply::CheckLease { exists: true })) { Ok(()) } else { Err(rejection) }
+        if matches!(reply.downcast(), Some(kv::KvReply::CheckLease { exists: true })) { Ok(()) } else { Err(rejection) }
     }
 }
 

@@ -251,7 +251,7 @@ impl EtcdApi {
     /// Makes a cheap call that the member serves locally, after it has processed all earlier requests in its inbox.
     async fn ping(&self) -> Result<(), RequestError> {
         let call = Call::MemberList(Consistency::Local);
-        self.member_client.ask(call).await.map(drop)
+        self.member_client.execute(call).await.map(drop)
     }
 }
 

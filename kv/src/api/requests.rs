@@ -32,7 +32,7 @@ impl EtcdApi {
     /// Runs the request on behalf of the caller in `options`.
     pub(super) async fn execute<R: KvRequest>(&self, options: &CallOptions, request: R) -> Result<R::Response, Status> {
         let (h, reply) = self.call(options, request.into_call()).await?;
-        reply.answer().and_then(|reply| R::response(h, reply)).ok_or_else(mismatch)
+        reply.downcast().and_then(|reply| R::response(h, reply)).ok_or_else(mismatch)
     }
 }
 
@@ -149,7 +149,7 @@ impl KvRequest for pb::LeaseTimeToLiveRequest {
     type Response = LeasePage;
 
     fn into_call(self) -> Call {
-        Call::ask::<KvStore>(&store::Request::time_to_live(self.id, self.keys))
+        Call::leader_request::<KvStore>(&store::Request::time_to_live(self.id, self.keys))
     }
 
     fn response(h: Header, reply: KvReply) -> Option<Self::Response> {
@@ -162,7 +162,7 @@ impl KvRequest for LeaseKeys {
     type Response = LeasePage;
 
     fn into_call(self) -> Call {
-        Call::ask::<KvStore>(&store::Request::keys_from(self.id, self.from))
+        Call::leader_request::<KvStore>(&store::Request::keys_from(self.id, self.from))
     }
 
     fn response(h: Header, reply: KvReply) -> Option<Self::Response> {

@@ -171,8 +171,11 @@ mod tests {
         let requests = std::mem::take(&mut *inbox.requests.lock());
         for request in requests.iter().rev() {
             if let Request::Call { id, call, .. } = request {
-                let lease =
-                    if let Call::Ask { request, .. } = call { request.get::<kv::KvStore>().unwrap().id } else { 0 };
+                let lease = if let Call::LeaderRequest { request, .. } = call {
+                    request.get::<kv::KvStore>().unwrap().id
+                } else {
+                    0
+                };
                 let result = Ok(Reply::of(kv::KvReply::LeaseKeepAlive { id: lease, ttl: 1 }));
                 etcd.member_client.deliver(Output::Reply {
                     id: *id,

@@ -80,7 +80,7 @@ pub struct DeleteRangeResult {
     pub revision: Revision,
     /// The number of keys deleted.
     pub deleted: i64,
-    /// The previous pairs in key order, if requested.
+    /// The previous KVs in key order, if requested.
     pub prev_kvs: Vec<KeyValue>,
 }
 

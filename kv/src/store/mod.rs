@@ -26,7 +26,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_member::api::{Call, Consistency, FIRST_GROUP, RequestError, Status};
-use triune_member::format::applied_state::applied_mark;
+use triune_member::format::applied_state::applied_descriptor;
 use triune_member::limits::LimitValues;
 use triune_member::store::{
     self as member, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Jump, Notice, Origin,
@@ -113,7 +113,7 @@ pub struct Stored(mvcc::Store);
 impl Engine for KvStore {
     type Op = Op;
     type Query = Query;
-    type Answer = KvReply;
+    type Reply = KvReply;
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
@@ -127,7 +127,7 @@ impl Engine for KvStore {
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Stored, StateError> {
         let store =
             mvcc::Store::open(Arc::clone(rows), TABLES, mvcc::StoreLimits::default()).map_err(StateError::invalid)?;
-        let index = applied_mark(&*rows.view()?)?.map(|mark| mark.position.index).unwrap_or_default();
+        let index = applied_descriptor(&*rows.view()?)?.map(|mark| mark.position.index).unwrap_or_default();
         if store.applied() != index {
             let own = store.applied().0;
             let group = index.0;
@@ -285,7 +285,7 @@ impl Engine for KvStore {
         }
         self.store.remove_stale_lease_keys(&mut Budget::new(self.slice_work));
         self.watches.turn(cx, &self.store)?;
-        self.reads.turn(&self.store, |ticket, result| cx.answer(ticket, result))
+        self.reads.turn(&self.store, |ticket, result| cx.reply(ticket, result))
     }
 
     fn next_turn(&self) -> Option<Nanos> {
@@ -312,7 +312,7 @@ impl Engine for KvStore {
 
         if self.store.compaction_done() {
             for ticket in self.physical_compactions.drain(..) {
-                cx.answer(ticket, Ok(KvReply::Compact));
+                cx.reply(ticket, Ok(KvReply::Compact));
             }
         } else {
             // Each flush removes some of the compacted rows, so request another. It is urgent if a client waits.

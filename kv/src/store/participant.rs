@@ -23,7 +23,7 @@ impl Participant for TxnOp {
     }
 
     fn results(reply: Reply) -> Option<Self::Results> {
-        if let KvReply::Txn(results) = reply.answer()? { Some(results) } else { None }
+        if let KvReply::Txn(results) = reply.downcast()? { Some(results) } else { None }
     }
 }
 

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
-use triune_consensus::{Configuration, Quorums, SnapshotMark};
+use triune_consensus::{Configuration, Quorums, SnapshotDescriptor};
 use triune_storage::{Index, Position, StoreView, Table};
 use triune_transport::NodeId;
 
@@ -28,8 +28,8 @@ pub(crate) const SESSION_TABLE: Table = Table(5);
 ///
 /// # Errors
 /// If the applied state cannot be read.
-pub fn applied_mark(view: &dyn StoreView) -> Result<Option<SnapshotMark>, StateError> {
-    Ok(AppliedState::read(view)?.as_ref().map(AppliedState::snapshot_mark))
+pub fn applied_descriptor(view: &dyn StoreView) -> Result<Option<SnapshotDescriptor>, StateError> {
+    Ok(AppliedState::read(view)?.as_ref().map(AppliedState::snapshot_descriptor))
 }
 
 /// Fails if this row of a snapshot is an applied state with an older format. Other faults are found when the rows are
@@ -108,13 +108,13 @@ impl AppliedState {
         Time { log_ms: self.stamp_ms, wall_offset_ms: self.wall_offset_ms.unwrap_or(0) }
     }
 
-    pub(crate) fn snapshot_mark(&self) -> SnapshotMark {
-        SnapshotMark { position: self.position, config: (*self.config).clone(), config_index: self.config_index }
+    pub(crate) fn snapshot_descriptor(&self) -> SnapshotDescriptor {
+        SnapshotDescriptor { position: self.position, config: (*self.config).clone(), config_index: self.config_index }
     }
 
-    /// Like [`Self::snapshot_mark`], but `None` if no entry has been applied.
-    pub(crate) fn restart_mark(&self) -> Option<SnapshotMark> {
-        (self.position.index > Index::ZERO).then(|| self.snapshot_mark())
+    /// Like [`Self::snapshot_descriptor`], but `None` if no entry has been applied.
+    pub(crate) fn restart_descriptor(&self) -> Option<SnapshotDescriptor> {
+        (self.position.index > Index::ZERO).then(|| self.snapshot_descriptor())
     }
 
     /// Records a result of the entry that is being applied, which is the one after `position`.

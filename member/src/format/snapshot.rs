@@ -15,10 +15,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
-use triune_consensus::{SnapshotMark, SnapshotMeta};
+use triune_consensus::{SnapshotDescriptor, SnapshotMeta};
 use triune_storage::{StateView, StoreBatch, StoreError, StoreView, Table};
 
-use super::applied_state::{applied_mark, check_format};
+use super::applied_state::{applied_descriptor, check_format};
 use crate::error::{OlderFormat, StateError};
 
 /// A longer key or value means that the snapshot is corrupt: no request can create one.
@@ -75,12 +75,12 @@ pub fn write<E: std::error::Error + 'static>(
     tables: &BTreeSet<Table>,
     mut sink: impl FnMut(Bytes) -> Result<(), E>,
 ) -> Result<SnapshotMeta, WriteError<E>> {
-    let mark = applied_mark(view)?.ok_or(WriteError::Blank)?;
+    let descriptor = applied_descriptor(view)?.ok_or(WriteError::Blank)?;
     let mut cursor = Cursor::default();
     while !cursor.ended {
         sink(cursor.next_block(view, tables).map_err(StateError::from)?).map_err(WriteError::Sink)?;
     }
-    Ok(SnapshotMeta { mark, bytes: cursor.offset, crc: cursor.crc })
+    Ok(SnapshotMeta { descriptor, bytes: cursor.offset, crc: cursor.crc })
 }
 
 /// Returns how many bytes [`write()`] produces. It visits every row, but reads no chunk: a large value that the state
@@ -319,8 +319,8 @@ impl Reader {
 ///
 /// # Errors
 /// When the applied state row cannot be read.
-pub(crate) fn has_mark(view: &dyn StoreView, mark: &SnapshotMark) -> Result<bool, StateError> {
-    Ok(applied_mark(view)?.as_ref() == Some(mark))
+pub(crate) fn has_descriptor(view: &dyn StoreView, descriptor: &SnapshotDescriptor) -> Result<bool, StateError> {
+    Ok(applied_descriptor(view)?.as_ref() == Some(descriptor))
 }
 
 const MAGIC: &[u8] = b"TRIUNES1";
@@ -400,7 +400,7 @@ mod tests {
         for block in [1, 7, 4096, bytes.len()] {
             let copy = MemStore::new();
             copy.commit(read(&bytes, block).unwrap()).unwrap();
-            assert!(has_mark(&*copy.view().unwrap(), &meta.mark).unwrap());
+            assert!(has_descriptor(&*copy.view().unwrap(), &meta.descriptor).unwrap());
             assert_eq!(bytes_of(&copy), (meta.clone(), bytes.clone()));
         }
     }

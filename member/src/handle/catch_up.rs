@@ -41,7 +41,7 @@ impl MemberClient {
     /// Returns when the member has caught up in the `groups` global groups, and in the data groups that depend on it.
     pub(crate) async fn follow_catch_up(&self, groups: u32) {
         // Only an up-to-date placement table lists those data groups.
-        while self.ask(Call::Health).await.is_err() {
+        while self.execute(Call::Health).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
         let CatchUp { next, behind } = &self.catch_up;
@@ -89,7 +89,7 @@ impl MemberClient {
             }
             !is_data_group(group) || row.is_some_and(|row| row.voters().any(|disk| disk == *node))
         };
-        !has_replica || self.ask(Call::CatchUp(group)).await.is_ok()
+        !has_replica || self.execute(Call::CatchUp(group)).await.is_ok()
     }
 
     /// Returns the first group that may be behind.

@@ -393,7 +393,7 @@ impl MemberClient {
     ///
     /// # Errors
     /// As [`MemberClient::call`].
-    pub async fn ask<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, RequestError> {
+    pub async fn execute<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, RequestError> {
         self.call(call).await.map(|(_, reply)| reply).map_err(|error| error.rejection)
     }
 

@@ -60,12 +60,12 @@ impl Relay {
     ///
     /// # Cancel safety
     /// Dropping the future stops the retransmissions. The request may still be served.
-    pub async fn ask(&self, to: NodeId, body: Bytes) -> Bytes {
-        self.ask_with_retry_delay(to, body, RESEND_MIN).await
+    pub async fn call(&self, to: NodeId, body: Bytes) -> Bytes {
+        self.call_with_retry_delay(to, body, RESEND_MIN).await
     }
 
-    /// Like [`Self::ask`], for a request that takes long to serve. It retries the request only after `pause`.
-    pub async fn ask_with_retry_delay(&self, to: NodeId, body: Bytes, mut pause: Duration) -> Bytes {
+    /// Like [`Self::call`], for a request that takes long to serve. It retries the request only after `pause`.
+    pub async fn call_with_retry_delay(&self, to: NodeId, body: Bytes, mut pause: Duration) -> Bytes {
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
         let (sender, mut responses) = mpsc::unbounded_channel();
         self.unanswered.lock().insert(id, sender);

@@ -9,7 +9,7 @@ use triune_transport::GroupId;
 
 use super::MemberClient;
 use crate::api::{Call, FIRST_GROUP, RequestError};
-use crate::store::{LeaderState, Plain, PlainAnswer, PlainOp, PlainStore};
+use crate::store::{LeaderState, Plain, PlainOp, PlainReply, PlainStore};
 use crate::users::Principal;
 
 /// Calls the store `E` in one group, through any member. A clone is cheap.
@@ -53,27 +53,27 @@ impl<E: LeaderState> Handle<E> {
     }
 
     /// Applies `op` at most once, and returns when a quorum has it on disk and this member has applied it.
-    pub async fn write(&self, op: E::Op) -> Result<E::Answer, RequestError> {
+    pub async fn write(&self, op: E::Op) -> Result<E::Reply, RequestError> {
         self.call(Call::write(op)).await
     }
 
     /// Does a linearizable read, which sees every write previously acknowledged by any member.
-    pub async fn read(&self, query: E::Query) -> Result<E::Answer, RequestError> {
+    pub async fn read(&self, query: E::Query) -> Result<E::Reply, RequestError> {
         self.call(Call::read::<E>(query)).await
     }
 
     /// Reads this member's state, which may be stale. It needs no leader.
-    pub async fn read_local(&self, query: E::Query) -> Result<E::Answer, RequestError> {
+    pub async fn read_local(&self, query: E::Query) -> Result<E::Reply, RequestError> {
         self.call(Call::read_local::<E>(query)).await
     }
 
     /// Sends a request to the group's leader. See [`LeaderState::request`].
-    pub async fn ask(&self, request: E::Request) -> Result<E::Answer, RequestError> {
-        let call = Call::ask::<E>(&request);
+    pub async fn leader_request(&self, request: E::Request) -> Result<E::Reply, RequestError> {
+        let call = Call::leader_request::<E>(&request);
         self.call(call).await
     }
 
-    async fn call(&self, call: Call) -> Result<E::Answer, RequestError> {
+    async fn call(&self, call: Call) -> Result<E::Reply, RequestError> {
         let mut call = call.in_group(self.group);
         if let Some(principal) = &self.principal {
             call = call.by(principal.clone());
@@ -81,8 +81,8 @@ impl<E: LeaderState> Handle<E> {
 
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            match self.member_client.ask(call.clone()).await {
-                Ok(reply) => return Ok(reply.answer().expect("a store answers with its own type")),
+            match self.member_client.execute(call.clone()).await {
+                Ok(reply) => return Ok(reply.downcast().expect("a store replies with its own type")),
                 Err(RequestError::Busy | RequestError::NoLeader | RequestError::NeverProposed)
                     if Instant::now() < deadline => {}
                 Err(error) => return Err(error),
@@ -115,18 +115,18 @@ impl<S: PlainStore> PlainHandle<S> {
     }
 
     /// Applies `op` at most once, and returns when a quorum has it on disk and this member has applied it.
-    pub async fn write(&self, op: S::Op) -> Result<S::Answer, RequestError> {
-        self.engine.write(PlainOp(op)).await.map(unwrap_answer)
+    pub async fn write(&self, op: S::Op) -> Result<S::Reply, RequestError> {
+        self.engine.write(PlainOp(op)).await.map(unwrap_reply)
     }
 
     /// Does a linearizable read, which sees every write previously acknowledged by any member.
-    pub async fn read(&self, query: S::Query) -> Result<S::Answer, RequestError> {
-        self.engine.read(query).await.map(unwrap_answer)
+    pub async fn read(&self, query: S::Query) -> Result<S::Reply, RequestError> {
+        self.engine.read(query).await.map(unwrap_reply)
     }
 
     /// Reads this member's state, which may be stale. It needs no leader.
-    pub async fn read_local(&self, query: S::Query) -> Result<S::Answer, RequestError> {
-        self.engine.read_local(query).await.map(unwrap_answer)
+    pub async fn read_local(&self, query: S::Query) -> Result<S::Reply, RequestError> {
+        self.engine.read_local(query).await.map(unwrap_reply)
     }
 }
 
@@ -136,10 +136,10 @@ impl<S> Clone for PlainHandle<S> {
     }
 }
 
-fn unwrap_answer<A>(answer: PlainAnswer<A>) -> A {
-    match answer {
-        PlainAnswer::Done(answer) => answer,
-        PlainAnswer::Skipped => unreachable!("only a write that shares its entry with compares is skipped"),
+fn unwrap_reply<A>(reply: PlainReply<A>) -> A {
+    match reply {
+        PlainReply::Done(reply) => reply,
+        PlainReply::Skipped => unreachable!("only a write that shares its entry with compares is skipped"),
     }
 }
 

@@ -106,13 +106,13 @@ impl Responder {
                     tracing::warn!(from = %pending.from, "cannot decode a bootstrap request");
                     return;
                 };
-                let response = responder.answer(frame.request).await;
+                let response = responder.respond(frame.request).await;
                 pending.reply(Bytes::from(ResponseFrame { response: Some(response) }.encode_to_vec()));
             });
         }
     }
 
-    async fn answer(&self, request: Option<Request>) -> Response {
+    async fn respond(&self, request: Option<Request>) -> Response {
         match request {
             _ if self.is_removed => Response::Retry("this member was removed from its cluster".to_owned()),
             Some(Request::Announcement(remote)) => self.answer_announcement(remote),
@@ -539,7 +539,7 @@ mod tests {
         member_client.connect(Box::new(Rejects(Arc::downgrade(&member_client), error)));
         let identity = Identity { cluster: 7, formed: true, name: "m0".to_owned(), disk: 1, ..Identity::default() };
         let (responder, _announcements) = Responder::new(&identity, member_client);
-        responder.answer(Some(request)).await
+        responder.respond(Some(request)).await
     }
 
     #[tokio::test(start_paused = true)]

@@ -23,7 +23,7 @@ pub(super) struct Caller {
 }
 
 impl Caller {
-    fn answer(self, result: Result<Reply, RequestError>) {
+    fn respond(self, result: Result<Reply, RequestError>) {
         self.member_client.deliver(Output::Reply {
             id: self.id,
             header: self.header,
@@ -56,7 +56,7 @@ impl Defragmenter {
     /// Adds a caller to the current or the next run.
     pub(super) fn request(&mut self, caller: Caller) {
         if self.callers.len() >= DEFRAGMENT_CALLS_MAX {
-            return caller.answer(Err(RequestError::Busy));
+            return caller.respond(Err(RequestError::Busy));
         }
         self.callers.push(caller);
     }
@@ -112,7 +112,7 @@ impl Defragmenter {
         self.run = None;
         self.has_resumed_merges = false;
         for caller in self.callers.drain(..) {
-            caller.answer(result.clone());
+            caller.respond(result.clone());
         }
     }
 }

@@ -58,6 +58,6 @@ mod tests {
     async fn calls_get_no_leader_before_the_member_starts() {
         let member_client = MemberClient::default();
         let _port = MemberPort::connect(&member_client);
-        assert_eq!(member_client.ask(Call::Health).await, Err(RequestError::NoLeader));
+        assert_eq!(member_client.execute(Call::Health).await, Err(RequestError::NoLeader));
     }
 }

@@ -49,7 +49,7 @@ impl SnapshotReceiver {
         offset: u64,
         block: &[u8],
     ) -> Option<SnapshotEvent> {
-        let position = meta.mark.position;
+        let position = meta.descriptor.position;
         // This snapshot did not fit, and the rest of its blocks is still arriving. Offset 0 begins a new attempt.
         if offset > 0 && self.paused.get(&group).is_some_and(|(paused, _)| *paused == position) {
             return None;
@@ -99,19 +99,19 @@ impl SnapshotReceiver {
             Ok(Received { received_bytes, kept_bytes }) => {
                 tracing::info!(%group, received_bytes, kept_bytes, "stored a snapshot");
                 self.rejected_at.remove(&group);
-                Ok(SnapshotEvent::Installed(meta.mark))
+                Ok(SnapshotEvent::Installed(meta.descriptor))
             }
             Err(ReceiveError::Store(error @ StoreError::Corrupt { .. })) => Err(error),
             Err(error) => {
                 tracing::warn!(%group, %error, "a snapshot could not be installed");
-                Ok(SnapshotEvent::Failed { position: meta.mark.position })
+                Ok(SnapshotEvent::Failed { position: meta.descriptor.position })
             }
         }
     }
 
     /// Abandons the snapshot at `position`, if it is the one that is arriving.
     pub(super) fn discard(&mut self, files: &StateFiles, group: GroupId, position: Position) {
-        if self.by_group.get(&group).is_some_and(|transfer| transfer.incoming.meta().mark.position == position) {
+        if self.by_group.get(&group).is_some_and(|transfer| transfer.incoming.meta().descriptor.position == position) {
             self.abandon(files, group);
         }
     }

@@ -123,8 +123,8 @@ impl SnapshotSender {
         }
         let stream = stream?;
         let meta = stream.meta().clone();
-        anyhow::ensure!(meta.mark.position.index >= at_least, "the store is behind the start of the log");
-        self.open.insert((group, meta.mark.position), (stream, Instant::now()));
+        anyhow::ensure!(meta.descriptor.position.index >= at_least, "the store is behind the start of the log");
+        self.open.insert((group, meta.descriptor.position), (stream, Instant::now()));
         self.metrics.snapshot.observe(began.elapsed().as_secs_f64());
         Ok(meta)
     }

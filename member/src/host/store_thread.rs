@@ -247,7 +247,7 @@ impl Worker {
                     let answer = self.execute(job);
                     self.publish_size();
                     if let Some(answer) = answer {
-                        self.answer(answer);
+                        self.respond(answer);
                     }
                 }
                 Err(RecvTimeoutError::Timeout) => {}
@@ -301,11 +301,11 @@ impl Worker {
         self.receiver.discard_stalled(&self.files, Instant::now());
         self.metrics.snapshot_lacks_space.store(self.receiver.lacks_space(Instant::now()), Ordering::Relaxed);
         for (group, event) in self.receiver.end_pauses(Instant::now()) {
-            self.answer(Request::Snapshot { group, event, state: None });
+            self.respond(Request::Snapshot { group, event, state: None });
         }
         for job in std::mem::take(&mut self.postponed) {
             if let Some(answer) = self.execute(job) {
-                self.answer(answer);
+                self.respond(answer);
             }
         }
     }
@@ -465,7 +465,7 @@ impl Worker {
         // The member frees its old state several times faster than this thread reads the new one, so there is no need
         // to wait for it.
         if !memory::measure(self.memory).can_fit_copy() {
-            self.answer(Request::Unload(group));
+            self.respond(Request::Unload(group));
         }
         match StoredState::read(&self.files.stores, group, self.files.get(group).clone()) {
             Ok(read) => Request::Snapshot { group, event, state: Some(Box::new(read)) },
@@ -483,7 +483,7 @@ impl Worker {
     }
 
     /// Sends a response to the member. It must arrive, so this waits while the member's inbox is full.
-    fn answer(&self, answer: Request) {
+    fn respond(&self, answer: Request) {
         if self.port.request_wait(answer).is_err() {
             tracing::debug!("the member stopped before the store thread responded");
         }

@@ -45,7 +45,7 @@ impl Outbox {
     /// Moves a store's effects into the outbox, without their types.
     fn take<E: Engine>(&mut self, cx: Context<E>) {
         self.effects.extend(cx.effects.into_iter().map(|effect| match effect {
-            Effect::Answer(ticket, result) => Effect::Answer(ticket, result.map(Reply::of)),
+            Effect::Reply(ticket, result) => Effect::Reply(ticket, result.map(Reply::of)),
             Effect::Emit(event) => Effect::Emit(Event::new::<E>(event)),
             Effect::Propose(op) => Effect::Propose(op.into()),
             Effect::Prepared(id, op) => Effect::Prepared(id, op.into()),
@@ -144,7 +144,7 @@ impl<E: LeaderState> Instance for E {
 
     fn apply(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op) -> Outcome<Reply> {
         let step = outbox.run(|cx| Engine::apply(self, cx, origin, op.take().expect(WRONG_TYPE)))?;
-        Ok(wrap_wanted_answer::<E>(origin, step))
+        Ok(wrap_wanted_reply::<E>(origin, step))
     }
 
     fn before_entry(&mut self) {
@@ -161,11 +161,11 @@ impl<E: LeaderState> Instance for E {
 
     fn execute(&mut self, outbox: &mut Outbox, origin: &Origin, op: Op, branch: Branch) -> Outcome<Reply> {
         let step = outbox.run(|cx| Engine::execute(self, cx, origin, op.take().expect(WRONG_TYPE), branch))?;
-        Ok(wrap_wanted_answer::<E>(origin, step))
+        Ok(wrap_wanted_reply::<E>(origin, step))
     }
 
     fn resume(&mut self, outbox: &mut Outbox) -> Outcome<Reply> {
-        outbox.run(|cx| Engine::resume(self, cx)).map(wrap_answer::<E>)
+        outbox.run(|cx| Engine::resume(self, cx)).map(wrap_reply::<E>)
     }
 
     fn awaits_input(&self) -> bool {
@@ -283,15 +283,15 @@ impl<E: LeaderState> Instance for E {
     }
 }
 
-/// Like [`wrap_answer`], but a response for which no client waits here becomes `()`, which needs no allocation.
-fn wrap_wanted_answer<E: Engine>(origin: &Origin, step: Step<E::Answer>) -> Step<Reply> {
+/// Like [`wrap_reply`], but a response for which no client waits here becomes `()`, which needs no allocation.
+fn wrap_wanted_reply<E: Engine>(origin: &Origin, step: Step<E::Reply>) -> Step<Reply> {
     match step {
         Step::Done(_) if origin.ticket.is_none() => Step::Done(Reply::of(())),
-        step => wrap_answer::<E>(step),
+        step => wrap_reply::<E>(step),
     }
 }
 
-fn wrap_answer<E: Engine>(step: Step<E::Answer>) -> Step<Reply> {
+fn wrap_reply<E: Engine>(step: Step<E::Reply>) -> Step<Reply> {
     match step {
         Step::Done(answer) => Step::Done(Reply::of(answer)),
         Step::Deferred => Step::Deferred,

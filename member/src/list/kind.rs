@@ -119,7 +119,7 @@ impl<E: LeaderState> Kind for Typed<E> {
     }
 
     fn decode_response(&self, response: Bytes) -> Option<Reply> {
-        Some(Reply::of(Into::<E::Answer>::into(E::Response::decode(response).ok()?)))
+        Some(Reply::of(Into::<E::Reply>::into(E::Response::decode(response).ok()?)))
     }
 
     fn is_full(&self, groups: &mut dyn Iterator<Item = &Stores>) -> bool {

@@ -56,7 +56,7 @@ pub struct MemberConfig {
 pub struct FirstGroup {
     /// The settings of group 0's replica. The other replicas derive theirs from these.
     pub replica: Config,
-    /// The log and the hard state. `applied` must be the [`crate::format::applied_state::applied_mark`] of `store`.
+    /// The log and hard state. `applied` must be the [`crate::format::applied_state::applied_descriptor`] of `store`.
     pub recovered: Recovered,
     /// The group's store file.
     pub store: Arc<dyn OrderedStore>,

@@ -601,11 +601,11 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         }
         Request::Snapshot { group, event, state: stored } => {
             match (&event, stored) {
-                (SnapshotEvent::Installed(mark), Some(state)) => {
+                (SnapshotEvent::Installed(descriptor), Some(state)) => {
                     // The snapshot says how much of group 0 a leader must have applied before it changes this group's
                     // voters. The replica must know that before it can lead with this state.
                     turn.push_replica(group, ToReplica::TableIndexMin(state.applied.table_index_min));
-                    turn.push_group(group, ToGroup::Installed { mark: mark.clone(), state });
+                    turn.push_group(group, ToGroup::Installed { descriptor: descriptor.clone(), state });
                 }
                 (SnapshotEvent::Installed(_), None) => return state.fail(Fatal::Storage),
                 (SnapshotEvent::Failed { .. }, _) => turn.push_group(group, ToGroup::SnapshotFailed),

@@ -16,7 +16,7 @@ use bytes::Bytes;
 use triune_consensus::session::{SessionId, SessionTable};
 use triune_consensus::{
     AdminError, AdminId, AdminOp, Configuration, Entry, FetchId, Index, LeaseNeed, MachineEffect, ReadError, ReadId,
-    Role, SnapshotEvent, SnapshotMark, SnapshotOp,
+    Role, SnapshotDescriptor, SnapshotEvent, SnapshotOp,
 };
 use triune_storage::{DiskSpace, Epoch, IoSeq};
 use triune_transport::{GroupId, LinkSession, Nanos, NodeId};
@@ -134,7 +134,7 @@ pub(super) enum ToReplicator {
     CaughtUp(GroupId),
     Clock(ToClock),
     /// Start the replicas of the global groups other than 0. Each has its applied position, unless it is empty.
-    Groups(Vec<(GroupId, Option<SnapshotMark>)>),
+    Groups(Vec<(GroupId, Option<SnapshotDescriptor>)>),
     /// What the other groups should look like, according to group 0 at `index`. `config` is for the groups that
     /// the placement table does not list.
     Placement {
@@ -146,7 +146,7 @@ pub(super) enum ToReplicator {
     Open {
         group: GroupId,
         replica: NodeId,
-        applied: Option<SnapshotMark>,
+        applied: Option<SnapshotDescriptor>,
     },
     /// Stop the replica of a data group if it runs, empty its log, and respond with `ToState::Erased`.
     Erase(GroupId),
@@ -157,7 +157,7 @@ pub(super) enum ToReplicator {
     Force {
         group: GroupId,
         replica: NodeId,
-        applied: Option<SnapshotMark>,
+        applied: Option<SnapshotDescriptor>,
     },
     /// Take a cut for this call, unless the logs end at these indexes.
     Cut(RequestId, BTreeMap<GroupId, u64>),
@@ -338,7 +338,7 @@ pub(super) enum ToGroup {
     Unload,
     /// The host has replaced the group's rows with a snapshot, and has read them.
     Installed {
-        mark: SnapshotMark,
+        descriptor: SnapshotDescriptor,
         state: Box<StoredState>,
     },
     SnapshotFailed,

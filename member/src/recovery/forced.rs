@@ -30,7 +30,7 @@ use triune_transport::{ClusterId, GroupId, NodeId};
 
 use crate::api::FIRST_GROUP;
 use crate::error::{OlderFormat, StateError, StoresMismatch};
-use crate::format::applied_state::applied_mark;
+use crate::format::applied_state::applied_descriptor;
 use crate::list::StoreList;
 use crate::machine::data_log::{DataLog, Owner};
 use crate::placement::FIRST_DATA_GROUP;
@@ -258,10 +258,10 @@ fn force_log(
     }
     let (_, members) = read_state(&**files.get(FIRST_GROUP)).map_err(ContentsError::StateUnreadable)?;
     // The applied position of each group's state file.
-    let mut marks = BTreeMap::new();
+    let mut descriptors = BTreeMap::new();
     for (group, file) in (0..).map(GroupId).zip(files.iter()) {
-        if let Some(mark) = applied_mark(&*file.view()?)? {
-            marks.insert(group, mark);
+        if let Some(descriptor) = applied_descriptor(&*file.view()?)? {
+            descriptors.insert(group, descriptor);
         }
     }
     streams.entry(StreamId(FIRST_GROUP.0)).or_insert_with(RecoveredStream::default);
@@ -277,7 +277,7 @@ fn force_log(
     for (stream, recovered) in &streams {
         let group = GroupId(stream.0);
         let from =
-            Recovered { applied: marks.remove(&group), formed: voters.clone(), ..Recovered::from_log(recovered) };
+            Recovered { applied: descriptors.remove(&group), formed: voters.clone(), ..Recovered::from_log(recovered) };
         groups.push((group, force(group, from)?));
     }
 
@@ -288,7 +288,7 @@ fn force_log(
         let is_here = row.names(NodeId(identity.disk)) && log.owner() != Owner::Erased;
         let mut entries = 0;
         if is_here {
-            let applied = applied_mark(&*files.add(id).map_err(ContentsError::StateUnreadable)?.view()?)?;
+            let applied = applied_descriptor(&*files.add(id).map_err(ContentsError::StateUnreadable)?.view()?)?;
             // The result is not written. It shows that the log can be forced. `at` is the position of the new
             // configuration, and all entries before it stay.
             entries = force(id, Recovered { applied, ..log.recovered() })?.at.index.0 - 1;
@@ -383,7 +383,9 @@ mod tests {
     use triune_consensus::paxos::Paxos;
     use triune_consensus::raft::Raft;
     use triune_consensus::zab::Zab;
-    use triune_consensus::{Config, Effect, Effects, Input, Position, Proposal, ProposalId, Protocol, SnapshotMark};
+    use triune_consensus::{
+        Config, Effect, Effects, Input, Position, Proposal, ProposalId, Protocol, SnapshotDescriptor,
+    };
     use triune_storage::{Fate, ListedMember, MemDisk, OpenMode};
     use triune_transport::Nanos;
 
@@ -489,11 +491,13 @@ mod tests {
     #[test]
     fn every_group_is_forced_from_its_own_state() {
         let disk = survivor_with::<Raft>(&[FIRST_GROUP, GroupId(1), GroupId(2)]);
-        let mark = SnapshotMark { position: Position::new(1, 20), ..SnapshotMark::default() };
+        let descriptor = SnapshotDescriptor { position: Position::new(1, 20), ..SnapshotDescriptor::default() };
         disk.create_dir_all(layout::GROUPS).unwrap();
         let shared: Arc<dyn triune_storage::OrderedStore> =
             crate::state_files::open_rows(&dyn_disk(&disk), &StoreList::default(), layout::SHARED_STATE).unwrap();
-        let row = AppliedState { position: mark.position, config: mark.config.into(), ..AppliedState::default() }.row();
+        let row =
+            AppliedState { position: descriptor.position, config: descriptor.config.into(), ..AppliedState::default() }
+                .row();
         crate::format::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
         drop(shared);
         let report = force(&dyn_disk(&disk), None, IDS, false).unwrap();

@@ -27,7 +27,7 @@ use triune_transport::NodeId;
 use super::StartError;
 use crate::api::FIRST_GROUP;
 use crate::error::{BoxError, OlderFormat, StateError};
-use crate::format::applied_state::applied_mark;
+use crate::format::applied_state::applied_descriptor;
 use crate::format::restore;
 use crate::list::StoreList;
 use crate::state_files::StateFiles;
@@ -163,7 +163,7 @@ pub(crate) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity
     let groups = files.iter().count() as u32;
     for store in files.iter() {
         // The groups that the backup does not have begin empty.
-        if applied_mark(&*store.view()?)?.is_some() {
+        if applied_descriptor(&*store.view()?)?.is_some() {
             restore::attach(&**store, voters.clone())?;
         }
     }

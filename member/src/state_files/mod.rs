@@ -8,7 +8,7 @@ pub(crate) mod group_stores;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use triune_consensus::{Index, SnapshotMark};
+use triune_consensus::{Index, SnapshotDescriptor};
 use triune_storage::{
     Disk, DiskError, LsmConfig, LsmStore, OrderedStore, RecoveredStream, RedbConfig, RedbStore, StateFile, StoreError,
     StreamId, layout,
@@ -18,7 +18,7 @@ use triune_transport::GroupId;
 use self::group_stores::{GroupStore, GroupStores};
 use crate::api::{FIRST_GROUP, Flush, StoreFile};
 use crate::error::StateError;
-use crate::format::applied_state::applied_mark;
+use crate::format::applied_state::applied_descriptor;
 use crate::format::shared::GroupRows;
 use crate::format::transfer::StorePair;
 use crate::list::StoreList;
@@ -150,7 +150,7 @@ impl StateFiles {
     /// Opens or creates the shared file, with the global groups below `groups`.
     pub(crate) fn open_shared(&mut self, groups: u32) -> Result<(), StateError> {
         let rows = open_rows(&self.disk, &self.stores, layout::SHARED_STATE)?;
-        if applied_mark(&*rows.view()?)?.is_some() {
+        if applied_descriptor(&*rows.view()?)?.is_some() {
             return Err(StateError::Invalid(format!("{} is a state file of group 0", layout::SHARED_STATE)));
         }
         let file: Arc<dyn OrderedStore> = rows.clone();
@@ -293,16 +293,18 @@ impl StateFiles {
 }
 
 /// Returns group 0's applied position and its member table, if it has applied anything.
-pub(crate) fn read_state(store: &dyn OrderedStore) -> Result<(Option<SnapshotMark>, Vec<MemberRecord>), StateError> {
+pub(crate) fn read_state(
+    store: &dyn OrderedStore,
+) -> Result<(Option<SnapshotDescriptor>, Vec<MemberRecord>), StateError> {
     let view = store.view()?;
-    let mark = applied_mark(&*view)?;
-    let members = if mark.is_some() { member_table(&*view)? } else { Vec::new() };
-    Ok((mark, members))
+    let descriptor = applied_descriptor(&*view)?;
+    let members = if descriptor.is_some() { member_table(&*view)? } else { Vec::new() };
+    Ok((descriptor, members))
 }
 
 /// Whether a group has no state, although its log was compacted. A state from before `log_base` is an error.
 fn is_state_lost(rows: &dyn OrderedStore, log_base: Index) -> Result<bool, StateError> {
-    let applied = applied_mark(&*rows.view()?)?.map_or(Index::ZERO, |mark| mark.position.index);
+    let applied = applied_descriptor(&*rows.view()?)?.map_or(Index::ZERO, |descriptor| descriptor.position.index);
     if applied > Index::ZERO && applied < log_base {
         return Err(StateError::Invalid("the state file is older than the start of the log".to_owned()));
     }

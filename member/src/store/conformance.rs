@@ -34,7 +34,7 @@ where
 }
 
 /// Like [`run`], for a store whose responses to queries must be completed by `finish` before they can be compared.
-pub fn run_with<E, V>(mut draw: impl FnMut(&mut Rng) -> E::Op, queries: &[E::Query], finish: fn(E::Answer) -> V)
+pub fn run_with<E, V>(mut draw: impl FnMut(&mut Rng) -> E::Op, queries: &[E::Query], finish: fn(E::Reply) -> V)
 where
     E: Engine<Settings: Default>,
     V: Debug + PartialEq,
@@ -104,7 +104,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
     }
 
     /// `others_hold` is the verdict of the other stores in the entry, or `None` if the operation is alone.
-    fn apply(&mut self, origin: &Origin, op: E::Op, others_hold: Option<bool>) -> Outcome<E::Answer> {
+    fn apply(&mut self, origin: &Origin, op: E::Op, others_hold: Option<bool>) -> Outcome<E::Reply> {
         let mut cx = Context::new(self.now);
         let mut outcome = match others_hold {
             None => self.store.apply(&mut cx, origin, op),
@@ -122,7 +122,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
         outcome
     }
 
-    fn read(&mut self, query: E::Query) -> Deferrable<E::Answer> {
+    fn read(&mut self, query: E::Query) -> Deferrable<E::Reply> {
         let mut cx = Context::new(self.now);
         let ticket = Ticket::Call(RequestId(1));
         if let Some(answer) = self.store.read(&mut cx, ticket, query)? {
@@ -133,7 +133,7 @@ impl<E: Engine<Settings: Default>> Replica<E> {
         }
         self.store.cancel(&[ticket].into());
         let answer = cx.effects.into_iter().find_map(|effect| match effect {
-            Effect::Answer(to, result) if to == ticket => Some(result),
+            Effect::Reply(to, result) if to == ticket => Some(result),
             _ => None,
         });
         answer.transpose().map_err(Failure::Rejected)

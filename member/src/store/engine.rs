@@ -45,7 +45,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// A read.
     type Query: Message;
     /// The result of an operation or a query.
-    type Answer: Message;
+    type Reply: Message;
     /// A one-way message from this member's process.
     type Input: fmt::Debug + Send + 'static;
     /// A one-way message to this member's process.
@@ -130,7 +130,7 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     }
 
     /// Applies an operation that is alone in its entry.
-    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Self::Op) -> Outcome<Self::Answer> {
+    fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Self::Op) -> Outcome<Self::Reply> {
         self.before_entry();
         let branch = Branch::of(self.compares_hold(origin, &op)?);
         self.check(origin, &op, branch)?;
@@ -153,10 +153,10 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
         origin: &Origin,
         op: Self::Op,
         branch: Branch,
-    ) -> Outcome<Self::Answer>;
+    ) -> Outcome<Self::Reply>;
     /// Continues after [`Step::Paused`], once per turn. In between, only the result of [`Context::offload`] reaches
     /// any store.
-    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Self::Answer> {
+    fn resume(&mut self, cx: &mut Context<Self>) -> Outcome<Self::Reply> {
         unreachable!("this store never pauses")
     }
     /// Whether the paused operation waits for [`Context::offload`]. The member then takes no turns on its behalf.
@@ -164,8 +164,8 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
         false
     }
 
-    /// Serves a query, or returns `None` and responds later with [`Context::answer`].
-    fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Self::Query) -> Deferrable<Self::Answer>;
+    /// Serves a query, or returns `None` and responds later with [`Context::reply`].
+    fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Self::Query) -> Deferrable<Self::Reply>;
     /// Drops the deferred responses whose clients no longer wait. Some of the tickets may belong to other stores.
     fn cancel(&mut self, tickets: &BTreeSet<Ticket>) {}
     /// Handles a message from this member's process, or the result of [`Context::offload`].
@@ -266,7 +266,7 @@ pub trait LeaderState: Engine {
     /// A request that only the leader can serve. It may arrive more than once.
     type Request: prost::Message + Default;
     /// The leader's response. A store without leader requests uses any type that fits here, and `()` as its `Request`.
-    type Response: prost::Message + Default + Into<Self::Answer>;
+    type Response: prost::Message + Default + Into<Self::Reply>;
 
     /// Begins a term: this member leads, and has applied everything that earlier leaders committed.
     fn begin(&mut self, cx: &mut Context<Self>, epoch: Epoch) {}
@@ -439,7 +439,7 @@ pub enum Notice {
 
 /// The result of an operation.
 pub type Outcome<A> = Result<Step<A>, Failure>;
-/// The result of a read. `None` means that the response follows through [`Context::answer`].
+/// The result of a read. `None` means that the response follows through [`Context::reply`].
 pub type Deferrable<A> = Result<Option<A>, Failure>;
 
 /// The progress of an operation.
@@ -447,7 +447,7 @@ pub type Deferrable<A> = Result<Option<A>, Failure>;
 pub enum Step<A> {
     /// The operation is applied, and this is its response.
     Done(A),
-    /// The operation is applied. If `Origin::ticket` is set, the response follows through [`Context::answer`].
+    /// The operation is applied. If `Origin::ticket` is set, the response follows through [`Context::reply`].
     Deferred,
     /// Like `Deferred`, but the response needs only long work at this member, such as a read. So the call has no
     /// deadline any more.
@@ -503,13 +503,13 @@ pub struct Context<E: Engine> {
     pub effects: Vec<EffectOf<E>>,
 }
 
-type EffectOf<E> = Effect<<E as Engine>::Answer, <E as Engine>::Op, <E as Engine>::Event, <E as Engine>::Input>;
+type EffectOf<E> = Effect<<E as Engine>::Reply, <E as Engine>::Op, <E as Engine>::Event, <E as Engine>::Input>;
 
 /// Something that the group does for a store. See the methods of [`Context`].
 #[derive(Debug)]
 #[expect(missing_docs, reason = "each is documented at its method")]
 pub enum Effect<A, O, V, I> {
-    Answer(Ticket, Result<A, RequestError>),
+    Reply(Ticket, Result<A, RequestError>),
     Emit(V),
     Propose(O),
     Prepared(CommandId, O),
@@ -546,8 +546,8 @@ impl<E: Engine> Context<E> {
     }
 
     /// Sends a deferred response. It is dropped if its client no longer waits.
-    pub fn answer(&mut self, ticket: Ticket, result: Result<E::Answer, RequestError>) {
-        self.effects.push(Effect::Answer(ticket, result));
+    pub fn reply(&mut self, ticket: Ticket, result: Result<E::Reply, RequestError>) {
+        self.effects.push(Effect::Reply(ticket, result));
     }
 
     /// Sends an event to this member's process.

@@ -220,7 +220,7 @@ impl Event {
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "one variant for each call")]
 pub enum Reply {
-    /// The response of the store that was called. See [`Reply::answer`].
+    /// The response of the store that was called. See [`Reply::downcast`].
     Store(Value),
     /// The response to [`Ops::All`]: whether all compares held, and one reply for each operation, in order.
     Commit {
@@ -243,12 +243,12 @@ pub enum Reply {
 
 impl Reply {
     /// Wraps a store's response.
-    pub fn of(answer: impl Message) -> Self {
-        Self::Store(Value::new(answer))
+    pub fn of(reply: impl Message) -> Self {
+        Self::Store(Value::new(reply))
     }
 
     /// Returns the store's response, if this is one and has this type.
-    pub fn answer<A: Message>(self) -> Option<A> {
+    pub fn downcast<A: Message>(self) -> Option<A> {
         if let Self::Store(value) = self { value.take() } else { None }
     }
 }

@@ -33,7 +33,7 @@ pub trait PlainStore: 'static {
     /// A read.
     type Query: Message;
     /// The result of a write or a read. Use a `Result` if they can fail.
-    type Answer: Message;
+    type Reply: Message;
 
     /// Identifies the plain store within its member, from 0 to 55. It selects the table `200 + ID` and the operation
     /// number `1000 + ID`, so it must never change.
@@ -41,10 +41,10 @@ pub trait PlainStore: 'static {
 
     /// Applies a write. Every member does this in the order of the log, so it must not read a clock, draw a random
     /// number or use any state but `rows`.
-    fn apply(rows: &mut Rows, op: Self::Op) -> Self::Answer;
+    fn apply(rows: &mut Rows, op: Self::Op) -> Self::Reply;
 
     /// Serves a read.
-    fn read(rows: &Rows, query: Self::Query) -> Self::Answer;
+    fn read(rows: &Rows, query: Self::Query) -> Self::Reply;
 
     /// Whether the write is rejected while the disks are full. Return false for one that only deletes.
     #[expect(unused_variables, reason = "the parameter is named for the reader")]
@@ -134,7 +134,7 @@ impl<S: PlainStore> Plain<S> {
 impl<S: PlainStore> Engine for Plain<S> {
     type Op = PlainOp<S>;
     type Query = S::Query;
-    type Answer = PlainAnswer<S::Answer>;
+    type Reply = PlainReply<S::Reply>;
     type Input = Infallible;
     type Event = Infallible;
     type Settings = ();
@@ -159,15 +159,15 @@ impl<S: PlainStore> Engine for Plain<S> {
         self.rows = rows;
     }
 
-    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: PlainOp<S>, branch: Branch) -> Outcome<Self::Answer> {
+    fn execute(&mut self, _: &mut Context<Self>, _: &Origin, op: PlainOp<S>, branch: Branch) -> Outcome<Self::Reply> {
         Ok(Step::Done(match branch {
-            Branch::Success => PlainAnswer::Done(S::apply(&mut self.rows, op.0)),
-            Branch::Failure => PlainAnswer::Skipped,
+            Branch::Success => PlainReply::Done(S::apply(&mut self.rows, op.0)),
+            Branch::Failure => PlainReply::Skipped,
         }))
     }
 
-    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: S::Query) -> Deferrable<Self::Answer> {
-        Ok(Some(PlainAnswer::Done(S::read(&self.rows, query))))
+    fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: S::Query) -> Deferrable<Self::Reply> {
+        Ok(Some(PlainReply::Done(S::read(&self.rows, query))))
     }
 
     fn take_rows(&mut self, _: Index, batch: &mut StoreBatch) {
@@ -233,7 +233,7 @@ impl<S: PlainStore> fmt::Debug for PlainOp<S> {
 
 /// The response of a [`Plain`] store.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PlainAnswer<A> {
+pub enum PlainReply<A> {
     /// What [`PlainStore::apply`] or [`PlainStore::read`] has returned.
     Done(A),
     /// The write was not applied, because a compare of another store in the same commit has failed.
@@ -241,7 +241,7 @@ pub enum PlainAnswer<A> {
 }
 
 /// [`LeaderState::Response`] requires this conversion. A plain store's leader gets no requests.
-impl<A> From<()> for PlainAnswer<A> {
+impl<A> From<()> for PlainReply<A> {
     fn from((): ()) -> Self {
         Self::Skipped
     }
@@ -259,7 +259,7 @@ mod tests {
     impl PlainStore for Numbers {
         type Op = u64;
         type Query = Vec<u8>;
-        type Answer = Vec<Bytes>;
+        type Reply = Vec<Bytes>;
 
         fn apply(rows: &mut Rows, number: u64) -> Vec<Bytes> {
             let key = vec![(number % 2) as u8, (number % 8) as u8];

@@ -88,7 +88,7 @@ pub struct SystemStore {
 impl Engine for SystemStore {
     type Op = Op;
     type Query = Query;
-    type Answer = MembershipReply;
+    type Reply = MembershipReply;
     type Input = Infallible;
     type Event = Infallible;
     type Settings = ();
@@ -309,7 +309,7 @@ impl SystemStore {
                 if op.intent() == Intent::Promote { RequestError::LearnerNotReady } else { RequestError::Unhealthy };
             let is_withdrawn = |change: &MemberChange| change.member == op.member && change.intent == op.intent;
             for (ticket, _) in self.waiting_changes.extract_if(.., |(_, change)| is_withdrawn(change)) {
-                cx.answer(ticket, Err(error.clone()));
+                cx.reply(ticket, Err(error.clone()));
             }
         }
         MembershipReply::Done
@@ -320,12 +320,12 @@ impl SystemStore {
         for (ticket, change) in std::mem::take(&mut self.waiting_changes) {
             match (change.intent(), self.tables.by_id(change.member)) {
                 // The member was removed meanwhile.
-                (Intent::Promote, Err(error)) => cx.answer(ticket, Err(error)),
+                (Intent::Promote, Err(error)) => cx.reply(ticket, Err(error)),
                 // The configuration has not changed yet, so the client keeps waiting.
                 (Intent::Promote, Ok(MemberRecord { learner: true, .. })) | (Intent::Remove, Ok(_)) => {
                     self.waiting_changes.push((ticket, change));
                 }
-                _ => cx.answer(ticket, Ok(MembershipReply::MemberList(self.members()))),
+                _ => cx.reply(ticket, Ok(MembershipReply::MemberList(self.members()))),
             }
         }
     }

@@ -60,7 +60,7 @@ pub struct UserStore {
 impl Engine for UserStore {
     type Op = Op;
     type Query = UserQuery;
-    type Answer = UserReply;
+    type Reply = UserReply;
     type Input = Infallible;
     type Event = UserEvent;
     type Settings = ();

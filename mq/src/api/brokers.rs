@@ -134,7 +134,7 @@ impl KafkaApi {
 
     /// Lists the ids of the brokers whose removal this member learned of within [`REMOVED_LISTED_FOR`].
     pub(super) async fn recently_removed(&self) -> Vec<i32> {
-        let Ok(ordinals) = self.member_client.ask(calls::removed_ordinals()).await else {
+        let Ok(ordinals) = self.member_client.execute(calls::removed_ordinals()).await else {
             return Vec::new();
         };
 

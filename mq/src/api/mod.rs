@@ -329,7 +329,7 @@ async fn call_with_retries(
         // A local read needs no leader, and a long poll sets its own time limit.
         let wait = WaitPolicy { timeout: (!is_local).then(|| left.into()), ..WaitPolicy::default() };
         match member_client.call(call.clone().in_group(group)).wait_policy(wait).await {
-            Ok((_, reply)) => return Ok(reply.answer().expect("the queue responds to its own calls")),
+            Ok((_, reply)) => return Ok(reply.downcast().expect("the queue responds to its own calls")),
             Err(error) if error.rejection == RequestError::Busy && left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,
             Err(error) => return Err(error.rejection),
         }

@@ -203,7 +203,7 @@ impl Monitor {
         let attempts = (0..).zip(self.running_voters(group)).map(|(place, voter)| {
             Box::pin(async move {
                 sleep(place * NEXT_VOTER_AFTER).await;
-                Response::decode(self.relay.ask(voter, body.clone()).await).ok().filter(|it| it.is_served).ok_or(())
+                Response::decode(self.relay.call(voter, body.clone()).await).ok().filter(|it| it.is_served).ok_or(())
             })
         });
         let attempts = Vec::from_iter(attempts);
@@ -280,7 +280,7 @@ async fn ask<T>(member_client: &MemberClient, group: u32, query: QueueRead<T>) -
     let QueueCall { call: read, response } = query.local().in_group(GroupId(group));
     let call = member_client.call(read).timeout(READ_TIMEOUT);
     let (_, reply) = timeout(READ_TIMEOUT, call).await.ok()?.ok()?;
-    reply.answer().map(response)
+    reply.downcast().map(response)
 }
 
 pub(super) const RECORD_BYTES_MAX: usize = 1 << 20;

@@ -111,7 +111,7 @@ impl KafkaApi {
 
             match pending.await.map_err(|error| error.rejection) {
                 Ok((_, reply)) => {
-                    return Ok(append_results(reply.answer().expect("the queue responds to its own calls")));
+                    return Ok(append_results(reply.downcast().expect("the queue responds to its own calls")));
                 }
                 Err(RequestError::Busy) if previous.is_some() => previous = order.predecessor(group, previous).await,
                 Err(RequestError::Busy) if left > 2 * BUSY_PAUSE => sleep(BUSY_PAUSE).await,

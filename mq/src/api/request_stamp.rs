@@ -76,7 +76,8 @@ pub(super) async fn add(kafka: &KafkaApi, group: GroupId, call: Call) -> Result<
     let Some(stamp) = op.stamp() else { return Ok(Call::write(op)) };
     let client = DisconnectSignal::current();
     let now = if op.goes_to_any_broker() {
-        progress_after(kafka.member_client.ask(Call::CatchUp(group)), || now(kafka), || client.has_hung_up()).await?
+        progress_after(kafka.member_client.execute(Call::CatchUp(group)), || now(kafka), || client.has_hung_up())
+            .await?
     } else {
         now(kafka)
     };

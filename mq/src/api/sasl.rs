@@ -76,7 +76,7 @@ impl<'a> ClientFirst<'a> {
     }
 
     /// Returns the server's first message. `server_nonce` must be unpredictable and free of commas.
-    pub fn answer(&self, mechanism: Mechanism, verifier: &Scram, server_nonce: &str) -> (Exchange, String) {
+    pub fn respond(&self, mechanism: Mechanism, verifier: &Scram, server_nonce: &str) -> (Exchange, String) {
         let nonce = [self.nonce, server_nonce].concat();
         let answer = format!("r={nonce},s={},i={}", BASE64_STANDARD.encode(&verifier.salt), verifier.iterations);
         let binding = BASE64_STANDARD.encode(self.header);
@@ -167,7 +167,7 @@ mod tests {
 
     /// Runs an exchange with SCRAM-SHA-256 up to the client's last message.
     fn prove(verifier: &Scram, password: &[u8], nonce: &str) -> (Exchange, Vec<u8>) {
-        let (exchange, _) = ClientFirst::parse(b"n,,n=anna,r=c").unwrap().answer(Mechanism::Sha256, verifier, nonce);
+        let (exchange, _) = ClientFirst::parse(b"n,,n=anna,r=c").unwrap().respond(Mechanism::Sha256, verifier, nonce);
         let sign = |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, key), text.as_bytes());
         let client_key = sign(&Mechanism::Sha256.salted_password(password, &verifier.salt, ITERATIONS), "Client Key");
         let stored_key = digest::digest(&digest::SHA256, client_key.as_ref());

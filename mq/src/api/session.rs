@@ -205,7 +205,7 @@ impl<'a> Session<'a> {
         let decoy = sasl::decoy(mechanism, accounts.seed(), &first.name);
         let user = accounts.user(&first.name).map(|account| &account.user).filter(|user| !user.disabled);
         let verifier = user.and_then(|user| mechanism.newest(&user.passwords)).unwrap_or(&decoy);
-        let (exchange, reply) = first.answer(mechanism, verifier, &BASE64_STANDARD.encode(random::<18>()));
+        let (exchange, reply) = first.respond(mechanism, verifier, &BASE64_STANDARD.encode(random::<18>()));
         let login = Principal::local(first.name.into(), accounts.revision());
         self.step = Step::ScramFinal(exchange.into(), login);
         Some(reply)

@@ -73,7 +73,7 @@ impl ConsumerGroups {
         if self.timers.is_some() {
             self.timers = Some(Timers::new(cx.now, &self.coordinator));
         }
-        self.waiters.wake_all(&self.coordinator, |ticket, reply| cx.answer(ticket, Ok(reply.into())));
+        self.waiters.wake_all(&self.coordinator, |ticket, reply| cx.reply(ticket, Ok(reply.into())));
     }
 
     /// Applies a logged operation, and completes the requests that have waited for it.
@@ -102,7 +102,7 @@ impl ConsumerGroups {
         {
             response.heartbeat_interval_ms = queue.group_setting(op.group_id(), GroupSetting::ConsumerHeartbeatMs);
         }
-        self.waiters.wake(&self.coordinator, op.group_id(), |ticket, reply| cx.answer(ticket, Ok(reply.into())));
+        self.waiters.wake(&self.coordinator, op.group_id(), |ticket, reply| cx.reply(ticket, Ok(reply.into())));
         if let Some(timers) = &mut self.timers {
             timers.applied(cx.now, &self.coordinator, op);
         }

@@ -135,7 +135,7 @@ impl MqStore {
         let due: Vec<_> = undelivered.extract_if(.., is_due).collect();
         for (ticket, (_, reply)) in due {
             topic_changes.remove(&ticket);
-            cx.answer(ticket, Ok(reply));
+            cx.reply(ticket, Ok(reply));
         }
     }
 
@@ -163,7 +163,7 @@ impl MqStore {
     pub(super) fn complete_arrivals(&mut self, cx: &mut Context<Self>) {
         self.cross_group.arrivals.retain(|ticket, position| {
             let Some(offsets) = self.queue.arrival(*position) else { return true };
-            cx.answer(*ticket, Ok(QueueReply::Arrival(offsets)));
+            cx.reply(*ticket, Ok(QueueReply::Arrival(offsets)));
             false
         });
     }

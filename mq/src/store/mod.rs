@@ -100,7 +100,7 @@ pub struct Stored(Queue, Coordinator, transaction::Coordinator);
 impl Engine for MqStore {
     type Op = Op;
     type Query = Query;
-    type Answer = QueueReply;
+    type Reply = QueueReply;
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
@@ -603,13 +603,13 @@ impl MqStore {
     fn release_producers(&mut self, cx: &mut Context<Self>) {
         self.release_at = None;
         for (ticket, reply) in std::mem::take(&mut self.throttled) {
-            cx.answer(ticket, Ok(reply));
+            cx.reply(ticket, Ok(reply));
         }
     }
 
     /// Completes the fetches that have enough records, or a deadline of at most `deadline_max`.
     fn wake_polls(&mut self, cx: &mut Context<Self>, deadline_max: Nanos) {
-        self.polls.wake(&mut self.queue, deadline_max, |ticket, plan| cx.answer(ticket, Ok(QueueReply::Fetch(plan))));
+        self.polls.wake(&mut self.queue, deadline_max, |ticket, plan| cx.reply(ticket, Ok(QueueReply::Fetch(plan))));
     }
 }
 

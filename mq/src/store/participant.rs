@@ -27,6 +27,6 @@ impl Participant for Txn {
     }
 
     fn results(reply: Reply) -> Option<Self::Results> {
-        if let QueueReply::Txn(results) = reply.answer()? { Some(results) } else { None }
+        if let QueueReply::Txn(results) = reply.downcast()? { Some(results) } else { None }
     }
 }

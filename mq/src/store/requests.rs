@@ -76,8 +76,8 @@ impl<T> QueueCall<T> {
     /// # Errors
     /// If the member rejects the call.
     pub async fn send(self, member: &MemberClient) -> Result<T, RequestError> {
-        let reply = member.ask(self.call).await?;
-        Ok((self.response)(reply.answer().expect("the queue responds to its own calls")))
+        let reply = member.execute(self.call).await?;
+        Ok((self.response)(reply.downcast().expect("the queue responds to its own calls")))
     }
 }
 
@@ -233,7 +233,7 @@ pub(crate) fn read_consumer_group(query: consumer_group::Query) -> QueueRead<Con
 }
 
 pub(crate) fn heartbeat(request: HeartbeatRequest) -> QueueCall<ConsumerGroupReply> {
-    QueueCall { call: Call::ask::<MqStore>(&request.into()), response: consumer_group_reply }
+    QueueCall { call: Call::leader_request::<MqStore>(&request.into()), response: consumer_group_reply }
 }
 
 pub(crate) fn list_consumer_groups() -> QueueRead<Vec<ListedGroup>> {
@@ -296,7 +296,10 @@ pub(crate) fn share_offsets(id: String) -> QueueRead<Result<Vec<ShareOffsetsTopi
 
 /// Like [`share_offsets`], for a member that may have no replica of the group.
 pub(crate) fn share_offsets_from_leader(id: String) -> QueueCall<Result<Vec<ShareOffsetsTopic>, ErrorCode>> {
-    QueueCall { call: Call::ask::<MqStore>(&RemoteQuery::ShareOffsets(id).into()), response: share_offsets_result }
+    QueueCall {
+        call: Call::leader_request::<MqStore>(&RemoteQuery::ShareOffsets(id).into()),
+        response: share_offsets_result,
+    }
 }
 
 pub(crate) fn share_availability(poll: Poll) -> QueueRead<Availability> {
@@ -354,7 +357,7 @@ pub(crate) fn arrival(position: u64) -> QueueRead<RecordOffsets> {
 /// Like [`arrival`], for a member without a replica of the group. The response is `None` if the leader's is malformed.
 pub(crate) fn arrival_from_leader(position: u64) -> QueueCall<Option<RecordOffsets>> {
     QueueCall {
-        call: Call::ask::<MqStore>(&RemoteQuery::Arrival(position).into()),
+        call: Call::leader_request::<MqStore>(&RemoteQuery::Arrival(position).into()),
         response: |reply| if let QueueReply::Arrival(offsets) = reply { Some(offsets) } else { None },
     }
 }

@@ -250,7 +250,7 @@ fn produce(store: &mut MqStore, cx: &mut Context<MqStore>, seq: u64) -> bool {
 }
 
 fn answered(cx: &mut Context<MqStore>) -> Vec<Ticket> {
-    let ticket = |effect| if let Effect::Answer(ticket, Ok(_)) = effect { Some(ticket) } else { None };
+    let ticket = |effect| if let Effect::Reply(ticket, Ok(_)) = effect { Some(ticket) } else { None };
     cx.effects.drain(..).filter_map(ticket).collect()
 }
 

@@ -83,7 +83,7 @@ impl Operation for Op {
 impl Engine for Counter {
     type Op = Op;
     type Query = Query;
-    type Answer = Total;
+    type Reply = Total;
     type Input = Input;
     type Event = Event;
     type Settings = Limits;

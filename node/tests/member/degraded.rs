@@ -39,7 +39,7 @@ fn condition(c: &mut Cluster, n: usize) -> Condition {
 }
 
 fn renew(lease: i64) -> Call {
-    Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease))
+    Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(lease))
 }
 
 fn is_alive(c: &mut Cluster, n: usize, lease: i64) -> bool {

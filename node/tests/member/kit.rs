@@ -6,14 +6,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use bytes::Bytes;
 use triune_consensus::{
     Config, Configuration, Entry, Index, IoSeq, Machine, MachineEffect, MachineInput, Position, Recovered, Role,
-    SnapshotMark,
+    SnapshotDescriptor,
 };
 use triune_kv::mvcc;
 use triune_kv::store::{self as kv, StreamId, WatchRequest};
 use triune_member::api::{
     Call, Consistency, Fatal, Flush, Header, Output, Request, RequestError, RequestId, StoreFile, WaitPolicy,
 };
-use triune_member::format::applied_state::applied_mark;
+use triune_member::format::applied_state::applied_descriptor;
 use triune_member::system::ClientAddrs;
 use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberError, MemberLimits, OtherGroups};
 use triune_member::{ClusterVersion, Protocols, StoreList};
@@ -282,7 +282,7 @@ impl Cluster {
         let mut streams: BTreeMap<GroupId, Recovered> =
             disk.streams.iter().map(|(group, stream)| (*group, stream.recovered())).collect();
         let zero = streams.remove(&GroupId(0)).unwrap_or_default();
-        let applied: Option<SnapshotMark> = applied_mark(&*disk.files.first.view().unwrap()).unwrap();
+        let applied: Option<SnapshotDescriptor> = applied_descriptor(&*disk.files.first.view().unwrap()).unwrap();
         let formed = (!node.formed.is_empty()).then(|| Configuration::of(node.formed.iter().map(|m| m.disk)));
         let recovered = Recovered { applied, formed, ..zero };
         let stores = disk.files.others(self.groups);

@@ -170,7 +170,7 @@ fn a_learner_serves_every_call_and_waits_for_its_promotion() {
     assert_eq!(value_of(c.call(n, get("k"))), Some("v".into()), "a read is linearizable");
     let lease = grant(&mut c, n, 60);
     assert!(matches!(
-        c.call(n, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease))),
+        c.call(n, Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(lease))),
         Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { ttl: 60, .. }))
     ));
     watch_all(&mut c, n, 1, 1);
@@ -302,7 +302,7 @@ fn a_removed_member_answers_its_waiting_calls() {
     let ids = [
         c.ask(leader, put("k", "v")),
         c.ask(leader, get("k")),
-        c.ask(leader, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(9))),
+        c.ask(leader, Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(9))),
     ];
     c.run_until(|c| c.nodes[leader].fatal.is_some());
     assert!(matches!(c.nodes[leader].answers[&removal].1, Ok(Reply::System(system::MembershipReply::MemberList(_)))));

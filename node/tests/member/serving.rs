@@ -337,12 +337,12 @@ fn an_unrenewed_lease_expires_with_its_keys() {
     assert!(c.call(follower, put_leased("k", lease)).is_ok());
     for _ in 0..4 {
         c.run_for(secs(3));
-        let renewed = c.call(follower, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease)));
+        let renewed = c.call(follower, Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(lease)));
         assert_eq!(renewed, Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id: lease, ttl: 5 })));
     }
     assert!(value_of(c.call(0, get("k"))).is_some());
     let Ok(Reply::Kv(kv::KvReply::LeaseTimeToLive { ttl, granted, keys, .. })) =
-        c.call(follower, Call::ask::<kv::KvStore>(&kv::Request::time_to_live(lease, true)))
+        c.call(follower, Call::leader_request::<kv::KvStore>(&kv::Request::time_to_live(lease, true)))
     else {
         panic!()
     };
@@ -351,10 +351,10 @@ fn an_unrenewed_lease_expires_with_its_keys() {
     c.run_for(secs(7));
     assert_eq!(value_of(c.call(0, get("k"))), None);
     for n in 0..3 {
-        let gone = c.call(n, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease)));
+        let gone = c.call(n, Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(lease)));
         assert_eq!(gone, Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id: lease, ttl: 0 })));
         let Ok(Reply::Kv(kv::KvReply::LeaseTimeToLive { ttl, .. })) =
-            c.call(n, Call::ask::<kv::KvStore>(&kv::Request::time_to_live(lease, false)))
+            c.call(n, Call::leader_request::<kv::KvStore>(&kv::Request::time_to_live(lease, false)))
         else {
             panic!()
         };
@@ -389,11 +389,11 @@ fn a_late_response_about_a_lease_is_not_matched_to_another_request_after_a_resta
     let lease = grant(&mut c, follower, 60);
     // The leader receives the request, but cannot confirm its leadership until the requester has restarted.
     c.mute = Some(Channel::Heartbeat);
-    c.ask(follower, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(12_345)));
+    c.ask(follower, Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(12_345)));
     c.run_for(Nanos::from_millis(10));
     c.stop(follower);
     c.start(follower);
-    let id = c.ask(follower, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease)));
+    let id = c.ask(follower, Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(lease)));
     c.mute = None;
     assert_eq!(c.answer(follower, id).1, Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id: lease, ttl: 60 })));
 }
@@ -508,7 +508,7 @@ fn a_cancelled_call_is_not_answered() {
     let ids = [
         c.ask(leader, put("k", "v")),
         c.ask(leader, get("k")),
-        c.ask(leader, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(5))),
+        c.ask(leader, Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(5))),
     ];
     for id in ids {
         c.step(leader, MachineInput::Request(Request::Cancel(id)));

@@ -217,7 +217,7 @@ fn the_keys_of_a_large_lease_are_listed_in_pages() {
     let mut pages = Vec::new();
     let mut question = Some(kv::Request::time_to_live(LEASE, true));
     while let Some(request) = question {
-        let reply = c.call(0, Call::ask::<kv::KvStore>(&request));
+        let reply = c.call(0, Call::leader_request::<kv::KvStore>(&request));
         let Ok(Reply::Kv(kv::KvReply::LeaseTimeToLive { keys, next, .. })) = reply else { panic!("{reply:?}") };
         pages.push(keys);
         question = next.map(|from| kv::Request::keys_from(LEASE, from));
@@ -318,7 +318,7 @@ fn a_lease_survives_a_large_entry_that_delays_its_renewal() {
     let mut c = filled(1);
     c.call(0, Call::write(kv::Op::LeaseGrant(mvcc::LeaseGrantOp { ttl_s: 2, id: 8 }))).unwrap();
     c.ask(0, Call::write(kv::Op::DeleteRange(delete_all())));
-    let renewal = c.ask(0, Call::ask::<kv::KvStore>(&kv::Request::keep_alive(8)));
+    let renewal = c.ask(0, Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(8)));
     assert!(c.member(0).is_mid_entry());
     c.now = c.now.after(Nanos::from_secs(3));
     assert_eq!(c.answer(0, renewal).1, Ok(Reply::Kv(kv::KvReply::LeaseKeepAlive { id: 8, ttl: 2 })));

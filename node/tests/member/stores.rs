@@ -17,7 +17,7 @@ fn add(amount: i64) -> example::Op {
 
 fn number(result: Result<Reply, RequestError>) -> u64 {
     let Ok(Reply::Other(reply)) = result else { panic!("{result:?}") };
-    reply.answer::<example::Total>().unwrap().0
+    reply.downcast::<example::Total>().unwrap().0
 }
 
 fn counter(c: &mut Cluster, n: usize, group: u32) -> u64 {
@@ -26,7 +26,7 @@ fn counter(c: &mut Cluster, n: usize, group: u32) -> u64 {
 
 /// Returns the number of prepared commands that are not concluded.
 fn set_surcharge(c: &mut Cluster, n: usize, surcharge: i64) -> u64 {
-    number(c.call(n, Call::ask::<example::Counter>(&surcharge)))
+    number(c.call(n, Call::leader_request::<example::Counter>(&surcharge)))
 }
 
 /// Puts `key` if it is absent and the counter's compare holds. Otherwise puts the key "failed".

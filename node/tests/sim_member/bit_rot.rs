@@ -10,7 +10,7 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::sync::Arc;
 
 use triune_consensus::Position;
-use triune_member::format::applied_state::applied_mark;
+use triune_member::format::applied_state::applied_descriptor;
 use triune_mq::testing::tables::{RECORDS, TOPICS};
 use triune_mq::testing::{AnySegmentStore, RepairMessage, Repairer, SegmentStore};
 use triune_sim::{Counters, Rng};
@@ -142,7 +142,7 @@ impl Flip {
 }
 
 fn flushed(store: &Store) -> Position {
-    applied_mark(&*store.view().unwrap()).unwrap().unwrap_or_default().position
+    applied_descriptor(&*store.view().unwrap()).unwrap().unwrap_or_default().position
 }
 
 fn topic_number(store: &Store, name: &str) -> Option<u64> {

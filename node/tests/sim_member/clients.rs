@@ -233,7 +233,7 @@ impl Clients {
     fn keep_alive(&mut self) -> (Call, ClientRequest) {
         let lease = self.rng.pick(&self.leases).copied().unwrap_or(99);
         (
-            Call::ask::<kv::KvStore>(&kv::Request::keep_alive(lease)),
+            Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(lease)),
             ClientRequest { op: None, single: None, kind: Kind::KeepAlive(lease) },
         )
     }

@@ -82,7 +82,7 @@ impl Files {
                 let stream =
                     Outgoing::new(self.store(group).0.pinned_view().unwrap(), self.list.state_tables()).unwrap();
                 let meta = stream.meta().clone();
-                self.taken.insert((group, meta.mark.position), stream);
+                self.taken.insert((group, meta.descriptor.position), stream);
                 SnapshotEvent::Taken(Some(meta))
             }
             SnapshotOp::Read { req, position, offset, len_max } => {
@@ -90,18 +90,18 @@ impl Files {
                 SnapshotEvent::Chunk { req, offset, data }
             }
             SnapshotOp::Write { meta, offset, data } => {
-                let (position, written) = (meta.mark.position, self.receive(group, &meta, offset, &data));
+                let (position, written) = (meta.descriptor.position, self.receive(group, &meta, offset, &data));
                 written.map_or_else(
                     |error| self.fail(group, position, &error),
                     |upto| SnapshotEvent::Written { position, upto },
                 )
             }
             SnapshotOp::Install { meta } => match self.install(group, &meta) {
-                Ok(()) => SnapshotEvent::Installed(meta.mark),
-                Err(error) => self.fail(group, meta.mark.position, &error),
+                Ok(()) => SnapshotEvent::Installed(meta.descriptor),
+                Err(error) => self.fail(group, meta.descriptor.position, &error),
             },
             SnapshotOp::Drop { position } => {
-                if self.receiving.get(&group).is_some_and(|it| it.incoming.meta().mark.position == position) {
+                if self.receiving.get(&group).is_some_and(|it| it.incoming.meta().descriptor.position == position) {
                     self.abandon(group, "snapshot given up");
                 }
                 return self.taken.remove(&(group, position)).and(None);
@@ -163,7 +163,7 @@ impl Files {
     #[allow(dead_code, reason = "two test programs share this file")]
     pub(crate) fn data_groups(&self) -> Vec<GroupId> {
         let has_rows = |store: &Store| {
-            triune_member::format::applied_state::applied_mark(&*store.view().unwrap()).unwrap().is_some()
+            triune_member::format::applied_state::applied_descriptor(&*store.view().unwrap()).unwrap().is_some()
         };
         let stores = self.stores.borrow();
         let data = stores.range(triune_member::placement::FIRST_DATA_GROUP..);

@@ -12,7 +12,7 @@ use triune_kv::store::StreamId;
 use triune_member::Protocols;
 use triune_member::api::{ClusterClock, Flush, Request, Time};
 use triune_member::cut::ArchiveMode;
-use triune_member::format::applied_state::applied_mark;
+use triune_member::format::applied_state::applied_descriptor;
 use triune_member::system::ClientAddrs;
 use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberLimits, OtherGroups};
 use triune_sim::{Clock, Rng, SimDisk};
@@ -204,7 +204,7 @@ impl Node {
         let stores = self.files.others(self.groups);
         let view = self.files.first.view().unwrap();
         let recovered = Recovered {
-            applied: applied_mark(&*view).unwrap(),
+            applied: applied_descriptor(&*view).unwrap(),
             formed: (!self.late).then(|| Configuration::of(formed.iter().map(|member| member.disk))),
             ..Recovered::from_log(&stream)
         };
@@ -349,7 +349,7 @@ impl Node {
 
     /// The position of group 0's rows.
     pub fn flushed(&self) -> Option<Position> {
-        applied_mark(&*self.files.first.view().unwrap()).unwrap().map(|mark| mark.position)
+        applied_descriptor(&*self.files.first.view().unwrap()).unwrap().map(|mark| mark.position)
     }
 
     /// The stores of all its groups.
@@ -360,7 +360,8 @@ impl Node {
 
     /// Whether this disk holds all that its member has applied in the groups other than 0.
     pub fn has_flushed_others(&self) -> bool {
-        let flushed = |group| applied_mark(&*self.files.store(group).0.view().unwrap()).unwrap().unwrap_or_default();
+        let flushed =
+            |group| applied_descriptor(&*self.files.store(group).0.view().unwrap()).unwrap().unwrap_or_default();
         self.member.iter().flat_map(Member::groups).all(|(group, position, _)| flushed(group).position == position)
     }
 

@@ -1,4 +1,4 @@
-"""Single sign-on with stock clients, and with the tokens of Kubernetes.
+"""Single sign-on with unmodified clients, and with the tokens of Kubernetes.
 
 Each client program gets its name, the addresses of its port, the URL for tokens and a number of seconds. It makes a
 call twice a second for that long, and exits with an error if one fails.

@@ -105,7 +105,7 @@ struct Cursor {
 impl Engine for Cursors {
     type Op = CursorTxn;
     type Query = CursorQuery;
-    type Answer = Vec<u64>;
+    type Reply = Vec<u64>;
     type Input = Infallible;
     type Event = Infallible;
     type Settings = ();
@@ -336,7 +336,7 @@ impl Participant for CursorTxn {
     }
 
     fn results(reply: Reply) -> Option<Vec<u64>> {
-        reply.answer()
+        reply.downcast()
     }
 }
 

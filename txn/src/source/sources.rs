@@ -240,7 +240,7 @@ impl Sources {
                 let response = async {
                     match leader {
                         Some(leader) if leader == node => self.clone().respond(request).await,
-                        Some(leader) => self.0.relay.ask(leader, request).await,
+                        Some(leader) => self.0.relay.call(leader, request).await,
                         None => std::future::pending().await,
                     }
                 };

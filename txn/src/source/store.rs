@@ -369,7 +369,7 @@ impl SourceStore {
 impl Engine for SourceStore {
     type Op = Op;
     type Query = Query;
-    type Answer = SourceReply;
+    type Reply = SourceReply;
     type Input = Infallible;
     type Event = Infallible;
     type Settings = ();
@@ -537,7 +537,7 @@ impl Participant for Part {
     }
 
     fn results(reply: Reply) -> Option<bool> {
-        if let SourceReply::Changed(is_changed) = reply.answer()? { Some(is_changed) } else { None }
+        if let SourceReply::Changed(is_changed) = reply.downcast()? { Some(is_changed) } else { None }
     }
 }
 

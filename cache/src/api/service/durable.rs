@@ -34,7 +34,7 @@ pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, reque
 /// # Errors
 /// If the member cannot serve the read.
 pub async fn local_classes(member_client: &MemberClient) -> Result<Classes, RequestError> {
-    match member_client.ask(Call::read_local::<CacheStore>(Query::Ownership)).await?.answer() {
+    match member_client.execute(Call::read_local::<CacheStore>(Query::Ownership)).await?.downcast() {
         Some(CacheReply::Ownership(ownership)) => Ok(ownership.layout.classes()),
         other => unreachable!("unexpected response {other:?}"),
     }

@@ -206,7 +206,7 @@ impl<R: BufRead> FileReader<R> {
             (MODULE, _) => {
                 let name = module_name(self.length()?);
                 self.skip_module()?;
-                return Ok(Err(format!("Triune does not have the module type {name}")));
+                return Ok(Err(format!("unsupported module type {name}")));
             }
             (ARRAY, false) => {
                 self.skip_array()?;

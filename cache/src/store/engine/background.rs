@@ -79,7 +79,7 @@ impl Background {
     /// Completes a long read. Without replies it has failed, and its client may retry it.
     pub(super) fn on_read(&mut self, cx: &mut Context<CacheStore>, ticket: Ticket, replies: Option<Replies>) {
         self.running -= 1;
-        cx.answer(ticket, replies.map(CacheReply::Replies).ok_or(RequestError::Busy));
+        cx.reply(ticket, replies.map(CacheReply::Replies).ok_or(RequestError::Busy));
         self.request_flush(cx);
     }
 
@@ -99,12 +99,12 @@ impl Background {
         if let Some((checkpoint, reads)) = self.covered.take() {
             for read in reads {
                 if outcome == FlushOutcome::DiskFull {
-                    cx.answer(read.ticket, Err(RequestError::NoSpace));
+                    cx.reply(read.ticket, Err(RequestError::NoSpace));
                 } else if let Ok(view) = self.rows.view() {
                     self.running += 1;
                     Job::Read(Reading { view, checkpoint: checkpoint.clone(), read }).offload(cx);
                 } else {
-                    cx.answer(read.ticket, Err(RequestError::Busy));
+                    cx.reply(read.ticket, Err(RequestError::Busy));
                 }
             }
         }

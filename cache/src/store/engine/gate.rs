@@ -186,7 +186,7 @@ impl CacheStore {
             self.gate.record_waiter(cx.now);
         }
         self.gate.last_loan += 1;
-        cx.answer(ticket, Ok(CacheReply::Loan(self.durable.lend(self.gate.last_loan))));
+        cx.reply(ticket, Ok(CacheReply::Loan(self.durable.lend(self.gate.last_loan))));
     }
 
     /// Opens the gate, if it is closed for this borrow.
@@ -217,7 +217,7 @@ impl CacheStore {
     /// Takes the keyspace back or rejects the request for it, and proposes what was held.
     fn open_gate(&mut self, cx: &mut Context<Self>) {
         if let State::Draining { ticket, .. } = mem::replace(&mut self.gate.state, State::Open) {
-            cx.answer(ticket, Ok(CacheReply::LoanUnavailable));
+            cx.reply(ticket, Ok(CacheReply::LoanUnavailable));
         }
         self.durable.reclaim();
         for Held { command, mut op, since } in self.gate.held.drain(..) {

@@ -143,7 +143,7 @@ pub struct Stored {
 impl Engine for CacheStore {
     type Op = Op;
     type Query = Query;
-    type Answer = CacheReply;
+    type Reply = CacheReply;
     type Input = Input;
     type Event = Event;
     type Settings = Limits;
@@ -397,7 +397,7 @@ impl Engine for CacheStore {
             && let Some((ticket, query)) = self.reads.pop_front()
         {
             if let Some(result) = self.answer(cx, ticket, query).transpose() {
-                cx.answer(ticket, result);
+                cx.reply(ticket, result);
             }
         }
         // This comes last, so that reads and background work get the keyspace between any two borrows.

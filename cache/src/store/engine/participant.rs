@@ -38,7 +38,7 @@ impl Participant for Txn {
     }
 
     fn results(reply: Reply) -> Option<Self::Results> {
-        if let CacheReply::Txn(results) = reply.answer()? { Some(results) } else { None }
+        if let CacheReply::Txn(results) = reply.downcast()? { Some(results) } else { None }
     }
 }
 
@@ -63,7 +63,7 @@ impl Splitter for BySlot {
     }
 
     fn split(&self, op: &store::Op, located: Reply) -> Result<Box<dyn Shares>, RequestError> {
-        let (Some(Op::Txn(txn)), Some(CacheReply::Slots(map, classes))) = (op.get(), located.answer()) else {
+        let (Some(Op::Txn(txn)), Some(CacheReply::Slots(map, classes))) = (op.get(), located.downcast()) else {
             unreachable!("the coordinator passes this store's operation and response");
         };
         Ok(Box::new(SlotShares::new(txn.clone(), &map, classes).map_err(rejection)?))
@@ -160,7 +160,7 @@ impl Shares for SlotShares {
     }
 
     fn run_on_copies(&mut self, replies: Vec<Reply>, now_ms: u64, seed: u64) {
-        let copies = |reply: Reply| match reply.answer() {
+        let copies = |reply: Reply| match reply.downcast() {
             Some(CacheReply::Copies(copies)) => *copies,
             other => unreachable!("unexpected response {other:?}"),
         };
@@ -175,7 +175,7 @@ impl Shares for SlotShares {
     }
 
     fn vote(&self, reply: Reply) -> Option<Vote> {
-        if let CacheReply::Vote(vote) = reply.answer()? { Some(vote) } else { None }
+        if let CacheReply::Vote(vote) = reply.downcast()? { Some(vote) } else { None }
     }
 
     fn finish(&self, id: u64, outcome: Option<Branch>) -> store::Op {

@@ -4,7 +4,7 @@ use proptest::prelude::*;
 use triune_transport::NodeId;
 
 use super::*;
-use crate::SnapshotMark;
+use crate::SnapshotDescriptor;
 
 fn position() -> impl Strategy<Value = Position> {
     (0..1_u64 << 40, 0..1_u64 << 40).prop_map(|(epoch, index)| Position::new(epoch, index))
@@ -72,8 +72,8 @@ fn ack_epoch() -> impl Strategy<Value = ZabMsg> {
 
 fn offer() -> impl Strategy<Value = ZabMsg> {
     (position(), config(), any::<u64>()).prop_map(|(position, config, bytes)| {
-        let mark = SnapshotMark { position, config, config_index: position.index };
-        ZabMsg::Offer { epoch: position.epoch, meta: Box::new(SnapshotMeta { mark, bytes, crc: 7 }) }
+        let descriptor = SnapshotDescriptor { position, config, config_index: position.index };
+        ZabMsg::Offer { epoch: position.epoch, meta: Box::new(SnapshotMeta { descriptor, bytes, crc: 7 }) }
     })
 }
 

@@ -365,7 +365,9 @@ impl<S: ScriptFormat> World<S> {
                 assert_eq!(known, entry, "two replicas apply different entries");
                 format!("{id} applies {}", describe_entry(entry))
             }
-            Notification::Installed(mark) => format!("{id} installs the snapshot at {}", place(mark.position)),
+            Notification::Installed(descriptor) => {
+                format!("{id} installs the snapshot at {}", place(descriptor.position))
+            }
             Notification::Released(upto) => format!("{id} lets the log go up to {}", upto.0),
         };
         self.say(&line);

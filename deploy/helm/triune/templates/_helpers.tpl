@@ -17,7 +17,7 @@
 {{- end }}
 
 {{/* A cluster is bootstrapped with at most five members. */}}
-{{- define "triune.founders" -}}
+{{- define "triune.bootstrapMembers" -}}
 {{ slice (include "triune.members" . | splitList ",") 0 (min 5 .Values.replicas) | join "," }}
 {{- end }}
 

@@ -5,7 +5,7 @@ metadata:
   name: {{ include "triune.name" . }}
   labels: {{- include "triune.labels" . | nindent 4 }}
 data:
-  members: {{ include "triune.founders" . | quote }}
+  members: {{ include "triune.bootstrapMembers" . | quote }}
   join: {{ include "triune.join" . | quote }}
 ---
 apiVersion: apps/v1

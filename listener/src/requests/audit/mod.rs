@@ -28,7 +28,7 @@ use tokio::time::{sleep, timeout};
 use triune_member::api::{Call, Consistency, RequestError};
 use triune_member::clock::boot_time;
 use triune_member::host::Host;
-use triune_member::store::{Plain, PlainAnswer};
+use triune_member::store::{Plain, PlainReply};
 use triune_member::{MemberClient, PlainHandle};
 
 use self::backlog::{Backlog, Event};
@@ -96,8 +96,8 @@ impl AuditLog {
         query: AuditQuery,
         consistency: Consistency,
     ) -> Result<AuditPage, RequestError> {
-        match member_client.ask(Call::read_with::<Plain<AuditStore>>(query, consistency)).await?.answer() {
-            Some(PlainAnswer::Done(page)) => Ok(page),
+        match member_client.execute(Call::read_with::<Plain<AuditStore>>(query, consistency)).await?.downcast() {
+            Some(PlainReply::Done(page)) => Ok(page),
             _ => Err(RequestError::Unknown),
         }
     }

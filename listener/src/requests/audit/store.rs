@@ -106,7 +106,7 @@ struct Partition<'a> {
 impl PlainStore for AuditStore {
     type Op = AuditBatch;
     type Query = AuditQuery;
-    type Answer = AuditPage;
+    type Reply = AuditPage;
 
     const ID: u8 = 44;
 

@@ -162,7 +162,7 @@ impl Incoming {
             return Err(ReadError::Checksum.into());
         }
         stores.successor.commit(self.batch)?;
-        if !snapshot::has_mark(&*stores.successor.view()?, &self.meta.mark)? {
+        if !snapshot::has_descriptor(&*stores.successor.view()?, &self.meta.descriptor)? {
             return Err(ReceiveError::PositionMismatch);
         }
         let kept_bytes = match self.kept {

@@ -41,7 +41,7 @@ impl Operation for Chunks {
 impl Engine for Chunks {
     type Op = Self;
     type Query = ();
-    type Answer = ();
+    type Reply = ();
     type Input = ();
     type Event = ();
     type Settings = ();
@@ -116,7 +116,7 @@ fn take(stores: &StateFiles) -> (SnapshotSender, SnapshotMeta) {
 fn read_all(sender: &mut SnapshotSender, meta: &SnapshotMeta) -> Option<Vec<u8>> {
     let mut all = Vec::new();
     while (all.len() as u64) < meta.bytes {
-        let (position, offset) = (meta.mark.position, all.len() as u64);
+        let (position, offset) = (meta.descriptor.position, all.len() as u64);
         let job = snapshot_sender::Job::Use(SnapshotOp::Read { req: FetchId(0), position, offset, len_max: 1 << 20 });
         let SnapshotEvent::Chunk { data, .. } = sender.execute(FIRST_GROUP, job)? else { return None };
         all.extend_from_slice(&data.filter(|data| !data.is_empty())?);
@@ -205,7 +205,7 @@ fn a_snapshot_that_is_dropped_replaced_or_too_large_gives_its_space_back() {
     let ((leader, _), (follower, disk)) = (stores(3, COMMIT_BYTES as usize / 2), stores(1, 5));
     let (mut sender, meta) = take(&leader);
     let (bytes, used) = (read_all(&mut sender, &meta).unwrap(), disk.used());
-    let (mut receiver, position) = (SnapshotReceiver::default(), meta.mark.position);
+    let (mut receiver, position) = (SnapshotReceiver::default(), meta.descriptor.position);
     let begin = |receiver: &mut SnapshotReceiver| {
         let event = receiver.write(&follower, FIRST_GROUP, meta.clone(), 0, &bytes[..bytes.len() - 1]);
         matches!(event, Some(SnapshotEvent::Written { .. })) && disk.used() >= used + COMMIT_BYTES

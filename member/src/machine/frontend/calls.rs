@@ -73,7 +73,7 @@ impl Frontend {
                 let read = self.new_read(now, caller, wait_max, ReadKind::Query(query, principal));
                 self.read(turn, group, read, consistency)?;
             }
-            Call::Ask { group, request } => self.ask(now, caller, group, request)?,
+            Call::LeaderRequest { group, request } => self.start_leader_request(now, caller, group, request)?,
             Call::Health => {
                 self.read(
                     turn,
@@ -138,9 +138,10 @@ impl Frontend {
         }
 
         let group = match call {
-            Call::Read { group, .. } | Call::Write { group, .. } | Call::Ask { group, .. } | Call::CatchUp(group) => {
-                *group
-            }
+            Call::Read { group, .. }
+            | Call::Write { group, .. }
+            | Call::LeaderRequest { group, .. }
+            | Call::CatchUp(group) => *group,
             Call::Probe { group } => GroupId(*group),
             _ => FIRST_GROUP,
         };
@@ -150,7 +151,7 @@ impl Frontend {
             return Err(RequestError::NoLeader);
         }
         // A leader request needs no local replica, and this member's table may not have a new data group yet.
-        let is_remote = is_data_group(group) && matches!(call, Call::Ask { .. });
+        let is_remote = is_data_group(group) && matches!(call, Call::LeaderRequest { .. });
         let pipeline = self.pipelines.get(&group).filter(|pipeline| pipeline.is_hosted || is_remote);
         match pipeline {
             None if !is_data_group(group) => {
@@ -377,7 +378,7 @@ impl Frontend {
             Call::Read { query, consistency, .. } => {
                 *consistency == Consistency::Linearizable && stores.is_multiplexed(query.store)
             }
-            Call::Ask { request, .. } => stores.is_multiplexed(request.store),
+            Call::LeaderRequest { request, .. } => stores.is_multiplexed(request.store),
             _ => false,
         };
         let max = self.config.limits.waiting_max;
@@ -433,7 +434,13 @@ impl Frontend {
     }
 
     /// Starts a request to the group's leader.
-    fn ask(&mut self, now: Nanos, caller: Caller, group: GroupId, request: LeaderRequest) -> Result<(), RequestError> {
+    fn start_leader_request(
+        &mut self,
+        now: Nanos,
+        caller: Caller,
+        group: GroupId,
+        request: LeaderRequest,
+    ) -> Result<(), RequestError> {
         self.check_can_ask()?;
         self.check_archive(now)?;
         self.config.stores.require(request.store)?;

@@ -217,9 +217,9 @@ impl Replicator {
             ToReplicator::CatchingUp(groups) => self.peers.catching_up = Some(groups),
             ToReplicator::CaughtUp(group) => self.peers.on_caught_up(group),
             ToReplicator::Clock(message) => self.step_clocks(turn, message),
-            ToReplicator::Groups(marks) => {
-                for (group, mark) in marks {
-                    self.open_group(turn, group, self.node, mark);
+            ToReplicator::Groups(descriptors) => {
+                for (group, descriptor) in descriptors {
+                    self.open_group(turn, group, self.node, descriptor);
                 }
             }
             ToReplicator::Open { group, replica, applied } => self.open_group(turn, group, replica, applied),
@@ -600,7 +600,7 @@ impl Replicator {
             }
             SnapshotOp::Write { ref meta, .. } => {
                 if let Some(slot) = self.slots.get_mut(&group) {
-                    slot.follow.on_snapshot_chunk(meta.mark.position.index);
+                    slot.follow.on_snapshot_chunk(meta.descriptor.position.index);
                 }
             }
             SnapshotOp::Drop { .. } if is_data_group(group) => {

@@ -260,7 +260,7 @@ impl State {
         match message {
             ToState::Group(_, ToGroup::Read { reads, .. }) => {
                 for read in reads {
-                    self.first().answer(turn, read.ticket, Err(RequestError::Stopped));
+                    self.first().send_reply(turn, read.ticket, Err(RequestError::Stopped));
                 }
             }
             // A stopped store closes new streams by itself.
@@ -341,7 +341,7 @@ impl State {
         if !self.groups.contains_key(&id) {
             if let ToGroup::Read { reads, .. } = message {
                 for read in reads {
-                    self.first().answer(turn, read.ticket, Err(RequestError::NotHosted(id)));
+                    self.first().send_reply(turn, read.ticket, Err(RequestError::NotHosted(id)));
                 }
             }
             return;

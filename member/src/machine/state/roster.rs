@@ -150,9 +150,9 @@ impl State {
             return Err(Fatal::Protocols { mine: self.protocols.clone(), cluster: tables.protocols.clone() });
         }
         let others = || self.groups.values().skip(1);
-        turn.queues
-            .replicator
-            .push_back(ToReplicator::Groups(others().map(|group| (group.id, group.applied.restart_mark())).collect()));
+        turn.queues.replicator.push_back(ToReplicator::Groups(
+            others().map(|group| (group.id, group.applied.restart_descriptor())).collect(),
+        ));
         for group in others() {
             turn.push_replica(group.id, ToReplica::TableIndexMin(group.applied.table_index_min));
         }

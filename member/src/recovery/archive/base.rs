@@ -12,7 +12,7 @@ use super::manifest::Base;
 use super::objects::{Archive, OBJECT_BYTES, Upload};
 use super::parallel::in_order;
 use crate::error::StateError;
-use crate::format::applied_state::applied_mark;
+use crate::format::applied_state::applied_descriptor;
 use crate::format::snapshot::{ReadError, Reader, Stream};
 
 /// A request for a new base snapshot.
@@ -46,7 +46,7 @@ pub fn put_base(
 ) -> Result<Base, ArchiveError> {
     let Upload { id, is_cancelled } = upload;
     let BaseRequest { group, index_min, after_ms, version } = request;
-    let index = applied_mark(view)?.map_or(0, |mark| mark.position.index.0);
+    let index = applied_descriptor(view)?.map_or(0, |descriptor| descriptor.position.index.0);
     assert!(index >= index_min, "the entries between the base and the cut may be in no later cut");
     let directory = format!("{BASES}{after_ms:014}-{group}-{id:016x}");
 

@@ -11,7 +11,7 @@ use crate::error::{Fatal, StateError};
 #[non_exhaustive]
 #[expect(missing_docs, reason = "the messages explain the fields")]
 pub enum ArchiveError {
-    /// The bucket has failed. Retry.
+    /// A request to the bucket failed. Retry.
     #[error("a request for {key} failed: {cause}")]
     Bucket { key: String, cause: String },
     /// Replace the object from a copy, or restore to an earlier time.

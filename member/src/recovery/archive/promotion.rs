@@ -112,10 +112,10 @@ impl Archive {
     /// random number.
     ///
     /// Returns `false` if another promotion holds a lock that lasts beyond `now_ms`. Then both may have failed.
-    pub fn claim(&self, id: u64, now_ms: u64, until_ms: u64) -> Result<bool, ArchiveError> {
-        let own = format!("{CLAIMS}{until_ms:014}-{id:016x}");
+    pub fn try_lock_promotion(&self, id: u64, now_ms: u64, until_ms: u64) -> Result<bool, ArchiveError> {
+        let own = format!("{LOCKS}{until_ms:014}-{id:016x}");
         self.put_message(&own, &())?;
-        let is_alone = self.list(CLAIMS, &format!("{CLAIMS}{now_ms:014}"))?.iter().all(|claim| *claim == own);
+        let is_alone = self.list(LOCKS, &format!("{LOCKS}{now_ms:014}"))?.iter().all(|lock| *lock == own);
         if !is_alone {
             self.delete(&own)?;
         }
@@ -159,7 +159,7 @@ impl Archive {
 
 const FENCE: &str = "fence";
 const END: &str = "end";
-const CLAIMS: &str = "promotions/";
+const LOCKS: &str = "promotions/";
 const STANDBYS: &str = "standbys/";
 const PROMOTED: &str = "promoted/";
 /// Several renewals, and a margin for clock skew.

@@ -270,9 +270,9 @@ fn of_two_clusters_only_a_successor_is_chosen_without_being_named() {
 #[test]
 fn only_one_promotion_has_the_claim_until_that_runs_out() {
     let archive = Primary::new().archive;
-    assert_eq!(archive.claim(1, 0, 100), Ok(true));
-    assert_eq!(archive.claim(2, 50, 150), Ok(false));
-    assert_eq!(archive.claim(3, 101, 200), Ok(true));
+    assert_eq!(archive.try_lock_promotion(1, 0, 100), Ok(true));
+    assert_eq!(archive.try_lock_promotion(2, 50, 150), Ok(false));
+    assert_eq!(archive.try_lock_promotion(3, 101, 200), Ok(true));
 }
 
 #[test]

@@ -134,7 +134,7 @@ impl Coordinator<'_> {
     /// Archives all that the logs have now.
     async fn round(&self, chain: &Mutex<Chain>) -> Result<(), Failure> {
         let call = calls::cut(chain.lock().unless_at());
-        match self.member_client.ask(call).await.map_err(Failure::NoCut)? {
+        match self.member_client.execute(call).await.map_err(Failure::NoCut)? {
             CutOutcome::Unchanged(time) => chain.lock().on_unchanged(time),
             CutOutcome::Taken(cut) => self.put_cut(chain, &cut).await?,
         }
@@ -289,7 +289,7 @@ impl Coordinator<'_> {
             } else {
                 let request = PeerRequest { job: Some(job.clone()) }.encode_to_vec().into();
                 let response =
-                    timeout(SILENCE_MAX, self.relay.ask_with_retry_delay(member, request, 2 * POLL_WAIT)).await;
+                    timeout(SILENCE_MAX, self.relay.call_with_retry_delay(member, request, 2 * POLL_WAIT)).await;
                 let state = response.ok().and_then(|response| JobState::decode(response).ok());
                 state.ok_or_else(|| format!("the member with disk {member} is not responding, or has no --archive"))?
             };

@@ -149,7 +149,7 @@ impl Archiver {
         };
         let Some(leader) = leader else { return };
         let request = PeerRequest { job: None }.encode_to_vec().into();
-        if let Ok(response) = timeout(REPORT_INTERVAL, self.relay.ask(leader, request)).await
+        if let Ok(response) = timeout(REPORT_INTERVAL, self.relay.call(leader, request)).await
             && let Ok(report) = ArchiveStatus::decode(response)
         {
             self.status.update(|status| {

@@ -16,7 +16,7 @@ use triune_transport::GroupId;
 
 use super::threads::{contain, on_thread};
 use crate::calls;
-use crate::format::applied_state::applied_mark;
+use crate::format::applied_state::applied_descriptor;
 use crate::handle::{MemberClient, View};
 use crate::list::StoreList;
 use crate::recovery::archive::{Archive, Base, BaseRequest, EntriesObject, EntryRange, Upload, put_base, put_entries};
@@ -147,7 +147,7 @@ impl Uploader {
     async fn applied_of(&self, mut ranges: Vec<EntryRange>) -> Result<Vec<EntryRange>, String> {
         let began = Instant::now();
         loop {
-            let Ok(groups) = self.member_client.ask(calls::groups()).await else {
+            let Ok(groups) = self.member_client.execute(calls::groups()).await else {
                 return Err("the member is not responding".into());
             };
             let applied = BTreeMap::from_iter(groups.iter().map(|group| (group.group, group.applied)));
@@ -182,8 +182,12 @@ impl Uploader {
         while !demand.has_ceased() && began.elapsed() < FLUSH_WAIT {
             let view = self.member_client.view(vec![group]).await.or(Err("the member has no replica of the group"))?;
             let view = view.map_err(|error| error.to_string())?;
-            let mark = view.groups.first().map(|rows| applied_mark(&**rows)).transpose();
-            if mark.map_err(|error| error.to_string())?.flatten().is_some_and(|mark| mark.position.index.0 >= index) {
+            let descriptor = view.groups.first().map(|rows| applied_descriptor(&**rows)).transpose();
+            if descriptor
+                .map_err(|error| error.to_string())?
+                .flatten()
+                .is_some_and(|descriptor| descriptor.position.index.0 >= index)
+            {
                 return Ok(view);
             }
             drop(view);

@@ -102,7 +102,7 @@ impl Root {
 
     /// Makes any call, and leaves the meaning of a failure to the caller.
     pub(super) async fn call<T>(&self, call: impl Into<TypedCall<T>>) -> Result<T, RequestError> {
-        self.member_client().ask(call.into().by(self.principal.clone())).await
+        self.member_client().execute(call.into().by(self.principal.clone())).await
     }
 
     fn check_permissions(&self) -> Result<(), ApiError> {

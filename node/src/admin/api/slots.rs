@@ -57,7 +57,7 @@ async fn owners(root: &Root) -> Result<Vec<Option<String>>, ApiError> {
 
 async fn describe(root: &Root, owners: &[Option<String>]) -> ApiResult<Slots> {
     let reply = root.read(Call::read::<CacheStore>(Query::Ownership)).await?;
-    let Some(CacheReply::Ownership(ownership)) = reply.answer() else { return Err(ApiError::unexpected_reply()) };
+    let Some(CacheReply::Ownership(ownership)) = reply.downcast() else { return Err(ApiError::unexpected_reply()) };
     let mut ranges = Vec::new();
     for span in ownership.layout.map.spans() {
         let group = span.group().0;

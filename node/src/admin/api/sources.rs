@@ -55,7 +55,7 @@ pub(super) async fn forget(root: Root, Body(Name { name }): Body<Name>) -> ApiRe
 /// Returns whether the operation has changed the source's cursor.
 async fn change(root: &Root, op: Op) -> Result<bool, ApiError> {
     let reply = root.change(Call::write(op)).await?;
-    Ok(matches!(reply.answer(), Some(source::SourceReply::Changed(true))))
+    Ok(matches!(reply.downcast(), Some(source::SourceReply::Changed(true))))
 }
 
 async fn reports(root: &Root) -> Result<Vec<Report>, ApiError> {

@@ -82,7 +82,7 @@ impl Parts {
     /// Sends `Freeze`, `View` or `Release` to all sources. Returns whether all report their groups as frozen, or after
     /// `Release` as having stayed frozen. The result of `View` means nothing.
     pub(super) async fn step(&self, step: Step) -> Result<bool, Status> {
-        let responses = join_all(self.0.iter().map(|part| part.ask(step, STEP_TIMEOUT))).await;
+        let responses = join_all(self.0.iter().map(|part| part.call(step, STEP_TIMEOUT))).await;
         let mut are_all_frozen = true;
         for answer in responses {
             if !answer?.is_frozen {
@@ -95,7 +95,7 @@ impl Parts {
     /// Returns the length of each group's snapshot, in the order of the groups.
     pub(super) async fn measure(&self) -> Result<Vec<u64>, Status> {
         // Measuring visits every row, so it has no timeout. `keep_alive` notices a source that has ended.
-        let responses = try_join_all(self.0.iter().map(|part| part.ask(Step::Measure, Duration::MAX))).await?;
+        let responses = try_join_all(self.0.iter().map(|part| part.call(Step::Measure, Duration::MAX))).await?;
         let lengths = self.0.iter().zip(responses).flat_map(|(part, answer)| part.groups.iter().zip(answer.lengths));
         Ok(BTreeMap::from_iter(lengths).into_values().collect())
     }
@@ -121,7 +121,7 @@ impl Parts {
     /// Keeps the sources from expiring while other groups are sent. Returns only when one of them has ended.
     pub(super) async fn keep_alive(&self) -> Result<(), Status> {
         loop {
-            try_join_all(self.0.iter().map(|part| part.ask(Step::KeepAlive, STEP_TIMEOUT))).await?;
+            try_join_all(self.0.iter().map(|part| part.call(Step::KeepAlive, STEP_TIMEOUT))).await?;
             sleep(STALL_TIMEOUT / 6).await;
         }
     }
@@ -130,13 +130,13 @@ impl Parts {
 impl Drop for Parts {
     fn drop(&mut self) {
         for part in self.0.drain(..) {
-            tokio::spawn(async move { part.ask(Step::Close, STEP_TIMEOUT).await.is_ok() });
+            tokio::spawn(async move { part.call(Step::Close, STEP_TIMEOUT).await.is_ok() });
         }
     }
 }
 
 impl Part {
-    async fn ask(&self, step: Step, limit: Duration) -> Result<Response, Status> {
+    async fn call(&self, step: Step, limit: Duration) -> Result<Response, Status> {
         self.send(Request { id: self.id, step: step.into(), groups: self.groups.clone(), offset: 0 }, limit).await
     }
 
@@ -150,7 +150,7 @@ impl Part {
                     // The relay retransmits a request that has no response after this interval. A step without a
                     // timeout needs that too, or one lost frame would stall the backup while the keep-alives succeed.
                     let pause = limit.min(STALL_TIMEOUT) / 8;
-                    Response::decode(relay.ask_with_retry_delay(*disk, request.encode_to_vec().into(), pause).await)
+                    Response::decode(relay.call_with_retry_delay(*disk, request.encode_to_vec().into(), pause).await)
                         .ok()
                 }
             }

@@ -116,7 +116,7 @@ async fn without_decisions(
 ) -> Result<Option<View>, Status> {
     let pause = async |ms| {
         let reply = call(member_client, FIRST_GROUP, Call::write(DecisionOp::Pause { id, ms })).await?;
-        reply.answer::<bool>().ok_or_else(mismatch)
+        reply.downcast::<bool>().ok_or_else(mismatch)
     };
     if !pause(FREEZE_MS).await? {
         return Ok(None);
@@ -130,7 +130,7 @@ async fn without_decisions(
 /// Reads linearizably which group has each cache slot, and whether slots are moving.
 async fn slot_layout(member_client: &MemberClient) -> Result<Layout, Status> {
     let read = Call::read::<cache::CacheStore>(cache::Query::Ownership);
-    match call(member_client, FIRST_GROUP, read).await?.answer() {
+    match call(member_client, FIRST_GROUP, read).await?.downcast() {
         Some(cache::CacheReply::Ownership(ownership)) => Ok(ownership.layout),
         _ => Err(mismatch()),
     }

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use tonic::Status;
 use triune_kv::api::{mismatch, status_of};
 use triune_member::api::{Call, Reply, RequestError};
-use triune_member::format::applied_state::applied_mark;
+use triune_member::format::applied_state::applied_descriptor;
 use triune_member::{MemberClient, View, calls};
 use triune_mq::store as mq;
 use triune_transport::GroupId;
@@ -46,9 +46,12 @@ pub(super) async fn flushed(member_client: &MemberClient, indexes: &BTreeMap<Gro
             .await
             .map_err(|_| status_of(&RequestError::Stopped))?
             .map_err(failed)?;
-        let marks: Result<Vec<_>, _> = view.groups.iter().map(|rows| applied_mark(&**rows)).collect();
+        let descriptors: Result<Vec<_>, _> = view.groups.iter().map(|rows| applied_descriptor(&**rows)).collect();
         // A group without an applied index has never been flushed, and counts as index 0.
-        let reached = marks.map_err(failed)?.into_iter().map(|mark| mark.map_or(0, |mark| mark.position.index.0));
+        let reached = descriptors
+            .map_err(failed)?
+            .into_iter()
+            .map(|descriptor| descriptor.map_or(0, |descriptor| descriptor.position.index.0));
         if reached.zip(indexes.values()).all(|(reached, index)| reached >= *index) {
             return Ok(view);
         }
@@ -74,7 +77,7 @@ pub(super) async fn current(member_client: &MemberClient, groups: &[GroupId]) ->
 }
 
 async fn applied_indexes(member_client: &MemberClient) -> Result<BTreeMap<GroupId, u64>, Status> {
-    let groups = member_client.ask(calls::groups()).await.map_err(|error| status_of(&error))?;
+    let groups = member_client.execute(calls::groups()).await.map_err(|error| status_of(&error))?;
     Ok(groups.iter().map(|group| (GroupId(group.group), group.applied)).collect())
 }
 
@@ -108,7 +111,7 @@ impl Freeze<'_> {
     }
 
     async fn set(self, group: GroupId, ms: u64) -> Result<bool, Status> {
-        match call(self.member_client, group, Call::write(mq::Op::Freeze { id: self.id, ms })).await?.answer() {
+        match call(self.member_client, group, Call::write(mq::Op::Freeze { id: self.id, ms })).await?.downcast() {
             Some(mq::QueueReply::Frozen(is_frozen)) => Ok(is_frozen),
             _ => Err(mismatch()),
         }
@@ -116,7 +119,7 @@ impl Freeze<'_> {
 }
 
 pub(super) async fn call(member_client: &MemberClient, group: GroupId, call: Call) -> Result<Reply, Status> {
-    member_client.ask(call.in_group(group)).await.map_err(|error| status_of(&error))
+    member_client.execute(call.in_group(group)).await.map_err(|error| status_of(&error))
 }
 
 /// How long a freeze lasts at most. The Kafka port retries a rejected call for longer, so its clients see no error.

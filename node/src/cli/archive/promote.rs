@@ -94,11 +94,11 @@ fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
 
     for _ in 0..CLAIM_ATTEMPTS {
         let began = Instant::now();
-        let has_claim = archive.claim(u64::from_le_bytes(random()), wall_ms(), wall_ms() + CLAIM_MS)?;
+        let has_lock = archive.try_lock_promotion(u64::from_le_bytes(random()), wall_ms(), wall_ms() + LOCK_TTL_MS)?;
         if let Some(end) = archive.end()? {
             return Ok(end);
         }
-        if has_claim {
+        if has_lock {
             let end = End { cut: last_manifest(archive)?.key, standby };
             // Another promotion ignores an expired claim, so the upload must finish well before the expiry.
             ensure!(began.elapsed() < CLAIM_USE_MAX, "the bucket is too slow; run this command again");
@@ -108,7 +108,7 @@ fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
         // Jitter keeps two concurrent promotions from colliding again.
         sleep(Duration::from_millis(u64::from_le_bytes(random()) % 1_000));
     }
-    bail!("another promotion is in progress; if it crashed, run this command again in {} s", CLAIM_MS / 1_000)
+    bail!("another promotion is in progress; if it crashed, run this command again in {} s", LOCK_TTL_MS / 1_000)
 }
 
 fn choose_standby(archive: &Archive, wanted: Option<u64>) -> anyhow::Result<u64> {
@@ -162,6 +162,6 @@ const READY_WAIT: Duration = Duration::from_secs(5);
 const COMMIT_MAX: Duration = Duration::from_secs(6);
 const CLAIM_ATTEMPTS: u32 = 10;
 /// How long a claim keeps other promotions out.
-const CLAIM_MS: u64 = 120_000;
+const LOCK_TTL_MS: u64 = 120_000;
 /// Leaves 30 s for the upload, and a minute for clock skew.
 const CLAIM_USE_MAX: Duration = Duration::from_secs(30);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use triune_consensus::{EntryKind, MachineInput, Role};
 use triune_member::api::{Call, Request, RequestError, RequestId};
 use triune_member::cut::{Cut, CutOutcome};
-use triune_member::format::applied_state::applied_mark;
+use triune_member::format::applied_state::applied_descriptor;
 use triune_member::placement::is_data_group;
 use triune_member::recovery::archive::{
     Archive, ArchiveError, Catalog, Chain, ChainSettings, CutKey, EntriesObject, EntryRange, Manifest, Restorer,
@@ -200,7 +200,7 @@ impl Archiver {
             return false;
         }
         let view = node.files.store(group).0.pinned_view().unwrap();
-        if applied_mark(&*view).unwrap().is_none_or(|mark| mark.position.index.0 < order.index_min) {
+        if applied_descriptor(&*view).unwrap().is_none_or(|mark| mark.position.index.0 < order.index_min) {
             return false;
         }
         let job = self.rng.below(u64::MAX);

@@ -181,7 +181,7 @@ impl Simulation {
             self.service_checks.open.insert(id, (n, service));
             let call = match service {
                 Service::Write(group) => Call::Probe { group },
-                Service::Renewal => Call::ask::<kv::KvStore>(&kv::Request::keep_alive(-1)),
+                Service::Renewal => Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(-1)),
             };
             self.input(n, MachineInput::Request(Request::call(id, call)))?;
         }

@@ -149,7 +149,7 @@ pub struct Reply {
     pub results: Vec<ActResult>,
 }
 
-/// The result of one act. Puts and deletes may include the previous pairs.
+/// The result of one act. Puts and deletes may include the previous KVs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ActResult {
     /// A key was set.
@@ -258,7 +258,7 @@ impl KeyRange {
 pub(super) struct Effect {
     pub(super) succeeded: bool,
     pub(super) events: Vec<Event>,
-    /// The full result of each act, including the previous pairs.
+    /// The full result of each act, including the previous KVs.
     pub(super) results: Vec<ActResult>,
 }
 

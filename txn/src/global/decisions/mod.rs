@@ -153,7 +153,7 @@ struct Arguments {
 impl<V: Voter> Engine for Decisions<V> {
     type Op = DecisionOp;
     type Query = Infallible;
-    type Answer = bool;
+    type Reply = bool;
     type Input = Infallible;
     type Event = Infallible;
     type Settings = ();

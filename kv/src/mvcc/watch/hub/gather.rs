@@ -183,11 +183,11 @@ impl Gathered {
 pub(super) struct EventSubsets<'a> {
     store: &'a Store,
     events: &'a Events,
-    /// The events with previous pairs, built on first use.
+    /// The events with previous KVs, built on first use.
     with_prev: Option<Events>,
-    /// Parts made so far, by (which, with previous pairs).
+    /// Parts made so far, by (which, with previous KVs).
     parts: BTreeMap<(Vec<u32>, bool), Batch>,
-    /// The whole revision, without and with previous pairs.
+    /// The whole revision, without and with previous KVs.
     whole: [Option<Batch>; 2],
 }
 
@@ -218,7 +218,7 @@ impl<'a> EventSubsets<'a> {
         Ok(Some(subset.clone()))
     }
 
-    /// Returns all events of the revision, with their previous pairs if `prev_kv` is set.
+    /// Returns all events of the revision, with their previous KVs if `prev_kv` is set.
     fn source(&mut self, prev_kv: bool) -> Result<Events, StoreError> {
         if !prev_kv {
             return Ok(Arc::clone(self.events));

@@ -121,5 +121,5 @@ impl WatcherHub {
 /// Classifying this many watches costs about as much as reading one previous value.
 const WATCHES_PER_CHANGE: usize = 8;
 const SMALL_CHANGES_MAX: usize = 512;
-/// With the default budget, about 40 ms: enough for 15,000 events with their previous pairs.
+/// With the default budget, about 40 ms: enough for 15,000 events with their previous KVs.
 const SLICES_MAX: usize = 32;

@@ -10,7 +10,7 @@
 
 use bytes::Bytes;
 use prost::Message as _;
-use triune_consensus::{MachineEffect, Position, Recovered, Role, RoleChange, SnapshotMark};
+use triune_consensus::{MachineEffect, Position, Recovered, Role, RoleChange, SnapshotDescriptor};
 use triune_storage::{Epoch, IoSeq, StreamBatch};
 use triune_transport::{GroupId, NodeId};
 
@@ -46,7 +46,7 @@ impl Replicator {
         turn: &mut Turn<'_>,
         group: GroupId,
         survivor: NodeId,
-        applied: Option<SnapshotMark>,
+        applied: Option<SnapshotDescriptor>,
     ) {
         let protocol = self.factory.protocols.of(group);
         let log = self.factory.data_logs.entry(group).or_default();

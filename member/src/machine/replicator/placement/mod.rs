@@ -25,7 +25,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_consensus::{
-    AdminId, AdminOp, Config, ConfigChange, Configuration, Index, Input, RecoverError, Recovered, SnapshotMark, View,
+    AdminId, AdminOp, Config, ConfigChange, Configuration, Index, Input, RecoverError, Recovered, SnapshotDescriptor,
+    View,
 };
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -134,7 +135,7 @@ impl Replicator {
         turn: &mut Turn<'_>,
         group: GroupId,
         node: NodeId,
-        applied: Option<SnapshotMark>,
+        applied: Option<SnapshotDescriptor>,
     ) {
         let Factory { groups, protocols, config, streams, data_logs, formed, .. } = &mut self.factory;
         let log = streams.remove(&group).or_else(|| data_logs.get(&group).map(DataLog::recovered));

@@ -79,7 +79,7 @@ impl Group {
             }
             self.advance(turn, position);
         }
-        self.answer_ready_reads(turn)
+        self.serve_ready_reads(turn)
     }
 
     /// Applies the next slice of the paused entry.
@@ -92,7 +92,7 @@ impl Group {
             return Ok(());
         }
         self.advance(turn, position);
-        self.answer_ready_reads(turn)
+        self.serve_ready_reads(turn)
     }
 
     /// Completes an entry.
@@ -270,7 +270,7 @@ impl Group {
         let Origin { command, ticket, .. } = entry.origin;
         self.conclude(command);
         match (ticket, result) {
-            (Some(ticket), Some(result)) => self.answer_timed(turn, ticket, result, self.timeline),
+            (Some(ticket), Some(result)) => self.send_reply_timed(turn, ticket, result, self.timeline),
             (Some(ticket), None) => {
                 self.deferred.insert(ticket, self.timeline);
                 // The pipeline must not resend the command, and it lets a long read run without a deadline.

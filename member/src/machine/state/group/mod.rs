@@ -176,7 +176,7 @@ impl Group {
             ToGroup::Dropped(id) => self.conclude(id),
             ToGroup::SnapshotOp(op) => self.on_snapshot_op(turn, op),
             ToGroup::Unload => self.unload(turn),
-            ToGroup::Installed { mark, state } => self.install(turn, &mark, *state)?,
+            ToGroup::Installed { descriptor, state } => self.install(turn, &descriptor, *state)?,
             ToGroup::SnapshotFailed => self.on_snapshot_failed(),
         }
         Ok(())
@@ -222,7 +222,7 @@ impl Group {
     pub(super) fn stop(&mut self, turn: &mut Turn<'_>, error: &RequestError) {
         let waiting = std::mem::take(&mut self.reads).into_values().flatten().map(|read| read.ticket);
         for ticket in waiting.chain(std::mem::take(&mut self.deferred).into_keys()) {
-            self.answer(turn, ticket, Err(error.clone()));
+            self.send_reply(turn, ticket, Err(error.clone()));
         }
         self.notice(Notice::Stopping);
     }
@@ -273,9 +273,9 @@ impl Group {
         for effect in effects.drain(..) {
             match effect {
                 // A deferred response is dropped if its client has disconnected, which removes the ticket.
-                Effect::Answer(ticket, result) => {
+                Effect::Reply(ticket, result) => {
                     if let Some(timeline) = self.deferred.remove(&ticket) {
-                        self.answer_timed(turn, ticket, result, timeline);
+                        self.send_reply_timed(turn, ticket, result, timeline);
                     }
                 }
                 Effect::Emit(event) => turn.output(Output::Store { group: self.id, header: self.header(), event }),

@@ -38,14 +38,14 @@ impl Group {
         }
         let room = self.local.waiting_max.saturating_sub(self.reads.values().map(Vec::len).sum());
         for read in reads.split_off(room.min(reads.len())) {
-            self.answer(turn, read.ticket, Err(RequestError::Busy));
+            self.send_reply(turn, read.ticket, Err(RequestError::Busy));
         }
         self.reads.entry(index).or_default().extend(reads);
         self.expire_reads_at.get_or_insert(turn.now.after(EXPIRE_READS_EVERY));
         Ok(())
     }
 
-    pub(super) fn answer_ready_reads(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
+    pub(super) fn serve_ready_reads(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
         if self.is_rewinding() {
             return Ok(());
         }
@@ -58,12 +58,17 @@ impl Group {
     }
 
     /// Sends the result of a call that no store has served.
-    pub(in super::super) fn answer(&self, turn: &mut Turn<'_>, ticket: Ticket, result: Result<Reply, RequestError>) {
-        self.answer_timed(turn, ticket, result, Timeline::default());
+    pub(in super::super) fn send_reply(
+        &self,
+        turn: &mut Turn<'_>,
+        ticket: Ticket,
+        result: Result<Reply, RequestError>,
+    ) {
+        self.send_reply_timed(turn, ticket, result, Timeline::default());
     }
 
     /// Sends a result to its receiver. That of a command goes through its pipeline, which knows the call.
-    pub(super) fn answer_timed(
+    pub(super) fn send_reply_timed(
         &self,
         turn: &mut Turn<'_>,
         ticket: Ticket,
@@ -87,7 +92,7 @@ impl Group {
         match (read.ticket, &read.kind, response) {
             (Ticket::Peer { node, req }, _, response) => turn.send(node, self.id, &Forward::Response { req, response }),
             (ticket, ReadKind::LeaderRequest(request), Some(response)) => {
-                self.answer_timed(turn, ticket, self.local.stores.reply(request, response), read.timeline)
+                self.send_reply_timed(turn, ticket, self.local.stores.reply(request, response), read.timeline)
             }
             _ => turn.push_pipeline(self.id, ToPipeline::Retry(read)),
         }
@@ -134,7 +139,7 @@ impl Group {
             expired.extend(reads.extract_if(.., |read| read.deadline <= turn.now));
         }
         for read in expired {
-            self.answer_timed(turn, read.ticket, Err(RequestError::TimedOut), read.timeline);
+            self.send_reply_timed(turn, read.ticket, Err(RequestError::TimedOut), read.timeline);
         }
         self.reads.retain(|_, reads| !reads.is_empty());
         self.expire_reads_at = (!self.reads.is_empty()).then(|| turn.now.after(EXPIRE_READS_EVERY));
@@ -146,23 +151,23 @@ impl Group {
         if let ReadKind::Query(query, Some(principal)) = &read.kind
             && let Err(rejection) = self.stores.authorize_query(principal, query)
         {
-            self.answer_timed(turn, ticket, Err(rejection), timeline);
+            self.send_reply_timed(turn, ticket, Err(rejection), timeline);
             return Ok(());
         }
         match read.kind {
             // The successor may have changed what this would return. Operators can still list the members.
             ReadKind::Query(query, _) if self.applied.is_fenced && query.get::<SystemStore>().is_none() => {
-                self.answer(turn, ticket, Err(RequestError::Stopped));
+                self.send_reply(turn, ticket, Err(RequestError::Stopped));
             }
-            ReadKind::Health if self.applied.is_fenced => self.answer(turn, ticket, Err(RequestError::Stopped)),
+            ReadKind::Health if self.applied.is_fenced => self.send_reply(turn, ticket, Err(RequestError::Stopped)),
             // A lease must not be renewed here while it expires in the successor.
             ReadKind::LeaderRequest(_) if self.applied.is_fenced => self.respond(turn, read, None),
             ReadKind::Query(query, _) => match self.stores.read(&mut self.outbox, ticket, query) {
-                Ok(Some(reply)) => self.answer_timed(turn, ticket, Ok(reply), timeline),
+                Ok(Some(reply)) => self.send_reply_timed(turn, ticket, Ok(reply), timeline),
                 Ok(None) => {
                     self.deferred.insert(ticket, timeline);
                 }
-                Err(Failure::Rejected(rejection)) => self.answer_timed(turn, ticket, Err(rejection), timeline),
+                Err(Failure::Rejected(rejection)) => self.send_reply_timed(turn, ticket, Err(rejection), timeline),
                 Err(Failure::Store(error)) => return Err(Fatal::of_store(&error, self.id)),
             },
             ReadKind::LeaderRequest(_) if !self.established => self.respond(turn, read, None),
@@ -170,8 +175,8 @@ impl Group {
                 LeaderReply::Now(response) => self.respond(turn, read, Some(response)),
                 LeaderReply::Retry => self.respond(turn, read, None),
             },
-            ReadKind::Health => self.answer_timed(turn, ticket, Ok(Reply::Health), timeline),
-            ReadKind::Digest => self.answer_timed(turn, ticket, Ok(Reply::Digest(self.digest())), timeline),
+            ReadKind::Health => self.send_reply_timed(turn, ticket, Ok(Reply::Health), timeline),
+            ReadKind::Digest => self.send_reply_timed(turn, ticket, Ok(Reply::Digest(self.digest())), timeline),
         }
         Ok(())
     }

@@ -10,7 +10,7 @@
 //! 4. No rows are flushed while a snapshot is being installed. They would overwrite the new state.
 //! 5. A state that was unloaded, to free memory for a snapshot's, is never read. Reads and inputs wait for the new one.
 
-use triune_consensus::{Index, SnapshotMark, SnapshotOp};
+use triune_consensus::{Index, SnapshotDescriptor, SnapshotOp};
 use triune_storage::StoreBatch;
 
 use super::Group;
@@ -153,21 +153,21 @@ impl Group {
     pub(super) fn install(
         &mut self,
         turn: &mut Turn<'_>,
-        mark: &SnapshotMark,
+        descriptor: &SnapshotDescriptor,
         stored: StoredState,
     ) -> Result<(), Fatal> {
-        if stored.applied.position != mark.position {
+        if stored.applied.position != descriptor.position {
             return Err(Fatal::Corrupt(self.id));
         }
         self.local.require(stored.applied.version)?;
-        assert!(mark.position.index >= self.applied.position.index, "a snapshot never moves the state back");
+        assert!(descriptor.position.index >= self.applied.position.index, "a snapshot never moves the state back");
         self.end_term(turn);
         self.cancel_commands();
 
         self.applied = stored.applied;
         self.review_survivor();
         self.sessions = stored.sessions;
-        self.flush = FlushState::durable_at(mark.position.index);
+        self.flush = FlushState::durable_at(descriptor.position.index);
         // The disk counts as full from a rejected flush until a durable one. If a flush of the old state was rejected,
         // its retry is gone now, so request another.
         self.flush.request(Urgency::Early);
@@ -186,7 +186,7 @@ impl Group {
         let sessions = Box::new(self.sessions.clone());
         turn.push_pipeline(self.id, ToPipeline::Installed { session: self.own_session, sessions });
         self.try_establish();
-        self.answer_ready_reads(turn)
+        self.serve_ready_reads(turn)
     }
 
     /// Lets the host take the wanted snapshot if the state file has its index. Otherwise requests a flush, unless the

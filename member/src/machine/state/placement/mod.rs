@@ -50,7 +50,7 @@ impl State {
         if !self.stop_unless_understood(stored.applied.version) {
             return;
         }
-        let applied = stored.applied.restart_mark();
+        let applied = stored.applied.restart_descriptor();
         let replica = match opening {
             Opening::Start(replica) => replica,
             // In a forced recovery, the rows were read only to learn how far they are applied. The replicator now

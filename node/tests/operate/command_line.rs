@@ -208,7 +208,7 @@ fn the_log_begins_with_the_version_and_names_the_members() {
         (names("leader") && names("peer")).then_some(events)
     });
     assert_eq!(events[0]["version"], env!("CARGO_PKG_VERSION"));
-    assert!(events[0]["settings"].as_str().unwrap().contains("node.log=json"), "{}", events[0]);
+    assert!(events[0]["settings"].as_str().unwrap().contains("node.log_format=json"), "{}", events[0]);
     let warnings = events.iter().filter_map(|event| event["message"].as_str()).filter(|text| text.contains("TRIUNE_"));
     assert!(warnings.eq(["TRIUNE_ETCD_QOUTA is unknown and ignored; did you mean TRIUNE_ETCD_QUOTA?"]));
 }

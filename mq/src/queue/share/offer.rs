@@ -149,7 +149,7 @@ impl Queue {
         Availability { unstarted, exhausted, idle, next_expiry_ms, plan }
     }
 
-    /// Reads records for the [`Remainder`](super::Rest) of an acknowledgement.
+    /// Reads records for the [`Remainder`](super::Remainder) of an acknowledgement.
     pub(crate) fn share_copies(&self, partition: Partition, offsets: &[Range<i64>]) -> CopyPlan {
         let wanted: Vec<_> = offsets.iter().cloned().flatten().take(DEAD_LETTERS_MAX).collect();
         // For an unknown partition the name is empty, so the fetch has the error.

@@ -97,7 +97,7 @@ fn expected(values: &str) -> String {
 /// TLS settings and credentials for the servers.
 #[derive(Clone, Copy, Default)]
 pub struct Access<'a> {
-    /// The TLS settings, or `None` for plain connections.
+    /// The TLS settings, or `None` for plaintext connections.
     pub tls: Option<&'a ClientConfig>,
     /// The credentials, or `None` to connect anonymously.
     pub login: Option<Login<'a>>,

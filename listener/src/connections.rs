@@ -84,7 +84,7 @@ impl Connections {
         Self(Arc::new(Mutex::new(Table { files_max, ..Table::default() })))
     }
 
-    /// Adds a limit of `connections_max`. Further clients of a plain port are sent `rejection`.
+    /// Adds a limit of `connections_max`. Further clients of a plaintext port are sent `rejection`.
     pub fn limit(&self, connections_max: usize, rejection: &'static [u8]) -> ConnectionLimit {
         let ports = &mut self.0.lock().ports;
         ports.push(PortCount { open: 0, max: connections_max });

@@ -23,7 +23,7 @@ pub struct TlsRequired {
 }
 
 impl Dialer {
-    /// Creates a dialer for `endpoint`, which is `host:port` or a URL. Without `tls`, connections are plain.
+    /// Creates a dialer for `endpoint`, which is `host:port` or a URL. Without `tls`, connections are plaintext.
     ///
     /// # Errors
     /// If the URL needs TLS, and there is none.

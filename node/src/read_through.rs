@@ -2,7 +2,7 @@
 //! store, and the cache keeps a copy of the value.
 //!
 //! - [`KvSource`] loads a value when the cache has no copy.
-//! - [`SourceChanges`] notifies the cache which values have changed.
+//! - [`SourceChanges`] notifies the cache of changed values.
 //! - [`BoundKeys`] delays the acknowledgement of a write until no stale copy can be read.
 
 use std::sync::Arc;

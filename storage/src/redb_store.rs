@@ -147,7 +147,7 @@ struct Engine {
     config: RedbConfig,
     /// The open database. `None` after a full disk has closed it, until it is opened again.
     database: RwLock<Option<Database>>,
-    /// Locked by the one writer, also while it reopens the database.
+    /// Locked by the one writer, even while it reopens the database.
     writer: Mutex<()>,
     /// How many commits succeeded.
     commits: AtomicU64,

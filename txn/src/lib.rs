@@ -72,7 +72,7 @@
 //!
 //! **Guarantees.** A transaction has one outcome, unless an operator or a configured heuristic overrides it. An
 //! override is reported at that site and, in two-phase commit, at the coordinator, and is kept with its author until
-//! resolved. Each id is executed once and always returns the same outcome, or "no longer known" below the low-water
+//! resolved. Each id is executed once and always returns the same outcome, or "no longer stored" below the low-water
 //! mark. **Limits.** A transaction can block while a required site is down; see the table.
 //!
 //! # Features

@@ -42,13 +42,13 @@ fn count(bytes: isize) {
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         count(layout.size() as isize);
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
         count(-(layout.size() as isize));
-        // SAFETY: the caller's promises are passed on.
+        // SAFETY: the caller upholds the same contract.
         unsafe { System.dealloc(at, layout) }
     }
 }
@@ -81,7 +81,7 @@ fn attack<P: Protocol>(rng: &mut Rng) -> u64 {
         let mut bytes = vec![1, P::TAG, rng.below(6) as u8, rng.below(6) as u8];
         bytes.extend(garbage(rng));
         let frame = within_cap(&Bytes::from(bytes), |bytes| Frame::decode::<P>(NodeId(1), bytes));
-        // What decodes is encoded as something that decodes to the same.
+        // A decoded frame survives a round trip.
         if let Ok(frame) = frame {
             decoded += 1;
             assert_eq!(Frame::decode::<P>(NodeId(1), frame.encode::<P>()).unwrap(), frame);

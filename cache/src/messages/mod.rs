@@ -33,7 +33,7 @@ pub(crate) use self::wire::{
 pub(crate) use crate::model::publication::Publication;
 pub(crate) use crate::store::txn::TxnId;
 
-/// The global group. It handles users, transactions across stores, and commands without keys.
+/// Group 0. It handles users, cross-store transactions, and commands without keys.
 pub(crate) const GLOBAL_GROUP: GroupId = GroupId(0);
 /// The interval of housekeeping, as with Redis' default `hz`.
 pub(crate) const TICK: Nanos = Nanos::from_millis(100);

@@ -58,7 +58,7 @@ pub enum Event<'a> {
         total_bytes: Option<u64>,
     },
     /// The snapshot is loaded, and the commands of the source are being applied. It is reported about once a second,
-    /// also while the import waits for Triune.
+    /// even while the import waits for Triune.
     Following {
         /// The bytes from the point up to which Triune has all commands to the end of the source's replication stream.
         lag_bytes: u64,

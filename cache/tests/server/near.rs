@@ -30,7 +30,7 @@ pub(crate) fn start(settings: &Settings) -> (Cluster, [Conn; 3]) {
 pub(crate) fn heat(cluster: &mut Cluster, conn: Conn, read: &str, reply: &str) {
     (0..8).for_each(|_| cluster.check(conn, read, reply));
     cluster.send(conn, read);
-    assert_eq!(cluster.output(conn), reply, "there is no near copy");
+    assert_eq!(cluster.output(conn), reply, "there is no near-cache entry");
 }
 
 /// Member 1 caches `k` and cannot receive a recall.

@@ -109,7 +109,7 @@ pub trait Subject: Protocol<Msg: Hashed> + Hashed + fmt::Debug {
 pub trait Cluster<S> {
     /// The replica of `node`, unless it is down.
     fn replica(&self, node: NodeId) -> Option<&S>;
-    /// The durable contents of the disk of `node`, also while it is down.
+    /// The durable contents of the disk of `node`, even while it is down.
     fn image(&self, node: NodeId) -> Option<&Image>;
 }
 

@@ -53,8 +53,8 @@ where
     Box::pin(futures_util::stream::poll_fn(move |cx| receiver.poll_recv(cx)))
 }
 
-/// Keeps a request's extensions until its responses end. For a caller without a login they hold a `AnonymousPermit`, which counts
-/// the call against the limit on anonymous calls.
+/// Keeps a request's extensions until its responses end. For a caller without a login they hold an `AnonymousPermit`,
+/// which counts the call against the limit on anonymous calls.
 pub(super) fn holding<T: 'static>(
     extensions: tonic::Extensions,
     responses: Responses<T>,

@@ -2,7 +2,7 @@
 //!
 //! Every later entry waits for a deletion, so it does only what they need: one walk over the index, which marks the
 //! keys in place and copies their names into shared rows. It reads nothing from the disk. If the client wants the
-//! deleted pairs, [`DeletedPairs`] reads them afterwards. Most keys of a large deletion are detached from their leases
+//! previous KVs, [`DeletedPairs`] reads them afterwards. Most keys of a large deletion are detached from their leases
 //! afterwards too.
 //!
 //! Adjacent keys are deleted in one index scan, without a seek. A scan ends when a row is full or the `Budget` is

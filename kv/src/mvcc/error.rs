@@ -27,7 +27,7 @@ pub enum RequestError {
         max: usize,
     },
     /// etcd: `etcdserver: duplicate key given in txn request`.
-    #[error("a key is written twice, or written and deleted, in one path of the transaction")]
+    #[error("a key is written twice, or written and deleted, in one branch of the transaction")]
     DuplicateKey,
     /// etcd: `etcdserver: invalid sort option`.
     #[error("invalid sort option")]

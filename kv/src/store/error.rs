@@ -25,7 +25,7 @@ pub enum KvError {
     #[error("too many operations in the transaction, at most {max}")]
     TooManyOps { max: usize },
     /// etcd: `etcdserver: duplicate key given in txn request`.
-    #[error("a key is written twice, or written and deleted, in one path of the transaction")]
+    #[error("a key is written twice, or written and deleted, in one branch of the transaction")]
     DuplicateKey,
     /// etcd: `etcdserver: invalid sort option`.
     #[error("invalid sort option")]
@@ -46,7 +46,7 @@ pub enum KvError {
     #[error("the lease's time to live exceeds {max} s")]
     LeaseTtlTooLarge { max: i64 },
     /// Unlike after the other errors, the write is applied. Do not retry it; read the pairs at an earlier revision.
-    #[error("the write is applied, but its deleted pairs are too large to return")]
+    #[error("the write was applied, but its previous key-value pairs are too large to return")]
     DeletedPairsTooLarge,
     /// An error of the store that has no variant here.
     #[error("invalid request")]

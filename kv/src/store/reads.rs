@@ -97,7 +97,7 @@ impl Reads {
         Ok(reply)
     }
 
-    /// Queues the read of the deleted pairs for a write's response. It bypasses the limit, because the write is already
+    /// Queues the read of the previous KVs for a write's response. It bypasses the limit, because the write is already
     /// applied.
     pub(super) fn complete(&mut self, store: &Store, ticket: Ticket, answer: WriteResponse) {
         self.queue.push_back(Read { ticket, scan: Scan::Deleted(answer), pin: Some(store.pin()) });

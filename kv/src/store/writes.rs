@@ -2,14 +2,14 @@
 //! until the write is done.
 //!
 //! ```text
-//! change the keys ─▶ hand the events to the watches ─▶ read the deleted pairs ─▶ respond
+//! change the keys ─▶ hand the events to the watches ─▶ read the previous KVs ─▶ respond
 //! ```
 //!
 //! While such an entry is half applied, the state machine accepts no other input, so no client sees a partial write.
 //! The other parts continue: heartbeats, votes and replication do not wait.
 //!
 //! Only the first step grows with the number of keys. Watches read a huge revision later by themselves, and `Reads` takes
-//! over the reading of many deleted pairs.
+//! over the reading of many previous KVs.
 
 use triune_member::store::{Failure, Ticket};
 use triune_storage::StoreError;
@@ -85,12 +85,12 @@ impl SlicedWrite {
 }
 
 impl WriteResponse {
-    /// Returns the size of the deleted pairs that the complete reply has.
+    /// Returns the size of the previous KVs that the complete reply has.
     pub(super) const fn pairs_bytes(&self) -> u64 {
         self.pairs.bytes()
     }
 
-    /// Reads a slice of the deleted pairs. Returns whether the reply is complete, and must not be called after that.
+    /// Reads a slice of the previous KVs. Returns whether the reply is complete, and must not be called after that.
     pub(super) fn step(&mut self, store: &Store, budget: &mut Budget) -> Result<bool, StoreError> {
         if !self.pairs.step(store, budget)? {
             return Ok(false);

@@ -491,7 +491,7 @@ async fn repairable_corruption(signals: &Signals, member_client: &MemberClient, 
         // Exponential backoff, because a successor whose file is corrupt too transfers the leadership back.
         attempts += 1;
         if attempts.is_power_of_two() {
-            tracing::error!(%group, "serving from a corrupt state file until another member leads and none is repairing");
+            tracing::error!(%group, "serving from a corrupt state file until another member leads and no repair is running");
             if topology.members.iter().any(|member| !member.learner && serves(member.node())) {
                 for led in topology.led() {
                     member_client.request_with_retry(|| Request::Resign(led)).await;

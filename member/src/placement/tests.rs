@@ -38,7 +38,7 @@ fn settle(hosts: &[Host], groups: &mut [Group], voters: usize) -> usize {
             None => {}
         }
     }
-    panic!("the planner never rests")
+    panic!("the planner does not converge")
 }
 
 fn spread(hosts: &[Host], count: impl Fn(NodeId) -> usize) -> usize {
@@ -141,7 +141,7 @@ fn no_repair_gives_a_zone_the_majority() {
     let stuck = Group { incoming: vec![NodeId(3)], is_moving: true, ..spread };
     assert_eq!(repaired(stuck.clone()), None);
     let voters = Vec::from([1, 2, 4].map(NodeId));
-    assert_eq!(repaired(Group { voters: voters.clone(), ..stuck }), Some(voters), "the move is taken back");
+    assert_eq!(repaired(Group { voters: voters.clone(), ..stuck }), Some(voters), "the move is reverted");
 }
 
 #[test]

@@ -111,7 +111,7 @@ impl GroupStores {
             shared::commit(&*self.file, &rows)
         };
         let result = stage_and_commit();
-        // Each staged file must learn the outcome, also if a later one has failed.
+        // Each staged file must learn the outcome, even if a later one has failed.
         for finish in finishes {
             finish(&result);
         }

@@ -13,8 +13,8 @@
 //! The log makes a record durable, and applying it makes it readable. A flush is the queue's checkpoint.
 //!
 //! 1. Only applied records are served, so no consumer sees a record that a new leader could drop.
-//! 2. While too many records wait for a flush, responses to producers are delayed. An API has one produce operation per
-//!    connection in flight, so this throttles only the producers.
+//! 2. While too many records wait for a flush, responses to producers are delayed. An API limits the produce operations
+//!    in flight per connection, so this throttles only the producers.
 
 mod consumer_groups;
 mod cross_group;
@@ -88,12 +88,12 @@ pub struct MqStore {
     release_at: Option<Nanos>,
     /// A failure of the last garbage collection pass. `take_rows` cannot return it, so the next turn does.
     gc_error: Option<StoreError>,
-    /// The number in the last [`Event::RequestSeq`]. An applied request leaves sequence numbers, by which the queue
+    /// The number in the last [`Event::RequestSeq`]. An applied request records sequence numbers, by which the queue
     /// recognizes an older request of the same client that arrives late.
     request_seq_reported: u64,
 }
 
-/// What a [`MqStore`] loads from its rows.
+/// What an [`MqStore`] loads from its rows.
 #[derive(Debug)]
 pub struct Stored(Queue, Coordinator, transaction::Coordinator);
 
@@ -278,7 +278,7 @@ impl Engine for MqStore {
         let reply = match op {
             Op::Stamped(stamped) => {
                 let (stamp, op) = *stamped;
-                // Leave sequence numbers on what the request concerns, so that `check` rejects the client's older
+                // Record sequence numbers on the affected state, so that `check` rejects the client's older
                 // requests about it.
                 queue.sequence_request(&stamp.sequenced, stamp.connection);
                 if let Op::Transaction(op) = &op {

@@ -2,7 +2,7 @@
 //! The Kafka API and the simulator keep a [`Connection`] for each connection, and one [`Progress`] for the member.
 //!
 //! The danger is a request that is stuck at one member while its client fails over to another. So a request that is
-//! applied leaves sequence numbers on what it concerns, such as a producer's transaction. Each group has its own
+//! applied records sequence numbers on the affected state, such as a producer's transaction. Each group has its own
 //! sequence. A stamp has the latest number that its request has seen. The request is rejected if it finds a higher
 //! sequence number from another connection.
 //!

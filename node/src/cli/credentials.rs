@@ -49,7 +49,7 @@ impl Credentials {
         Ok(Some((user.into(), password.into())))
     }
 
-    /// Reads the certificate files. Returns `None` for plain connections.
+    /// Reads the certificate files. Returns `None` for plaintext connections.
     pub(super) fn tls(&self) -> anyhow::Result<Option<ClientConfig>> {
         let Self { cacert, cert, key, .. } = self;
         ensure!(cert.is_some() == key.is_some(), "--cert and --key must be used together");

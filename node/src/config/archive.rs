@@ -62,7 +62,7 @@ pub(crate) struct ArchiveUrl {
 }
 
 impl ArchiveUrl {
-    /// Connects to the bucket, without a request. Errors advise to correct `setting`.
+    /// Connects to the bucket, without a request. Errors name `setting` as the one to correct.
     pub(crate) fn connect(&self, setting: &'static str) -> anyhow::Result<Arc<dyn ObjectStore>> {
         Ok(bucket::open(&self.bucket, setting).map_err(anyhow::Error::msg)?.into())
     }

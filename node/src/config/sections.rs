@@ -151,7 +151,7 @@ settings! {
 pub(super) const PEER_NAME: &str = "triune-member";
 
 impl Tls {
-    /// Returns the TLS settings of the client ports, or `None` if they are plain.
+    /// Returns the TLS settings of the client ports, or `None` if they are plaintext.
     pub(crate) fn clients(&self) -> Option<ClientTls> {
         let client_auth = match (self.client_auth, self.ca.clone()) {
             (Some(true), Some(ca)) => ClientAuth::Required { ca },
@@ -162,7 +162,7 @@ impl Tls {
         Some(ClientTls { cert: self.cert.clone()?, key: self.key.clone()?, client_auth })
     }
 
-    /// Returns the TLS settings of the peer port, or `None` if it is plain.
+    /// Returns the TLS settings of the peer port, or `None` if it is plaintext.
     pub(crate) fn peers(&self, advertise: HostPort) -> Option<PeerTls> {
         let Self { peer_ca, peer_cert, peer_key, peer_name, ca, .. } = self.clone();
         Some(PeerTls { ca: peer_ca?, cert: peer_cert?, key: peer_key?, name: peer_name, client_ca: ca, advertise })

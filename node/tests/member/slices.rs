@@ -186,7 +186,7 @@ fn a_large_deletion_blocks_others_only_while_it_marks_its_keys() {
             tick(&mut c);
             turns += 1;
         }
-        // Reading the deleted pairs takes 200 turns for the watch, and as many for the client.
+        // Reading the previous KVs takes 200 turns for the watch, and as many for the client.
         assert!((1..15).contains(&turns), "the entry took {turns} turns");
 
         c.call(0, put("other", "v")).unwrap();

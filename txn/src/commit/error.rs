@@ -57,7 +57,7 @@ pub enum CommitError {
     #[error("the id was used for another request")]
     Conflict,
     /// The id is below the low-water mark, so its outcome is no longer stored here. Query a participant.
-    #[error("the outcome is no longer known here")]
+    #[error("the outcome is no longer stored on this node")]
     Forgotten,
     /// The machine stopped after a failed write. Wait for it to recover, then retry with the same id.
     #[error("storage failed; the outcome is not known")]

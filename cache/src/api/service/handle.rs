@@ -167,8 +167,8 @@ impl CacheService {
         self.send(Message::Listen(port));
     }
 
-    /// Opens a connection without a socket. It is served like one on the plain port, with the permissions of `client`'s
-    /// user. It is meant for inspection, so its reads neither count as hits nor delay evictions.
+    /// Opens a connection without a socket. It is served like one on the standalone port, with the permissions of
+    /// `client`'s user. It is meant for inspection, so its reads neither count as hits nor delay evictions.
     pub fn connect(&self, client: Client) -> DuplexStream {
         let (near, far) = duplex(16 << 10);
         self.send(Message::Connect(far, client));

@@ -210,7 +210,7 @@ impl<'a> Estimate<'a> {
         let Call { command, args, .. } = self.call;
         let first = || self.first().size;
         let stored = |per_element| self.result().map_or(0, |(_, size)| size.cost(per_element));
-        // Matching a name takes longer the longer the pattern is, and any argument may be the pattern.
+        // The time to match a name grows with the pattern, and any argument may be the pattern.
         let pattern = || args.iter().map(|arg| self.pattern_len(arg) as u64 / 8 + 1).max().unwrap_or(1);
         let count = args.len() as u64;
         match command.name {

@@ -143,7 +143,7 @@ const WAIT_MAX: Nanos = Nanos::from_millis(500);
 /// How long the queue stays closed at most. The locks of a dead coordinator last longer, and the other transactions
 /// should not wait for them.
 const CLOSED_MAX: Nanos = Nanos::from_millis(200);
-/// The time for a member that was rejected to learn of the last release and to retry.
+/// The time that a rejected member needs to learn of the last release and to retry.
 const RETRY_TIME: Nanos = Nanos::from_millis(20);
 
 #[cfg(test)]

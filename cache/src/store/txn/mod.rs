@@ -257,7 +257,7 @@ pub enum TxnError {
     )]
     MemoryCommand = 20,
     /// Split the transaction, or raise the limit.
-    #[error("the transaction would hold up the log for too long and was not run; split it, or raise --cache-work-max")]
+    #[error("the transaction would block the log for too long and was not run; split it, or raise --cache-work-max")]
     TooMuchWork = 21,
     /// Use commands that name their keys.
     #[error("a command on all keys, or a pattern of SORT, can reach cache keys in several groups; name the keys")]

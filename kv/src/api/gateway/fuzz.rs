@@ -1,4 +1,4 @@
-//! The gateway's entry for `fuzz`.
+//! The gateway's entry point for `fuzz`.
 
 use super::routes::ROUTES;
 use super::schema::Method;

@@ -90,7 +90,7 @@ impl AuditLog {
     /// checks the permissions.
     ///
     /// # Errors
-    /// The errors of any read, also if the member has no audit log.
+    /// If the read fails, or the member has no audit log.
     pub async fn read(
         member_client: &MemberClient,
         query: AuditQuery,

@@ -161,7 +161,7 @@ const READY_WAIT: Duration = Duration::from_secs(5);
 /// The maximum time that an admitted write can wait for its commit.
 const COMMIT_MAX: Duration = Duration::from_secs(6);
 const CLAIM_ATTEMPTS: u32 = 10;
-/// How long a claim keeps other promotions out.
+/// How long the promotion lock is valid.
 const LOCK_TTL_MS: u64 = 120_000;
 /// Leaves 30 s for the upload, and a minute for clock skew.
 const CLAIM_USE_MAX: Duration = Duration::from_secs(30);

@@ -181,7 +181,7 @@ struct Download<'a> {
 }
 
 impl<'a> Download<'a> {
-    /// Requests a current backup, and then for a stale one if the options allow that. Returns its first chunk too.
+    /// Requests a current backup, and falls back to a stale one if the options allow it. Returns its first chunk too.
     async fn start(options: &'a Options) -> anyhow::Result<(Self, Bytes)> {
         match Self::from_any(options, "linearizable").await {
             Err(error) if options.allow_stale => {

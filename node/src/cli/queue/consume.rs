@@ -80,7 +80,7 @@ struct Cursor {
 struct Printer {
     output: BufWriter<StdoutLock<'static>>,
     layout: Layout,
-    /// Counts the printed records, also while it is hidden.
+    /// Counts the printed records, even while the bar is hidden.
     bar: ProgressBar,
     records_max: u64,
 }

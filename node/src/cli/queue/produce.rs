@@ -50,7 +50,7 @@ struct Producer {
     /// The records that are not sent yet, by partition.
     pending: BTreeMap<i32, Vec<Record>>,
     pending_bytes: usize,
-    /// Counts the acknowledged records, also while it is hidden.
+    /// Counts the acknowledged records, even while the bar is hidden.
     bar: ProgressBar,
 }
 

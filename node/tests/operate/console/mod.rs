@@ -103,13 +103,13 @@ fn status_shows_all_members_from_one_address_even_without_a_leader() {
     };
     let is_whole =
         |(is_well, roles, _): &(bool, Vec<String>, Value)| *is_well && roles == &["follower", "follower", "leader"];
-    let (.., found) = until("all members answer", || status().filter(is_whole));
+    let (.., found) = until("all members respond", || status().filter(is_whole));
     assert_eq!(found["members"][2]["name"], "m2");
 
     cluster.kill(1);
     cluster.kill(2);
     let (is_well, roles, _) = status().unwrap();
-    assert!(!is_well && roles[1..] == ["unreachable"; 2], "the very next answer is true: {roles:?}");
+    assert!(!is_well && roles[1..] == ["unreachable"; 2], "the next response is already accurate: {roles:?}");
     let is_alone = |(_, roles, found): &(bool, Vec<String>, Value)| {
         roles[1..] == ["unreachable"; 2]
             && found["events"].to_string().contains("m2 is unreachable")

@@ -34,7 +34,7 @@ pub(crate) use crate::model::publication::Publication;
 pub(crate) use crate::store::txn::TxnId;
 
 /// Group 0. It handles users, cross-store transactions, and commands without keys.
-pub(crate) const GLOBAL_GROUP: GroupId = GroupId(0);
+pub(crate) const FIRST_GROUP: GroupId = GroupId(0);
 /// The interval of housekeeping, as with Redis' default `hz`.
 pub(crate) const TICK: Nanos = Nanos::from_millis(100);
 /// A connection or a job runs no further command once it has produced this much unsent output.

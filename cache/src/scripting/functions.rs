@@ -12,7 +12,7 @@ use super::runtime::{Running, RunningFunction, header};
 use super::session::{Session, Store};
 use super::workspace::INTERRUPTED;
 use super::{Engine, is_flush_mode};
-use crate::messages::{DurableRequest, DurableResult, GLOBAL_GROUP};
+use crate::messages::{DurableRequest, DurableResult, FIRST_GROUP};
 use crate::model::classes::{CATALOG_DB, CATALOG_KEY};
 use crate::model::error::Result;
 use crate::model::families::args::keyword;
@@ -34,7 +34,7 @@ impl Engine {
     pub(super) fn current_catalog(&mut self, session: &mut Session<'_>) -> Result<Arc<Catalog>> {
         match session.store {
             _ if self.catalog.is_current => {}
-            Store::Durable(workspace) if session.group == GLOBAL_GROUP => {
+            Store::Durable(workspace) if session.group == FIRST_GROUP => {
                 let known = &self.catalog.encoded;
                 let if_changed = |encoded: Option<&[u8]>| {
                     Some(encoded.unwrap_or_default()).filter(|encoded| known != encoded).map(<[u8]>::to_vec)
@@ -94,7 +94,7 @@ impl Engine {
     fn save(&mut self, session: &mut Session<'_>, mut catalog: Catalog, added: Vec<Bytes>) -> Result {
         let load = |code| catalog.add(self.runtime.load_library(self.rng.next(), code, session)?);
         added.into_iter().try_for_each(load).inspect_err(|_| self.runtime.retain_libraries(&self.catalog.decoded))?;
-        let (Store::Durable(workspace), GLOBAL_GROUP) = (&mut *session.store, session.group) else {
+        let (Store::Durable(workspace), FIRST_GROUP) = (&mut *session.store, session.group) else {
             return Err(Error::new(
                 "UNSUPPORTED functions cannot be changed in a transaction with keys outside group 0",
             ));
@@ -109,8 +109,8 @@ impl Engine {
     fn read_catalog(&mut self, session: &mut Session<'_>) -> Result {
         // The owner of group 0 acknowledges every change, and only after its own replica has applied it.
         let request =
-            DurableRequest::Catalog { known: self.catalog.version, linearizable: session.group != GLOBAL_GROUP };
-        let (version, encoded) = match session.host.durable(GLOBAL_GROUP, request) {
+            DurableRequest::Catalog { known: self.catalog.version, linearizable: session.group != FIRST_GROUP };
+        let (version, encoded) = match session.host.durable(FIRST_GROUP, request) {
             DurableResult::Catalog(version, encoded) => (version, encoded),
             DurableResult::Rejected(error) => return Err(error.into()),
             _ => return Err(UNREADABLE),

@@ -5,7 +5,7 @@ use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Command, Mode};
 use triune_transport::NodeId;
 
-use crate::cluster::{Cluster, Conn, GLOBAL_GROUP, Node, TestClock, id};
+use crate::cluster::{Cluster, Conn, FIRST_GROUP, Node, TestClock, id};
 
 fn call(cluster: &mut Cluster, conn: Conn, commands: &str) -> String {
     cluster.send(conn, commands);
@@ -250,7 +250,7 @@ fn client_list_waits_for_a_member_that_learns_late_of_the_owner() {
     cluster.begin_term(1);
     cluster.send(conns[1], "CLIENT LIST");
     for member in [0, 2] {
-        cluster.step(member, Input::Leader(GLOBAL_GROUP, Some(id(1)), cluster.epoch));
+        cluster.step(member, Input::Leader(FIRST_GROUP, Some(id(1)), cluster.epoch));
     }
     cluster.deliver();
     assert_eq!(listed(&cluster.output(conns[1])).len(), 3);

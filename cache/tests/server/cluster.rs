@@ -13,7 +13,7 @@ use triune_cache::testing::server::{
 use triune_member::api::LeaseNeed;
 use triune_transport::{GroupId, Nanos, NodeId};
 
-pub(crate) const GLOBAL_GROUP: GroupId = GroupId(0);
+pub(crate) const FIRST_GROUP: GroupId = GroupId(0);
 
 /// Calls [`Server::check_invariants`] after some of the steps, because it visits every key.
 #[derive(Default)]
@@ -76,7 +76,7 @@ impl Node {
     pub(crate) fn start_with(index: usize, now: Nanos, settings: Settings) -> Self {
         let mut node = Self::start_without_log(index, now, settings);
         let ownership = Ownership { owner_number: 1, ..Ownership::default() };
-        node.server.step(&node.clock, Input::Ownership(GLOBAL_GROUP, Box::new(ownership)));
+        node.server.step(&node.clock, Input::Ownership(FIRST_GROUP, Box::new(ownership)));
         node
     }
 
@@ -111,7 +111,7 @@ impl Cluster {
         self.grant_lease(leader, Nanos::MAX);
         for index in 0..3 {
             if !self.nodes[index].isolated {
-                self.step(index, Input::Leader(GLOBAL_GROUP, Some(id(leader)), self.epoch));
+                self.step(index, Input::Leader(FIRST_GROUP, Some(id(leader)), self.epoch));
             }
         }
         self.deliver();
@@ -119,8 +119,8 @@ impl Cluster {
 
     pub(crate) fn begin_term(&mut self, leader: usize) {
         self.epoch += 1;
-        self.step(leader, Input::Leader(GLOBAL_GROUP, Some(id(leader)), self.epoch));
-        self.step(leader, Input::Begin(GLOBAL_GROUP, self.epoch));
+        self.step(leader, Input::Leader(FIRST_GROUP, Some(id(leader)), self.epoch));
+        self.step(leader, Input::Begin(FIRST_GROUP, self.epoch));
     }
 
     pub(crate) fn grant_lease(&mut self, index: usize, until: Nanos) {

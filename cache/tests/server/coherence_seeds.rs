@@ -15,7 +15,7 @@ use triune_cache::{Load, SourceEvent, SourceValue};
 use triune_sim::Rng;
 use triune_transport::Nanos;
 
-use crate::cluster::{Cluster, Conn, GLOBAL_GROUP, Node, id};
+use crate::cluster::{Cluster, Conn, FIRST_GROUP, Node, id};
 use crate::failover::set_txn;
 use crate::near;
 
@@ -274,7 +274,7 @@ impl Simulation {
             self.cluster.grant_lease(member, now.after(LEASE));
         } else {
             let leader = self.leader.filter(|leader| self.is_reachable(*leader));
-            self.cluster.step(member, Input::Leader(GLOBAL_GROUP, leader.map(id), self.cluster.epoch));
+            self.cluster.step(member, Input::Leader(FIRST_GROUP, leader.map(id), self.cluster.epoch));
         }
     }
 

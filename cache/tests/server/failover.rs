@@ -7,7 +7,7 @@ use triune_cache::{Classes, End, Mode, Replies};
 use triune_member::api::LeaseNeed;
 use triune_transport::Nanos;
 
-use crate::cluster::{Cluster, GLOBAL_GROUP, id};
+use crate::cluster::{Cluster, FIRST_GROUP, id};
 
 const LOADING: &str = "-LOADING Redis is loading the dataset in memory";
 
@@ -42,13 +42,13 @@ fn a_leader_serves_only_after_its_term_has_begun_and_starts_empty() {
     let conn = cluster.connect(0);
     cluster.check(conn, "SET a 1", "+OK");
     cluster.epoch = 2;
-    cluster.step(0, Input::Leader(GLOBAL_GROUP, Some(id(0)), 2));
+    cluster.step(0, Input::Leader(FIRST_GROUP, Some(id(0)), 2));
     cluster.grant_lease(0, Nanos::MAX);
     // The state machine lags behind the election.
-    cluster.step(0, Input::Begin(GLOBAL_GROUP, 1));
+    cluster.step(0, Input::Begin(FIRST_GROUP, 1));
     cluster.step(0, Input::Prepare(TxnId(1), set_txn("a", "2")));
     cluster.check(conn, "GET a", "");
-    cluster.step(0, Input::Begin(GLOBAL_GROUP, 2));
+    cluster.step(0, Input::Begin(FIRST_GROUP, 2));
     cluster.expect(conn, "$-1");
 }
 
@@ -113,7 +113,7 @@ fn a_leader_that_gave_up_its_lease_resigns_when_commands_wait() {
     cluster.advance(5000);
     assert!(cluster.effects.is_empty());
     cluster.check(conn, "GET a", "");
-    assert!(matches!(cluster.effects[..], [(0, Effect::Resign(GLOBAL_GROUP))]));
+    assert!(matches!(cluster.effects[..], [(0, Effect::Resign(FIRST_GROUP))]));
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn an_owner_without_memory_databases_requests_a_lease_only_to_publish() {
     let mut cluster = Cluster::new();
     let layout = Layout::default().with_classes(Classes::ALL_DURABLE);
     let ownership = Ownership { owner_number: 1, layout, ..Ownership::default() };
-    (0..3).for_each(|member| cluster.step(member, Input::Ownership(GLOBAL_GROUP, Box::new(ownership.clone()))));
+    (0..3).for_each(|member| cluster.step(member, Input::Ownership(FIRST_GROUP, Box::new(ownership.clone()))));
     cluster.elect(1);
     cluster.advance(1000);
     assert_eq!(cluster.nodes[1].lease_requests, []);
@@ -217,7 +217,7 @@ fn a_new_owner_keeps_the_locks_of_a_transaction_that_voted_under_its_predecessor
     let client = cluster.connect(1);
     kill_owner(&mut cluster);
     let epoch = cluster.epoch + 1;
-    cluster.step(1, Input::Leader(GLOBAL_GROUP, Some(id(1)), epoch));
+    cluster.step(1, Input::Leader(FIRST_GROUP, Some(id(1)), epoch));
     cluster.step(1, Input::RestoreLocks(epoch, TxnId(1), set_txn("a", "voted")));
     cluster.elect(1);
     cluster.check(client, "GET b;SET a later GET", "$-1");
@@ -249,7 +249,7 @@ fn a_member_that_does_not_follow_the_log_ends_subscriptions_and_blocking_command
         cluster.check(reader, "XREAD BLOCK 0 STREAMS s 0", "");
         cluster.nodes[1].isolated = is_isolated;
         cluster.advance(3000);
-        cluster.step(1, Input::Following(GLOBAL_GROUP, false));
+        cluster.step(1, Input::Following(FIRST_GROUP, false));
         cluster.advance(200);
         cluster.expect(subscriber, "CLOSED");
         cluster.expect(popper, outcome);

@@ -2,7 +2,7 @@
 
 use triune_cache::testing::server::Input;
 
-use crate::cluster::{Cluster, Conn, GLOBAL_GROUP};
+use crate::cluster::{Cluster, Conn, FIRST_GROUP};
 use crate::near::{settings, start};
 
 const K: &str = ">2 $10 invalidate *1 $1 k";
@@ -66,7 +66,7 @@ fn a_client_drops_everything_when_changes_may_be_lost() {
         cluster.expect(reader, "");
         match gap {
             "election" => cluster.elect(2),
-            "not following" => cluster.step(1, Input::Following(GLOBAL_GROUP, false)),
+            "not following" => cluster.step(1, Input::Following(FIRST_GROUP, false)),
             "silence" => cluster.nodes[1].isolated = true,
             "snapshot" => cluster.step(1, Input::DurableInstalled),
             _ => set_long_key(&mut cluster, writer, 1 << 20),

@@ -170,7 +170,7 @@ pub fn watch<S: Subject>(seed: u64, plan: &Plan, sink: impl FnMut(TraceEvent) + 
 #[derive(Clone, Debug)]
 enum Frame<M> {
     Replica(M),
-    Beat,
+    Heartbeat,
 }
 
 /// An entry of the event queue. The number in a member's own events is its [`Member::incarnation`].

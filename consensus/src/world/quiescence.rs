@@ -61,7 +61,7 @@ impl<S: Subject> Simulation<S> {
         for effect in effects {
             match effect {
                 HeartbeatEffect::Send(to) => {
-                    let _ = self.net.send(self.now, id, to, Channel::Heartbeat, Frame::Beat, &mut deliveries);
+                    let _ = self.net.send(self.now, id, to, Channel::Heartbeat, Frame::Heartbeat, &mut deliveries);
                 }
                 HeartbeatEffect::Wake(_, wake) => self.step(id, Input::Wake(wake)),
             }

@@ -30,7 +30,7 @@ const T: Nanos = Nanos::from_secs(2);
 #[derive(Clone)]
 enum Frame {
     Raft(RaftMsg),
-    Beat,
+    Heartbeat,
 }
 
 /// Replicas with their heartbeat batchers; a frame takes a millisecond, a write none.
@@ -146,7 +146,7 @@ impl Cluster {
     fn execute(&mut self, id: NodeId, effects: Vec<HeartbeatEffect>) {
         for effect in effects {
             match effect {
-                HeartbeatEffect::Send(to) => self.send(id, to, Frame::Beat),
+                HeartbeatEffect::Send(to) => self.send(id, to, Frame::Heartbeat),
                 HeartbeatEffect::Wake(_, wake) => self.step(id, Input::Wake(wake)),
             }
         }

@@ -13,7 +13,7 @@
 //!   starts again from its disk immediately (to be down is to be sent nothing); what of its messages was to arrive
 //!   arrived before the crash, or not. Applying and reading entries back are done immediately.
 //! - **Time.** Each member has its own, and it advances only by three actions: `Timeout` lets the longest election
-//!   timeout pass and fires it, `Beat` fires a leader's timer after 600 ms (so that what it sent looks stalled),
+//!   timeout pass and fires it, `Heartbeat` fires a leader's timer after 600 ms (so that what it sent looks stalled),
 //!   `Quiet` after all contacts have expired. A vote asked of a member that just heard from a leader comes soon or
 //!   late. With [`Clock::Shared`], `Advance` moves all clocks instead, and `Timer` fires what is due.
 //! - **Symmetry.** States that differ only in a permutation of the members are merged, unless node ids affect
@@ -73,7 +73,7 @@ pub enum Action<M> {
     /// The election timeout of a member.
     Timeout(NodeId),
     /// A leader's timer, after recent contact with its followers.
-    Beat(NodeId),
+    Heartbeat(NodeId),
     /// A leader's timer after a long silence.
     Quiet(NodeId),
     /// The shared clock advances.
@@ -104,7 +104,7 @@ impl<M> Clone for Action<M> {
     fn clone(&self) -> Self {
         match self {
             Self::Timeout(node) => Self::Timeout(*node),
-            Self::Beat(node) => Self::Beat(*node),
+            Self::Heartbeat(node) => Self::Heartbeat(*node),
             Self::Quiet(node) => Self::Quiet(*node),
             Self::Advance => Self::Advance,
             Self::Timer(node) => Self::Timer(*node),
@@ -126,7 +126,7 @@ impl<M: fmt::Debug> fmt::Debug for Action<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Timeout(node) => write!(f, "timeout of {node:?}"),
-            Self::Beat(node) => write!(f, "timer of leader {node:?}"),
+            Self::Heartbeat(node) => write!(f, "timer of leader {node:?}"),
             Self::Quiet(node) => write!(f, "timer of leader {node:?} after a long silence"),
             Self::Advance => write!(f, "all clocks advance"),
             Self::Timer(node) => write!(f, "timer of {node:?}"),
@@ -151,7 +151,7 @@ impl<M> Action<M> {
     fn target(&self) -> Option<NodeId> {
         match self {
             Self::Timeout(node)
-            | Self::Beat(node)
+            | Self::Heartbeat(node)
             | Self::Quiet(node)
             | Self::Timer(node)
             | Self::Hint(node)
@@ -400,7 +400,7 @@ impl<S: Explored> Cluster<S> {
         let scope = &self.frame.scope;
         let lost = match S::category(&msg) {
             Category::PreVote => !scope.pre_votes,
-            Category::Beat => !scope.heartbeats,
+            Category::Heartbeat => !scope.heartbeats,
             Category::Rejection => !scope.rejections,
             Category::Pull => !scope.pulls,
             Category::Other => false,
@@ -580,7 +580,7 @@ impl<S: Explored> Cluster<S> {
         let timers_left = if leads { self.left.beats } else { self.left.elections };
         if timers_left > 0 {
             match self.frame.scope.clock {
-                Clock::PerMember if leads => out.extend([Action::Beat(node), Action::Quiet(node)]),
+                Clock::PerMember if leads => out.extend([Action::Heartbeat(node), Action::Quiet(node)]),
                 Clock::PerMember if !member.replica.configuration().1.voters.is_empty() => {
                     out.push(Action::Timeout(node))
                 }
@@ -725,9 +725,9 @@ impl<S: Explored> explore::World for Cluster<S> {
                     self.grant_pre_votes(*node, seen);
                 }
             }
-            Action::Beat(node) | Action::Quiet(node) => {
+            Action::Heartbeat(node) | Action::Quiet(node) => {
                 self.left.beats -= 1;
-                self.members.at_mut(*node).pass(if matches!(action, Action::Beat(_)) { BEAT } else { LONG });
+                self.members.at_mut(*node).pass(if matches!(action, Action::Heartbeat(_)) { BEAT } else { LONG });
                 self.step(*node, Input::Timeout, seen);
             }
             Action::Advance => {

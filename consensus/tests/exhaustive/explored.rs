@@ -14,7 +14,7 @@ pub enum Category {
     /// the replies.
     PreVote,
     /// A heartbeat. Dropped in scopes without heartbeats.
-    Beat,
+    Heartbeat,
     /// Rejects an outbid leader or candidate. Dropped in scopes without rejections, where only its successor's messages
     /// depose it.
     #[cfg_attr(not(feature = "paxos"), expect(dead_code, reason = "only Paxos has such messages"))]

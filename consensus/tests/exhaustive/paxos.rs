@@ -17,7 +17,7 @@ impl Explored for Paxos {
     fn category(msg: &PaxosMsg) -> Category {
         match msg {
             PaxosMsg::BeatRequest { .. } | PaxosMsg::BeatReply { .. } => Category::PreVote,
-            PaxosMsg::Heartbeat { .. } | PaxosMsg::HeartbeatReply { .. } => Category::Beat,
+            PaxosMsg::Heartbeat { .. } | PaxosMsg::HeartbeatReply { .. } => Category::Heartbeat,
             // One that names a stop-sign carries a decision.
             PaxosMsg::NotAccepted { stopped, .. } if *stopped == Position::ZERO => Category::Rejection,
             _ => Category::Other,

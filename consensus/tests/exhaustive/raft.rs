@@ -15,7 +15,7 @@ impl Explored for Raft {
             RaftMsg::Suffix { .. } | RaftMsg::SuffixRequest { .. } => Category::Pull,
             // One with round zero says that a leader is deposed.
             RaftMsg::HeartbeatReply { round, .. } if round.count == 0 => Category::Other,
-            RaftMsg::Heartbeat { .. } | RaftMsg::HeartbeatReply { .. } => Category::Beat,
+            RaftMsg::Heartbeat { .. } | RaftMsg::HeartbeatReply { .. } => Category::Heartbeat,
             _ => Category::Other,
         }
     }

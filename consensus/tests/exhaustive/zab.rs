@@ -20,7 +20,7 @@ impl Explored for Zab {
             ZabMsg::Ping { sync, leader_phase: LeaderPhase::Elected, .. } if *sync == SyncId::default() => {
                 Category::Other
             }
-            ZabMsg::Ping { .. } | ZabMsg::Pong { .. } => Category::Beat,
+            ZabMsg::Ping { .. } | ZabMsg::Pong { .. } => Category::Heartbeat,
             _ => Category::Other,
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Every later entry waits for a deletion, so it does only what they need: one walk over the index, which marks the
 //! keys in place and copies their names into shared rows. It reads nothing from the disk. If the client wants the
-//! previous KVs, [`DeletedPairs`] reads them afterwards. Most keys of a large deletion are detached from their leases
+//! previous KVs, [`DeletedKvs`] reads them afterwards. Most keys of a large deletion are detached from their leases
 //! afterwards too.
 //!
 //! Adjacent keys are deleted in one index scan, without a seek. A scan ends when a row is full or the `Budget` is
@@ -42,7 +42,7 @@ pub(super) struct Deletion {
 /// Reads the pairs that the deletions of one entry have removed, for the response's `prev_kvs`. Later entries may be
 /// applied meanwhile, if a [`HistoryPin`](super::HistoryPin) keeps the rows.
 #[derive(Debug, Default)]
-pub(crate) struct DeletedPairs {
+pub(crate) struct DeletedKvs {
     /// The versions that are not in `batch` yet, with one list for each deletion that is not complete.
     unread: VecDeque<VecDeque<Point>>,
     /// The size of the rows of all pairs, read or not.
@@ -80,7 +80,7 @@ impl Deletion {
     }
 
     /// Returns the result of a complete deletion. Its `prev_kvs` are left to `pairs`.
-    pub(super) fn finish(&mut self, write: &Write, pairs: &mut DeletedPairs) -> DeleteRangeResult {
+    pub(super) fn finish(&mut self, write: &Write, pairs: &mut DeletedKvs) -> DeleteRangeResult {
         let versions = self.versions.take().unwrap_or_default();
         pairs.bytes += versions.iter().map(|version| version.bytes()).sum::<u64>();
         pairs.unread.push_back(versions);
@@ -157,7 +157,7 @@ impl Deletion {
     }
 }
 
-impl DeletedPairs {
+impl DeletedKvs {
     /// Returns the size of all pairs, as the quota counts it. It is known before they are read.
     pub(crate) const fn bytes(&self) -> u64 {
         self.bytes

@@ -91,7 +91,7 @@ pub(crate) use write::WriteStep;
 pub(crate) use self::{check_request::check_sequence, hash::HashWalk};
 #[cfg(any(test, feature = "replicated"))]
 pub(crate) use self::{
-    deletion::DeletedPairs,
+    deletion::DeletedKvs,
     range::{RangeScan, RangeStep},
     store::HistoryPin,
     txn::TxnScan,

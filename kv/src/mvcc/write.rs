@@ -5,12 +5,12 @@
 //! 1. The outcome, the events and the digest do not depend on where the slices end.
 //! 2. Between two slices the entry is half applied. The caller must not use the store for anything else until the last
 //!    slice, and [`Store::take_flush`] asserts that. It is free for other work, such as heartbeats.
-//! 3. A result omits the `prev_kvs` of its deletions. It comes with the [`DeletedPairs`] that read them.
+//! 3. A result omits the `prev_kvs` of its deletions. It comes with the [`DeletedKvs`] that read them.
 
 use triune_storage::Index;
 
 use super::budget::{Budget, cost};
-use super::deletion::{DeletedPairs, Deletion};
+use super::deletion::{DeletedKvs, Deletion};
 use super::error::{ApplyError, LeaseRevokeError, TxnError};
 use super::op::{DeleteRangeOp, LeaseRevokeOp, TxnOp};
 use super::outcome::{DeleteRangeResult, LeaseRevokeResult, OpResult, TxnResult};
@@ -34,7 +34,7 @@ pub(crate) struct TxnWrite {
     write: Write,
     run: TxnRun,
     deletion: Option<Deletion>,
-    pairs: DeletedPairs,
+    pairs: DeletedKvs,
 }
 
 /// A lease revocation that is applied in slices.
@@ -53,10 +53,10 @@ impl DeleteWrite {
     }
 
     /// Runs the next slice. Returns `None` if the budget is spent.
-    pub(crate) fn step(&mut self, store: &mut Store, budget: &mut Budget) -> Option<(DeleteRangeResult, DeletedPairs)> {
+    pub(crate) fn step(&mut self, store: &mut Store, budget: &mut Budget) -> Option<(DeleteRangeResult, DeletedKvs)> {
         self.deletion.step(store, &mut self.write, budget).then(|| {
             store.end(&self.write);
-            let mut pairs = DeletedPairs::default();
+            let mut pairs = DeletedKvs::default();
             (self.deletion.finish(&self.write, &mut pairs), pairs)
         })
     }
@@ -66,7 +66,7 @@ impl TxnWrite {
     /// Prepares the entry at `index`, which must be the next one for `store`.
     #[must_use]
     pub(crate) fn new(store: &Store, index: Index, op: TxnOp) -> Self {
-        Self { write: store.begin(index), run: TxnRun::new(store, op), deletion: None, pairs: DeletedPairs::default() }
+        Self { write: store.begin(index), run: TxnRun::new(store, op), deletion: None, pairs: DeletedKvs::default() }
     }
 
     /// Like [`TxnWrite::new`], but takes the branch that `succeeded` selects instead of evaluating the compares.
@@ -76,7 +76,7 @@ impl TxnWrite {
             write: store.begin(index),
             run: TxnRun::decided(store, op, succeeded),
             deletion: None,
-            pairs: DeletedPairs::default(),
+            pairs: DeletedKvs::default(),
         }
     }
 
@@ -88,7 +88,7 @@ impl TxnWrite {
         &mut self,
         store: &mut Store,
         budget: &mut Budget,
-    ) -> WriteStep<(TxnResult, DeletedPairs), TxnError> {
+    ) -> WriteStep<(TxnResult, DeletedKvs), TxnError> {
         loop {
             if let Some(deletion) = &mut self.deletion {
                 if !deletion.step(store, &mut self.write, budget) {

@@ -34,7 +34,7 @@ pub(super) enum SlicedWrite {
 #[derive(Debug)]
 pub(super) struct WriteResponse {
     pub(super) reply: KvReply,
-    pairs: mvcc::DeletedPairs,
+    pairs: mvcc::DeletedKvs,
 }
 
 /// The recipient of a write's response.
@@ -69,7 +69,7 @@ impl SlicedWrite {
                 if result.is_some() {
                     leases.revoked(id);
                 }
-                result.map(|_| WriteResponse { reply: KvReply::LeaseRevoke, pairs: mvcc::DeletedPairs::default() })
+                result.map(|_| WriteResponse { reply: KvReply::LeaseRevoke, pairs: mvcc::DeletedKvs::default() })
             }
             Self::Publishing(answer) => {
                 let done = hub.publish(store, budget)?;

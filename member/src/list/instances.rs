@@ -42,7 +42,7 @@ struct Slot {
 enum Activity {
     /// The store may have changed since its last `turn`.
     Called,
-    AtRest {
+    Idle {
         deadline: Option<Nanos>,
     },
 }
@@ -184,7 +184,7 @@ impl Stores {
         for slot in &mut self.0 {
             if slot.needs_turn(outbox.now) {
                 slot.store.turn(outbox)?;
-                slot.activity = Activity::AtRest { deadline: slot.store.next_deadline(leads) };
+                slot.activity = Activity::Idle { deadline: slot.store.next_deadline(leads) };
             }
         }
         Ok(())
@@ -328,14 +328,14 @@ impl Slot {
     fn needs_turn(&self, now: Nanos) -> bool {
         match self.activity {
             Activity::Called => true,
-            Activity::AtRest { deadline } => deadline.is_some_and(|at| at <= now),
+            Activity::Idle { deadline } => deadline.is_some_and(|at| at <= now),
         }
     }
 
     fn next_deadline(&self, leads: bool) -> Option<Nanos> {
         match self.activity {
             Activity::Called => self.store.next_deadline(leads),
-            Activity::AtRest { deadline } => deadline,
+            Activity::Idle { deadline } => deadline,
         }
     }
 }

@@ -413,7 +413,7 @@ pub(super) struct Follower {
     /// When one of its replicas last sent a frame, not counting those since its disk hangs or is stuck full.
     pub(super) last_contact: Nanos,
     /// Whether it has caught up in group 0, has free disk space, and is not slow.
-    pub(super) is_fit: bool,
+    pub(super) is_healthy: bool,
 }
 
 /// A new value for one field of `LeaderGossip`, about a data group that has a replica here.

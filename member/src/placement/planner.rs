@@ -31,7 +31,7 @@ pub(crate) struct Host {
     /// The disk space that groups may take.
     pub(crate) spare_bytes: u64,
     /// Whether the member has caught up in group 0, and is neither full nor slow. Only then can it succeed a dead voter.
-    pub(crate) is_fit: bool,
+    pub(crate) is_healthy: bool,
     /// Whether the member is absent, but not yet for the whole `replace_after`. It may only be restarting.
     pub(crate) is_awaited: bool,
 }
@@ -39,7 +39,7 @@ pub(crate) struct Host {
 impl Host {
     /// A running member that can accept any group.
     pub(crate) const fn up(disk: NodeId, zone: Option<String>) -> Self {
-        Self { disk, zone, state: HostState::Up, spare_bytes: u64::MAX, is_fit: true, is_awaited: false }
+        Self { disk, zone, state: HostState::Up, spare_bytes: u64::MAX, is_healthy: true, is_awaited: false }
     }
 
     /// Whether the two may fail together. That includes a host and itself.
@@ -259,7 +259,7 @@ impl<'a> Plan<'a> {
     fn replace_dead_voter(&mut self, group: usize) {
         let mut voters = self.members_of(group).into_iter().map(|at| self.hosts[at].host);
         let Some(dead) = voters.find(|host| host.state == HostState::Dead).map(|host| host.disk) else { return };
-        let fit = (0..self.hosts.len()).filter(|at| self.hosts[*at].host.is_fit);
+        let fit = (0..self.hosts.len()).filter(|at| self.hosts[*at].host.is_healthy);
         if let Some(new) = self.best_among(fit, group, Some(dead)) {
             self.set(group, Some(dead), Some(new));
         }

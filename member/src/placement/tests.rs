@@ -104,9 +104,9 @@ fn a_dead_member_gives_its_groups_to_one_that_is_fit_and_has_room() {
     let mut hosts = hosts(4, 0);
     hosts[0].state = HostState::Dead;
     let repairs = |hosts: &[Host]| Plan::new(hosts, &groups, 3).changes().count();
-    hosts[3].is_fit = false;
+    hosts[3].is_healthy = false;
     assert_eq!(repairs(&hosts), 0, "the successor lags");
-    hosts[3].is_fit = true;
+    hosts[3].is_healthy = true;
     hosts[3].spare_bytes = 9;
     assert_eq!(repairs(&hosts), 0, "the successor has no space");
     hosts[3].spare_bytes = 20;

@@ -31,7 +31,7 @@ pub(crate) fn choose(hosts: &[Host], voters: &[NodeId], leader: Option<NodeId>) 
     let votes = |host: &Host| voters.contains(&host.disk);
     let is_eligible = |host: &&Host| match host.state {
         HostState::Leaving => false,
-        HostState::Up => votes(host) || host.is_fit,
+        HostState::Up => votes(host) || host.is_healthy,
         HostState::Down | HostState::Lost | HostState::Dead => votes(host),
     };
     let eligible: Vec<_> = hosts.iter().filter(is_eligible).collect();
@@ -191,7 +191,7 @@ mod tests {
         hosts[0].state = HostState::Lost;
         assert_eq!(settle(&hosts, 5), [0, 1, 2, 3, 4]);
         hosts[0].state = HostState::Dead;
-        hosts[5].is_fit = false;
+        hosts[5].is_healthy = false;
         assert_eq!(settle(&hosts, 5), [1, 2, 3, 4, 6]);
         hosts[6].state = HostState::Down;
         assert_eq!(settle(&hosts, 5), [0, 1, 2, 3, 4]);

@@ -155,11 +155,11 @@ fn defragmenting_right_after_a_compaction_shrinks_the_file_while_clients_write()
         writer.saw_no_failure().await;
         until_async("Status has the size of the smaller file", size_is_reported).await;
 
-        let obstacle = file.with_extension("defrag");
-        std::fs::create_dir(&obstacle).unwrap();
+        let blocker = file.with_extension("defrag");
+        std::fs::create_dir(&blocker).unwrap();
         let rejected = maintenance.defragment(DefragmentRequest {}).await.unwrap_err();
         assert!(rejected.message().contains("cannot defragment") && rejected.message().contains("state.defrag"));
-        std::fs::remove_dir(obstacle).unwrap();
+        std::fs::remove_dir(blocker).unwrap();
 
         cluster.kill(0);
         cluster.launch(0);

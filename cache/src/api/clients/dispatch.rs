@@ -24,7 +24,7 @@ use super::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use super::progress::{CommandKind, Progress, Sent, SentPipeline, Stage, Stop};
 use super::route::{Route, has_effect, locate, slot_of};
 use crate::leader::router::Node;
-use crate::messages::{Clock, Flow, GLOBAL_GROUP, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
+use crate::messages::{Clock, FIRST_GROUP, Flow, Mode, OUTPUT_PAUSE_BYTES, Reading, Reply};
 use crate::model::partition::SlotMap;
 use crate::model::waiters::queues_of;
 use crate::{Batch, Call, Class, Command, Flags, Parser, encode_request};
@@ -235,7 +235,7 @@ impl Clients {
 
     /// Runs one command, or forwards it. The command is the first `size` bytes of `input`.
     fn run_command(&mut self, conn: &mut Connection, args: &[&[u8]], input: &[u8], size: usize) -> Result<(), Stop> {
-        conn.pending.group = GLOBAL_GROUP;
+        conn.pending.group = FIRST_GROUP;
         let command = match self.admit(conn, args) {
             Ok(command) => command,
             Err(stop) => {
@@ -524,7 +524,7 @@ impl Pipeline {
             && locate(map, command, &request) == Ok(conn.pending.group)
             && command.is_scripting() == self.has_scripts
             // Function libraries are stored in group 0.
-            && (conn.pending.group == GLOBAL_GROUP || !command.changes_functions())
+            && (conn.pending.group == FIRST_GROUP || !command.changes_functions())
         {
             let (own, later) = rest.split_at(request.consumed);
             self.push(command, &request, own);

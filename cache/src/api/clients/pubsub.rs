@@ -22,7 +22,7 @@ use crate::Writer;
 use crate::leader::owner::Effect;
 use crate::leader::router::Node;
 use crate::messages::{
-    Boundary, BoundaryKind, ConnectionId, Flow, GLOBAL_GROUP, Interest, Kind, Publication, ToOwner, Topic, matching,
+    Boundary, BoundaryKind, ConnectionId, FIRST_GROUP, Flow, Interest, Kind, Publication, ToOwner, Topic, matching,
     publications,
 };
 use crate::model::keyspace;
@@ -131,7 +131,7 @@ impl Clients {
     /// Notifies this member's `+switch-master` subscribers of a new owner.
     pub(super) fn announce_master(&mut self) {
         // During an election `sentinel_master` names this member, which is no switch to announce.
-        if self.router.reachable_leader(GLOBAL_GROUP).is_none() {
+        if self.router.reachable_leader(FIRST_GROUP).is_none() {
             return;
         }
         let Some(Node { host, port, .. }) = self.router.sentinel_master() else { return };

@@ -5,7 +5,7 @@
 use triune_transport::GroupId;
 
 use super::connection::Connection;
-use crate::messages::{GLOBAL_GROUP, Mode};
+use crate::messages::{FIRST_GROUP, Mode};
 use crate::model::partition::SlotMap;
 use crate::{Class, Command, parse_int, slot};
 
@@ -56,7 +56,7 @@ pub(super) fn has_effect(command: &Command) -> bool {
 #[inline]
 pub(super) fn locate(map: &SlotMap, command: &Command, args: &[&[u8]]) -> Result<GroupId, &'static str> {
     // Until a slot is first assigned, group 0 has all of them.
-    if map.is_initial() { Ok(GLOBAL_GROUP) } else { Ok(group_of_keys(map, command, args)?.unwrap_or(GLOBAL_GROUP)) }
+    if map.is_initial() { Ok(FIRST_GROUP) } else { Ok(group_of_keys(map, command, args)?.unwrap_or(FIRST_GROUP)) }
 }
 
 /// The group of all the command's keys, or `None` if it can run in any group. Fails if it needs several.

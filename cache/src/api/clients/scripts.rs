@@ -21,7 +21,7 @@ use super::login::Login;
 use super::progress::{AccessDenied, Attempts, Progress, Sent, Stop};
 use super::route::Route;
 use crate::messages::{
-    Action, Client, ConnectionId, Context, GLOBAL_GROUP, Job, Mode, Reply, Report, SUSPECT_AFTER, ScriptNotification,
+    Action, Client, ConnectionId, Context, FIRST_GROUP, Job, Mode, Reply, Report, SUSPECT_AFTER, ScriptNotification,
     Status, ToOwner, for_each_command, named_scripts,
 };
 use crate::model::acl::PackedRules;
@@ -231,7 +231,7 @@ impl Clients {
         // A command such as `SCRIPT KILL` must reach the busy script. Function libraries are stored in group 0.
         match self.scripts.busy.keys().next() {
             Some(group) if command.flags.contains(Flags::ALLOW_BUSY) => Some(*group),
-            _ if command.changes_functions() => Some(GLOBAL_GROUP),
+            _ if command.changes_functions() => Some(FIRST_GROUP),
             _ => None,
         }
     }

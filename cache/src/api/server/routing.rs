@@ -12,7 +12,7 @@ use triune_transport::{GroupId, NodeId};
 use super::Server;
 use crate::leader::owner::Owner;
 use crate::leader::router::{Frame, Router};
-use crate::messages::{Action, DurableResult, GLOBAL_GROUP, Job, ScriptNotification, ToClients, ToOwner};
+use crate::messages::{Action, DurableResult, FIRST_GROUP, Job, ScriptNotification, ToClients, ToOwner};
 use crate::model::partition::Ownership;
 use crate::scripting::Round;
 
@@ -75,7 +75,7 @@ impl Server {
 
         router.by_group[group].ownership = ownership;
         router.routing_updates += 1;
-        self.transfers.plan_move(&router.by_group[GLOBAL_GROUP].ownership);
+        self.transfers.plan_move(&router.by_group[FIRST_GROUP].ownership);
         self.clients.retry_unsent_calls();
         if has_new_layout {
             self.clients.router.share_memory();

@@ -60,7 +60,7 @@ use self::scripts::Scripts;
 pub(crate) use self::transfer::{RetainedValues, Stage, Unanswered};
 use self::transfer::{TransferState, set_up};
 use crate::messages::{
-    Action, CLOSE_AFTER, Clock, GLOBAL_GROUP, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status,
+    Action, CLOSE_AFTER, Clock, FIRST_GROUP, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status,
     ToClients, ToOwner, TxnId, for_each_command,
 };
 use crate::model::partition::{SlotMap, SlotSet};
@@ -343,7 +343,7 @@ impl Owner {
     /// Times out expired waits, removes expired keys and near-cache entries, and retries the deferred tasks.
     pub(crate) fn wake(&mut self, time: &Reading) {
         // A quiescent group has no lease either. Unless work waits, that time must not count towards `RESIGN_WAIT`.
-        let may_be_quiescent = self.group != GLOBAL_GROUP && !self.needs_lease();
+        let may_be_quiescent = self.group != FIRST_GROUP && !self.needs_lease();
         if self.keeps_lease(time) || may_be_quiescent {
             self.had_lease_at = time.now;
         }
@@ -431,10 +431,10 @@ impl Owner {
         if self.transfer.stage == Stage::Starting {
             return;
         }
-        let is_due_without_use = self.group == GLOBAL_GROUP && self.has_memory_databases() && !self.has_term_lease;
+        let is_due_without_use = self.group == FIRST_GROUP && self.has_memory_databases() && !self.has_term_lease;
         if (self.may_request_lease && self.is_used) || is_due_without_use {
             // A group that has never had slots has the default layout, whose classes are not those of the cluster.
-            let knows_classes = self.group == GLOBAL_GROUP || self.transfer.layout.map.slots_of(self.group).count() > 0;
+            let knows_classes = self.group == FIRST_GROUP || self.transfer.layout.map.slots_of(self.group).count() > 0;
             let is_for_term = knows_classes && self.has_memory_databases();
             self.is_used = false;
             self.may_request_lease = false;

@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use triune_transport::{GroupId, NodeId};
 
 use super::Router;
-use crate::messages::{GLOBAL_GROUP, Mode};
+use crate::messages::{FIRST_GROUP, Mode};
 
 /// A member with the address of one of its ports.
 #[derive(Clone, Copy)]
@@ -80,7 +80,7 @@ impl Router {
     /// The master that `SENTINEL` names. During an election this member names itself, because commands can wait here.
     pub(crate) fn sentinel_master(&self) -> Option<Node<'_>> {
         let find = |id| self.nodes(Mode::Standalone).find(|node| node.id == id);
-        self.reachable_leader(GLOBAL_GROUP).and_then(find).or_else(|| find(self.settings.node))
+        self.reachable_leader(FIRST_GROUP).and_then(find).or_else(|| find(self.settings.node))
     }
 }
 

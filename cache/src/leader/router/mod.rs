@@ -30,7 +30,7 @@ use self::link::Link;
 pub(crate) use self::members::Node;
 pub(crate) use self::memory::EVICTED_PART;
 use crate::leader::owner::{Effect, Owner};
-use crate::messages::{DurableRequest, GLOBAL_GROUP, Member, Reading, Settings, ToOwner};
+use crate::messages::{DurableRequest, FIRST_GROUP, Member, Reading, Settings, ToOwner};
 use crate::model::partition::{GROUPS_MAX, Layout, Ownership, Phase};
 use crate::slot;
 
@@ -174,7 +174,7 @@ impl Router {
     /// routed before it.
     pub(crate) fn awaits_first_owner(&self) -> bool {
         // The log numbers the owners of a group from 1.
-        self.by_group[GLOBAL_GROUP].ownership.owner_number == 0
+        self.by_group[FIRST_GROUP].ownership.owner_number == 0
     }
 
     /// Requests confirmation from all owners that their read-through keys are at least as new as this revision.

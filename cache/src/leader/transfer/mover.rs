@@ -26,7 +26,7 @@ use super::Transfers;
 use super::stream::{Sender, State, leader_address, new_stream};
 use crate::leader::owner::{Effect, Stage};
 use crate::leader::router::Router;
-use crate::messages::{ChunkMessage, DurableRequest, GLOBAL_GROUP, TICK};
+use crate::messages::{ChunkMessage, DurableRequest, FIRST_GROUP, TICK};
 use crate::model::partition::{Chunk, Export, Import, Layout, Phase, Span, Step, StepResult};
 
 /// What one owner knows about its attempt at one move.
@@ -139,7 +139,7 @@ impl Transfers {
         let layout = &router.layout;
         let moving = layout.moving;
         // The source drives a move that has begun, and group 0 begins the next one.
-        let group = if layout.moving.is_some() { layout.source() } else { GLOBAL_GROUP };
+        let group = if layout.moving.is_some() { layout.source() } else { FIRST_GROUP };
         let id = MoveId { number: layout.move_number(), group, epoch: router.by_group[group].epoch };
         let is_serving =
             router.by_group[group].owner.as_ref().is_some_and(|owner| owner.transfer.stage == Stage::Serving);

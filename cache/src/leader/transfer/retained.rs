@@ -24,7 +24,7 @@ use super::stream::{Address, Sender, State, leader_address, new_stream};
 use super::{STALL_TIMEOUT, Succession, Transfers};
 use crate::leader::owner::{Effect, Owner, RetainedValues, Stage, Unanswered};
 use crate::leader::router::{Frame, GroupState, Router};
-use crate::messages::{ChunkMessage, DurableRequest, GLOBAL_GROUP, TICK};
+use crate::messages::{ChunkMessage, DurableRequest, FIRST_GROUP, TICK};
 use crate::model::keyspace::ExportPhase;
 use crate::model::partition::{OwnerRegistration, Reclassify, Step, StepResult};
 use crate::{Class, Classes, Keyspace};
@@ -164,7 +164,7 @@ impl Transfers {
         let Some(owner_number) = owner.transfer.owner_number else {
             let classes = router.settings.classes.unwrap_or(Classes::ALL_DURABLE);
             // The first registration in group 0 decides which databases of a new cluster are in the memory class.
-            let memory_databases = classes.to_field().filter(|_| group == GLOBAL_GROUP);
+            let memory_databases = classes.to_field().filter(|_| group == FIRST_GROUP);
             let registration = OwnerRegistration { epoch: *epoch, memory_databases };
             debug!(node = router.settings.node.0, group = group.0, epoch, "registering a new cache owner");
             return self.take_start_step(router, group, Step::RegisterOwner(registration));
@@ -229,7 +229,7 @@ impl Transfers {
     fn wanted_change(&self, router: &Router, group: GroupId, owner_number: u64) -> Option<Reclassify> {
         let Succession { start, retained, .. } = &self.successions[group];
         let layout = &router.by_group[group].ownership.layout;
-        let is_due = start.as_ref()?.task == Task::Reclassify && group == GLOBAL_GROUP;
+        let is_due = start.as_ref()?.task == Task::Reclassify && group == FIRST_GROUP;
         let has_keys = |db| retained.as_ref().is_some_and(|retained| retained.keyspace.has_keys(db));
         let classes = layout.classes().changed_to(router.settings.classes?, has_keys);
         (is_due && classes != layout.classes() && layout.is_all_in_first_group()).then(|| Reclassify {
@@ -422,8 +422,7 @@ fn has_memory_class(router: &Router, group: GroupId) -> bool {
 /// Warns if the classes still differ from the settings, and says what to do.
 fn report_kept_classes(router: &mut Router, group: GroupId) {
     let layout = &router.by_group[group].ownership.layout;
-    if let Some(wanted) = router.settings.classes.filter(|wanted| group == GLOBAL_GROUP && *wanted != layout.classes())
-    {
+    if let Some(wanted) = router.settings.classes.filter(|wanted| group == FIRST_GROUP && *wanted != layout.classes()) {
         let remedy = if layout.is_all_in_first_group() {
             "only an empty database can change its class; empty the others"
         } else {

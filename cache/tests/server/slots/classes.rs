@@ -5,7 +5,7 @@ use triune_cache::{Classes, Mode};
 use triune_member::api::LeaseNeed;
 
 use super::simulation::Simulation;
-use crate::cluster::{GLOBAL_GROUP, id};
+use crate::cluster::{FIRST_GROUP, id};
 
 fn classes(text: &str) -> Option<Classes> {
     Some(text.parse().unwrap())
@@ -154,7 +154,7 @@ fn a_group_without_slots_takes_no_term_lease_if_all_databases_are_durable() {
     let mut sim = Simulation::start(1, Settings::default());
     // A tracking client uses the owners of all groups.
     assert_eq!(call(&mut sim, "HELLO 3;CLIENT TRACKING ON BCAST"), "+OK");
-    sim.until(|sim| sim.lease_requests.iter().any(|(group, _)| *group != GLOBAL_GROUP));
+    sim.until(|sim| sim.lease_requests.iter().any(|(group, _)| *group != FIRST_GROUP));
     let requests = &sim.lease_requests;
     assert!(requests.iter().all(|(_, kind)| *kind == LeaseNeed::Brief), "{requests:?}");
 }

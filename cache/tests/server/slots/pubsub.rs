@@ -57,20 +57,20 @@ fn a_new_owner_waits_for_the_subscriptions_of_one_that_only_seemed_to_have_crash
 
 #[test]
 fn a_subscriber_at_an_owner_that_was_cut_off_gets_what_it_has_missed_or_is_disconnected() {
-    for obstacle in ["none", "another owner", "full backlog"] {
+    for blocker in ["none", "another owner", "full backlog"] {
         let (mut sim, [subscriber, ..]) = start(1);
         let publisher = sim.connect(1, Mode::Standalone);
         sim.isolated = Some(0);
         sim.elect(0, 1);
         assert_eq!(sim.call(publisher, "PUBLISH ch x"), ":0");
-        if obstacle == "another owner" {
+        if blocker == "another owner" {
             sim.elect(0, 2);
-        } else if obstacle == "full backlog" {
+        } else if blocker == "full backlog" {
             let payload = "x".repeat(8 << 20);
             sim.call(publisher, &format!("*3\r\n$7\r\nPUBLISH\r\n$1\r\nc\r\n${}\r\n{payload}", payload.len()));
         }
         sim.isolated = None;
-        let expected = if obstacle == "none" { "*3 $7 message $2 ch $1 x" } else { "CLOSED" };
-        assert_eq!(sim.reply(subscriber), expected, "{obstacle}");
+        let expected = if blocker == "none" { "*3 $7 message $2 ch $1 x" } else { "CLOSED" };
+        assert_eq!(sim.reply(subscriber), expected, "{blocker}");
     }
 }

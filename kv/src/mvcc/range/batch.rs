@@ -7,7 +7,7 @@
 //! add … add ─▶ seal ─▶ load, a slice at a time ─▶ next … next ─▶ empty, and open again
 //! ```
 //!
-//! A range read (`RangeScan`) drives these steps, and so does `DeletedPairs`.
+//! A range read (`RangeScan`) drives these steps, and so does `DeletedKvs`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound;

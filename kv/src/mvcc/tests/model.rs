@@ -14,7 +14,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use crate::mvcc::{
-    Applied, ApplyError, ApplyResult, Budget, CompactOp, DeleteRangeOp, DeleteWrite, DeletedPairs, Event, FlushBatch,
+    Applied, ApplyError, ApplyResult, Budget, CompactOp, DeleteRangeOp, DeleteWrite, DeletedKvs, Event, FlushBatch,
     HistoryPin, KeyValue, LeaseGrantOp, LeaseRevokeOp, OpenError, PutOp, RangeError, RangeOp, RangeResult, RangeScan,
     RangeStep, RequestLimits, RevokeWrite, Store, StoreLimits, Tables, TxnScan, TxnWrite, WriteStep, check_txn,
     etcd_rows,
@@ -93,7 +93,7 @@ fn apply_in_slices(store: &mut Store, index: u64, op: &Op) -> Outcome {
             let read = TxnScan::new(store, op.clone()).map(|mut scan| finish(|budget| scan.step(store, budget)));
             let mut write = TxnWrite::new(store, Index(index), op);
             let applied = finish(|budget| write.step(store, budget));
-            let with_pairs = |(mut result, mut pairs): (_, DeletedPairs)| {
+            let with_pairs = |(mut result, mut pairs): (_, DeletedKvs)| {
                 while !pairs.step(store, &mut Budget::new(1)).unwrap() {}
                 pairs.fill_txn(&mut result);
                 Outcome::Txn(result)

@@ -190,7 +190,7 @@ impl Frontend {
         let started = || self.state.members.iter().filter(|record| record.is_started());
         let version_of = |record: &MemberRecord| if record.node() == node { own } else { record.version_max() };
         let next = started().map(version_of).max().ok_or(RequestError::Unhealthy)?.max(own);
-        let obstacle = |record: &MemberRecord| {
+        let blocker = |record: &MemberRecord| {
             let name = &record.name;
             let version = version_of(record);
             if version < next {
@@ -201,7 +201,7 @@ impl Frontend {
             let is_unknown = !self.is_reachable(record.node()) || record.joining_disk != 0;
             is_unknown.then(|| format!("{name} is unreachable or is replacing its disk"))
         };
-        let obstacles: Vec<_> = started().filter_map(obstacle).collect();
+        let obstacles: Vec<_> = started().filter_map(blocker).collect();
         let is_raised_already = next <= self.state.version;
         if is_raised_already || obstacles.is_empty() {
             return Ok(next);

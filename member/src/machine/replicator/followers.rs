@@ -60,8 +60,8 @@ impl Replicator {
             let last_contact =
                 self.followers.stuck_since.get(&disk).map_or(last_contact, |since| last_contact.min(*since));
             let has_caught_up = first.replica.matched(disk).is_some_and(|matched| matched >= needed);
-            let is_fit = has_caught_up && self.may_lead(disk) && self.health.fitness(disk) != Fitness::Unfit;
-            report.insert(disk, Follower { last_contact, is_fit });
+            let is_healthy = has_caught_up && self.may_lead(disk) && self.health.fitness(disk) != Fitness::Unfit;
+            report.insert(disk, Follower { last_contact, is_healthy });
         }
         if !report.is_empty() {
             turn.queues.frontend.push_back(ToFrontend::Followers(report));

@@ -108,9 +108,9 @@ impl Replicator {
         // member is better than none.
         let may_choose = wanted.is_none() || self.placement.draining;
         let goal = self.placement.goal_of(group);
-        let is_fit = |node: &NodeId| goal.voters.contains(node) && self.may_lead(*node);
+        let is_healthy = |node: &NodeId| goal.voters.contains(node) && self.may_lead(*node);
         let mut voters: Vec<_> = slot.replica.view().config.voters.iter().copied().collect();
-        voters.retain(|node| *node != self.node && (Some(*node) == wanted || (may_choose && is_fit(node))));
+        voters.retain(|node| *node != self.node && (Some(*node) == wanted || (may_choose && is_healthy(node))));
         // The wanted member comes first. Equally healthy ones follow at random, so that one that cannot win an election
         // is not chosen every time.
         voters.sort_by_cached_key(|node| (Some(*node) != wanted, self.health.fitness(*node), self.rng.draw()));

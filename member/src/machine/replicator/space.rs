@@ -289,9 +289,10 @@ impl Replicator {
         let led: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
         for group in led {
             let Some(slot) = self.slots.get(&group) else { continue };
-            let is_fit = |disk| self.may_lead(disk) && self.peers.get(disk).is_some_and(&has_space);
+            let is_healthy = |disk| self.may_lead(disk) && self.peers.get(disk).is_some_and(&has_space);
             let peers = slot.replica.view().config.voters.into_iter();
-            let peers: Vec<_> = peers.filter(|replica| slot.aliases.disk_of(*replica).is_some_and(is_fit)).collect();
+            let peers: Vec<_> =
+                peers.filter(|replica| slot.aliases.disk_of(*replica).is_some_and(is_healthy)).collect();
             let fitness = |replica| slot.aliases.disk_of(replica).map(|disk| self.health.fitness(disk));
             // At random among equals, so that a peer that lags is not chosen every time.
             let Some(to) = peers.into_iter().min_by_key(|replica| (fitness(*replica), self.rng.draw())) else {

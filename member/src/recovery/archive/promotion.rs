@@ -67,7 +67,7 @@ impl StandbyRecord {
 
     /// Returns why the standby that has these `records` could not take over at the wall-clock time `now_ms`, if there
     /// is a reason.
-    pub fn obstacle(records: &[Self], now_ms: u64) -> Option<String> {
+    pub fn not_ready_reason(records: &[Self], now_ms: u64) -> Option<String> {
         if let Some(record) = records.iter().find(|record| records.len() < record.initial_members as usize) {
             return Some(format!("only {} of its {} members have started", records.len(), record.initial_members));
         }

@@ -295,10 +295,11 @@ fn an_emptied_bucket_is_noticed_and_gets_a_new_base() {
 #[test]
 fn a_standby_is_ready_only_while_all_its_members_follow() {
     let ready = StandbyRecord { cut: Some(CutKey::default()), initial_members: 2, ..StandbyRecord::default() };
-    let obstacle = |other: StandbyRecord, now_ms| StandbyRecord::obstacle(&[ready.clone(), other], now_ms);
-    assert_eq!(obstacle(ready.clone(), 1_000), None);
-    assert!(obstacle(ready.clone(), 600_000).unwrap().contains("has not reported"));
-    assert!(obstacle(StandbyRecord { cut: None, ..ready.clone() }, 0).unwrap().contains("importing"));
-    assert!(obstacle(StandbyRecord { error: Some("why".into()), ..ready.clone() }, 0).unwrap().contains("why"));
-    assert!(StandbyRecord::obstacle(&[ready], 0).unwrap().contains("1 of its 2"));
+    let not_ready_reason =
+        |other: StandbyRecord, now_ms| StandbyRecord::not_ready_reason(&[ready.clone(), other], now_ms);
+    assert_eq!(not_ready_reason(ready.clone(), 1_000), None);
+    assert!(not_ready_reason(ready.clone(), 600_000).unwrap().contains("has not reported"));
+    assert!(not_ready_reason(StandbyRecord { cut: None, ..ready.clone() }, 0).unwrap().contains("importing"));
+    assert!(not_ready_reason(StandbyRecord { error: Some("why".into()), ..ready.clone() }, 0).unwrap().contains("why"));
+    assert!(StandbyRecord::not_ready_reason(&[ready], 0).unwrap().contains("1 of its 2"));
 }

@@ -128,10 +128,10 @@ fn await_ready(archive: &Archive, standby: u64) -> anyhow::Result<()> {
     loop {
         let mut records = archive.standbys()?;
         records.retain(|record| record.standby == standby);
-        let Some(obstacle) = StandbyRecord::obstacle(&records, wall_ms()) else { return Ok(()) };
+        let Some(not_ready_reason) = StandbyRecord::not_ready_reason(&records, wall_ms()) else { return Ok(()) };
         ensure!(
             began.elapsed() < READY_WAIT,
-            "nothing was changed, because the standby is not ready: {obstacle}. A promotion cannot skip a missing or \
+            "nothing was changed, because the standby is not ready: {not_ready_reason}. A promotion cannot skip a missing or \
              corrupt object; in that case, use `triune restore --at`"
         );
         sleep(POLL_INTERVAL);

@@ -101,22 +101,23 @@ fn status_shows_all_members_from_one_address_even_without_a_leader() {
         roles.sort();
         Some((output.status.success(), roles, found))
     };
-    let is_whole =
-        |(is_well, roles, _): &(bool, Vec<String>, Value)| *is_well && roles == &["follower", "follower", "leader"];
+    let is_whole = |(is_healthy, roles, _): &(bool, Vec<String>, Value)| {
+        *is_healthy && roles == &["follower", "follower", "leader"]
+    };
     let (.., found) = until("all members respond", || status().filter(is_whole));
     assert_eq!(found["members"][2]["name"], "m2");
 
     cluster.kill(1);
     cluster.kill(2);
-    let (is_well, roles, _) = status().unwrap();
-    assert!(!is_well && roles[1..] == ["unreachable"; 2], "the next response is already accurate: {roles:?}");
+    let (is_healthy, roles, _) = status().unwrap();
+    assert!(!is_healthy && roles[1..] == ["unreachable"; 2], "the next response is already accurate: {roles:?}");
     let is_alone = |(_, roles, found): &(bool, Vec<String>, Value)| {
         roles[1..] == ["unreachable"; 2]
             && found["events"].to_string().contains("m2 is unreachable")
             && found["leader"].is_null()
     };
-    let (is_well, _, found) = until("the member is alone", || status().filter(is_alone));
-    assert!(!is_well && found["members"][1]["version"] == env!("CARGO_PKG_VERSION"), "{found}");
+    let (is_healthy, _, found) = until("the member is alone", || status().filter(is_alone));
+    assert!(!is_healthy && found["members"][1]["version"] == env!("CARGO_PKG_VERSION"), "{found}");
 }
 
 #[test]

@@ -14,7 +14,7 @@ use crate::api::clients::progress::{AccessDenied, CommandKind, Progress, Sent, S
 use crate::api::clients::route::group_of_keys;
 use crate::api::clients::scripts::has_denied_script;
 use crate::leader::owner::Effect;
-use crate::messages::{CommitRequest, GLOBAL_GROUP, Reply, Status};
+use crate::messages::{CommitRequest, FIRST_GROUP, Reply, Status};
 use crate::model::command::slices;
 use crate::model::partition::SlotMap;
 use crate::store::txn::{TxnError, Watched};
@@ -51,7 +51,7 @@ impl Clients {
         }
         let request_bytes = commands.iter().flat_map(|(_, args)| args).map(Bytes::len).sum();
         self.router.settings.request_limit.check(request_bytes)?;
-        conn.pending.group = GLOBAL_GROUP;
+        conn.pending.group = FIRST_GROUP;
         self.require_leader(conn)?;
 
         // Client-side caching must know the keys that are read before the request is sent, or it could miss a change.
@@ -91,7 +91,7 @@ pub(super) fn crosses_groups(map: &SlotMap, command: &Command, args: &[&[u8]]) -
     if command.runs_script() {
         return group_of_keys(map, command, args).is_err();
     }
-    command.reaches_any_key(args) && map.sole_group() != Some(GLOBAL_GROUP)
+    command.reaches_any_key(args) && map.sole_group() != Some(FIRST_GROUP)
 }
 
 /// Returns why a command cannot be part of the commit. The log would reject it too, but could not name it.

@@ -11,7 +11,7 @@ use super::{REDIS_VERSION, integer_field};
 use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
-use crate::messages::{Action, DurableRequest, GLOBAL_GROUP, Kind, Mode, Reply, Usage};
+use crate::messages::{Action, DurableRequest, FIRST_GROUP, Kind, Mode, Reply, Usage};
 use crate::{Batch, Class, DATABASES};
 
 /// What `INFO` remembers between its calls.
@@ -239,7 +239,7 @@ impl Clients {
                 ("connected_slaves", &0),
                 ("master_repl_offset", &0),
                 ("triune_owner", &u8::from(self.router.owners().next().is_some())),
-                ("triune_term", &self.router.by_group[GLOBAL_GROUP].epoch),
+                ("triune_term", &self.router.by_group[FIRST_GROUP].epoch),
             ]),
             "Cluster" => lines(&[("cluster_enabled", &u8::from(cluster))]),
             _ => (0..DATABASES.into()).filter_map(|db| self.database_line(db)).collect(),

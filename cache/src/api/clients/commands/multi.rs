@@ -24,7 +24,7 @@ use crate::api::clients::connection::{Connection, Multi};
 use crate::api::clients::group_commit::{BATCH_BYTES_MAX, GroupCommit};
 use crate::api::clients::progress::{AccessDenied, Stop};
 use crate::api::clients::route::{CROSS_SLOT, Route, common, group_of_keys, has_effect, require_one_database};
-use crate::messages::{Action, DurableRequest, Flow, GLOBAL_GROUP, Mode, Reply, Status};
+use crate::messages::{Action, DurableRequest, FIRST_GROUP, Flow, Mode, Reply, Status};
 use crate::model::acl::Denial;
 use crate::model::command::{slices, split_command};
 use crate::model::error::DISCARDED;
@@ -241,7 +241,7 @@ impl Clients {
 
         // If slots have moved since the first part ran, the keys may now be in several groups. Only the part without
         // keys is left then, and it goes to group 0.
-        conn.pending.group = plan.group().unwrap_or(GLOBAL_GROUP);
+        conn.pending.group = plan.group().unwrap_or(FIRST_GROUP);
         if !has_run && has_invalid_watch(&self.router.layout.map, conn) {
             // If an earlier attempt may have run, the null reply would wrongly say that nothing did.
             if conn.unknown_writes.calls.is_empty() {
@@ -266,7 +266,7 @@ impl Clients {
     fn run_commit(&mut self, conn: &mut Connection) -> Result<(), Stop> {
         // A member that has just started does not know the classes yet, and would reject commands by the wrong ones.
         if self.router.awaits_first_owner() && !conn.pending.has_run() {
-            conn.pending.group = GLOBAL_GROUP;
+            conn.pending.group = FIRST_GROUP;
             self.require_leader(conn).map_err(discarded)?;
         }
 
@@ -312,7 +312,7 @@ impl Clients {
         // The commit has checked the watches. They are dropped now, because the publications go to an owner as another
         // job. That owner would fail the job if the watches were set in another term.
         conn.unwatch();
-        conn.pending.group = plan.group().unwrap_or(GLOBAL_GROUP);
+        conn.pending.group = plan.group().unwrap_or(FIRST_GROUP);
         self.finish_multi(conn, plan, Class::Memory)
     }
 
@@ -485,7 +485,7 @@ impl Plan {
 
     /// The one group of all keys, or an error if there are several.
     fn group(&self) -> Result<GroupId, &'static str> {
-        common(self.groups.iter().copied())?.unwrap_or(Ok(GLOBAL_GROUP))
+        common(self.groups.iter().copied())?.unwrap_or(Ok(FIRST_GROUP))
     }
 
     fn part(&mut self, class: Class) -> &mut Part {

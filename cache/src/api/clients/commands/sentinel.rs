@@ -11,7 +11,7 @@ use crate::Writer;
 use crate::api::clients::SENTINEL_SERVICE;
 use crate::api::clients::progress::Stop;
 use crate::leader::router::{Node, Router};
-use crate::messages::{GLOBAL_GROUP, Mode};
+use crate::messages::{FIRST_GROUP, Mode};
 
 pub(super) fn run(router: &Router, subcommand: &str, operands: &[&[u8]], out: &mut Writer<'_>) -> Result<(), Stop> {
     let master = router.sentinel_master().filter(|_| operands.iter().all(|name| *name == SENTINEL_SERVICE.as_bytes()));
@@ -57,7 +57,7 @@ pub(super) fn role(router: &Router, mode: Mode, out: &mut Writer<'_>) -> Result<
 
 fn write_master(router: &Router, master: &Node<'_>, out: &mut Writer<'_>) {
     let others = (router.nodes(Mode::Standalone).count() - 1).to_string();
-    let epoch = router.by_group[GLOBAL_GROUP].epoch.to_string();
+    let epoch = router.by_group[FIRST_GROUP].epoch.to_string();
     let counts = [("num-slaves", &*others), ("num-other-sentinels", &others), ("config-epoch", &epoch)];
     write_instance(SENTINEL_SERVICE, master, "master", &counts, out);
 }

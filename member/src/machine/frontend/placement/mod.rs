@@ -150,9 +150,10 @@ impl Frontend {
             Some(absence) if absence >= LOST_AFTER => HostState::Lost,
             Some(_) => HostState::Down,
         };
-        let is_fit = disk == self.config.node || self.followers.get(&disk).is_some_and(|follower| follower.is_fit);
+        let is_healthy =
+            disk == self.config.node || self.followers.get(&disk).is_some_and(|follower| follower.is_healthy);
         let is_awaited = !record.is_leaving() && absence.is_some_and(|it| it < self.config.limits.replace_after);
-        Host { state, spare_bytes: self.spare_bytes(disk), is_fit, is_awaited, ..record.as_host() }
+        Host { state, spare_bytes: self.spare_bytes(disk), is_healthy, is_awaited, ..record.as_host() }
     }
 
     /// Since when the process with this disk has been unresponsive, or `None` if it responds.
@@ -171,7 +172,7 @@ impl Frontend {
         let mut overview = self.overview(now);
         // Only the leader knows which members have caught up. A change that waits for one of them is still to come.
         for host in overview.hosts.iter_mut().chain(&mut overview.global_hosts) {
-            host.is_fit = true;
+            host.is_healthy = true;
         }
         let table = &self.state.placement;
         let planned = overview.planned();

@@ -138,7 +138,7 @@ impl Overview<'_> {
             let after = plan.changes().find(|(id, _)| *id == group.id).map_or(&group.target[..], |(_, disks)| disks);
             let name = &record.name;
             let id = group.id;
-            let obstacle = if staying < group.target.len() {
+            let blocker = if staying < group.target.len() {
                 format!("group {id} needs {} members; add one first", group.target.len())
             } else if after.contains(&record.node()) {
                 format!(
@@ -153,7 +153,7 @@ impl Overview<'_> {
             } else {
                 continue;
             };
-            return Err(RequestError::Invalid(format!("cannot remove {name}: {obstacle}").into()));
+            return Err(RequestError::Invalid(format!("cannot remove {name}: {blocker}").into()));
         }
         Ok(())
     }

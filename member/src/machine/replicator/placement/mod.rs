@@ -247,8 +247,8 @@ impl Replicator {
         let needed = slot.reviewed_commit.unwrap_or(commit);
         slot.reviewed_commit = (!candidates.is_empty()).then_some(commit);
         let has_caught_up = |replica: NodeId| slot.replica.matched(replica).is_some_and(|matched| matched >= needed);
-        let is_fit = |replica: &NodeId| config.voters.contains(replica) && has_caught_up(*replica);
-        let successor = candidates.into_iter().find(is_fit);
+        let is_healthy = |replica: &NodeId| config.voters.contains(replica) && has_caught_up(*replica);
+        let successor = candidates.into_iter().find(is_healthy);
 
         // A transfer would restart the copy of a move, so a leader that stays finishes the move first.
         let is_time = *draining || (turn.now >= slot.transfer_at && (must_go || !is_changing));

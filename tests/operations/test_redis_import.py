@@ -515,7 +515,9 @@ def check_bad_sources(cluster, source, target):
 def check_full_target(cluster, source, target):
     target.execute_command("CONFIG", "SET", "maxmemory", "64mb")
     call_all(source.redis, (["SET", f"wide{n}", os.urandom(1 << 20)] for n in range(80)))
-    triune(cluster, f"import redis --replace --follow {source.address}", 'rejected "wide', "OOM", "incomplete", status=1)
+    triune(
+        cluster, f"import redis --replace --follow {source.address}", 'rejected "wide', "OOM", "incomplete", status=1
+    )
     source.redis.delete(*(f"wide{n}" for n in range(1, 80)))
     Follower(cluster, source.address, "--replace").switch()
     assert scan(target) == {b"wide0"}

@@ -25,7 +25,7 @@ fn await_values(client: &mut Client, topic: &str, wanted: &[Bytes]) {
 }
 
 #[test]
-#[ignore = "slow: .ci/run has it"]
+#[ignore = "slow: .ci/long has it"]
 fn a_batch_of_32_mib_is_stored_repaired_compacted_and_delayed() {
     let flags = ["--groups=2", "--mq-cleanup-interval=200ms", "--limit-override=kafka.fetch_responses_bytes_max=40MiB"];
     let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);

@@ -3,26 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::sleep;
 use triune_consensus::Role;
 use triune_member::MemberClient;
 use triune_member::api::Call;
 use triune_transport::Nanos;
 
 use crate::mvcc::CompactOp;
-use crate::store::compactor::{CompactionPolicy, Compactor};
+use crate::store::compactor::{CompactionPolicy, Compactor, STEP_INTERVAL};
 use crate::store::{self as kv, KvError};
 
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Compacts the history until it is dropped.
 pub(crate) async fn run(member_client: Arc<MemberClient>, policy: CompactionPolicy, clock: impl Fn() -> Nanos + Send) {
     let mut compactor = Compactor::new(policy, clock());
-    let mut ticks = interval(SAMPLE_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        ticks.tick().await;
+        sleep(Duration::from_nanos(STEP_INTERVAL.0)).await;
         let Some((header, status)) = member_client.status().await else { continue };
         let leads = status.role == Role::Leader;
         if let Some(revision) = compactor.step(clock(), header.revision, leads)

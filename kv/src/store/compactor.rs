@@ -76,7 +76,7 @@ impl Compactor {
     /// The interval between samples of the revision.
     pub(crate) fn every(&self) -> Nanos {
         match self.policy {
-            CompactionPolicy::Time(_) => Nanos((self.interval().0 / 10).max(1)),
+            CompactionPolicy::Time(_) => Nanos(self.interval().0 / 10).max(STEP_INTERVAL),
             CompactionPolicy::Revisions(_) => REVISION_EVERY,
         }
     }
@@ -93,13 +93,15 @@ impl Compactor {
     fn samples_needed(&self) -> usize {
         match self.policy {
             CompactionPolicy::Time(retention) => {
-                usize::try_from(retention.0 / self.every().0).unwrap_or(usize::MAX).min(SAMPLES_MAX)
+                usize::try_from(retention.0.div_ceil(self.every().0)).unwrap_or(usize::MAX).min(SAMPLES_MAX)
             }
             CompactionPolicy::Revisions(_) => 0,
         }
     }
 }
 
+/// The time between two calls of [`Compactor::step`]. Samples cannot be closer than this.
+pub(crate) const STEP_INTERVAL: Nanos = Nanos::from_secs(1);
 const TIME_EVERY_MAX: Nanos = Nanos::from_secs(3_600);
 const REVISION_EVERY: Nanos = Nanos::from_secs(300);
 /// The limit on samples: eleven years at the longest interval.
@@ -140,6 +142,14 @@ mod tests {
         assert!(done.windows(2).all(|w| (54..=66).contains(&(w[1].0 - w[0].0))), "{done:?}");
         assert!(done.iter().all(|(minute, to)| i64::try_from(*minute).unwrap() - to >= 180), "{done:?}");
         assert!(done.len() >= 2, "{done:?}");
+    }
+
+    #[test]
+    fn a_short_retention_is_rounded_up_to_whole_steps() {
+        let mut compactor = Compactor::new(CompactionPolicy::Time(Nanos::from_millis(1_500)), Nanos::ZERO);
+        assert_eq!(compactor.step(Nanos::ZERO, 5, true), None);
+        assert_eq!(compactor.step(Nanos::from_secs(1), 6, true), None);
+        assert_eq!(compactor.step(Nanos::from_secs(2), 7, true), Some(5));
     }
 
     #[test]

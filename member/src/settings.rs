@@ -230,6 +230,10 @@ pub fn size(text: &str) -> Parsed<u64> {
     let scale = 10u64.checked_pow(u32::try_from(fraction.len()).unwrap_or(u32::MAX)).ok_or(EXPECTED)?;
     let fraction: u64 = fraction.parse().map_err(|_| EXPECTED)?;
     let bytes = (u128::from(whole) << shift) + (u128::from(fraction) << shift) / u128::from(scale);
+    // 0 often means "unlimited", so nothing may round down to it.
+    if bytes == 0 && fraction > 0 {
+        return Err(EXPECTED);
+    }
     u64::try_from(bytes).map_err(|_| EXPECTED)
 }
 
@@ -240,10 +244,19 @@ pub fn positive_size(text: &str) -> Parsed<u64> {
 
 /// Parses a duration with a unit, such as `500ms` or `1h30m`, or `0`.
 pub fn duration(text: &str) -> Parsed<Duration> {
-    let duration =
-        humantime::parse_duration(text).or(Err("a duration with a unit, such as 500ms, 30s, 30m, 12h or 7d"))?;
+    const OUT_OF_RANGE: &str = "a duration from 1ms to 36500d";
+    // To humantime `M` is a month, but it is more likely a mistyped minute.
+    if text.contains('M') {
+        return Err("a duration with a lowercase unit, such as 30m or 30d");
+    }
+    let duration = match humantime::parse_duration(text) {
+        Ok(duration) => duration,
+        Err(humantime::DurationError::NumberOverflow) => return Err(OUT_OF_RANGE),
+        Err(_) if text.starts_with('-') => return Err(OUT_OF_RANGE),
+        Err(_) => return Err("a duration with a unit, such as 500ms, 30s, 30m, 12h or 7d"),
+    };
     let is_in_range = duration.is_zero() || (Duration::from_millis(1)..=DURATION_MAX).contains(&duration);
-    if is_in_range { Ok(duration) } else { Err("a duration from 1ms to 36500d") }
+    if is_in_range { Ok(duration) } else { Err(OUT_OF_RANGE) }
 }
 
 /// Like [`duration`], but returns `None` for 0.
@@ -273,15 +286,21 @@ mod tests {
         for (text, ms) in [("0", 0), ("250ms", 250), ("90s", 90_000), ("1h30m", 5_400_000), ("1d", 86_400_000)] {
             assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
-        for text in ["", "1", "d", "-1d", "5x", "18446744073709551615d"] {
+        for text in ["", "1", "d", "5x"] {
             assert!(duration(text).unwrap_err().starts_with("a duration with a unit"), "{text}");
         }
     }
 
     #[test]
+    fn a_capital_m_is_not_a_month() {
+        assert_eq!(duration("1M"), Err("a duration with a lowercase unit, such as 30m or 30d"));
+    }
+
+    #[test]
     fn durations_are_bounded() {
-        assert_eq!(duration("999us"), Err("a duration from 1ms to 36500d"));
-        assert_eq!(duration("36501d"), Err("a duration from 1ms to 36500d"));
+        for text in ["-1d", "999us", "36501d", "18446744073709551615d"] {
+            assert_eq!(duration(text), Err("a duration from 1ms to 36500d"), "{text}");
+        }
         assert_eq!(positive_duration("0s"), Err("a duration above 0"));
         assert_eq!(duration_from_1s("999ms"), Err("a duration of at least 1s"));
     }
@@ -291,7 +310,9 @@ mod tests {
         for (text, bytes) in [("0", 0), ("512", 512), ("64KiB", 65_536), ("1.5MiB", 1_572_864), ("2 GiB", 2 << 30)] {
             assert_eq!(size(text), Ok(bytes), "{text}");
         }
-        for text in ["", "GiB", "1GB", "-1", "1.2.3", ".", "1.", "99999999999999999999", "18446744073709551615GiB"] {
+        for text in
+            ["", "GiB", "1GB", "-1", "0.5", "1.2.3", ".", "1.", "99999999999999999999", "18446744073709551615GiB"]
+        {
             assert!(size(text).is_err(), "{text}");
         }
     }

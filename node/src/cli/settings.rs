@@ -74,7 +74,7 @@ impl<const IS_START: bool> Args for Settings<IS_START> {
             } else if matches!(key.flag, "source" | "limit-override") {
                 arg.action(ArgAction::Append).value_name(value_name(key))
             } else {
-                arg.action(ArgAction::Set).value_name(value_name(key))
+                arg.action(ArgAction::Set).allow_negative_numbers(true).value_name(value_name(key))
             });
         }
         command

@@ -44,7 +44,7 @@ pub(crate) enum ConfigError {
     #[error("source.urls ({origin}): {reason}")]
     BadSource { origin: Origin, reason: String },
     /// Leave it out, or use `start`: `dev` chooses it for each of its members.
-    #[error("{key} ({origin}) applies only to `triune start`; `triune dev` sets it for each member")]
+    #[error("{key} ({origin}) applies only to `triune start`; `triune dev` configures its members itself")]
     NotInDev { key: &'static str, origin: Origin },
     /// Protect the port, listen on loopback, or confirm that the network is trusted.
     #[error(

@@ -28,7 +28,6 @@ const OBSOLETE: &[Obsolete] = &[
     renamed("auth.token_ttl_s", "auth-token-ttl-s", "auth.token_ttl"),
     renamed("cache.request_bytes_max", "cache-request-bytes-max", "cache.request_size_max"),
     renamed("consensus.drift_ppm", "consensus-drift-ppm", "consensus.clock_drift_max"),
-    renamed("consensus.election_ms_max", "consensus-election-ms-max", "consensus.election_timeout"),
     renamed("consensus.election_ms_min", "consensus-election-ms-min", "consensus.election_timeout"),
     renamed("consensus.heartbeat_ms", "consensus-heartbeat-ms", "consensus.heartbeat_interval"),
     renamed("consensus.log_bytes_max", "consensus-log-bytes-max", "consensus.log_retention_size"),
@@ -81,6 +80,11 @@ const OBSOLETE: &[Obsolete] = &[
     internal("node.waiting_bytes_max", "waiting-bytes-max"),
     internal("node.waiting_requests_max", "waiting-requests-max"),
     internal("txn.cursors_bytes_max", "txn-cursors-bytes-max"),
+    Obsolete {
+        path: "consensus.election_ms_max",
+        flag: "consensus-election-ms-max",
+        replacement: Replacement::Nothing,
+    },
     Obsolete { path: "etcd.lease_ttl_s_min", flag: "etcd-lease-ttl-s-min", replacement: Replacement::Nothing },
 ];
 

@@ -62,7 +62,7 @@ settings! {
         slow_request_threshold: Duration = duration,
             shared("node.slow_request_threshold", "slow-request-threshold", "100ms").named("DURATION");
         /// Override an internal limit, for testing or as a last resort. NAME is its label in the metric
-        /// triune_limit_max. Can be repeated
+        /// triune_limit_max. Can be repeated; an array of strings in TOML
         limit_overrides: BTreeMap<&'static str, u64> = limit_overrides,
             shared("node.limit_overrides", "limit-override", "").named("NAME=VALUE");
     }
@@ -237,7 +237,7 @@ fn limit_overrides(text: &str) -> Parsed<BTreeMap<&'static str, u64>> {
     for pair in text.split(',').filter(|pair| !pair.is_empty()) {
         let (name, value) = pair.split_once('=').ok_or("NAME=VALUE")?;
         let limit = stores::limits().find(|limit| limit.name == name && limit.flag.is_none());
-        let limit = limit.ok_or("the name of a limit that has no setting of its own, such as etcd.calls_max")?;
+        let limit = limit.ok_or("an internal limit that has no setting of its own, such as etcd.calls_max")?;
         overrides.insert(limit.name, positive_size(value).or(Err("a positive count or size, such as 500 or 64MiB"))?);
     }
     Ok(overrides)

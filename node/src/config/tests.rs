@@ -71,7 +71,7 @@ fn only_an_internal_limit_can_be_overridden() {
     assert_eq!(limits.get(triune_kv::store::limits::BUFFER_BYTES), 1 << 30);
     rejected(&[(key, "etcd.calls_max")], key, "NAME=VALUE");
     rejected(&[(key, "etcd.calls_max=0")], key, "positive");
-    rejected(&[(key, "etcd.calls=7")], key, "the name of a limit");
+    rejected(&[(key, "etcd.calls=7")], key, "an internal limit");
     rejected(&[(key, "etcd.connections_max=7")], key, "no setting of its own");
 }
 

@@ -47,7 +47,7 @@ fn a_cluster_grows_to_six_members_and_drains_them_again() {
     assert_eq!(balanced_shares(&cluster), [3; 6]);
 
     run(&cluster, 0, "group throttle 2MiB").unwrap();
-    assert!(run(&cluster, 0, "group throttle --pause").unwrap().contains("2 MiB a second. Balancing is paused"));
+    assert!(run(&cluster, 0, "group throttle --pause").unwrap().contains("2 MiB/s. Balancing is paused"));
     assert!(run(&cluster, 0, "group move 2000 --to m3,m4,m9").unwrap_err().contains("no member m9"));
     assert!(run(&cluster, 0, "group move 2000 --to m3,m4,m5").unwrap().contains("m3,m4,m5"));
 

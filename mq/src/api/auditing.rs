@@ -83,6 +83,7 @@ impl OffsetResets {
             };
             let series = self.series_of(&request.group_id, &topic.name);
             let mut is_reset = false;
+            let mut offsets = Vec::new();
             for (partition, reply) in topic.partitions.iter().zip(&result.partitions) {
                 let offset = partition.committed_offset;
                 let last = if reply.error_code == ErrorCode::NONE {
@@ -93,11 +94,11 @@ impl OffsetResets {
                     continue;
                 };
                 is_reset |= last.is_none_or(|(previous, at)| offset < previous || at.elapsed() > SERIES_GAP_MAX);
+                offsets.push((partition.partition_index, offset));
             }
             if is_reset {
                 let target = format!("group {}, topic {}", request.group_id, topic.name);
-                let offsets =
-                    topic.partitions.iter().map(|it| format!("{}={}", it.partition_index, it.committed_offset));
+                let offsets = offsets.iter().map(|(partition, offset)| format!("{partition}={offset}"));
                 changes.push(Change { outcome: Some(outcome), ..Change::new(target, offsets.collect()) });
             }
         }
@@ -256,6 +257,25 @@ const SERIES_GAP_MAX: Duration = Duration::from_secs(600);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::wire::{OffsetCommitRequestPartition, OffsetCommitRequestTopic};
+
+    #[test]
+    fn an_offset_reset_does_not_list_rejected_partitions() {
+        let partition = |partition_index| OffsetCommitRequestPartition {
+            partition_index,
+            committed_offset: 7,
+            ..Default::default()
+        };
+        let partitions = (0..3).map(partition).collect();
+        let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "orders".into(), partitions }];
+        let request = OffsetCommitRequest { group_id: "billing".into(), topics, ..Default::default() };
+        let results = request.results(|_, partition| match partition.partition_index {
+            1 => ErrorCode::NONE,
+            _ => ErrorCode::UNKNOWN_TOPIC_OR_PARTITION,
+        });
+        let changes = OffsetResets::default().find(&request, &results);
+        assert_eq!(changes[0].entries(), ["group billing, topic orders: 1=7"]);
+    }
 
     #[test]
     fn the_reset_of_a_share_group_has_its_offsets() {

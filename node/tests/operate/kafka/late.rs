@@ -275,13 +275,13 @@ fn an_old_failure_to_add_does_not_let_an_abort_succeed_after_a_commit() {
 
 #[test]
 fn a_commit_for_very_many_partitions_does_not_reject_the_requests_of_others() {
-    let (cluster, leader) = super::start();
-    let client = &mut greeted(&cluster, leader);
+    let cluster = super::start_single_member();
+    let client = &mut greeted(&cluster, 0);
     let producer = Producer::new(client);
     let mut wide = commit(1);
     let partition = |partition_index| OffsetCommitRequestPartition { partition_index, ..Default::default() };
     wide.topics[0].partitions = (0..66_000).map(partition).collect();
-    let other = &mut greeted(&cluster, leader);
+    let other = &mut greeted(&cluster, 0);
     succeed(|| other.call(&wide).topics[0].partitions[0].error_code);
     assert_eq!(producer.add(client), ErrorCode::NONE);
 }

@@ -32,15 +32,13 @@ impl Member {
 
 #[test]
 fn one_client_cannot_exhaust_or_block_the_port() {
-    let (cluster, at) = super::start();
-    let member = &mut Member { cluster, at };
+    let member = &Member { cluster: super::start_single_member(), at: 0 };
     let client = &mut member.connect();
     metrics_follow_the_traffic(member, client);
     a_large_fetch_does_not_stay_in_memory(client);
     one_request_deletes_more_topics_than_one_entry_may(client);
     unread_responses_are_bounded_and_block_nobody(member, client);
     a_consumer_that_does_not_read_holds_one_response(member, client);
-    a_bad_partition_does_not_hold_back_the_others(member, client);
 }
 
 fn metrics_follow_the_traffic(member: &Member, client: &mut Client) {
@@ -123,16 +121,20 @@ fn a_consumer_that_does_not_read_holds_one_response(member: &Member, client: &mu
     assert!(grown_mib < 4 * 32, "3,200 unread responses of 1 MB take {grown_mib} MiB");
 }
 
-fn a_bad_partition_does_not_hold_back_the_others(member: &mut Member, client: &mut Client) {
+#[test]
+fn a_bad_partition_does_not_hold_back_the_others() {
+    let (mut cluster, leader) = super::start();
+    let mut client = super::connect(&cluster, leader);
+    client.produce(&produce("t", batch("kept"))).unwrap();
     let mut request = fetch("t", 0, 0);
     request.topics.extend(fetch("missing", 0, 0).topics);
     let mut code_of_missing = || {
         let response = client.call(&request);
-        assert_eq!(values(response.clone()).unwrap().len(), 3);
+        assert_eq!(values(response.clone()).unwrap(), ["kept"]);
         response.responses[1].partitions[0].error_code
     };
     until("the error is confirmed", || (code_of_missing() == ErrorCode::UNKNOWN_TOPIC_OR_PARTITION).then_some(()));
-    (1..3).for_each(|other| member.cluster.kill((member.at + other) % 3));
+    (1..3).for_each(|other| cluster.kill((leader + other) % 3));
     until("no quorum confirms it", || (code_of_missing() == ErrorCode::NOT_LEADER_OR_FOLLOWER).then_some(()));
 }
 

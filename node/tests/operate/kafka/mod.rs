@@ -48,6 +48,14 @@ fn start_with(server: Server, flags: &[&'static str]) -> (Cluster, usize) {
     (cluster, leader)
 }
 
+/// Returns a single member with the topic `t`, for requests that keep an unoptimised member busy for long. With idle
+/// peers it would count as degraded, and redirect its clients.
+fn start_single_member() -> Cluster {
+    let (cluster, _) = crate::redis::one_member(&[]);
+    connect(&cluster, 0).create("t");
+    cluster
+}
+
 fn set_nospace_alarm(endpoint: &str, is_active: bool) {
     let request = AlarmRequest { action: if is_active { 1 } else { 2 }, member_id: 1, alarm: 1 };
     crate::runtime().block_on(async { MaintenanceClient::new(crate::channel(endpoint)).alarm(request).await.unwrap() });

@@ -140,6 +140,8 @@ pub(super) fn number_at(args: &[&[u8]], at: usize) -> Option<u8> {
 }
 
 /// Whether the reply rejects a request that is too large for the log, or a string that would grow too long.
+///
+/// These errors have no code of their own in RESP, so only their text identifies them.
 fn is_about_size(reply: &str) -> bool {
     [RequestLimit::EXCEEDED, "LIMIT string exceeds", "ERR string exceeds"].iter().any(|text| reply.starts_with(text))
 }

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use super::connection::{Connection, Reply, Server, TIMEOUT};
 use super::losses::{Footprint, Losses, number_at};
 use super::{Error, Event, POLL_INTERVAL, Sink};
+use crate::model::error::ErrorCode;
 use crate::model::resp::encode_request;
 
 pub(super) struct Pipeline<'a> {
@@ -218,9 +219,16 @@ fn await_reply(
 /// Whether the import can continue after this error. Others, such as `OOM`, `MISCONF` and `CROSSSLOT`, would hit more
 /// keys.
 fn concerns_one_key(reply: &str) -> bool {
-    ["ERR ", "LIMIT ", "UNSUPPORTED ", "REJECTED ", "WRONGTYPE ", "NOGROUP ", "BUSYGROUP "]
-        .iter()
-        .any(|code| reply.starts_with(code))
+    matches!(
+        ErrorCode::of(reply.as_bytes()),
+        ErrorCode::Err
+            | ErrorCode::Limit
+            | ErrorCode::Unsupported
+            | ErrorCode::Rejected
+            | ErrorCode::WrongType
+            | ErrorCode::NoGroup
+            | ErrorCode::BusyGroup
+    )
 }
 
 /// The channels of one database during a snapshot. Each has one log entry in flight, so with only one the members would

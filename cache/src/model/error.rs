@@ -65,6 +65,54 @@ impl AsRef<[u8]> for Error {
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
+/// The first word of an error reply. RESP defines it as the error's kind; the rest is a message for people.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ErrorCode {
+    Busy,
+    BusyGroup,
+    ClusterDown,
+    CrossSlot,
+    Err,
+    Limit,
+    Loading,
+    Misconf,
+    Moved,
+    NoGroup,
+    Oom,
+    Rejected,
+    TryAgain,
+    Unsupported,
+    WrongType,
+    /// A code that no decision depends on, or a text without a code.
+    Other,
+}
+
+impl ErrorCode {
+    /// Parses the code of an error without its leading `-`. A space must follow the code.
+    pub(crate) fn of(error: &[u8]) -> Self {
+        let length = error.iter().take_while(|byte| byte.is_ascii_uppercase()).count();
+        let (code, [b' ', ..]) = error.split_at(length) else { return Self::Other };
+        match code {
+            b"BUSY" => Self::Busy,
+            b"BUSYGROUP" => Self::BusyGroup,
+            b"CLUSTERDOWN" => Self::ClusterDown,
+            b"CROSSSLOT" => Self::CrossSlot,
+            b"ERR" => Self::Err,
+            b"LIMIT" => Self::Limit,
+            b"LOADING" => Self::Loading,
+            b"MISCONF" => Self::Misconf,
+            b"MOVED" => Self::Moved,
+            b"NOGROUP" => Self::NoGroup,
+            b"OOM" => Self::Oom,
+            b"REJECTED" => Self::Rejected,
+            b"TRYAGAIN" => Self::TryAgain,
+            b"UNSUPPORTED" => Self::Unsupported,
+            b"WRONGTYPE" => Self::WrongType,
+            _ => Self::Other,
+        }
+    }
+}
+
 /// A stored row cannot be decoded. Discard what was loaded from the same source.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("saved cache state is corrupt: invalid {0}")]
@@ -88,3 +136,18 @@ pub(crate) const DISCARDED: &str = "EXECABORT Transaction discarded because of: 
 pub(crate) const SCRIPT_DENIED: &str = "ERR The user executing the script can't";
 /// The reply while a replicated log has no leader. Clients know it from a Redis that is starting, and retry.
 pub(crate) const LOADING: &str = "LOADING Redis is loading the dataset in memory";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_code_is_the_whole_first_word() {
+        assert_eq!(ErrorCode::of(LOADING.as_bytes()), ErrorCode::Loading);
+        assert_eq!(ErrorCode::of(b"BUSYGROUP exists"), ErrorCode::BusyGroup);
+        assert_eq!(ErrorCode::of(b"ERR LIMIT is negative"), ErrorCode::Err);
+        for text in ["", "LIMIT", "LIMITED offer", "LIMIT_2 reached", "limit reached"] {
+            assert_eq!(ErrorCode::of(text.as_bytes()), ErrorCode::Other, "{text}");
+        }
+    }
+}

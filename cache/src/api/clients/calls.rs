@@ -24,7 +24,7 @@ use crate::leader::owner::Effect;
 use crate::messages::{
     Action, ConnectionId, DurableRequest, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK, ToOwner,
 };
-use crate::model::error::LOADING;
+use crate::model::error::{ErrorCode, LOADING};
 use crate::{Batch, Class};
 
 impl Clients {
@@ -436,8 +436,9 @@ impl Clients {
         let SentPipeline { mut sizes, slow_commands, splices } = pipeline;
         let limit = conn.batch_limit;
         conn.batch_limit = limit.after(sizes.len(), reply.ends.len());
+        let rejection = (reply.status() == Status::Rejected).then(|| ErrorCode::of(&reply.bytes));
         // A long batch may be rejected for its size, where the member has space for a short one. That is tried next.
-        if reply.status() == Status::Rejected && limit != BatchLimit::SHORT && reply.bytes != LOADING {
+        if rejection.is_some_and(|code| code != ErrorCode::Loading) && limit != BatchLimit::SHORT {
             let is_long = sizes.iter().sum::<usize>() > BatchLimit::SHORT.bytes();
             if is_long && sizes.len() > 1 {
                 return;
@@ -445,7 +446,7 @@ impl Clients {
         }
         // A full disk rejects the whole entry, although its reads and deletions would succeed. So the first command is
         // dispatched again, in a batch of its own.
-        if reply.status() == Status::Rejected && reply.bytes.starts_with(b"MISCONF") && sizes.len() > 1 {
+        if rejection == Some(ErrorCode::Misconf) && sizes.len() > 1 {
             conn.pending.needs_own_batch = true;
             return;
         }

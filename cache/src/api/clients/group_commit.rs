@@ -27,7 +27,7 @@ use triune_transport::{GroupId, Nanos};
 use crate::leader::owner::Effect;
 use crate::leader::router::Router;
 use crate::messages::{DurableRequest, DurableResult};
-use crate::model::error::LOADING;
+use crate::model::error::ErrorCode;
 use crate::{Batch, Command, Flags, Replies, Section, Watch};
 
 /// The durable requests of this member that are being gathered or are in flight.
@@ -200,7 +200,8 @@ impl GroupCommit {
                 }
                 // `LOADING` means that no leader was found in time, which is true for all parts. Any other rejection
                 // may be one part's fault, so each is resent alone.
-                DurableResult::Rejected(error) => (*error == LOADING).then(|| DurableResult::Rejected(error.clone())),
+                DurableResult::Rejected(error) => (ErrorCode::of(error.as_bytes()) == ErrorCode::Loading)
+                    .then(|| DurableResult::Rejected(error.clone())),
                 _ => Some(DurableResult::Unknown),
             };
             first += part.count;

@@ -311,6 +311,7 @@ impl KnownScripts {
 }
 
 /// Whether a script was denied a command. Commits and receipts record only the replies of scripts, and no report.
+/// As in Redis, the denial has the generic code `ERR`, so only its text identifies it.
 pub(super) fn has_denied_script(reply: &Reply) -> bool {
     let mut errors = (0..reply.ends.len()).filter_map(|index| reply.part(index)?.strip_prefix(b"-"));
     errors.any(|error| error.starts_with(SCRIPT_DENIED.as_bytes()))

@@ -30,7 +30,7 @@ use super::group_commit::replies_of;
 use super::progress::{CommandKind, Stop, Unit};
 use super::route::{common, locate};
 use crate::messages::{ConnectionId, DurableRequest, DurableResult, Mode};
-use crate::model::error::{DISCARDED, LOADING};
+use crate::model::error::{DISCARDED, ErrorCode};
 use crate::model::partition::SlotMap;
 use crate::model::waiters::Waiters;
 use crate::{Batch, Class, Command, End, Error, Flags, Parser, Replies, Section, slot};
@@ -108,7 +108,7 @@ impl Clients {
             DurableResult::Replies(replies) => replies.sections,
             DurableResult::Rejected(error) => {
                 // No leader was found in time, so the commands in the input are rejected without another wait.
-                conn.pending.overdue = error == LOADING;
+                conn.pending.overdue = ErrorCode::of(error.as_bytes()) == ErrorCode::Loading;
                 Vec::new()
             }
             _ => return self.close_in_doubt(conn),

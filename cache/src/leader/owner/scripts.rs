@@ -28,7 +28,7 @@ use crate::messages::{
     DurableRequest, DurableResult, Job, Publication, Reading, Reply, ScriptNotification, Settings, Status, TICK,
     for_each_command,
 };
-use crate::model::error::LOADING;
+use crate::model::error::ErrorCode;
 use crate::model::hash::Hasher;
 use crate::scripting::runtime::{Control, KILLED};
 use crate::scripting::{Engine, FAILURES_MAX, Failure, LateJobs, Round, Store, Task, Workspace, write_stats};
@@ -506,7 +506,7 @@ impl Owner {
     /// Handles a round that was rejected as a whole. That may be one job's fault, as when it adds data while the disk
     /// is full. Only a missing leader affects all jobs.
     fn reject_round(&mut self, tasks: Vec<Task>, error: &Reply) {
-        if tasks.len() == 1 || error.bytes == LOADING {
+        if tasks.len() == 1 || ErrorCode::of(&error.bytes) == ErrorCode::Loading {
             self.fail_tasks(tasks, error);
         } else {
             self.retry_alone(tasks);

@@ -4,7 +4,7 @@ use triune_transport::Nanos;
 
 use super::CompletedCommand;
 use crate::api::clients::connection::Connection;
-use crate::model::error::{DISCARDED, printable};
+use crate::model::error::{DISCARDED, ErrorCode, printable};
 use crate::scripting::runtime::sha1;
 
 /// Writes at most one warning in each [`INTERVAL`].
@@ -23,7 +23,7 @@ impl RejectionLog {
     ) {
         let Some(error) = error else { return };
         let error = error.strip_prefix(DISCARDED.as_bytes()).unwrap_or(error);
-        if !error.starts_with(b"LIMIT ") || now < self.silent_until {
+        if ErrorCode::of(error) != ErrorCode::Limit || now < self.silent_until {
             return;
         }
         self.silent_until = now.after(INTERVAL);

@@ -13,6 +13,7 @@ use triune_transport::Nanos;
 
 use crate::Command;
 use crate::messages::CallStats;
+use crate::model::error::ErrorCode;
 
 #[derive(Debug, Default)]
 pub(crate) struct Statistics {
@@ -60,9 +61,10 @@ impl Statistics {
     /// Counts a call that has its reply. Returns false if the error means that the command did not run.
     pub(crate) fn count(&mut self, command: &'static Command, error: Option<&[u8]>, time: Nanos) -> bool {
         if let Some(error) = error {
+            let error_code = ErrorCode::of(error);
             // A script propagates the errors of its commands, so its `OOM` does not mean that it did not run.
-            let is_from_script = command.is_scripting() && code(error) == "OOM";
-            if REJECTIONS.contains(&code(error)) && !is_from_script {
+            let is_from_script = command.is_scripting() && error_code == ErrorCode::Oom;
+            if REJECTIONS.contains(&error_code) && !is_from_script {
                 self.reject(Some(command), error);
                 return false;
             }
@@ -179,7 +181,16 @@ fn code(error: &[u8]) -> &str {
 }
 
 /// The codes that mean that a command did not run.
-const REJECTIONS: [&str; 8] = ["OOM", "MISCONF", "LOADING", "CLUSTERDOWN", "TRYAGAIN", "BUSY", "MOVED", "CROSSSLOT"];
+const REJECTIONS: [ErrorCode; 8] = [
+    ErrorCode::Oom,
+    ErrorCode::Misconf,
+    ErrorCode::Loading,
+    ErrorCode::ClusterDown,
+    ErrorCode::TryAgain,
+    ErrorCode::Busy,
+    ErrorCode::Moved,
+    ErrorCode::CrossSlot,
+];
 /// The maximum number of error codes that are counted. A script can invent any number of them.
 const ERROR_CODES_MAX: usize = 128;
 

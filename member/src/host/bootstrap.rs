@@ -387,18 +387,16 @@ impl Bootstrap<'_> {
                     // The cluster accepted this disk in an earlier run, and removed it before it had received the
                     // member table.
                     JoinOutcome::Denied(reason)
-                        if identity.formed && reason == RequestError::DiskIsGone.to_string() =>
+                        if identity.formed && parse_denial(&reason) == Some(RequestError::DiskIsGone) =>
                     {
                         data_dir::mark_removed(&**self.disk).map_err(End::rejected)?;
                         return Err(self.after_removal(&identity).await);
                     }
                     JoinOutcome::Denied(reason) => {
                         let text = format!("{peer} rejected the request of {name} to join: {reason}");
-                        let unknown = [RequestError::NotAdded, RequestError::MemberNotFound].map(|it| it.to_string());
-                        return Err(if unknown.contains(&reason) {
-                            End::NotAMember(text)
-                        } else {
-                            End::rejected(text)
+                        return Err(match parse_denial(&reason) {
+                            Some(RequestError::NotAdded | RequestError::MemberNotFound) => End::NotAMember(text),
+                            _ => End::rejected(text),
                         });
                     }
                     JoinOutcome::Retry(reason) => missing.push(format!("{peer} ({reason})")),
@@ -505,6 +503,12 @@ async fn send(addr: &str, transport: &dyn Transport, request: Bytes) -> anyhow::
     let answer = transport.exchange(addr, request, REQUEST_TIMEOUT + REQUEST_TIMEOUT / 2).await?;
     let response = ResponseFrame::decode(answer)?.response;
     response.ok_or_else(|| anyhow::anyhow!("this version does not support the response"))
+}
+
+/// Recognizes the denials that a joining member acts on. The released wire format carries only their text.
+fn parse_denial(reason: &str) -> Option<RequestError> {
+    let known = [RequestError::DiskIsGone, RequestError::NotAdded, RequestError::MemberNotFound];
+    known.into_iter().find(|error| error.to_string() == reason)
 }
 
 #[cfg(test)]

@@ -32,9 +32,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let passwords = vec![Password { bcrypt: format!("$2a$04${}", ".".repeat(53)), ..Password::default() }];
     let user = User { name: "u".into(), passwords, roles: vec!["r".into()], ..User::default() };
     let permissions = ["a", ".triune/mq/t"].map(|key| Permission { key: key.into(), ..Permission::default() }).into();
-    let is_enabled = false;
-    let revision = 1;
-    Accounts::new(is_enabled, revision, vec![user], vec![Role { name: "r".into(), permissions }]).write(&mut rows);
+    Accounts::new(false, 1, vec![user], vec![Role { name: "r".into(), permissions }]).write(&mut rows);
     store.commit(rows).unwrap();
     // Removes everything about the old cluster from the rows.
     backup::detach(&*store).unwrap();

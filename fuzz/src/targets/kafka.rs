@@ -184,9 +184,8 @@ pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
     let groups = &mut Coordinator::default();
     let transactions = &mut Transactions::default();
     let raft_groups = 2;
-    let first_coordinates_all = true;
     let seed = 0;
-    sender.shard(raft_groups, first_coordinates_all, seed);
+    sender.shard(raft_groups, true, seed);
     // Partitions are assigned to groups round-robin. `first` lands in group 0, so `t` lands in group 1.
     for name in ["first", "t"] {
         sender.create_topic(&NewTopic::new(name, 1), seed).unwrap();

@@ -76,11 +76,11 @@ pub(crate) fn purge_regularly() {
 #[cold]
 fn collect() {
     COLLECTED_ROUND.set(ROUND.load(Ordering::Relaxed));
-    let force = false;
-    mi_collect(force);
-    let visit_blocks = false;
+    mi_collect(/* force */ false);
     // SAFETY: these are this thread's own pages. No other thread cuts blocks from them, and the visitor does not allocate.
-    unsafe { mi_theap_visit_blocks(mi_theap_get_default(), visit_blocks, release_tail, ptr::null_mut()) };
+    unsafe {
+        mi_theap_visit_blocks(mi_theap_get_default(), /* visit_blocks */ false, release_tail, ptr::null_mut())
+    };
 }
 
 /// Returns the tail of a page to the system. It stays mapped, so mimalloc can use it later. The result continues the visit.

@@ -91,8 +91,7 @@ fn run_many<S: Subject>(options: &Options) -> Summary {
         progress.add(ran.as_ref().map_or(0, |run| run.steps));
         ran
     };
-    let time_budget = None;
-    let summary = options.seeds_plan().run_on_threads(options.threads.into(), time_budget, run);
+    let summary = options.seeds_plan().run_on_threads(options.threads.into(), None, run);
     progress.end(summary.steps);
     summary
 }

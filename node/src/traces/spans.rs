@@ -59,9 +59,14 @@ fn add_request(spans: &mut Vec<SpanData>, request: &TracedRequest, start_time: S
 /// Returns a span that takes no time and has no attributes.
 fn span(name: Cow<'static, str>, trace_id: TraceId, parent_span_id: SpanId, start_time: SystemTime) -> SpanData {
     let span_id = RandomIdGenerator::default().new_span_id();
-    let is_remote = false;
     SpanData {
-        span_context: SpanContext::new(trace_id, span_id, TraceFlags::SAMPLED, is_remote, TraceState::default()),
+        span_context: SpanContext::new(
+            trace_id,
+            span_id,
+            TraceFlags::SAMPLED,
+            /* is_remote */ false,
+            TraceState::default(),
+        ),
         parent_span_id,
         parent_span_is_remote: false,
         span_kind: SpanKind::Internal,

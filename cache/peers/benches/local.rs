@@ -92,14 +92,16 @@ impl Peer for Quick {
 /// The same keys in every run, with a Zipf distribution whose exponent is below 1.
 fn zipf(exponent: f64) -> Vec<u64> {
     let power = 1.0 - exponent;
-    let (low, high) = (0.5f64.powf(power), (KEYS as f64 + 0.5).powf(power));
+    let low = 0.5f64.powf(power);
+    let high = (KEYS as f64 + 0.5).powf(power);
     let uniform = |index: u64| BuildHasherDefault::<DefaultHasher>::new().hash_one(index) as f64 / u64::MAX as f64;
     (0..3 * KEYS).map(|index| (low + uniform(index) * (high - low)).powf(1.0 / power).round() as u64).collect()
 }
 
 /// The first third of the trace warms the cache up.
 fn hit_percent<P: Peer>(trace: &[u64], entries: u64) -> f64 {
-    let (cache, (warm, rest)) = (P::bounded_to(entries), trace.split_at(trace.len() / 3));
+    let cache = P::bounded_to(entries);
+    let (warm, rest) = trace.split_at(trace.len() / 3);
     warm.iter().for_each(|key| _ = cache.access(*key));
     100.0 * rest.iter().filter(|key| cache.access(**key)).count() as f64 / rest.len() as f64
 }
@@ -132,10 +134,12 @@ fn measure<P: Peer>(criterion: &mut Criterion, trace: &[u64]) {
         let cache = P::bounded_to(KEYS / 10);
         trace.iter().take(KEYS as usize).for_each(|key| _ = cache.access(*key));
         for threads in [1, thread::available_parallelism().map_or(2, usize::from).max(2)] {
-            let (mut group, mut done) = (criterion.benchmark_group(format!("{name}, threads: {threads}")), 0);
+            let mut group = criterion.benchmark_group(format!("{name}, threads: {threads}"));
+            let mut done = 0;
             group.throughput(Throughput::Elements(threads as u64)).bench_function(P::NAME, |bencher| {
                 bencher.iter_custom(|count| {
-                    let (cache, began) = (&cache, Instant::now());
+                    let cache = &cache;
+                    let began = Instant::now();
                     thread::scope(|scope| {
                         for index in 0..threads {
                             let (before, after) = trace.split_at((done + index * trace.len() / threads) % trace.len());
@@ -153,7 +157,8 @@ fn measure<P: Peer>(criterion: &mut Criterion, trace: &[u64]) {
 
 fn main() {
     print_hit_ratios();
-    let (mut criterion, trace) = (Criterion::default().configure_from_args(), zipf(0.9));
+    let mut criterion = Criterion::default().configure_from_args();
+    let trace = zipf(0.9);
     measure::<Triune>(&mut criterion, &trace);
     measure::<Moka>(&mut criterion, &trace);
     measure::<Quick>(&mut criterion, &trace);

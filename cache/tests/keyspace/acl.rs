@@ -17,8 +17,10 @@ use crate::{Client, request, seeds};
 #[test]
 #[ignore = "needs redis-server 8.8"]
 fn random_rules_allow_the_same_commands_as_in_redis() {
-    let (mut redis, mut server) = (Redis::start("acl"), Server::new(Default::default(), &Stopped));
-    let (id, mut failures) = (server.connect(server::Client::default()), Vec::new());
+    let mut redis = Redis::start("acl");
+    let mut server = Server::new(Default::default(), &Stopped);
+    let id = server.connect(server::Client::default());
+    let mut failures = Vec::new();
     let mut compare = |start: &str, rest: Vec<String>| {
         let words: Vec<_> = start.split(' ').map(str::to_owned).chain(rest).collect();
         let [ours, theirs] = [call(&mut server, id, &words), redis.call(&words)].map(comparable);
@@ -52,7 +54,8 @@ fn random_rules_allow_the_same_commands_as_in_redis() {
 #[test]
 #[ignore = "needs redis-server 8.8"]
 fn key_specifications_have_the_positions_that_redis_gives() {
-    let (mut redis, mut server) = (Redis::start("specs"), Server::new(Default::default(), &Stopped));
+    let mut redis = Redis::start("specs");
+    let mut server = Server::new(Default::default(), &Stopped);
     let id = server.connect(server::Client::default());
     let positions = |reply: Vec<String>| {
         let fields = ["index", "keyword", "startfrom", "lastkey", "keystep", "limit", "keynumidx", "firstkey"];
@@ -84,7 +87,8 @@ impl Clock for Stopped {
 
 /// Acts as a table of one user, whose rules pass through their stored text.
 fn call(server: &mut Server, id: ConnectionId, words: &[String]) -> Vec<String> {
-    let (mut effects, mut output) = (Vec::new(), Vec::new());
+    let mut effects = Vec::new();
+    let mut output = Vec::new();
     server.receive(&Stopped, id, &request(words));
     server.take_effects(&mut effects);
     if let Some(Effect::User(call, UserRequest::Update { update, .. })) = effects.pop() {

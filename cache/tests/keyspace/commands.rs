@@ -42,7 +42,8 @@ fn a_key_exists_up_to_its_deadline_and_is_then_removed_in_slices() {
 fn a_scan_returns_each_lasting_key_once_while_the_table_grows_and_shrinks() {
     let mut client = Client::new(1);
     (0..300).for_each(|n| drop(client.run(&format!("SET lasting{n} 1"))));
-    let (mut cursor, mut seen) = ("0".to_owned(), Vec::new());
+    let mut cursor = "0".to_owned();
+    let mut seen = Vec::new();
     for round in 0.. {
         let command = if round % 8 < 4 { "INCR" } else { "DEL" };
         (0..600).for_each(|n| drop(client.run(&format!("{command} {}-{n}", round % 4))));
@@ -82,7 +83,8 @@ fn a_blocked_command_is_told_when_its_key_appears() {
 
 #[test]
 fn the_list_of_ready_keys_is_bounded() {
-    let (mut client, name) = (Client::new(1), "x".repeat(50_000));
+    let mut client = Client::new(1);
+    let name = "x".repeat(50_000);
     client.keyspace.track_ready(true);
     (0..30).for_each(|index| drop(client.run(&format!("RPUSH {name}{index} x; DEL {name}{index}"))));
     assert!(client.keyspace.take_ready().is_none());

@@ -66,11 +66,13 @@ fn a_set_of_64_bytes_takes_few_allocations_and_one_short_row() {
     const KEYS: usize = 10_000;
     let set = |n| request(&[b"SET".to_vec(), format!("key:{n:012}").into_bytes(), vec![b'x'; 64]]);
     let pipeline = |first| Batch { commands: (first..first + 100).flat_map(set).collect(), ..batch("") };
-    let (mut state, batches) = (Durable::default(), (0..KEYS).step_by(100).map(pipeline).collect::<Vec<_>>());
+    let mut state = Durable::default();
+    let batches = (0..KEYS).step_by(100).map(pipeline).collect::<Vec<_>>();
     // An overwrite copies the key's name for tracking clients and for a notification. A new key also needs its entry,
     // and has a second notification.
     for allocations_per_key in [4, 2] {
-        let (before, mut bytes) = (ALLOCATIONS.get(), 0);
+        let before = ALLOCATIONS.get();
+        let mut bytes = 0;
         for batch in &batches {
             state.apply(batch, STAMP, ReplyPolicy::Collect);
             state.take_changes(None);

@@ -52,7 +52,8 @@ fn the_command_table_equals_that_of_redis() {
     };
     let mut failures = String::new();
     for command in Command::rows().filter(|command| !differs(command.name)) {
-        let ((first, last, step), flags) = (command.key_range(), list(command.flags.names().collect()));
+        let (first, last, step) = command.key_range();
+        let flags = list(command.flags.names().collect());
         let ours = format!(":{} {flags} :{first} :{last} :{step} {}", command.arity, list(command.categories()));
         let theirs = redis.call(&["COMMAND", "INFO", command.name])[3..].join(" ");
         if !theirs.starts_with(&ours) {
@@ -65,7 +66,8 @@ fn the_command_table_equals_that_of_redis() {
 #[test]
 #[ignore = "needs redis-server 8.8"]
 fn a_hyperloglog_moves_to_redis_and_back_as_a_string() {
-    let (mut ours, mut redis) = (Client::new(1), Redis::start("hll"));
+    let mut ours = Client::new(1);
+    let mut redis = Redis::start("hll");
     let set =
         |reply: Vec<String>| [b"SET".to_vec(), b"k".to_vec(), reply[0].chars().skip(1).map(|c| c as u8).collect()];
     for round in 0..10 {
@@ -85,7 +87,9 @@ fn a_hyperloglog_moves_to_redis_and_back_as_a_string() {
 #[test]
 #[ignore = "needs redis-server 8.8"]
 fn values_move_to_redis_and_back_through_dump_and_restore() {
-    let (mut ours, mut redis, mut grammar) = (Client::new(1), Redis::start("dump"), Grammar::new(1));
+    let mut ours = Client::new(1);
+    let mut redis = Redis::start("dump");
+    let mut grammar = Grammar::new(1);
     ours.now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
     // Only a listpack keeps the order of a hash.
     redis.call(&["CONFIG", "SET", "sanitize-dump-payload", "yes", "hash-max-listpack-value", "10000"]);
@@ -104,7 +108,8 @@ fn values_move_to_redis_and_back_through_dump_and_restore() {
 #[ignore = "needs redis-server 8.8 and valkey-server 9.1"]
 fn the_payloads_of_redis_and_valkey_are_restored() {
     for product in ["redis", "valkey"] {
-        let (mut ours, mut theirs) = (Client::new(1), Redis::start_program(product, &installed(product)));
+        let mut ours = Client::new(1);
+        let mut theirs = Redis::start_program(product, &installed(product));
         theirs.call(&["CONFIG", "SET", "set-max-listpack-entries", "128"]);
         let mut types = BTreeSet::new();
         for mut grammar in seeds(40).map(Grammar::new) {
@@ -127,7 +132,8 @@ fn the_payloads_of_redis_and_valkey_are_restored() {
 #[test]
 #[ignore = "needs redis-server 8.8"]
 fn a_restored_stream_keeps_the_entries_that_no_consumer_holds() {
-    let (mut ours, mut redis) = (Client::new(1), Redis::start("nack"));
+    let mut ours = Client::new(1);
+    let mut redis = Redis::start("nack");
     let setup = "XADD s IDMP p i * a 1; XADD s * b 2; XGROUP CREATE s g 0; XREADGROUP GROUP g c STREAMS s >";
     let replies: Vec<_> = setup.split("; ").map(|line| redis.call(&Vec::from_iter(line.split(' ')))).collect();
     let first = strings(&replies[0])[0];
@@ -273,7 +279,8 @@ impl Pair {
 
     fn call_ours(&mut self, words: &[String]) -> Vec<u8> {
         let Some(replica) = &mut self.replica else { return self.ours.call(words) };
-        let (resp3, stamp) = (self.ours.protocol == Protocol::Resp3, Stamp { now_ms: self.ours.now_ms, seed: 1 });
+        let resp3 = self.ours.protocol == Protocol::Resp3;
+        let stamp = Stamp { now_ms: self.ours.now_ms, seed: 1 };
         let batch = Batch {
             db: 8,
             resp3,
@@ -441,7 +448,8 @@ impl Drop for Redis {
 /// Returns the lines of one reply. A bulk string, whose length is verified, becomes one item that begins with `"`
 /// and has a character for each byte.
 pub(crate) fn read_reply(input: &mut impl BufRead) -> Vec<String> {
-    let (mut items, mut expected) = (Vec::new(), 1);
+    let mut items = Vec::new();
+    let mut expected = 1;
     while items.len() < expected {
         let mut line = String::new();
         input.read_line(&mut line).unwrap();

@@ -63,8 +63,11 @@ pub(crate) fn batch(commands: &str) -> Batch {
 #[test]
 fn a_replica_that_pauses_restarts_and_serves_reads_equals_one_that_only_applies() {
     for seed in seeds(3) {
-        let (mut grammar, mut rng, mut stamp) = (Grammar::new(seed), Rng::new(seed), STAMP);
-        let (mut steady, mut busy) = (Replica::default(), Replica::default());
+        let mut grammar = Grammar::new(seed);
+        let mut rng = Rng::new(seed);
+        let mut stamp = STAMP;
+        let mut steady = Replica::default();
+        let mut busy = Replica::default();
         if seed % 3 == 0 {
             [&mut steady, &mut busy].into_iter().for_each(Replica::fill_journal);
         }
@@ -73,7 +76,8 @@ fn a_replica_that_pauses_restarts_and_serves_reads_equals_one_that_only_applies(
         for step in 0..600 {
             stamp = Stamp { now_ms: stamp.now_ms + (1 << rng.below(33)), seed: rng.next_u64() };
             let batch = Batch { multi: rng.coin(), bytes_max: rng.below(4) * 30_000, ..draw(4) };
-            let (expected, wanted) = (steady.state.apply(&batch, stamp, ReplyPolicy::Collect), rng.coin());
+            let expected = steady.state.apply(&batch, stamp, ReplyPolicy::Collect);
+            let wanted = rng.coin();
             let mut run = BatchExecution::new(batch.clone(), stamp, ReplyPolicy::collect_if(wanted));
             while !busy.state.resume(&mut run, &mut Budget(u64::MAX >> rng.below(64) >> rng.below(64))) {}
             assert!(run.into_replies() == expected || !wanted, "seed {seed}, {batch:?}");
@@ -165,7 +169,8 @@ fn emptying_a_large_database_changes_all_versions_without_a_row_for_each_bucket(
 
 #[test]
 fn repeated_inserts_at_one_place_keep_their_order_and_relabel_few_elements() {
-    let (mut replica, mut rows) = (Replica::default(), 0);
+    let mut replica = Replica::default();
+    let mut rows = 0;
     replica.run("RPUSH l a b c");
     for n in 0..500 {
         replica.run(&format!("LINSERT l AFTER a {n}; LINSERT l BEFORE b {n}"));

@@ -282,7 +282,9 @@ mod written {
 
     #[test]
     fn a_changed_bit_of_a_large_bitmap_costs_less_than_2_kb() {
-        let (mut replica, store, mut rng) = (Replica::default(), open(), Rng::new(1));
+        let mut replica = Replica::default();
+        let store = open();
+        let mut rng = Rng::new(1);
         for bitmap in 0..8 {
             replica.run(&format!("SETBIT bitmap:{bitmap} 8388607 1; SETBIT bitmap:{bitmap} 0 1"));
         }
@@ -302,8 +304,10 @@ mod written {
     fn set_small_values(keys: u64, flush_bytes: usize, flushes: usize) -> (usize, usize) {
         let config = LsmConfig { block_bytes: LsmConfig::default().block_bytes / 32, ..LsmConfig::default() };
         let store = LsmStore::open(Metered::default(), [TABLE].into(), config).unwrap();
-        let (mut replica, mut rng) = (Replica::default(), Rng::new(1));
-        let (mut logged, mut written) = (0, 0);
+        let mut replica = Replica::default();
+        let mut rng = Rng::new(1);
+        let mut logged = 0;
+        let mut written = 0;
         for round in 1..=flushes {
             while logged < round * flush_bytes {
                 let set = |_| request(&[b"SET".to_vec(), format!("key:{:012}", rng.below(keys)).into(), vec![7; 64]]);
@@ -330,7 +334,9 @@ mod written {
 
     #[test]
     fn a_value_of_16_kib_is_written_about_once() {
-        let (mut replica, store, mut rng) = (Replica::default(), open(), Rng::new(1));
+        let mut replica = Replica::default();
+        let store = open();
+        let mut rng = Rng::new(1);
         let mut logged = 0;
         let mut bytes = 0;
         for _ in 0..64 {

@@ -66,7 +66,8 @@ fn a_pipeline_with_large_replies_ends_at_the_same_command_on_every_replica() {
 
 #[test]
 fn replies_end_at_512_mib() {
-    let (mut replica, value) = (Replica::default(), "x".repeat(1 << 20));
+    let mut replica = Replica::default();
+    let value = "x".repeat(1 << 20);
     for fill in [&["SET", "k", &value][..], &["HSET", "h", "k", &value]] {
         replica.state.apply(&Batch { commands: crate::request(fill).into(), ..batch("") }, STAMP, ReplyPolicy::Discard);
     }

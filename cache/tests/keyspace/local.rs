@@ -34,7 +34,9 @@ fn it_agrees_with_a_model_and_stays_within_its_weight() {
 }
 
 fn run_model(seed: u64, weight_max: u64) {
-    let (mut rng, mut model, time) = (Rng::new(seed), Model::default(), Arc::new(AtomicU64::new(0)));
+    let mut rng = Rng::new(seed);
+    let mut model = Model::default();
+    let time = Arc::new(AtomicU64::new(0));
     let clock = Arc::clone(&time);
     let cache = Cache::builder(weight_max)
         .weigher(|_: &u64, value: &u64| (value % 10) as u32)
@@ -44,10 +46,13 @@ fn run_model(seed: u64, weight_max: u64) {
         .clock(move || Duration::from_millis(clock.load(SeqCst)))
         .hasher(BuildHasherDefault::<DefaultHasher>::new())
         .build();
-    let (mut fills, mut outcomes) = (Vec::new(), [0; 2]);
+    let mut fills = Vec::new();
+    let mut outcomes = [0; 2];
     for step in 0..4000 {
         time.fetch_add(rng.below(3), SeqCst);
-        let (now, key, at) = (time.load(SeqCst), rng.below(60), format!("seed {seed}, step {step}"));
+        let now = time.load(SeqCst);
+        let key = rng.below(60);
+        let at = format!("seed {seed}, step {step}");
         model.values.retain(|_, (_, deadline)| now <= *deadline);
         model.tokens.retain(|_, (_, until)| now < *until);
         let expected = model.values.get(&key).map(|(value, _)| *value);
@@ -121,7 +126,8 @@ fn keys_that_are_used_once_do_not_displace_hot_keys() {
 #[test]
 fn many_threads_that_miss_cause_one_load_after_an_error_and_a_panic() {
     // A lost wake-up must not be masked by the lease's expiry.
-    let (cache, loads) = (Cache::<String, u64>::builder(10).fill_lease(Duration::MAX).build(), AtomicU64::new(0));
+    let cache = Cache::<String, u64>::builder(10).fill_lease(Duration::MAX).build();
+    let loads = AtomicU64::new(0);
     let load = || {
         // Each of the other threads misses twice before it sleeps.
         while cache.stats().misses < 15 {
@@ -159,7 +165,8 @@ fn a_waiting_task_is_woken_by_a_value_and_by_a_cancelled_load() {
     fn sendable<T: Send>(future: T) -> T {
         future
     }
-    let (cache, wakes) = (Cache::<u8, u8>::builder(10).fill_lease(Duration::MAX).build(), Arc::new(Wakes(0.into())));
+    let cache = Cache::<u8, u8>::builder(10).fill_lease(Duration::MAX).build();
+    let wakes = Arc::new(Wakes(0.into()));
     let waker = Waker::from(Arc::clone(&wakes));
     let cx = &mut Context::from_waker(&waker);
     let mut first = Box::pin(cache.get_or_load_async(&1, pending::<Result<_, ()>>()));

@@ -46,7 +46,8 @@ impl Client {
     }
 
     fn call(&mut self, words: &[impl AsRef<[u8]>]) -> Vec<u8> {
-        let (args, mut reply) = (&slices(words), Vec::new());
+        let args = &slices(words);
+        let mut reply = Vec::new();
         let Self { db, now_ms, in_multi, protocol, .. } = *self;
         let mut out = Writer::new(&mut reply, protocol);
         let call = Command::resolve(args).map(|command| Call { command, args, db, now_ms, in_multi });

@@ -39,13 +39,15 @@ fn keys_that_are_used_once_do_not_displace_hot_keys() {
 #[test]
 fn after_any_commands_eviction_restores_the_limit_and_frees_every_byte() {
     for seed in seeds(3) {
-        let (mut client, mut grammar) = (Client { db: 8, ..Client::new(seed) }, Grammar::new(seed));
+        let mut client = Client { db: 8, ..Client::new(seed) };
+        let mut grammar = Grammar::new(seed);
         for policy in ["allkeys-lru", "volatile-lru", "volatile-ttl", "noeviction", "allkeys-lfu"] {
             client.keyspace.set_limit(4_000, policy.parse().unwrap());
             for _ in 0..500 {
                 client.call(&grammar.command());
                 client.now_ms += 10_000_000;
-                let (has_capacity, stats) = (client.keyspace.perform_evictions(), client.keyspace.stats());
+                let has_capacity = client.keyspace.perform_evictions();
+                let stats = client.keyspace.stats();
                 assert_eq!(has_capacity, stats.used_bytes <= 4_000, "seed {seed}");
                 let no_victim = policy.starts_with("volatile") && stats.databases.iter().all(|db| db.expires == 0);
                 assert!(has_capacity || no_victim || policy == "noeviction", "seed {seed}, {policy}");

@@ -18,8 +18,10 @@ use crate::{request, slices};
 #[ignore = "needs the cluster of tests/clients/redis/test_fuzz.py"]
 fn random_pipelines_over_sockets() {
     let setting = |name| std::env::var(name).expect(name).parse::<u64>().unwrap();
-    let (redis, end) = (Redis::start("sockets"), Instant::now() + Duration::from_secs(setting("FUZZ_SECONDS")));
-    let (mut compared, mut failures) = (0, Vec::new());
+    let redis = Redis::start("sockets");
+    let end = Instant::now() + Duration::from_secs(setting("FUZZ_SECONDS"));
+    let mut compared = 0;
+    let mut failures = Vec::new();
     for seed in setting("SEED").. {
         let port = (setting("FUZZ_PORT") + seed % 3) as u16;
         let connect = || {
@@ -109,7 +111,8 @@ impl Run {
             let piece = rest.split_off(..=self.rng.index(rest.len().min(longest)).unwrap()).unwrap();
             self.clients.iter_mut().for_each(|client| client.0.get_mut().write_all(piece).unwrap());
         }
-        let (mut shown, mut popped) = (Vec::new(), None);
+        let mut shown = Vec::new();
+        let mut popped = None;
         for (words, leeway) in steps {
             let [ours, theirs] = self.clients.each_mut().map(|client| without_activity(read_reply(&mut client.0)));
             shown.push(format!("{:.100}", words.join(" ")));

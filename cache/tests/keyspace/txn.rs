@@ -14,7 +14,8 @@ use crate::grammar::Grammar;
 use crate::{Client, readable, request, seeds};
 
 fn both_classes() -> (Client, Replica) {
-    let (mut memory, mut durable) = (Client::new(1), Replica::default());
+    let mut memory = Client::new(1);
+    let mut durable = Replica::default();
     memory.run("SET k m; RPUSH list x");
     durable.run("SET k m; RPUSH list x");
     (memory, durable)
@@ -102,14 +103,17 @@ fn replies(results: &[StepResult]) -> Vec<u8> {
 #[test]
 fn durable_commands_do_what_they_do_in_multi_also_on_a_replica_that_pauses_and_skips_reads() {
     for seed in seeds(2) {
-        let (mut grammar, mut rng, mut stamp) = (Grammar::new(seed), Rng::new(seed), STAMP);
+        let mut grammar = Grammar::new(seed);
+        let mut rng = Rng::new(seed);
+        let mut stamp = STAMP;
         let [mut expected, mut leader, mut follower] = [(); 3].map(|()| Durable::default());
         for _ in 0..400 {
             stamp = Stamp { now_ms: stamp.now_ms + (1 << rng.below(24)), seed: rng.next_u64() };
             let drawn = std::iter::repeat_with(|| grammar.command()).filter(|words| words[0] != "FLUSHALL");
             let (requests, steps): (Vec<_>, _) =
                 drawn.filter_map(|words| Some((request(&words), command(8, &words)?))).take(4).unzip();
-            let (resp3, bytes_max) = (rng.coin(), rng.below(4) * 30_000);
+            let resp3 = rng.coin();
+            let bytes_max = rng.below(4) * 30_000;
             let txn = Txn { resp3, bytes_max, ..Txn::new(vec![], steps, vec![]) };
             let multi = Batch { multi: true, resp3, bytes_max, stream_node_entries: 100, ..batch("") };
             let multi = Batch { commands: requests.concat().into(), ..multi };
@@ -129,7 +133,8 @@ fn durable_commands_do_what_they_do_in_multi_also_on_a_replica_that_pauses_and_s
 #[test]
 fn memory_commands_do_what_they_do_in_multi() {
     for seed in seeds(2) {
-        let (mut grammar, mut rng) = (Grammar::new(seed), Rng::new(seed));
+        let mut grammar = Grammar::new(seed);
+        let mut rng = Rng::new(seed);
         grammar
             .define("command", "GET <key> | SET <key> % <option>* | SET <key> 1 <option>* | DEL <key>+ | unlink <key>");
         grammar.define("key", "a | b | c | list");
@@ -139,7 +144,8 @@ fn memory_commands_do_what_they_do_in_multi() {
         );
         let [mut expected, mut memory] = [Client::new(1), Client::new(1)];
         for _ in 0..500 {
-            let (resp3, elapsed_ms) = (rng.coin(), rng.below(900));
+            let resp3 = rng.coin();
+            let elapsed_ms = rng.below(900);
             for client in [&mut expected, &mut memory] {
                 client.now_ms += elapsed_ms;
                 client.protocol = if resp3 { Protocol::Resp3 } else { Protocol::Resp2 };
@@ -255,7 +261,8 @@ fn a_command_that_is_split_among_groups_gives_the_reply_of_the_whole() {
     let mut first = Durable::default();
     first.step(partition::Step::Rebalance(3), STAMP, ReplyPolicy::Discard);
     let map = first.ownership().goal.clone();
-    let (mut whole, mut groups) = (Durable::default(), [(); 3].map(|()| Durable::default()));
+    let mut whole = Durable::default();
+    let mut groups = [(); 3].map(|()| Durable::default());
     let all = commands("8 MSET a 1 b 2 c 3 a 4; 8 MGET c x a b; 8 EXISTS a a b x; 8 DEL a b a; 8 MGET a c; 8 GET c");
     for step in all.success {
         let run = |state: &mut Durable, step| state.commit(&Txn::new(vec![], vec![step], vec![]), true, STAMP).unwrap();

@@ -88,7 +88,8 @@ fn a_long_transaction_is_rejected_before_it_changes_anything() {
         "SETRANGE new 9999 x; LCS new new LEN".into(),
         "SETBIT new 8000000 1;".to_owned() + &"BITOP NOT out new;".repeat(10),
     ] {
-        let (digest, rejected) = (replica.state.digest(), transaction(&format!("SET first 1; {commands}")));
+        let digest = replica.state.digest();
+        let rejected = transaction(&format!("SET first 1; {commands}"));
         for reply_policy in [ReplyPolicy::Collect, ReplyPolicy::Discard] {
             assert_eq!(replica.state.apply(&rejected, STAMP, reply_policy).end, End::TooMuchWork, "{commands:.60}");
         }
@@ -166,7 +167,8 @@ fn an_entry_of_revision_7_keeps_its_estimate_of_keys() {
 
 #[test]
 fn a_pipeline_ends_early_and_only_a_command_that_is_too_long_by_itself_is_rejected() {
-    let (mut replica, mut other) = (filled(), filled());
+    let mut replica = filled();
+    let mut other = filled();
     for (commands, count, first) in [
         ("SORT list-small ALPHA STORE out;".repeat(1_500), 1, ":500"),
         ("INCR n; SORT list ALPHA STORE out; INCR n".into(), 1, ":1"),
@@ -238,7 +240,8 @@ fn a_large_value_expires_in_one_short_turn() {
 
 #[test]
 fn trimming_most_of_a_stream_keeps_its_groups() {
-    let (mut replica, mut old) = (Replica::default(), Replica::default());
+    let mut replica = Replica::default();
+    let mut old = Replica::default();
     let entries = "XADD x * f v;".repeat(3_000);
     let commands = format!("{entries} XGROUP CREATE x g 0; XREADGROUP GROUP g c COUNT 2 STREAMS x >");
     replica.run(&format!("{commands}; XTRIM x MAXLEN 3"));
@@ -287,7 +290,8 @@ fn the_leader_picks_victims_and_every_replica_deletes_them() {
         ("volatile-lru", "EXISTS cold hot", "EXISTS k0 k1"),
         ("volatile-ttl", "EXISTS cold k0", "EXISTS k500 k900"),
     ] {
-        let (policy, mut replicas): (Policy, _) = (name.parse().unwrap(), [Replica::default(), Replica::default()]);
+        let policy: Policy = name.parse().unwrap();
+        let mut replicas = [Replica::default(), Replica::default()];
         let writes = (0..1_000).map(|n| format!("SET k{n} v EX {}", 2_000 - n));
         for command in ["MSET cold v hot v".to_owned()].into_iter().chain(writes) {
             let write = Batch { bytes_max: BYTES_MAX, ..batch(&command) };
@@ -310,7 +314,8 @@ fn the_leader_picks_victims_and_every_replica_deletes_them() {
 #[test]
 fn a_write_gets_oom_if_the_policy_finds_nothing_to_evict() {
     for name in ["noeviction", "volatile-lru"] {
-        let (mut replica, policy) = (Replica::default(), name.parse().unwrap());
+        let mut replica = Replica::default();
+        let policy = name.parse().unwrap();
         replica.run("SETRANGE job 999 x");
         let eviction = replica.state.plan_eviction(policy, 100);
         replica.state.evict(&eviction, STAMP);

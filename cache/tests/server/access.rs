@@ -17,7 +17,8 @@ const WRONG: &str = "-WRONGPASS invalid username-password pair or user is disabl
 const EVERYTHING: &str = "~* &* +@all";
 
 pub(crate) fn user(name: &str, rules: &str) -> User {
-    let (is_root, rules) = (name == "root", Arc::new(rules.parse::<Rules>().unwrap()));
+    let is_root = name == "root";
+    let rules = Arc::new(rules.parse::<Rules>().unwrap());
     User { name: name.into(), generation: 1, revision: 1, enabled: true, is_root, passwords: 1, rules, subject: None }
 }
 
@@ -136,7 +137,8 @@ fn requests_are_small_until_the_login() {
         cluster.check(anonymous, start, &format!("-ERR Protocol error: unauthenticated {kind} length CLOSED"));
         assert_eq!(cluster.call(known, &format!("AUTH a pw;{start}")), "+OK");
     }
-    let ([deaf, waiting], flood) = ([0, 0].map(|member| cluster.connect(member)), "PING;".repeat(40_000));
+    let [deaf, waiting] = [0, 0].map(|member| cluster.connect(member));
+    let flood = "PING;".repeat(40_000);
     cluster.send(deaf, &flood);
     cluster.check(deaf, "PING", "CLOSED");
     cluster.check(waiting, &format!("AUTH a pw;{flood}"), "PAUSED");
@@ -218,7 +220,8 @@ fn connections_end_with_their_user_or_its_password() {
     let a = user("a", EVERYTHING);
     for changed in [user("b", ""), User { enabled: false, ..a.clone() }, User { generation: 2, ..a }] {
         let mut cluster = Cluster::secured(&[user("a", EVERYTHING)]);
-        let (old, new) = (cluster.log_in(2, "a"), cluster.connect(2));
+        let old = cluster.log_in(2, "a");
+        let new = cluster.connect(2);
         cluster.send(new, "AUTH a pw");
         cluster.set_users(true, &[changed]);
         cluster.expect(old, "CLOSED");
@@ -239,7 +242,8 @@ fn a_login_waits_for_a_current_table() {
 #[test]
 fn a_client_has_30_seconds_to_log_in() {
     let mut cluster = Cluster::secured(&[user("a", "")]);
-    let (known, anonymous) = (cluster.log_in(0, "a"), cluster.connect(0));
+    let known = cluster.log_in(0, "a");
+    let anonymous = cluster.connect(0);
     cluster.advance(29_000);
     cluster.check(anonymous, "RESET", "+RESET");
     cluster.advance(2_000);

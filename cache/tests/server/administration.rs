@@ -66,7 +66,8 @@ fn concurrent_assignments_end_with_one_value() {
 #[test]
 fn key_events_of_both_classes_reach_a_subscriber_on_another_member() {
     let mut cluster = Cluster::new();
-    let (writer, subscriber) = (cluster.connect(0), cluster.connect(2));
+    let writer = cluster.connect(0);
+    let subscriber = cluster.connect(2);
     call(&mut cluster, subscriber, "CONFIG SET notify-keyspace-events Klx;SUBSCRIBE __keyspace@0__:k __keyspace@8__:k");
     let messages =
         |db| ["$5 rpush", "$7 expired"].map(|event| format!("*3 $7 message $16 __keyspace@{db}__:k {event}")).join(" ");
@@ -74,7 +75,8 @@ fn key_events_of_both_classes_reach_a_subscriber_on_another_member() {
     cluster.advance(300);
     cluster.expect(subscriber, &messages(0));
 
-    let (mut replica, commands) = (Durable::default(), "RPUSH k a\nPEXPIRE k 50\n".into());
+    let mut replica = Durable::default();
+    let commands = "RPUSH k a\nPEXPIRE k 50\n".into();
     replica.apply(&Batch { db: 8, commands, ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, ReplyPolicy::Discard);
     replica.expire(Stamp { now_ms: 99, seed: 2 }, 10);
     assert!(cluster.nodes[2].server.wants_durable_changes());
@@ -114,7 +116,8 @@ fn the_slow_log_and_the_latency_history_keep_only_the_newest() {
 #[test]
 fn a_monitor_sees_no_password_and_is_closed_if_it_does_not_read() {
     let mut cluster = Cluster::new();
-    let (conn, monitor) = (cluster.connect(0), cluster.connect(0));
+    let conn = cluster.connect(0);
+    let monitor = cluster.connect(0);
     cluster.check(monitor, "MONITOR", "+OK");
     call(&mut cluster, conn, "GET \"\\n\";AUTH secret");
     cluster.expect(monitor, r#"+1000.000000 [0 ] "GET" "\n" +1000.000000 [0 ] "AUTH" "(redacted)""#);
@@ -140,7 +143,9 @@ fn a_paused_write_waits_beyond_the_hold_limit_and_then_runs() {
 #[test]
 fn unblocking_a_client_loses_no_element() {
     let mut cluster = Cluster::new();
-    let (blocked, admin, writer) = (cluster.connect(1), cluster.connect(1), cluster.connect(0));
+    let blocked = cluster.connect(1);
+    let admin = cluster.connect(1);
+    let writer = cluster.connect(0);
     cluster.check(blocked, "BLPOP q 0;BLPOP q 0", "");
     let unblock = format!("CLIENT UNBLOCK {}", blocked.1.0);
     cluster.check(admin, &unblock, ":1");
@@ -222,7 +227,8 @@ fn client_list_and_kill_cover_all_members() {
 #[test]
 fn the_cluster_port_and_a_transaction_see_the_clients_of_one_member() {
     let mut cluster = Cluster::new();
-    let (conn, _other) = (cluster.connect_as(1, Mode::Cluster), cluster.connect(2));
+    let conn = cluster.connect_as(1, Mode::Cluster);
+    let _other = cluster.connect(2);
     assert_eq!(listed(&call(&mut cluster, conn, "CLIENT LIST")), [conn.1.0]);
     let standalone = cluster.connect(1);
     assert_eq!(listed(&call(&mut cluster, standalone, "MULTI;CLIENT LIST;EXEC")), [conn.1.0, standalone.1.0]);
@@ -259,7 +265,8 @@ fn client_list_waits_for_a_member_that_learns_late_of_the_owner() {
 #[test]
 fn client_kill_counts_the_clients_of_a_member_that_has_long_been_idle() {
     let mut cluster = Cluster::new();
-    let (admin, _idle) = (cluster.connect(0), cluster.connect(1));
+    let admin = cluster.connect(0);
+    let _idle = cluster.connect(1);
     cluster.advance(20_000);
     cluster.send(admin, "CLIENT KILL TYPE normal");
     // The owner's tick comes before the response.
@@ -270,7 +277,8 @@ fn client_kill_counts_the_clients_of_a_member_that_has_long_been_idle() {
 
 #[test]
 fn members_with_similar_disk_ids_give_out_different_client_ids() {
-    let (nodes, clock) = ([89_999, 179_999, 180_000, u64::MAX].map(NodeId), TestClock::default());
+    let nodes = [89_999, 179_999, 180_000, u64::MAX].map(NodeId);
+    let clock = TestClock::default();
     let ids = nodes.map(|node| {
         let mut server = Server::new(Settings { node, ..Settings::default() }, &clock);
         let members = nodes.map(|node| Member { node, cluster_addr: None, standalone_addr: None });
@@ -291,7 +299,8 @@ fn waitaof_tells_whether_the_database_is_on_disk() {
 #[test]
 fn a_field_that_expires_is_notified_and_leaves_the_near_cache() {
     let mut cluster = Cluster::new();
-    let (conn, subscriber) = (cluster.connect(1), cluster.connect(2));
+    let conn = cluster.connect(1);
+    let subscriber = cluster.connect(2);
     call(&mut cluster, subscriber, "CONFIG SET notify-keyspace-events Khg;SUBSCRIBE __keyspace@0__:h");
     cluster.check(conn, "HSETEX h PX 150 FIELDS 1 f v", ":1");
     (0..20).for_each(|_| cluster.check(conn, "HGET h f", "$1 v"));

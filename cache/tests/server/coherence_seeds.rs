@@ -330,7 +330,8 @@ impl Simulation {
     fn invoke(&mut self, index: usize) -> Result<State, String> {
         let Client { role, conn, ref cache, .. } = self.clients[index];
         self.last_value += 1;
-        let (value, own) = (self.last_value, self.keys[conn.0].clone());
+        let value = self.last_value;
+        let own = self.keys[conn.0].clone();
         let (command, state) = match (role, self.rng.below(40)) {
             (Role::Reader, _) => return self.read_hot_key(index),
             (Role::Tracker, _) => {
@@ -390,7 +391,8 @@ impl Simulation {
             return Ok(State::Reading(key, floors));
         }
         self.seen.insert("near hit");
-        let (reply, is_cut_off) = (self.cluster.output(conn), !self.is_reachable(conn.0));
+        let reply = self.cluster.output(conn);
+        let is_cut_off = !self.is_reachable(conn.0);
         // No recall reaches such an entry, so the owner should have waited for its expiry.
         let blame = |error: String| if is_cut_off { format!("I5: an unknown copy caused {error}") } else { error };
         self.on_reply(index, State::Reading(key, floors), &reply).map_err(blame)
@@ -497,7 +499,8 @@ impl Simulation {
 impl Client {
     /// Applies a tracker's output to its cache, in order. Returns the reply in it, if any.
     fn update_cache(&mut self, output: &str) -> String {
-        let (mut words, mut reply) = (output.split_whitespace(), Vec::new());
+        let mut words = output.split_whitespace();
+        let mut reply = Vec::new();
         while let Some(word) = words.next() {
             if word == ">2" {
                 let key = words.nth(2).filter(|head| *head != "_").and_then(|_| words.nth(1));

@@ -21,7 +21,8 @@ fn a_pipeline_gets_the_same_replies_on_every_member_wherever_it_is_cut() {
 #[test]
 fn a_transaction_mixes_data_and_connection_commands_and_honours_watches() {
     let mut cluster = Cluster::new();
-    let (one, two) = (cluster.connect(1), cluster.connect(2));
+    let one = cluster.connect(1);
+    let two = cluster.connect(2);
     cluster.check(one, "MULTI;INCR a;SELECT 1;INCR a;PING", "+OK +QUEUED +QUEUED +QUEUED +QUEUED");
     cluster.check(one, "EXEC;WATCH a", "*4 :1 +OK :1 +PONG +OK");
     cluster.check(two, "SELECT 1;INCR a", "+OK :2");
@@ -130,7 +131,8 @@ fn no_sequence_of_server_commands_leaves_a_connection_waiting() {
         .collect();
     names.extend(["multi", "exec", "incr"].repeat(8));
     let words = ["0", "3", "-1", "a", "*", "id", "type", "auth", "get", "99999999999999999999", "''"];
-    let (mut cluster, mut rng) = (Cluster::new(), Rng::new(1));
+    let mut cluster = Cluster::new();
+    let mut rng = Rng::new(1);
     for round in 0..2000 {
         let conn = cluster.connect_as(round % 3, if rng.coin() { Mode::Cluster } else { Mode::Standalone });
         let mut script = String::new();

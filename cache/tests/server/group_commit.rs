@@ -174,7 +174,8 @@ fn large_reply(last: char) -> String {
 
 /// Takes the output, and returns it with the number of its bytes that are not copies.
 fn spliced_output(cluster: &mut Cluster, conn: Conn) -> (String, usize) {
-    let (mut buffer, mut splices) = (Vec::new(), Splices::default());
+    let mut buffer = Vec::new();
+    let mut splices = Splices::default();
     cluster.nodes[0].server.take_spliced_output(conn.1, &mut buffer, &mut splices);
     let text = String::from_utf8(splices.flatten(buffer)).unwrap();
     (text.replace("\r\n", " ").trim_end().to_owned(), splices.bytes())

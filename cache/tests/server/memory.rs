@@ -12,7 +12,8 @@ use triune_transport::Nanos;
 use crate::cluster::{Cluster, Conn, Node, id};
 
 fn start(maxmemory: u64, policy: &str) -> Cluster {
-    let (mut cluster, policy) = (Cluster::new(), policy.parse().unwrap());
+    let mut cluster = Cluster::new();
+    let policy = policy.parse().unwrap();
     let settings = Settings { maxmemory, policy, ..Settings::default() };
     cluster.nodes = (0..3).map(|index| Node::start_with(index, cluster.now, settings.clone())).collect();
     cluster.elect(0);
@@ -63,7 +64,8 @@ fn buffers_displace_a_quarter_of_the_values_and_then_the_largest_is_closed() {
 #[test]
 fn without_eviction_buffers_give_way_to_values() {
     let mut cluster = start(32 * MIB, "noeviction");
-    let (small, stalled) = (cluster.connect(0), cluster.stall(0, 20 * MIB));
+    let small = cluster.connect(0);
+    let stalled = cluster.stall(0, 20 * MIB);
     assert!(!cluster.is_aborted(stalled));
     cluster.fill(small, 32);
     assert!(cluster.is_aborted(stalled));
@@ -78,7 +80,8 @@ fn without_eviction_buffers_give_way_to_values() {
 #[test]
 fn each_old_copy_of_a_changed_string_counts_for_the_slow_reader_that_keeps_it() {
     let mut cluster = start(16 * MIB, "noeviction");
-    let (writer, readers) = (cluster.connect(0), [(); 40].map(|()| cluster.connect(0)));
+    let writer = cluster.connect(0);
+    let readers = [(); 40].map(|()| cluster.connect(0));
     cluster.fill(writer, 1);
     // The sockets take the replies, and never finish sending them.
     let mut unsent = Vec::new();
@@ -98,7 +101,8 @@ fn each_old_copy_of_a_changed_string_counts_for_the_slow_reader_that_keeps_it() 
 #[test]
 fn a_message_that_does_not_fit_for_all_closes_subscribers_and_not_its_publisher() {
     let mut cluster = start(16 * MIB, "noeviction");
-    let (publisher, subscribers) = (cluster.connect(0), [(); 40].map(|()| cluster.connect(0)));
+    let publisher = cluster.connect(0);
+    let subscribers = [(); 40].map(|()| cluster.connect(0));
     subscribers.iter().for_each(|conn| cluster.check(*conn, "SUBSCRIBE n", "*3 $9 subscribe $1 n :1"));
     cluster.request(publisher, &[b"PUBLISH", b"n", &vec![0; MIB as usize]]);
     cluster.expect(publisher, ":40");
@@ -108,7 +112,8 @@ fn a_message_that_does_not_fit_for_all_closes_subscribers_and_not_its_publisher(
 #[test]
 fn a_transaction_whose_replies_exceed_the_limit_runs_and_loses_its_connection() {
     let mut cluster = start(8 * MIB, "noeviction");
-    let (conn, other) = (cluster.connect(1), cluster.connect(1));
+    let conn = cluster.connect(1);
+    let other = cluster.connect(1);
     cluster.fill(conn, 1);
     cluster.send(conn, &format!("MULTI;{}INCR done;EXEC", "GET 0;".repeat(20)));
     while let Some((from, to, frame)) = cluster.frames.pop_front() {
@@ -163,7 +168,8 @@ fn the_wait_for_the_link_ends_at_the_hold_limit() {
 #[test]
 fn blocked_readers_are_woken_no_faster_than_the_link_takes_their_replies() {
     let mut cluster = start(0, "noeviction");
-    let (writer, readers) = (cluster.connect(0), [(); 20].map(|()| cluster.connect(1)));
+    let writer = cluster.connect(0);
+    let readers = [(); 20].map(|()| cluster.connect(1));
     readers.iter().for_each(|conn| cluster.check(*conn, "XREAD BLOCK 0 STREAMS s $", ""));
     cluster.request(writer, &[b"XADD", b"s", b"1-1", b"f", &vec![b'x'; MIB as usize]]);
     while let Some((from, to, frame)) = cluster.frames.pop_front() {
@@ -217,7 +223,8 @@ impl Simulation {
         let policy = ["allkeys-lru", "noeviction", "volatile-lru"][seed as usize % 3];
         let mut cluster = start(maxmemory, policy);
         let small = (0..3).map(|member| (cluster.connect(member), None)).collect();
-        let (evicts, block) = (policy == "allkeys-lru", vec![b'x'; MIB as usize]);
+        let evicts = policy == "allkeys-lru";
+        let block = vec![b'x'; MIB as usize];
         Self { cluster, rng: Rng::new(seed), evicts, greedy: Vec::new(), small, closed: BTreeSet::new(), block }
     }
 
@@ -248,7 +255,8 @@ impl Simulation {
     /// A client that disconnects immediately leaves its request in the link.
     fn write(&mut self) {
         let conn = self.cluster.connect(self.rng.index(3).unwrap());
-        let (key, value) = (self.rng.below(150).to_string(), &self.block[self.rng.below(MIB) as usize..]);
+        let key = self.rng.below(150).to_string();
+        let value = &self.block[self.rng.below(MIB) as usize..];
         match self.rng.below(8) {
             0 => self.cluster.request(conn, &[b"PUBLISH", b"news", value]),
             1 => self.cluster.request(conn, &[b"SET", b"big", &self.block]),

@@ -159,7 +159,8 @@ impl Simulation {
 
     /// Each member learns of a new term at a different time.
     fn step_consensus(&mut self) {
-        let (member, now) = (self.rng.index(3).unwrap(), self.cluster.now);
+        let member = self.rng.index(3).unwrap();
+        let now = self.cluster.now;
         if !self.is_reachable(member) {
             return;
         }

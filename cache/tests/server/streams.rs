@@ -18,8 +18,8 @@ impl Log {
         while let Some((member, Effect::Durable(call, _, request))) = cluster.effects.pop() {
             let (DurableRequest::Read(batch) | DurableRequest::Write(batch)) = request else { panic!("{request:?}") };
             self.requests += 1;
-            let (replies, ready) =
-                (self.state.apply(&batch, Stamp { now_ms: 1, seed: 1 }, ReplyPolicy::Collect), self.state.take_ready());
+            let replies = self.state.apply(&batch, Stamp { now_ms: 1, seed: 1 }, ReplyPolicy::Collect);
+            let ready = self.state.take_ready();
             (0..3).for_each(|member| cluster.step(member, Input::DurableReady(ready.clone())));
             cluster.step(member, Input::Durable(call, DurableResult::Replies(replies)));
         }
@@ -33,7 +33,8 @@ const SECOND_ENTRY: &str = "*1 *2 $1 s *1 *2 $3 2-0 *2 $1 f $1 v";
 #[test]
 fn an_entry_reaches_every_reader_and_one_consumer_of_each_group() {
     for db in [0, 8] {
-        let (mut cluster, mut log) = (Cluster::new(), Log::default());
+        let mut cluster = Cluster::new();
+        let mut log = Log::default();
         let writer = cluster.connect(0);
         log.call(&mut cluster, writer, &format!("SELECT {db};XADD s 1 f v;XGROUP CREATE s a $;XGROUP CREATE s b $"));
         let mut block = |command: &str, start: &str| {

@@ -53,7 +53,8 @@ fn a_script_in_a_transaction_runs_in_order_and_obeys_watch() {
 #[test]
 fn a_script_that_loses_against_another_write_publishes_and_writes_once() {
     let mut sim = Simulation::new();
-    let (conn, subscriber) = (sim.connect(1, 9), sim.connect(2, 0));
+    let conn = sim.connect(1, 9);
+    let subscriber = sim.connect(2, 0);
     sim.check(subscriber, "SUBSCRIBE c", "*3 $9 subscribe $1 c :1");
     sim.check(conn, "SET k 1", "+OK");
     sim.send(conn, &["EVAL", "return redis.call('publish', 'c', redis.call('incr', 'k'))", "0"]);
@@ -119,7 +120,8 @@ fn a_script_does_not_revive_a_key_that_another_client_has_seen_expire() {
 #[test]
 fn a_script_that_always_loses_ends_with_an_error_and_no_effect() {
     let mut sim = Simulation::new();
-    let (conn, now) = (sim.connect(0, 9), sim.cluster.now);
+    let conn = sim.connect(0, 9);
+    let now = sim.cluster.now;
     sim.send(conn, &["EVAL", "redis.call('mset', 'k', 0, 'other', 0) redis.log(0, '')", "0"]);
     (0..20).for_each(|_| sim.carry_out(0, &mut |log| log.write("INCR k", now)));
     assert_has(sim.output(conn), "-TRYAGAIN");
@@ -145,8 +147,10 @@ fn a_durable_script_runs_once_whether_the_old_owner_commits_early_or_late() {
 #[test]
 fn scripts_and_functions_outlast_their_owner_and_flushall() {
     let mut sim = Simulation::new();
-    let (conn, other) = (sim.connect(2, 0), sim.connect(1, 9));
-    let (one, two) = ("e0e1f9fabfc9d4800c877a703b823ac0578ff8db", "7f923f79fe76194c868d7e1d0820de36700eb649");
+    let conn = sim.connect(2, 0);
+    let other = sim.connect(1, 9);
+    let one = "e0e1f9fabfc9d4800c877a703b823ac0578ff8db";
+    let two = "7f923f79fe76194c868d7e1d0820de36700eb649";
     assert_eq!(sim.call(conn, &["FUNCTION", "LOAD", LIBRARY]), "$3 lib");
     sim.check(conn, "EVAL 'return 1' 0;SCRIPT LOAD 'return 2';FLUSHALL", &format!(":1 $40 {two} +OK"));
     sim.cluster.elect(1);
@@ -158,7 +162,9 @@ fn scripts_and_functions_outlast_their_owner_and_flushall() {
 #[test]
 fn a_busy_durable_script_is_killed_from_any_member_and_leaves_no_trace() {
     let mut sim = Simulation::new();
-    let (at_owner, conn, other) = (sim.connect(0, 0), sim.connect(1, 9), sim.connect(2, 9));
+    let at_owner = sim.connect(0, 0);
+    let conn = sim.connect(1, 9);
+    let other = sim.connect(2, 9);
     sim.cluster.check(conn, &format!("{INCR};EVAL \"{WRITES_AND_LOOPS}\" 0;{INCR}"), "");
     sim.while_running(|cluster| {
         cluster.check(other, "PING", "+PONG");
@@ -179,7 +185,8 @@ fn a_busy_durable_script_is_killed_from_any_member_and_leaves_no_trace() {
 #[test]
 fn an_unkillable_script_ends_with_its_owner_and_does_not_start_again() {
     let mut sim = Simulation::new();
-    let (conn, other) = (sim.connect(1, 0), sim.connect(2, 0));
+    let conn = sim.connect(1, 0);
+    let other = sim.connect(2, 0);
     sim.send(conn, &["EVAL", WRITES_AND_LOOPS, "0"]);
     sim.while_running(|cluster| {
         cluster.advance(5100);
@@ -196,7 +203,8 @@ fn an_unkillable_script_ends_with_its_owner_and_does_not_start_again() {
 #[test]
 fn a_script_and_a_transaction_across_stores_wait_for_each_other() {
     let mut sim = Simulation::new();
-    let (conn, reader) = (sim.connect(1, 0), sim.connect(0, 0));
+    let conn = sim.connect(1, 0);
+    let reader = sim.connect(0, 0);
     sim.cluster.step(0, Input::Prepare(TxnId(1), set_txn("k", "5")));
     sim.check(conn, INCR, "");
     sim.cluster.step(0, Input::Conclude(TxnId(1), Some(true)));
@@ -219,7 +227,8 @@ fn a_script_has_the_permissions_of_its_caller() {
     for ((member, db), name) in PLACES.into_iter().zip(["rules", "role", "role", "rules"]) {
         let mut sim = Simulation::new();
         sim.cluster.set_users(true, &users);
-        let (conn, root) = (sim.cluster.log_in(member, name), sim.cluster.log_in(member, "root"));
+        let conn = sim.cluster.log_in(member, name);
+        let root = sim.cluster.log_in(member, "root");
         sim.check(conn, &format!("SELECT {db}"), "+OK");
         assert_eq!(sim.eval(conn, "return redis.call('incr', 'own:1')"), ":1");
         assert_has(sim.eval(conn, "redis.call('keys', '*')"), "can't run this command");
@@ -333,7 +342,8 @@ fn idle_time_counts_from_the_last_use() {
 fn a_client_gets_its_reply_before_the_message_that_it_has_published() {
     for (member, db) in PLACES {
         let mut sim = Simulation::new();
-        let (conn, message) = (sim.connect(member, db), ">3 $7 message $1 c $1 m");
+        let conn = sim.connect(member, db);
+        let message = ">3 $7 message $1 c $1 m";
         sim.send(conn, &["HELLO", "3"]);
         sim.output(conn);
         sim.check(conn, "SUBSCRIBE c", ">3 $9 subscribe $1 c :1");

@@ -170,7 +170,8 @@ fn replies_if_new_data_is_rejected(error: &str) -> [String; 4] {
     while let Some((member, effect)) = sim.cluster.effects.first() {
         match effect {
             Effect::Durable(call, _, DurableRequest::Write(batch)) if batch.adds_data() => {
-                let (member, rejection) = (*member, Input::Durable(*call, DurableResult::Rejected(error.into())));
+                let member = *member;
+                let rejection = Input::Durable(*call, DurableResult::Rejected(error.into()));
                 sim.cluster.effects.remove(0);
                 sim.cluster.step(member, rejection);
             }

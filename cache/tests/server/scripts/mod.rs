@@ -86,7 +86,8 @@ impl Simulation {
     }
 
     fn carry_out(&mut self, index: usize, on_log: &mut (dyn FnMut(&mut Log) + Send)) {
-        let ((member, effect), now) = (self.cluster.effects.remove(index), self.cluster.now);
+        let (member, effect) = self.cluster.effects.remove(index);
+        let now = self.cluster.now;
         let input = match effect {
             Effect::Scripts(round) => {
                 let server = Some(&mut self.cluster.nodes[member].server);

@@ -73,7 +73,8 @@ fn a_script_cannot_catch_its_kill() {
         ["pcall(f)", "xpcall(f, tostring)", "coroutine.resume(coroutine.create(f))", "pcall(string.gsub, 'a', 'a', f)"]
     {
         let mut sim = Simulation::new();
-        let (conn, other) = (sim.connect(0, 0), sim.connect(1, 0));
+        let conn = sim.connect(0, 0);
+        let other = sim.connect(1, 0);
         let script = format!("local function f() redis.log(0, '') while true do end end {catch} error('caught')");
         sim.send(conn, &["EVAL", &script, "0"]);
         sim.while_running(|cluster| {
@@ -95,7 +96,8 @@ fn a_kill_interrupts_the_loops_of_the_libraries() {
         "bit.bor('1', '2')",
     ] {
         let mut sim = Simulation::new();
-        let (conn, other) = (sim.connect(0, 0), sim.connect(1, 0));
+        let conn = sim.connect(0, 0);
+        let other = sim.connect(1, 0);
         let script = format!("local t = {{}} for i = 1, 2000 do t[i] = i end redis.log(0, '') {call} error('ended')");
         sim.send(conn, &["EVAL", &script, "0"]);
         sim.while_running(|cluster| {

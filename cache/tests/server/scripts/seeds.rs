@@ -45,7 +45,8 @@ const RUN_AND_DESCRIBE: &str = "
 #[ignore = "slow: .ci/run has it"]
 fn a_replica_ends_up_with_exactly_what_the_script_saw() {
     for seed in crate::seeds(3) {
-        let (mut sim, mut grammar) = (Simulation::new(), Grammar::new(seed));
+        let mut sim = Simulation::new();
+        let mut grammar = Grammar::new(seed);
         let conn = sim.connect(0, 8);
         for _ in 0..30 {
             let commands: Vec<_> = (0..25).map(|_| grammar.command().join("\x01") + "\x01").collect();
@@ -64,7 +65,8 @@ fn a_replica_ends_up_with_exactly_what_the_script_saw() {
 #[ignore = "slow: .ci/long has it"]
 fn a_script_is_atomic_and_runs_once_under_contention_and_faults() {
     for seed in crate::seeds(8) {
-        let (mut sim, mut rng) = (Simulation::new(), Rng::new(seed));
+        let mut sim = Simulation::new();
+        let mut rng = Rng::new(seed);
         let mut clients: Vec<(Conn, Option<u64>)> = (0..6).map(|index| (sim.connect(index % 3, 9), None)).collect();
         let mut replies = BTreeMap::new();
         for step in 0..1000 {

@@ -162,8 +162,8 @@ impl Run {
     /// A write without a reply may still take effect, so each connection has a key of its own.
     fn connect(&mut self, member: usize, db: u8) -> Client {
         self.floors.push(None);
-        let (conn, script) =
-            (self.sim.connect(member, Mode::Standalone), [(format!("SELECT {db}"), Expect::Anything)].into());
+        let conn = self.sim.connect(member, Mode::Standalone);
+        let script = [(format!("SELECT {db}"), Expect::Anything)].into();
         Client { conn, db, key: self.floors.len() - 1, script, sent_at: None, has_seen_expiry: false }
     }
 
@@ -216,7 +216,8 @@ impl Run {
 
     fn draw_script(&mut self, db: u8, key: usize) -> Vec<(String, Expect)> {
         self.last_value += 1;
-        let (value, any) = (self.last_value, |command: String| (command, Expect::Anything));
+        let value = self.last_value;
+        let any = |command: String| (command, Expect::Anything);
         let peers: Vec<_> = self.clients.iter().filter(|client| client.db == db).map(|client| client.key).collect();
         let other = *self.sim.rng.pick(&peers).unwrap();
         match (self.sim.rng.below(20), self.sim.groups[0].leader) {

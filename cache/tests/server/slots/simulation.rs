@@ -175,7 +175,8 @@ impl Simulation {
     pub(super) fn is_settled(&self) -> bool {
         let is_assign =
             |entry: &Entry| matches!(entry, Entry::Request { request: DurableRequest::Step(Step::Assign(_)), .. });
-        let (first, mut replicas) = (&self.groups[0], self.members.iter().map(|member| &member.replicas[0]));
+        let first = &self.groups[0];
+        let mut replicas = self.members.iter().map(|member| &member.replicas[0]);
         replicas.all(|Replica { durable, applied, .. }| {
             let mut unapplied = first.log[*applied..].iter().map(|(entry, _)| entry).chain(&first.proposals);
             let ownership = durable.ownership();
@@ -344,7 +345,8 @@ impl Simulation {
     }
 
     fn boot(&mut self, index: usize, replicas: [Replica; 3]) -> Member {
-        let (clock, boot) = (FixedClock(Reading { now: self.now, ..Reading::default() }), self.rng.below(u64::MAX));
+        let clock = FixedClock(Reading { now: self.now, ..Reading::default() });
+        let boot = self.rng.below(u64::MAX);
         let mut server = Server::new(Settings { node: id(index), seed: boot, ..self.settings.clone() }, &clock);
         let member = |index| server::Member {
             node: id(index),
@@ -398,7 +400,8 @@ impl Simulation {
     }
 
     fn step_group(&mut self, group: usize) {
-        let (Group { leader, epoch, heartbeat_at, .. }, candidate) = (&self.groups[group], self.rng.index(3).unwrap());
+        let Group { leader, epoch, heartbeat_at, .. } = &self.groups[group];
+        let candidate = self.rng.index(3).unwrap();
         if let Some(leader) = leader.filter(|leader| self.is_reachable(*leader)) {
             self.members[leader].clock.0.leases[group] = Some(Lease { epoch: *epoch, until: self.now.after(LEASE) });
             self.groups[group].heartbeat_at = self.now;
@@ -428,8 +431,10 @@ impl Simulation {
 
     fn apply(&mut self, index: usize, group: usize) -> Vec<Input> {
         let Member { boot: own, replicas, .. } = &mut self.members[index];
-        let (Replica { durable, applied, .. }, id) = (&mut replicas[group], GroupId(group as u32));
-        let ((entry, stamp), before) = (&self.groups[group].log[*applied], durable.ownership().clone());
+        let Replica { durable, applied, .. } = &mut replicas[group];
+        let id = GroupId(group as u32);
+        let (entry, stamp) = &self.groups[group].log[*applied];
+        let before = durable.ownership().clone();
         *applied += 1;
         let result = match entry {
             Entry::Begin(epoch) => Some(Input::Begin(id, *epoch)),
@@ -449,7 +454,9 @@ impl Simulation {
     }
 
     fn drive(&mut self, index: usize, work: impl FnOnce(&mut Server, &FixedClock)) {
-        let (unix_ms, boot, mut effects) = (self.unix_ms(index), self.members[index].boot, Vec::new());
+        let unix_ms = self.unix_ms(index);
+        let boot = self.members[index].boot;
+        let mut effects = Vec::new();
         let Member { server, clock, .. } = &mut self.members[index];
         (clock.0.now, clock.0.unix_ms) = (self.now, unix_ms);
         work(server, clock);

@@ -3,7 +3,7 @@
 //! Group 0 has a file of its own, and all other groups share one (`group_stores.rs`). A snapshot is imported into an
 //! empty successor. For group 0 that is a second file, which is then renamed over the first.
 
-pub(crate) mod group_stores;
+mod group_stores;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -335,16 +335,4 @@ pub(crate) fn open_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &str) ->
 const CACHE_BYTES: usize = 2 << 20;
 
 #[cfg(test)]
-mod tests {
-    use triune_storage::{Fate, MemDisk, OpenMode};
-
-    use super::*;
-
-    #[test]
-    fn the_file_of_a_single_group_survives_a_power_loss() {
-        let disk = Arc::new(MemDisk::new());
-        let _files = StateFiles::open(&(disk.clone() as Arc<dyn Disk>), &StoreList::default(), 1).unwrap();
-        let after = disk.power_loss(&mut |_| Fate::Lost);
-        after.open(&layout::group_state(FIRST_GROUP.0), OpenMode::Read).unwrap();
-    }
-}
+pub(crate) mod tests;

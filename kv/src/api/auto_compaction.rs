@@ -1,4 +1,4 @@
-//! Automatic compaction: samples the revision every second and compacts when `store::compactor` says so.
+//! Automatic compaction: samples the revision periodically and compacts when `store::compactor` says so.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use triune_member::api::Call;
 use triune_transport::Nanos;
 
 use crate::mvcc::CompactOp;
-use crate::store::compactor::{CompactionPolicy, Compactor, STEP_INTERVAL};
+use crate::store::compactor::{CompactionPolicy, Compactor};
 use crate::store::{self as kv, KvError};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -19,7 +19,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) async fn run(member_client: Arc<MemberClient>, policy: CompactionPolicy, clock: impl Fn() -> Nanos + Send) {
     let mut compactor = Compactor::new(policy, clock());
     loop {
-        sleep(Duration::from_nanos(STEP_INTERVAL.0)).await;
+        sleep(Duration::from_nanos(compactor.next_step_in(clock()).0)).await;
         let Some((header, status)) = member_client.status().await else { continue };
         let leads = status.role == Role::Leader;
         if let Some(revision) = compactor.step(clock(), header.revision, leads)

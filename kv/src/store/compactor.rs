@@ -41,6 +41,12 @@ impl Compactor {
         Self { policy, samples: VecDeque::new(), sample_at: now, compacted_at: now, compacted_to: 0 }
     }
 
+    /// The time to wait before the next [`Self::step`]. It is never zero, so a caller that fails to get the revision
+    /// does not spin.
+    pub(crate) fn next_step_in(&self, now: Nanos) -> Nanos {
+        self.sample_at.since(now).max(STEP_INTERVAL_MIN)
+    }
+
     /// Records the current revision. On the leader, returns the revision to compact to when a compaction is due.
     pub(crate) fn step(&mut self, now: Nanos, revision: i64, leads: bool) -> Option<i64> {
         if now < self.sample_at {
@@ -76,7 +82,7 @@ impl Compactor {
     /// The interval between samples of the revision.
     pub(crate) fn every(&self) -> Nanos {
         match self.policy {
-            CompactionPolicy::Time(_) => Nanos(self.interval().0 / 10).max(STEP_INTERVAL),
+            CompactionPolicy::Time(_) => Nanos(self.interval().0 / 10).max(STEP_INTERVAL_MIN),
             CompactionPolicy::Revisions(_) => REVISION_EVERY,
         }
     }
@@ -100,8 +106,8 @@ impl Compactor {
     }
 }
 
-/// The time between two calls of [`Compactor::step`]. Samples cannot be closer than this.
-pub(crate) const STEP_INTERVAL: Nanos = Nanos::from_secs(1);
+/// The shortest time between two calls of [`Compactor::step`]. Samples cannot be closer than this.
+const STEP_INTERVAL_MIN: Nanos = Nanos::from_secs(1);
 const TIME_EVERY_MAX: Nanos = Nanos::from_secs(3_600);
 const REVISION_EVERY: Nanos = Nanos::from_secs(300);
 /// The limit on samples: eleven years at the longest interval.
@@ -150,6 +156,14 @@ mod tests {
         assert_eq!(compactor.step(Nanos::ZERO, 5, true), None);
         assert_eq!(compactor.step(Nanos::from_secs(1), 6, true), None);
         assert_eq!(compactor.step(Nanos::from_secs(2), 7, true), Some(5));
+    }
+
+    #[test]
+    fn no_step_is_needed_between_samples() {
+        let mut compactor = Compactor::new(CompactionPolicy::Time(Nanos::from_secs(3_600)), Nanos::ZERO);
+        assert_eq!(compactor.step(Nanos::ZERO, 5, true), None);
+        assert_eq!(compactor.next_step_in(MINUTE), Nanos::from_secs(300));
+        assert_eq!(compactor.next_step_in(Nanos::from_secs(400)), STEP_INTERVAL_MIN);
     }
 
     #[test]

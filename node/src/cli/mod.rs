@@ -330,6 +330,22 @@ mod tests {
     }
 
     #[test]
+    fn the_maximum_election_timeout_has_no_replacement() {
+        let error = parse("triune start --consensus-election-ms-max 900").unwrap_err();
+        let message = settings::obsolete_flag(&error).unwrap().to_string();
+        assert!(message.ends_with("has no replacement; remove it"), "{message}");
+    }
+
+    #[test]
+    fn a_negative_number_is_an_invalid_value_and_not_a_flag() {
+        let line = "triune start --name m0 --slow-request-threshold -1";
+        let Ok(Action::Start(settings)) = parse(line) else { panic!("start parses") };
+        let layers = Layers::read(None, std::iter::empty(), settings.flags).expect("read");
+        let message = Resolved::start(&layers).unwrap_err().to_string();
+        assert!(message.contains("a duration from 1ms to 36500d"), "{message}");
+    }
+
+    #[test]
     fn a_stray_url_is_not_repeated() {
         let error = without_url(parse("triune dev --source shop postgres://me:secret@db/a").unwrap_err()).to_string();
         assert!(error.contains("<URL>") && !error.contains("secret"), "{error}");

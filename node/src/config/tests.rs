@@ -226,7 +226,9 @@ fn a_member_that_joins_dev_learns_its_bucket() {
 #[test]
 fn dev_rejects_what_it_chooses_itself() {
     let named = layers(&[("node.name", "x")]).expect("read");
-    assert!(matches!(Dev::resolve(&named, 3, false), Err(ConfigError::NotInDev { key: "node.name", .. })));
+    let Err(error) = Dev::resolve(&named, 3, false) else { panic!("dev accepted a name") };
+    assert!(matches!(error, ConfigError::NotInDev { key: "node.name", .. }));
+    assert!(error.to_string().ends_with("`triune dev` configures its members itself"), "{error}");
     let none = layers(&[]).expect("read");
     assert!(Dev::resolve(&none, 0, false).is_err());
     assert!(Dev::resolve(&none, 6, false).is_err());

@@ -1,11 +1,11 @@
 //! Scripts together with other commands, other users, and changes of owner.
 
-use std::sync::Arc;
+use std::sync::{Arc, mpsc};
 
 use triune_cache::Mode;
 use triune_cache::acl::{Grant, Rules};
 use triune_cache::testing::acl::User;
-use triune_cache::testing::server::{DurableResult, Effect, Input};
+use triune_cache::testing::server::{ChangeKind, CommandSink, DurableResult, Effect, Input, ServedBatch};
 use triune_cache::txn::TxnId;
 use triune_transport::Nanos;
 
@@ -238,6 +238,41 @@ fn a_script_has_the_permissions_of_its_caller() {
         assert_has(sim.call(conn, &["FUNCTION", "LOAD", LIBRARY]), "-NOPERM");
         assert_has(sim.eval(conn, &format!("redis.call('select', {})", 9 - db)), "cannot use both");
     }
+}
+
+/// Sends the name of each command that is reported as denied.
+#[derive(Debug)]
+struct DenialSink(mpsc::Sender<&'static str>);
+
+impl CommandSink for DenialSink {
+    fn served(&mut self, batch: &ServedBatch<'_>) {
+        if batch.is_denied {
+            self.0.send(batch.command).unwrap();
+        }
+    }
+
+    fn sampled(&mut self, _: u8, _: &[u8], _: u64) {}
+
+    fn changed(&mut self, _: &ServedBatch<'_>, _: ChangeKind, _: &str) {}
+}
+
+#[test]
+fn the_denial_of_a_retried_script_is_audited_once() {
+    let mut sim = Simulation::new();
+    let (sender, denials) = mpsc::channel();
+    sim.cluster.nodes[2].server.set_command_sink(Box::new(DenialSink(sender)));
+    sim.cluster.set_users(true, &[user("a", "~k +@all")]);
+    let conn = sim.cluster.log_in(2, "a");
+    sim.check(conn, "SELECT 9", "+OK");
+    sim.check(conn, INCR, ":1");
+
+    // The old owner commits the write, so the new owner answers the retry from the receipt.
+    sim.send(conn, &["EVAL", "redis.call('incr', 'k') redis.call('get', 'secret')", "0"]);
+    sim.carry_out(0, &mut |_| ());
+    sim.cluster.elect(1);
+    assert_has(sim.output(conn), "can't access at least one of the keys");
+    sim.check(conn, "GET k", "$1 2");
+    assert_eq!(Vec::from_iter(denials.try_iter()), ["eval"]);
 }
 
 #[test]

@@ -7,6 +7,7 @@
 //! - `GroupRows`: one group's rows in a store that several groups share.
 //! - `Outgoing` and `Incoming`: the two ends of a snapshot transfer. `StorePair` is the receiver's old and new store.
 //! - `Part`: one of the member's three state machines, so that the simulator can interleave them.
+//! - `SimArchiver`: the archive's coordinator, which the simulator polls.
 //!
 //! The functions that return `bool` pass a fuzzer's bytes to a private decoder, except for [`are_voters_final`]. The
 //! others build valid inputs.
@@ -28,6 +29,7 @@ use crate::list::StoreList;
 use crate::machine::forward::{self, Forward, Rejection};
 pub use crate::machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
 use crate::placement::{Row, voters};
+pub use crate::recovery::archiver::simulated::{ArchiverRequest, Responder, SimArchiver};
 use crate::system::op::ConfigContext;
 pub use crate::system::record::FormedMember;
 use crate::system::{Intent, MemberRecord};

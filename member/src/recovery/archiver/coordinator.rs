@@ -9,33 +9,27 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use parking_lot::Mutex;
-use prost::Message as _;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::sync::watch;
 use triune_transport::{GroupId, NodeId};
 
+use super::io::CoordinatorIo;
 use super::settings::ArchiveSettings;
 use super::status::SharedStatus;
-use super::threads::{contain, on_archive};
-use super::uploader::{Job, JobState, POLL_WAIT, PeerRequest, SILENCE_MAX, Uploader};
+use super::threads::contain;
 use crate::api::RequestError;
-use crate::calls;
 use crate::cut::{Cut, CutOutcome};
-use crate::handle::{MemberClient, Relay, Topology};
+use crate::handle::Topology;
 use crate::ids::is_data_group;
-use crate::random::random_id;
 use crate::recovery::archive::{
     Archive, ArchiveError, Chain, ChainSettings, EntriesObject, EntryRange, Manifest, prune, remaining,
 };
 
-pub(super) struct Coordinator<'a> {
-    pub(super) archive: Archive,
-    pub(super) settings: &'a ArchiveSettings,
-    pub(super) member_client: &'a MemberClient,
-    pub(super) relay: &'a Relay,
-    pub(super) uploader: &'a Arc<Uploader>,
-    pub(super) status: &'a SharedStatus,
+pub(super) struct Coordinator<Io> {
+    io: Io,
+    settings: ArchiveSettings,
+    status: Arc<SharedStatus>,
     /// Whether the current series of failures has been logged.
-    pub(super) is_failing: AtomicBool,
+    is_failing: AtomicBool,
 }
 
 /// Why a round has archived nothing.
@@ -52,10 +46,13 @@ impl From<ArchiveError> for Failure {
     }
 }
 
-impl Coordinator<'_> {
+impl<Io: CoordinatorIo> Coordinator<Io> {
+    pub(super) fn new(io: Io, settings: ArchiveSettings, status: Arc<SharedStatus>) -> Self {
+        Self { io, settings, status, is_failing: AtomicBool::new(false) }
+    }
+
     /// Coordinates whenever this member leads group 0.
-    pub(super) async fn run(&self) {
-        let mut topology = self.member_client.topology();
+    pub(super) async fn run(&self, mut topology: watch::Receiver<Topology>) {
         let term = |topology: &Topology| (topology.leader == Some(topology.node)).then_some(topology.epoch);
         while let Ok(own) = topology.wait_for(|topology| term(topology).is_some()).await.map(|it| term(&it)) {
             let has_ended = async { topology.wait_for(|topology| term(topology) != own).await.is_ok() };
@@ -68,28 +65,25 @@ impl Coordinator<'_> {
 
     async fn lead(&self) {
         self.is_failing.store(false, Ordering::Relaxed);
-        let work = async || {
-            let chain = Mutex::new(self.read_chain().await);
-            tokio::join!(
-                self.take_cuts(&chain),
-                self.request_bases(&chain),
-                self.prune(&chain),
-                self.follow_standbys()
-            );
-        };
-        while let Err(cause) = contain(work()).await {
+        while let Err(cause) = contain(self.coordinate()).await {
             self.report_failure(cause);
-            sleep(PAUSE_MAX).await;
+            self.io.sleep(PAUSE_MAX).await;
         }
+    }
+
+    /// Does the work of one term, until it is dropped. It awaits only [`CoordinatorIo`], so a simulator can poll it.
+    pub(super) async fn coordinate(&self) {
+        let chain = Mutex::new(self.read_chain().await);
+        tokio::join!(self.take_cuts(&chain), self.request_bases(&chain), self.prune(&chain), self.follow_standbys());
     }
 
     async fn read_chain(&self) -> Chain {
         let (last, has_skipped) = loop {
-            match on_archive(&self.archive, newest_manifest).await {
+            match self.io.on_archive(newest_manifest).await {
                 Ok(found) => break found,
                 Err(error) => self.report_failure(error.to_string()),
             }
-            sleep(CUT_INTERVAL).await;
+            self.io.sleep(CUT_INTERVAL).await;
         };
         let settings = ChainSettings {
             base_interval_ms: (self.settings.retention / 4).min(BASE_INTERVAL).as_millis() as u64,
@@ -104,9 +98,9 @@ impl Coordinator<'_> {
 
     async fn take_cuts(&self, chain: &Mutex<Chain>) {
         let mut failures = 0;
-        let mut succeeded_at = Instant::now();
+        let mut succeeded_at = self.io.now();
         loop {
-            let began = Instant::now();
+            let began = self.io.now();
             let pause = match self.round(chain).await {
                 Ok(()) => {
                     failures = 0;
@@ -118,7 +112,7 @@ impl Coordinator<'_> {
                     self.status.update(|status| status.error = Some(NO_CUT.into()));
                     // Each attempt can delay the writes of the healthy groups, so only an election justifies a fast
                     // retry.
-                    if succeeded_at.elapsed() < ELECTION_MAX { RETRY_INTERVAL } else { CUT_INTERVAL }
+                    if self.io.now() < succeeded_at + ELECTION_MAX { RETRY_INTERVAL } else { CUT_INTERVAL }
                 }
                 Err(Failure::Upload(cause)) => {
                     self.report_failure(cause);
@@ -127,14 +121,14 @@ impl Coordinator<'_> {
                     CUT_INTERVAL.saturating_mul(failures).min(PAUSE_MAX)
                 }
             };
-            sleep_until(began + pause).await;
+            self.io.sleep((began + pause).saturating_sub(self.io.now())).await;
         }
     }
 
     /// Archives all that the logs have now.
     async fn round(&self, chain: &Mutex<Chain>) -> Result<(), Failure> {
-        let call = calls::cut(chain.lock().unless_at());
-        match self.member_client.execute(call).await.map_err(Failure::NoCut)? {
+        let unless_at = chain.lock().unless_at();
+        match self.io.cut(unless_at).await.map_err(Failure::NoCut)? {
             CutOutcome::Unchanged(time) => chain.lock().on_unchanged(time),
             CutOutcome::Taken(cut) => self.put_cut(chain, &cut).await?,
         }
@@ -142,7 +136,7 @@ impl Coordinator<'_> {
 
         // `promote` relies on this order: without a fence now, it had not begun at the time of the cut. Other members
         // may need that even if this one has no limit on the lag, as during a rolling restart.
-        if !on_archive(&self.archive, Archive::is_fenced).await? {
+        if !self.io.on_archive(Archive::is_fenced).await? {
             self.status.update(|status| status.unfenced_at_ms = status.restorable_at_ms);
         }
         Ok(())
@@ -160,7 +154,7 @@ impl Coordinator<'_> {
         let was_down = manifest.key.is_restorable() && self.status.get().is_some_and(|it| it.current_at_ms == 0);
         if chain.last().is_some_and(|last| last.gaps < manifest.gaps) && !was_down {
             tracing::warn!("the archive has a gap, in which no time can be restored; see `triune archive list`");
-            self.member_client.record_failure(GAP);
+            self.io.record_failure(GAP);
         }
         chain.on_put(manifest);
         Ok(())
@@ -169,12 +163,11 @@ impl Coordinator<'_> {
     /// Retries the upload until it succeeds. A new cut would upload all the entries of this one again.
     async fn put_manifest(&self, manifest: &Manifest) {
         loop {
-            let manifest = manifest.clone();
-            match on_archive(&self.archive, move |archive| archive.put_manifest(&manifest)).await {
+            match self.io.put_manifest(manifest.clone()).await {
                 Ok(()) => return,
                 Err(error) => self.report_failure(error.to_string()),
             }
-            sleep(CUT_INTERVAL).await;
+            self.io.sleep(CUT_INTERVAL).await;
         }
     }
 
@@ -186,18 +179,19 @@ impl Coordinator<'_> {
         wanted: Vec<EntryRange>,
     ) -> Result<Vec<EntriesObject>, String> {
         let leader_of = |range: &EntryRange| cut.points.get(&GroupId(range.group)).map(|point| NodeId(point.leader));
-        let upload = async |leader| {
+        let upload = |leader: NodeId| {
             let entries = wanted.iter().copied().filter(|range| leader_of(range) == Some(leader)).collect();
-            self.run_job(leader, Job { log_ms, entries, ..Job::default() }).await
+            self.io.put_entries(leader, log_ms, entries)
         };
         let leaders = BTreeSet::from_iter(wanted.iter().filter_map(leader_of));
         let results = futures_util::future::join_all(leaders.into_iter().map(upload)).await;
         let failure = results.iter().find_map(|result| result.as_ref().err()).cloned();
-        let mut objects = Vec::from_iter(results.into_iter().flatten().flat_map(|result| result.objects));
+        let mut objects = Vec::from_iter(results.into_iter().flatten().flatten());
 
         // A leader may have failed, or got the entries inside a snapshot. The other replicas still have them.
-        let topology = self.member_client.topology().borrow().clone();
-        for member in topology.members.iter().map(|record| record.node()).filter(|member| self.is_connected(*member)) {
+        let topology = self.io.topology();
+        for member in topology.members.iter().map(|record| record.node()).filter(|member| self.io.is_connected(*member))
+        {
             let is_there = |range: &EntryRange| {
                 let row = topology.placement.rows.get(&GroupId(range.group));
                 !is_data_group(GroupId(range.group)) || row.is_some_and(|row| row.names(member))
@@ -208,8 +202,8 @@ impl Coordinator<'_> {
                 continue;
             }
             // A degraded member must not keep the archive from continuing after a gap.
-            match self.run_job(member, Job { log_ms, entries, ..Job::default() }).await {
-                Ok(result) => objects.extend(result.objects),
+            match self.io.put_entries(member, log_ms, entries).await {
+                Ok(uploaded) => objects.extend(uploaded),
                 Err(cause) => tracing::debug!(%member, cause, "a follower failed to upload its entries"),
             }
         }
@@ -223,25 +217,20 @@ impl Coordinator<'_> {
     async fn request_bases(&self, chain: &Mutex<Chain>) {
         loop {
             let request = chain.lock().due_base();
-            let leader =
-                request.and_then(|request| self.member_client.topology().borrow().leader_of(GroupId(request.group)));
+            let leader = request.and_then(|request| self.io.topology().leader_of(GroupId(request.group)));
             let (Some(request), Some(leader)) = (request, leader) else {
-                sleep(RETRY_INTERVAL).await;
+                self.io.sleep(RETRY_INTERVAL).await;
                 continue;
             };
-            match self.run_job(leader, Job { base: Some(request), ..Job::default() }).await {
-                Ok(JobState { base: Some(base), .. }) => {
+            match self.io.put_base(leader, request).await {
+                Ok(base) => {
                     tracing::info!(group = request.group, bytes = base.bytes, "archived a base snapshot");
                     chain.lock().on_base(GroupId(request.group), base);
                 }
-                result => {
-                    tracing::warn!(
-                        group = request.group,
-                        cause = result.err(),
-                        "cannot archive a base snapshot; retrying"
-                    );
-                    self.member_client.record_failure(BASE_FAILS);
-                    sleep(BASE_RETRY_INTERVAL).await;
+                Err(cause) => {
+                    tracing::warn!(group = request.group, cause, "cannot archive a base snapshot; retrying");
+                    self.io.record_failure(BASE_FAILS);
+                    self.io.sleep(BASE_RETRY_INTERVAL).await;
                 }
             }
         }
@@ -252,59 +241,31 @@ impl Coordinator<'_> {
         let keep = self.settings.retention;
         loop {
             let earlier = chain.lock().last().cloned();
-            sleep((keep / 4).min(PRUNE_INTERVAL)).await;
+            self.io.sleep((keep / 4).min(PRUNE_INTERVAL)).await;
             if let Some(earlier) = earlier
-                && on_archive(&self.archive, move |archive| archive.still_has(&earlier)).await == Ok(false)
+                && self.io.on_archive(move |archive| archive.still_has(&earlier)).await == Ok(false)
             {
                 tracing::error!("archived objects are missing from the bucket; taking new base snapshots");
                 chain.lock().on_object_lost();
                 continue;
             }
 
-            let Some(now) = self.member_client.clock.known() else { continue };
+            let Some(now) = self.io.time() else { continue };
             let window_start_ms = now.log_ms.saturating_sub(keep.as_millis() as u64);
-            if let Err(error) = on_archive(&self.archive, move |archive| prune(archive, window_start_ms)).await {
+            if let Err(error) = self.io.on_archive(move |archive| prune(archive, window_start_ms)).await {
                 tracing::warn!(%error, "cannot delete old objects of the archive; retrying later");
-                self.member_client.record_failure(PRUNE_FAILS);
+                self.io.record_failure(PRUNE_FAILS);
             }
         }
     }
 
     async fn follow_standbys(&self) {
         loop {
-            if let Ok(standbys) = on_archive(&self.archive, Archive::standbys).await {
+            if let Ok(standbys) = self.io.on_archive(Archive::standbys).await {
                 self.status.update(|status| status.standbys = standbys);
             }
-            sleep(STANDBY_INTERVAL).await;
+            self.io.sleep(STANDBY_INTERVAL).await;
         }
-    }
-
-    /// Runs a job on a member, and waits as long as the member responds.
-    async fn run_job(&self, member: NodeId, job: Job) -> Result<JobState, String> {
-        let job = Job { id: random_id().map_err(|error| error.to_string())?, ..job };
-        let is_local = member == self.member_client.topology().borrow().node;
-        loop {
-            let state = if is_local {
-                Arc::clone(self.uploader).poll(job.clone()).await
-            } else {
-                let request = PeerRequest { job: Some(job.clone()) }.encode_to_vec().into();
-                let response =
-                    timeout(SILENCE_MAX, self.relay.call_with_retry_delay(member, request, 2 * POLL_WAIT)).await;
-                let state = response.ok().and_then(|response| JobState::decode(response).ok());
-                state.ok_or_else(|| format!("the member with disk {member} is not responding, or has no --archive"))?
-            };
-            if let Some(error) = state.error {
-                return Err(error);
-            }
-            if state.has_ended {
-                return Ok(state);
-            }
-        }
-    }
-
-    fn is_connected(&self, member: NodeId) -> bool {
-        let is_own = member == self.member_client.topology().borrow().node;
-        is_own || self.member_client.transport().is_some_and(|transport| transport.is_connected(member))
     }
 
     /// Publishes the tail of the chain in the status.

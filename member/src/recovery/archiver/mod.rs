@@ -11,25 +11,29 @@
 //! nor its shutdown.
 
 mod coordinator;
+mod io;
 mod settings;
+mod shell;
+#[cfg(feature = "testing")]
+pub(crate) mod simulated;
 mod status;
 mod threads;
 mod uploader;
 
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message as _;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use triune_storage::bucket::{self, ObjectStore};
 use triune_storage::{Disk, DiskError, OpenMode, WalReader};
-use triune_transport::{Channel, ClusterId, GroupId, Nanos, ServiceId};
+use triune_transport::{Channel, ClusterId, Nanos, ServiceId};
 
 use self::coordinator::Coordinator;
 pub use self::settings::ArchiveSettings;
+use self::shell::MemberIo;
 pub use self::status::ArchiveStatus;
 pub(crate) use self::status::SharedStatus;
 use self::threads::{on_archive, on_thread};
@@ -79,18 +83,17 @@ impl Archiver {
     pub(crate) async fn run(self, cluster: ClusterId, log: WalReader, fatal: watch::Sender<Option<Fatal>>) {
         let archive = self.archive(cluster);
         let uploader = Arc::new(Uploader::new(archive.clone(), log, &self.stores, Arc::clone(&self.member_client)));
-        let coordinator = Coordinator {
+        let io = MemberIo {
             archive: archive.clone(),
-            settings: &self.settings,
-            member_client: &self.member_client,
-            relay: &self.relay,
-            uploader: &uploader,
-            status: &self.status,
-            is_failing: AtomicBool::new(false),
+            member_client: Arc::clone(&self.member_client),
+            relay: Arc::clone(&self.relay),
+            uploader: Arc::clone(&uploader),
+            started: Instant::now(),
         };
+        let coordinator = Coordinator::new(io, self.settings.clone(), Arc::clone(&self.status));
         let respond = |request| respond(Arc::clone(&uploader), Arc::clone(&self.status), request);
         tokio::join!(
-            coordinator.run(),
+            coordinator.run(self.member_client.topology()),
             Arc::clone(&self.relay).serve(respond),
             self.follow_reports(),
             self.watch_fence(&archive, &fatal),
@@ -122,7 +125,7 @@ impl Archiver {
             let is_known = log_ms.is_some() && status.unfenced_at_ms != 0;
             let time_left = self.lag_max(&status).since(age(status.unfenced_at_ms));
             let writable_until = if is_known { now.after(time_left) } else { Nanos::ZERO };
-            let indexes = status.indexes.iter().map(|(group, index)| (GroupId(*group), *index)).collect();
+            let indexes = status.archived_indexes();
             let _repeated_if_lost = self.member_client.request(Request::Archived { indexes, writable_until });
             sleep(if is_known { REPORT_INTERVAL } else { FIRST_REPORT_INTERVAL }).await;
         }

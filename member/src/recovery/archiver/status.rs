@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
+use triune_transport::GroupId;
 
 use crate::recovery::archive::{CutKey, Gap, StandbyRecord};
 
@@ -48,6 +49,10 @@ impl ArchiveStatus {
     /// Returns how far a standby's member is behind the last cut, or `None` while it imports the base snapshots.
     pub fn lag_ms_of(&self, record: &StandbyRecord) -> Option<u64> {
         Some(self.last_cut.map_or(0, |cut| cut.log_ms).saturating_sub(record.cut?.log_ms))
+    }
+
+    pub(super) fn archived_indexes(&self) -> BTreeMap<GroupId, u64> {
+        self.indexes.iter().map(|(group, index)| (GroupId(*group), *index)).collect()
     }
 }
 

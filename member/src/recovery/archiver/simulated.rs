@@ -1,0 +1,170 @@
+//! Runs the archive's coordinator without a runtime. The simulator decides when each of its requests completes, and
+//! with what result. Dropping it simulates a crash or the end of a term.
+
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
+use std::pin::Pin;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Waker};
+use std::time::Duration;
+
+use tokio::sync::oneshot;
+use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
+
+use super::coordinator::Coordinator;
+use super::io::CoordinatorIo;
+use super::settings::ArchiveSettings;
+use super::status::SharedStatus;
+use crate::api::RequestError;
+use crate::cut::CutOutcome;
+use crate::handle::Topology;
+use crate::recovery::archive::{Archive, ArchiveError, Base, BaseRequest, CutKey, EntriesObject, EntryRange, Manifest};
+use crate::time::Time;
+
+/// The archive's coordinator for one term. It makes progress only in [`Self::resume`].
+///
+/// It reads the bucket directly, and deletes nothing, so that a simulator can check all cuts at its end.
+pub struct SimArchiver {
+    future: Pin<Box<dyn Future<Output = ()>>>,
+    io: Rc<SimIo>,
+    status: Arc<SharedStatus>,
+}
+
+/// What a [`SimArchiver`] waits for.
+#[allow(missing_docs, reason = "the variants explain their fields")]
+pub enum ArchiverRequest {
+    /// A timer, which may expire at any time.
+    Sleep(Responder<()>),
+    /// The member's reply to [`Call::Cut`](crate::api::Call::Cut).
+    Cut { unless_at: BTreeMap<GroupId, u64>, responder: Responder<Result<CutOutcome, RequestError>> },
+    /// The upload of those `entries` that `member` has applied, for the cut at `log_ms`.
+    PutEntries {
+        member: NodeId,
+        log_ms: u64,
+        entries: Vec<EntryRange>,
+        responder: Responder<Result<Vec<EntriesObject>, String>>,
+    },
+    /// The upload of a base snapshot by `member`.
+    PutBase { member: NodeId, request: BaseRequest, responder: Responder<Result<Base, String>> },
+    /// The upload of a manifest.
+    PutManifest { manifest: Manifest, responder: Responder<Result<(), ArchiveError>> },
+}
+
+/// Completes one [`ArchiverRequest`].
+pub struct Responder<T>(oneshot::Sender<T>);
+
+struct SimIo {
+    archive: Archive,
+    now: Cell<Duration>,
+    topology: RefCell<Topology>,
+    requests: RefCell<Vec<ArchiverRequest>>,
+}
+
+impl SimArchiver {
+    /// Creates the coordinator of a member that has just started, and leads group 0.
+    pub fn new(settings: ArchiveSettings, cluster: ClusterId) -> Self {
+        let io = Rc::new(SimIo {
+            archive: Archive::new(Arc::clone(&settings.store), cluster),
+            now: Cell::default(),
+            topology: RefCell::default(),
+            requests: RefCell::default(),
+        });
+        let status = Arc::new(SharedStatus::default());
+        let coordinator = Coordinator::new(Rc::clone(&io), settings, Arc::clone(&status));
+        let future = Box::pin(async move { coordinator.coordinate().await });
+        Self { future, io, status }
+    }
+
+    /// Runs the coordinator until all its tasks wait. Returns their new requests.
+    ///
+    /// # Panics
+    /// If an earlier request was dropped without a response.
+    pub fn resume(&mut self, now: Nanos, topology: Topology) -> Vec<ArchiverRequest> {
+        self.io.now.set(now.into());
+        *self.io.topology.borrow_mut() = topology;
+        let poll = self.future.as_mut().poll(&mut Context::from_waker(Waker::noop()));
+        assert!(poll.is_pending(), "the coordinator runs until it is dropped");
+        self.io.requests.take()
+    }
+
+    /// Returns the newest cut that the coordinator has reported as archived.
+    pub fn last_cut(&self) -> Option<CutKey> {
+        self.status.get()?.last_cut
+    }
+
+    /// Returns the last entry of each group that the coordinator has reported as archived.
+    pub fn indexes(&self) -> BTreeMap<GroupId, u64> {
+        self.status.get().unwrap_or_default().archived_indexes()
+    }
+}
+
+impl<T> Responder<T> {
+    /// Sets the result, which the coordinator sees when it resumes.
+    pub fn send(self, result: T) {
+        let _term_has_ended = self.0.send(result).is_err();
+    }
+}
+
+impl SimIo {
+    /// Hands a request to the caller of [`SimArchiver::resume`], and waits for its result.
+    async fn suspend<T>(&self, request: impl FnOnce(Responder<T>) -> ArchiverRequest) -> T {
+        let (sender, result) = oneshot::channel();
+        self.requests.borrow_mut().push(request(Responder(sender)));
+        result.await.expect("the simulator keeps each request until it responds")
+    }
+}
+
+impl CoordinatorIo for Rc<SimIo> {
+    fn now(&self) -> Duration {
+        self.now.get()
+    }
+
+    /// Without the cluster's time, no object expires.
+    fn time(&self) -> Option<Time> {
+        None
+    }
+
+    fn topology(&self) -> Topology {
+        self.topology.borrow().clone()
+    }
+
+    /// A member that is down fails its upload instead.
+    fn is_connected(&self, _: NodeId) -> bool {
+        true
+    }
+
+    fn record_failure(&self, _: &'static str) {}
+
+    async fn sleep(&self, _: Duration) {
+        self.suspend(ArchiverRequest::Sleep).await;
+    }
+
+    async fn cut(&self, unless_at: BTreeMap<GroupId, u64>) -> Result<CutOutcome, RequestError> {
+        self.suspend(|responder| ArchiverRequest::Cut { unless_at, responder }).await
+    }
+
+    async fn put_entries(
+        &self,
+        member: NodeId,
+        log_ms: u64,
+        entries: Vec<EntryRange>,
+    ) -> Result<Vec<EntriesObject>, String> {
+        self.suspend(|responder| ArchiverRequest::PutEntries { member, log_ms, entries, responder }).await
+    }
+
+    async fn put_base(&self, member: NodeId, request: BaseRequest) -> Result<Base, String> {
+        self.suspend(|responder| ArchiverRequest::PutBase { member, request, responder }).await
+    }
+
+    async fn put_manifest(&self, manifest: Manifest) -> Result<(), ArchiveError> {
+        self.suspend(|responder| ArchiverRequest::PutManifest { manifest, responder }).await
+    }
+
+    async fn on_archive<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Archive) -> Result<T, ArchiveError> + Send + 'static,
+    ) -> Result<T, ArchiveError> {
+        work(&self.archive)
+    }
+}

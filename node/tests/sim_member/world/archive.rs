@@ -1,28 +1,35 @@
-//! Half of the seeds archive their logs, as a member's host does, and restore their cuts at the end.
+//! Half of the seeds archive their logs with the real coordinator, and restore their cuts at the end.
 //!
 //! 1. A cut is one instant: no entry after it, in any group, was applied before an entry in it was written. So it has a
 //!    prefix of each client's writes, and of each transaction's steps.
 //! 2. Each cut that claims to be restorable is, from its bases and by following the archive, with the digests that the
 //!    leaders had. The bucket fails at times, responses are lost, and a deposed leader's manifest arrives late.
 //! 3. After the faults, the archive catches up.
+//!
+//! The simulation stands in for the coordinator's shell and for the members' uploaders. Each pause ends at the next
+//! tick, so a seed has about five times as many cuts as a server would take.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use triune_consensus::{EntryKind, MachineInput, Role};
+use triune_member::Topology;
 use triune_member::api::{Call, Request, RequestError, RequestId};
 use triune_member::cut::{Cut, CutOutcome};
 use triune_member::format::applied_state::applied_descriptor;
 use triune_member::placement::is_data_group;
+use triune_member::recovery::ArchiveSettings;
 use triune_member::recovery::archive::{
-    Archive, ArchiveError, Catalog, Chain, ChainSettings, CutKey, EntriesObject, EntryRange, Manifest, Restorer,
-    Upload, prune, put_base, put_entries, remaining,
+    Archive, ArchiveError, Base, BaseRequest, Catalog, CutKey, EntriesObject, EntryRange, Manifest, Restorer, Upload,
+    prune, put_base, put_entries,
 };
 use triune_member::system::initial_placement::RestoreScope;
+use triune_member::testing::{ArchiverRequest, Member, Responder, SimArchiver};
 use triune_sim::Rng;
 use triune_storage::StreamBatch;
 use triune_storage::testing::MemObjects;
-use triune_transport::{ClusterId, GroupId, Nanos};
+use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
 
 use super::restored::Acknowledged;
 use super::{Ev, Simulation};
@@ -48,10 +55,9 @@ pub(super) struct Archiver {
     rng: Rng,
     bucket: Arc<MemObjects>,
     pub(super) archive: Archive,
-    /// The chain, and the term that writes it.
-    chain: Option<(Term, Chain)>,
-    /// The call for a cut that has no response yet.
-    call: Option<RequestId>,
+    coordinator: Option<Coordinator>,
+    /// The term that has archived the last cut.
+    last_writer: Option<Term>,
     /// What the clients knew when the last call began.
     at_call: Acknowledged,
     /// The same for each manifest.
@@ -65,6 +71,18 @@ pub(super) struct Archiver {
     applied: BTreeMap<(GroupId, u64), Nanos>,
     /// Injects the bug of cutting all logs at one log time.
     pub(super) cuts_by_log_time: bool,
+}
+
+/// The coordinator of one term, and its pending requests.
+struct Coordinator {
+    term: Term,
+    task: SimArchiver,
+    /// The call for a cut that has no response yet.
+    call: Option<(RequestId, Responder<Result<CutOutcome, RequestError>>)>,
+    /// The requests that wait for the next tick.
+    delayed: Vec<ArchiverRequest>,
+    /// The last cut that was reported to the members.
+    reported: Option<CutKey>,
 }
 
 /// One member's leadership, within one run of its process.
@@ -83,8 +101,8 @@ impl Archiver {
             rng,
             archive: Archive::new(bucket.clone(), ClusterId(7)),
             bucket,
-            chain: None,
-            call: None,
+            coordinator: None,
+            last_writer: None,
             at_call: Acknowledged::default(),
             acknowledged: BTreeMap::new(),
             late: None,
@@ -96,7 +114,8 @@ impl Archiver {
     }
 
     pub(super) fn waits_for(&self, id: RequestId) -> bool {
-        self.call == Some(id)
+        let call = self.coordinator.as_ref().and_then(|coordinator| coordinator.call.as_ref());
+        call.is_some_and(|(pending, _)| *pending == id)
     }
 
     pub(super) fn observe_write(&mut self, now: Nanos, batch: &StreamBatch) {
@@ -154,59 +173,24 @@ impl Archiver {
         last.points.iter().filter_map(end).collect()
     }
 
-    /// Continues from the bucket, unless the chain belongs to this term.
-    fn enter_term(&mut self, term: Term) -> Result<bool, ArchiveError> {
-        if self.chain.as_ref().is_some_and(|(own, _)| *own == term) {
-            return Ok(false);
-        }
-        self.chain = None;
-        self.call = None;
-        let last = self.archive.newest_cut(|_| true)?.map(|cut| self.archive.manifest(cut)).transpose()?;
-        let is_continued = last.is_some();
-        self.chain = Some((term, Chain::new(SETTINGS, last, 0)));
-        Ok(is_continued)
+    /// Returns the coordinator of this term. That of any other term is dropped.
+    fn enter_term(&mut self, term: Term) -> &mut Coordinator {
+        self.coordinator.take_if(|coordinator| coordinator.term != term);
+        self.coordinator.get_or_insert_with(|| {
+            let settings = ArchiveSettings {
+                store: self.bucket.clone(),
+                retention: RETENTION,
+                lag_max: Duration::ZERO,
+                encrypt: None,
+            };
+            let task = SimArchiver::new(settings, self.archive.cluster());
+            Coordinator { term, task, call: None, delayed: Vec::new(), reported: None }
+        })
     }
 
-    /// Lets the leaders, and then the others, upload the entries of a cut. Returns `None` if a leader has died.
-    fn upload(&mut self, nodes: &[Node], cut: &Cut, log_ms: u64, wanted: &[EntryRange]) -> Option<Vec<EntriesObject>> {
-        let leads = |node: &Node, range: &EntryRange| cut.points[&GroupId(range.group)].leader == node.id.0;
-        if !wanted.iter().all(|range| nodes.iter().any(|node| node.member.is_some() && leads(node, range))) {
-            return None;
-        }
-        let mut objects = Vec::new();
-        for as_leader in [true, false] {
-            for node in nodes.iter().filter(|node| node.member.is_some()) {
-                let applied = BTreeMap::from_iter(applied_indexes(node));
-                let mut ranges = remaining(wanted.to_vec(), &objects);
-                ranges.retain(|range| {
-                    leads(node, range) == as_leader && applied.get(&GroupId(range.group)) >= Some(&range.last)
-                });
-                let log = node.wal.as_ref().expect("it lives").reader();
-                let job = self.rng.below(u64::MAX);
-                objects.extend(put_entries(&self.archive, &log, &ranges, log_ms, Upload::new(job)).ok()?);
-            }
-        }
-        Some(objects)
-    }
-
-    /// Uploads the base snapshot that is due from any member whose rows are recent enough. Returns whether there was
-    /// one.
-    fn put_due_base(&mut self, nodes: &[Node]) -> bool {
-        let Some((_, chain)) = &mut self.chain else { return false };
-        let Some(order) = chain.due_base() else { return false };
-        let group = GroupId(order.group);
-        let node = self.rng.pick(&Vec::from_iter(nodes)).copied().expect("there are members");
-        if !applied_indexes(node).any(|(hosted, _)| hosted == group) {
-            return false;
-        }
-        let view = node.files.store(group).0.pinned_view().unwrap();
-        if applied_descriptor(&*view).unwrap().is_none_or(|mark| mark.position.index.0 < order.index_min) {
-            return false;
-        }
-        let job = self.rng.below(u64::MAX);
-        // Other faults corrupt the chunks that a base reads.
-        let base = put_base(&self.archive, &*view, node.files.list.state_tables(), order, Upload::new(job));
-        base.map(|base| chain.on_base(group, base)).is_ok()
+    /// Reads the manifest of the newest cut that the coordinator has reported.
+    fn last_manifest(&self) -> Option<Manifest> {
+        self.archive.manifest(self.coordinator.as_ref()?.reported?).ok()
     }
 
     /// Whether a cut has an earlier log time than the one before it. That takes a restart with a clock that has gone back.
@@ -243,82 +227,136 @@ impl Archiver {
 }
 
 impl Simulation {
-    /// Takes the next step of the member that believes that it leads group 0.
-    pub(super) fn run_archiver(&mut self) -> Result<(), String> {
-        let acknowledged = self.acknowledged();
-        let Some(archiver) = &mut self.archiver else { return Ok(()) };
+    /// Runs one tick of the coordinator, on the member that believes that it leads group 0.
+    pub(super) fn run_archiver(&mut self) {
+        let Some(archiver) = &mut self.archiver else { return };
         self.events.push(self.now.after(Nanos::from_millis(archiver.rng.range(20, 400))), Ev::Archive);
         archiver.bucket.set_down(!self.quiet && archiver.rng.below(8) == 0);
 
-        let terms = self.nodes.iter().enumerate().filter_map(|(n, node)| {
-            let view = node.member.as_ref()?.view().filter(|view| view.role == Role::Leader && !node.paused)?;
-            Some(Term { member: n, life: node.life, epoch: view.epoch.0 })
-        });
-        let Some(term) = terms.max_by_key(|term| term.epoch) else { return Ok(()) };
-        let Ok(is_continued) = archiver.enter_term(term) else { return Ok(()) };
-        self.counters.add("archive continued by another leader", is_continued.into());
-        if let Some(late) = archiver.late.take_if(|_| archiver.rng.coin()) {
-            self.counters.add("late manifest", archiver.archive.put_manifest(&late).is_ok().into());
+        let Some(term) = newest_terms(&self.nodes).remove(&GroupId(0)) else { return };
+        let delayed = std::mem::take(&mut archiver.enter_term(term).delayed);
+        let late = archiver.late.take_if(|_| archiver.rng.coin());
+        let archive = archiver.archive.clone();
+        for request in delayed {
+            self.serve_archiver(request);
         }
-        self.counters.add("base archived", archiver.put_due_base(&self.nodes).into());
-        if archiver.call.is_some() {
-            return Ok(());
+        self.resume_archiver();
+        // This comes last, so that a new coordinator has read the bucket without it.
+        if let Some(late) = late {
+            self.counters.add("late manifest", archive.put_manifest(&late).is_ok().into());
         }
-
-        self.next_request += 1;
-        let id = RequestId(self.next_request);
-        archiver.call = Some(id);
-        archiver.at_call = acknowledged;
-        let (_, chain) = archiver.chain.as_ref().expect("it has entered the term");
-        let call = Call::Cut { unless_at: chain.unless_at() };
-        self.input(term.member, MachineInput::Request(Request::call(id, call)))
     }
 
     pub(super) fn cut_answered(&mut self, result: Result<Reply, RequestError>) {
         let archiver = self.archiver.as_mut().expect("it has asked");
-        archiver.call = None;
-        let (term, mut chain) = archiver.chain.take().expect("a call ends with its chain");
-        let cut = match result {
-            Ok(Reply::Other(triune_member::api::Reply::Cut(outcome))) => match *outcome {
-                CutOutcome::Taken(cut) => Some(cut),
-                CutOutcome::Unchanged(time) => {
-                    chain.on_unchanged(time);
-                    None
-                }
-            },
-            _ => {
-                self.counters.hit("cut failed");
-                None
-            }
-        };
-        let Some(cut) = cut else {
-            archiver.chain = Some((term, chain));
-            return;
-        };
+        let call = archiver.coordinator.as_mut().and_then(|coordinator| coordinator.call.take());
+        let (_, responder) = call.expect("a call ends with its coordinator");
+        let outcome = result.map(|reply| match reply {
+            Reply::Other(triune_member::api::Reply::Cut(outcome)) => *outcome,
+            other => panic!("unexpected reply to a cut: {other:?}"),
+        });
+        self.counters.add("cut failed", outcome.is_err().into());
+        if let Ok(CutOutcome::Taken(cut)) = &outcome {
+            archiver.cuts.push(cut.clone());
+            let leader = cut.points[&GroupId(0)].leader;
+            self.counters.add("cut over several leaders", cut.points.values().any(|it| it.leader != leader).into());
+            self.counters.add("cut with a data group", cut.points.keys().any(|it| is_data_group(*it)).into());
+        }
+        responder.send(outcome);
+        self.resume_archiver();
+    }
 
-        archiver.cuts.push(cut.clone());
-        let leader = cut.points[&GroupId(0)].leader;
-        self.counters.add("cut over several leaders", cut.points.values().any(|it| it.leader != leader).into());
-        self.counters.add("cut with a data group", cut.points.keys().any(|it| is_data_group(*it)).into());
-        if let Some(objects) = archiver.upload(&self.nodes, &cut, chain.log_ms_of(&cut), &chain.wanted(&cut)) {
-            let manifest = chain.manifest(&cut, objects);
-            archiver.acknowledged.entry(manifest.key).or_insert(archiver.at_call);
-            if !self.quiet && archiver.rng.below(10) == 0 {
-                // The upload times out, and arrives when other cuts have followed.
-                archiver.late = Some(manifest);
-            } else if archiver.archive.put_manifest(&manifest).is_ok() {
-                self.counters.hit("cut archived");
-                self.counters.add("gap in the archive", (!manifest.key.is_restorable()).into());
-                chain.on_put(manifest);
+    /// Polls the coordinator until it waits only for a cut or for the next tick.
+    fn resume_archiver(&mut self) {
+        while let Some(archiver) = &mut self.archiver
+            && let Some(coordinator) = &mut archiver.coordinator
+            && let Some(member) = &self.nodes[coordinator.term.member].member
+        {
+            let mut requests = coordinator.task.resume(self.now, topology_of(member, &self.nodes));
+            coordinator.delayed.extend(requests.extract_if(.., |request| match request {
+                ArchiverRequest::Sleep(_) | ArchiverRequest::PutBase { .. } => true,
+                // A leader can then fail between the cut and its upload.
+                ArchiverRequest::PutEntries { .. } => !self.quiet && archiver.rng.below(8) == 0,
+                ArchiverRequest::Cut { .. } | ArchiverRequest::PutManifest { .. } => false,
+            }));
+            if requests.is_empty() {
+                break;
+            }
+            for request in requests {
+                self.serve_archiver(request);
             }
         }
+        self.report_archived();
+    }
 
+    fn serve_archiver(&mut self, request: ArchiverRequest) {
+        let acknowledged = self.acknowledged();
+        let archiver = self.archiver.as_mut().expect("it has asked");
+        let Some(coordinator) = &mut archiver.coordinator else { return };
+        let term = coordinator.term;
+        match request {
+            ArchiverRequest::Sleep(responder) => responder.send(()),
+            ArchiverRequest::Cut { unless_at, responder } => {
+                self.next_request += 1;
+                let id = RequestId(self.next_request);
+                coordinator.call = Some((id, responder));
+                archiver.at_call = acknowledged;
+                let input = MachineInput::Request(Request::call(id, Call::Cut { unless_at }));
+                self.events.push(self.now, Ev::Input { n: term.member, life: term.life, input });
+            }
+            ArchiverRequest::PutEntries { member, log_ms, entries, responder } => {
+                let job = archiver.rng.next_u64();
+                let node = running_node(&self.nodes, member);
+                responder.send(node.and_then(|node| upload_entries(&archiver.archive, node, entries, log_ms, job)));
+            }
+            ArchiverRequest::PutBase { member, request, responder } => {
+                let job = archiver.rng.next_u64();
+                let node = running_node(&self.nodes, member);
+                match node.and_then(|node| upload_base(&archiver.archive, node, request, job)) {
+                    Ok(Some(base)) => {
+                        self.counters.hit("base archived");
+                        responder.send(Ok(base));
+                    }
+                    // An uploader waits for the flush, but not forever.
+                    Ok(None) if archiver.rng.below(32) == 0 => responder.send(Err("the flush timed out".into())),
+                    Ok(None) => coordinator.delayed.push(ArchiverRequest::PutBase { member, request, responder }),
+                    Err(cause) => responder.send(Err(cause)),
+                }
+            }
+            ArchiverRequest::PutManifest { manifest, responder } => {
+                archiver.acknowledged.entry(manifest.key).or_insert(archiver.at_call);
+                if !self.quiet && archiver.rng.below(10) == 0 {
+                    // A coordinator retries its manifest, so other cuts can overtake that only if it ends here.
+                    archiver.coordinator = None;
+                    archiver.late = Some(manifest);
+                    return;
+                }
+                let result = archiver.archive.put_manifest(&manifest);
+                if result.is_ok() {
+                    let is_continued = manifest.previous.is_some() && archiver.last_writer.is_some_and(|it| it != term);
+                    archiver.last_writer = Some(term);
+                    self.counters.hit("cut archived");
+                    self.counters.add("archive continued by another leader", is_continued.into());
+                    self.counters.add("gap in the archive", (!manifest.key.is_restorable()).into());
+                }
+                responder.send(result);
+            }
+        }
+    }
+
+    /// Sends the coordinator's progress to the members, which then release their logs.
+    fn report_archived(&mut self) {
+        let Some(Archiver { coordinator: Some(coordinator), rng, .. }) = &mut self.archiver else { return };
+        let last_cut = coordinator.task.last_cut();
+        if coordinator.reported == last_cut {
+            return;
+        }
+        coordinator.reported = last_cut;
         for (n, node) in self.nodes.iter().enumerate() {
-            let request = Request::Archived { indexes: chain.indexes(), writable_until: Nanos::ZERO };
-            let at = self.now.after(Nanos::from_millis(archiver.rng.range(1, 250)));
+            let request = Request::Archived { indexes: coordinator.task.indexes(), writable_until: Nanos::ZERO };
+            let at = self.now.after(Nanos::from_millis(rng.range(1, 250)));
             self.events.push(at, Ev::Input { n, life: node.life, input: MachineInput::Request(request) });
         }
-        archiver.chain = Some((term, chain));
     }
 
     /// Checks rules 3 and 1.
@@ -329,8 +367,7 @@ impl Simulation {
         let applied = self.nodes.iter().flat_map(applied_indexes).filter(|(group, _)| group.0 == 0).max();
         let index_min = applied.map_or(0, |(_, index)| index);
         self.expect("the archive catches up", Nanos::from_secs(60), |world| {
-            let chain = world.archiver.as_ref().and_then(|archiver| archiver.chain.as_ref());
-            let last = chain.and_then(|(_, chain)| chain.last());
+            let last = world.archiver.as_ref().and_then(Archiver::last_manifest);
             Ok(last.is_some_and(|last| last.key.is_restorable() && last.groups[0].index >= index_min))
         })?;
 
@@ -368,6 +405,63 @@ impl Simulation {
     }
 }
 
+/// Returns the newest term of each group whose leader is running.
+fn newest_terms(nodes: &[Node]) -> BTreeMap<GroupId, Term> {
+    let mut terms = BTreeMap::<GroupId, Term>::new();
+    for (n, node) in nodes.iter().enumerate().filter(|(_, node)| !node.paused) {
+        for (group, view) in node.member.iter().flat_map(Member::views) {
+            if view.role == Role::Leader && terms.get(&group).is_none_or(|other| other.epoch <= view.epoch.0) {
+                terms.insert(group, Term { member: n, life: node.life, epoch: view.epoch.0 });
+            }
+        }
+    }
+    terms
+}
+
+/// Returns what a coordinator needs to know of the cluster: its member's tables, and the leaders.
+fn topology_of(member: &Member, nodes: &[Node]) -> Topology {
+    let leaders = newest_terms(nodes).into_iter().map(|(group, term)| (group, Some(nodes[term.member].id)));
+    Topology {
+        members: member.members().cloned().collect(),
+        placement: Arc::new(member.placement().clone()),
+        gossiped_leaders: leaders.collect(),
+        ..Topology::default()
+    }
+}
+
+fn running_node(nodes: &[Node], id: NodeId) -> Result<&Node, String> {
+    nodes.iter().find(|node| node.id == id && node.member.is_some()).ok_or_else(|| format!("{id} is down"))
+}
+
+/// Uploads those `ranges` that the member has applied.
+fn upload_entries(
+    archive: &Archive,
+    node: &Node,
+    mut ranges: Vec<EntryRange>,
+    log_ms: u64,
+    job: u64,
+) -> Result<Vec<EntriesObject>, String> {
+    let applied = BTreeMap::from_iter(applied_indexes(node));
+    ranges.retain(|range| applied.get(&GroupId(range.group)) >= Some(&range.last));
+    let log = node.wal.as_ref().expect("it lives").reader();
+    put_entries(archive, &log, &ranges, log_ms, Upload::new(job)).map_err(|error| error.to_string())
+}
+
+/// Uploads a base snapshot. Returns `None` if the member's rows are not recent enough yet.
+fn upload_base(archive: &Archive, node: &Node, request: BaseRequest, job: u64) -> Result<Option<Base>, String> {
+    let group = GroupId(request.group);
+    if !applied_indexes(node).any(|(hosted, _)| hosted == group) {
+        return Err("the member has no replica of the group".into());
+    }
+    let view = node.files.store(group).0.pinned_view().unwrap();
+    if applied_descriptor(&*view).unwrap().is_none_or(|mark| mark.position.index.0 < request.index_min) {
+        return Ok(None);
+    }
+    // Other faults corrupt the chunks that a base reads.
+    let base = put_base(archive, &*view, node.files.list.state_tables(), request, Upload::new(job));
+    base.map(Some).map_err(|error| error.to_string())
+}
+
 /// Lists the groups that run on a member, each with the last index that it has applied.
 fn applied_indexes(node: &Node) -> impl Iterator<Item = (GroupId, u64)> {
     node.member.iter().flat_map(|member| {
@@ -376,4 +470,5 @@ fn applied_indexes(node: &Node) -> impl Iterator<Item = (GroupId, u64)> {
     })
 }
 
-const SETTINGS: ChainSettings = ChainSettings { base_interval_ms: 4_000, lag_ms_max: 0 };
+/// A base snapshot is due after a quarter of this.
+const RETENTION: Duration = Duration::from_secs(16);

@@ -544,7 +544,7 @@ impl Simulation {
             Ev::PipelineClient => self.ask_pipeline()?,
             Ev::TierClient => self.ask_tier()?,
             Ev::Operator(o) => self.operate(o)?,
-            Ev::Archive => self.run_archiver()?,
+            Ev::Archive => self.run_archiver(),
             Ev::Mover => self.move_groups()?,
             Ev::Restart(n) => self.start(n)?,
             Ev::Resume(n) => self.resume(n)?,

@@ -7,7 +7,8 @@ use tokio::time::sleep;
 use triune_consensus::Role;
 use triune_member::MemberClient;
 use triune_member::api::Call;
-use triune_transport::Nanos;
+use triune_member::clock::boot_time;
+use triune_member::host::Host;
 
 use crate::mvcc::CompactOp;
 use crate::store::compactor::{CompactionPolicy, Compactor};
@@ -15,17 +16,23 @@ use crate::store::{self as kv, KvError};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Compacts the history until it is dropped.
-pub(crate) async fn run(member_client: Arc<MemberClient>, policy: CompactionPolicy, clock: impl Fn() -> Nanos + Send) {
-    let mut compactor = Compactor::new(policy, clock());
+/// Compacts the history while `host` runs. A read-only host is skipped, because it would reject every attempt.
+pub(super) fn spawn(host: &mut Host, policy: CompactionPolicy) {
+    if !host.is_read_only {
+        host.spawn(run(Arc::clone(host.member_client()), policy));
+    }
+}
+
+async fn run(member_client: Arc<MemberClient>, policy: CompactionPolicy) {
+    let mut compactor = Compactor::new(policy, boot_time());
     loop {
-        sleep(Duration::from_nanos(compactor.next_step_in(clock()).0)).await;
+        sleep(Duration::from_nanos(compactor.next_step_in(boot_time()).0)).await;
         let Some((header, status)) = member_client.status().await else { continue };
         let leads = status.role == Role::Leader;
-        if let Some(revision) = compactor.step(clock(), header.revision, leads)
+        if let Some(revision) = compactor.step(boot_time(), header.revision, leads)
             && compact(&member_client, revision).await
         {
-            compactor.compacted(clock(), revision);
+            compactor.compacted(boot_time(), revision);
         }
     }
 }
@@ -46,5 +53,31 @@ async fn compact(member_client: &MemberClient, revision: i64) -> bool {
             }
             done
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use triune_member::host::Settings;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_read_only_host_gets_no_compaction_task() {
+        let dir = std::env::temp_dir().join(format!("triune-auto-compaction-{}", std::process::id()));
+        let mut host = Host::open(Settings::new("m0", &dir, &[("m0", "127.0.0.1:2380")])).await.unwrap();
+        // The task holds a reference to the client.
+        let references = Arc::strong_count(host.member_client());
+
+        host.is_read_only = true;
+        spawn(&mut host, CompactionPolicy::Revisions(1));
+        assert_eq!(Arc::strong_count(host.member_client()), references);
+
+        host.is_read_only = false;
+        spawn(&mut host, CompactionPolicy::Revisions(1));
+        assert_eq!(Arc::strong_count(host.member_client()), references + 1);
+
+        drop(host);
+        std::fs::remove_dir_all(dir).unwrap();
     }
 }

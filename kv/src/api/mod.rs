@@ -48,7 +48,6 @@ use triune_listener::requests::{Recorder, TraceContext};
 use triune_listener::{HostPort, Listeners, ServeError};
 use triune_member::api::{Call, Consistency, Header, Reply, RequestError, WaitPolicy};
 use triune_member::calls::TypedCall;
-use triune_member::clock::boot_time;
 use triune_member::host::Host;
 use triune_member::users::Principal;
 use triune_member::{Handle, MemberClient};
@@ -89,10 +88,8 @@ pub fn add_store(
     settings: &Settings,
     followed: Vec<Bytes>,
 ) -> Result<Handle<KvStore>, ServeError> {
-    if let Some(keep) = settings.history()?
-        && !host.is_read_only
-    {
-        host.spawn(auto_compaction::run(Arc::clone(host.member_client()), keep, boot_time));
+    if let Some(policy) = settings.history()? {
+        auto_compaction::spawn(host, policy);
     }
     host.request_bytes_max = settings.request_bytes_max;
     host.quota_bytes = settings.quota_bytes;

@@ -224,6 +224,17 @@ impl Archive {
         Ok(cuts)
     }
 
+    /// Returns the first cut after this log time. It lists one hour at a time.
+    pub(super) fn first_cut_after(&self, log_ms: u64) -> Result<Option<CutKey>, ArchiveError> {
+        let after = timed_key(CUTS, log_ms.saturating_add(1));
+        for hour in self.hours(log_ms..=u64::MAX)? {
+            if let Some(cut) = self.cuts_in(&hour, &after)?.first() {
+                return Ok(Some(*cut));
+            }
+        }
+        Ok(None)
+    }
+
     /// Returns the newest cut that is `wanted`. It lists one hour at a time.
     ///
     /// # Errors

@@ -15,9 +15,13 @@ use super::parallel::in_order;
 /// Deletes what only the times before the log time `window_start_ms` need. It can be retried after any failure.
 ///
 /// # Errors
-/// If the bucket fails, or the anchor's manifest is corrupt.
+/// If the bucket fails, or the manifest of the anchor or of the next cut is corrupt.
 pub fn prune(archive: &Archive, window_start_ms: u64) -> Result<(), ArchiveError> {
     let Some(anchor) = archive.newest_cut_until(window_start_ms, CutKey::is_restorable)? else { return Ok(()) };
+    // Later cuts may need older base snapshots than a bypassed one does. A later call finds another anchor.
+    if is_bypassed(archive, anchor)? {
+        return Ok(());
+    }
     let anchor = archive.manifest(anchor)?;
     // Earlier cuts stay for their entries, but may lose their base snapshots. They must no longer be offered.
     let put_start = || archive.put_message(START, &anchor.key.log_ms);
@@ -54,6 +58,13 @@ impl Archive {
     pub(super) fn start_ms(&self) -> Result<u64, ArchiveError> {
         Ok(self.find_message(START)?.unwrap_or(0))
     }
+}
+
+/// Whether the next cut continues an earlier one. That happens if a deposed leader's manifest reaches the bucket after
+/// its successor has read the chain.
+fn is_bypassed(archive: &Archive, cut: CutKey) -> Result<bool, ArchiveError> {
+    let Some(next) = archive.first_cut_after(cut.log_ms)? else { return Ok(false) };
+    Ok(archive.manifest(next)?.previous.is_none_or(|previous| previous.log_ms < cut.log_ms))
 }
 
 /// Whether a base snapshot, complete or not, was requested before the one that the anchor names for its group.

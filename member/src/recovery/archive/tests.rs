@@ -19,6 +19,7 @@ use crate::time::Time;
 
 const GROUP: GroupId = GroupId(0);
 const START_MS: u64 = 1_800_000_000_000;
+const CHAIN: ChainSettings = ChainSettings { base_interval_ms: 3_000, lag_ms_max: 0 };
 
 /// A cluster of one group, and its archive.
 struct Primary {
@@ -45,7 +46,7 @@ impl Primary {
         Self {
             archive: Archive::new(bucket.clone(), ClusterId(cluster)),
             bucket,
-            chain: Chain::new(ChainSettings { base_interval_ms: 3_000, lag_ms_max: 0 }, None, 0),
+            chain: Chain::new(CHAIN, None, 0),
             wal: Wal::open(Arc::new(MemDisk::new()), "wal", config).unwrap().0,
             state,
             rows,
@@ -225,6 +226,22 @@ fn old_objects_go_only_when_a_base_precedes_the_whole_window() {
         }
     }
     assert!(primary.keys("cuts/").len() <= 4 && primary.archive.directories("bases/").unwrap().len() <= 2);
+}
+
+#[test]
+fn the_late_manifest_of_a_deposed_leader_does_not_expire_what_its_successor_needs() {
+    let mut primary = Primary::new();
+    while primary.chain.due_base().is_none() {
+        primary.write_and_cut();
+    }
+    let successor = Chain::new(CHAIN, primary.chain.last().cloned(), 0);
+    primary.put_due_base();
+    let late = primary.write_and_cut();
+    primary.chain = successor;
+    primary.write_and_cut();
+
+    prune(&primary.archive, late.log_ms).unwrap();
+    assert_eq!(restore(&primary.archive, None), Ok(primary.index()));
 }
 
 #[test]

@@ -394,6 +394,10 @@ impl Simulation {
             let first = if is_pruned { 0 } else { archiver.rng.below(cuts.len() as u64) as usize };
             let later = if is_pruned { &[] } else { &cuts[first + 1..] };
             archiver.restore(cuts[first], later).map_err(failed)?;
+            // The next cut can belong to another leader, and need older objects than the first one does.
+            if is_pruned && let Some(next) = cuts.get(1) {
+                archiver.restore(*next, &[]).map_err(failed)?;
+            }
 
             let manifest = archiver.archive.manifest(cuts[first]).map_err(failed)?;
             let has_base = manifest.groups.iter().flat_map(|group| &group.base).any(|base| base.bytes > 0);

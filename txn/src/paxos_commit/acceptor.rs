@@ -203,12 +203,11 @@ impl Acceptor {
         let coordinator = Address::coordinator(txn.coordinator);
         #[cfg(feature = "mutants")]
         let accepts_late_vote = self.config.has(crate::commit::Mutant::VoteAfterPromise);
+        #[cfg(not(feature = "mutants"))]
+        let accepts_late_vote = false;
         let Some(entry) = self.entry(now, from, txn, participants, out) else { return };
         // After a promise to a leader, a vote of ballot 0 could contradict the outcome that the leader chooses.
-        let is_late = entry.promised.round > 0;
-        #[cfg(feature = "mutants")]
-        let is_late = is_late && !accepts_late_vote;
-        if is_late {
+        if entry.promised.round > 0 && !accepts_late_vote {
             return;
         }
 

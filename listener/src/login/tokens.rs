@@ -151,6 +151,15 @@ mod tests {
     }
 
     #[test]
+    fn by_default_100_000_tokens_are_kept() {
+        let tokens = Tokens::new(10_000, None, crate::limits::AUTH_TOKENS.default as usize);
+        for number in 0..100_000_u32 {
+            tokens.add(Token { digest: number.to_be_bytes().to_vec(), principal: Principal::local("u".into(), 1) }, 0);
+        }
+        assert_eq!(tokens.count(0), 100_000);
+    }
+
+    #[test]
     fn use_extends_a_simple_token_but_not_a_jwt() {
         let tokens = Tokens::new(2_000, JwtKey::new("HS256", &[7; 32]).ok(), 10);
         let principal = Principal::local("u".into(), 1);

@@ -1097,7 +1097,9 @@ mod tests {
             kafka_and_client(AuthSettings { root_password: Some(Default::default()), ..Default::default() });
         let (_client, stream) = tokio::io::duplex(64);
         let (_running, stop) = watch::channel(false);
+        let began = Instant::now();
         let outcome = timeout(2 * LOGIN_TIME_MAX, Connection::new(&kafka, stream, &client, stop).log_in()).await;
         assert!(matches!(outcome, Ok(Err(Closed::TimedOut(_)))));
+        assert_eq!(began.elapsed().as_secs(), 30);
     }
 }

@@ -625,3 +625,16 @@ const CONFIRM_WAIT_MAX: Duration = Duration::from_millis(300);
 const SMALL_BYTES_MAX: usize = 1 << 20;
 /// The longest poll of a large request, for whose memory others may be waiting. It is Kafka's default for any poll.
 const LARGE_WAIT_MS_MAX: i32 = 500;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_fetch_waits_for_up_to_5_minutes() {
+        for (max_wait_ms, wait_ms) in [(299_999, 299_999), (300_001, 300_000)] {
+            let request = FetchRequest { max_wait_ms, ..FetchRequest::default() };
+            assert_eq!(to_fetch(&request).wait, Nanos::from_millis(wait_ms));
+        }
+    }
+}

@@ -302,6 +302,7 @@ const STALL_MAX: Duration = Duration::from_secs(30);
 #[cfg(test)]
 mod tests {
     use tokio::io::duplex;
+    use tokio::time::Instant;
 
     use super::*;
 
@@ -312,8 +313,23 @@ mod tests {
         let mut output = Writer::default();
         crate::wire::Wire::encode(&0_i32, &mut output);
         let mut frames = Frames::new(server, &budget);
+        let began = Instant::now();
         let written = timeout(2 * STALL_MAX, frames.write(&output, budget.try_acquire().ok())).await;
         assert!(matches!(written, Ok(Err(Closed::TimedOut(_)))) && budget.available_permits() == 1);
+        assert_eq!(began.elapsed().as_secs(), 30);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_client_may_pause_for_10_minutes_between_frames_and_for_30_seconds_within_one() {
+        for (sent_bytes, seconds) in [(0, 600), (1, 30)] {
+            let budget = Semaphore::new(0);
+            let (mut client, server) = duplex(64);
+            client.write_all(&vec![0; sent_bytes]).await.unwrap();
+            let mut frames = Frames::new(server, &budget);
+            let began = Instant::now();
+            assert!(matches!(frames.next(FRAME_BYTES_MAX).await, Err(Closed::TimedOut(_))));
+            assert_eq!(began.elapsed().as_secs(), seconds);
+        }
     }
 
     #[tokio::test(start_paused = true)]

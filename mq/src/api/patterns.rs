@@ -97,9 +97,11 @@ mod tests {
             let topics = select("t".into(), vec!["t".to_owned()], String::as_str).await?;
             Ok(Matches { pattern: "t".into(), topics })
         };
+        let began = tokio::time::Instant::now();
         assert_eq!(
             timeout(2 * MATCH_TIME_MAX, if_changed(&Matches::default(), matching)).await,
             Ok(Matches::default())
         );
+        assert_eq!(began.elapsed().as_secs(), 2);
     }
 }

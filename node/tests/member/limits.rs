@@ -74,3 +74,40 @@ fn fill_with_puts(limits: MemberLimits) {
     c.mute = None;
     assert!(c.answer(n, other).1.is_ok());
 }
+
+#[test]
+#[ignore = "slow: .ci/long has it"]
+fn by_default_20_000_requests_wait() {
+    let mut c = Cluster::with(3, MemberLimits::default(), 10_000);
+    c.settle();
+    let n = c.a_follower();
+    c.mute = Some(Channel::Forward);
+    let puts = count_until_busy(&mut c, n, || put("k", "v"));
+    // The member's own requests count too.
+    assert!((15_990..=16_000).contains(&puts), "{puts}");
+    assert_eq!(count_until_busy(&mut c, n, || Call::write(Op::AddRole("r".into()))), 4_000);
+}
+
+#[test]
+#[ignore = "slow: .ci/long has it"]
+fn by_default_one_store_gets_its_share_of_128_mib_of_waiting_writes() {
+    let mut c = Cluster::with(3, MemberLimits::default(), 10_000);
+    c.settle();
+    let n = c.a_follower();
+    c.mute = Some(Channel::Forward);
+    let value = "v".repeat(1 << 20);
+    assert_eq!(count_until_busy(&mut c, n, || put("k", &value)), 128 * 10 / 11);
+}
+
+/// Returns how many calls wait before one is rejected. No time passes meanwhile.
+fn count_until_busy(c: &mut Cluster, n: usize, call: impl Fn() -> Call) -> usize {
+    let mut count = 0;
+    loop {
+        let id = c.ask(n, call());
+        if c.nodes[n].answers.contains_key(&id) {
+            assert_eq!(c.answer(n, id).1, Err(RequestError::Busy));
+            return count;
+        }
+        count += 1;
+    }
+}

@@ -42,6 +42,19 @@ fn groups_led(c: &Cluster, n: usize) -> usize {
 }
 
 #[test]
+fn the_queue_leaves_4_gib_free_or_a_quarter_of_a_small_disk() {
+    for (total, free_min) in [(100 << 30, 4 << 30), (8 << 30, 2 << 30)] {
+        let mut c = cluster(1, MemberLimits::default());
+        for (free, accepts_records) in [(free_min, true), (free_min - 1, false)] {
+            for n in 0..3 {
+                c.step(n, MachineInput::Request(Request::DiskSpace(DiskSpace { total, free })));
+            }
+            assert_eq!(accepts(&mut c, 0), [true, accepts_records]);
+        }
+    }
+}
+
+#[test]
 fn writes_stop_only_while_no_quorum_has_space() {
     let mut c = cluster(1, MemberLimits::default());
     c.step(0, MachineInput::NoSpace);

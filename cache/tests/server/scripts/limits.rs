@@ -134,6 +134,15 @@ fn a_busy_script_is_answered_although_its_commit_times_out() {
 }
 
 #[test]
+fn a_durable_script_may_run_for_nearly_30_seconds() {
+    let mut sim = Simulation::with_list(0);
+    let conn = sim.connect(0, 9);
+    sim.send(conn, &["EVAL", "redis.log(redis.LOG_WARNING, 'slow') return redis.call('incr', 'n')", "0"]);
+    sim.while_running(|cluster| cluster.advance(29_000));
+    assert_eq!(sim.output(conn), ":1");
+}
+
+#[test]
 fn blocked_clients_are_served_after_a_script_has_made_too_many_keys_ready_to_list() {
     let mut sim = Simulation::new();
     let [conn, early, late, unserved] = [0; 4].map(|member| sim.connect(member, 0));

@@ -198,8 +198,10 @@ mod tests {
                 if logs_in {
                     client.slot.log_in();
                 }
+                let began = Instant::now();
                 let overdue = tokio::time::timeout(LOGIN_TIMEOUT * 3, login_overdue(&client.slot, &accounts));
                 assert_eq!(overdue.await.is_ok(), is_required && !logs_in);
+                assert!(began.elapsed() >= Duration::from_secs(30));
             };
             acceptor.accept().await.serve(check).await;
         }

@@ -160,6 +160,29 @@ mod tests {
     }
 
     #[test]
+    fn a_write_has_64_failed_logins_and_64_other_denials() {
+        let mut backlog = Backlog::default();
+        for host in 0..65 {
+            backlog.add(AuditKind::Denial, event(host, 0));
+            backlog.add(AuditKind::Denial, Event { operation: "login", ..event(host, 0) });
+        }
+        let events = backlog.take(Nanos::ZERO);
+        for operation in ["get", "login"] {
+            assert_eq!(events.iter().filter(|event| event.operation == operation).count(), 64);
+        }
+    }
+
+    #[test]
+    fn a_user_may_have_10_000_pending_changes() {
+        let mut backlog = Backlog::default();
+        for target in 0..10_001 {
+            backlog.add(AuditKind::Administration, event(1, target));
+        }
+        assert_eq!(backlog.len(), 10_000);
+        assert_eq!(backlog.dropped_total, 1);
+    }
+
+    #[test]
     fn changes_keep_their_order() {
         let mut backlog = Backlog::default();
         for target in [1, 1, 2, 1] {

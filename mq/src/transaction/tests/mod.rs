@@ -306,6 +306,17 @@ fn transactions_and_ids_have_limits() {
 }
 
 #[test]
+fn an_idle_id_is_kept_for_7_days() {
+    for (idle_ms, is_kept) in [(7 * 24 * 3_600_000 - 1, true), (7 * 24 * 3_600_000, false)] {
+        let mut broker = Broker::new(false);
+        broker.init("idle");
+        broker.proposals_after(idle_ms);
+        broker.init("new");
+        assert_eq!(broker.coordinator.by_id.contains_key("idle"), is_kept);
+    }
+}
+
+#[test]
 fn at_a_shared_limit_the_largest_family_waits_and_no_id_is_forgotten() {
     let (mut broker, at_capacity) = (Broker::new(true), Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS));
     broker.coordinator.limits = crate::SharedLimits { transactional_ids: 100, participants: 100, ..Default::default() };

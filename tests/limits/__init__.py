@@ -1,1 +1,1 @@
-"""The documented limits, at their defaults unless a test says otherwise. Needs 8 GiB and 20,000 open files."""
+"""The documented limits, at their defaults unless a test says otherwise. Needs 16 GiB and 20,000 open files."""

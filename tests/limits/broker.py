@@ -36,8 +36,12 @@ class Broker:
         return Broker(self.cluster, self.member)
 
     def send(self, request):
+        self.socket.sendall(self.encode(request))
+
+    def encode(self, request):
+        """Returns the bytes of the next request, which the caller must send."""
         self.protocol.send_request(request)
-        self.socket.sendall(self.protocol.send_bytes())
+        return self.protocol.send_bytes()
 
     def receive(self):
         while data := self.socket.recv(MIB):

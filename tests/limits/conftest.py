@@ -17,14 +17,20 @@ def _open_files_limit():
     resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
+@contextmanager
+def surviving(size):
+    with Cluster(proxied=False, size=size) as cluster:
+        yield cluster
+        cluster.await_ready()
+
+
 @pytest.fixture
 def cluster(enter):
     """Three members, which the test starts. All must still be ready at its end."""
+    return enter(surviving(3))
 
-    @contextmanager
-    def surviving():
-        with Cluster(proxied=False) as cluster:
-            yield cluster
-            cluster.await_ready()
 
-    return enter(surviving())
+@pytest.fixture
+def single(enter):
+    """The same with one member, for a limit that does not depend on replication."""
+    return enter(surviving(1))

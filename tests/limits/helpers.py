@@ -33,10 +33,10 @@ def redis_client(cluster, member):
     return connect(f"redis://{cluster.addresses('redis')[member]}")
 
 
-def channel(cluster, member):
+def channel(cluster, member, *more_options):
     """Returns a channel with a connection of its own."""
     options = {"grpc.max_receive_message_length": -1, "grpc.use_local_subchannel_pool": 1, "grpc.enable_http_proxy": 0}
-    return grpc.aio.insecure_channel(cluster.addresses("etcd")[member], list(options.items()))
+    return grpc.aio.insecure_channel(cluster.addresses("etcd")[member], [*options.items(), *more_options])
 
 
 def triune(cluster, *words):

@@ -1,8 +1,8 @@
-"""The cache's limits on connections, replies and work. scale/test_redis_sizes.py has those on requests and scripts."""
+"""The cache's limits on connections, replies, memory and work. scale/test_redis_sizes.py has more on requests."""
 
 import pytest
 
-from limits.helpers import KIB, MIB, redis_client, rejected, start
+from limits.helpers import KIB, MIB, await_usage, redis_client, rejected, start
 
 pytestmark = pytest.mark.long
 
@@ -88,3 +88,63 @@ def test_xreadgroup_entries(cluster):
         redis.eval("for _ = 1, 10000 do redis.call('xadd', KEYS[1], '*', 'f', 'v') end", 1, "k")
     redis.xreadgroup("g", "c", {"k": ">"})
     assert redis.xpending("k", "g")["pending"] == 300_000
+
+
+@pytest.mark.timed
+def test_largest_request_size(cluster):
+    redis = redis_client(cluster, start(cluster, "--cache-request-size-max=128MiB"))
+    value = bytes(128 * MIB - 100)
+    redis.set("k", value)
+    with rejected("request is too large"):
+        redis.set("k", bytes(128 * MIB))
+    for member in cluster.members:
+        assert redis_client(cluster, member).get("k") == value
+
+
+def test_cached_scripts(single):
+    redis = redis_client(single, start(single))
+
+    def load(number):
+        return redis.script_load(f"return {number}".ljust(MIB - KIB))
+
+    hashes = [load(number) for number in range(32)]
+    assert all(redis.script_exists(*hashes))
+    load(32)
+    assert redis.script_exists(*hashes) == [False] * 16 + [True] * 16
+
+
+def test_tracked_keys(single):
+    redis = redis_client(single, start(single)).client()
+    redis.client_tracking_on()
+    for number in range(256):
+        redis.get(str(number).ljust(MIB - KIB))
+    await_usage(single, 0, "cache.tracking_bytes_max", 256 * (MIB - KIB))
+
+
+def test_fill_tokens(single):
+    redis = redis_client(single, start(single, "--cache-memory-databases=0"))
+
+    def miss(number):
+        return redis.execute_command("FILL.GET", str(number).ljust(64 * KIB - 200), 3_600_000, 0)
+
+    for number in range(256):
+        assert miss(number)[1]
+    assert miss(256) is None
+
+
+def test_script_function_arguments(single):
+    """The four functions that have this limit share one check."""
+    redis = redis_client(single, start(single))
+    script = "local t = {} for i = 1, ARGV[2] do t[i] = ARGV[1] end return string.format('', unpack(t))"
+    assert redis.eval(script, 0, bytes(MIB), 256) == b""
+    with rejected("exceed 256 MiB"):
+        redis.eval(script, 0, bytes(MIB), 257)
+
+
+def test_script_growth(single):
+    redis = redis_client(single, start(single, "--maxmemory=16MiB"))
+    redis.set("k", bytes(MIB - KIB))
+    script = "for i = 1, 200 do if redis.pcall('copy', 'k', i) ~= 1 then return end end"
+    redis.eval(script, 0)
+    # The write that crosses the limit is still accepted.
+    assert redis.dbsize() in (16 + 128, 16 + 128 + 1)

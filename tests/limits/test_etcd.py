@@ -10,7 +10,7 @@ from http.client import HTTPConnection
 import pytest
 from aetcd import rpc
 
-from limits.helpers import MIB, REQUEST_BYTES, await_usage, channel, rejected, start
+from limits.helpers import KIB, MIB, REQUEST_BYTES, await_usage, channel, rejected, start
 from support.cluster import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.long
@@ -110,3 +110,35 @@ async def test_watch_streams(cluster):
     await asyncio.to_thread(await_usage, cluster, member, "etcd.watch_streams_max", 99_000)
     await rpc.KVStub(channels[0]).Put(rpc.PutRequest(key=b"k"))
     assert (await streams[-1].read()).events
+
+
+async def test_unread_responses(single):
+    """Without its probes, gRPC keeps the flow control windows small, so the responses stay in the member."""
+    connection = channel(single, start(single), ("grpc.http2.bdp_probe", 0), ("grpc.http2.lookahead_bytes", KIB))
+    kv = rpc.KVStub(connection)
+    value = bytes(MIB - KIB)
+    await kv.Put(rpc.PutRequest(key=b"k", value=value))
+    request = rpc.RangeRequest(key=b"k")
+    calls = []
+    for _ in range(512):
+        calls.append(connection.unary_stream("/etcdserverpb.KV/Range")(request.SerializeToString()))
+        await calls[-1].initial_metadata()
+    with rejected("too many unread responses"):
+        await kv.Range(request)
+    for call in calls:
+        assert rpc.RangeResponse.FromString(await call.read()).kvs[0].value == value
+
+
+async def test_range_size(single):
+    """The response has nearly 2 GiB, and its keys nearly fill the largest default quota."""
+    connection = channel(single, start(single, "--memory-budget=16GiB"))
+    kv = rpc.KVStub(connection)
+    value = bytes(MIB - KIB)
+    for number in range(2_040):
+        await kv.Put(rpc.PutRequest(key=b"k%d" % number, value=value))
+    request = rpc.RangeRequest(key=b"k", range_end=b"l").SerializeToString()
+    size = await connection.unary_unary("/etcdserverpb.KV/Range", response_deserializer=len)(request)
+    assert size > 2_040 * len(value)
+    with rejected("database space exceeded"):
+        for number in range(100):
+            await kv.Put(rpc.PutRequest(key=b"more%d" % number, value=value))

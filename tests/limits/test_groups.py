@@ -1,12 +1,13 @@
 """The limits on consumer groups and share groups."""
 
+import itertools
 import zipfile
 from types import new_class
 
 import pytest
 from kafka.protocol.admin import DescribeGroupsRequest, IncrementalAlterConfigsRequest
 from kafka.protocol.api_message import ApiMessage
-from kafka.protocol.consumer import JoinGroupRequest, ListOffsetsRequest, SyncGroupRequest
+from kafka.protocol.consumer import FetchRequest, JoinGroupRequest, ListOffsetsRequest, SyncGroupRequest
 from kafka.protocol.producer import AddOffsetsToTxnRequest, TxnOffsetCommitRequest
 
 from limits.broker import HOUR_MS, Broker, batch, commit, produce, raise_for_each
@@ -18,7 +19,10 @@ pytestmark = pytest.mark.long
 MESSAGES = {}
 SESSION_MS_MAX = 30 * 60_000
 GROUP_RESOURCE = 32
+RELEASE = 2
 REJECT = 3
+DEAD_LETTERS = {"errors.deadletterqueue.topic.name": "dead", "errors.deadletterqueue.copy.record.enable": "true"}
+MOST_LOCKS = {"share.partition.max.record.locks": 10_000}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -55,6 +59,63 @@ def share_join(group, member, topics):
 def share_session(group, member, topic_ids, partitions):
     topics = [(topic_id, [(number, []) for number in range(partitions)]) for topic_id in topic_ids]
     return MESSAGES["ShareFetchRequest"][1](group_id=group, member_id=str(member), topics=topics)
+
+
+def configure(broker, group, settings):
+    changes = [(name, 0, str(value)) for name, value in settings.items()]
+    raise_for_each(broker.call(IncrementalAlterConfigsRequest[0]([(GROUP_RESOURCE, group, changes)], False)).responses)
+
+
+class ShareConsumer:
+    """The only member of a share group. It reads the topic `t` from its start, and nothing expires for an hour."""
+
+    def __init__(self, broker, topic_id, settings, group="g", partitions=1):
+        timeouts = {"share.session.timeout.ms": HOUR_MS, "share.record.lock.duration.ms": HOUR_MS}
+        configure(broker, group, {"share.auto.offset.reset": "earliest", **timeouts, **settings})
+        broker.call(share_join(group, "m", ["t"]))
+        self.broker = broker.another()
+        self.topic_id = topic_id
+        self.group = group
+        self.partitions = partitions
+        self.epochs = itertools.count()
+
+    def acquire(self):
+        """Returns the number of records that one fetch locks."""
+        request = share_session(self.group, "m", [self.topic_id], self.partitions)
+        request.share_session_epoch = next(self.epochs)
+        request.max_records = 10_001
+        request.max_wait_ms = HOUR_MS
+        partitions = [partition for topic in self.broker.call(request).responses for partition in topic.partitions]
+        return sum(part.last_offset + 1 - part.first_offset for it in partitions for part in it.acquired_records)
+
+    def acknowledge(self, first, last, outcome):
+        topics = [(self.topic_id, [(0, [(first, last, [outcome])])])]
+        request = MESSAGES["ShareAcknowledgeRequest"][1](
+            group_id=self.group, member_id="m", share_session_epoch=next(self.epochs), topics=topics
+        )
+        raise_for_each(self.broker.call(request).responses[0].partitions)
+
+
+def count_dead_letters(broker):
+    return broker.call(ListOffsetsRequest[1](-1, [("dead", [(0, -1)])])).topics[0].partitions[0].offset
+
+
+def test_settings(single):
+    broker = Broker.start(single)
+    for name, lowest, highest in [
+        ("share.record.lock.duration.ms", 1_000, HOUR_MS),
+        ("share.delivery.count.limit", 2, 25),
+        ("share.partition.max.record.locks", 100, 10_000),
+        ("share.heartbeat.interval.ms", 500, 15_000),
+        ("share.session.timeout.ms", 20_000, HOUR_MS),
+        ("consumer.session.timeout.ms", 45_000, 60_000),
+        ("consumer.heartbeat.interval.ms", 5_000, 15_000),
+    ]:
+        for value in lowest, highest:
+            configure(broker, "g", {name: value})
+        for value in lowest - 1, highest + 1:
+            with rejected("INVALID_CONFIG"):
+                configure(broker, "g", {name: value})
 
 
 def test_fields(cluster):
@@ -140,12 +201,17 @@ def test_members_size(cluster):
     await_usage(cluster, broker.member, "mq.members_bytes_max", 254 * MIB)
 
 
-def test_share_members_size(cluster):
-    """The limit is lowered to 16 MiB, because these members send no heartbeats and will expire."""
-    broker = Broker.start(cluster, "--limit-override=mq.members_bytes_max=16MiB")
+def test_share_members_size(single):
+    broker = Broker.start(single)
     topics = [f"t{number:0248}" for number in range(1_000)]
-    fill(lambda group: broker.call(share_join(group, 0, topics)), "COORDINATOR_LOAD_IN_PROGRESS", 70)
-    await_usage(cluster, broker.member, "mq.members_bytes_max", 15 * MIB)
+    for group in FAMILIES:
+        configure(broker, group, {"share.session.timeout.ms": HOUR_MS})
+    # Three share groups reach their own limit, and three more the shared one.
+    for group, error in zip(FAMILIES, ["GROUP_MAX_SIZE_REACHED"] * 3 + ["COORDINATOR_LOAD_IN_PROGRESS"] * 3):
+        with rejected(error):
+            for member in range(280):
+                broker.call(share_join(group, member, topics))
+    await_usage(single, 0, "mq.members_bytes_max", 254 * MIB)
 
 
 def test_offsets_size(cluster):
@@ -184,28 +250,63 @@ def test_locks_and_dead_letters(cluster):
     broker = Broker.start(cluster)
     [topic] = broker.create(["t"])
     broker.create(["dead"], 1, [("errors.deadletterqueue.group.enable", "true")])
-    settings = [
-        ("share.auto.offset.reset", 0, "earliest"),
-        ("share.partition.max.record.locks", 0, "10000"),
-        ("errors.deadletterqueue.topic.name", 0, "dead"),
-        ("errors.deadletterqueue.copy.record.enable", 0, "true"),
-    ]
-    raise_for_each(broker.call(IncrementalAlterConfigsRequest[0]([(GROUP_RESOURCE, "g", settings)], False)).responses)
     produce(broker, "t", [batch(b"v", count=10_001)])
+    consumer = ShareConsumer(broker, topic, MOST_LOCKS | DEAD_LETTERS)
+    assert consumer.acquire() == 10_000
+    consumer.acknowledge(0, 9_999, REJECT)
+    assert count_dead_letters(broker) == 10_000
 
-    broker.call(share_join("g", "m", ["t"]))
-    fetch = share_session("g", "m", [topic], 1)
-    fetch.max_records = 10_001
-    fetch.max_wait_ms = HOUR_MS
-    acquired = broker.call(fetch).responses[0].partitions[0].acquired_records
-    assert sum(part.last_offset + 1 - part.first_offset for part in acquired) == 10_000
 
-    rejections = [(topic, [(0, [(0, 9_999, [REJECT])])])]
-    acknowledge = MESSAGES["ShareAcknowledgeRequest"][1](
-        group_id="g", member_id="m", share_session_epoch=1, topics=rejections
-    )
-    raise_for_each(broker.call(acknowledge).responses[0].partitions)
-    assert broker.call(ListOffsetsRequest[1](-1, [("dead", [(0, -1)])])).topics[0].partitions[0].offset == 10_000
+def test_deliveries(single):
+    broker = Broker.start(single)
+    [topic] = broker.create(["t"])
+    broker.create(["dead"], 1, [("errors.deadletterqueue.group.enable", "true")])
+    produce(broker, "t", [batch(b"v")])
+    consumer = ShareConsumer(broker, topic, {"share.delivery.count.limit": 25} | DEAD_LETTERS)
+    for _ in range(25):
+        assert consumer.acquire() == 1
+        consumer.acknowledge(0, 0, RELEASE)
+    assert count_dead_letters(broker) == 1
+
+
+def test_dead_letter_copies(single):
+    """The first two records are in one batch, so their copies fill one log entry. The third is too large to copy."""
+    broker = Broker.start(single)
+    settings = [("max.message.bytes", str(4 * MIB)), ("errors.deadletterqueue.group.enable", "true")]
+    [topic] = broker.create(["t"], 1, settings)
+    broker.create(["dead"], 1, settings)
+    value = b"v" * (MIB - KIB)
+    produce(broker, "t", [batch(value, count=2)])
+    produce(broker, "t", [batch(b"v" * (MIB + KIB))])
+    consumer = ShareConsumer(broker, topic, DEAD_LETTERS)
+    assert [consumer.acquire(), consumer.acquire()] == [2, 1]
+    consumer.acknowledge(0, 2, REJECT)
+    assert count_dead_letters(broker) == 3
+    response = broker.call(FetchRequest[4](-1, 0, 1, 4 * MIB, 0, [("dead", [(0, 0, 4 * MIB)])]))
+    assert bytes(response.responses[0].partitions[0].records).count(value) == 2
+
+
+def test_share_fetch_size(single):
+    broker = Broker.start(single)
+    [topic] = broker.create(["t"])
+    for _ in range(18):
+        produce(broker, "t", [batch(bytes(64 * KIB - 100))])
+    assert ShareConsumer(broker, topic, {}).acquire() == 16
+
+
+def test_records_in_flight(single):
+    """At 64 bytes each, 520,000 records nearly fill the limit of a share group. All together nearly fill 128 MiB."""
+    broker = Broker.start(single)
+    [topic] = broker.create(["t"], 52)
+    produce(broker, "t", [batch(b"v", count=10_000)] * 52)
+    for group, partitions in zip(FAMILIES, [52, 52, 52, 46, 5]):
+        consumer = ShareConsumer(broker, topic, MOST_LOCKS, group, partitions)
+        remaining = partitions * 10_000
+        while remaining:
+            acquired = consumer.acquire()
+            assert acquired >= 10_000
+            remaining -= acquired
+    await_usage(single, 0, "mq.offsets_bytes_max", 126 * MIB)
 
 
 def test_share_sessions(cluster):

@@ -7,11 +7,13 @@ from kafka import KafkaConsumer, KafkaProducer, TopicPartition
 from kafka.protocol.admin import AlterClientQuotasRequest
 from kafka.protocol.consumer import FetchRequest, OffsetFetchRequest
 from kafka.protocol.metadata import MetadataRequest
+from kafka.protocol.parser import KafkaProtocol
 from kafka.protocol.producer import (
     AddOffsetsToTxnRequest,
     AddPartitionsToTxnRequest,
     EndTxnRequest,
     InitProducerIdRequest,
+    ProduceRequest,
 )
 
 from limits.broker import HOUR_MS, Broker, batch, produce, raise_for, raise_for_each
@@ -62,6 +64,22 @@ def test_request_size(cluster):
     produce(broker, "t", [batch(bytes(MIB - 100))] * 100)
 
 
+def test_large_requests(single):
+    """Their topic does not exist, because a request must arrive within 30 s however slow the disk is."""
+    broker = Broker.start(single)
+    request = ProduceRequest[7](None, -1, HOUR_MS, [("t", [(0, batch(bytes(16 * MIB - KIB)))])])
+    clients = [broker.another() for _ in range(16)]
+    frames = [client.encode(request) for client in clients]
+    for client, frame in zip(clients, frames):
+        client.socket.sendall(frame[:-1])
+    await_usage(single, 0, "kafka.large_requests_bytes_max", 255 * MIB)
+    for client, frame in zip(clients, frames):
+        client.socket.sendall(frame[-1:])
+    for client in clients:
+        with rejected("UNKNOWN_TOPIC_OR_PARTITION"):
+            raise_for_each(client.receive().responses[0].partition_responses)
+
+
 def test_request_elements(cluster):
     broker = Broker.start(cluster)
     response = broker.call(OffsetFetchRequest[5]("g", [("t", list(range(99_999)))]))
@@ -80,17 +98,33 @@ def test_fetch_size(cluster):
     assert len(response.responses[0].partitions[0].records) == 16 * len(records)
 
 
-def test_waiting_fetches(cluster):
-    """The limit is lowered to 1 MiB, which each of these fetches fills.
-
-    They take turns, although each asks to wait for an hour.
-    """
-    broker = Broker.start(cluster, "--limit-override=kafka.fetch_requests_bytes_max=1MiB")
-    broker.create(["t"], 10_000)
-    clients = [broker.another() for _ in range(8)]
+def test_unsent_fetch_responses(single):
+    broker = Broker.start(single)
+    broker.create(["t"])
+    records = batch(bytes(MIB - KIB))
+    for _ in range(16):
+        produce(broker, "t", [records])
+    request = FetchRequest[4](-1, 0, 1, 16 * MIB, 0, [("t", [(0, 0, 16 * MIB)])])
+    clients = [broker.another() for _ in range(16)]
     for client in clients:
-        client.send(FetchRequest[4](-1, HOUR_MS, 1, MIB, 0, [("t", [(number, 0, MIB) for number in range(10_000)])]))
-    await_usage(cluster, broker.member, "kafka.fetch_requests_bytes_max", MIB)
+        client.send(request)
+    await_usage(single, 0, "kafka.fetch_responses_bytes_max", 255 * MIB)
+    assert len(broker.call(request).responses[0].partitions[0].records) == len(records)
+    for client in clients:
+        assert len(client.receive().responses[0].partitions[0].records) == 16 * len(records)
+
+
+def test_waiting_fetches(single):
+    """The limit is enough for 17 of these fetches. They take turns, although each asks to wait for an hour."""
+    broker = Broker.start(single)
+    topic = "t" * 249
+    broker.create([topic], 10_000)
+    request = FetchRequest[4](-1, HOUR_MS, 1, MIB, 0, [(topic, [(number, 0, MIB) for number in range(10_000)])])
+    clients = [broker.another() for _ in range(8 * 17)]
+    frames = [client.encode(request) for client in clients]
+    for client, frame in zip(clients, frames):
+        client.socket.sendall(frame)
+    await_usage(single, 0, "kafka.fetch_requests_bytes_max", 128 * MIB)
     for client in clients:
         raise_for_each(client.receive().responses[0].partitions)
 
@@ -137,6 +171,23 @@ def test_client_quotas(cluster):
     set_quotas(range(10_000))
     with rejected("POLICY_VIOLATION"):
         set_quotas(["more"])
+
+
+def test_measured_clients(single):
+    """Each client fetches its quota of an hour, so the member keeps its rate. One that shared a rate would wait."""
+    broker = Broker.start(single)
+    broker.create(["t"])
+    produce(broker, "t", [batch(bytes(3_600))])
+    default_quota = ([("client-id", None)], [("consumer_byte_rate", 1.0, False)])
+    raise_for_each(broker.call(AlterClientQuotasRequest[0]([default_quota], False)).entries)
+
+    def is_throttled(number):
+        broker.protocol = KafkaProtocol(client_id=str(number))
+        return broker.call(FetchRequest[4](-1, 0, 1, MIB, 0, [("t", [(0, 0, MIB)])])).throttle_time_ms > 0
+
+    single.until("the quota applies", lambda: is_throttled(0))
+    assert all(map(is_throttled, range(1, 10_000)))
+    await_usage(single, 0, "kafka.quota_clients_max", 10_000)
 
 
 def test_producer_states(cluster):

@@ -1,19 +1,43 @@
-"""The limits on replicated groups, the admin API, the console and traces."""
+"""The limits on members, replicated groups, the admin API, the console, the audit log and traces."""
 
 import json
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from subprocess import CalledProcessError
 
 import pytest
+from aetcd import rpc
 from kafka.record.memory_records import MemoryRecordsBuilder
 
 from limits.broker import Broker, batch, commit, produce
-from limits.helpers import FAMILIES, KIB, MIB, redis_client, rejected, start
+from limits.helpers import FAMILIES, KIB, MIB, channel, redis_client, rejected, start, triune
 from support import HOST
 from support.cluster import TIMEOUT_SECONDS, background
 
 pytestmark = pytest.mark.long
+
+
+@pytest.mark.parametrize("started", [1, 125])
+def test_members(new_cluster, started):
+    """125 members are added to three. The last `started` of them run, and serve clients."""
+    cluster = new_cluster(proxied=False, size=128)
+    cluster.initial_members = range(3)
+    cluster.members = list(cluster.initial_members)
+    cluster.start_all()
+    for member in range(3, 128):
+        triune(cluster, "member", "add", f"m{member}", f"--peer-addr={cluster.addresses('peer')[member]}")
+    with pytest.raises(CalledProcessError):
+        triune(cluster, "member", "add", "more", f"--peer-addr={HOST}:1")
+
+    for member in range(128 - started, 128):
+        cluster.replaced.add(member)
+        cluster.members.append(member)
+        cluster.start(member)
+        cluster.until(f"m{member} is ready", partial(cluster.page, member, "/readyz"))
+    for count, member in enumerate(cluster.members, 1):
+        assert redis_client(cluster, member).incr("k") == count
 
 
 def test_global_groups(cluster):
@@ -79,6 +103,29 @@ def test_console_offsets(cluster):
         "the list is truncated",
         lambda: "too many partitions or offsets" in cluster.page(broker.member, "/consumer-groups"),
     )
+
+
+def test_console_scan(single):
+    redis = redis_client(single, start(single))
+    redis.mset(dict.fromkeys(range(9_900), "v"))
+    assert "No keys." in single.page(0, "/cache?pattern=none*")
+    redis.mset(dict.fromkeys(range(12_000), "v"))
+    assert "in this part of the database" in single.page(0, "/cache?pattern=none*")
+
+
+def test_audit_target(single):
+    Broker.start(single).create(["a" * 126])
+    single.until("the entry has the whole name", lambda: "a" * 126 in single.page(0, "/api/audit"))
+
+
+async def test_audited_deletion(single):
+    kv = rpc.KVStub(channel(single, start(single)))
+    for prefix, count in (b"smaller", 99), (b"larger", 100):
+        puts = [{"request_put": {"key": b"%s/%d" % (prefix, number)}} for number in range(count)]
+        await kv.Txn(rpc.TxnRequest(success=puts))
+        await kv.DeleteRange(rpc.DeleteRangeRequest(key=prefix + b"/", range_end=prefix + b"0"))
+    single.until("the larger deletion has an entry", lambda: "larger" in single.page(0, "/api/audit"))
+    assert "smaller" not in single.page(0, "/api/audit")
 
 
 def test_traces_of_a_request(cluster):

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use hyper::body::{Body as _, Frame};
+use hyper::body::{Body as _, Frame, SizeHint};
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
@@ -110,6 +110,10 @@ impl hyper::body::Body for Charged<Body> {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         let frame = Pin::new(&mut self.0).poll_frame(cx);
         frame.map_ok(|frame| frame.map_data(|bytes| Bytes::from_owner(Charged(bytes, Arc::clone(&self.1)))))
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
     }
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
-use hyper::body::Frame;
+use hyper::body::{Frame, SizeHint};
 use parking_lot::Mutex;
 use tonic::Status;
 use tonic::body::Body;
@@ -117,6 +117,10 @@ impl hyper::body::Body for Counted {
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         Pin::new(&mut self.body).poll_frame(cx)
     }
+
+    fn size_hint(&self) -> SizeHint {
+        self.body.size_hint()
+    }
 }
 
 /// The calls that a connection may always have.
@@ -124,7 +128,22 @@ const GUARANTEED: usize = 8;
 
 #[cfg(test)]
 mod tests {
+    use hyper::body::Body as _;
+
+    use super::super::buffers::Buffers;
+    use super::super::large::Encoded;
     use super::*;
+
+    /// The limit on unread responses and the request's record both use that size.
+    #[test]
+    fn a_counted_response_keeps_its_size() {
+        let gauges = Gauges::default();
+        let mut body = Body::new(Encoded::whole(&vec![0_u8; 10_000]).unwrap());
+        let call = Calls::new(&gauges).admit(None, "/etcdserverpb.KV/Range").unwrap().unwrap();
+        call.until_end_of(&mut body);
+        Buffers::new(&gauges).charge_body(None, &mut body).unwrap();
+        assert!(body.size_hint().lower() >= 10_000);
+    }
 
     #[test]
     fn a_new_connection_is_served_however_many_others_take_all_they_can() {

@@ -134,4 +134,14 @@ mod tests {
         hottest.add(Nanos::from_secs(21), &"key", 3, ONE);
         assert_eq!(hottest.items(Nanos::from_secs(40)), []);
     }
+
+    #[test]
+    fn a_window_tracks_256_items() {
+        let mut hottest = Hottest::new();
+        // The hash is random, so it takes many more items to be sure that every set is full.
+        for key in 0..10_000 {
+            hottest.add(Nanos::ZERO, &key, (), ONE);
+        }
+        assert_eq!(hottest.items(Nanos::ZERO).len(), 256);
+    }
 }

@@ -107,3 +107,29 @@ impl Source for Settings {
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Keeps clients that reconnect in a loop from flooding the log.
 const WARN_INTERVAL: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_handshake_may_stall_for_10_seconds() {
+        let key = rcgen::KeyPair::generate().unwrap();
+        let certificate = rcgen::CertificateParams::default().self_signed(&key).unwrap();
+        let path = std::env::temp_dir().join(format!("triune-handshake-{}.pem", std::process::id()));
+        std::fs::write(&path, [certificate.pem(), key.serialize_pem()].concat()).unwrap();
+        let settings = ClientTls { cert: path.clone(), key: path.clone(), client_auth: ClientAuth::Off };
+        let config = Reloading::new(Settings(settings)).unwrap();
+        std::fs::remove_file(path).unwrap();
+        let tls = PortTls::new(config, Protocol::binary("test"), Counter::default());
+
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let _client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (socket, remote) = listener.accept().await.unwrap();
+        let began = tokio::time::Instant::now();
+        assert!(tls.accept(socket, remote).await.is_none());
+        assert_eq!(began.elapsed().as_secs(), 10);
+    }
+}

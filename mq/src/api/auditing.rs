@@ -282,4 +282,17 @@ mod tests {
         let reset = share::Reset { group_id: "jobs".into(), starts: [((1, 2), 30)].into(), forgotten: Vec::new() };
         assert_eq!(describe_share_reset(&reset).entries(), ["jobs: AAAAAAAAAAAAAAAAAAAAAQ/2=30"]);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_commit_is_a_reset_after_a_pause_of_more_than_10_minutes() {
+        let partitions = vec![OffsetCommitRequestPartition::default()];
+        let topics = vec![OffsetCommitRequestTopic { topic_id: 0, name: "orders".into(), partitions }];
+        let request = OffsetCommitRequest { group_id: "billing".into(), topics, ..Default::default() };
+        let results = request.results(|_, _| ErrorCode::NONE);
+        let mut resets = OffsetResets::default();
+        for (pause_secs, entries) in [(0, 1), (599, 0), (601, 1)] {
+            tokio::time::advance(Duration::from_secs(pause_secs)).await;
+            assert_eq!(resets.find(&request, &results).len(), entries);
+        }
+    }
 }

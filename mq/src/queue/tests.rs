@@ -97,6 +97,24 @@ fn a_producer_id_from_another_cluster_is_not_issued() {
 }
 
 #[test]
+fn a_fetch_reads_up_to_32_mib_from_disk() {
+    let (mut queue, _) = setup();
+    queue.alter_topic(&TopicChange { name: "t".into(), partitions: Some(34), ..TopicChange::default() }).unwrap();
+    for partition in 0..33 {
+        append(&mut queue, partition, &[record((1 << 20) - 100)]);
+    }
+    append(&mut queue, 33, &[record(1)]);
+    restart(&mut queue);
+
+    // Each large batch is read, although it exceeds its partition's limit.
+    for (large_batches, small_batches) in [(32, 1), (33, 0)] {
+        let from = Vec::from_iter((0..large_batches).chain([33]).map(|partition| (partition, 0)));
+        let request = Fetch { bytes_max: 16 << 20, ..fetch(&from, 100) };
+        assert_eq!(counts(queue.fetch(&request)).pop(), Some(Ok(small_batches)));
+    }
+}
+
+#[test]
 fn topics_respect_names_and_limits() {
     let (mut queue, _) = setup();
     for name in ["", ".", "..", "a/b", "ä", &"x".repeat(250)] {
@@ -226,6 +244,18 @@ fn a_first_batch_that_is_rejected_at_the_limit_is_not_overtaken() {
             [first, second].map(|first| send(&mut queue, sequence(id, 0, first), wall_time_ms)),
             [Ok(182), Ok(184)]
         );
+    }
+}
+
+#[test]
+fn a_rejected_batch_holds_back_later_ones_for_15_minutes() {
+    for (later_secs, expected) in [(900, QueueError::TooManyProducers), (901, QueueError::OutOfOrderSequence)] {
+        let (mut queue, _) = setup();
+        crowd(&mut queue, 0);
+        let id = queue.init_producer();
+        assert_eq!(send(&mut queue, sequence(id, 0, 0), 0), Err(QueueError::TooManyProducers));
+        queue.set_limits(SharedLimits::default());
+        assert_eq!(send(&mut queue, sequence(id, 0, 2), later_secs * 1_000), Err(expected));
     }
 }
 

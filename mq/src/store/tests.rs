@@ -268,6 +268,29 @@ fn producers_wait_until_the_backlog_is_flushed() {
 }
 
 #[test]
+fn by_default_producers_wait_above_64_mib_of_backlog() {
+    let (mut store, mut cx) = store_with_topic();
+    store.limits = Limits::default();
+    // These leave 128 bytes, which is enough for one small batch.
+    let batch = Batch::build(&[Record::new(vec![0; (1 << 20) - 74])], None);
+    assert_eq!(batch.bytes().len(), (1 << 20) - 2);
+    let append = Append { topic: "a".into(), partition: 0, batch };
+    for _ in 0..64 {
+        store.queue.append(&append, 0).unwrap();
+    }
+    assert!(!produce(&mut store, &mut cx, 1));
+    assert!(produce(&mut store, &mut cx, 2));
+}
+
+#[test]
+fn a_request_records_up_to_2_048_sequence_numbers() {
+    for (partitions, recorded) in [(2_047, 2_047), (2_049, 2_048)] {
+        let deletions = (0..partitions).map(|partition| DeleteRecords { topic: "a".into(), partition, below: None });
+        assert_eq!(Op::DeleteRecords(deletions.collect()).stamp().unwrap().sequenced.len(), recorded);
+    }
+}
+
+#[test]
 fn a_producer_is_answered_before_its_timeout_even_if_no_flush_ends() {
     let (mut store, mut cx) = store_with_topic();
     assert!(!produce(&mut store, &mut cx, 1) && produce(&mut store, &mut cx, 2));

@@ -96,6 +96,7 @@ mod tests {
 
     use axum::routing::post;
     use bytes::Bytes;
+    use h2::SendStream;
     use h2::client::{ResponseFuture, SendRequest};
     use tokio::io::{DuplexStream, duplex};
 
@@ -105,6 +106,7 @@ mod tests {
     async fn connect() -> (SendRequest<Bytes>, DuplexStream) {
         let (near, far) = duplex(16 << 20);
         let mut builder = h2::client::Builder::new();
+        builder.max_send_buffer_size(16 << 20);
         let (client, connection) = builder.max_local_error_reset_streams(None).handshake(near).await.unwrap();
         tokio::spawn(connection);
         (client, far)
@@ -156,5 +158,46 @@ mod tests {
         settle().await;
         assert_eq!(count(begin(&busy, "/started")).await, CALLS);
         assert!(ALIVE_MAX.load(Ordering::Relaxed) < CALLS / 8, "{ALIVE_MAX:?} calls were alive at once");
+    }
+
+    /// Returns a client with two streams that the server never reads.
+    async fn stalled_streams() -> (SendRequest<Bytes>, Vec<SendStream<Bytes>>) {
+        async fn stall(_unread: axum::extract::Request) {
+            std::future::pending::<()>().await;
+        }
+        let (client, socket) = connect().await;
+        let routes: axum::Router = axum::Router::new().route("/", post(stall));
+        tokio::spawn(serve(socket, routes, 16 << 10, std::future::pending()));
+        settle().await;
+        let mut streams = Vec::new();
+        for _ in 0..2 {
+            let request = Request::post("http://localhost/").body(()).unwrap();
+            streams.push(client.clone().send_request(request, false).unwrap().1);
+        }
+        settle().await;
+        (client, streams)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_stream_may_send_512_kib_ahead() {
+        let (_client, mut streams) = stalled_streams().await;
+        for stream in &mut streams {
+            stream.reserve_capacity(1 << 20);
+            settle().await;
+            assert_eq!(stream.capacity(), 512 << 10);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_connection_may_hold_131_072_unread_messages() {
+        let (client, mut streams) = stalled_streams().await;
+        // `h2` deducts a message's size from its charge, so it accepts 2 % more of these.
+        for (messages, is_open) in [(131_072_usize, true), (3_000, false)] {
+            for number in 0..messages {
+                streams[number % 2].send_data(Bytes::from_static(&[0; 5]), false).unwrap();
+            }
+            settle().await;
+            assert_eq!(client.clone().ready().await.is_ok(), is_open);
+        }
     }
 }

@@ -185,6 +185,16 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
+    async fn a_handshake_may_stall_for_10_seconds() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (_client, server) = connect(&listener).await;
+        let began = Instant::now();
+        let mut etcd = ClientSocket::new(ClientStream::new(server.into()).0);
+        assert_eq!(etcd.read_u8().await.unwrap_err().kind(), io::ErrorKind::TimedOut);
+        assert_eq!(began.elapsed().as_secs(), 10);
+    }
+
+    #[tokio::test(start_paused = true)]
     async fn only_a_connection_without_a_required_login_is_overdue() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();

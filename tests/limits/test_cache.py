@@ -148,3 +148,23 @@ def test_script_growth(single):
     redis.eval(script, 0)
     # The write that crosses the limit is still accepted.
     assert redis.dbsize() in (16 + 128, 16 + 128 + 1)
+
+
+def test_default_maxmemory(single):
+    redis = redis_client(single, start(single, "--memory-budget=1GiB"))
+    value = bytes(MIB - KIB)
+    # The write that crosses the limit is still accepted.
+    for number in range(256 + 1):
+        redis.set(number, value)
+    with rejected("maxmemory"):
+        redis.set("more", value)
+
+
+def test_script_work(single):
+    """Each LREM searches 16 MB, which counts as 1,000 of the 8 times 500,000."""
+    redis = redis_client(single, start(single))
+    redis.rpush("k", *[bytes(1_000_000)] * 16)
+    script = "for _ = 1, ARGV[1] do redis.call('rpush', 'k', 'v') redis.call('lrem', 'k', 0, 'v') end"
+    redis.eval(script, 0, 3_990)
+    with rejected("would block the log"):
+        redis.eval(script, 0, 4_010)

@@ -44,6 +44,16 @@ async def test_largest_request_size(cluster):
     await try_request_size(cluster, start(cluster, "--etcd-request-size-max=64MiB"), 64 * MIB)
 
 
+async def test_request_allowance(single):
+    kv = rpc.KVStub(channel(single, start(single)))
+    size = REQUEST_BYTES + 512 * KIB
+    await kv.Range(rpc.RangeRequest(key=bytes(size - 4)))
+    with rejected("request is too large"):
+        await kv.Put(rpc.PutRequest(key=bytes(size - 4)))
+    with rejected("RESOURCE_EXHAUSTED"):
+        await kv.Range(rpc.RangeRequest(key=bytes(size - 3)))
+
+
 def test_json(cluster):
     address = cluster.addresses("etcd")[start(cluster)]
     put = {"key": "a2V5", "value": b64encode(bytes(REQUEST_BYTES - 32)).decode()}

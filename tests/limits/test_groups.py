@@ -1,6 +1,7 @@
 """The limits on consumer groups and share groups."""
 
 import itertools
+import time
 import zipfile
 from types import new_class
 
@@ -292,6 +293,16 @@ def test_share_fetch_size(single):
     for _ in range(18):
         produce(broker, "t", [batch(bytes(64 * KIB - 100))])
     assert ShareConsumer(broker, topic, {}).acquire() == 16
+
+
+def test_share_poll(single):
+    """The poll asks to wait for an hour."""
+    broker = Broker.start(single)
+    [topic] = broker.create(["t"])
+    consumer = ShareConsumer(broker, topic, {})
+    began = time.monotonic()
+    assert consumer.acquire() == 0
+    assert time.monotonic() - began >= 10
 
 
 def test_records_in_flight(single):

@@ -1,6 +1,8 @@
 """The limits on members, replicated groups, the admin API, the console, the audit log and traces."""
 
 import json
+import resource
+import time
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection
@@ -9,10 +11,11 @@ from subprocess import CalledProcessError
 
 import pytest
 from aetcd import rpc
+from kafka.protocol.metadata import ApiVersionsRequest
 from kafka.record.memory_records import MemoryRecordsBuilder
 
 from limits.broker import Broker, batch, commit, produce
-from limits.helpers import FAMILIES, KIB, MIB, channel, redis_client, rejected, start, triune
+from limits.helpers import FAMILIES, KIB, MIB, channel, dial, redis_client, rejected, start, triune
 from support import HOST
 from support.cluster import TIMEOUT_SECONDS, background
 
@@ -48,6 +51,27 @@ def test_global_groups(cluster):
     produce(broker, "t", [batch(b"v")])
     with rejected("INVALID_CONFIG"):
         broker.create(["more"], 1, [("triune.group", "64")])
+
+
+def test_open_files(single, enter):
+    """Below 1,800 files, a member would reserve only half of them."""
+    single.start_all(preexec_fn=lambda: resource.setrlimit(resource.RLIMIT_NOFILE, (2_000, 2_000)))
+
+    def is_served(port, request, reply, number):
+        client = enter(dial(single, 0, port, f"127.0.1.{1 + number % 250}"))
+        client.sendall(request)
+        return reply in client.recv(KIB)
+
+    # The limit is fair, so it takes several ports and addresses to reach it.
+    api_versions = ApiVersionsRequest[0]()
+    api_versions.with_header(correlation_id=int.from_bytes(b"echo", "big"))
+    for port, request, reply, count in [
+        ("redis", b"PING\r\n", b"+PONG", 995),
+        ("kafka", api_versions.encode(header=True, framed=True), b"echo", 95),
+    ]:
+        assert all(is_served(port, request, reply, number) for number in range(count))
+    assert not is_served("redis", b"PING\r\n", b"+PONG", 0)
+    assert single.metric(0, 'triune_limit_max{limit="open_files"}') == 2_000 - 896
 
 
 def test_admin_body(cluster):
@@ -111,6 +135,58 @@ def test_console_scan(single):
     assert "No keys." in single.page(0, "/cache?pattern=none*")
     redis.mset(dict.fromkeys(range(12_000), "v"))
     assert "in this part of the database" in single.page(0, "/cache?pattern=none*")
+
+
+def test_console_events(cluster):
+    """Each unreachable source is one event at the leader, and another when that member no longer leads."""
+    start(cluster, *(f"--source=s{number}=postgres://u@{HOST}:1/d{number}" for number in range(55)))
+    leader = cluster.leader()
+
+    def events():
+        status = json.loads(cluster.page(leader, "/api/status"))
+        return [event["text"] for event in status["events"] if f"m{leader}" in event["members"]]
+
+    cluster.until("the sources have failed", lambda: sum("source" in text.lower() for text in events()) >= 55)
+    others = stop_others(cluster, leader)
+    cluster.until("the first event is dropped", lambda: not any("started, version" in text for text in events()))
+    assert len(events()) == 100
+    for member in others:
+        cluster.start(member)
+
+
+def stop_others(cluster, survivor):
+    others = [member for member in cluster.members if member != survivor]
+    cluster.stop(*(f"m{member}" for member in others))
+    return others
+
+
+def test_audit_entries_at_shutdown(cluster):
+    """The member prints the batch that it is writing, which has 1 to 256 entries, and the next 256."""
+    cluster.start_all()
+    redis = redis_client(cluster, 0)
+    redis.ping()
+    stop_others(cluster, 0)
+    for number in range(600):
+        redis.client_unblock(1_000 + number)
+    cluster.processes["m0"].terminate()
+    cluster.processes["m0"].wait(TIMEOUT_SECONDS)
+    assert 256 < cluster.log("m0").count("the audit log may lack this entry") <= 512
+    cluster.start_all()
+
+
+def test_denial_interval(single):
+    redis = redis_client(single, start(single)).client()
+
+    def deny(name):
+        redis.client_setname(name)
+        with rejected("invalid username-password"):
+            redis.auth("wrong", "nobody")
+        single.until("the denial has an entry", lambda: name in single.page(0, "/api/audit"))
+
+    began = time.monotonic()
+    deny("first-client")
+    deny("second-client")
+    assert time.monotonic() - began >= 5
 
 
 def test_audit_target(single):

@@ -1,5 +1,6 @@
 """The limits on members, replicated groups, the admin API, the console, the audit log and traces."""
 
+import asyncio
 import json
 import resource
 import time
@@ -72,6 +73,38 @@ def test_open_files(single, enter):
         assert all(is_served(port, request, reply, number) for number in range(count))
     assert not is_served("redis", b"PING\r\n", b"+PONG", 0)
     assert single.metric(0, 'triune_limit_max{limit="open_files"}') == 2_000 - 896
+
+
+async def test_outbox(new_cluster):
+    """Five members keep their quorum while a data group loses its own, so its records stay in the outbox."""
+    cluster = new_cluster(proxied=False, size=5)
+    cluster.start_all()
+    triune(cluster, "group", "add", "1", f"--timeout={TIMEOUT_SECONDS}s")
+    leader = cluster.leader()
+
+    def is_voter(member):
+        return any(it["group"] == 2_000 for it in json.loads(cluster.page(member, "/groups")))
+
+    cluster.until("the data group has its voters", lambda: sum(map(is_voter, cluster.members)) == 3)
+    others = [f"m{member}" for member in cluster.members if member != leader and is_voter(member)]
+    cluster.stop(*others[:2])
+    kv = rpc.KVStub(channel(cluster, leader))
+
+    def publish(key):
+        # The topic is new, because a transaction for an existing one would wait for a leader before its commit.
+        record = {"key": b".triune/mq/%s/0/k" % key, "value": bytes(MIB - KIB)}
+        puts = [{"request_put": {"key": key, "value": b"v"}}, {"request_put": record}]
+        return kv.Txn(rpc.TxnRequest(success=puts))
+
+    # The record that crosses the limit is still accepted. Its response waits for the data group, but its key appears.
+    redis = redis_client(cluster, leader)
+    for number in range(16 + 1):
+        key = b"k%d" % number
+        call = publish(key)
+        await asyncio.to_thread(cluster.until, "it is committed", partial(redis.execute_command, "KV.GET", key))
+        call.cancel()
+    with rejected("awaiting delivery"):
+        await publish(b"more")
 
 
 def test_admin_body(cluster):

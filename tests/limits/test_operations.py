@@ -194,7 +194,7 @@ def stop_others(cluster, survivor):
 
 
 def test_audit_entries_at_shutdown(cluster):
-    """The member prints the batch that it is writing, which has 1 to 256 entries, and the next 256."""
+    """Without a quorum, the member prints all waiting entries, which fill several batches here."""
     cluster.start_all()
     redis = redis_client(cluster, 0)
     redis.ping()
@@ -203,7 +203,7 @@ def test_audit_entries_at_shutdown(cluster):
         redis.client_unblock(1_000 + number)
     cluster.processes["m0"].terminate()
     cluster.processes["m0"].wait(TIMEOUT_SECONDS)
-    assert 256 < cluster.log("m0").count("the audit log may lack this entry") <= 512
+    assert cluster.log("m0").count("the audit log may lack this entry") == 600
     cluster.start_all()
 
 

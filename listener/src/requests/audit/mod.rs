@@ -207,7 +207,9 @@ impl Drop for Writer {
         if self.kind == AuditKind::Denial {
             return;
         }
-        for entry in self.unconfirmed.iter().chain(&self.take_entries()) {
+        let batches = std::iter::repeat_with(|| self.take_entries()).take_while(|batch| !batch.is_empty());
+        let waiting = Vec::from_iter(batches.flatten());
+        for entry in self.unconfirmed.iter().chain(&waiting) {
             tracing::warn!(entry = %String::from_utf8_lossy(&entry.json), "the audit log may lack this entry");
         }
     }

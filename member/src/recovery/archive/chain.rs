@@ -244,3 +244,99 @@ pub fn remaining(wanted: Vec<EntryRange>, objects: &[EntriesObject]) -> Vec<Entr
 const CUT_WEIGHT_MIN: u64 = 256 << 10;
 /// A longer time without a cut counts as a gap. An election does not.
 const PAUSE_MS_MAX: u64 = 10_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ids::FIRST_DATA_GROUP;
+
+    const GROUP: GroupId = GroupId(0);
+
+    fn at(index: u64) -> CutPoint {
+        CutPoint { index, ..CutPoint::default() }
+    }
+
+    /// Returns a chain with one cut, which has the entries up to 10.
+    fn chain() -> Chain {
+        let mut chain = Chain::new(ChainSettings { base_interval_ms: 5_000, lag_ms_max: 0 }, None, 0);
+        put_cut(&mut chain, 1_000, &[at(10)]);
+        chain
+    }
+
+    /// Adds a cut for which all wanted entries were uploaded.
+    fn put_cut(chain: &mut Chain, log_ms: u64, points: &[CutPoint]) -> Manifest {
+        let points = points.iter().map(|point| (GroupId(point.group), *point)).collect();
+        let cut = Cut { time: Time { log_ms, wall_offset_ms: 0 }, points, ..Cut::default() };
+        let manifest = chain.manifest(&cut, vec![EntriesObject { key: String::new(), ranges: chain.wanted(&cut) }]);
+        chain.on_put(manifest.clone());
+        manifest
+    }
+
+    #[test]
+    fn a_manifest_records_each_group_and_is_final_when_all_are_fenced() {
+        let mut chain = chain();
+        let fenced = CutPoint { group: FIRST_DATA_GROUP.0, digest: 7, is_fenced: true, recovered_at: 3, ..at(20) };
+        let mut points = [at(10), CutPoint { group: 1, ..fenced }, fenced];
+        let manifest = put_cut(&mut chain, 2_000, &points);
+        let group = manifest.group(FIRST_DATA_GROUP).unwrap();
+        assert_eq!([group.index, group.digest, group.recovered_at], [20, 7, 3]);
+        assert_eq!(manifest.global_groups(), 2);
+        assert!(!manifest.is_final());
+        points[0].is_fenced = true;
+        assert!(put_cut(&mut chain, 3_000, &points).is_final());
+    }
+
+    #[test]
+    fn a_cut_sorts_after_the_last_one_even_if_the_clock_is_behind() {
+        assert_eq!(put_cut(&mut chain(), 900, &[at(20)]).key.log_ms, 1_001);
+    }
+
+    #[test]
+    fn a_log_that_went_back_or_was_recovered_by_force_has_a_gap() {
+        let is_restorable = |point| put_cut(&mut chain(), 2_000, &[point]).key.is_restorable();
+        assert!(is_restorable(at(20)));
+        assert!(!is_restorable(at(9)));
+        assert!(!is_restorable(CutPoint { recovered_at: 1, ..at(20) }));
+    }
+
+    #[test]
+    fn a_base_waits_for_the_first_cut_that_reaches_its_index() {
+        let mut chain = chain();
+        chain.on_base(GROUP, Base { index: 25, after_ms: 1_000, ..Base::default() });
+        let base_index = |manifest: Manifest| manifest.groups[0].base.as_ref().unwrap().index;
+        assert_eq!(base_index(put_cut(&mut chain, 2_000, &[at(20)])), 0);
+        assert_eq!(base_index(put_cut(&mut chain, 3_000, &[at(30)])), 25);
+    }
+
+    #[test]
+    fn a_base_from_before_a_gap_does_not_end_it() {
+        let mut chain = chain();
+        chain.on_object_lost();
+        put_cut(&mut chain, 2_000, &[at(20)]);
+        chain.on_base(GROUP, Base { index: 10, after_ms: 1_000, ..Base::default() });
+        assert!(!put_cut(&mut chain, 3_000, &[at(30)]).key.is_restorable());
+    }
+
+    #[test]
+    fn a_base_is_due_after_the_interval_or_an_upgrade() {
+        let mut chain = chain();
+        let mut upgraded = put_cut(&mut chain, 5_000, &[at(20)]);
+        assert_eq!(chain.due_base(), None);
+        put_cut(&mut chain, 6_000, &[at(30)]);
+        assert!(chain.due_base().is_some());
+
+        upgraded.version = u32::from(crate::ClusterVersion::NEWEST.0) + 1;
+        assert!(Chain::new(chain.settings, Some(upgraded), 0).due_base().is_some());
+    }
+
+    #[test]
+    fn an_idle_cluster_needs_a_cut_only_for_a_new_base_or_a_lost_object() {
+        let mut chain = chain();
+        chain.on_base(GROUP, Base { index: 10, after_ms: 1_000, ..Base::default() });
+        assert!(chain.unless_at().is_empty());
+        put_cut(&mut chain, 2_000, &[at(10)]);
+        assert_eq!(chain.unless_at(), [(GROUP, 10)].into());
+        chain.on_object_lost();
+        assert!(chain.unless_at().is_empty());
+    }
+}

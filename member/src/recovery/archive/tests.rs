@@ -168,6 +168,88 @@ fn a_wrong_digest_fails_the_restore() {
 }
 
 #[test]
+fn a_restore_reads_the_cuts_of_several_hours() {
+    let mut primary = Primary::new();
+    primary.now_ms += objects::HOUR_MS - 2_500;
+    for _ in 0..4 {
+        primary.write_and_cut();
+    }
+    assert_eq!(primary.archive.directories("cuts/").unwrap().len(), 2);
+    assert_eq!(restore(&primary.archive, None), Ok(20));
+}
+
+#[test]
+fn a_late_manifest_of_another_log_of_the_group_is_ignored() {
+    let mut primary = Primary::new();
+    let cut = primary.write_and_cut();
+    primary.write_and_cut();
+    let mut late = primary.archive.manifest(cut).unwrap();
+    late.key.log_ms += 1;
+    late.groups[0].recovered_at ^= 1;
+    late.groups[0].digest ^= 1;
+    primary.archive.put_manifest(&late).unwrap();
+    assert_eq!(restore(&primary.archive, None), Ok(10));
+}
+
+#[test]
+fn a_new_restorer_continues_with_the_flushed_rows() {
+    let mut primary = Primary::new();
+    let rows = Arc::new(MemStore::new());
+    let mut reached = None;
+    for _ in 0..2 {
+        primary.write_and_cut();
+        let target = primary.chain.last().unwrap();
+        let mut restorer =
+            Restorer::new(primary.archive.clone(), &StoreList::default(), RestoreScope::AllGroups).resuming(reached);
+        assert!(restorer.can_reach(target));
+        restorer.advance(target, &mut |_| Ok(rows.clone()), &mut |_| true).unwrap();
+        restorer.flush().unwrap();
+        reached = restorer.reached();
+        assert_eq!(reached, Some(target.key));
+    }
+}
+
+#[test]
+fn a_verification_finds_a_missing_base_that_its_replay_does_not_read() {
+    let mut primary = Primary::new();
+    while primary.chain.due_base().is_none() {
+        primary.write_and_cut();
+    }
+    let mut restorer = Restorer::new(primary.archive.clone(), &StoreList::default(), RestoreScope::AllGroups);
+    restorer.advance(primary.chain.last().unwrap(), &mut |_| Ok(Arc::new(MemStore::new())), &mut |_| true).unwrap();
+    primary.put_due_base();
+    primary.write_and_cut();
+    restorer.advance(primary.chain.last().unwrap(), &mut |_| unreachable!(), &mut |_| true).unwrap();
+
+    let check = |base| check_base(&primary.archive, base, StoreList::default().state_tables());
+    assert_eq!(restorer.passed_bases().try_for_each(check), Ok(()));
+    let key = primary.keys("bases/").remove(0);
+    primary.bucket.delete(&key).unwrap();
+    assert_eq!(restorer.passed_bases().try_for_each(check), Err(ArchiveError::Missing { key }));
+}
+
+#[test]
+fn empty_rows_avoid_a_missing_object_only_if_it_precedes_the_base() {
+    let mut primary = Primary::new();
+    let cuts = [(); 4].map(|()| primary.write_and_cut());
+    primary.put_due_base();
+    let after = primary.write_and_cut();
+    let target = primary.chain.last().unwrap();
+    let missing = |cut| ArchiveError::Missing { key: format!("cluster-1/{cut}") };
+    assert!(Restorer::can_avoid(&missing(cuts[3]), target));
+    assert!(!Restorer::can_avoid(&missing(after), target));
+}
+
+#[test]
+fn a_longer_retention_does_not_offer_expired_cuts_again() {
+    let mut primary = Primary::new();
+    let cuts = [(); 3].map(|()| primary.write_and_cut());
+    prune(&primary.archive, cuts[1].log_ms).unwrap();
+    prune(&primary.archive, cuts[0].log_ms).unwrap();
+    assert_eq!(Catalog::read(&primary.archive).unwrap().cuts(), &cuts[1..]);
+}
+
+#[test]
 fn a_gap_is_reported_and_ends_with_the_next_base() {
     let mut primary = Primary::new();
     let before = primary.write_and_cut();
@@ -282,6 +364,52 @@ fn of_two_clusters_only_a_successor_is_chosen_without_being_named() {
     assert_eq!(choose(1, START_MS + 15_000), Some(2));
     assert_eq!(choose(0, START_MS + 15_000), None, "unrelated");
     assert_eq!(choose(1, START_MS), None, "a copy beside its original");
+}
+
+#[test]
+fn a_time_chooses_the_cluster_that_ran_then() {
+    let mut first = Primary::new();
+    let mut second = Primary { parent: 1, now_ms: START_MS + 60_000, ..Primary::in_bucket(first.bucket.clone(), 2) };
+    let cuts = [first.write_and_cut(), second.write_and_cut()];
+    let timelines = Timeline::list(&(first.bucket as _)).unwrap();
+    let choose = |cut: CutKey| Timeline::choose(timelines.clone(), Some(WallTime(cut.wall_time_ms))).unwrap();
+    assert_eq!(cuts.map(|cut| choose(cut).archive.cluster().0), [1, 2]);
+}
+
+#[test]
+fn a_leader_that_does_not_know_the_parent_keeps_it() {
+    let mut primary = Primary { parent: 7, ..Primary::new() };
+    primary.write_and_cut();
+    primary.parent = 0;
+    primary.write_and_cut();
+    assert_eq!(primary.chain.last().unwrap().parent, 7);
+}
+
+#[test]
+fn each_step_of_a_promotion_is_visible_in_the_bucket() {
+    let archive = Primary::new().archive;
+    assert_eq!(archive.is_fenced(), Ok(false));
+    archive.put_fence().unwrap();
+    assert_eq!(archive.is_fenced(), Ok(true));
+
+    let end = End { cut: CutKey::default(), standby: 7 };
+    archive.put_end(&end).unwrap();
+    assert_eq!(archive.end(), Ok(Some(end)));
+
+    archive.put_promoted("a").unwrap();
+    assert_eq!(["a", "b"].map(|member| archive.is_promoted(member).unwrap()), [true, false]);
+}
+
+#[test]
+fn only_another_running_process_is_a_duplicate_of_a_standby() {
+    let archive = Primary::new().archive;
+    let own = StandbyRecord { member: "a".into(), process: 1, ..StandbyRecord::default() };
+    for (process, is_duplicate) in [(0, false), (1, false), (2, true)] {
+        let record = StandbyRecord { process, ..own.clone() };
+        archive.put_standby(&record).unwrap();
+        assert_eq!(archive.has_duplicate_process(&own), Ok(is_duplicate), "{process}");
+        assert_eq!(archive.standbys(), Ok(vec![record]));
+    }
 }
 
 #[test]

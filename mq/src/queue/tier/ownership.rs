@@ -319,4 +319,15 @@ mod tests {
         assert!(ownership.has_issued(&renewal.found.unwrap()));
         assert_eq!(ownership.tokens.len(), TOKENS_MAX);
     }
+
+    #[test]
+    fn a_renewal_needs_the_current_prefix_and_a_token_from_its_bucket() {
+        let mut ownership = ownership_of_three().0;
+        let renewal = Renewal { name: ownership.name().into(), found: None, uploader: 1 };
+        assert_eq!(ownership.renew(&Renewal { name: "c/0/earlier".into(), ..renewal.clone() }, 1), None);
+        let first = ownership.renew(&renewal, 2).unwrap();
+        assert_eq!(ownership.renew(&renewal, 3), None);
+        let second = ownership.renew(&Renewal { found: Some(first.clone()), ..renewal }, 4).unwrap();
+        assert!(ownership.is_newest(&second) && !ownership.is_newest(&first));
+    }
 }

@@ -255,6 +255,72 @@ fn a_restored_cluster_drops_no_local_copy_for_an_object_of_the_old_one() {
     assert_eq!(queue.fetch(&fetch(&[(0, 0)], 20_000)).finish().remove(0).unwrap().batches().count(), 30);
 }
 
+#[test]
+fn a_lost_object_is_irreparable_although_later_objects_have_local_copies() {
+    let (mut queue, bucket, _) = tiered(&[(LocalRetentionMs, "100")]);
+    let key = checks(&queue, 111, None).unwrap().read_backs.remove(0).key;
+    settle(&mut queue, &bucket, 111);
+    let audit = Audit { lost: Some(key.clone()), ..Audit::default() };
+    let query = CheckQuery { now_ms: 111, reader: None, audit: Some(audit) };
+    assert_eq!(queue.tier_checks(&query).unwrap().irreparable, Some(key));
+}
+
+#[test]
+fn the_bucket_is_relied_on_once_a_local_copy_is_gone() {
+    let (mut queue, bucket, _) = tiered(&[(LocalRetentionMs, "100")]);
+    for (now_ms, is_relied_on) in [(110, false), (111, true), (200, true)] {
+        settle(&mut queue, &bucket, now_ms);
+        assert_eq!(queue.tier_work(now_ms, DELAY_MS).is_relied_on, is_relied_on, "at {now_ms}");
+    }
+}
+
+#[test]
+fn audits_and_backups_list_the_objects_in_use_with_their_lengths() {
+    let (mut queue, bucket, _) = tiered(&[]);
+    queue.apply_tier(&reserve(&queue), 30, 0).unwrap();
+    reload(&mut queue, &bucket);
+    let objects = bucket.objects.lock().unwrap();
+    let expected = Vec::from_iter(objects.iter().map(|(key, object)| (key.clone(), object.len() as u64)));
+    assert_eq!(checks(&queue, 30, None).unwrap().audits, expected);
+    assert_eq!(objects_in_use(&*queue.store.rows.view().unwrap()).unwrap(), expected);
+}
+
+#[test]
+fn two_partitions_share_an_object_and_one_read_back() {
+    let (mut queue, bucket, _) = tiered(&[(LocalRetentionMs, "100")]);
+    settle(&mut queue, &bucket, 200);
+    append(&mut queue, 0, &[Record { timestamp_ms: 200, ..record(20) }]);
+    append(&mut queue, 1, &[Record { timestamp_ms: 200, ..record(10) }]);
+    settle(&mut queue, &bucket, 200);
+    assert_eq!(checks(&queue, 400, None).unwrap().read_backs.len(), 1);
+
+    settle(&mut queue, &bucket, 400);
+    let plan = queue.fetch(&fetch(&[(1, 0)], 10_000));
+    assert!(plan.reads_bucket());
+    let fetched = plan.finish().remove(0).unwrap();
+    let records = Vec::from_iter(fetched.batches().flat_map(|batch| batch.records().unwrap()));
+    assert_eq!(records, [Record { timestamp_ms: 200, ..record(10) }]);
+}
+
+#[test]
+fn trimming_an_extent_keeps_the_later_ones() {
+    let mut manifest = tiered(&[]).0.manifest;
+    let id = manifest.partitions().next().unwrap().0;
+    manifest.trim(id, 15);
+    assert_eq!(Vec::from_iter(manifest.extents(id).above(0).map(Extent::end_offset)), [20, 30]);
+}
+
+#[test]
+fn only_a_promotion_may_delete_the_objects_of_the_old_cluster() {
+    for is_promotion in [true, false] {
+        let mut queue = tiered(&[]).0;
+        let key = checks(&queue, 30, None).unwrap().audits.remove(0).0;
+        queue.on_rewound(is_promotion);
+        queue.apply_tier(&register("new/"), 30, 0);
+        assert_eq!(queue.manifest.ownership().may_delete(&key), is_promotion);
+    }
+}
+
 type Entry = Box<dyn Fn(&mut Queue) -> Option<String>>;
 
 /// Two replicas of one log. The first has applied all of it.

@@ -59,3 +59,23 @@ const GUARANTEED: usize = 4;
 const PER_ADDRESS_MAX: usize = 1_000;
 /// Well below the 20,000 requests that a member admits by default, because an anonymous health check is one of them.
 const TOTAL_MAX: usize = 4_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_leaves_other_addresses_a_few_calls_and_its_end_frees_all() {
+        let limiter = AnonymousLimiter::default();
+        let flood =
+            |host: u8| Vec::from_iter((0..=PER_ADDRESS_MAX).filter_map(|_| limiter.admit([10, 0, 0, host].into())));
+        let mut permits = [1, 2, 3, 4, 5].map(flood);
+        assert_eq!(permits.each_ref().map(Vec::len), [1_000, 1_000, 1_000, 1_000, GUARANTEED]);
+        permits[4].pop();
+        assert_eq!(flood(5).len(), 1);
+
+        drop(permits);
+        assert!(limiter.0.lock().by_network.is_empty());
+        assert_eq!(flood(5).len(), PER_ADDRESS_MAX);
+    }
+}

@@ -164,4 +164,18 @@ mod tests {
             assert!(JwtKey::new("RS256", pem().as_bytes()).is_err());
         }
     }
+
+    #[test]
+    fn a_token_with_revision_0_is_rejected() {
+        // A login without a revision would outlive a change of the password.
+        let key = JwtKey::new("HS256", &[7; 32]).unwrap();
+        let token = key.sign(&Principal::local("a".into(), 0), 5_000).unwrap();
+        assert_eq!(key.verify(token.as_bytes()), None);
+    }
+
+    #[test]
+    fn a_public_rsa_key_suits_only_rsa_methods() {
+        let suits = |method| verifying_key(method, &[7; 270]).is_ok();
+        assert_eq!([Algorithm::RS256, Algorithm::HS256, Algorithm::ES256].map(suits), [true, false, false]);
+    }
 }

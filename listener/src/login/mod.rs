@@ -17,6 +17,8 @@ mod jwt;
 mod oidc;
 mod passwords;
 mod provider;
+#[cfg(test)]
+mod tests;
 mod throttle;
 mod tokens;
 

@@ -189,4 +189,16 @@ mod tests {
         assert!(!Password::hash(b"right").matches(b"right\0"));
         assert!(!Password::default().matches(b""));
     }
+
+    #[test]
+    fn a_new_scram_verifier_keeps_the_salt_and_the_old_key_unless_the_salt_is_short() {
+        let hash_after = |old: &Scram| {
+            Mechanism::Sha256.hash(b"new", &[Password { scram_sha256: Some(old.clone()), ..Password::default() }])
+        };
+        let old = Mechanism::Sha256.hash(b"old", &[]);
+        assert_eq!(hash_after(&Scram { salt: vec![7], ..old.clone() }).salt.len(), SALT_BYTES);
+        let new = hash_after(&old);
+        assert_eq!(new.salt, old.salt);
+        assert_eq!(new.former_keys, [old.stored_key]);
+    }
 }

@@ -141,4 +141,24 @@ mod tests {
         let mixed = futures_util::future::join_all([1, 0, 2, 0, 3, 0, 4, 0, 5].map(&failed_at_ms)).await;
         assert_eq!(mixed, [0, 0, 0, 100, 100, 300, 300, 700, 700]);
     }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_success_resets_the_failures() {
+        let throttle = Throttle::default();
+        let attempt = || throttle.attempt([10, 0, 0, 1].into(), Some(b"a"));
+        let start = Instant::now();
+        for _ in 0..=FREE_FAILURES {
+            attempt().await.fail(None);
+            attempt().await.succeed();
+        }
+        assert_eq!(start.elapsed(), Duration::ZERO);
+    }
+
+    #[test]
+    fn the_addresses_of_one_ipv6_network_count_as_one() {
+        let key = |addr: &str| network(addr.parse().unwrap());
+        assert_eq!(key("2001:db8::1"), key("2001:db8::2"));
+        assert_ne!(key("2001:db8::1"), key("2001:db8:0:1::1"));
+        assert_eq!(key("::ffff:10.0.0.1"), key("10.0.0.1"));
+    }
 }

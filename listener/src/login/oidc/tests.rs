@@ -69,6 +69,7 @@ fn each_wrong_claim_has_its_reason() {
         (json!({ "exp": "2000" }), Err(TokenError::Malformed)),
         (json!({ "nbf": 1_061 }), Err(TokenError::NotYetValid)),
         (json!({ "aud": "other" }), Err(TokenError::Audience(r#"aud is "other", expected "triune""#.into()))),
+        (json!({ "aud": ["other"] }), Err(TokenError::Audience(r#"aud is ["other"], expected "triune""#.into()))),
         (json!({ "aud": [] }), Err(TokenError::Audience(r#"aud is [], expected "triune""#.into()))),
         (json!({ "aud": null }), Err(TokenError::Audience(r#"aud is missing, expected "triune""#.into()))),
         (
@@ -81,6 +82,7 @@ fn each_wrong_claim_has_its_reason() {
         ),
         (json!({ "sub": null }), Err(TokenError::Subject("sub is missing, expected one word".into()))),
         (json!({ "sub": "" }), Err(TokenError::Subject(r#"sub is "", expected one word"#.into()))),
+        (json!({ "sub": "two words" }), Err(TokenError::Subject(r#"sub is "two words", expected one word"#.into()))),
         (json!({ "sub": "two\nlines" }), Err(TokenError::Subject(r#"sub is "two\nlines", expected one word"#.into()))),
         (json!({ "filler": "x".repeat(48 << 10) }), Err(TokenError::TooLarge)),
     ] {
@@ -203,6 +205,28 @@ fn a_remembered_token_follows_the_roles_and_ends_with_its_key() {
     issuer.set_keys(keys(&[jwk(2)]));
     assert_eq!(issuer.remember(&token, in_flight, &table(3, &["a"])), Err(TokenError::UnknownKey));
     assert_eq!(roles(table(3, &["a", "b"])), None);
+}
+
+#[test]
+fn only_the_same_token_finds_a_remembered_login_and_an_expired_one_gets_none() {
+    let accounts = Accounts::new(true, 1, Vec::new(), vec![Role { name: "a".into(), permissions: Vec::new() }]);
+    let issuer = Issuer::new(settings()).unwrap();
+    issuer.set_keys(keys(&[jwk(1)]));
+    let token = token(json!({}), json!({ "exp": wall_ms() / 1_000 + 3_600, "groups": ["a"] }));
+    let expired = Verified { expires_ms: 1, ..issuer.verify(&token).unwrap() };
+    assert_eq!(issuer.remember(&token, expired, &accounts), Err(TokenError::Expired));
+
+    let principal = issuer.remember(&token, issuer.verify(&token).unwrap(), &accounts).unwrap();
+    assert_eq!(issuer.find(&token, &accounts), Some(principal));
+    assert_eq!(issuer.find(&token[..token.len() - 1], &accounts), None);
+}
+
+#[test]
+fn a_token_of_an_issuer_differs_from_a_password_and_from_a_token_of_the_etcd_port() {
+    let of_issuer = token(json!({}), json!({}));
+    assert!(is_jwt(&of_issuer) && names_issuer(&of_issuer));
+    assert!(!is_jwt(b"a.b.c") && !is_jwt(b"eyJ.b"));
+    assert!(!names_issuer(&token(json!({}), json!({ "iss": null }))));
 }
 
 #[tokio::test(start_paused = true)]

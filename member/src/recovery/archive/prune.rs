@@ -60,11 +60,11 @@ impl Archive {
     }
 }
 
-/// Whether the next cut continues an earlier one. That happens if a deposed leader's manifest reaches the bucket after
+/// Whether the next cut continues another one. That happens if a deposed leader's manifest reaches the bucket after
 /// its successor has read the chain.
 fn is_bypassed(archive: &Archive, cut: CutKey) -> Result<bool, ArchiveError> {
     let Some(next) = archive.first_cut_after(cut.log_ms)? else { return Ok(false) };
-    Ok(archive.manifest(next)?.previous.is_none_or(|previous| previous.log_ms < cut.log_ms))
+    Ok(archive.manifest(next)?.previous != Some(cut))
 }
 
 /// Whether a base snapshot, complete or not, was requested before the one that the anchor names for its group.

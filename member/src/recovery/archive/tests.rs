@@ -327,6 +327,26 @@ fn the_late_manifest_of_a_deposed_leader_does_not_expire_what_its_successor_need
 }
 
 #[test]
+fn a_late_manifest_with_the_log_time_of_its_successor_expires_nothing() {
+    let mut primary = Primary::new();
+    while primary.chain.due_base().is_none() {
+        primary.write_and_cut();
+    }
+    let successor = Chain::new(CHAIN, primary.chain.last().cloned(), 0);
+    primary.put_due_base();
+    // The clocks of both leaders are behind the last cut.
+    primary.now_ms -= 1_100;
+    let late = primary.cut();
+    primary.chain = successor;
+    primary.now_ms -= 1_100;
+    assert_eq!(primary.cut().log_ms, late.log_ms);
+    primary.write_and_cut();
+
+    prune(&primary.archive, late.log_ms).unwrap();
+    assert_eq!(restore(&primary.archive, None), Ok(primary.index()));
+}
+
+#[test]
 fn entries_are_encrypted_and_need_the_right_key() {
     let xor = |key: u8| -> Codec {
         Arc::new(move |bytes| {

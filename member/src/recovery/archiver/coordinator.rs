@@ -251,7 +251,9 @@ impl<Io: CoordinatorIo> Coordinator<Io> {
             }
 
             let Some(now) = self.io.time() else { continue };
-            let window_start_ms = now.log_ms.saturating_sub(keep.as_millis() as u64);
+            // A cut after the chain's last one is a deposed leader's, and must not decide what the chain keeps.
+            let last_ms = chain.lock().last().map_or(0, |last| last.key.log_ms);
+            let window_start_ms = now.log_ms.saturating_sub(keep.as_millis() as u64).min(last_ms);
             if let Err(error) = self.io.on_archive(move |archive| prune(archive, window_start_ms)).await {
                 tracing::warn!(%error, "cannot delete old objects of the archive; retrying later");
                 self.io.record_failure(PRUNE_FAILS);

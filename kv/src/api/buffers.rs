@@ -1,7 +1,7 @@
 //! Bounds the memory of partially received requests and unread responses. HTTP/2 flow control bounds neither.
 //!
 //! While the total exceeds the limit, further messages are rejected on connections that already buffer
-//! [`MESSAGES_FREE`] of them. Only stalled clients are affected.
+//! [`MESSAGES_FREE`] of them. Those are mostly stalled clients.
 //!
 //! The router, the reader of requests and the JSON gateway take a `Charge` for each message that they keep in memory.
 

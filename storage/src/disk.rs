@@ -159,7 +159,6 @@ pub(crate) fn read_to_bytes(file: &(impl DiskFile + ?Sized), offset: u64, len: u
 }
 
 /// The directory that contains `path`. The root is `""`.
-#[cfg(any(feature = "file", feature = "redb"))]
 pub(crate) fn parent(path: &str) -> &str {
     path.rsplit_once('/').map_or("", |(dir, _)| dir)
 }

@@ -24,7 +24,7 @@ pytestmark = pytest.mark.long
 
 
 def test_members(new_cluster):
-    """125 members are added to three. Only the last of them runs, because 50 members saturate two cores."""
+    """125 members are added to three. Only the last of them runs, because 50 idle members already need a core."""
     cluster = new_cluster(proxied=False, size=128)
     cluster.initial_members = range(3)
     cluster.members = list(cluster.initial_members)

@@ -34,7 +34,7 @@ use crate::state_files::StateFiles;
 use crate::system::initial_placement::{self, RestoreScope, Share};
 use crate::version::ClusterVersion;
 
-/// Why [`restore`] failed.
+/// Why [`restore()`] failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {

@@ -27,7 +27,7 @@ pub enum User {
     /// A client that has not logged in: Redis's `default` and Kafka's `ANONYMOUS`.
     #[default]
     Anonymous,
-    /// The common name of a verified client certificate.
+    /// The common name of a verified client certificate, or the user of a connection within this process.
     Certificate(Arc<str>),
     /// The subject of a token that the caller has verified. Only a short connection within this process has it.
     Subject(Principal),

@@ -21,6 +21,7 @@ mod host_port;
 pub mod http;
 pub mod limits;
 mod listeners;
+mod local;
 pub mod login;
 pub mod metrics;
 pub mod outgoing;
@@ -35,6 +36,7 @@ pub use dialer::{Dialer, TlsRequired, handshake_failed};
 pub use error::{BindError, ServeError};
 pub use host_port::HostPort;
 pub use listeners::{Listeners, Settings, bind_without_member};
+pub use local::{LocalSession, RequestKind};
 pub use protocol::Protocol;
 
 #[cfg(doctest)]

@@ -15,6 +15,7 @@ use triune_transport::tcp::Security;
 use crate::accept::Acceptor;
 use crate::connections::{ConnectionLimit, Connections};
 use crate::error::BindError;
+use crate::local::LocalSession;
 use crate::login::{AuthSettings, Logins};
 use crate::metrics::Collectors;
 use crate::protocol::Protocol;
@@ -56,6 +57,7 @@ pub struct Listeners {
     connections: Connections,
     collectors: Collectors,
     requests: Requests,
+    local_session: LocalSession,
     certificates: Arc<Certificates>,
 }
 
@@ -91,7 +93,13 @@ impl Listeners {
         let requests = Requests::new(slow_after, logins.audit_log().clone(), traces);
         let collectors = Collectors::default();
         collectors.add(Arc::new(requests.clone()));
-        Self { logins, connections, collectors, requests, certificates }
+        let local_session = LocalSession::new(host.closing());
+        Self { logins, connections, collectors, requests, local_session, certificates }
+    }
+
+    /// Returns the session with which the typed client of each store begins.
+    pub const fn local_session(&self) -> &LocalSession {
+        &self.local_session
     }
 
     /// Returns the service that checks passwords and permissions.

@@ -23,6 +23,8 @@
 pub mod api;
 mod bootstrap;
 pub mod calls;
+mod client_error;
+pub mod codec;
 pub mod cut;
 mod error;
 pub mod format;
@@ -60,6 +62,7 @@ mod version;
 pub use triune_storage as storage;
 pub use triune_transport as transport;
 
+pub use client_error::{DecodeError, Error, ErrorKind};
 pub use error::BoxError;
 pub use handle::{
     CallBuilder, CallError, ClientStream, DisconnectSignal, Gauges, Handle, MemberClient, Observer, PendingCall,

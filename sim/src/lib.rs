@@ -84,6 +84,7 @@
 //! ```
 #![forbid(unsafe_code)]
 
+mod cancel;
 pub mod checker;
 mod clock;
 mod counters;
@@ -97,6 +98,7 @@ mod runner;
 mod threads;
 mod trace;
 
+pub use cancel::cancel_at;
 pub use clock::Clock;
 pub use counters::{Counters, NeverHappened};
 pub use disk::{DiskFaults, DiskOp, DiskStats, SimDisk};

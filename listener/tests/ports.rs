@@ -9,11 +9,13 @@ use triune_member::users::{Op, Principal};
 
 #[tokio::test]
 async fn all_listeners_of_a_member_learn_of_its_users() {
-    let cluster = LocalCluster::start(async |host| Ok([(); 2].map(|()| Listeners::new(host, Settings::default()))));
+    let cluster = LocalCluster::start(async |host| {
+        Ok([(); 2].map(|()| Listeners::new(host, Settings::default()).logins().clone()))
+    });
     let cluster = cluster.await.unwrap();
-    let (_, [first, second]) = cluster.members.first().unwrap();
-    first.logins().change(&Principal::default(), Op::AddRole("r".into())).await.unwrap();
-    assert!(second.logins().accounts().role("r").is_some());
+    let [first, second] = cluster.client(0);
+    first.change(&Principal::default(), Op::AddRole("r".into())).await.unwrap();
+    assert!(second.accounts().role("r").is_some());
     cluster.stop().await;
 }
 
@@ -21,7 +23,7 @@ async fn all_listeners_of_a_member_learn_of_its_users() {
 async fn a_port_in_use_is_named_with_its_flag() {
     const PROTOCOL: Protocol = Protocol::binary("admin");
     let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let cluster = LocalCluster::start(async |host| {
+    let cluster = LocalCluster::start(async move |host| {
         let listeners = Listeners::new(host, Settings::default());
         listeners.bind(taken.local_addr()?, PROTOCOL, listeners.fixed_limit(1, PROTOCOL)).await?;
         Ok(())

@@ -13,7 +13,7 @@ fn password(text: &str) -> Password {
 }
 
 async fn cluster(settings: fn() -> AuthSettings) -> LocalCluster<Logins> {
-    let cluster = LocalCluster::start(async |host| {
+    let cluster = LocalCluster::start(async move |host| {
         let logins = Logins::new(Arc::clone(host.member_client()), settings());
         host.spawn(logins.clone().run());
         Ok(logins)
@@ -38,7 +38,7 @@ fn required_authentication_denies_everyone_until_it_is_on() {
 #[tokio::test]
 async fn only_an_enabled_user_with_the_right_password_logs_in() {
     let cluster = cluster(AuthSettings::default).await;
-    let logins = &cluster.members[0].1;
+    let logins = &cluster.client(0);
     logins.ready().await;
     for (name, disabled) in [("anna", false), ("bert", true)] {
         let user = User { name: name.into(), passwords: vec![password("right")], disabled, ..User::default() };
@@ -56,7 +56,7 @@ async fn only_an_enabled_user_with_the_right_password_logs_in() {
 async fn a_jwt_represents_its_login_and_expires() {
     let cluster =
         cluster(|| AuthSettings { jwt: JwtKey::new("HS256", &[7; 32]).ok(), ..AuthSettings::default() }).await;
-    let logins = &cluster.members[0].1;
+    let logins = &cluster.client(0);
     let principal = Principal::local("anna".into(), 1);
     let token = logins.issue_token(principal.clone()).await.unwrap().1;
     assert_eq!(logins.find_token(token.as_bytes()), Some(principal));
@@ -71,7 +71,7 @@ async fn a_jwt_represents_its_login_and_expires() {
 async fn each_login_catches_up_and_a_denial_is_not_final_before_the_copy_is_ready() {
     let cluster = cluster(AuthSettings::default).await;
     // Nothing runs these, so they never become ready.
-    let logins = Logins::new(Arc::clone(cluster.members[0].0.member_client()), AuthSettings::default());
+    let logins = Logins::new(Arc::clone(cluster.member_client(0)), AuthSettings::default());
     for _ in 0..2 {
         let called = Instant::now();
         assert_eq!(logins.login(FROM, b"anna", b"right").await, Err(AuthError::NotReady));

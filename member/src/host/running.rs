@@ -67,7 +67,12 @@ impl Running {
     /// # Errors
     /// Why the member has stopped before that.
     pub async fn ready(mut self) -> Result<Self, End> {
-        if self.is_ready.wait_for(|ready| *ready).await.is_ok() { Ok(self) } else { Err(self.ended().await) }
+        if self.becomes_ready().await { Ok(self) } else { Err(self.ended().await) }
+    }
+
+    /// Waits until the member is ready. Returns false if it stops before that.
+    pub(super) async fn becomes_ready(&mut self) -> bool {
+        self.is_ready.wait_for(|ready| *ready).await.is_ok()
     }
 
     /// Like [`Self::ready`], for several members of one process.

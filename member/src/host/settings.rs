@@ -1,5 +1,7 @@
 //! A member's settings, apart from its stores and its network.
 
+use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -45,19 +47,15 @@ pub struct Settings {
 
 impl Settings {
     /// Returns the defaults for the member `name`, which bootstraps a cluster with `members`: a name and a peer address
-    /// each.
-    ///
-    /// # Panics
-    /// If `members` does not list `name`.
+    /// each. [`Host::open`](super::Host::open) fails unless they include `name`.
     pub fn new(name: &str, data_dir: impl Into<PathBuf>, members: &[(&str, &str)]) -> Self {
-        let (_, peer_addr) =
-            members.iter().find(|(listed, _)| *listed == name).expect("the initial members include this member");
+        let peer_addr = members.iter().find(|(listed, _)| *listed == name).map_or("", |(_, addr)| addr);
         let mut initial_cluster: Vec<_> = members.iter().map(|&(name, addr)| (name.into(), addr.into())).collect();
         initial_cluster.sort();
         Self {
             name: name.into(),
             data_dir: data_dir.into(),
-            peer_addr: (*peer_addr).into(),
+            peer_addr: peer_addr.into(),
             initial_cluster,
             join: Vec::new(),
             join_or_form: false,
@@ -67,6 +65,25 @@ impl Settings {
             limits: LimitValues::default(),
             memory: available_memory(),
         }
+    }
+
+    /// Checks what the parsers would have checked, because a program can also set the fields directly.
+    pub(super) fn check(&self) -> Result<(), Invalid> {
+        let ensure = |is_valid, path, expected| if is_valid { Ok(()) } else { Err(Invalid { path, expected }) };
+        let Self { consensus, storage, initial_cluster, .. } = self;
+        let names: BTreeSet<_> = initial_cluster.iter().map(|(name, _)| name).collect();
+        let addrs: BTreeSet<_> = initial_cluster.iter().map(|(_, addr)| addr).collect();
+        let are_unique = names.len() == initial_cluster.len() && addrs.len() == initial_cluster.len();
+        ensure(!self.name.is_empty(), "node.name", "a name")?;
+        ensure(!self.peer_addr.is_empty(), "node.initial_cluster", "a list that includes this member")?;
+        ensure(are_unique, "node.initial_cluster", "another name and address for each member")?;
+        ensure((1..=1024).contains(&self.groups), "node.groups", "an integer from 1 to 1024")?;
+        ensure(SEGMENT_BYTES.contains(&storage.segment_bytes), "storage.segment_size", SEGMENT_SIZES)?;
+        ensure(consensus.snapshot_entries > 0, "consensus.snapshot_entries", "a positive integer")?;
+        ensure(!consensus.heartbeat_interval.is_zero(), "consensus.heartbeat_interval", "a positive duration")?;
+        ensure(consensus.log_retention.as_secs() > 0, "consensus.log_retention", "at least 1s")?;
+        ensure(storage.purge_interval.as_secs() > 0, "storage.purge_interval", "at least 1s")?;
+        check_timeouts(consensus)
     }
 
     /// Whether these settings list only this member.
@@ -145,7 +162,7 @@ crate::settings! {
 
 fn check_timeouts(settings: &ConsensusSettings) -> Result<(), Invalid> {
     let path = "consensus.election_timeout";
-    if settings.election_timeout <= 2 * settings.heartbeat_interval {
+    if settings.election_timeout <= settings.heartbeat_interval.saturating_mul(2) {
         return Err(Invalid { path, expected: "more than twice consensus.heartbeat_interval" });
     }
     if settings.election_timeout > Duration::from_secs(3_600) {
@@ -175,7 +192,7 @@ fn drift(text: &str) -> Parsed<u32> {
 }
 
 fn segment_size(text: &str) -> Parsed<u64> {
-    Some(size(text)?).filter(|bytes| (1 << 20..=1 << 30).contains(bytes)).ok_or("a size from 1MiB to 1GiB")
+    Some(size(text)?).filter(|bytes| SEGMENT_BYTES.contains(bytes)).ok_or(SEGMENT_SIZES)
 }
 
 fn disk_mode(text: &str) -> Parsed<DiskMode> {
@@ -196,6 +213,9 @@ fn disk_mode(text: &str) -> Parsed<DiskMode> {
     }
     if mode.nosync && !mode.lossy { Err("nosync together with lossy") } else { Ok(mode) }
 }
+
+const SEGMENT_BYTES: RangeInclusive<u64> = 1 << 20..=1 << 30;
+const SEGMENT_SIZES: &str = "a size from 1MiB to 1GiB";
 
 #[cfg(test)]
 mod tests {

@@ -77,7 +77,7 @@ impl Host {
     /// Locks the data directory, and waits up to 15 s if another process still holds the lock.
     ///
     /// # Errors
-    /// If the directory is in use, is corrupt, or belongs to another member.
+    /// If a setting is invalid, or if the directory is in use, is corrupt, or belongs to another member.
     pub async fn open(settings: Settings) -> Result<Self, End> {
         Self::open_until(settings, &watch::channel(false).1).await
     }
@@ -87,6 +87,7 @@ impl Host {
     /// # Errors
     /// Also [`End::Stopped`].
     pub async fn open_until(settings: Settings, stop: &watch::Receiver<bool>) -> Result<Self, End> {
+        settings.check().map_err(End::rejected)?;
         let disk = data_dir::with_disk_mode(data_dir::lock(&settings.data_dir, stop).await?, &settings);
         let identity = data_dir::identity(&*disk, &settings)?;
         let member_client = Arc::new(MemberClient::new(settings.limits.clone()));

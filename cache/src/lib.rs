@@ -107,7 +107,7 @@ pub(crate) use model::command::Call;
 pub use model::command::{Command, Flags};
 pub use model::error::Error;
 pub(crate) use model::families::Outcome;
-pub(crate) use model::fill::{FillLease, FillToken, Fills};
+pub(crate) use model::fill::{FillGrant, FillLease, FillToken, Fills};
 pub(crate) use model::glob::glob_match;
 pub(crate) use model::keyspace::Keyspace;
 pub use model::keyspace::{ChangedKeys, DatabaseStats, EventClasses, Policy, Stats, UnknownPolicy, Watch};

@@ -5,29 +5,34 @@
 //!                        └─ revoke, or expiry ──▶ the value is rejected, and the next miss gets a token
 //! ```
 //!
-//! The keyspace (`FILL.GET`, `FILL.SET`) and the local cache each keep a [`Fills`].
+//! Each database of a keyspace (`FILL.GET`, `FILL.SET`) and each stripe of the local cache has a [`Fills`].
 //!
 //! 1. A key has at most one live token, so many misses cause one load.
 //! 2. A token is redeemed at most once, and never after its key was revoked. The cache must revoke a key at every write
 //!    and delete, even if the key is missing.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-/// The live fill tokens of one cache. Times are milliseconds on any clock.
-#[derive(Debug)]
+/// Fill tokens by key. Expired ones stay until the cache removes them. Times are milliseconds on any clock.
+#[derive(Debug, Default)]
 pub(crate) struct Fills {
-    /// The deadline and the token of each key.
-    by_key: BTreeMap<Bytes, (u64, FillToken)>,
-    by_deadline: BTreeMap<(u64, FillToken), Bytes>,
-    last_token: u64,
+    by_key: BTreeMap<Bytes, FillGrant>,
+    by_deadline: BTreeSet<(u64, Bytes)>,
     bytes: usize,
-    bytes_max: usize,
+}
+
+/// A token that a caller holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct FillGrant {
+    pub(crate) token: FillToken,
+    /// The time from which the token has expired.
+    pub(crate) until_ms: u64,
 }
 
 /// Proves that its key has not been written since the miss.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FillToken(pub(crate) u64);
 
 /// What to do after a miss.
@@ -44,100 +49,112 @@ pub(crate) enum FillLease {
     Full,
 }
 
-impl Default for Fills {
-    fn default() -> Self {
-        Self::new(0, Self::BYTES_DEFAULT)
-    }
-}
-
 impl Fills {
     /// The default limit on the size of the table: about 90,000 tokens for short keys.
     pub(crate) const BYTES_DEFAULT: usize = 16 << 20;
-
-    /// Tokens count up from `seed`. A random seed keeps them apart from the tokens of an earlier table.
-    pub(crate) fn new(seed: u64, bytes_max: usize) -> Self {
-        Self { by_key: BTreeMap::new(), by_deadline: BTreeMap::new(), last_token: seed, bytes: 0, bytes_max }
-    }
 
     /// Estimates the memory that the tokens take.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Whether there is no token. Expired ones count until [`Self::pop_expired`] has removed them.
     pub(crate) fn is_empty(&self) -> bool {
         self.by_key.is_empty()
     }
 
-    /// Requests a token that lives for `lease_ms`.
-    pub(crate) fn acquire(&mut self, key: &[u8], now_ms: u64, lease_ms: u64) -> FillLease {
-        if let Some(&(until_ms, _)) = self.by_key.get(key).filter(|(until_ms, _)| now_ms < *until_ms) {
-            return FillLease::Taken { until_ms };
-        }
-        // The key may still have a token that has expired.
-        self.revoke(key);
-        if self.bytes + key.len() + ENTRY_BYTES > self.bytes_max {
-            return FillLease::Full;
-        }
-        self.bytes += key.len() + ENTRY_BYTES;
-        self.last_token = self.last_token.wrapping_add(1);
-        let key = Bytes::copy_from_slice(key);
-        let lease = (now_ms.saturating_add(lease_ms), FillToken(self.last_token));
-        self.by_key.insert(key.clone(), lease);
-        self.by_deadline.insert(lease, key);
-        FillLease::Granted(lease.1)
+    pub(crate) fn get(&self, key: &[u8]) -> Option<FillGrant> {
+        self.by_key.get(key).copied()
     }
 
-    /// Consumes the token if it is live, and returns whether it was. A caller whose load has failed calls this too.
-    pub(crate) fn redeem(&mut self, key: &[u8], token: FillToken, now_ms: u64) -> bool {
-        let is_live = self.by_key.get(key).is_some_and(|&(until_ms, live)| live == token && now_ms < until_ms);
-        if is_live {
-            self.revoke(key);
-        }
-        is_live
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+        self.by_key.keys()
     }
 
-    /// Revokes the key's token, and returns whether it had one.
-    pub(crate) fn revoke(&mut self, key: &[u8]) -> bool {
-        let Some(lease) = self.by_key.remove(key) else { return false };
-        self.by_deadline.remove(&lease);
+    /// The deadline and the key of the token that expires first.
+    pub(crate) fn earliest(&self) -> Option<&(u64, Bytes)> {
+        self.by_deadline.first()
+    }
+
+    /// Decides whether a miss gets `token`, if the table may grow by `free_bytes`. [`Self::replace`] then records it.
+    pub(crate) fn offer(&self, key: &[u8], token: FillToken, now_ms: u64, free_bytes: usize) -> FillLease {
+        match self.get(key) {
+            Some(FillGrant { until_ms, .. }) if now_ms < until_ms => FillLease::Taken { until_ms },
+            None if key.len() + ENTRY_BYTES > free_bytes => FillLease::Full,
+            _ => FillLease::Granted(token),
+        }
+    }
+
+    /// Sets or removes the key's token, and returns the one that it had.
+    pub(crate) fn replace(&mut self, key: &[u8], grant: Option<FillGrant>) -> Option<FillGrant> {
+        let old = self.remove(key);
+        if let Some(grant) = grant {
+            let key = Bytes::copy_from_slice(key);
+            self.bytes += key.len() + ENTRY_BYTES;
+            self.by_deadline.insert((grant.until_ms, key.clone()));
+            self.by_key.insert(key, grant);
+        }
+        old
+    }
+
+    fn remove(&mut self, key: &[u8]) -> Option<FillGrant> {
+        let (key, grant) = self.by_key.remove_entry(key)?;
         self.bytes -= key.len() + ENTRY_BYTES;
-        true
-    }
-
-    /// Removes one expired token and returns its key. At `u64::MAX` all tokens have expired.
-    pub(crate) fn pop_expired(&mut self, now_ms: u64) -> Option<Bytes> {
-        let key = self.by_deadline.first_key_value().filter(|((until_ms, _), _)| *until_ms <= now_ms)?.1.clone();
-        self.revoke(&key);
-        Some(key)
+        self.by_deadline.remove(&(grant.until_ms, key));
+        Some(grant)
     }
 }
 
-/// The memory of a token in both maps, without its key.
+impl FillGrant {
+    pub(crate) const fn new(token: FillToken, now_ms: u64, lease_ms: u64) -> Self {
+        Self { token, until_ms: now_ms.saturating_add(lease_ms) }
+    }
+
+    /// Whether the holder of `token` may store its value.
+    pub(crate) fn admits(self, token: FillToken, now_ms: u64) -> bool {
+        self.token == token && now_ms < self.until_ms
+    }
+
+    /// Returns the value of the token's row.
+    pub(crate) fn encode(self) -> Vec<u8> {
+        [self.token.0, self.until_ms].map(u64::to_be_bytes).concat()
+    }
+
+    pub(crate) fn decode(row: &[u8]) -> Option<Self> {
+        let ([token, until_ms], []) = row.as_chunks::<8>() else { return None };
+        Some(Self { token: FillToken(u64::from_be_bytes(*token)), until_ms: u64::from_be_bytes(*until_ms) })
+    }
+}
+
+/// The memory of a token in both maps, without its key. It decides which logged miss gets a token, so it is part of the
+/// log format.
 const ENTRY_BYTES: usize = 160;
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const OLD: FillToken = FillToken(1);
+    const NEW: FillToken = FillToken(2);
+
     #[test]
-    fn a_token_ends_once_by_redemption_revocation_or_expiry() {
+    fn a_token_is_replaced_from_the_moment_at_which_it_is_rejected() {
+        let grant = FillGrant::new(OLD, 0, 10);
         let mut fills = Fills::default();
-        assert_eq!(fills.acquire(b"k", 0, 10), FillLease::Granted(FillToken(1)));
-        assert_eq!(fills.acquire(b"k", 9, 10), FillLease::Taken { until_ms: 10 });
-        assert!(!fills.redeem(b"k", FillToken(1), 10));
-        assert_eq!(fills.acquire(b"k", 10, 10), FillLease::Granted(FillToken(2)));
-        assert!(fills.revoke(b"k"));
-        assert_eq!(fills.acquire(b"k", 10, 10), FillLease::Granted(FillToken(3)));
-        assert_eq!([2, 3, 3].map(|token| fills.redeem(b"k", FillToken(token), 10)), [false, true, false]);
+        fills.replace(b"k", Some(grant));
+        assert!(grant.admits(OLD, 9) && !grant.admits(NEW, 9));
+        assert_eq!(fills.offer(b"k", NEW, 9, 0), FillLease::Taken { until_ms: 10 });
+        assert!(!grant.admits(OLD, 10));
+        assert_eq!(fills.offer(b"k", NEW, 10, 0), FillLease::Granted(NEW));
     }
 
     #[test]
-    fn a_full_table_grants_no_token_until_one_has_expired() {
-        let (mut fills, large) = (Fills::new(0, 1_000), vec![0; 1_000 - ENTRY_BYTES]);
-        fills.acquire(&large, 0, 10);
-        assert_eq!((fills.acquire(b"k", 0, 10), fills.pop_expired(9)), (FillLease::Full, None));
-        assert!(fills.pop_expired(10).is_some());
-        assert_eq!(fills.acquire(b"k", 10, 10), FillLease::Granted(FillToken(2)));
+    fn a_token_needs_space_and_gives_it_back() {
+        let mut fills = Fills::default();
+        assert_eq!(fills.offer(b"k", OLD, 0, ENTRY_BYTES), FillLease::Full);
+        fills.replace(b"k", Some(FillGrant::new(OLD, 0, 10)));
+        fills.replace(b"k", Some(FillGrant::new(NEW, 10, 10)));
+        assert_eq!(fills.bytes(), ENTRY_BYTES + 1);
+        fills.replace(b"k", None);
+        assert_eq!((fills.bytes(), fills.earliest()), (0, None));
     }
 }

@@ -154,7 +154,7 @@ impl<Id: Copy + Ord> Waiters<Id> {
 pub(crate) fn queues_of(db: u8, command: &Command, args: &[&[u8]]) -> Vec<WaitQueue> {
     // `stream_read` is `Some` for `XREAD` and `XREADGROUP`, and only the latter has a consumer group.
     let resource = match command.stream_read(args).map(|read| read.group) {
-        None if command.name == "fill.get" => AwaitedResource::Fills,
+        None if command.acquires_fill() => AwaitedResource::Fills,
         None => AwaitedResource::Pops(command.group()),
         Some(Some(group)) => AwaitedResource::Group(Bytes::copy_from_slice(group)),
         // `Waiters::insert` replaces the 0 with the number of the arrival.

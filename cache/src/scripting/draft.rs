@@ -271,7 +271,7 @@ impl Draft {
         self.record_reads(keyspace, call);
         let estimate = cost_of(keyspace, call, Batch::REVISION);
         self.check_short(estimate.total())?;
-        if call.command.is_write() {
+        if call.command.is_write() || call.command.acquires_fill() {
             let mut seeds = self.seeds;
             // The `SELECT` before the command takes a seed too.
             if call.db != self.selected {
@@ -357,7 +357,7 @@ impl Draft {
         }
         let read = self.read.entry(db).or_default();
         if !read.contains(key) {
-            let version = keyspace.value_version(db, key, self.read_set.now_ms);
+            let version = keyspace.read_version(db, key, self.read_set.now_ms);
             let key = Bytes::copy_from_slice(key);
             self.read_bytes += key.len() + READ_OVERHEAD_BYTES;
             read.insert(key.clone());

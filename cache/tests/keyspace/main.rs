@@ -9,6 +9,7 @@ mod complexity;
 mod costs;
 mod differential;
 mod durable;
+mod fills;
 mod fragments;
 #[cfg(feature = "replicated")]
 mod gate;

@@ -1,4 +1,4 @@
-//! Fill tokens through several members.
+//! Fill tokens of a memory database, through several members. `hot_keys.rs` has those of a durable one.
 
 use crate::cluster::{Cluster, Conn};
 use crate::near::{settings, start};

@@ -9,6 +9,10 @@ use triune_sim::Rng;
 
 use crate::cluster::{Cluster, Conn};
 
+const MISS: &str = "FILL.GET k 1000 5000";
+/// What precedes the token in the reply to a miss.
+const TOKEN: &str = "*2 $-1 $16 ";
+
 /// Three members, each with its own replica. Member 0 leads.
 struct Simulation {
     cluster: Cluster,
@@ -73,7 +77,8 @@ impl Simulation {
         let result = match request {
             DurableRequest::Write(batch) => DurableResult::Replies(self.apply(member, &batch)),
             DurableRequest::Read(batch) | DurableRequest::TryRead(batch) => {
-                DurableResult::Replies(self.replicas[member].read(&batch, 1, &mut { Budget::UNLIMITED }).unwrap())
+                let replies = self.replicas[member].read(&batch, 1, &mut { Budget::UNLIMITED });
+                DurableResult::Replies(replies.unwrap_or_else(|| self.apply(member, &batch)))
             }
             DurableRequest::Versions(db, keys) => {
                 self.version_reads += 1;
@@ -160,6 +165,35 @@ fn a_long_queue_of_waiters_is_served_in_order_and_in_few_entries() {
         sim.send(member, &format!("RPUSH q {}", Vec::from_iter((100..400).map(|n| n.to_string())).join(" ")));
         assert!(sim.settle() <= 5);
         assert!(sim.outputs(waiters).into_iter().eq((100..400).map(|n| format!("*2 $1 q $3 {n}"))));
+    }
+}
+
+#[test]
+fn misses_on_all_members_cause_one_load_and_two_entries() {
+    let mut sim = Simulation::new();
+    let token = sim.call(1, MISS).replace(TOKEN, "");
+    let herds: [[_; 200]; 3] = [0, 1, 2].map(|member| sim.block(member, MISS));
+    assert_eq!(sim.call(2, &format!("FILL.SET k {token} v")), ":1");
+    for herd in herds {
+        assert_eq!(sim.outputs(herd), ["*2 $1 v $-1"; 200]);
+    }
+    assert_eq!(sim.entries, 2);
+}
+
+#[test]
+fn one_waiter_at_a_time_takes_over_a_fill() {
+    for end in ["FILL.CANCEL k TOKEN", "DEL k", "MULTI;SET k 1;DEL k;EXEC", "FLUSHDB"] {
+        let mut sim = Simulation::new();
+        let mut token = sim.call(0, MISS).replace(TOKEN, "");
+        let waiters = [0, 0, 0, 1, 1, 2].map(|member| sim.block::<1>(member, MISS)[0]);
+        for _ in waiters {
+            sim.call(1, &end.replace("TOKEN", &token));
+            assert_eq!(sim.call(2, &format!("FILL.SET k {token} stale")), ":0", "{end}");
+            let replies = sim.outputs(waiters).concat();
+            assert_eq!(replies.matches(TOKEN).count(), 1, "{end}: {replies}");
+            token = replies.replace(TOKEN, "");
+        }
+        assert_eq!(sim.call(0, &format!("FILL.SET k {token} v")), ":1", "{end}");
     }
 }
 

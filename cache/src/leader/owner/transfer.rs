@@ -276,7 +276,6 @@ impl Owner {
     pub(super) fn remove_expired_and_orphans(&mut self, time: &Reading) {
         self.keyspace.set_wall_offset(time.unix_ms, time.wall_offset_ms);
         self.keyspace.expire(time.unix_ms, EXPIRY_SLICE_KEYS);
-        self.keyspace.expire_fills(time.unix_ms);
         self.keyspace.free_slice();
         if self.transfer.next_gc.is_none_or(|at| at <= time.now) {
             if self.needs_gc() {

@@ -196,6 +196,12 @@ impl Command {
         self.flags.contains(Flags::BLOCKING) && self.stream_read(args).is_none_or(|read| read.timeout_ms.is_some())
     }
 
+    /// Whether the command is `FILL.GET`. It counts as a read, but its miss changes the keyspace.
+    #[inline]
+    pub(crate) fn acquires_fill(&self) -> bool {
+        self.name == "fill.get"
+    }
+
     /// Returns the arguments if this is a valid `XREAD` or `XREADGROUP`.
     pub(crate) fn stream_read<'a, 'b>(&self, args: &'b [&'a [u8]]) -> Option<Read<'a, 'b>> {
         self.keys.stream_read(args)

@@ -3,12 +3,11 @@
 //!
 //! A miss gets a fill token, which is the permission to load the value and store it. Other readers wait meanwhile, so
 //! one load serves them all. Any write to the key revokes the token, so a value that was loaded before that write is
-//! rejected. `model/fill.rs` keeps the tokens.
+//! rejected. `keyspace/fills.rs` keeps the tokens.
 
 use super::args::{exactly, int_within, leading};
 use super::expiry::TimeUnit;
 use super::{Args, Context};
-use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
 use crate::model::fill::{FillLease, FillToken};
 use crate::model::resp::Writer;
@@ -18,13 +17,13 @@ pub(crate) fn get(cx: &mut Context, args: Args) -> Result {
     let [key, lease_ms, wait_ms] = exactly(args)?;
     let lease_ms = int_within(lease_ms, 1..=DURATION_MS_MAX)?.cast_unsigned();
     let wait_ms = int_within(wait_ms, 0..=DURATION_MS_MAX)?.cast_unsigned();
-    require_memory_class(cx)?;
+    require_support(cx)?;
     if let Some(value) = cx.db.string(key)? {
         cx.out.array(2);
         cx.out.bulk(value);
         return cx.reply(Writer::null);
     }
-    match cx.db.acquire_fill(key, lease_ms) {
+    match cx.db.acquire_fill(key, cx.rng.next(), lease_ms) {
         FillLease::Granted(token) => cx.reply(|out| {
             out.array(2);
             out.null();
@@ -64,20 +63,19 @@ pub(crate) fn cancel(cx: &mut Context, args: Args) -> Result {
 
 /// Redeems the token. Replies whether it was live, and returns the same.
 fn redeem(cx: &mut Context, key: &[u8], token: &[u8]) -> Result<bool> {
-    require_memory_class(cx)?;
+    require_support(cx)?;
     let token = str::from_utf8(token).ok().and_then(|token| u64::from_str_radix(token, 16).ok());
     let was_live = cx.db.redeem_fill(key, FillToken(token.ok_or(Error::new("ERR invalid fill token"))?));
     cx.out.int(was_live.into());
     Ok(was_live)
 }
 
-/// Rejects a durable database, because tokens are not replicated.
-fn require_memory_class(cx: &Context) -> Result {
-    match cx.db.class() {
-        Class::Memory => Ok(()),
-        Class::Durable => {
-            Err(Error::new("ERR fill tokens exist only in the databases that --cache-memory-databases names"))
-        }
+/// Rejects a command from an old log with the error that it got then. Its length decides where a logged pipeline ends.
+fn require_support(cx: &Context) -> Result {
+    if cx.db.supports_fills() {
+        Ok(())
+    } else {
+        Err(Error::new("ERR fill tokens exist only in the databases that --cache-memory-databases names"))
     }
 }
 

@@ -73,7 +73,11 @@ pub(crate) fn delex(cx: &mut Context, args: Args) -> Result {
     let (key, allowed) = match *args {
         [key] => (key, true),
         [key, option, operand] => {
-            let Some(entry) = cx.db.peek(key) else { return cx.reply(|out| out.int(0)) };
+            let Some(entry) = cx.db.peek(key) else {
+                // The value that is being loaded may meet the condition.
+                cx.db.revoke_fill(key);
+                return cx.reply(|out| out.int(0));
+            };
             let value = entry.string().or(Err(NOT_STRING))?;
             let test = Test::of_option(&keyword(option)).ok_or(NO_CONDITION)?;
             test.pay(cx, key)?;

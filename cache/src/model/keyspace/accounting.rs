@@ -12,15 +12,17 @@ use super::defragmentation::Holes;
 use super::entry::Entry;
 use super::eviction::{Eviction, Policy};
 use super::export_stream::ExportStream;
+use super::fills::FillTable;
 use super::fragments::long_len;
 use super::garbage::Garbage;
 use super::journal::{Journal, KeyChange};
 use super::lazy_free::{EAGER_LEN_MAX, LazyFree};
-use super::loading::{Loading, fill_key};
+use super::loading::Loading;
 use super::ready::ReadyKeys;
 use super::undo::Undo;
 use crate::model::classes::DATABASES;
 use crate::model::deadlines::Deadlines;
+use crate::model::fill::FillGrant;
 use crate::model::table::Item;
 use crate::model::value::Value;
 
@@ -49,7 +51,8 @@ pub(super) struct Accounting {
     pub(super) eviction: Eviction,
     /// The changed keys, for the members and tracking clients that cache them. `None` while they are not needed.
     pub(super) changes: Option<ChangedKeys>,
-    /// The fill tokens, and the bound keys that are loaded.
+    pub(super) fills: FillTable,
+    /// The bound keys that are loaded.
     pub(super) loading: Loading,
     /// Keys that a blocked client may wait for. `None` while they are not tracked.
     pub(super) ready: Option<ReadyKeys>,
@@ -247,7 +250,7 @@ impl Accounting {
     #[inline]
     pub(super) fn written(&mut self, db: u8, key: &[u8]) {
         // This is on the path of every write, and `&` needs one branch where `&&` needs two.
-        if !(self.loading.fills.is_empty() & self.loading.loaded.is_empty()) {
+        if !(self.fills.is_empty() & self.loading.loaded.is_empty()) {
             self.end_loading(db, key);
         }
     }
@@ -257,7 +260,24 @@ impl Accounting {
         if self.loading.bindings.binds(db, key) {
             self.loading.unload(key);
         }
-        if !self.loading.fills.is_empty() && self.loading.fills.revoke(&fill_key(db, key)) {
+        self.set_fill(db, key, None);
+    }
+
+    /// Gives a key a fill token, or takes it away and wakes the clients that wait for it.
+    pub(super) fn set_fill(&mut self, db: u8, key: &[u8], grant: Option<FillGrant>) {
+        let old = self.fills.replace(db, key, grant);
+        if old == grant {
+            return;
+        }
+        if let Some(undo) = &mut self.undo {
+            undo.fill_changed(db, key, old);
+            // A script's command is logged only if it counts as a change, and a `DEL` of a missing key makes no other.
+            self.next_number();
+        }
+        if let Some(journal) = &mut self.journal {
+            journal.fill_changed(db, key, grant);
+        }
+        if grant.is_none() {
             self.mark_key_ready(db, key);
         }
     }

@@ -16,6 +16,7 @@ use prost::Message;
 use super::entry::Entry;
 use super::fragments::{ChangedBytes, long_len};
 use super::record::{Record, SHORT_BYTES_MAX, is_long};
+use crate::model::fill::FillGrant;
 use crate::model::hash::Hasher;
 use crate::model::table::Item;
 use crate::model::value::{Row, Value};
@@ -28,7 +29,7 @@ pub(super) struct Journal {
     places: HashMap<u32, u32, BuildHasherDefault<Spread>>,
     /// In the order of the changes. `elements` come after them.
     pub(super) element_rows: Vec<(Bytes, Option<Bytes>)>,
-    /// The memory of the three above.
+    /// The memory of the three above, and of `fills`.
     bytes: usize,
     /// The part of `bytes` that is in `element_rows`.
     element_bytes: usize,
@@ -45,6 +46,8 @@ pub(super) struct Journal {
     /// Collections with a higher ID have no rows outside `elements`.
     pub(super) taken_id: u64,
     pub(super) buckets: BTreeSet<u16>,
+    /// The fill tokens that were granted or removed, by the key of their row.
+    pub(super) fills: BTreeMap<Vec<u8>, Option<FillGrant>>,
     /// A hash chain over the effects of all commands. It shows when two replicas run a command differently.
     pub(super) digest: u64,
 }
@@ -168,6 +171,16 @@ impl Journal {
         }
     }
 
+    pub(super) fn fill_changed(&mut self, db: u8, key: &[u8], grant: Option<FillGrant>) {
+        let row = [&[FILL, db], key].concat();
+        self.chain(&row);
+        self.chain(&grant.map(FillGrant::encode).unwrap_or_default());
+        let is_new = self.fills.insert(row, grant).is_none();
+        if is_new {
+            self.bytes += ROW_OVERHEAD + key.len();
+        }
+    }
+
     pub(super) fn all_elements_added(&mut self, entry: &Entry) {
         let Some(collection) = entry.collection() else { return };
         collection.rows(&mut |row| self.element_changed(entry.id(), row));
@@ -261,6 +274,7 @@ pub(super) const HEADER: u8 = 0;
 pub(super) const TOMBSTONE: u8 = 1;
 pub(super) const KEY: u8 = 2;
 pub(super) const ELEMENT: u8 = 3;
+pub(super) const FILL: u8 = 5;
 
 #[cfg(test)]
 mod tests {

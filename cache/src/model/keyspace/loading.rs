@@ -1,6 +1,6 @@
-//! Values that come from elsewhere: fill tokens, and bound keys that read through to a source.
+//! Bound keys, which read through to a source.
 //!
-//! Both exist only in the memory class. The owner calls this file to load and drop such keys.
+//! They exist only in the memory class. The owner calls this file to load and drop such keys.
 //!
 //! 1. Every write to a key passes `Accounting::written`, even one that finds the key missing and changes nothing.
 //! 2. A bound key is loaded from the time that it gets the source's value, or the source's "missing", until it changes
@@ -11,14 +11,12 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 
+use super::fills::FillTable;
 use super::{Access, Keyspace};
 use crate::Bindings;
-use crate::model::fill::Fills;
 
 #[derive(Debug, Default)]
 pub(super) struct Loading {
-    /// The fill tokens. Each of their keys starts with its database number.
-    pub(super) fills: Fills,
     pub(super) bindings: Bindings,
     /// The bound keys that are loaded.
     pub(super) loaded: BTreeSet<Bytes>,
@@ -44,19 +42,8 @@ impl Loading {
 impl Keyspace {
     /// Prepares a new keyspace for an owner. Its fill tokens differ from those of every other owner.
     pub(crate) fn start_loading(&mut self, bindings: Bindings, owner_id: &[u8], fill_bytes_max: usize) {
-        self.accounting.loading =
-            Loading { fills: Fills::new(self.hasher.long(owner_id), fill_bytes_max), bindings, ..Loading::default() };
-    }
-
-    pub(crate) const fn fill_bytes(&self) -> usize {
-        self.accounting.loading.fills.bytes()
-    }
-
-    /// Revokes the fill tokens that have expired by `now_ms`, and wakes the clients that wait for their keys.
-    pub(crate) fn expire_fills(&mut self, now_ms: u64) {
-        while let Some([db, key @ ..]) = self.accounting.loading.fills.pop_expired(now_ms).as_deref() {
-            self.accounting.mark_key_ready(*db, key);
-        }
+        self.accounting.loading = Loading { bindings, ..Loading::default() };
+        self.accounting.fills = FillTable::new(self.hasher.long(owner_id), fill_bytes_max);
     }
 
     pub(crate) fn bindings(&self) -> &Bindings {
@@ -100,10 +87,6 @@ impl Keyspace {
             self.unload(&key, now_ms);
         }
     }
-}
-
-pub(super) fn fill_key(db: u8, key: &[u8]) -> Vec<u8> {
-    [&[db], key].concat()
 }
 
 /// Bounds the names of loaded keys. Keys that the source does not have take no other memory.

@@ -20,6 +20,7 @@ mod entry;
 mod entry_meta;
 mod eviction;
 mod export_stream;
+mod fills;
 mod fragments;
 mod garbage;
 mod journal;
@@ -56,6 +57,7 @@ use entry::Key;
 use eviction::Victims;
 pub use eviction::{Policy, UnknownPolicy};
 use export_stream::ExportStream;
+pub(crate) use fills::FillMode;
 pub(crate) use fragments::FRAGMENT_BYTES_MIN;
 pub use garbage::{DeadRows, Garbage};
 pub(crate) use journal::key_row;
@@ -104,6 +106,8 @@ pub struct Keyspace {
     pub(crate) has_blocked: bool,
     /// Whether the running command's client has `CLIENT NO-TOUCH` on.
     pub(crate) no_touch: bool,
+    /// A replica sets it for the time of one command.
+    pub(crate) fill_mode: FillMode,
     /// The time of the first command after keys last came from disk or from another keyspace. Such keys have no access
     /// time, and count as idle since then. `None` until that command runs.
     pub(crate) loaded_at_ms: Option<u64>,
@@ -203,6 +207,7 @@ impl Keyspace {
             durable_string_bytes_max: DURABLE_STRING_BYTES_MAX,
             has_blocked: false,
             no_touch: false,
+            fill_mode: FillMode::Grant,
             loaded_at_ms: None,
             rng: Rng(Hasher(seed).long(b"random")),
             in_script: false,
@@ -272,8 +277,9 @@ impl Keyspace {
         true
     }
 
-    /// Removes up to `keys_max` expired keys, and as many expired fields, earliest deadline first.
+    /// Removes up to `keys_max` expired keys, and as many expired fields and fill tokens, earliest deadline first.
     pub fn expire(&mut self, now_ms: u64, keys_max: usize) {
+        self.expire_fills(now_ms, keys_max);
         for _ in 0..keys_max {
             let Some((db, place)) = self.accounting.deadlines.first_expired(&self.databases.0, now_ms) else { break };
             self.discard_expired(db, place);
@@ -342,7 +348,9 @@ impl Keyspace {
 
     /// The time from which [`Self::expire`] has work.
     pub fn next_expiry(&self) -> Option<u64> {
-        self.accounting.deadlines.next_expiry().into_iter().chain(self.accounting.field_deadlines.next_expiry()).min()
+        let Accounting { deadlines, field_deadlines, fills, .. } = &self.accounting;
+        let of_fills = fills.earliest().map(|(until_ms, ..)| until_ms);
+        [deadlines.next_expiry(), field_deadlines.next_expiry(), of_fills].into_iter().flatten().min()
     }
 
     /// Returns a number that changes whenever the key is written, deleted or expires. `WATCH` compares it.
@@ -363,6 +371,14 @@ impl Keyspace {
     /// change it.
     pub(crate) fn value_version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
         self.peek(db, key, now_ms).map_or(0, |entry| entry.version() << 1 | 1)
+    }
+
+    /// Like [`Self::value_version`], but a missing key with a fill token has an even number that identifies that.
+    ///
+    /// Scripts depend on this. Their `DEL` of a missing key without a token is not logged, so their commit must fail at
+    /// a replica where the key has one.
+    pub(crate) fn read_version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
+        self.fill(db, key).map_or_else(|| self.value_version(db, key, now_ms), |grant| (grant.token.0 | 1) << 1)
     }
 
     /// Rises by at least one for each key that is written.
@@ -561,8 +577,7 @@ impl Keyspace {
         if let Some(changes) = &mut self.accounting.changes {
             *changes = ChangedKeys::everything();
         }
-        // At the latest possible time, every token has expired.
-        self.expire_fills(u64::MAX);
+        self.revoke_all_fills();
     }
 
     /// Starts or stops collecting keys for [`Self::take_ready`].
@@ -574,8 +589,8 @@ impl Keyspace {
         }
     }
 
-    /// Returns the keys at which a blocked command may continue: new lists and sorted sets, and changed streams.
-    /// `None` means that there are too many to list, so any key may be ready.
+    /// Returns the keys at which a blocked command may continue: new lists and sorted sets, changed streams, and keys
+    /// that have lost their fill token. `None` means that there are too many to list, so any key may be ready.
     pub fn take_ready(&mut self) -> Option<Vec<(u8, Bytes)>> {
         self.accounting.ready.as_mut().map(mem::take).unwrap_or_default().into_keys()
     }

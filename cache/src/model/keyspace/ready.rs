@@ -1,7 +1,7 @@
 //! The keys at which a blocked command may continue.
 //!
-//! The keyspace adds a key when it gets a list, a sorted set or new stream entries. Its caller takes the list after
-//! each command or log entry, and wakes the clients that wait for those keys.
+//! The keyspace adds a key when it gets a list, a sorted set or new stream entries, or loses its fill token. Its caller
+//! takes the list after each command or log entry, and wakes the clients that wait for those keys.
 
 use std::collections::BTreeSet;
 

@@ -33,6 +33,9 @@ impl Keyspace {
                 Step::Changed(name, before, content) => self.change_back(&name, before, content),
                 Step::Cleared(db, database) => drop(self.replace_database(db, *database)),
                 Step::Swapped(first, second) => self.swap_databases(first, second),
+                Step::Fill(db, key, grant) => {
+                    self.accounting.fills.replace(db, &key, grant);
+                }
             }
         }
     }
@@ -50,6 +53,7 @@ impl Keyspace {
     }
 
     fn record_whole_change(&mut self, step: Step) {
+        self.revoke_all_fills();
         // No entry gets a new version, but the command must count as a change.
         self.accounting.next_number();
         self.accounting.undo.as_mut().expect("a speculation has an undo log").push(step);

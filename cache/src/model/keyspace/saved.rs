@@ -2,10 +2,10 @@
 //!
 //! The keyspace's journal records what has changed. At each flush, the store calls `take_rows`.
 //!
-//! There are five kinds of rows. Their keys sort in this order: one [`Header`], a tombstone for each bucket of removed
-//! keys, a [`Record`] for each key, a row for each element of a collection, and the fragments of long strings. An
-//! element's row names its collection by an ID, which is never used again. `docs/internals/formats-cache.md` describes
-//! the bytes.
+//! There are six kinds of rows. Their keys sort in this order: one [`Header`], a tombstone for each bucket of removed
+//! keys, a [`Record`] for each key, a row for each element of a collection, the fragments of long strings, and the fill
+//! tokens. An element's row names its collection by an ID, which is never used again.
+//! `docs/internals/formats-cache.md` describes the bytes.
 //!
 //! Deleting a large value or emptying a database leaves its rows on disk for a while. Such rows are dead. Loading skips
 //! them, and the garbage lists them for deletion by later flushes.
@@ -24,11 +24,12 @@ use super::accounting::Footprint;
 use super::entry::Entry;
 use super::fragments::{Division, FRAGMENT, PartialString, fragment_prefix, fragment_row, split_fragment_row};
 use super::garbage::DeadRows;
-use super::journal::{ELEMENT, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
+use super::journal::{ELEMENT, FILL, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
 use super::record::{Record, is_long};
 use super::{Keyspace, PerDatabase};
 use crate::model::classes::TABLES;
 use crate::model::error::FormatError;
+use crate::model::fill::FillGrant;
 use crate::model::hash::Hasher;
 use crate::model::table::Item;
 use crate::model::value::Row;
@@ -165,6 +166,9 @@ impl Keyspace {
         for ((id, name), value) in journal.elements {
             put(element_row(id, &name), value);
         }
+        for (row, grant) in journal.fills {
+            put(row, grant.map(FillGrant::encode));
+        }
         for row in fragments.into_iter().filter(|row| !self.is_used_again(row)) {
             put(row, None);
         }
@@ -276,6 +280,10 @@ impl RowLoader {
                     }
                     keyspace.restore(db, entry)?;
                 }
+            }
+            ([FILL, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
+                let grant = FillGrant::decode(value).ok_or(FormatError("fill token"))?;
+                keyspace.accounting.fills.replace(*db, name, Some(grant));
             }
             _ => return Err(FormatError("row key")),
         }

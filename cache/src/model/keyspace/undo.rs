@@ -10,6 +10,7 @@
 //! | a key is deleted or overwritten | the entry itself, which is moved and not copied |
 //! | a key is renamed | its old name |
 //! | a database is emptied | its table, which is moved too |
+//! | a fill token is granted or revoked | the token that the key had |
 //!
 //! A collection behaves the same whenever it has the same rows (`value/mod.rs`), so restoring them is enough.
 
@@ -19,6 +20,7 @@ use super::entry::Entry;
 use super::entry_meta::EntryMeta;
 use super::record::sequence_of;
 use crate::model::deadlines::Index;
+use crate::model::fill::FillGrant;
 use crate::model::s3fifo::Usage;
 use crate::model::table::{Item, Table};
 use crate::model::value::Row;
@@ -41,6 +43,8 @@ pub(super) enum Step {
     Changed(Name, Before, Content),
     Cleared(u8, Box<Database>),
     Swapped(u8, u8),
+    /// The key in this database had this fill token.
+    Fill(u8, Box<[u8]>, Option<FillGrant>),
 }
 
 /// Where an entry is.
@@ -130,6 +134,11 @@ impl Undo {
     /// Call it before a key's deadline is set or removed.
     pub(super) fn changing_deadline(&mut self, db: u8, entry: &Entry) {
         self.changing(db, entry, Content::Unchanged);
+    }
+
+    pub(super) fn fill_changed(&mut self, db: u8, key: &[u8], old: Option<FillGrant>) {
+        self.bytes += key.len() as u64;
+        self.push(Step::Fill(db, key.into(), old));
     }
 
     /// Returns the steps in the order in which to revert them.

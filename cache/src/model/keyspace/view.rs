@@ -7,12 +7,12 @@ use std::mem;
 
 use super::accounting::{Accounting, Footprint};
 use super::entry::{Entry, Key};
-use super::loading::fill_key;
+use super::fills::FillMode;
 use super::undo::Before;
 use super::{Access, Event, Keyspace};
 use crate::model::classes::Class;
 use crate::model::error::{Error, Result};
-use crate::model::fill::{FillLease, FillToken};
+use crate::model::fill::{FillGrant, FillLease, FillToken};
 use crate::model::hash::Hasher;
 use crate::model::table::{Item, Place, Table};
 use crate::model::value::{Edit, Field, Hash, Value, Variant};
@@ -600,19 +600,35 @@ impl View<'_> {
         if self.keyspace.bindings().binds(db, key) { Err(Error::BOUND_KEY) } else { Ok(()) }
     }
 
-    /// Requests the key's fill token, which expires after `lease_ms`.
-    pub(crate) fn acquire_fill(&mut self, key: &[u8], lease_ms: u64) -> FillLease {
-        self.keyspace.accounting.loading.fills.acquire(&fill_key(self.number, key), self.now_ms, lease_ms)
+    pub(crate) fn supports_fills(&self) -> bool {
+        self.keyspace.fill_mode != FillMode::Unsupported
+    }
+
+    /// Requests the fill token of a missing key. A new token is made from `random`, and expires after `lease_ms`.
+    pub(crate) fn acquire_fill(&mut self, key: &[u8], random: u64, lease_ms: u64) -> FillLease {
+        let lease = self.keyspace.accounting.fills.offer(self.number, key, random, self.now_ms);
+        let FillLease::Granted(token) = lease else { return lease };
+        if self.keyspace.fill_mode == FillMode::ReadOnly {
+            self.keyspace.fill_mode = FillMode::NeedsLog;
+            return lease;
+        }
+        // A durable read leaves an expired entry in place. Removing it later would revoke the token.
+        self.keyspace.expire_key(self.number, key, self.now_ms);
+        self.keyspace.accounting.set_fill(self.number, key, Some(FillGrant::new(token, self.now_ms, lease_ms)));
+        lease
     }
 
     /// Redeems the token and wakes the clients that wait for it. Returns false if it was no longer live.
     pub(crate) fn redeem_fill(&mut self, key: &[u8], token: FillToken) -> bool {
-        let accounting = &mut self.keyspace.accounting;
-        let was_live = accounting.loading.fills.redeem(&fill_key(self.number, key), token, self.now_ms);
+        let was_live = self.keyspace.fill(self.number, key).is_some_and(|grant| grant.admits(token, self.now_ms));
         if was_live {
-            accounting.mark_key_ready(self.number, key);
+            self.revoke_fill(key);
         }
         was_live
+    }
+
+    pub(crate) fn revoke_fill(&mut self, key: &[u8]) {
+        self.keyspace.revoke_fill(self.number, key);
     }
 
     /// Takes the whole table out, and leaves its keys to be freed later.

@@ -16,7 +16,7 @@ use super::Stats;
 use crate::model::deadlines::{ABSOLUTE, Deadlines, Expiring};
 use crate::model::s3fifo::{S3Fifo, Usage, Weighted};
 use crate::model::table::{Item, Place, Table};
-use crate::{FillLease, FillToken, Fills};
+use crate::{FillGrant, FillLease, FillToken, Fills};
 
 pub(super) struct Stripe<K, V> {
     /// The queues and the deadlines can span several tables. Here they have one, number 0.
@@ -24,6 +24,7 @@ pub(super) struct Stripe<K, V> {
     queues: S3Fifo,
     deadlines: Deadlines,
     fills: Fills,
+    last_token: u64,
     /// The callers that wait for another's load, by the hash of the key.
     waiters: BTreeMap<u64, Vec<Waker>>,
     /// Waiters whose token was released. The caller wakes them.
@@ -50,6 +51,7 @@ impl<K, V> Stripe<K, V> {
             queues: S3Fifo::default(),
             deadlines: Deadlines::default(),
             fills: Fills::default(),
+            last_token: 0,
             waiters: BTreeMap::new(),
             ready: Vec::new(),
             weight_max,
@@ -145,7 +147,13 @@ impl<K, V> Stripe<K, V> {
     /// Requests the key's fill token. If another caller has it, `waker` becomes ready when it is released.
     pub(super) fn acquire(&mut self, hash: u64, now_ms: u64, lease_ms: u64, waker: Option<&Waker>) -> FillLease {
         self.expire_fills(now_ms);
-        let lease = self.fills.acquire(&hash.to_le_bytes(), now_ms, lease_ms);
+        let key = hash.to_le_bytes();
+        let free_bytes = Fills::BYTES_DEFAULT - self.fills.bytes();
+        let lease = self.fills.offer(&key, FillToken(self.last_token + 1), now_ms, free_bytes);
+        if let FillLease::Granted(token) = lease {
+            self.last_token = token.0;
+            self.fills.replace(&key, Some(FillGrant::new(token, now_ms, lease_ms)));
+        }
         if let (FillLease::Taken { .. }, Some(waker)) = (lease, waker) {
             let waiters = self.waiters.entry(hash).or_default();
             // A task that polls again must not add another waker.
@@ -159,22 +167,23 @@ impl<K, V> Stripe<K, V> {
     /// Redeems the token, and returns whether it was live.
     pub(super) fn redeem(&mut self, hash: u64, token: FillToken, now_ms: u64) -> bool {
         self.expire_fills(now_ms);
-        let was_live = self.fills.redeem(&hash.to_le_bytes(), token, now_ms);
+        let was_live = self.fills.get(&hash.to_le_bytes()).is_some_and(|grant| grant.admits(token, now_ms));
         if was_live {
-            self.wake(hash);
+            self.revoke(hash);
         }
         was_live
     }
 
     fn revoke(&mut self, hash: u64) {
-        if !self.fills.is_empty() && self.fills.revoke(&hash.to_le_bytes()) {
+        if !self.fills.is_empty() && self.fills.replace(&hash.to_le_bytes(), None).is_some() {
             self.wake(hash);
         }
     }
 
     fn expire_fills(&mut self, now_ms: u64) {
-        while let Some(key) = self.fills.pop_expired(now_ms) {
-            self.wake(u64::from_le_bytes(*key.first_chunk().expect("a token's key is a hash")));
+        while let Some((_, key)) = self.fills.earliest().filter(|(until_ms, _)| *until_ms <= now_ms) {
+            let hash = u64::from_le_bytes(*key.first_chunk().expect("a token's key is a hash"));
+            self.revoke(hash);
         }
     }
 

@@ -173,7 +173,8 @@ pub struct ReadSet {
     /// Replaces the entry's seed.
     #[prost(fixed64, tag = "2")]
     pub seed: u64,
-    /// The keys that must be unchanged, each with its [version](Keyspace::version), or 0 if it was missing.
+    /// The keys that must be unchanged, each with its [version](Keyspace::version). A missing key has 0, or a number
+    /// that identifies its fill token.
     #[prost(message, repeated, tag = "3")]
     pub reads: Vec<Watch>,
     /// If set, no key at all may have changed since the replica's digest had this value.

@@ -29,7 +29,7 @@ use crate::model::command::{Call, Command, Flags};
 use crate::model::error::Error;
 use crate::model::families::Outcome;
 use crate::model::hash::{Hasher, Rng};
-use crate::model::keyspace::{Keyspace, Policy, STREAM_NODE_ENTRIES};
+use crate::model::keyspace::{FillMode, Keyspace, Policy, STREAM_NODE_ENTRIES};
 use crate::model::number::parse_int;
 use crate::model::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 
@@ -40,6 +40,8 @@ pub struct BatchExecution {
     pub(super) batch: Batch,
     pub(super) stamp: Stamp,
     pub(super) has_begun: bool,
+    /// Whether a read that skips the log would have got a fill token. Its replies are void then.
+    pub(super) needs_log: bool,
     /// Whether this member waits for the replies. Otherwise reads are skipped.
     replies_wanted: bool,
     /// Whether the replies may share large strings with the keyspace.
@@ -137,6 +139,7 @@ impl BatchExecution {
             batch,
             stamp,
             has_begun: false,
+            needs_log: false,
             replies_wanted: reply_policy == ReplyPolicy::Collect,
             makes_splices: false,
             replies,
@@ -288,7 +291,7 @@ impl BatchExecution {
     fn choose_kind(&mut self, keyspace: &Keyspace) {
         let now_ms = self.now_ms();
         let work_max = keyspace.work_max;
-        if self.batch.has(Flags::WRITE) {
+        if self.batch.may_change_keyspace() {
             self.set_limit(work_max);
             self.work = if self.batch.multi { self.batch.estimate(keyspace, now_ms, work_max) } else { 0 };
             if self.work > work_max {
@@ -452,7 +455,8 @@ impl BatchExecution {
         let is_long = self.work.saturating_add(cost.total()) > work_max / PIPELINE_PARTS;
         if is_long && (self.may_end_early() || self.sections.is_some()) {
             Verdict::EndEarly
-        } else if is_long && !command.is_write() && self.replies_wanted && cost.work > self.read_work_max {
+        } else if is_long && !self.may_change_keyspace(command) && self.replies_wanted && cost.work > self.read_work_max
+        {
             Verdict::Defer
         } else if cost.work > work_max && command.is_write() && !only_removes(command) && !self.batch.no_work_limit {
             Verdict::Reject
@@ -498,6 +502,7 @@ impl BatchExecution {
         let may_skip = call.is_some_and(|call| !self.runs_everywhere(call.command));
         let earlier_reply_bytes = self.sections.as_ref().map_or(0, |sections| sections.reply_bytes);
         let has_too_many_replies = earlier_reply_bytes + self.replies.total_bytes() > BULK_BYTES_MAX;
+        let fill_mode = self.fill_mode();
         let Batch { resp3, bytes_max, .. } = self.batch;
         // 0 means no limit.
         let ceiling = if bytes_max == 0 { 0 } else { bytes_max.saturating_add(OVERSHOOT_BYTES_MAX) };
@@ -518,14 +523,32 @@ impl BatchExecution {
             (Ok(command), _) if keyspace.exceeds(ceiling) && can_grow(command) => out.error(Error::OOM),
             (Ok(_), Some(call)) => {
                 keyspace.no_touch = self.batch.no_touch;
+                keyspace.fill_mode = fill_mode;
                 keyspace.durable_string_bytes_max = string_bytes_max(self.batch.revision);
                 if let Outcome::Blocked { timeout_ms } = keyspace.execute(call, &mut out) {
                     self.replies.end = End::Blocked { timeout_ms };
                 }
+                self.needs_log |= keyspace.fill_mode == FillMode::NeedsLog;
                 keyspace.no_touch = false;
+                keyspace.fill_mode = FillMode::Grant;
                 keyspace.durable_string_bytes_max = string_bytes_max(Batch::REVISION);
             }
         }
+    }
+
+    fn fill_mode(&self) -> FillMode {
+        if self.batch.revision < Batch::FILLS_REVISION {
+            FillMode::Unsupported
+        } else if self.has_begun {
+            FillMode::Grant
+        } else {
+            // Only a read that skips the log runs without `begin`.
+            FillMode::ReadOnly
+        }
+    }
+
+    fn may_change_keyspace(&self, command: &Command) -> bool {
+        command.is_write() || self.batch.acquires_fill(command)
     }
 
     /// Whether every replica must run the command, even if no client waits for its reply there.
@@ -533,7 +556,7 @@ impl BatchExecution {
     /// That includes a read that may block, because it ends the batch. If a replica skipped it, only that replica would
     /// run the writes after it.
     fn runs_everywhere(&self, command: &Command) -> bool {
-        command.is_write() || (command.flags.contains(Flags::BLOCKING) && !self.batch.multi)
+        self.may_change_keyspace(command) || (command.flags.contains(Flags::BLOCKING) && !self.batch.multi)
     }
 
     /// Records the reply that begins at the offset `start`, or drops it if it is not needed.

@@ -12,6 +12,7 @@
 //! 4. What a write command does is part of the log format. A change needs a new [`Batch::REVISION`].
 //! 5. An entry takes little time. A write whose estimate (`cost.rs`) is above the limit is rejected, a deletion leaves
 //!    its work to the background (`keyspace/garbage.rs`), and a long read runs on the saved rows (`excerpt.rs`).
+//! 6. Only the log grants fill tokens. `FILL.GET` is a read, but goes through the log if it would get one.
 //!
 //! Scripts cannot follow these rules, so only the commands that they call are logged: see `loan.rs` and
 //! `scripting/draft.rs`.
@@ -133,8 +134,8 @@ impl Durable {
     }
 
     /// Runs a batch without the log. Returns `None` if it must be logged: it writes, it has watches or sections, it
-    /// exceeds the budget, or it depends on a key that has expired by the local clock `now_ms` but not yet by the
-    /// log's.
+    /// exceeds the budget, it would get a fill token, or it depends on a key that has expired by the local clock
+    /// `now_ms` but not yet by the log's.
     pub fn read(&mut self, batch: &Batch, now_ms: u64, budget: &mut Budget) -> Option<Replies> {
         self.reclaim();
         if !budget.spend(|| batch.cost()) {
@@ -168,7 +169,7 @@ impl Durable {
 
         // Rule 3: the replies must not hide a key that is still alive by the log's clock.
         let is_ahead_of_log = self.keyspace.hidden_deadline.get().is_some_and(|deadline| deadline >= self.clock_ms());
-        if is_ahead_of_log { None } else { Some(execution.into_replies()) }
+        if is_ahead_of_log || execution.needs_log { None } else { Some(execution.into_replies()) }
     }
 
     /// Applies a logged request to remove up to `keys_max` expired keys.
@@ -201,6 +202,19 @@ impl Durable {
     pub fn set_work_max(&mut self, work_max: u64) {
         self.reclaim();
         self.keyspace.work_max = work_max;
+    }
+
+    /// Sets the maximum memory of the fill tokens. All replicas must set the same limit at the same entry.
+    pub fn set_fill_bytes_max(&mut self, bytes_max: usize) {
+        self.reclaim();
+        self.keyspace.set_fill_bytes_max(bytes_max);
+    }
+
+    /// Revokes all fill tokens. Call it when the log has lost entries, because those may have revoked any of them.
+    pub fn revoke_all_fills(&mut self) {
+        self.reclaim();
+        self.has_new_rows |= self.keyspace.fill_bytes() > 0;
+        self.keyspace.revoke_all_fills();
     }
 
     /// Whether a leader with this policy and this memory limit (0: none) should log [`Self::plan_eviction`].
@@ -338,6 +352,7 @@ impl Durable {
         if is_first_entry {
             let mut seeded = Keyspace::with_journal(stamp.seed, 0);
             seeded.work_max = self.keyspace.work_max;
+            seeded.set_fill_bytes_max(self.keyspace.fill_bytes_max());
             if let Some(offset_ms) = self.keyspace.wall_offset_ms() {
                 seeded.set_wall_offset(0, offset_ms);
             }
@@ -387,7 +402,9 @@ impl Loader {
 
 impl Batch {
     /// The version of the commands' semantics. A member must not apply a batch of a later revision.
-    pub const REVISION: u32 = 8;
+    pub const REVISION: u32 = 9;
+    /// The first revision in which durable databases have fill tokens.
+    const FILLS_REVISION: u32 = 9;
 
     /// Returns what one command contributes to [`Self::flags`].
     pub(crate) const fn flags_of(command: &Command) -> u32 {
@@ -400,6 +417,16 @@ impl Batch {
             (Some(stated), Flags::WRITE | Flags::DENYOOM) => Flags(stated).contains(flags),
             _ => self.any(|command, _| command.flags.contains(flags)),
         }
+    }
+
+    /// Whether one of the commands writes, or may get a fill token. O(commands) for a read.
+    pub(crate) fn may_change_keyspace(&self) -> bool {
+        self.has(Flags::WRITE) || self.any(|command, _| self.acquires_fill(command))
+    }
+
+    /// Whether the command may get a fill token in a batch of this revision.
+    fn acquires_fill(&self, command: &Command) -> bool {
+        command.acquires_fill() && self.revision >= Self::FILLS_REVISION
     }
 
     /// Whether a full disk is a reason to reject the batch. Receipts are bounded and do not count. O(commands), unless

@@ -29,8 +29,11 @@ impl ReadSet {
         let disputed = self.now_ms.min(after_ms)..self.now_ms.max(before_ms);
         let is_disputed = |entry: &Entry| keyspace.expires_within(entry, &disputed);
         let is_unchanged = |read: &Watch| {
-            keyspace.value_version(database(read.db), &read.key, self.now_ms) == read.version
-                && !keyspace.stored(database(read.db), &read.key).is_some_and(is_disputed)
+            let db = database(read.db);
+            let token_expiry = keyspace.fill(db, &read.key).map(|grant| grant.until_ms.saturating_sub(1));
+            keyspace.read_version(db, &read.key, self.now_ms) == read.version
+                && !keyspace.stored(db, &read.key).is_some_and(is_disputed)
+                && token_expiry.is_none_or(|last_ms| !disputed.contains(&last_ms))
         };
         let is_too_old = after_ms.saturating_sub(self.now_ms) >= Self::AGE_MS_MAX;
         // The wall-clock time has been set meanwhile, so a command such as `EXPIREAT` could have another effect.

@@ -17,7 +17,7 @@ use prost::Message;
 
 use super::cost::removal_cost;
 use super::{Durable, ReplyPolicy, Stamp};
-use crate::model::classes::Classes;
+use crate::model::classes::{Class, Classes};
 use crate::model::error::FormatError;
 use crate::model::keyspace::{ExportPhase, ImportStream};
 use crate::model::partition::{
@@ -147,6 +147,10 @@ impl Durable {
         if layout.version > self.ownership.layout.version {
             self.keyspace.set_slots(layout.map.slots_of(layout.home()));
             self.keyspace.classes = layout.classes();
+            // This replica will miss the writes to the keys that have left, and they may return.
+            self.keyspace.revoke_fills_if(|keyspace, db, key| {
+                keyspace.is_foreign(db, key) || keyspace.classes.of(db) == Class::Memory
+            });
             self.ownership.layout = layout;
         }
     }

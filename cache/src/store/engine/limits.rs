@@ -9,5 +9,5 @@ triune_member::limits! {
         "Maximum size of a member's script cache for EVALSHA";
     TRACKING_BYTES [] "cache.tracking_bytes_max" 256 MiB,
         "Maximum size of the invalidation table for client-side caching";
-    FILL_BYTES [] "cache.fill_bytes_max" 16 MiB, "Maximum size of a group's live fill tokens";
+    FILL_BYTES [31] "cache.fill_bytes_max" 16 MiB, "Maximum size of a group's fill tokens in each class";
 }

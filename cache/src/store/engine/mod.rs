@@ -222,6 +222,7 @@ impl Engine for CacheStore {
     fn set_limits(&mut self, limits: &LimitValues) {
         self.work_max = limits.get(limits::WORK);
         self.durable.set_work_max(self.work_max.saturating_mul(UNITS_PER_LIMIT));
+        self.durable.set_fill_bytes_max(limits.len(limits::FILL_BYTES));
     }
 
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
@@ -374,6 +375,7 @@ impl Engine for CacheStore {
     fn notice(&mut self, cx: &mut Context<Self>, notice: Notice) {
         match notice {
             Notice::Leader(_) => self.announce(cx),
+            Notice::Rewound(_) => self.durable.revoke_all_fills(),
             Notice::WallTimeOffset(time) => {
                 self.durable.set_wall_offset(time.log_ms, time.wall_offset_ms);
                 // When the system clock is set back, the keys that had expired by the old time are removed. Tracking
@@ -457,6 +459,15 @@ impl Engine for CacheStore {
         report.hits += stats.hits;
         report.misses += stats.misses;
         status.usage.record(limits::WORK.name, self.peak_work / UNITS_PER_LIMIT, self.work_max);
+        let keyspace = self.durable.keyspace();
+        // The service reports the limit itself, with the memory class. A placeholder keyspace does not know it.
+        if keyspace.fill_bytes() > 0 {
+            status.usage.record(
+                limits::FILL_BYTES.name,
+                keyspace.fill_bytes() as u64,
+                keyspace.fill_bytes_max() as u64,
+            );
+        }
         if self.evictor.bytes_max > 0 {
             status.usage.record("cache.maxmemory", stats.used_bytes, self.evictor.bytes_max);
         }

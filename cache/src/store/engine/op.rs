@@ -13,7 +13,7 @@ use triune_txn::global::Branch;
 
 use crate::model::partition::Step;
 use crate::store::txn::Txn;
-use crate::{Batch, Class, Eviction, Flags};
+use crate::{Batch, Class, Eviction};
 
 /// A change to the cache that goes through the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -105,7 +105,7 @@ impl Operation for Op {
     /// unavailable.
     fn passes_read_only(&self) -> bool {
         match self {
-            Self::Batch(batch) => !batch.has(Flags::WRITE),
+            Self::Batch(batch) => !batch.may_change_keyspace(),
             Self::Txn(txn) => txn.only_reads(),
             Self::Step(step) => !matches!(step, Step::Assign(_) | Step::Rebalance(_)),
             Self::Finish(_) => true,

@@ -188,11 +188,14 @@ impl Durable {
         // In a new cluster, the first transaction records which databases are durable. Later this has no effect.
         self.choose_classes(txn.memory_databases);
 
-        if let Some(writes) = txn.writeback.as_ref().map(|writeback| writeback.writes(*succeeded)) {
+        if let Some(writeback) = &txn.writeback {
+            let writes = writeback.writes(*succeeded);
             if !budget.spend(|| self.replacement_cost(txn) + UNPACKING_PER_BYTE * writes.packed.len() as u64) {
                 return false;
             }
-            writes.apply(self.advance(*stamp));
+            let keyspace = self.advance(*stamp);
+            writeback.revoke_fills(keyspace);
+            writes.apply(keyspace);
             // The other steps may pause, and this must not happen again when they resume.
             txn.writeback = None;
         }

@@ -288,6 +288,9 @@ pub enum TxnError {
          hash tag"
     )]
     ScriptAcrossGroups = 28,
+    /// Fill the key outside the transaction.
+    #[error("a transaction cannot fill a key and also use it in a command with keys in several groups")]
+    FillOfCopy = 29,
 }
 
 impl Txn {
@@ -478,7 +481,7 @@ impl Step {
     }
 
     fn only_reads(&self) -> bool {
-        !self.writes && self.request().is_none_or(|(command, _)| !command.is_write())
+        !self.writes && self.request().is_none_or(|(command, _)| !command.is_write() && !command.acquires_fill())
     }
 
     fn adds_data(&self) -> bool {

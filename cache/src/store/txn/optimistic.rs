@@ -144,6 +144,10 @@ impl Optimistic {
             if step.request().is_some_and(|(command, _)| command.name.ends_with("scan")) {
                 return Err(TxnError::ScanOfCopy);
             }
+            // A fill token stays in the key's own group.
+            if step.request().is_some_and(|(command, _)| command.name.starts_with("fill.")) {
+                return Err(TxnError::FillOfCopy);
+            }
             for (db, key) in self.durable_keys(step) {
                 let Some(others) = users.remove(&(db, key)) else { continue };
                 spanning.extend(others);
@@ -302,6 +306,17 @@ impl Writeback {
         if writes.error.is_some() { Err(writes.error()) } else { Ok(()) }
     }
 
+    /// Revokes the fill tokens of all copied keys, unless the steps only read. The values alone would not show that a
+    /// step has deleted a missing key.
+    pub(super) fn revoke_fills(&self, keyspace: &mut Keyspace) {
+        if self.steps.iter().all(Step::only_reads) {
+            return;
+        }
+        for read in &self.reads {
+            keyspace.revoke_fill(read.db as u8, &read.key);
+        }
+    }
+
     pub(super) const fn writes(&self, succeeded: bool) -> &Writes {
         if succeeded { &self.success } else { &self.failure }
     }
@@ -357,3 +372,40 @@ fn size<'a>(keyspace: &Keyspace, keys: impl Iterator<Item = (u8, &'a Bytes)>, no
 const BYTES_MAX: u64 = 1 << 20;
 /// The limit on the work of a branch: about 100 ms, for which it occupies a thread of the coordinator's member.
 const WORK_MAX: u64 = 100_000_000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const STAMP: Stamp = Stamp { now_ms: 1, seed: 1 };
+
+    fn step(command: &'static str) -> Step {
+        Step::command(8, &command.split(' ').map(Bytes::from).collect::<Vec<_>>()).unwrap()
+    }
+
+    fn attempt() -> Optimistic {
+        Optimistic::new(SlotMap::default(), Classes::default(), false)
+    }
+
+    #[test]
+    fn a_write_on_copies_revokes_the_fill_token_of_a_key_that_stays_missing() {
+        for (command, keeps_token) in [("SUNION a b", true), ("SUNIONSTORE a b", false)] {
+            let mut durable = Durable::default();
+            let template = Txn::default().with_classes(Classes::default());
+            durable.commit(&Txn { success: vec![step("FILL.GET a 9 0")], ..template.clone() }, true, STAMP).unwrap();
+
+            let mut attempt = attempt();
+            attempt.take(true, &[step(command)], vec![0]).unwrap();
+            let copies: Vec<_> = attempt.wanted().map(|(_, keys)| durable.copies(keys.to_vec())).collect();
+            attempt.run(&copies, STAMP);
+            durable.commit(&Txn { writeback: attempt.writeback(GroupId(0)), ..template }, true, STAMP).unwrap();
+            assert_eq!(durable.keyspace().fill(8, b"a").is_some(), keeps_token, "{command}");
+        }
+    }
+
+    #[test]
+    fn a_copy_cannot_be_filled() {
+        let steps = ["RENAME a b", "FILL.GET a 9 0"].map(step);
+        assert_eq!(attempt().take(true, &steps, vec![0]), Err(TxnError::FillOfCopy));
+    }
+}

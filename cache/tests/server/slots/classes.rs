@@ -42,7 +42,7 @@ fn by_default_every_database_survives_a_crash_and_all_keys_are_in_one_group() {
     }
     assert_eq!(sim.layout().map.groups().len(), 1);
     assert!(sim.warnings.is_empty(), "{:?}", sim.warnings);
-    assert!(call(&mut sim, "FILL.GET k 1 0").contains("--cache-memory-databases"));
+    assert!(call(&mut sim, "FILL.GET k 1 0").starts_with("*2 $-1 $16 "));
     assert_eq!(call(&mut sim, "MULTI;FLUSHALL;PUBLISH a b;SET k 1;EXEC"), "*3 +OK :0 +OK");
     assert_eq!(call(&mut sim, "SELECT 15;DBSIZE"), ":0");
     sim.compare_replicas();

@@ -40,6 +40,30 @@ fn slots_move_to_a_group_without_commands_after_its_transfer_of_leadership_has_f
 }
 
 #[test]
+fn a_fill_token_ends_when_its_slot_moves_and_a_waiter_takes_over() {
+    const MISS: &str = "FILL.GET a 3600000 3600000";
+    let token_of = |reply: String| reply.strip_prefix("*2 $-1 $16 ").expect(&reply).to_owned();
+    for db in [0, 8] {
+        let (mut sim, conn) = start(db);
+        let first = token_of(sim.call(conn, &format!("DEL a;{MISS}")));
+        let waiter = sim.connect(1, Mode::Standalone);
+        sim.call(waiter, &format!("SELECT {db}"));
+        sim.send(waiter, MISS);
+        move_all(&mut sim, 1);
+        let second = token_of(sim.reply(waiter));
+        assert_ne!(first, second);
+
+        // The group of the first token does not see this delete.
+        sim.call(conn, "DEL a");
+        move_all(&mut sim, 2);
+        for token in [first, second] {
+            assert_eq!(sim.call(conn, &format!("FILL.SET a {token} stale")), ":0");
+        }
+        sim.compare_replicas();
+    }
+}
+
+#[test]
 fn the_standalone_port_covers_all_groups_and_rejects_to_mix_them() {
     for db in [0, 8] {
         let (mut sim, conn) = start(db);

@@ -1,0 +1,128 @@
+//! The fill tokens of a keyspace, in either class. `model/fill.rs` explains what a token is.
+//!
+//! Tokens are kept like the keys of their class, but no command lists or copies them. An owner has them only in memory.
+//! In a replica they change only with a log entry, and are in its rows and its digest.
+//!
+//! 1. Every change passes `Accounting::set_fill`, which saves it, or undoes it after a speculation.
+//! 2. A key with a token has no entry, not even an expired one. The removal of that would revoke the token.
+//! 3. A token is revoked as soon as a write to its key could bypass this keyspace: when its slot or its database
+//!    leaves, and when the log has lost entries.
+//! 4. A token is 64 random bits. A counter would repeat in another group, and after a restore.
+
+use bytes::Bytes;
+
+use super::{Keyspace, PerDatabase};
+use crate::model::classes::TABLES;
+use crate::model::fill::{FillGrant, FillLease, FillToken, Fills};
+use crate::model::hash::Hasher;
+
+/// The tokens of all databases.
+#[derive(Debug)]
+pub(super) struct FillTable {
+    databases: PerDatabase<Fills>,
+    bytes: usize,
+    bytes_max: usize,
+    /// Separates the tokens of owners that draw the same random numbers. It is 0 in a replica.
+    salt: u64,
+}
+
+/// What the running command may do with tokens.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FillMode {
+    /// A miss gets a token.
+    Grant,
+    /// The command runs on one replica only, so it must not take a token.
+    ReadOnly,
+    /// A command in the mode `ReadOnly` would have got a token. Its reply is void, and its batch must be logged.
+    NeedsLog,
+    /// The command is from the log of a release that had no tokens in durable databases.
+    Unsupported,
+}
+
+impl FillTable {
+    pub(super) fn new(salt: u64, bytes_max: usize) -> Self {
+        Self { databases: PerDatabase::default(), bytes: 0, bytes_max, salt }
+    }
+
+    #[inline]
+    pub(super) const fn is_empty(&self) -> bool {
+        self.bytes == 0
+    }
+
+    /// Returns what a miss would get. A new token is made from `random`.
+    pub(super) fn offer(&self, db: u8, key: &[u8], random: u64, now_ms: u64) -> FillLease {
+        let token = FillToken(Hasher(self.salt).long(&random.to_le_bytes()));
+        self.databases[db].offer(key, token, now_ms, self.bytes_max.saturating_sub(self.bytes))
+    }
+
+    /// Sets or removes the key's token, and returns the one that it had.
+    pub(super) fn replace(&mut self, db: u8, key: &[u8], grant: Option<FillGrant>) -> Option<FillGrant> {
+        let fills = &mut self.databases[db];
+        self.bytes -= fills.bytes();
+        let old = fills.replace(key, grant);
+        self.bytes += fills.bytes();
+        old
+    }
+
+    /// The deadline, the database and the key of the token that expires first.
+    pub(super) fn earliest(&self) -> Option<(u64, u8, &Bytes)> {
+        if self.is_empty() {
+            return None;
+        }
+        (0..TABLES).filter_map(|db| self.databases[db].earliest().map(|(until_ms, key)| (*until_ms, db, key))).min()
+    }
+}
+
+impl Default for FillTable {
+    fn default() -> Self {
+        Self::new(0, Fills::BYTES_DEFAULT)
+    }
+}
+
+impl Keyspace {
+    /// Returns the key's token, which may have expired.
+    pub(crate) fn fill(&self, db: u8, key: &[u8]) -> Option<FillGrant> {
+        self.accounting.fills.databases[db].get(key)
+    }
+
+    pub(crate) const fn fill_bytes(&self) -> usize {
+        self.accounting.fills.bytes
+    }
+
+    pub(crate) const fn fill_bytes_max(&self) -> usize {
+        self.accounting.fills.bytes_max
+    }
+
+    pub(crate) const fn set_fill_bytes_max(&mut self, bytes_max: usize) {
+        self.accounting.fills.bytes_max = bytes_max;
+    }
+
+    pub(crate) fn revoke_fill(&mut self, db: u8, key: &[u8]) {
+        self.accounting.set_fill(db, key, None);
+    }
+
+    pub(crate) fn revoke_all_fills(&mut self) {
+        self.revoke_fills_if(|_, _, _| true);
+    }
+
+    /// Revokes the tokens whose database and key pass the test. O(tokens).
+    pub(crate) fn revoke_fills_if(&mut self, test: fn(&Self, u8, &[u8]) -> bool) {
+        for db in 0..TABLES {
+            let keys = self.accounting.fills.databases[db].keys();
+            let revoked: Vec<_> = keys.filter(|key| test(self, db, key)).cloned().collect();
+            for key in revoked {
+                self.revoke_fill(db, &key);
+            }
+        }
+    }
+
+    /// Removes up to `count` expired tokens, so that the clients that wait for their keys take over.
+    pub(super) fn expire_fills(&mut self, now_ms: u64, count: usize) {
+        for _ in 0..count {
+            let expired = self.accounting.fills.earliest().filter(|(until_ms, ..)| *until_ms <= now_ms);
+            let Some((_, db, key)) = expired else { return };
+            let key = key.clone();
+            self.revoke_fill(db, &key);
+        }
+    }
+}

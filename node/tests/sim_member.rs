@@ -35,6 +35,8 @@ mod coordinator;
 mod delays;
 #[path = "sim_member/files.rs"]
 mod files;
+#[path = "sim_member/fills.rs"]
+mod fills;
 #[path = "sim_member/jobs.rs"]
 mod jobs;
 #[path = "sim_member/node.rs"]
@@ -105,6 +107,7 @@ fn any_seed_keeps_every_invariant() {
         summary.counters.require(&cleanup::SOMETIMES).unwrap();
         summary.counters.require(&bit_rot::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
+        summary.counters.require(&fills::SOMETIMES).unwrap();
         summary.counters.require(&chains::SOMETIMES).unwrap();
         summary.counters.require(&redis::SOMETIMES).unwrap();
         summary.counters.require(&scripts::SOMETIMES).unwrap();

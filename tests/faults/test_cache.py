@@ -7,6 +7,7 @@ Each key has one writer, so a read can be checked against the last acknowledgeme
 2. Only memory databases lose values. Durable keys and bound keys are never missing.
 3. A durable list holds every acknowledged element, once and in order.
 4. After each fault, the cache of a tracking client on each member holds nothing from before the fault ended.
+5. A value that was stored with a fill token is not older than the last acknowledged delete.
 """
 
 import base64
@@ -90,6 +91,10 @@ class Workload:
             (role, member, kind) for role in (self.write, self.read) for member in MEMBERS for kind in DATABASES
         ]
         self.roles += [(role, member, "durable") for role in (self.append, self.track) for member in MEMBERS]
+        self.roles += [(self.fill, member, "durable") for member in MEMBERS]
+        self.roles.append((self.invalidate, 0, "durable"))
+        # A row of the application's database, and its copy in the cache.
+        self.row, self.copy = 0, Register("durable")
         self.registers = {(member, kind): Register(kind) for member in MEMBERS for kind in DATABASES}
         self.threads = [background(self.run, *role) for role in self.roles]
 
@@ -160,6 +165,28 @@ class Workload:
             redis.call(f"SELECT {DATABASES[register.kind]}")
             if register.key not in redis.cache:
                 redis.cache[register.key] = redis.call(f"GET {register.key}")
+            yield
+
+    def fill(self, redis, _member, _kind):
+        """Only a hit counts as progress."""
+        while not self.stopped:
+            floor = self.copy.floor
+            value, token = redis.call(f"FILL.GET {self.copy.key} 2000 1000") or (None, None)
+            if token:
+                row = self.row
+                # A slow reader, which a writer can overtake.
+                time.sleep(random.choice([0, 0, 0.2]))
+                redis.call(f"FILL.SET {self.copy.key} {token} {row}")
+            elif value is not None:
+                yield self.copy.check(floor, value)
+
+    def invalidate(self, redis, _member, _kind):
+        for command in itertools.cycle(["DEL", "EVAL \"redis.call('del', KEYS[1])\" 1"]):
+            self.row += 1
+            redis.call(f"{command} {self.copy.key}")
+            self.copy.floor = self.row
+            # Two pauses give a fill the time to succeed.
+            yield
             yield
 
     def await_progress(self):

@@ -121,8 +121,9 @@ def test_tracked_keys(single):
     await_usage(single, 0, "cache.tracking_bytes_max", 256 * (MIB - KIB))
 
 
-def test_fill_tokens(single):
-    redis = redis_client(single, start(single, "--cache-memory-databases=0"))
+@pytest.mark.parametrize("memory_databases", ["none", "0"])
+def test_fill_tokens(single, memory_databases):
+    redis = redis_client(single, start(single, f"--cache-memory-databases={memory_databases}"))
 
     def miss(number):
         return redis.execute_command("FILL.GET", str(number).ljust(64 * KIB - 200), 3_600_000, 0)

@@ -17,6 +17,7 @@ mod degraded;
 mod entry_cost;
 #[path = "../sim_member/files.rs"]
 mod files;
+mod fills;
 mod groups;
 mod in_flight;
 mod kit;

@@ -13,6 +13,7 @@ use triune_mq::{Append, Batch, NewTopic, Record};
 use triune_storage::StoreBatch;
 use triune_transport::{Nanos, NodeId};
 
+use super::fills;
 use super::kit::{Cluster, Disk, get, put, value_of};
 use super::serving::{events, watch_all};
 use crate::typed::{Reply, read_call};
@@ -118,6 +119,29 @@ fn an_exact_restore_is_like_a_restart() {
     assert_eq!(events(&c, 0, 1).len(), 3);
 }
 
+/// The key may have been deleted after the backup.
+#[test]
+fn a_restore_revokes_the_fill_tokens_of_the_backup() {
+    let mut old = Cluster::ready(3);
+    let token = fills::miss(&mut old, 0, "loading");
+    old.run_for(Nanos::from_secs(10));
+    let rows = saved_rows(&old);
+    assert!(rows.ops.iter().any(|(_, key, _)| key.ends_with(b"loading")), "the backup has no token");
+
+    for rewind in [Rewind::default(), Rewind { is_exact: true, is_promotion: true }] {
+        let mut c = restored_as(&rows, "raft", 3, rewind, 1);
+        c.settle();
+        // The revocation must reach the rows, although no command of the cache follows it.
+        c.run_for(Nanos::from_secs(10));
+        c.stop(0);
+        c.start(0);
+        c.settle();
+        assert_eq!(fills::run(&mut c, 0, &format!("FILL.SET loading {token} stale")), ":0");
+        assert_ne!(fills::miss(&mut c, 1, "loading"), token);
+        c.check_digests();
+    }
+}
+
 /// Returns a new revision, offset and producer id.
 fn issue_numbers(c: &mut Cluster) -> [i64; 3] {
     c.call(0, put("counted", "")).unwrap();
@@ -139,6 +163,10 @@ fn backup() -> StoreBatch {
     assert_eq!(issue_numbers(&mut c), [3, 0, 0]);
     c.call(0, Call::Alarm { action: AlarmAction::Activate, member: 1, alarm: Some(AlarmKind::NoSpace) }).unwrap();
     c.run_for(Nanos::from_secs(1));
+    saved_rows(&c)
+}
+
+fn saved_rows(c: &Cluster) -> StoreBatch {
     let tables = triune_node::testing::stores().state_tables();
     let (mut reader, mut rows) = (snapshot::Reader::new(tables.clone()), StoreBatch::default());
     snapshot::write(&*c.nodes[0].disk.files.first.view().unwrap(), &tables, |piece| reader.push(&piece, &mut rows))

@@ -27,6 +27,7 @@ use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
 use crate::clocks::Clocks;
+use crate::fills::{self, FillChecker, Load};
 use crate::typed::{Reply, StoreQuery as _};
 
 /// Events that must occur over many seeds.
@@ -48,6 +49,7 @@ pub struct CacheClients {
     /// Each call's member and client.
     open: BTreeMap<RequestId, (usize, Client)>,
     histories: BTreeMap<GroupId, History>,
+    fill_checker: FillChecker,
 }
 
 #[derive(Debug, Default)]
@@ -61,6 +63,9 @@ struct Client {
     was_expired: bool,
     /// The true time.
     sent_ms: u64,
+    /// Whether it appends the commands of `fills.rs` to its own.
+    uses_fills: bool,
+    load: Option<Load>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -95,11 +100,14 @@ struct History {
 
 impl CacheClients {
     /// Uses group 0 and one random group. The other groups can still quiesce.
-    pub fn new(rng: &Rng, groups: u32) -> Self {
+    pub fn new(seed: u64, rng: &Rng, groups: u32) -> Self {
         let mut rng = rng.fork("cache");
         let other = rng.below(groups.into()) as u32;
-        let idle = [0, 0, other, other].map(|group| Client { group: GroupId(group), ..Client::default() }).into();
-        Self { rng, idle, open: BTreeMap::new(), histories: BTreeMap::new() }
+        // A miss sends a read through the log, so most seeds have no fills.
+        let uses_fills = seed % 3 == 1;
+        let idle =
+            [0, 0, other, other].map(|group| Client { group: GroupId(group), uses_fills, ..Client::default() }).into();
+        Self { rng, idle, open: BTreeMap::new(), histories: BTreeMap::new(), fill_checker: FillChecker::default() }
     }
 
     /// Lets an idle client call `member`.
@@ -138,11 +146,16 @@ impl CacheClients {
     pub fn answered(
         &mut self,
         id: RequestId,
-        result: Result<Reply, RequestError>,
+        mut result: Result<Reply, RequestError>,
         clocks: &Clocks,
         counters: &mut Counters,
     ) -> Result<(), String> {
-        let (_, client) = self.open.remove(&id).expect("the caller checked");
+        let (_, mut client) = self.open.remove(&id).expect("the caller checked");
+        if let Ok(Reply::Cache(CacheReply::Replies(replies))) = &mut result
+            && replies.end == End::Complete
+        {
+            client.take_fill_replies(replies, &mut self.fill_checker, counters)?;
+        }
         let history = self.histories.entry(client.group).or_default();
         let step = match (&result, client.step) {
             (Ok(Reply::Cache(CacheReply::Replies(replies))), step) if replies.end == End::TryAgain => {
@@ -170,7 +183,8 @@ impl Client {
         let expiry =
             if is_relative(token) { format!("PX {TTL_MS}") } else { format!("PXAT {}", time.wall_time_ms() + TTL_MS) };
         let template = Batch { db: DB.into(), multi: true, revision: Batch::REVISION, ..Batch::default() };
-        let batch = |commands: String| Batch { commands: commands.into(), ..template.clone() };
+        let appended = self.fill_commands();
+        let batch = |commands: String| Batch { commands: format!("{commands}{appended}").into(), ..template.clone() };
         let read = batch(format!("LLEN list\nEXISTS {{t}}{token}\nLRANGE list -30 -1\n"));
         let write = batch(format!(
             "INCR counter\nRPUSH list {token}\nSET {{t}}{token} x {expiry}\nSADD set a{token} b{token}\nSPOP set\nCOPY set copy REPLACE\n\
@@ -192,6 +206,35 @@ impl Client {
             }
             Step::Write => log(write),
         }
+    }
+
+    fn fill_commands(&self) -> String {
+        match self.step {
+            _ if !self.uses_fills => String::new(),
+            Step::Read { .. } => fills::LOOKUP.to_owned(),
+            Step::Write => self.load.as_ref().map(Load::store).unwrap_or_default(),
+            _ if self.token.is_multiple_of(3) => fills::update(self.token),
+            _ => String::new(),
+        }
+    }
+
+    /// Removes the replies to [`Self::fill_commands`], and checks them.
+    fn take_fill_replies(
+        &mut self,
+        replies: &mut Replies,
+        checker: &mut FillChecker,
+        counters: &mut Counters,
+    ) -> Result<(), String> {
+        let count = self.fill_commands().lines().count();
+        if count == 0 {
+            return Ok(());
+        }
+        let bytes = replies.bytes.split_off(replies.ends[replies.ends.len() - count - 1]);
+        if matches!(self.step, Step::Read { .. } | Step::Write) {
+            let checked = checker.check(&bytes, counters);
+            self.load = checked.map_err(|what| format!("cache: {what}: {self:?} got {}", bytes.escape_ascii()))?;
+        }
+        Ok(())
     }
 }
 

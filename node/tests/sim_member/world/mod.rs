@@ -368,7 +368,7 @@ impl Simulation {
             bit_rot: BitRot::new(&rng, !allowed_tasks.removes),
             clients: Clients::new(&rng),
             // These clients ignore slots, which works only in a group that has never had any.
-            cache: CacheClients::new(&rng, if spanning.is_some() { 1 } else { groups }),
+            cache: CacheClients::new(seed, &rng, if spanning.is_some() { 1 } else { groups }),
             chain: ChainClient::default(),
             spanning,
             servers: BTreeMap::new(),

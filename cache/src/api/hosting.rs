@@ -150,7 +150,7 @@ fn member(record: &MemberRecord) -> Member {
 
 /// Whether a write may have taken effect despite this error.
 pub(crate) fn is_in_doubt(error: &RequestError) -> bool {
-    matches!(error, RequestError::TimedOut | RequestError::Unknown | RequestError::Stopped)
+    matches!(error, RequestError::TimedOut | RequestError::Unknown | RequestError::Stopped | RequestError::Ended)
 }
 
 /// The Redis error for a request that had no effect.
@@ -158,10 +158,10 @@ pub(crate) fn is_in_doubt(error: &RequestError) -> bool {
 /// Clients decide by the first word whether to retry. It is the one that Redis uses in the same situation, if any.
 pub(crate) fn error_text(error: &RequestError) -> String {
     use RequestError::{
-        Busy, Corrupt, NeverProposed, NoLeader, NoMemory, NoSpace, NotLeader, Stopped, TimedOut, Unknown,
+        Busy, Corrupt, Ended, NeverProposed, NoLeader, NoMemory, NoSpace, NotLeader, Stopped, TimedOut, Unknown,
     };
     match error {
-        TimedOut | Unknown | NoLeader | NotLeader | NeverProposed | Stopped => LOADING.into(),
+        TimedOut | Unknown | NoLeader | NotLeader | NeverProposed | Stopped | Ended => LOADING.into(),
         Busy => "TRYAGAIN too many requests are waiting for the log".into(),
         NoSpace => "MISCONF too many disks of the cluster are full, or an operator has raised the NOSPACE alarm".into(),
         NoMemory => format!("OOM command not allowed when {error}"),
@@ -177,7 +177,7 @@ mod tests {
 
     #[test]
     fn an_unknown_outcome_is_an_error_only_for_a_read() {
-        for rejection in [RequestError::TimedOut, RequestError::Unknown, RequestError::Stopped] {
+        for rejection in [RequestError::TimedOut, RequestError::Unknown, RequestError::Stopped, RequestError::Ended] {
             let write = DurableCall { group: GroupId(0), writes: true, may_use_log: true };
             let read = DurableCall { writes: false, ..write };
             assert!(matches!(write.answered(Err(rejection.clone())), Break(DurableResult::Unknown)));

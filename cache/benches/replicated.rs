@@ -1,41 +1,50 @@
-//! The latency of one client at the leader of three members.
+//! The typed client at the leader of three members, in a durable and in a memory database.
 //!
 //! They have an in-memory network, and sync real files in the temporary directory.
 
-#![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing, reason = "a benchmark")]
+#![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 
-use std::io::{Read as _, Write as _};
-use std::net::TcpStream;
+use std::convert::Infallible;
 
 use criterion::{Criterion, criterion_group, criterion_main};
+use futures_util::future::try_join_all;
 use tokio::runtime::Runtime;
-use triune_cache::listener::{self, Listeners};
-use triune_cache::member::host::LocalCluster;
-use triune_cache::service;
-
-const FIRST_PORT: u16 = 16_379;
+use triune_cache::config::Settings;
+use triune_cache::listener::Listeners;
+use triune_cache::member::host::{Host, LocalCluster};
 
 fn replicated(c: &mut Criterion) {
     let runtime = Runtime::new().unwrap();
-    let mut port = FIRST_PORT;
-    let cluster = LocalCluster::start(async |host| {
-        let (listeners, addr) = (Listeners::new(host, listener::Settings::default()), ([127, 0, 0, 1], port).into());
-        port += 1;
-        service::serve(host, &listeners, addr, &Default::default()).await?;
-        Ok(addr)
+    let cluster = LocalCluster::start(async |host: &mut Host| {
+        let listeners = Listeners::new(host, Default::default());
+        let settings = Settings { memory_databases: Some("8-15".parse()?), ..Settings::default() };
+        Ok(triune_cache::add(host, &listeners, &settings)?)
     });
     let cluster = runtime.block_on(cluster).unwrap();
-    let mut client = TcpStream::connect(cluster.members[cluster.leader().unwrap()].1).unwrap();
-    for (name, command, reply) in
-        [("durable SET", "SET k v\r\n", "+OK\r\n"), ("durable GET", "GET k\r\n", "$1\r\nv\r\n")]
-    {
-        let mut received = vec![0; reply.len()];
-        c.bench_function(name, |b| {
-            b.iter(|| {
-                client.write_all(command.as_bytes()).and_then(|()| client.read_exact(&mut received)).unwrap();
-                assert_eq!(received, reply.as_bytes());
-            });
+    let client = cluster.client(runtime.block_on(cluster.leader()));
+    let value = "v".repeat(100);
+
+    for (class, database) in [("durable", 0), ("memory", 8)] {
+        let cache = client.cache::<String>("key:").database(database);
+        let set = || cache.set(1, &value);
+        let get = || cache.get(1);
+        let reload = async || {
+            cache.remove(2).await?;
+            cache.get_or_load(2, async || Ok::<_, Infallible>(value.clone())).await
+        };
+        runtime.block_on(set()).unwrap();
+
+        let mut group = c.benchmark_group(class);
+        group.bench_function("set", |b| b.iter(|| runtime.block_on(set()).unwrap()));
+        group.bench_function("get", |b| b.iter(|| runtime.block_on(get()).unwrap()));
+        group.bench_function("remove and load", |b| b.iter(|| runtime.block_on(reload()).unwrap()));
+        group.bench_function("64 concurrent sets", |b| {
+            b.iter(|| runtime.block_on(try_join_all((0..64).map(|_| set()))).unwrap());
         });
+        group.bench_function("64 concurrent gets", |b| {
+            b.iter(|| runtime.block_on(try_join_all((0..64).map(|_| get()))).unwrap());
+        });
+        group.finish();
     }
     runtime.block_on(cluster.stop());
 }

@@ -1,8 +1,9 @@
-//! A cache in two forms: typed and inside your process, or as a replicated Redis server.
+//! A replicated, Redis-compatible cache that runs inside your program.
 //!
-//! **For a server, start at `service`** (feature `server`). The README starts a cluster.
+//! **Start at `add`** (feature `server`). It adds the cache to a member and returns a `Client`, whose `Cache<T>` has
+//! `get`, `set`, `remove` and `get_or_load`. `listen` opens a port for Redis clients. The README has a whole program.
 //!
-//! **For a cache in your own application, start at [`local`].** With `default-features = false` the crate builds no Lua.
+//! **For a cache in one process, without replication, use [`local`].** It needs none of the default features.
 //!
 //! ```
 //! let squares = triune_cache::local::Cache::new(10_000);
@@ -18,7 +19,7 @@
 //! group's log. The memory class exists only on the group's leader, its **owner**, which serves it under a lease. The
 //! owner also runs scripts and relays pub/sub messages.
 //!
-//! A connection stays on the member that accepted it. That member sends a [`Batch`] of commands either to the log, or as
+//! A connection stays on the member that accepted it. That member sends a `Batch` of commands either to the log, or as
 //! a **job** to the owner, over a reliable, ordered **link**. An error reply means that a command did not run. If the
 //! outcome of a write is unknown (in doubt), the connection is closed instead.
 //!
@@ -31,12 +32,13 @@
 //!
 //! | directory | contents |
 //! |---|---|
-//! | `model/` | Redis in memory: `Parser`, [`Command`], `Keyspace`, values, RDB, and the [`local`] cache |
+//! | `model/` | Redis in memory: `Parser`, `Command`, `Keyspace`, values, RDB, and the [`local`] cache |
 //! | `store/` | the durable class: a keyspace that is driven by a log, and its transactions |
 //! | `messages/` | the types that the directories below exchange, within a member and between members |
 //! | `scripting/` | Lua scripts and functions: the interpreter, and their execution on a keyspace |
 //! | `leader/` | what a group's leader serves outside the log: memory databases, pub/sub, script scheduling |
 //! | `api/` | the Redis server: connections, `Server`, and the thread that runs it |
+//! | `client/` | the typed client (feature `server`) |
 //! | `migrate/` | import from Redis or Valkey, and export (feature `server`) |
 //!
 //! To add a data command, write a function in `model/families/` and a row in `model/command/data.rs`. Byte accounting,
@@ -78,6 +80,8 @@
 
 #[cfg(feature = "replicated")]
 mod api;
+#[cfg(feature = "server")]
+mod client;
 #[cfg(feature = "replicated")]
 mod leader;
 #[cfg(feature = "replicated")]
@@ -87,41 +91,66 @@ pub mod migrate;
 mod model;
 #[cfg(feature = "replicated")]
 mod scripting;
+#[doc(hidden)]
 pub mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
+#[doc(hidden)]
 pub mod txn;
 
 /// Redis' access control lists: which commands a user may run, on which keys and channels.
+#[doc(hidden)]
 pub mod acl {
     pub use crate::model::acl::{Grant, RuleError, Rules};
 }
 
 #[cfg(feature = "server")]
-pub use api::{config, service};
+pub use api::config;
+#[cfg(feature = "server")]
+#[doc(hidden)]
+pub use api::service;
+#[cfg(feature = "server")]
+#[doc(inline)]
+pub use api::service::Port;
+#[cfg(feature = "server")]
+pub use client::{Cache, Client, add, add_with_source, listen, listen_on};
 #[cfg(feature = "replicated")]
-pub use messages::{Load, Mode, SourceEvent, SourceValue};
+pub use messages::Mode;
+#[cfg(feature = "replicated")]
+#[doc(hidden)]
+pub use messages::{Load, SourceEvent, SourceValue};
 pub use model::bindings::Bindings;
 pub use model::classes::{Class, Classes, DATABASES};
 pub(crate) use model::command::Call;
+#[doc(hidden)]
 pub use model::command::{Command, Flags};
-pub use model::error::Error;
+#[doc(hidden)]
+pub use model::error::Error as CommandError;
 pub(crate) use model::families::Outcome;
 pub(crate) use model::fill::{FillLease, FillToken, Fills};
 pub(crate) use model::glob::glob_match;
 pub(crate) use model::keyspace::Keyspace;
-pub use model::keyspace::{ChangedKeys, DatabaseStats, EventClasses, Policy, Stats, UnknownPolicy, Watch};
+#[doc(hidden)]
+pub use model::keyspace::{ChangedKeys, DatabaseStats, Stats, Watch};
+pub use model::keyspace::{EventClasses, Policy, UnknownPolicy};
+pub use model::local;
 pub(crate) use model::number::parse_int;
+#[doc(hidden)]
+pub use model::partition;
+#[doc(hidden)]
 pub use model::publication::Publication;
 pub(crate) use model::resp::Parser;
+#[doc(hidden)]
 pub use model::resp::{Protocol, Splices, Writer, encode_request};
 pub use model::slot::{SLOTS, slot};
-pub use model::{local, partition};
+#[doc(hidden)]
 pub use store::durable::{Batch, Budget, End, Eviction, Loan, ReadSet, ReadyKey, Replies, Section};
 #[cfg(feature = "server")]
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]
 pub use triune_member as member;
+#[cfg(feature = "server")]
+pub use triune_member::{DecodeError, Error, ErrorKind, codec};
 
 #[cfg(all(doctest, feature = "server"))]
 #[doc = include_str!("../README.md")]

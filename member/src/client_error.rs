@@ -35,6 +35,8 @@ pub enum ErrorKind {
     Conflict,
     /// No effect. A stored value is not of the expected type; the cause is a [`DecodeError`]. A stream continues.
     Decode,
+    /// No effect. The loader that you gave to a cache has failed; the [cause](Error::downcast_ref) is its error.
+    Load,
     /// The write has taken effect completely or not at all, and may still do so later. Retry only if applying it twice
     /// is harmless, or with an idempotency key.
     OutcomeUnknown,

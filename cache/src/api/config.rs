@@ -56,6 +56,17 @@ impl Settings {
         self.maxmemory.bytes(budget).saturating_mul(if self.has_memory_class() { 2 } else { 1 })
     }
 
+    /// Applies the rules of a configuration file to fields that a program has set.
+    pub(crate) fn validate(&self) -> Result<(), Invalid> {
+        let invalid = |path| move |expected| Invalid { path, expected };
+        database(&self.cluster_database.to_string()).map_err(invalid("redis.cluster_database"))?;
+        request_size(&self.request_bytes_max.to_string()).map_err(invalid("cache.request_size_max"))?;
+        if let MemoryLimit::Percent(percent) = self.maxmemory {
+            memory_limit(&format!("{percent}%")).map_err(invalid("cache.maxmemory"))?;
+        }
+        check(self)
+    }
+
     fn has_memory_class(&self) -> bool {
         self.memory_databases.is_some_and(|classes| classes.has(Class::Memory))
     }

@@ -22,8 +22,8 @@ pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max
 pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
 pub(crate) use self::shell::Departure;
 pub use self::shell::{
-    Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease, Member,
-    MemoryUsage, Mode, Reading, UserRequest, UserResult,
+    Client, ClientKind, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
+    Member, MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
 pub use self::source::{Load, SourceEvent, SourceValue};
 pub(crate) use self::wire::{

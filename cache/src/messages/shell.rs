@@ -96,8 +96,29 @@ pub struct Client {
     pub remote: String,
     /// The `host:port` that the client connected to.
     pub local: String,
-    /// Whether the connection begins with `CLIENT NO-TOUCH` on.
-    pub no_touch: bool,
+    /// What has opened the connection.
+    pub kind: ClientKind,
+}
+
+/// The kinds of [`Client`].
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ClientKind {
+    /// Another process, through a socket.
+    #[default]
+    Port,
+    /// The console. Its connections begin with `CLIENT NO-TOUCH` on.
+    Console,
+    /// The program that embeds the member, with a Redis library of its choice.
+    Embedded,
+    /// That program's typed client. It retries until a timeout of its own, so it waits only briefly for a leader.
+    TypedClient,
+}
+
+impl ClientKind {
+    /// Whether the client is the member's own program, which needs no credentials to act as a user.
+    pub(crate) const fn is_embedded(self) -> bool {
+        matches!(self, Self::Embedded | Self::TypedClient)
+    }
 }
 
 /// A member as Cluster and Sentinel clients see it.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use triune_listener::blocking::{Endpoint, Stream};
 
 use super::Error;
-use crate::model::resp::encode_request;
+use crate::model::resp::{Reply, ReplyParser, encode_request};
 
 /// How to reach a Redis port.
 #[derive(Clone)]
@@ -24,15 +24,6 @@ pub struct Server {
 pub(super) struct Connection {
     pub(super) stream: BufReader<Stream>,
     addr: String,
-}
-
-#[derive(Debug, PartialEq)]
-pub(super) enum Reply {
-    Null,
-    Int(i64),
-    Text(Vec<u8>),
-    Error(String),
-    Array(Vec<Self>),
 }
 
 impl Connection {
@@ -132,7 +123,7 @@ impl Connection {
     }
 
     pub(super) fn receive(&mut self) -> Result<Reply, Error> {
-        Reply::read(&mut self.stream, 0).map_err(|cause| self.broken(cause))
+        read_reply(&mut self.stream).map_err(|cause| self.broken(cause))
     }
 
     /// Like [`Self::receive`], but an error reply is an error. `request` is a command or a key.
@@ -158,39 +149,21 @@ impl Connection {
     }
 }
 
-impl Reply {
-    fn read(input: &mut impl BufRead, depth: usize) -> io::Result<Self> {
-        let line = read_line(input)?;
-        let (kind, text) = line.split_first().ok_or_else(not_redis)?;
-        Ok(match (kind, crate::parse_int(text)) {
-            (b'+', _) => Self::Text(text.to_vec()),
-            (b'-', _) => Self::Error(String::from_utf8_lossy(text).into_owned()),
-            (b':', Some(number)) => Self::Int(number),
-            (b'$' | b'*', Some(-1)) => Self::Null,
-            (b'$', Some(length @ 0..)) => {
-                let mut text = Vec::new();
-                input.take(length.cast_unsigned()).read_to_end(&mut text)?;
-                if read_line(input)?.is_empty() { Self::Text(text) } else { return Err(not_redis()) }
-            }
-            (b'*', Some(count @ 0..)) if depth < DEPTH_MAX => {
-                Self::Array((0..count).map(|_| Self::read(input, depth + 1)).collect::<io::Result<_>>()?)
-            }
-            _ => return Err(not_redis()),
-        })
-    }
-
-    pub(super) fn into_text(self) -> Option<Vec<u8>> {
-        if let Self::Text(text) = self { Some(text) } else { None }
-    }
-
-    pub(super) fn into_items(self) -> Vec<Self> {
-        if let Self::Array(items) = self { items } else { Vec::new() }
-    }
-
-    /// Splits the reply of `SCAN` or `HSCAN` into the next cursor and the names.
-    pub(super) fn into_page(self) -> Option<(Vec<u8>, Vec<Vec<u8>>)> {
-        let [cursor, names] = self.into_items().try_into().ok()?;
-        Some((cursor.into_text()?, names.into_items().into_iter().map(Self::into_text).collect::<Option<_>>()?))
+fn read_reply(stream: &mut impl BufRead) -> io::Result<Reply> {
+    let mut parser = ReplyParser::default();
+    loop {
+        let mut input = match stream.fill_buf() {
+            Ok([]) => return Err(closed()),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
+            input => input?,
+        };
+        let available = input.len();
+        let reply = parser.parse(&mut input).map_err(|_| not_redis())?;
+        let consumed = available - input.len();
+        stream.consume(consumed);
+        if let Some(reply) = reply {
+            return Ok(reply);
+        }
     }
 }
 
@@ -221,19 +194,3 @@ fn not_redis() -> io::Error {
 /// Redis' `repl-timeout`.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(60);
 const LINE_BYTES_MAX: u64 = 64 << 10;
-const DEPTH_MAX: usize = 8;
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_reply_that_announces_more_than_it_has_is_an_error() {
-        let nested = "*1\r\n".repeat(DEPTH_MAX + 1) + ":1\r\n";
-        for reply in
-            ["$9223372036854775807\r\nab", "*9223372036854775807\r\n:1\r\n", "$1\r\nab\r\n", "HTTP/1.1\r\n", &nested]
-        {
-            assert!(Reply::read(&mut reply.as_bytes(), 0).is_err(), "{reply}");
-        }
-    }
-}

@@ -7,8 +7,8 @@
 //! between [`SHIFT_MS`] and twice that, so releasing a key is idempotent.
 
 use super::Error;
-use super::connection::{Connection, Reply};
-use crate::model::resp::encode_request;
+use super::connection::Connection;
+use crate::model::resp::{Reply, encode_request};
 
 /// Shifts deadlines. The default shifts nothing, as for the import of a file.
 #[derive(Default)]

@@ -6,11 +6,11 @@ use std::collections::HashSet;
 use std::io::{Seek, Write};
 use std::time::Instant;
 
-use super::connection::{Connection, Reply, Server};
+use super::connection::{Connection, Server};
 use super::{Error, Event, Product, REPORT_INTERVAL};
 use crate::model::classes::DATABASES;
 use crate::model::rdb::FileWriter;
-use crate::model::resp::encode_request;
+use crate::model::resp::{Reply, encode_request};
 
 /// Writes all databases of both classes to an empty `file`, and returns the number of keys.
 ///

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::{Instant, UNIX_EPOCH};
 
 use super::commands::Translator;
-use super::connection::{Connection, Reply, Server};
+use super::connection::{Connection, Server};
 use super::databases::{Databases, Existing};
 use super::expiry_pause::ExpiryPause;
 use super::pipeline::Pipeline;
@@ -19,6 +19,7 @@ use super::values::Values;
 use super::{Error, Event, FileError, REPORT_INTERVAL, Sink};
 use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::rdb::{FileReader, Record};
+use crate::model::resp::Reply;
 
 /// Copies the keys and functions of a Redis 5 to 8.8 or a Valkey up to 9.1.
 #[derive(Clone)]

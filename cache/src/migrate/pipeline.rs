@@ -13,11 +13,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::time::{Duration, Instant};
 
-use super::connection::{Connection, Reply, Server, TIMEOUT};
+use super::connection::{Connection, Server, TIMEOUT};
 use super::losses::{Footprint, Losses, number_at};
 use super::{Error, Event, POLL_INTERVAL, Sink};
 use crate::model::error::ErrorCode;
-use crate::model::resp::encode_request;
+use crate::model::resp::{Reply, encode_request};
 
 pub(super) struct Pipeline<'a> {
     triune: &'a Server,

@@ -14,9 +14,9 @@ use super::workspace::INTERRUPTED;
 use super::{Engine, is_flush_mode};
 use crate::messages::{DurableRequest, DurableResult, FIRST_GROUP};
 use crate::model::classes::{CATALOG_DB, CATALOG_KEY};
-use crate::model::error::Result;
+use crate::model::error::{Error, Result};
 use crate::model::families::args::keyword;
-use crate::{Error, Writer, encode_request};
+use crate::{Writer, encode_request};
 
 /// The catalog as it was last seen.
 #[derive(Debug, Default)]

@@ -19,9 +19,9 @@ use super::{Engine, ScriptHost, is_flush_mode};
 use crate::messages::{
     Context, Job, OUTPUT_PAUSE_BYTES, Publication, Reply, ScriptNotification, Status, for_each_command, named_scripts,
 };
-use crate::model::error::Result;
+use crate::model::error::{Error, Result};
 use crate::model::hash::Rng;
-use crate::{Batch, Command, Error, Flags, Protocol, ReadSet, Writer, parse_int};
+use crate::{Batch, Command, Flags, Protocol, ReadSet, Writer, parse_int};
 
 /// Script jobs that run together on another thread, with the keys and the interpreter that they need.
 #[derive(Debug)]

@@ -16,9 +16,9 @@ use super::workspace::{Failure, Workspace};
 use super::{ScriptHost, ServerCommand};
 use crate::messages::{Context, Denied, Mode, Publication};
 use crate::model::acl::{Denial, PackedRules, Rules};
-use crate::model::error::{Result, SCRIPT_DENIED};
+use crate::model::error::{Error, Result, SCRIPT_DENIED};
 use crate::store::durable::{OVERSHOOT_BYTES_MAX, can_grow};
-use crate::{Batch, Call, Classes, Command, DATABASES, Error, Flags, Keyspace, Watch, Writer, slot};
+use crate::{Batch, Call, Classes, Command, DATABASES, Flags, Keyspace, Watch, Writer, slot};
 
 /// The keys of a round.
 #[derive(Debug)]

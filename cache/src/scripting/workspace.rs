@@ -9,9 +9,10 @@ use super::ScriptHost;
 use super::draft::{CallOrigin, Draft, Interruption};
 use super::receipts::{Receipt, Receipts};
 use crate::messages::{Context, DurableRequest, DurableResult, Reply};
+use crate::model::error::Error;
 use crate::model::partition::SlotSet;
 use crate::store::durable::RequestLimit;
-use crate::{Batch, Call, Classes, Command, DATABASES, Error, Loan, Protocol, SLOTS, Watch, Writer};
+use crate::{Batch, Call, Classes, Command, DATABASES, Loan, Protocol, SLOTS, Watch, Writer};
 
 #[derive(Debug)]
 pub(crate) struct Workspace {

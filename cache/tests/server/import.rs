@@ -18,7 +18,7 @@ use triune_cache::member::transport::mem::MemNetwork;
 use triune_cache::migrate::{Error, Event, Existing, Import, Server, Summary};
 use triune_cache::store::limits;
 use triune_cache::testing::Parser;
-use triune_cache::{config, encode_request, service};
+use triune_cache::{config, encode_request};
 
 #[test]
 fn a_change_of_database_costs_no_round_trip() {
@@ -162,7 +162,8 @@ impl Member {
             let mut host = Host::open(settings).await.unwrap();
             let listeners = Listeners::new(&mut host, listener::Settings::default());
             let cache = config::Settings { request_bytes_max: 2 << 20, ..config::Settings::default() };
-            service::serve(&mut host, &listeners, addr, &cache).await.unwrap();
+            let client = triune_cache::add(&mut host, &listeners, &cache).unwrap();
+            triune_cache::listen(&mut host, &listeners, &client, addr).await.unwrap();
             host.start(MemNetwork::default()).ready().await.unwrap()
         });
         let member = Self { runtime, running: Some(running), dir, addr };

@@ -99,7 +99,8 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     add_queue(host, listeners, config).await?;
     let cache = add_cache(host, listeners, config).await?;
     // `etcd_extension` adds cross-store transactions and backups to the etcd port.
-    let all_stores::AllStores { etcd_extension, admin } = all_stores::connect(host, listeners, config, cache);
+    let all_stores::AllStores { etcd_extension, admin } =
+        all_stores::connect(host, listeners, config, cache.service().clone());
     all_stores::audit_first_start(host, listeners)?;
 
     if let Some(port) = config.port(Listener::Etcd) {
@@ -142,16 +143,18 @@ async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) ->
     Ok(())
 }
 
-async fn add_cache(
-    host: &mut Host,
-    listeners: &Listeners,
-    config: &Resolved,
-) -> anyhow::Result<triune_cache::service::CacheService> {
+async fn add_cache(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_cache::Client> {
     let source = Some(Arc::new(read_through::KvSource) as _);
-    let cache = triune_cache::service::add_store(host, listeners, &config.cache, source)?;
-    let port = |(listener, mode)| config.port(listener).map(|port| (mode, port.addr, port.advertise.clone()));
+    let cache = triune_cache::add_with_source(host, listeners, &config.cache, source)?;
+    let port = |(listener, mode)| {
+        config.port(listener).map(|port| triune_cache::Port {
+            mode,
+            addr: port.addr,
+            advertise: port.advertise.clone(),
+        })
+    };
     let modes = [(Listener::Redis, Mode::Standalone), (Listener::RedisCluster, Mode::Cluster)];
-    triune_cache::service::listen(host, listeners, &cache, &Vec::from_iter(modes.into_iter().filter_map(port))).await?;
+    triune_cache::listen_on(host, listeners, &cache, &Vec::from_iter(modes.into_iter().filter_map(port))).await?;
     Ok(cache)
 }
 

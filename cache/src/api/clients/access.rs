@@ -258,8 +258,8 @@ impl Clients {
         // When authentication is turned on, an anonymous client stays connected and can log in.
         let before = conn.login.take().filter(|login| login.authenticated || !self.users.login_required);
         conn.login = match &before {
-            Some(login) => login.renewed(&self.users),
-            None => Login::initial(&self.users, &conn.client),
+            Some(login) if !login.is_embedded => login.renewed(&self.users),
+            _ => Login::initial(&self.users, &conn.client),
         };
         let has_ended = before.is_some() && conn.login.is_none();
         if let Some(multi) = &mut conn.multi {

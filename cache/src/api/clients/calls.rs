@@ -22,7 +22,7 @@ use super::group_commit::{Access, BATCH_BYTES_MAX, Kind, Part};
 use super::progress::{CommandKind, PendingCommand, Progress, Sent, SentPipeline, Stop};
 use crate::leader::owner::Effect;
 use crate::messages::{
-    Action, ConnectionId, DurableRequest, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK, ToOwner,
+    Action, ClientKind, ConnectionId, DurableRequest, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK, ToOwner,
 };
 use crate::model::error::{ErrorCode, LOADING};
 use crate::{Batch, Class};
@@ -346,12 +346,13 @@ impl Clients {
     }
 
     /// Handles a half-close. A client that closes after waiting has timed out and may retry its command elsewhere. One
-    /// that closes right after sending, like `nc`, still expects its commands to run.
+    /// that closes right after sending, like `nc`, still expects its commands to run. The typed client never does.
     pub(crate) fn on_end_of_input(&mut self, id: ConnectionId) {
         self.with_connection(id, |clients, conn| {
             conn.input_ended = true;
             let waited = clients.router.time.now.since(conn.active_at) >= SHORT_TIMEOUT;
-            if waited && !conn.progress.is_ready() {
+            let has_given_up = waited || conn.client.kind == ClientKind::TypedClient;
+            if has_given_up && !conn.progress.is_ready() {
                 clients.close(conn, Flow::Finish);
             } else {
                 clients.runnable.push_back(id);
@@ -491,6 +492,7 @@ pub(super) fn accepted(reply: &Reply) -> Result<Reply, Stop> {
 fn wait_limit(conn: &Connection) -> Nanos {
     let is_durable_script = conn.pending.script.as_ref().is_some_and(|script| script.class == Class::Durable);
     match conn.library.as_str() {
+        _ if conn.client.kind == ClientKind::TypedClient => SHORT_TIMEOUT,
         "redis-rs" if conn.client.mode == Mode::Standalone => SHORT_TIMEOUT,
         name if name.starts_with("Glide") => SHORT_TIMEOUT,
         _ if is_durable_script && matches!(conn.progress, Progress::AtOwner(_)) => SCRIPT_WAIT,

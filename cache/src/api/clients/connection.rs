@@ -12,7 +12,7 @@ use super::ANONYMOUS_BYTES_MAX;
 use super::batch_limit::BatchLimit;
 use super::login::Login;
 use super::progress::{PendingCommand, Progress, UnknownWrites};
-use crate::messages::{Client, ConnectionId, Flow, Kind, TrackerId};
+use crate::messages::{Client, ClientKind, ConnectionId, Flow, Kind, TrackerId};
 use crate::model::acl::DEFAULT_USER;
 use crate::store::txn::Watched;
 use crate::{Batch, Class, Classes, Command, Parser, Protocol, Splices, Writer};
@@ -124,7 +124,7 @@ impl Connection {
     pub(super) fn new(id: ConnectionId, client: Client, login: Option<Login>, db: u8, now: Nanos) -> Self {
         Self {
             id,
-            no_touch: client.no_touch,
+            no_touch: client.kind == ClientKind::Console,
             client,
             login,
             opened_at: now,

@@ -54,8 +54,8 @@ impl Clients {
             conn.pending.check_generation(self.router.layout.generation());
             conn.adopt_classes(self.router.layout.classes());
             // Before a login the parser accepts only small requests. A command that has begun must still parse again,
-            // even if its user has lost the login meanwhile.
-            parser.before_login = conn.login.is_none() && !conn.pending.has_run();
+            // even if its user has lost the login meanwhile. The member's own program is trusted, and gets `NOAUTH`.
+            parser.before_login = conn.login.is_none() && !conn.client.kind.is_embedded() && !conn.pending.has_run();
             parser.accepts_tokens = self.users.subjects.is_some();
             conn.check_token_expiry(self.router.time.now, Nanos::ZERO);
 

@@ -9,7 +9,8 @@ use super::Clients;
 use super::connection::Connection;
 use super::progress::{AccessDenied, CommandKind, Stop};
 use crate::messages::{Action, Changes, DurableRequest, DurableResult, Reply, Status};
-use crate::{Batch, ChangedKeys, Class, End, Error, Replies};
+use crate::model::error::Error;
+use crate::{Batch, ChangedKeys, Class, End, Replies};
 
 impl Clients {
     /// Runs a batch at the owner or through the log.

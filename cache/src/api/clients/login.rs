@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use triune_member::users::ROOT;
 use triune_transport::Nanos;
 
 use crate::messages::Client;
@@ -17,6 +18,8 @@ pub(crate) struct Login {
     /// Whether all commands are allowed without a check, except those that manage users.
     pub(super) unrestricted: bool,
     may_manage_users: bool,
+    /// Whether the member's own program has named the user. Such a login outlasts a change of the password.
+    pub(super) is_embedded: bool,
     /// Set if the client has logged in with a token.
     pub(super) expiry: Option<Expiry>,
     /// Whether the login has expired with its token. It is not set while a command waits.
@@ -57,6 +60,7 @@ impl Login {
             authenticated: true,
             unrestricted,
             may_manage_users,
+            is_embedded: false,
             expiry: None,
             has_expired: false,
         }
@@ -72,6 +76,12 @@ impl Login {
         if let Some(subject) = &client.subject {
             return Self::of_subject(users, subject, None);
         }
+        let is_embedded = client.kind.is_embedded();
+        // While authentication is off, `root` need not exist, and `default` may have a password for the ports.
+        if is_embedded && !users.login_required && client.user.as_deref() == Some(ROOT) {
+            let root = Arc::new(User { name: ROOT.into(), enabled: true, is_root: true, ..User::default() });
+            return Some(Self { authenticated: false, is_embedded, ..Self::new(users, &root) });
+        }
         let user = if users.login_required {
             users.by_name.get(client.user.as_ref()?)
         } else {
@@ -79,7 +89,7 @@ impl Login {
         };
         // While a login is required, the name comes from a verified certificate.
         let authenticated = users.login_required;
-        user.filter(|user| user.enabled).map(|user| Self { authenticated, ..Self::new(users, user) })
+        user.filter(|user| user.enabled).map(|user| Self { authenticated, is_embedded, ..Self::new(users, user) })
     }
 
     #[inline]

@@ -156,7 +156,7 @@ impl Clients {
         self.with_connection(id, |clients, conn| {
             // A client without a login may send only a little. That limit does not apply while its `AUTH` is being
             // checked, because a pipeline may follow. Reading pauses then instead.
-            let is_anonymous = !conn.is_logged_in() && conn.progress.is_ready();
+            let is_anonymous = !conn.is_logged_in() && conn.progress.is_ready() && !conn.client.kind.is_embedded();
             let bytes_max = if is_anonymous { ANONYMOUS_BYTES_MAX } else { INPUT_BYTES_MAX };
             let queued_bytes = conn.multi.as_ref().map_or(0, |multi| multi.bytes);
             if conn.input.len() + queued_bytes > bytes_max {

@@ -30,10 +30,10 @@ use super::group_commit::replies_of;
 use super::progress::{CommandKind, Stop, Unit};
 use super::route::{common, locate};
 use crate::messages::{ConnectionId, DurableRequest, DurableResult, Mode};
-use crate::model::error::{DISCARDED, ErrorCode};
+use crate::model::error::{DISCARDED, Error, ErrorCode};
 use crate::model::partition::SlotMap;
 use crate::model::waiters::Waiters;
-use crate::{Batch, Class, Command, End, Error, Flags, Parser, Replies, Section, slot};
+use crate::{Batch, Class, Command, End, Flags, Parser, Replies, Section, slot};
 
 /// Reads units from a connection's input.
 struct UnitReader<'a> {

@@ -32,8 +32,8 @@ use crate::leader::transfer::Transfers;
 pub(crate) use crate::messages::Departure;
 use crate::messages::TICK;
 pub use crate::messages::{
-    Capacities, Client, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
-    Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
+    Capacities, Client, ClientKind, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow,
+    Lease, Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
 };
 pub use crate::scripting::{Round, ScriptHost, ServerCommand};
 use crate::{EventClasses, Splices, Stats};

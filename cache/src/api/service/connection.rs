@@ -26,7 +26,7 @@ use super::handle::Shared;
 use super::users::{UserFeed, subject_of};
 use crate::Splices;
 use crate::api::server::{self, Clock, ConnectionId, Flow, Input, Server, Settings};
-use crate::messages::Mode;
+use crate::messages::{ClientKind, Mode};
 
 /// What the tasks of the service's thread share.
 pub(super) struct Redis {
@@ -141,7 +141,7 @@ pub(super) fn describe(client: &Client, mode: Mode) -> server::Client {
     };
     let remote = client.remote.to_string();
     let local = client.local.to_string();
-    server::Client { mode, user, subject, remote, local, no_touch: false }
+    server::Client { mode, user, subject, remote, local, kind: ClientKind::Port }
 }
 
 /// Serves the client until either side closes the connection.

@@ -25,7 +25,7 @@ use triune_transport::Nanos;
 
 use super::commits::{self, Commits};
 use super::connection::{self, Redis};
-use super::handle::{Inbox, Message, Port, ServiceStats};
+use super::handle::{BoundPort, Inbox, Message, ServiceStats};
 use super::scripts::{Host, ScriptRequest};
 use super::users::{self, UserFeed};
 use super::{Source, durable, recording, saved};
@@ -176,11 +176,10 @@ impl EventLoop {
                 self.limit = Some(port.limit.clone());
                 self.tasks.spawn_local(accept(Rc::clone(&self.redis), port));
             }
-            Message::Connect(stream, client) => {
+            Message::Connect(stream, client, kind) => {
                 let redis = Rc::clone(&self.redis);
                 self.tasks.spawn_local(async move {
-                    let description =
-                        server::Client { no_touch: true, ..connection::describe(&client, Mode::Standalone) };
+                    let description = server::Client { kind, ..connection::describe(&client, Mode::Standalone) };
                     connection::serve(&redis, stream, &client, description).await;
                     Ok(None)
                 });
@@ -298,7 +297,10 @@ impl EventLoop {
 }
 
 /// Accepts connections until the port closes, and then waits for the open ones to close.
-async fn accept(redis: Rc<Redis>, Port { acceptor, mode, mut closing, .. }: Port) -> io::Result<Option<Input>> {
+async fn accept(
+    redis: Rc<Redis>,
+    BoundPort { acceptor, mode, mut closing, .. }: BoundPort,
+) -> io::Result<Option<Input>> {
     let mut acceptor = acceptor.move_here()?;
     let mut connections = JoinSet::new();
     loop {

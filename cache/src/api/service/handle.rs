@@ -20,10 +20,11 @@ use triune_storage::Disk;
 use triune_transport::{GroupId, Nanos, NodeId, Service};
 
 use super::commits::Commits;
+use super::local::LocalConnection;
 use crate::Stats;
 use crate::api::hosting;
 use crate::api::server::{Capacities, Clock, Counters, Departure, Input, Lease, Reading};
-use crate::messages::{Mode, SourceEvent};
+use crate::messages::{ClientKind, Mode, SourceEvent};
 use crate::model::partition::GROUPS_MAX;
 
 /// A handle to one member's cache thread. Cloning is cheap.
@@ -64,8 +65,8 @@ pub(super) struct Shared {
 /// A request to the service's thread. Most have a method of [`CacheService`] of the same name.
 pub(super) enum Message {
     Input(Input),
-    Listen(Port),
-    Connect(DuplexStream, Client),
+    Listen(BoundPort),
+    Connect(DuplexStream, Client, ClientKind),
     Commits(Arc<dyn Commits>),
     Departure(oneshot::Sender<Departure>),
     Load(Arc<dyn Disk>, oneshot::Sender<()>),
@@ -74,7 +75,7 @@ pub(super) enum Message {
 }
 
 /// A bound port for the service to serve.
-pub(crate) struct Port {
+pub(crate) struct BoundPort {
     pub(crate) acceptor: Acceptor,
     /// The limit on connections, which all ports share.
     pub(crate) limit: ConnectionLimit,
@@ -163,16 +164,21 @@ impl CacheService {
         (Self { messages: sender, shared: Arc::clone(&shared) }, Inbox { messages, shared })
     }
 
-    pub(crate) fn listen(&self, port: Port) {
+    pub(crate) fn listen(&self, port: BoundPort) {
         self.send(Message::Listen(port));
     }
 
     /// Opens a connection without a socket. It is served like one on the standalone port, with the permissions of
-    /// `client`'s user. It is meant for inspection, so its reads neither count as hits nor delay evictions.
-    pub fn connect(&self, client: Client) -> DuplexStream {
-        let (near, far) = duplex(16 << 10);
-        self.send(Message::Connect(far, client));
+    /// `client`'s user.
+    pub(crate) fn connect(&self, client: Client, kind: ClientKind) -> DuplexStream {
+        let (near, far) = duplex(64 << 10);
+        self.send(Message::Connect(far, client, kind));
         near
+    }
+
+    /// Opens a connection for the console. Its reads neither count as hits nor delay evictions.
+    pub fn inspect(&self, client: Client) -> LocalConnection {
+        LocalConnection::new(self.connect(client, ClientKind::Console))
     }
 
     /// Enables transactions across stores, classes and groups. Call it before the ports are opened.

@@ -7,14 +7,13 @@
 //!
 //! At the owner, a memory-class command involves no other thread. The thread runs even if the Redis ports are closed,
 //! because any member can become the owner.
-//!
-//! At startup, an application calls `add_store` and then `listen`, or `serve` for both.
 
 mod commits;
 mod connection;
 mod durable;
 mod event_loop;
 mod handle;
+mod local;
 mod machine;
 mod recording;
 mod saved;
@@ -40,32 +39,27 @@ use triune_transport::Nanos;
 pub use self::commits::{Commits, Exec, ExecError};
 pub use self::durable::local_classes;
 use self::event_loop::EventLoop;
+use self::handle::BoundPort;
 pub use self::handle::CacheService;
-use self::handle::Port;
+pub use self::local::LocalConnection;
 use crate::api::config::Settings;
 use crate::api::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
 use crate::api::server::{self, Capacities, Round};
 use crate::messages::{Load, Mode, SourceValue};
+pub use crate::model::resp::Reply;
 use crate::store::durable::RequestLimit;
 use crate::store::{CacheDecisions, CacheStore, Limits, limits};
 use crate::{Budget, Classes};
 
-/// Adds the cache to `host`, and serves it on `addr` as one Redis server would.
-///
-/// For read-through and the port for cluster clients, use [`add_store`] and [`listen`].
-///
-/// # Errors
-/// If the port cannot be bound, or as [`add_store`].
-pub async fn serve(
-    host: &mut Host,
-    listeners: &Listeners,
-    addr: SocketAddr,
-    settings: &Settings,
-) -> Result<CacheService, ServeError> {
-    let advertise = HostPort::advertising(addr)?;
-    let cache = add_store(host, listeners, settings, None)?;
-    listen(host, listeners, &cache, &[(Mode::Standalone, addr, advertise)]).await?;
-    Ok(cache)
+/// A port for Redis clients.
+#[derive(Clone, Debug)]
+pub struct Port {
+    /// Whether clients see one Redis server, or a Redis Cluster.
+    pub mode: Mode,
+    /// The address to bind.
+    pub addr: SocketAddr,
+    /// The address to which Cluster and Sentinel clients are sent.
+    pub advertise: HostPort,
 }
 
 /// The backing store of read-through keys. It reports its changes to [`CacheService::source_event`].
@@ -78,13 +72,14 @@ pub trait Source: fmt::Debug + Send + Sync {
 /// port.
 ///
 /// # Errors
-/// If keys are [bound](Settings::bind) without a `source`, or the thread cannot start.
-pub fn add_store(
+/// If a setting is invalid, keys are [bound](Settings::bind) without a `source`, or the thread cannot start.
+pub(crate) fn start(
     host: &mut Host,
     listeners: &Listeners,
     settings: &Settings,
     source: Option<Arc<dyn Source>>,
 ) -> Result<CacheService, ServeError> {
+    settings.validate()?;
     if source.is_none() && !settings.bind.is_empty() {
         return Err(
             Invalid { path: "cache.bind", expected: "no bindings, because there is no store to read from" }.into()
@@ -133,25 +128,25 @@ pub fn add_store(
     Ok(cache)
 }
 
-/// Serves Redis' protocol until the member stops. Each port has a mode, an address to bind and one to advertise.
+/// Serves Redis' protocol until the member stops.
 ///
 /// # Errors
 /// If a port cannot be bound.
-pub async fn listen(
+pub(crate) async fn listen(
     host: &mut Host,
     listeners: &Listeners,
     cache: &CacheService,
-    ports: &[(Mode, SocketAddr, HostPort)],
+    ports: &[Port],
 ) -> Result<(), BindError> {
     let limit = listeners.limit(limits::CONNECTIONS, PROTOCOL);
-    for (mode, addr, advertise) in ports {
+    for Port { mode, addr, advertise } in ports {
         let (name, number) = match mode {
             Mode::Standalone => ("redis", STANDALONE_ADDRESS),
             Mode::Cluster => ("redis-cluster", CLUSTER_ADDRESS),
         };
         host.client_addrs.set(number, advertise.to_string());
         let acceptor = listeners.bind(*addr, Protocol { name, ..PROTOCOL }, limit.clone()).await?;
-        cache.listen(Port { acceptor, limit: limit.clone(), mode: *mode, closing: host.closing() });
+        cache.listen(BoundPort { acceptor, limit: limit.clone(), mode: *mode, closing: host.closing() });
     }
     Ok(())
 }

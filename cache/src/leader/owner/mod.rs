@@ -63,12 +63,11 @@ use crate::messages::{
     Action, CLOSE_AFTER, Clock, FIRST_GROUP, Job, OUTPUT_PAUSE_BYTES, Publication, Reading, Reply, Settings, Status,
     ToClients, ToOwner, TxnId, for_each_command,
 };
+use crate::model::error::Error;
 use crate::model::partition::{SlotMap, SlotSet};
 use crate::model::waiters::{WaitQueue, Waiters, queues_of};
 use crate::store::txn::Txn;
-use crate::{
-    Batch, Call, Class, Classes, Command, DATABASES, Error, Flags, Keyspace, Outcome, Protocol, Watch, Writer,
-};
+use crate::{Batch, Call, Class, Classes, Command, DATABASES, Flags, Keyspace, Outcome, Protocol, Watch, Writer};
 
 /// One group's values of the memory class, and the work that waits for them.
 #[derive(Debug)]

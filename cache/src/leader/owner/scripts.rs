@@ -28,12 +28,12 @@ use crate::messages::{
     DurableRequest, DurableResult, Job, Publication, Reading, Reply, ScriptNotification, Settings, Status, TICK,
     for_each_command,
 };
-use crate::model::error::ErrorCode;
+use crate::model::error::{Error, ErrorCode};
 use crate::model::hash::Hasher;
 use crate::scripting::runtime::{Control, KILLED};
 use crate::scripting::{Engine, FAILURES_MAX, Failure, LateJobs, Round, Store, Task, Workspace, write_stats};
 use crate::store::durable::RequestLimit;
-use crate::{Batch, Class, Command, End, Error, Flags, Keyspace, Protocol, Stats, Writer};
+use crate::{Batch, Class, Command, End, Flags, Keyspace, Protocol, Stats, Writer};
 
 #[derive(Debug)]
 pub(super) struct Scripts {

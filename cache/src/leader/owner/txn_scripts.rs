@@ -15,11 +15,12 @@ use triune_transport::Nanos;
 use super::Owner;
 use super::effect::Effect;
 use super::transfer::Stage;
+use crate::Class;
 use crate::messages::{Context, DurableRequest, Job, Reading, Status, TICK, TxnId};
+use crate::model::error::Error;
 use crate::scripting::runtime::Control;
 use crate::scripting::{Task, Workspace};
 use crate::store::txn::{SpeculativeResult, Txn};
-use crate::{Class, Error};
 
 /// The transaction that has the owner's next durable round, or has had the last.
 #[derive(Debug)]

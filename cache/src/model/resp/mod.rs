@@ -1,14 +1,20 @@
 //! The Redis serialization protocol, versions 2 and 3, as a server needs it: requests in, replies out.
 //!
 //! `parser.rs` reads requests, `inline.rs` splits those that are typed by hand, and `writer.rs` writes replies.
-//! `splices.rs` lets them share large strings with the keyspace.
+//! `splices.rs` lets them share large strings with the keyspace. `reply.rs` reads replies, for the crate's own clients.
 
 pub(crate) mod inline;
 mod parser;
+#[cfg(feature = "server")]
+mod reply;
 mod splices;
 mod writer;
 
 pub use parser::{Parser, ProtocolError, Request};
+#[cfg(feature = "server")]
+pub use reply::Reply;
+#[cfg(feature = "server")]
+pub(crate) use reply::ReplyParser;
 pub use splices::Splices;
 pub use writer::{Protocol, Writer, encode_request};
 

@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::catalog::CatalogSize;
-use crate::Error;
+use crate::model::error::Error;
 
 #[derive(Debug, Default)]
 pub(crate) struct Control {

@@ -23,8 +23,8 @@ pub(crate) use self::lua::sha1;
 use self::lua::{Compiled, Interpreter};
 pub(crate) use self::sources::Sources;
 use crate::messages::Capacities;
-use crate::model::error::Result;
-use crate::{Command, Error, Writer};
+use crate::model::error::{Error, Result};
+use crate::{Command, Writer};
 
 /// An interpreter with what it has compiled. All of that can be dropped at any time and is rebuilt from the sources.
 #[derive(Debug, Default)]

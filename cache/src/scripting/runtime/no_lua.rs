@@ -1,8 +1,8 @@
 //! A stub interpreter for when the crate is built without the feature `lua`. No script compiles then.
 
 use super::{Host, Invocation, Signature};
-use crate::model::error::Result;
-use crate::{Error, Writer};
+use crate::Writer;
+use crate::model::error::{Error, Result};
 
 #[derive(Debug)]
 pub(super) struct Interpreter;

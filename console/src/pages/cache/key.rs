@@ -1,8 +1,9 @@
 //! Shows one cache key: its type, memory and expiry, and its value or a page of its elements.
 
 use maud::{Markup, Render as _, html};
+use triune_cache::service::Reply;
 
-use super::connection::{Connection, Reply};
+use super::connection::Connection;
 use crate::blocking::blocking;
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{Details, key, stats, table, value};

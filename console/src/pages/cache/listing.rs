@@ -1,8 +1,9 @@
 //! Lists the keys of a database that match a pattern, with a bounded part of a `SCAN` for each page.
 
 use maud::{Markup, Render as _, html};
+use triune_cache::service::Reply;
 
-use super::connection::{Connection, Reply};
+use super::connection::Connection;
 use super::key::{expiry, memory};
 use crate::markup::Column::{Name, Number, Text};
 use crate::markup::{key, table};

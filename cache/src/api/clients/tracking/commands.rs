@@ -9,9 +9,10 @@ use crate::api::clients::Clients;
 use crate::api::clients::connection::Connection;
 use crate::api::clients::progress::Stop;
 use crate::messages::ConnectionId;
+use crate::model::error::Error;
 use crate::model::families::args::keyword;
 use crate::model::hash::Hasher;
-use crate::{Error, parse_int};
+use crate::parse_int;
 
 /// The options of `CLIENT TRACKING ON`.
 #[derive(Clone, Debug, Default)]

@@ -34,7 +34,8 @@ use mlua::{
 
 use self::args::{Args, Native, one};
 use super::{Control, Host, Invocation, SOURCE_BYTES_MAX, Signature};
-use crate::{Error, Protocol, Writer};
+use crate::model::error::Error;
+use crate::{Protocol, Writer};
 
 #[derive(Debug)]
 pub(super) struct Interpreter {

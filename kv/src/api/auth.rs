@@ -7,7 +7,6 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use prost::Message;
-use tonic::body::Body;
 use tonic::codegen::http;
 use tonic::{Request, Response, Status};
 use triune_listener::http::remote_ip;
@@ -16,13 +15,13 @@ use triune_member::api::{AuthError, Header, RequestError};
 use triune_member::users::{Op, Password, Permission, Principal, ROOT, Role, User};
 
 use super::errors::login_status;
-use super::framing::{decode, unary};
+use super::framing::{Outgoing, decode, unary};
 use super::{CallOptions, EtcdApi, header, status};
 use crate::pb::etcdserverpb as pb;
 
 impl EtcdApi {
     /// Serves one method of the service.
-    pub(super) async fn auth(&self, method: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
+    pub(super) async fn auth(&self, method: &str, request: Request<Bytes>) -> Result<http::Response<Outgoing>, Status> {
         let auth = Auth { logins: &self.logins, caller: CallOptions::of(&request).principal };
         let changed = match method {
             "Authenticate" => return respond(auth.authenticate(decode(request)?).await.map_err(login_status)?),
@@ -82,7 +81,7 @@ impl Auth<'_> {
     }
 
     /// Serves the methods that only read. A user may read its own record and its own roles.
-    async fn read(&self, method: &str, request: Request<Bytes>) -> Result<http::Response<Body>, Status> {
+    async fn read(&self, method: &str, request: Request<Bytes>) -> Result<http::Response<Outgoing>, Status> {
         if method == "AuthStatus" && self.logins.catch_up().await.authorize(&self.caller, |_| true).is_err() {
             // The caller has no valid login. Unlike etcd, omit the revisions, because they reveal how many changes were
             // made.
@@ -224,7 +223,7 @@ fn parse<M: Message + Default>(request: Request<Bytes>) -> Result<M, Status> {
     decode(request).map(Request::into_inner)
 }
 
-fn respond(message: impl Message) -> Result<http::Response<Body>, Status> {
+fn respond(message: impl Message) -> Result<http::Response<Outgoing>, Status> {
     unary(Response::new(message))
 }
 

@@ -85,15 +85,6 @@ impl Pool {
     }
 }
 
-impl OpenCall {
-    /// Keeps counting the call until a streamed `body` ends. A response of a known size is complete already.
-    pub(super) fn until_end_of(self, body: &mut Body) {
-        if hyper::body::Body::size_hint(body).exact().is_none() {
-            *body = Body::new(Counted { body: std::mem::take(body), _call: self });
-        }
-    }
-}
-
 impl Drop for OpenCall {
     fn drop(&mut self) {
         let mut counts = self.pool.0.lock();
@@ -105,12 +96,22 @@ impl Drop for OpenCall {
     }
 }
 
-struct Counted {
-    body: Body,
-    _call: OpenCall,
+/// Boxes a response, and keeps counting its call until it is sent.
+///
+/// A unary call needs that too. `Buffers` ignores small responses, so nothing else limits how many stay unread.
+pub(super) fn until_end_of<B>(body: B, call: Option<OpenCall>) -> Body
+where
+    B: hyper::body::Body<Data = Bytes, Error = Status> + Unpin + Send + 'static,
+{
+    Body::new(Counted { body, _call: call })
 }
 
-impl hyper::body::Body for Counted {
+struct Counted<B> {
+    body: B,
+    _call: Option<OpenCall>,
+}
+
+impl<B: hyper::body::Body<Data = Bytes, Error = Status> + Unpin> hyper::body::Body for Counted<B> {
     type Data = Bytes;
     type Error = Status;
 
@@ -138,9 +139,8 @@ mod tests {
     #[test]
     fn a_counted_response_keeps_its_size() {
         let gauges = Gauges::default();
-        let mut body = Body::new(Encoded::whole(&vec![0_u8; 10_000]).unwrap());
-        let call = Calls::new(&gauges).admit(None, "/etcdserverpb.KV/Range").unwrap().unwrap();
-        call.until_end_of(&mut body);
+        let call = Calls::new(&gauges).admit(None, "/etcdserverpb.KV/Range").unwrap();
+        let mut body = until_end_of(Encoded::whole(&vec![0_u8; 10_000]).unwrap(), call);
         Buffers::new(&gauges).charge_body(None, &mut body).unwrap();
         assert!(body.size_hint().lower() >= 10_000);
     }

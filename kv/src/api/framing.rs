@@ -38,6 +38,12 @@ pub(super) struct Incoming {
     pub(super) message_bytes_max: usize,
 }
 
+/// The body of a response. A unary one is not boxed yet, so that it can share a box with its count as an open call.
+pub(super) enum Outgoing {
+    Unary(Encoded),
+    Stream(Body),
+}
+
 impl Incoming {
     /// Reads the only message of the request, and decompresses it if necessary.
     pub(super) async fn message(mut self, buffers: &Buffers) -> Result<Request<Bytes>, Status> {
@@ -109,38 +115,38 @@ pub(super) fn decode<M: Message + Default>(mut request: Request<Bytes>) -> Resul
 ///
 /// # Errors
 /// If it is too large.
-pub(super) fn unary<M: Message>(answer: Response<M>) -> Result<http::Response<Body>, Status> {
+pub(super) fn unary<M: Message>(answer: Response<M>) -> Result<http::Response<Outgoing>, Status> {
     let (metadata, message, mut extensions) = answer.into_parts();
     // The handler of a large response has encoded it already, and has left it in the extensions as an `Encoded`.
     let encoded = extensions.remove().map_or_else(|| Encoded::whole(&message), Ok)?;
-    Ok(response(metadata, Body::new(encoded)))
+    Ok(response(metadata, Outgoing::Unary(encoded)))
 }
 
-pub(super) fn streaming<M: Message + 'static>(answer: Response<Responses<M>>) -> http::Response<Body> {
+pub(super) fn streaming<M: Message + 'static>(answer: Response<Responses<M>>) -> http::Response<Outgoing> {
     let (metadata, messages, _) = answer.into_parts();
     let body = EncodeBody::new_server(ProstEncoder::default(), messages, None, Default::default(), None);
-    response(metadata, Body::new(body))
+    response(metadata, Outgoing::Stream(Body::new(body)))
 }
 
 /// Like [`streaming`], but a message that `is_large` is encoded on another thread.
 pub(super) fn streaming_large<M: Message + 'static>(
     answer: Response<Responses<M>>,
     is_large: fn(&M) -> bool,
-) -> http::Response<Body> {
+) -> http::Response<Outgoing> {
     let (metadata, messages, _) = answer.into_parts();
     let messages = messages.and_then(move |message| {
         let is_large = is_large(&message);
         Streamed::of(message, is_large)
     });
     let body = EncodeBody::new_server(StreamEncoder(PhantomData), messages, None, Default::default(), None);
-    response(metadata, Body::new(body))
+    response(metadata, Outgoing::Stream(Body::new(body)))
 }
 
 fn request<T>(headers: HeaderMap, extensions: Extensions, message: T) -> Request<T> {
     Request::from_parts(MetadataMap::from_headers(headers), extensions, message)
 }
 
-fn response(metadata: MetadataMap, body: Body) -> http::Response<Body> {
+fn response(metadata: MetadataMap, body: Outgoing) -> http::Response<Outgoing> {
     let mut response = http::Response::new(body);
     *response.headers_mut() = metadata.into_headers();
     response.headers_mut().insert(header::CONTENT_TYPE, GRPC_CONTENT_TYPE);

@@ -22,8 +22,9 @@ use triune_member::api::{AuthError, RequestError, TokenError};
 use triune_member::users::Principal;
 
 use super::auditing::{audit_change, audit_deletion, audit_only_bulk_deletion};
+use super::calls::until_end_of;
 use super::decoding::translate;
-use super::framing::{Incoming, decode, streaming, streaming_large, unary};
+use super::framing::{Incoming, Outgoing, decode, streaming, streaming_large, unary};
 use super::recording::{self, record_key};
 use super::streams::TokenDeadline;
 use super::{CallOptions, EtcdApi, concurrency, gateway, status};
@@ -120,11 +121,15 @@ async fn serve(
         record.caller.user = Name::new(&principal.name);
     }
     let call = etcd.calls.admit(owner, path)?;
-    let mut response = dispatch(etcd, path, audience, incoming, record).await?;
-    if let Some(call) = call {
-        call.until_end_of(response.body_mut());
+    let is_json = incoming.extensions.get::<gateway::Exchange>().is_some();
+    let mut response = dispatch(etcd, path, audience, incoming, record).await?.map(|body| match body {
+        Outgoing::Unary(message) => until_end_of(message, call),
+        Outgoing::Stream(messages) => until_end_of(messages, call),
+    });
+    // The gateway charges the JSON that replaces this body.
+    if !is_json {
+        etcd.buffers.charge_body(owner, response.body_mut())?;
     }
-    etcd.buffers.charge_body(owner, response.body_mut())?;
     Ok(response)
 }
 
@@ -135,7 +140,7 @@ async fn dispatch(
     audience: Audience,
     mut incoming: Incoming,
     record: &mut Record,
-) -> Result<Response<Body>, Status> {
+) -> Result<Response<Outgoing>, Status> {
     let logins = &etcd.logins;
     gateway::translate_body(&mut incoming);
     let request = match path {

@@ -1,18 +1,24 @@
 //! What a comparison with etcd cannot show. That comparison is `tests/clients/gateway.rs`.
 
 use std::convert::Infallible;
+use std::sync::{Arc, Weak};
 
 use prost::Message as _;
 use tonic::body::Body;
+use tonic::codegen::Service as _;
 use tonic::codegen::http::Request;
 use triune_listener::login::Logins;
+use triune_member::api::{self, Output, Reply};
+use triune_member::{MemberClient, Port, PortError};
 
 use super::request::Reader;
 use super::routes::ROUTES;
 use super::schema::Method;
-use super::{Exchange, to_json, translate_request};
+use super::{Exchange, to_json, translate_request, translate_response};
 use crate::api::{EtcdApi, EtcdConfig};
+use crate::mvcc::RangeResult;
 use crate::pb::{METHODS, etcdserverpb as pb, mvccpb};
+use crate::store::KvReply;
 
 #[test]
 fn every_path_has_a_method_and_every_method_of_etcds_gateway_has_a_path() {
@@ -42,6 +48,41 @@ async fn unfinished_json_is_rejected_while_its_connection_holds_too_much() {
     let frames = Reader::new(exchange, Body::new(axum::body::Body::from("{")), 100).into_frames();
     let error = axum::body::to_bytes(axum::body::Body::new(frames), 100).await.unwrap_err();
     assert!(error.to_string().contains("too many requests"), "{error}");
+}
+
+/// A member that responds to every call with one large pair.
+struct LargeRange(Weak<MemberClient>);
+
+impl Port for LargeRange {
+    fn request(&self, request: api::Request) -> Result<(), PortError> {
+        if let api::Request::Call { id, .. } = request {
+            let kvs = vec![mvccpb::KeyValue { value: vec![0; 10_000].into(), ..Default::default() }];
+            let result = Ok(Reply::of(KvReply::Range(RangeResult { revision: 1, kvs, count: 1, more: false })));
+            let reply = Output::Reply { id, header: Default::default(), result, timeline: Default::default() };
+            self.0.upgrade().unwrap().deliver(reply);
+        }
+        Ok(())
+    }
+
+    fn request_wait(&self, request: api::Request) -> Result<(), PortError> {
+        self.request(request)
+    }
+}
+
+#[tokio::test]
+async fn a_response_is_charged_once() {
+    let member_client = Arc::new(MemberClient::default());
+    member_client.connect(Box::new(LargeRange(Arc::downgrade(&member_client))));
+    let etcd = EtcdApi::new(Logins::new(member_client, Default::default()), EtcdConfig::default());
+    // Leave room for exactly one message.
+    let mut held: Vec<_> = std::iter::from_fn(|| etcd.buffers.charge(None, 16 << 20)).collect();
+    held.pop();
+
+    let request = Request::post("/v3/kv/range").body(Body::new(axum::body::Body::from("{}"))).unwrap();
+    let (exchange, request) = translate_request(&etcd.routes(), request).unwrap();
+    let response = translate_response(exchange, etcd.routes().call(request).await.unwrap()).await;
+    assert_eq!(response.status(), 200);
+    assert!(etcd.buffers.charge(None, 1).is_none());
 }
 
 #[tokio::test]

@@ -1,6 +1,7 @@
 //! The settings of the key-value store and its port. The defaults are etcd's, except that auto-compaction is on.
 //! The binary lowers the quota to fit its memory.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use triune_member::settings::{Invalid, Parsed, duration, duration_from_1s, positive, positive_size, shared, size};
@@ -31,6 +32,24 @@ triune_member::settings! {
 }
 
 impl Settings {
+    /// Checks the ranges that the parsers enforce, because a program can also set the fields directly.
+    pub(crate) fn check(&self) -> Result<(), Invalid> {
+        let invalid = |path, expected| Err(Invalid { path, expected });
+        if !REQUEST_BYTES.contains(&self.request_bytes_max) {
+            return invalid("etcd.request_size_max", REQUEST_BYTES_EXPECTED);
+        }
+        if self.txn_ops_max == 0 {
+            return invalid("etcd.txn_ops_max", "a positive integer");
+        }
+        if self.quota_bytes == 0 {
+            return invalid("etcd.quota", "a positive size");
+        }
+        if self.watch_progress_interval < Duration::from_secs(1) {
+            return invalid("etcd.watch_progress_interval", "a duration of at least 1s");
+        }
+        Ok(())
+    }
+
     /// Returns what automatic compaction keeps, or `None` if it is off.
     ///
     /// # Errors
@@ -72,7 +91,7 @@ pub enum Retention {
 
 fn request_size(text: &str) -> Parsed<usize> {
     let bytes = usize::try_from(size(text)?).ok();
-    bytes.filter(|bytes| (1024..=64 << 20).contains(bytes)).ok_or("a size from 1KiB to 64MiB")
+    bytes.filter(|bytes| REQUEST_BYTES.contains(bytes)).ok_or(REQUEST_BYTES_EXPECTED)
 }
 
 fn compaction_mode(text: &str) -> Parsed<CompactionMode> {
@@ -86,3 +105,6 @@ fn compaction_mode(text: &str) -> Parsed<CompactionMode> {
 fn retention(text: &str) -> Parsed<Retention> {
     text.parse().map(Retention::Revisions).or_else(|_| duration(text).map(Retention::Time))
 }
+
+const REQUEST_BYTES: RangeInclusive<usize> = 1024..=64 << 20;
+const REQUEST_BYTES_EXPECTED: &str = "a size from 1KiB to 64MiB";

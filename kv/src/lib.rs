@@ -1,13 +1,9 @@
 //! A replicated key-value store that speaks etcd v3: revisions, ranges, transactions, leases, watches and compaction.
 //!
-//! | module | feature | what it is |
-//! |---|---|---|
-//! | [`mvcc`] | | the operations and their results |
-//! | `store` | `replicated` | the store, for `triune-member` |
-//! | `api`, `config`, `pb` | `server` (default) | etcd's gRPC services, JSON gateway and health checks, on a port |
-//! | `testing` | `testing` | the pure state machine and the private decoders, for tests |
+//! Start at `add`, which adds the store to a member and returns its `Client`. The client has typed keys, watches, locks
+//! and elections. `listen` also opens a port for etcd's clients. All of them need the default feature `server`.
 //!
-//! The README starts a cluster.
+//! The README has a whole program.
 //!
 //! # Guarantees
 //! Responses, errors, digest, quota bytes and hash depend only on the log, not on crashes or on when a member writes to
@@ -22,15 +18,22 @@
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports these items"))]
 
 #[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod api;
+#[cfg(feature = "server")]
+mod client;
 #[cfg(feature = "server")]
 pub mod config;
 #[cfg_attr(not(feature = "replicated"), allow(unused_imports, reason = "`store` uses them"))]
 #[cfg_attr(not(feature = "testing"), allow(dead_code, reason = "`store` and the tests call the rest"))]
+#[doc(hidden)]
 pub mod mvcc;
 #[cfg(feature = "server")]
 pub mod pb;
+#[cfg(feature = "server")]
+mod setup;
 #[cfg(feature = "replicated")]
+#[doc(hidden)]
 pub mod store;
 #[cfg(feature = "testing")]
 pub mod testing;
@@ -39,6 +42,19 @@ pub mod testing;
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]
 pub use triune_member as member;
+#[cfg(feature = "server")]
+pub use triune_member::{DecodeError, Error, ErrorKind, codec};
+
+#[cfg(feature = "server")]
+#[doc(inline)]
+pub use api::channel::Channel;
+#[cfg(feature = "server")]
+pub use client::{Change, Client, Entry, Kv, KvStream, Leader, Lock, Write};
+#[cfg(feature = "server")]
+pub use setup::{add, add_with, listen, listen_advertising};
+#[cfg(feature = "replicated")]
+#[doc(inline)]
+pub use store::limits;
 
 #[cfg(all(doctest, feature = "server"))]
 #[doc = include_str!("../README.md")]

@@ -23,7 +23,7 @@ pub fn is_status_of(status: &Status, error: impl Into<RequestError>) -> bool {
 }
 
 /// Returns the error from which this server created `status`.
-pub(super) fn rejection_of(status: &Status) -> Option<&RequestError> {
+pub(crate) fn rejection_of(status: &Status) -> Option<&RequestError> {
     status.source()?.downcast_ref()
 }
 

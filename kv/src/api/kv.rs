@@ -123,7 +123,7 @@ impl pb::kv_server::Kv for EtcdApi {
     async fn txn(&self, request: Request<pb::TxnRequest>) -> Result<Response<pb::TxnResponse>, Status> {
         let options = CallOptions::of(&request);
         let op = convert::txn(request.into_inner());
-        let (h, result) = if let Some(extension) = self.extension.as_ref().filter(|_| spans_stores(&op)) {
+        let (h, result) = if let Some(extension) = self.extension().filter(|_| spans_stores(&op)) {
             extension.commit(self, &options, op).await?
         } else {
             self.execute(&options, op).await?
@@ -143,13 +143,13 @@ impl pb::kv_server::Kv for EtcdApi {
 impl EtcdApi {
     /// Whether the extension serves this key. Without an extension, the store rejects a reserved key.
     fn is_extended(&self, key: &[u8]) -> bool {
-        self.extension.is_some() && is_reserved(key)
+        is_reserved(key) && self.extension().is_some()
     }
 
     /// Runs a put, a deletion or a range of a reserved key as a transaction of one step.
     async fn commit_step(&self, options: &CallOptions, step: mvcc::Request) -> Result<(Header, OpResult), Status> {
         let txn = mvcc::TxnOp { success: vec![step.into()], ..mvcc::TxnOp::default() };
-        let (header, mut result) = self.extension.as_ref().ok_or_else(mismatch)?.commit(self, options, txn).await?;
+        let (header, mut result) = self.extension().ok_or_else(mismatch)?.commit(self, options, txn).await?;
         Ok((header, result.responses.pop().ok_or_else(mismatch)?))
     }
 

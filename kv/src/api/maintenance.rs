@@ -87,7 +87,7 @@ impl pb::maintenance_server::Maintenance for EtcdApi {
 
     async fn snapshot(&self, request: Request<pb::SnapshotRequest>) -> Result<Response<Self::SnapshotStream>, Status> {
         let extension =
-            self.extension.as_ref().ok_or_else(|| Status::unimplemented("this server does not support snapshots"))?;
+            self.extension().ok_or_else(|| Status::unimplemented("this server does not support snapshots"))?;
         extension.snapshot(self, &request).map(Response::new)
     }
 

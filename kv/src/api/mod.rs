@@ -1,9 +1,10 @@
 //! The etcd v3 API: its gRPC services and their JSON gateway, with etcd's codes and texts.
 //!
-//! [`serve`] adds the store to a member and opens the port. A request then follows this path:
+//! A request follows this path:
 //!
 //! ```text
-//! port: HTTP/2 ─▶ (gateway: JSON) ─▶ router: login, limits ─▶ a service of EtcdApi ─▶ MemberClient ─▶ member
+//! port: HTTP/2 ─▶ (gateway: JSON) ─┬▶ router: login, limits ─▶ a service of EtcdApi ─▶ MemberClient ─▶ member
+//! typed client ─▶ channel ─────────┘
 //! ```
 
 mod auditing;
@@ -11,8 +12,9 @@ mod auth;
 mod auto_compaction;
 mod buffers;
 mod calls;
+pub(crate) mod channel;
 mod cluster;
-mod concurrency;
+pub(crate) mod concurrency;
 mod convert;
 mod decoding;
 mod errors;
@@ -36,27 +38,28 @@ mod watch;
 mod watched;
 mod watches;
 
-use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Instant;
 
 use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tonic::Request;
+use triune_listener::Listeners;
 use triune_listener::login::Logins;
 use triune_listener::requests::{Recorder, TraceContext};
-use triune_listener::{HostPort, Listeners, ServeError};
+use triune_member::MemberClient;
 use triune_member::api::{Call, Consistency, Header, Reply, RequestError, WaitPolicy};
 use triune_member::calls::TypedCall;
 use triune_member::host::Host;
+use triune_member::settings::Invalid;
 use triune_member::users::Principal;
-use triune_member::{Handle, MemberClient};
 use triune_transport::Nanos;
 
 use self::watches::{WatchStream, Watches};
 use crate::config::Settings;
 use crate::pb::etcdserverpb as pb;
-use crate::store::{KvStore, Limits};
+use crate::store::{KvStore, Limits, TABLES};
+pub(crate) use errors::rejection_of;
 pub use errors::{is_status_of, status, status_of};
 pub use extension::{Extension, key_of};
 pub use port::listen;
@@ -79,15 +82,16 @@ pub const NAME_HEADER: &str = "triune-member-name";
 /// Adds the key-value store, its automatic compaction and its metrics to `host`.
 ///
 /// Changes of keys with a prefix in `followed` are reported as [events](crate::store::Event::Changed).
-///
-/// # Errors
-/// If the settings contradict each other.
-pub fn add_store(
+pub(crate) fn add_store(
     host: &mut Host,
     listeners: &Listeners,
     settings: &Settings,
     followed: Vec<Bytes>,
-) -> Result<Handle<KvStore>, ServeError> {
+) -> Result<(), Invalid> {
+    settings.check()?;
+    if host.stores().state_tables().contains(&TABLES.revisions) {
+        return Err(Invalid { path: "etcd", expected: "one key-value store for each member; clone its client" });
+    }
     if let Some(policy) = settings.history()? {
         auto_compaction::spawn(host, policy);
     }
@@ -101,7 +105,7 @@ pub fn add_store(
     let deleted_pairs_bytes_max = host.settings().memory.0 / 8;
     // As in etcd, a lease lasts at least 1.5 election timeouts, so that it survives a failover.
     let failover_s = (host.settings().consensus.election_timeout.as_secs_f64() * 1.5).ceil() as i64;
-    Ok(host.add_store(Limits {
+    host.add_store::<KvStore>(Limits {
         txn_ops_max: settings.txn_ops_max,
         lease_ttl_s_min: failover_s.max(Limits::default().lease_ttl_s_min),
         progress_every: settings.watch_progress_interval.into(),
@@ -114,29 +118,8 @@ pub fn add_store(
         streams_max: usize::MAX,
         scans_max: usize::MAX,
         ..Limits::default()
-    }))
-}
-
-/// Adds the key-value store to `host`, and serves it on `addr`. The same address is advertised to clients.
-///
-/// To advertise another address, or to add to the API, use [`add_store`], [`EtcdApi::new`] and [`listen`].
-///
-/// # Errors
-/// If the port cannot be bound, or as [`add_store`].
-pub async fn serve(
-    host: &mut Host,
-    listeners: &Listeners,
-    addr: SocketAddr,
-    settings: &Settings,
-) -> Result<Handle<KvStore>, ServeError> {
-    let advertise = HostPort::advertising(addr)?;
-    let store = add_store(host, listeners, settings, Vec::new())?;
-    let request_bytes_max = settings.request_bytes_max;
-    let peer_scheme = listeners.peer_scheme();
-    let config = EtcdConfig { request_bytes_max, peer_scheme, ..EtcdConfig::default() };
-    let api = EtcdApi::new(listeners.logins().clone(), config);
-    listen(host, listeners, addr, &advertise, &api, axum::Router::new()).await?;
-    Ok(store)
+    });
+    Ok(())
 }
 
 /// The settings that the API itself needs.
@@ -175,13 +158,22 @@ pub struct EtcdApi {
     calls: calls::Calls,
     encoder: Arc<large::Encoder>,
     watches: Arc<Watches>,
-    extension: Option<Arc<dyn Extension>>,
+    /// Weak, because a client can outlive the member, and must not keep the other stores and their files open.
+    extension: Arc<OnceLock<Weak<dyn Extension>>>,
     recorder: Recorder,
+    metrics: Arc<port::GrpcMetrics>,
 }
 
 impl EtcdApi {
-    /// Serves the member that `logins` belongs to. Create it before that member starts.
-    pub fn new(logins: Logins, config: EtcdConfig) -> Self {
+    /// Serves the member of `listeners`, and reports its requests to them. Create it before that member starts.
+    pub(crate) fn register(listeners: &Listeners, config: EtcdConfig) -> Self {
+        let recorder = listeners.requests().add_port(port::PROTOCOL.name);
+        let etcd = Self { recorder, ..Self::new(listeners.logins().clone(), config) };
+        listeners.collectors().add(etcd.metrics.clone());
+        etcd
+    }
+
+    fn new(logins: Logins, config: EtcdConfig) -> Self {
         let member_client = Arc::clone(logins.member_client());
         let watches = Arc::new(Watches::default());
         member_client.observe(watches.clone());
@@ -194,15 +186,26 @@ impl EtcdApi {
             renewals_ahead: Arc::new(Semaphore::new(lease::READ_AHEAD_MAX)),
             encoder: Arc::default(),
             watches,
-            extension: None,
+            extension: Arc::default(),
             recorder: Recorder::default(),
+            metrics: Arc::default(),
         }
     }
 
-    /// Adds the requests that concern other stores.
-    #[must_use]
-    pub fn with_extension(self, extension: Arc<dyn Extension>) -> Self {
-        Self { extension: Some(extension), ..self }
+    /// Adds the requests that concern other stores, for the port and all clients. `host` owns the extension.
+    ///
+    /// # Panics
+    /// If there is one already.
+    pub fn set_extension(&self, host: &mut Host, extension: Arc<dyn Extension>) {
+        self.extension.set(Arc::downgrade(&extension)).expect("an API has one extension");
+        host.spawn(async move {
+            let _owned = extension;
+            std::future::pending::<()>().await;
+        });
+    }
+
+    fn extension(&self) -> Option<Arc<dyn Extension>> {
+        self.extension.get()?.upgrade()
     }
 
     /// Returns the member's logins, and through them the member.
@@ -235,7 +238,7 @@ impl EtcdApi {
 
     /// Calls the member. A write to a key that has copies in another store returns when they have been dropped.
     async fn call_member(&self, options: &CallOptions, call: Call) -> Result<(Header, Reply), RequestError> {
-        let waits_for = self.extension.as_ref().filter(|extension| extension.needs_sync(&call));
+        let waits_for = self.extension().filter(|extension| extension.needs_sync(&call));
         let call = call.by(options.principal.clone());
         let (header, reply) =
             self.member_client.call(call).wait_policy(options.wait).await.map_err(|error| error.rejection)?;

@@ -11,6 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
@@ -41,7 +42,7 @@ use crate::pb::v3lockpb::lock_server::Lock as _;
 #[derive(Clone, Debug)]
 pub(crate) struct Router(pub(super) Arc<EtcdApi>);
 
-impl Service<Request<Body>> for Router {
+impl<B: hyper::body::Body<Data = Bytes, Error = Status> + Send + 'static> Service<Request<B>> for Router {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Infallible>;
@@ -50,7 +51,13 @@ impl Service<Request<Body>> for Router {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        self.respond(request.map(Body::new))
+    }
+}
+
+impl Router {
+    fn respond(&self, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
         let etcd = Arc::clone(&self.0);
         let (head, body) = request.into_parts();
         let message_bytes_max = etcd.config.request_bytes_max + SLACK_BYTES;
@@ -240,7 +247,6 @@ const SLACK_BYTES: usize = 512 << 10;
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use tonic::Code;
 
     use super::*;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use tokio::sync::watch;
 use triune_cache::Mode;
-use triune_kv::api::{EtcdApi, EtcdConfig};
+use triune_kv::api::EtcdConfig;
 use triune_listener::tls::Certificates;
 use triune_listener::{Listeners, Protocol, http};
 use triune_member::host::{End, Host};
@@ -95,17 +95,17 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     let certificates = Arc::clone(&shared.certificates);
     let listeners = &Listeners::new(host, shared);
     let exporter = Exporter::new(host, listeners, certificates);
-    let etcd = add_kv(host, listeners, config)?;
+    let kv = add_kv(host, listeners, config)?;
     add_queue(host, listeners, config).await?;
     let cache = add_cache(host, listeners, config).await?;
     // `etcd_extension` adds cross-store transactions and backups to the etcd port.
     let all_stores::AllStores { etcd_extension, admin } = all_stores::connect(host, listeners, config, cache);
+    kv.api().set_extension(host, etcd_extension);
     all_stores::audit_first_start(host, listeners)?;
 
     if let Some(port) = config.port(Listener::Etcd) {
         let pages = exporter.routes().merge(admin.etcd_port_routes());
-        let etcd = etcd.with_extension(etcd_extension);
-        triune_kv::api::listen(host, listeners, port.addr, &port.advertise, &etcd, pages).await?;
+        triune_kv::api::listen(host, listeners, port.addr, &port.advertise, kv.api(), pages).await?;
     }
     if let Some(port) = config.port(Listener::Admin) {
         let acceptor = listeners.bind(port.addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;
@@ -118,11 +118,10 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     Ok(())
 }
 
-fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<EtcdApi> {
+fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_kv::Client> {
     // With `cache.bind`, the cache keeps copies of keys with these prefixes. The key-value store reports their changes,
     // so that the cache can drop stale copies.
     let followed = config.cache.bind.source_prefixes();
-    triune_kv::api::add_store(host, listeners, &config.kv, followed)?;
     let port = |listener: Listener| Some(format!("{}={}", listener.name(), config.port(listener)?.advertise));
     // Commands learn `ports` and `shared_settings` through the etcd port: the first to find the other ports, the second
     // to print the start command of a new member.
@@ -132,7 +131,7 @@ fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::
         shared_settings: config.shared_settings().into(),
         peer_scheme: listeners.peer_scheme(),
     };
-    Ok(EtcdApi::new(listeners.logins().clone(), api))
+    Ok(triune_kv::add_with(host, listeners, &config.kv, followed, api)?)
 }
 
 async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<()> {

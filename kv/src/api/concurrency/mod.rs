@@ -116,11 +116,7 @@ impl Caller {
 
     /// Waits until no older key is left. Returns `None` if the candidate's own key is gone by then.
     async fn wait_until_first(&self, name: &[u8], own: &KeyValue) -> Result<Option<Header>, Status> {
-        let previous = pb::RangeRequest {
-            sort_order: SortOrder::Descend.into(),
-            max_create_revision: own.create_revision - 1,
-            ..oldest(name)
-        };
+        let previous = predecessor(name, own);
         loop {
             let exists = created_at(&own.key, own.create_revision);
             let (header, result) = self.txn(Some(exists), vec![Step::RequestRange(previous.clone())]).await?;
@@ -171,14 +167,14 @@ impl Caller {
     }
 }
 
-fn candidate_key(name: &[u8], lease: i64) -> Bytes {
+pub(crate) fn candidate_key(name: &[u8], lease: i64) -> Bytes {
     // Go prints a negative number with a sign, also in hexadecimal.
     let sign = if lease < 0 { "-" } else { "" };
     [name, format!("/{sign}{:x}", lease.unsigned_abs()).as_bytes()].concat().into()
 }
 
 /// Reads the first key of the wait queue `name`.
-fn oldest(name: &[u8]) -> pb::RangeRequest {
+pub(crate) fn oldest(name: &[u8]) -> pb::RangeRequest {
     pb::RangeRequest {
         key: [name, b"/"].concat().into(),
         range_end: [name, &[b'/' + 1]].concat().into(),
@@ -189,7 +185,16 @@ fn oldest(name: &[u8]) -> pb::RangeRequest {
     }
 }
 
-fn get(key: &Bytes) -> Step {
+/// Reads the key before `own` in the wait queue `name`.
+pub(crate) fn predecessor(name: &[u8], own: &KeyValue) -> pb::RangeRequest {
+    pb::RangeRequest {
+        sort_order: SortOrder::Descend.into(),
+        max_create_revision: own.create_revision - 1,
+        ..oldest(name)
+    }
+}
+
+pub(crate) fn get(key: &Bytes) -> Step {
     Step::RequestRange(pb::RangeRequest { key: key.clone(), ..Default::default() })
 }
 
@@ -197,11 +202,11 @@ fn delete(key: &Bytes) -> Step {
     Step::RequestDeleteRange(pb::DeleteRangeRequest { key: key.clone(), ..Default::default() })
 }
 
-fn created_at(key: &Bytes, revision: Revision) -> pb::Compare {
+pub(crate) fn created_at(key: &Bytes, revision: Revision) -> pb::Compare {
     equals(key, CompareTarget::Create, TargetUnion::CreateRevision(revision))
 }
 
-fn equals(key: &Bytes, target: CompareTarget, value: TargetUnion) -> pb::Compare {
+pub(crate) fn equals(key: &Bytes, target: CompareTarget, value: TargetUnion) -> pb::Compare {
     pb::Compare { key: key.clone(), target: target.into(), target_union: Some(value), ..Default::default() }
 }
 

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use triune_listener::{Acceptor, BindError, HostPort, Listeners, Protocol};
 use triune_member::host::Host;
 
-use self::metrics::{GrpcMetrics, Measured};
+pub(super) use self::metrics::{GrpcMetrics, Measured};
 use super::EtcdApi;
 use crate::store::limits;
 
@@ -43,12 +43,9 @@ pub async fn listen(
 /// Starts to serve. This is not part of [`listen`], whose future is compiled in each crate that calls it, with all
 /// that it spawns.
 fn serve(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, etcd: &EtcdApi, pages: axum::Router) {
-    let metrics = Arc::new(GrpcMetrics::default());
-    listeners.collectors().add(metrics.clone());
-    let etcd = EtcdApi { recorder: listeners.requests().add_port(PROTOCOL.name), ..etcd.clone() };
-    let routes = Measured::new(pages::with_grpc(&etcd, pages, Arc::clone(&metrics)), metrics);
+    let routes = Measured::new(pages::with_grpc(etcd, pages), Arc::clone(&etcd.metrics));
     let header_bytes_max = listeners.logins().login_bytes_max() as u32;
     host.serve(listen::serve_grpc(acceptor, routes, listeners.logins().subscribe(), header_bytes_max, host.closing()));
 }
 
-const PROTOCOL: Protocol = Protocol::http("etcd", &["h2", "http/1.1"]);
+pub(super) const PROTOCOL: Protocol = Protocol::http("etcd", &["h2", "http/1.1"]);

@@ -70,7 +70,8 @@ impl<B: hyper::body::Body<Data = Bytes, Error: Into<StdError>> + Send + 'static>
 }
 
 /// Adds the HTTP endpoints to the API's gRPC services.
-pub(super) fn with_grpc(etcd: &EtcdApi, pages: axum::Router, metrics: Arc<GrpcMetrics>) -> Routes {
+pub(super) fn with_grpc(etcd: &EtcdApi, pages: axum::Router) -> Routes {
+    let metrics = Arc::clone(&etcd.metrics);
     let pages = health::routes(Arc::clone(&etcd.member_client)).merge(pages).route("/version", get(version));
     Routes { grpc: etcd.routes(), logins: etcd.logins.clone(), pages: pages.fallback(not_found), metrics }
 }

@@ -1,0 +1,183 @@
+//! The rules of the port apply to the typed client: permissions, limits, the quota, records and the extension.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use tokio::task::JoinSet;
+use tonic::{Request, Status};
+use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses};
+use triune_kv::codec::Raw;
+use triune_kv::config::Settings;
+use triune_kv::listener::Listeners;
+use triune_kv::member::api::{Call, Header, RequestError};
+use triune_kv::member::host::{self, LocalCluster};
+use triune_kv::mvcc::{TxnOp, TxnResult};
+use triune_kv::pb::etcdserverpb as pb;
+use triune_kv::pb::etcdserverpb::auth_client::AuthClient;
+use triune_kv::{Change, Client, ErrorKind, limits};
+
+use crate::{PATIENCE, add, count, kind, next, soon, start, until};
+
+/// Turns authentication on. The user `shop` may read and write `shop/`.
+async fn enable_auth(root: &Client) {
+    let mut auth = AuthClient::new(root.channel());
+    for name in ["root", "shop"] {
+        let options = Some(pb::UserAddOptions { no_password: true });
+        auth.user_add(pb::AuthUserAddRequest { name: name.into(), options, ..Default::default() }).await.unwrap();
+        auth.role_add(pb::AuthNameRequest { name: name.into() }).await.unwrap();
+        auth.user_grant_role(pb::AuthUserGrantRoleRequest { user: name.into(), role: name.into() }).await.unwrap();
+    }
+    let perm_type = pb::permission::Type::Readwrite.into();
+    let perm = Some(pb::Permission { perm_type, key: "shop/".into(), range_end: "shop0".into() });
+    auth.role_grant_permission(pb::AuthRoleGrantPermissionRequest { name: "shop".into(), perm }).await.unwrap();
+    auth.auth_enable(pb::AuthRequest {}).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_user_has_only_its_permissions_and_only_while_it_has_them() {
+    let cluster = start(1).await;
+    let root = cluster.client(0);
+    enable_auth(&root).await;
+    for user in ["shop", "unknown", ""] {
+        let client = root.as_user(user);
+        let secrets = client.kv::<()>("secret/");
+        let kinds = [
+            kind(secrets.get("a").await),
+            kind(secrets.put("a", &()).await),
+            kind(secrets.delete("a").await),
+            kind(secrets.list().await),
+            kind(secrets.watch().await),
+            kind(client.lock("secret").await),
+            kind(client.observe::<()>("secret").await),
+        ];
+        assert_eq!(kinds, [ErrorKind::PermissionDenied; 7], "{user}");
+    }
+
+    let shop = root.as_user("shop");
+    let items = shop.kv::<()>("shop/item/");
+    let lock = shop.lock("shop/lock").await.unwrap();
+    let mut running = items.watch().await.unwrap();
+    let mut unread = items.watch().await.unwrap();
+    items.put("a", &()).while_holding(&lock).await.unwrap();
+    assert_eq!(next(&mut unread).await.unwrap(), Change::Synced);
+    assert_eq!(next(&mut running).await.unwrap(), Change::Synced);
+    assert!(matches!(next(&mut running).await, Ok(Change::Put(_))));
+
+    AuthClient::new(root.channel()).role_delete(pb::AuthRoleRequest { role: "shop".into() }).await.unwrap();
+    for mut watch in [running, unread] {
+        assert_eq!(kind(next(&mut watch).await), ErrorKind::PermissionDenied);
+        assert!(watch.next().await.is_none());
+    }
+    soon(lock.lost()).await;
+    drop(lock);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn bad_requests_are_invalid_and_a_full_store_is_exhausted() {
+    let settings = Settings { request_bytes_max: 64 << 10, quota_bytes: 128 << 10, ..Settings::default() };
+    let cluster = LocalCluster::start_with(1, |_| {}, async move |host| add(host, &settings)).await.unwrap();
+    let blobs = cluster.client(0).kv::<Vec<u8>>("").codec::<Raw>();
+    // The member rejects the first value, and the router the second.
+    for (key, bytes) in [("a", 100 << 10), ("a", 1 << 20), ("", 1), (".triune/cache/0/a", 1)] {
+        assert_eq!(kind(blobs.put(key, &vec![0; bytes]).await), ErrorKind::Invalid, "{key}, {bytes}");
+    }
+    let not_json = BTreeMap::from([([0_u8], ())]);
+    assert_eq!(kind(cluster.client(0).kv::<BTreeMap<[u8; 1], ()>>("").put("a", &not_json).await), ErrorKind::Invalid);
+
+    let blob = vec![0; 50 << 10];
+    until(async || blobs.put("a", &blob).await.is_err_and(|error| error.kind() == ErrorKind::Exhausted)).await;
+    assert!(blobs.delete("a").await.unwrap());
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_burst_far_above_the_limit_on_calls_is_slowed_down() {
+    let configure = |settings: &mut host::Settings| settings.limits.set(limits::CALLS, 40);
+    let cluster = LocalCluster::start_with(1, configure, async |host| add(host, &Settings::default())).await.unwrap();
+    let mut tasks = JoinSet::new();
+    for number in 0..300 {
+        let client = cluster.client(0);
+        tasks.spawn(async move {
+            let keys = client.kv::<()>(&format!("key/{number}/"));
+            let unread = keys.watch().await.unwrap();
+            let lock = client.lock(format!("lock/{number}")).await.unwrap();
+            keys.put("a", &()).while_holding(&lock).await.unwrap();
+            (unread, lock)
+        });
+    }
+    let held = tasks.join_all().await;
+    assert_eq!(count(&cluster.client(0), "").await, 600);
+    drop(held);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn requests_are_measured_and_recorded_without_a_port() {
+    let cluster = LocalCluster::start_with(
+        1,
+        |_| {},
+        async |host| {
+            let all_slow = triune_kv::listener::Settings { slow_after: Default::default(), ..Default::default() };
+            let listeners = Arc::new(Listeners::new(host, all_slow));
+            Ok((triune_kv::add(host, &listeners, &Settings::default())?.timeout(PATIENCE), listeners))
+        },
+    );
+    let cluster = cluster.await.unwrap();
+    let (client, listeners) = cluster.client(0);
+    client.kv::<()>("").put("a", &()).await.unwrap();
+    assert_eq!(count(&client, "").await, 1);
+
+    let page = listeners.collectors().collect(None).await.encode();
+    for method in ["Put", "RangeStream"] {
+        let series = format!(r#"grpc_server_handled_total{{grpc_code="OK",grpc_method="{method}""#);
+        assert!(page.lines().any(|line| line.starts_with(&series) && line.ends_with(" 1")), "{series}");
+    }
+    assert_eq!(listeners.requests().report()[0].slow[0].operation, "Put");
+    cluster.stop().await;
+}
+
+/// Another store, which never drops its copies of keys.
+#[derive(Debug)]
+struct StalledCopies;
+
+#[tonic::async_trait]
+impl Extension for StalledCopies {
+    async fn commit(&self, _: &EtcdApi, _: &CallOptions, _: TxnOp) -> Result<(Header, TxnResult), Status> {
+        unreachable!("the test has no reserved key")
+    }
+
+    fn needs_sync(&self, call: &Call) -> bool {
+        matches!(call, Call::Write { .. })
+    }
+
+    async fn sync(&self, _: i64) -> Result<(), RequestError> {
+        Err(RequestError::TimedOut)
+    }
+
+    fn snapshot(
+        &self,
+        _: &EtcdApi,
+        _: &Request<pb::SnapshotRequest>,
+    ) -> Result<Responses<pb::SnapshotResponse>, Status> {
+        unreachable!("the test takes no snapshot")
+    }
+}
+
+#[tokio::test]
+async fn a_write_waits_for_the_extension_and_is_not_repeated_after_an_unknown_outcome() {
+    let cluster = LocalCluster::start_with(
+        1,
+        |_| {},
+        async |host| {
+            let client = add(host, &Settings::default())?;
+            client.api().set_extension(host, Arc::new(StalledCopies));
+            Ok(client)
+        },
+    );
+    let cluster = cluster.await.unwrap();
+    let keys = cluster.client(0).kv::<()>("");
+    assert_eq!(kind(keys.put("a", &()).await), ErrorKind::OutcomeUnknown);
+    assert_eq!(keys.get("a").await.unwrap().unwrap().revision, 2);
+    cluster.stop().await;
+}

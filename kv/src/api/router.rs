@@ -11,6 +11,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 
+use bytes::Bytes;
 use tonic::Status;
 use tonic::body::Body;
 use tonic::codegen::http::{Request, Response};
@@ -22,8 +23,9 @@ use triune_member::api::{AuthError, RequestError, TokenError};
 use triune_member::users::Principal;
 
 use super::auditing::{audit_change, audit_deletion, audit_only_bulk_deletion};
+use super::calls::until_end_of;
 use super::decoding::translate;
-use super::framing::{Incoming, decode, streaming, streaming_large, unary};
+use super::framing::{Incoming, Outgoing, decode, streaming, streaming_large, unary};
 use super::recording::{self, record_key};
 use super::streams::TokenDeadline;
 use super::{CallOptions, EtcdApi, concurrency, gateway, status};
@@ -40,7 +42,7 @@ use crate::pb::v3lockpb::lock_server::Lock as _;
 #[derive(Clone, Debug)]
 pub(crate) struct Router(pub(super) Arc<EtcdApi>);
 
-impl Service<Request<Body>> for Router {
+impl<B: hyper::body::Body<Data = Bytes, Error = Status> + Send + 'static> Service<Request<B>> for Router {
     type Response = Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Infallible>;
@@ -49,7 +51,13 @@ impl Service<Request<Body>> for Router {
         Poll::Ready(Ok(()))
     }
 
-    fn call(&mut self, request: Request<Body>) -> Self::Future {
+    fn call(&mut self, request: Request<B>) -> Self::Future {
+        self.respond(request.map(Body::new))
+    }
+}
+
+impl Router {
+    fn respond(&self, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
         let etcd = Arc::clone(&self.0);
         let (head, body) = request.into_parts();
         let message_bytes_max = etcd.config.request_bytes_max + SLACK_BYTES;
@@ -120,11 +128,15 @@ async fn serve(
         record.caller.user = Name::new(&principal.name);
     }
     let call = etcd.calls.admit(owner, path)?;
-    let mut response = dispatch(etcd, path, audience, incoming, record).await?;
-    if let Some(call) = call {
-        call.until_end_of(response.body_mut());
+    let is_json = incoming.extensions.get::<gateway::Exchange>().is_some();
+    let mut response = dispatch(etcd, path, audience, incoming, record).await?.map(|body| match body {
+        Outgoing::Unary(message) => until_end_of(message, call),
+        Outgoing::Stream(messages) => until_end_of(messages, call),
+    });
+    // The gateway charges the JSON that replaces this body.
+    if !is_json {
+        etcd.buffers.charge_body(owner, response.body_mut())?;
     }
-    etcd.buffers.charge_body(owner, response.body_mut())?;
     Ok(response)
 }
 
@@ -135,7 +147,7 @@ async fn dispatch(
     audience: Audience,
     mut incoming: Incoming,
     record: &mut Record,
-) -> Result<Response<Body>, Status> {
+) -> Result<Response<Outgoing>, Status> {
     let logins = &etcd.logins;
     gateway::translate_body(&mut incoming);
     let request = match path {
@@ -235,7 +247,6 @@ const SLACK_BYTES: usize = 512 << 10;
 
 #[cfg(test)]
 mod tests {
-    use bytes::Bytes;
     use tonic::Code;
 
     use super::*;

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
 use triune_mq::testing::{Queue, SegmentStore};
-use triune_mq::{Append, Batch, Fetch, FetchPartition, LocalQueue, NewTopic, Plan, Record};
+use triune_mq::{Append, Batch, Fetch, FetchPartition, LocalQueue, NewTopic, Plan, RawRecord};
 use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 
 /// Batches per checkpoint and per fetch.
@@ -25,7 +25,7 @@ fn append_and_take_rows(queue: &mut Queue, append: &Append) -> StoreBatch {
 }
 
 fn run(c: &mut Criterion, records: usize, bytes: usize) {
-    let record = Record { value: Some(vec![7; bytes].into()), ..Record::default() };
+    let record = RawRecord { value: Some(vec![7; bytes].into()), ..RawRecord::default() };
     let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&vec![record; records], None) };
     let partition = FetchPartition { topic: "t".into(), partition: 0, offset: 0, bytes_max: usize::MAX };
     let fetch = Fetch { partitions: vec![partition], bytes_max: usize::MAX, ..Fetch::default() };
@@ -62,13 +62,13 @@ fn local(c: &mut Criterion) {
     let mut group = c.benchmark_group("local");
     group.sample_size(10).warm_up_time(Duration::from_millis(300)).measurement_time(Duration::from_secs(1));
     for count in [1, 4096] {
-        let (topic, records) = (count.to_string(), vec![Record::new(vec![7; 100]); count]);
+        let (topic, records) = (count.to_string(), vec![RawRecord::new(vec![7; 100]); count]);
         local.create_topic(&NewTopic::new(&topic, 1)).unwrap();
         group.throughput(Throughput::Elements(count as u64));
         group.bench_function(format!("append/{count}x100B"), |b| b.iter(|| local.append(&topic, 0, &records).unwrap()));
     }
     local.create_topic(&NewTopic::new("t", 1)).unwrap();
-    local.append("t", 0, &vec![Record::new(vec![7; 100]); 4096]).unwrap();
+    local.append("t", 0, &vec![RawRecord::new(vec![7; 100]); 4096]).unwrap();
     group.bench_function("read/4096x100B", |b| b.iter(|| local.read("t", 0, 0).unwrap()));
     group.throughput(Throughput::Elements(1));
     let mut offsets = 0..;

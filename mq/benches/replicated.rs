@@ -8,7 +8,7 @@ use criterion::{Criterion, criterion_group, criterion_main};
 use tokio::runtime::Runtime;
 use triune_mq::member::host::LocalCluster;
 use triune_mq::store::{Op, QueueReply};
-use triune_mq::{Append, Batch, NewTopic, Record, tasks};
+use triune_mq::{Append, Batch, NewTopic, RawRecord, tasks};
 
 fn replicated(c: &mut Criterion) {
     let runtime = Runtime::new().unwrap();
@@ -17,7 +17,7 @@ fn replicated(c: &mut Criterion) {
     let queue = &cluster.members[cluster.leader().unwrap()].1;
     runtime.block_on(queue.write(Op::CreateTopics(vec![NewTopic::new("t", 1)]))).unwrap();
     for count in [1, 100] {
-        let batch = Batch::build(&vec![Record::new(vec![7; 256]); count], None);
+        let batch = Batch::build(&vec![RawRecord::new(vec![7; 256]); count], None);
         let produce = Op::Produce(vec![Append { topic: "t".into(), partition: 0, batch }]);
         c.bench_function(&format!("produce {count} x 256 B"), |b| {
             b.iter(|| {

@@ -7,14 +7,14 @@
 
 #![allow(clippy::print_stdout, reason = "an example")]
 
-use triune_mq::{LocalQueue, NewTopic, Record};
+use triune_mq::{LocalQueue, NewTopic, RawRecord};
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut arguments = std::env::args().skip(1);
     let mut queue = LocalQueue::open(arguments.next().ok_or("usage: embedded DIR [VALUE]...")?)?;
     queue.create_topic(&NewTopic::new("orders", 1))?;
     for value in arguments {
-        queue.append("orders", 0, &[Record::new(value)])?;
+        queue.append("orders", 0, &[RawRecord::new(value)])?;
     }
     for record in queue.read("orders", 0, queue.committed("printer", "orders", 0).unwrap_or(0))? {
         println!("{} {}", record.offset, record.value.unwrap_or_default().escape_ascii());

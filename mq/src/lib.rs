@@ -57,7 +57,7 @@ pub mod wire;
 pub use batch::compression::Compression;
 pub(crate) use batch::marker::Marker;
 pub use batch::marker::{CommittedFilter, Countback};
-pub use batch::record::{DELIVER_AT_HEADER, Record};
+pub use batch::record::{DELIVER_AT_HEADER, RawRecord};
 pub use batch::{Batch, Sequence};
 pub use bucket::{Block, Bucket};
 pub use error::{BatchError, QueueError, SettingError, TxnError};

@@ -11,13 +11,13 @@
 //! ```
 //! use std::sync::Arc;
 //! use triune_mq::testing::{Queue, SegmentStore};
-//! use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan, Record};
+//! use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan, RawRecord};
 //! use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 //!
 //! let store = Arc::new(SegmentStore::open(MemStore::new(), Arc::new(MemDisk::new()), "mq")?);
 //! let mut queue = Queue::load(store.clone())?;
 //! queue.create_topic(&NewTopic::new("orders", 1), 7)?;
-//! let record = Record { value: Some("paid".into()), ..Record::default() };
+//! let record = RawRecord { value: Some("paid".into()), ..RawRecord::default() };
 //! let batch = Batch::build(&[record.clone()], None);
 //! assert_eq!(queue.append(&Append { topic: "orders".into(), partition: 0, batch }, 0)?.base_offset, 0);
 //!

@@ -6,7 +6,7 @@ use axum::http::StatusCode;
 use maud::{Markup, Render as _, html};
 use triune_mq::api::{InspectError, Inspector};
 use triune_mq::consumer_group::{LagReport, PartitionLag};
-use triune_mq::{QueueError, Record};
+use triune_mq::{QueueError, RawRecord};
 
 use super::request::{Failure, PageRequest, link};
 use crate::markup::Column::{Name, Number, Text};
@@ -57,9 +57,9 @@ pub(super) fn truncation(report: &LagReport) -> Markup {
 }
 
 /// Renders records, each with its partition. It takes some milliseconds, so keep it off the member's runtime.
-pub(super) fn records_table(topic: &str, records: &[(i32, Record)], details: Details) -> Markup {
+pub(super) fn records_table(topic: &str, records: &[(i32, RawRecord)], details: Details) -> Markup {
     let null = || html! { span.dim { "null" } };
-    let row = |(partition, record): &(i32, Record)| {
+    let row = |(partition, record): &(i32, RawRecord)| {
         let headers = html! {
             @for (name, content) in &record.headers {
                 div { (key(&[&name[..], b"=", content.as_deref().unwrap_or(b"null")].concat())) }

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use triune_mq::testing::Queue;
 use triune_mq::{
-    Append, Batch, Compression, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, QueueError, Record,
-    Sequence,
+    Append, Batch, Compression, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan, QueueError,
+    RawRecord, Sequence,
 };
 use triune_storage::MemStore;
 
@@ -48,8 +48,9 @@ fn append_and_fetch(batch: Batch) -> Result<Batch, QueueError> {
 }
 
 pub(super) fn seeds() -> Vec<Vec<u8>> {
-    let plain = Record { value: Some(PAYLOAD.into()), ..Record::default() };
-    let full = Record { timestamp_ms: 300, key: Some("k".into()), headers: vec![("h".into(), None)], ..plain.clone() };
+    let plain = RawRecord { value: Some(PAYLOAD.into()), ..RawRecord::default() };
+    let full =
+        RawRecord { timestamp_ms: 300, key: Some("k".into()), headers: vec![("h".into(), None)], ..plain.clone() };
     let records = [plain, full];
     let sequence = Sequence { producer_id: 1, epoch: 0, first: 0 };
     let codecs = [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4];

@@ -16,7 +16,7 @@ use triune_mq::wire::{
     self, Api, ApiKey, ConsumerGroupHeartbeatRequest, JoinGroupRequest, JoinGroupRequestProtocol, SyncGroupRequest,
     TopicPartitions, Writer,
 };
-use triune_mq::{Batch, Delivery, NewTopic, Record};
+use triune_mq::{Batch, Delivery, NewTopic, RawRecord};
 use triune_storage::MemStore;
 
 use super::cap::Cap;
@@ -191,7 +191,7 @@ pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
         sender.create_topic(&NewTopic::new(name, 1), seed).unwrap();
     }
     sender.delete_topic("first").unwrap();
-    sender.forward("t", 0, Batch::build(&[Record::default()], None)).unwrap();
+    sender.forward("t", 0, Batch::build(&[RawRecord::default()], None)).unwrap();
     for op in split(&transaction_seeds().concat()).into_iter().flat_map(transaction::Op::from_bytes) {
         transactions.apply(&mut LocalState { queue: &mut sender, consumer_groups: groups, stamp_ms: 1 }, &op);
     }

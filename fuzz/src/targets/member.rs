@@ -17,7 +17,7 @@ use triune_member::format::snapshot::{self, ReadError};
 use triune_member::system::MemberRecord;
 use triune_member::testing::{self, META_TABLE, SESSION_TABLE};
 use triune_mq::testing::Queue;
-use triune_mq::{Append, Batch, NewTopic, Record, Sequence};
+use triune_mq::{Append, Batch, NewTopic, RawRecord, Sequence};
 use triune_node::testing::stores;
 use triune_storage::{Index, MemStore, OrderedStore as _, StoreBatch};
 use triune_transport::GroupId;
@@ -73,7 +73,7 @@ fn queue_commands() -> impl Iterator<Item = Vec<u8>> {
     (96..128).flat_map(|op| {
         let head = |body: &[u8]| [testing::envelope(), field(op, body)].concat();
         let produce = head(&field(1, [field(1, "t"), field(2, [0])].concat()));
-        let batch = Batch::build(&[Record::default()], None).bytes().to_vec();
+        let batch = Batch::build(&[RawRecord::default()], None).bytes().to_vec();
         let entries = [vec![head(&[]), vec![]], vec![produce.clone(), batch.clone()], vec![produce, vec![], batch]];
         entries.map(|parts| with_selector(6, join(&parts)))
     })
@@ -153,7 +153,7 @@ fn add_queue_rows(rows: &mut StoreBatch) {
     let topic = queue.create_topic(&NewTopic::new("t", 2), 0).unwrap().name;
     let sequence = Sequence { producer_id: queue.init_producer(), epoch: 0, first: 0 };
     queue
-        .append(&Append { topic, partition: 0, batch: Batch::build(&[Record::default()], Some(sequence)) }, 0)
+        .append(&Append { topic, partition: 0, batch: Batch::build(&[RawRecord::default()], Some(sequence)) }, 0)
         .unwrap();
     queue.take_rows(rows);
 }

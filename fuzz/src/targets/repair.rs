@@ -5,7 +5,7 @@ use std::sync::Arc;
 use prost::Message as _;
 use triune_mq::testing::tables::RECORDS;
 use triune_mq::testing::{Queue, RepairMessage, Repairer, SegmentStore};
-use triune_mq::{Append, Batch, NewTopic, Record};
+use triune_mq::{Append, Batch, NewTopic, RawRecord};
 use triune_storage::{MemDisk, MemStore, OrderedStore as _, StoreBatch};
 use triune_transport::{Nanos, NodeId};
 
@@ -33,7 +33,7 @@ fn store() -> (SegmentStore<MemStore>, StoreBatch, MemDisk) {
     let mut queue = Queue::load(Arc::new(MemStore::new())).unwrap();
     let mut rows = StoreBatch::default();
     queue.create_topic(&NewTopic::new("t", 1), 0).unwrap();
-    let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::new(PAYLOAD)], None) };
+    let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[RawRecord::new(PAYLOAD)], None) };
     (0..2).for_each(|_| _ = queue.append(&append, 0).unwrap());
     queue.take_rows(&mut rows);
     let disk = MemDisk::new();

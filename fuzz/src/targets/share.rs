@@ -8,7 +8,7 @@ use triune_mq::share::{
 };
 use triune_mq::testing::Queue;
 use triune_mq::wire::ShareGroupHeartbeatRequest;
-use triune_mq::{Append, Batch, NewTopic, Record, Setting, Settings};
+use triune_mq::{Append, Batch, NewTopic, RawRecord, Setting, Settings};
 use triune_storage::{MemStore, OrderedStore as _, StoreBatch};
 
 use super::cap::Cap;
@@ -43,7 +43,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
         Ack { offsets: 1..2, ack_type: AcknowledgeType::Reject },
         Ack { offsets: 3..5, ack_type: AcknowledgeType::Release },
     ];
-    let copies = [(1, Batch::build(&[Record::default()], None).bytes().clone())].into();
+    let copies = [(1, Batch::build(&[RawRecord::default()], None).bytes().clone())].into();
     let acknowledgements = vec![PartitionAcks { partition, acks, copies }];
     let ops = [
         Op::Configure(Configure { group_id: id(), edits }),
@@ -62,7 +62,7 @@ fn queue(store: Arc<MemStore>) -> (Queue, u128) {
     let mut queue = Queue::load(store).unwrap();
     let settings = Settings::default().with(&[Setting::TakesDeadLetters.set("true").unwrap()]);
     let topic = queue.create_topic(&NewTopic { settings, ..NewTopic::new("t", 1) }, 0).unwrap();
-    let batch = Batch::build(&vec![Record::default(); 5], None);
+    let batch = Batch::build(&vec![RawRecord::default(); 5], None);
     queue.append(&Append { topic: topic.name, partition: 0, batch }, 0).unwrap();
     (queue, u128::from_be_bytes(topic.id))
 }

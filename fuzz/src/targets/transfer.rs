@@ -7,7 +7,7 @@ use triune_member::ClusterVersion;
 use triune_member::testing::{Incoming, META_TABLE, Outgoing, StorePair};
 use triune_mq::testing::tables::RECORDS;
 use triune_mq::testing::{Queue, SegmentStore};
-use triune_mq::{Append, Batch, NewTopic, Record};
+use triune_mq::{Append, Batch, NewTopic, RawRecord};
 use triune_node::testing::stores;
 use triune_storage::{MemDisk, MemStore, OrderedStore, StoreBatch};
 
@@ -78,7 +78,7 @@ fn store(batches: usize) -> (SegmentStore<Arc<dyn OrderedStore>>, StoreBatch) {
     let mut queue = Queue::load(Arc::new(MemStore::new())).unwrap();
     queue.create_topic(&NewTopic::new("t", 2), 0).unwrap();
     for partition in [0].into_iter().chain(vec![1; batches]) {
-        let batch = Batch::build(&[Record::new(PAYLOAD)], None);
+        let batch = Batch::build(&[RawRecord::new(PAYLOAD)], None);
         queue.append(&Append { topic: "t".into(), partition, batch }, 0).unwrap();
     }
     // The smallest applied state has only field 1, its format.

@@ -13,7 +13,7 @@ use super::errors::{Kind, Rejection};
 use super::offsets_topic::ViewFetch;
 use super::permissions::{AclOperation, Permissions};
 use crate::wire::{FetchPartition, FetchResponse, FetchableTopicResponse};
-use crate::{AUDIT_TOPIC, Batch, Fetched, FoundOffset, OffsetTarget, QueueError, Record};
+use crate::{AUDIT_TOPIC, Batch, Fetched, FoundOffset, OffsetTarget, QueueError, RawRecord};
 
 impl KafkaApi {
     /// Adds the view's partitions to `response`.
@@ -109,6 +109,6 @@ fn to_batch(entries: &[(u64, AuditEntry)]) -> Bytes {
     batch.into()
 }
 
-fn to_record(entry: &AuditEntry) -> Record {
-    Record { timestamp_ms: entry.time_ms.cast_signed(), ..Record::new(entry.json.clone()) }
+fn to_record(entry: &AuditEntry) -> RawRecord {
+    RawRecord { timestamp_ms: entry.time_ms.cast_signed(), ..RawRecord::new(entry.json.clone()) }
 }

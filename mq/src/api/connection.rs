@@ -905,7 +905,7 @@ mod tests {
     }
 
     fn produce_frame(correlation_id: i32, acks: i16) -> Vec<u8> {
-        let batch = crate::Batch::build(&[crate::Record::new(vec![0])], None);
+        let batch = crate::Batch::build(&[crate::RawRecord::new(vec![0])], None);
         let partition_data = vec![PartitionProduceData { index: 0, records: batch.bytes().clone() }];
         let topic_data = vec![TopicProduceData { name: "t".into(), partition_data, ..Default::default() }];
         let mut writer = Writer::default();
@@ -1075,7 +1075,7 @@ mod tests {
         let (kafka, client) = kafka_and_client(AuthSettings::default());
         let mut writer = Writer::default();
         kafka.member_client.connect(Box::new(NeverAnswers));
-        let batch = crate::Batch::build(&[crate::Record::new(vec![0; 200_000])], None);
+        let batch = crate::Batch::build(&[crate::RawRecord::new(vec![0; 200_000])], None);
         let partition_data = vec![PartitionProduceData { index: 0, records: batch.bytes().clone() }];
         let topic_data = vec![TopicProduceData { name: "t".into(), partition_data, ..Default::default() }];
         writer.request(9, 0, "0", &ProduceRequest { topic_data, acks: -1, ..Default::default() });

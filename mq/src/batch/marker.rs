@@ -9,7 +9,7 @@
 use std::collections::BTreeSet;
 use std::ops::Range;
 
-use super::{ATTRIBUTES, Batch, BatchView, CONTROL, Record, Sequence, TRANSACTIONAL, overwrite};
+use super::{ATTRIBUTES, Batch, BatchView, CONTROL, RawRecord, Sequence, TRANSACTIONAL, overwrite};
 
 /// The outcome of a producer's transaction.
 #[derive(Clone, Copy, Debug)]
@@ -86,7 +86,7 @@ impl Batch {
     }
 
     /// Like [`Batch::build`], for a producer in a transaction.
-    pub fn build_transactional(records: &[Record], sequence: Sequence) -> Self {
+    pub fn build_transactional(records: &[RawRecord], sequence: Sequence) -> Self {
         Self::build(records, Some(sequence)).with_attributes(TRANSACTIONAL)
     }
 
@@ -100,7 +100,8 @@ impl Batch {
         // Both versions are 0, and so is the epoch of the coordinator. A marker has no sequence number (-1).
         let key = vec![0, 0, 0, u8::from(commit)];
         let value = vec![0; 6];
-        let record = Record { timestamp_ms, key: Some(key.into()), value: Some(value.into()), ..Record::default() };
+        let record =
+            RawRecord { timestamp_ms, key: Some(key.into()), value: Some(value.into()), ..RawRecord::default() };
         Self::build(&[record], Some(Sequence { producer_id, epoch, first: -1 }))
             .with_attributes(TRANSACTIONAL | CONTROL)
     }

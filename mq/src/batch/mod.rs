@@ -22,7 +22,7 @@ use std::borrow::Cow;
 use bytes::{BufMut, Bytes};
 
 use self::compression::Compression;
-use self::record::{Record, RecordView};
+use self::record::{RawRecord, RecordView};
 pub(crate) use self::rejected::Rejected;
 use crate::BatchError;
 use crate::sizes::{BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX};
@@ -104,7 +104,7 @@ impl Batch {
     ///
     /// # Panics
     /// If there are no records, or they take more than 2 GiB.
-    pub fn build(records: &[Record], sequence: Option<Sequence>) -> Self {
+    pub fn build(records: &[RawRecord], sequence: Option<Sequence>) -> Self {
         let base_ms = records.first().expect("a batch has a record").timestamp_ms;
         let sequence = sequence.unwrap_or(Sequence { producer_id: -1, epoch: -1, first: -1 });
         let count = records.len() as i32;
@@ -128,7 +128,7 @@ impl Batch {
     /// Builds a batch that takes one offset and has no record.
     #[cfg(feature = "server")]
     pub(crate) fn empty() -> Self {
-        Self::build(&[Record::default()], None).view().with_records(&[], 0, Compression::None)
+        Self::build(&[RawRecord::default()], None).view().with_records(&[], 0, Compression::None)
     }
 
     /// Builds a batch from the [contents](RecordView::content) of at least one record.
@@ -143,7 +143,7 @@ impl Batch {
             record::put_content(content, count.into(), &mut records);
             count += 1;
         }
-        let mut header = Vec::from(Self::build(&[Record { timestamp_ms, ..Record::default() }], None).0);
+        let mut header = Vec::from(Self::build(&[RawRecord { timestamp_ms, ..RawRecord::default() }], None).0);
         overwrite(&mut header, LAST_OFFSET_DELTA, i32::to_be_bytes(count - 1));
         BatchView(&header).with_records(&records, count, codec)
     }
@@ -181,7 +181,7 @@ impl Batch {
     ///
     /// # Errors
     /// If they are malformed, or exceed `INFLATED_BYTES_MAX`.
-    pub fn records(&self) -> Result<Vec<Record>, BatchError> {
+    pub fn records(&self) -> Result<Vec<RawRecord>, BatchError> {
         let headers_max = usize::MAX;
         self.some_records(|_| true, headers_max).map(|(records, _)| records)
     }
@@ -192,7 +192,7 @@ impl Batch {
         &self,
         mut is_wanted: impl FnMut(&RecordView<'_>) -> bool,
         headers_max: usize,
-    ) -> Result<(Vec<Record>, usize), BatchError> {
+    ) -> Result<(Vec<RawRecord>, usize), BatchError> {
         let bytes = match self.view().inflate()?.bytes {
             Cow::Borrowed(bytes) => self.0.slice_ref(bytes),
             Cow::Owned(bytes) => bytes.into(),

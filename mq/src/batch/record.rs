@@ -11,9 +11,9 @@ use prost::encoding::{decode_varint, encode_varint, encoded_len_varint};
 /// The header that holds the time at which a record leaves a delay topic: Unix time in ms, as decimal digits.
 pub const DELIVER_AT_HEADER: &str = "triune-deliver-at";
 
-/// One message.
+/// A record as it is stored, with its key and its value as bytes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Record {
+pub struct RawRecord {
     /// The record's position in the partition, assigned by the queue.
     pub offset: i64,
     /// The producer's timestamp, as Unix time in ms.
@@ -26,7 +26,7 @@ pub struct Record {
     pub headers: Vec<(Bytes, Option<Bytes>)>,
 }
 
-impl Record {
+impl RawRecord {
     /// Creates a record without a key, headers or a timestamp.
     pub fn new(value: impl Into<Bytes>) -> Self {
         Self { value: Some(value.into()), ..Self::default() }
@@ -114,9 +114,9 @@ impl<'a> RecordView<'a> {
     }
 
     /// Returns a record that shares the buffer `batch`, in which this view must lie.
-    pub(super) fn to_record(&self, batch: &Bytes, headers_max: usize) -> Record {
+    pub(super) fn to_record(&self, batch: &Bytes, headers_max: usize) -> RawRecord {
         let share = |part| batch.slice_ref(part);
-        Record {
+        RawRecord {
             offset: self.offset,
             timestamp_ms: self.timestamp_ms,
             key: self.key.map(share),

@@ -2,11 +2,11 @@
 
 use super::*;
 
-fn records() -> [Record; 2] {
+fn records() -> [RawRecord; 2] {
     let headers = vec![("h".into(), Some("1".into())), ("h".into(), None)];
     [
-        Record { offset: 0, timestamp_ms: 1000, key: Some("k".into()), value: None, headers },
-        Record { offset: 1, timestamp_ms: 700, key: None, value: Some("v".into()), headers: vec![] },
+        RawRecord { offset: 0, timestamp_ms: 1000, key: Some("k".into()), value: None, headers },
+        RawRecord { offset: 1, timestamp_ms: 700, key: None, value: Some("v".into()), headers: vec![] },
     ]
 }
 
@@ -84,7 +84,7 @@ fn a_valid_checksum_does_not_excuse_invalid_fields() {
 #[test]
 fn framings_that_the_java_client_cannot_read_are_rejected_but_stay_readable() {
     use lz4_flex::frame::{BlockMode, FrameInfo};
-    let plain = Batch::build(&[Record::new("x".repeat(30))], None);
+    let plain = Batch::build(&[RawRecord::new("x".repeat(30))], None);
     let (header, records) = plain.0.split_at(HEADER_BYTES);
     let mut linked = Vec::new();
     compression::write_lz4(FrameInfo::new().block_mode(BlockMode::Linked), records, &mut linked);

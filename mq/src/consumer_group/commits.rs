@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use crate::Record;
+use crate::RawRecord;
 use crate::wire::{messages, to_versioned};
 
 /// The index of the commits and the tombstones, by position.
@@ -181,12 +181,12 @@ impl CommitIndex {
 
 impl Commit {
     /// Encodes the commit as Apache Kafka does. `wall_offset_ms` is the wall-clock time minus the log time.
-    pub fn to_record(&self, wall_offset_ms: i64) -> Record {
+    pub fn to_record(&self, wall_offset_ms: i64) -> RawRecord {
         let timestamp_ms = self.time_ms.cast_signed().saturating_add(wall_offset_ms);
         let encode = |(offset, leader_epoch, metadata)| -> Bytes {
             to_versioned(VALUE_VERSION, &CommitValue { offset, leader_epoch, metadata, commit_timestamp: timestamp_ms })
         };
-        Record {
+        RawRecord {
             offset: self.position,
             timestamp_ms,
             key: Some(to_versioned(KEY_VERSION, &self.key)),

@@ -29,7 +29,7 @@ use crate::wire::{
 };
 use crate::{
     Admission, Append, BATCH_BYTES_MAX, Batch, BatchError, Fetch, FetchPartition, NewTopic, Plan, Queue, QueueError,
-    Record, Scheduler, SegmentStore, TopicDescription, tables,
+    RawRecord, Scheduler, SegmentStore, TopicDescription, tables,
 };
 
 /// A durable queue in a directory, for one process. It needs the feature `local`.
@@ -39,12 +39,12 @@ use crate::{
 /// [`LocalQueue::deliver_due`] if one delays its records.
 ///
 /// ```
-/// use triune_mq::{LocalQueue, NewTopic, Record};
+/// use triune_mq::{LocalQueue, NewTopic, RawRecord};
 ///
 /// # let path = std::env::temp_dir().join(format!("triune-mq-doc-{}", std::process::id()));
 /// let mut queue = LocalQueue::open(&path)?;
 /// queue.create_topic(&NewTopic::new("orders", 1))?;
-/// queue.append("orders", 0, &[Record::new("placed"), Record::new("paid")])?;
+/// queue.append("orders", 0, &[RawRecord::new("placed"), RawRecord::new("paid")])?;
 /// queue.commit("billing", "orders", 0, 1)?;
 /// drop(queue);
 ///
@@ -174,7 +174,12 @@ impl LocalQueue {
     /// # Errors
     /// If the partition does not exist, there are no records or more than [`BATCH_BYTES_MAX`] of them, the topic's
     /// settings reject them, or the disk fails.
-    pub fn append(&mut self, topic: &str, partition: i32, records: &[Record]) -> Result<Range<i64>, LocalQueueError> {
+    pub fn append(
+        &mut self,
+        topic: &str,
+        partition: i32,
+        records: &[RawRecord],
+    ) -> Result<Range<i64>, LocalQueueError> {
         self.change(|state, now_ms| {
             let settings = &state.queue.topic(topic).ok_or(QueueError::UnknownTopicOrPartition)?.settings;
             let batch = Admission { settings, now_ms }.admit(&batch(records, now_ms)?);
@@ -190,7 +195,7 @@ impl LocalQueue {
     ///
     /// # Errors
     /// If the partition does not exist, `offset` is outside [`LocalQueue::offsets`], or the records are corrupt.
-    pub fn read(&self, topic: &str, partition: i32, mut offset: i64) -> Result<Vec<Record>, LocalQueueError> {
+    pub fn read(&self, topic: &str, partition: i32, mut offset: i64) -> Result<Vec<RawRecord>, LocalQueueError> {
         let queue = &self.state()?.queue;
         let mut records = Vec::new();
         loop {
@@ -362,8 +367,8 @@ impl State {
 }
 
 /// Builds a batch, and validates it like one from a producer.
-fn batch(records: &[Record], now_ms: u64) -> Result<Batch, BatchError> {
-    let bytes = records.iter().map(Record::encoded_len).sum();
+fn batch(records: &[RawRecord], now_ms: u64) -> Result<Batch, BatchError> {
+    let bytes = records.iter().map(RawRecord::encoded_len).sum();
     if records.is_empty() {
         return Err(BatchError::Invalid("there are no records"));
     } else if bytes > BATCH_BYTES_MAX {

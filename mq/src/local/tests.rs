@@ -19,7 +19,7 @@ fn topic(name: &str, texts: &[(Setting, &str)]) -> NewTopic {
     NewTopic { settings: Settings::default().with(&edits), ..NewTopic::new(name, 1) }
 }
 
-fn read_all(queue: &LocalQueue, topic: &str) -> Vec<Record> {
+fn read_all(queue: &LocalQueue, topic: &str) -> Vec<RawRecord> {
     let (mut offset, mut all) = (queue.offsets(topic, 0).unwrap().start, Vec::new());
     while let records @ [.., last] = queue.read(topic, 0, offset).unwrap().as_slice() {
         offset = last.offset + 1;
@@ -28,7 +28,7 @@ fn read_all(queue: &LocalQueue, topic: &str) -> Vec<Record> {
     all
 }
 
-fn last_values(records: &[Record]) -> BTreeMap<Option<Bytes>, &Record> {
+fn last_values(records: &[RawRecord]) -> BTreeMap<Option<Bytes>, &RawRecord> {
     records.iter().map(|record| (record.key.clone(), record)).collect()
 }
 
@@ -36,7 +36,7 @@ fn last_values(records: &[Record]) -> BTreeMap<Option<Bytes>, &Record> {
 fn a_directory_of_an_older_format_is_rejected_and_left_as_it_is() {
     let disk = MemDisk::new();
     open(&disk).unwrap().create_topic(&topic("t", &[])).unwrap();
-    open(&disk).unwrap().append("t", 0, &[Record::new("one")]).unwrap();
+    open(&disk).unwrap().append("t", 0, &[RawRecord::new("one")]).unwrap();
     disk.rename(STATE_FILE, OLDER_STATE_FILE).unwrap();
     let names = || ["", "segments"].map(|dir| disk.list(dir).unwrap());
     let before = names();
@@ -48,15 +48,18 @@ fn a_directory_of_an_older_format_is_rejected_and_left_as_it_is() {
 fn invalid_calls_change_nothing() {
     let mut queue = open(&MemDisk::new()).unwrap();
     assert_eq!([(); 2].map(|()| queue.create_topic(&NewTopic::new("t", 2))), [Ok(true), Ok(false)]);
-    let (one, unknown) = ([Record::new("one")], LocalQueueError::Queue(QueueError::UnknownTopicOrPartition));
+    let (one, unknown) = ([RawRecord::new("one")], LocalQueueError::Queue(QueueError::UnknownTopicOrPartition));
     assert_eq!(queue.append("t", 2, &one), Err(unknown.clone()));
     assert_eq!(queue.commit("g", "u", 0, 0), Err(unknown));
     assert_eq!(queue.commit("", "t", 0, 0), Err(LocalQueueError::Offset(ErrorCode::INVALID_GROUP_ID)));
     assert!(matches!(queue.append("t", 1, &[]), Err(LocalQueueError::Batch(_))));
-    assert!(matches!(queue.append("t", 1, &[Record::new(vec![0; BATCH_BYTES_MAX])]), Err(LocalQueueError::Batch(_))));
+    assert!(matches!(
+        queue.append("t", 1, &[RawRecord::new(vec![0; BATCH_BYTES_MAX])]),
+        Err(LocalQueueError::Batch(_))
+    ));
     assert_eq!(queue.read("t", 1, 1), Err(QueueError::OffsetOutOfRange.into()));
     assert_eq!((queue.append("t", 1, &one), queue.committed("g", "t", 1)), (Ok(0..1), None));
-    assert_eq!(queue.read("t", 1, 0).unwrap(), [Record { timestamp_ms: 1_000_000, ..Record::new("one") }]);
+    assert_eq!(queue.read("t", 1, 0).unwrap(), [RawRecord { timestamp_ms: 1_000_000, ..RawRecord::new("one") }]);
 }
 
 #[test]
@@ -64,7 +67,7 @@ fn cleaning_removes_expired_records_and_their_files_but_no_offsets() {
     let disk = MemDisk::new();
     let mut queue = open(&disk).unwrap();
     queue.create_topic(&topic("t", &[(RetentionMs, "1000")])).unwrap();
-    queue.append("t", 0, &[Record::new(vec![7; 5000])]).unwrap();
+    queue.append("t", 0, &[RawRecord::new(vec![7; 5000])]).unwrap();
     queue.commit("g", "t", 0, 1).unwrap();
     queue.clean().unwrap();
     assert_eq!((queue.offsets("t", 0), disk.list("segments").unwrap().len()), (Ok(0..1), 1));
@@ -82,8 +85,10 @@ fn delayed_records_move_once_when_they_are_due() {
     let mut queue = open(&disk).unwrap();
     queue.create_topic(&topic("t", &[])).unwrap();
     queue.create_topic(&topic("later", &[(DelayTarget, "t")])).unwrap();
-    let at =
-        |ms: &'static str| Record { headers: vec![(DELIVER_AT_HEADER.into(), Some(ms.into()))], ..Record::new(ms) };
+    let at = |ms: &'static str| RawRecord {
+        headers: vec![(DELIVER_AT_HEADER.into(), Some(ms.into()))],
+        ..RawRecord::new(ms)
+    };
     queue.append("later", 0, &[at("2000000"), at("999999")]).unwrap();
     queue.deliver_due().unwrap();
     assert_eq!(queue.offsets("t", 0), Ok(0..1));
@@ -94,7 +99,7 @@ fn delayed_records_move_once_when_they_are_due() {
 
 #[test]
 fn a_full_disk_rejects_an_append_and_is_left_by_deleting_a_topic() {
-    let (disk, large) = (MemDisk::new(), [Record::new(vec![7; 500_000])]);
+    let (disk, large) = (MemDisk::new(), [RawRecord::new(vec![7; 500_000])]);
     let mut queue = open(&disk).unwrap();
     ["old", "new"].into_iter().for_each(|name| assert_eq!(queue.create_topic(&topic(name, &[])), Ok(true)));
     queue.append("old", 0, &large).unwrap();
@@ -113,18 +118,18 @@ fn nothing_is_served_after_a_failed_sync_or_from_a_corrupt_file() {
     let disk = MemDisk::new();
     let mut queue = open(&disk).unwrap();
     queue.create_topic(&topic("t", &[])).unwrap();
-    queue.append("t", 0, &[Record::new("one")]).unwrap();
+    queue.append("t", 0, &[RawRecord::new("one")]).unwrap();
     assert!(disk.flip("segments/000000-0000000000.log", 68, 1));
     assert_eq!(queue.read("t", 0, 0), Err(QueueError::Storage.into()));
     disk.fail_op(1);
-    queue.append("t", 0, &[Record::new("two")]).unwrap_err();
+    queue.append("t", 0, &[RawRecord::new("two")]).unwrap_err();
     assert_eq!(queue.read("t", 0, 1), Err(StoreError::Poisoned.into()));
 }
 
 /// What the calls so far should have left.
 #[derive(Clone, Default)]
 struct Model {
-    records: Vec<Record>,
+    records: Vec<RawRecord>,
     committed: Option<i64>,
 }
 
@@ -167,7 +172,7 @@ fn call(queue: &mut LocalQueue, model: &mut Model, rng: &mut Rng) -> Result<(), 
         _ => {
             for offset in (end as i64..).take(rng.range(1, 4) as usize) {
                 let (key, value) = (Some(rng.below(6).to_string().into()), vec![offset as u8; 200]);
-                model.records.push(Record { offset, timestamp_ms: 1, key, ..Record::new(value) });
+                model.records.push(RawRecord { offset, timestamp_ms: 1, key, ..RawRecord::new(value) });
             }
             let offsets = queue.append("t", 0, &model.records[end..])?;
             assert_eq!(offsets, end as i64..model.records.len() as i64);

@@ -225,7 +225,7 @@ mod tests {
 
     use super::super::tests::{append, record, restart, setup, take};
     use super::*;
-    use crate::{Append, Batch, DeleteRecords, Marker, NewTopic, Record, Sequence, tables};
+    use crate::{Append, Batch, DeleteRecords, Marker, NewTopic, RawRecord, Sequence, tables};
 
     fn queries(offsets: &[i64]) -> Vec<OrderQuery> {
         (0..).zip(offsets).map(|(partition, &offset)| OrderQuery { topic: "t".into(), partition, offset }).collect()
@@ -280,7 +280,7 @@ mod tests {
         let producer_id = queue.init_producer();
         append(&mut queue, 0, &[record(1)]);
         append(&mut queue, 1, &[record(1)]);
-        let batch = Batch::build_transactional(&[Record::default()], Sequence { producer_id, epoch: 0, first: 0 });
+        let batch = Batch::build_transactional(&[RawRecord::default()], Sequence { producer_id, epoch: 0, first: 0 });
         queue.append_admitted(&Append { topic: "t".into(), partition: 0, batch }, 0).unwrap();
         append(&mut queue, 1, &[record(1)]);
         assert_eq!(read_all(&queue, &mut offsets), [(0, 0), (1, 0)]);

@@ -6,7 +6,7 @@ use triune_transport::Nanos;
 
 use super::*;
 use crate::{
-    BATCH_BYTES_DEFAULT, Fetch, FetchPartition, Fetched, OffsetQuery, OffsetTarget, Plan, Polls, Publish, Record,
+    BATCH_BYTES_DEFAULT, Fetch, FetchPartition, Fetched, OffsetQuery, OffsetTarget, Plan, Polls, Publish, RawRecord,
     SegmentStore, Sequence, Step, Txn, TxnError,
 };
 
@@ -39,7 +39,7 @@ pub(super) fn restart(queue: &mut Queue) {
     *queue = loaded;
 }
 
-pub(super) fn append(queue: &mut Queue, partition: i32, records: &[Record]) -> i64 {
+pub(super) fn append(queue: &mut Queue, partition: i32, records: &[RawRecord]) -> i64 {
     let batch = Batch::build(records, None);
     queue.append(&Append { topic: "t".into(), partition, batch }, 0).unwrap().base_offset
 }
@@ -52,8 +52,8 @@ pub(super) fn rewind(queue: &mut Queue, now_ms: u64) {
 
 pub(super) const JUMP: i64 = 1 << 50;
 
-pub(super) fn record(bytes: usize) -> Record {
-    Record { value: Some(vec![bytes as u8; bytes].into()), ..Record::default() }
+pub(super) fn record(bytes: usize) -> RawRecord {
+    RawRecord { value: Some(vec![bytes as u8; bytes].into()), ..RawRecord::default() }
 }
 
 pub(super) const fn sequence(producer_id: i64, epoch: i16, first: i32) -> Sequence {
@@ -418,7 +418,7 @@ fn a_deleted_topic_frees_its_space_across_restarts_and_rejected_rows() {
 fn the_indexes_lead_past_a_corrupt_chunk() {
     let (mut queue, disk) = setup();
     for timestamp_ms in 0..30 {
-        append(&mut queue, 0, &[Record { timestamp_ms, ..record(100_000) }]);
+        append(&mut queue, 0, &[RawRecord { timestamp_ms, ..record(100_000) }]);
     }
     restart(&mut queue);
     assert!(disk.flip("mq/000000-0000000002.log", 7, 1));
@@ -440,7 +440,7 @@ fn reads_match_a_list_of_records_wherever_the_records_are() {
             check_reads(&mut queue, partition, list, &mut rng).unwrap_or_else(|what| panic!("seed {seed}: {what}"));
             let base = list.len();
             for offset in (base as i64..).take(rng.range(1, 4) as usize) {
-                list.push(Record { offset, timestamp_ms: now + rng.below(40) as i64, ..record(1 << rng.below(17)) });
+                list.push(RawRecord { offset, timestamp_ms: now + rng.below(40) as i64, ..record(1 << rng.below(17)) });
             }
             assert_eq!(append(&mut queue, partition, &list[base..]), base as i64, "seed {seed}");
             append(&mut unflushed, partition, &list[base..]);
@@ -460,7 +460,7 @@ fn reads_match_a_list_of_records_wherever_the_records_are() {
     }
 }
 
-fn check_reads(queue: &mut Queue, partition: i32, list: &[Record], rng: &mut Rng) -> Result<(), String> {
+fn check_reads(queue: &mut Queue, partition: i32, list: &[RawRecord], rng: &mut Rng) -> Result<(), String> {
     let back = 1 << rng.below(9);
     let (offset, bytes_max) = (list.len().saturating_sub(rng.below(back) as usize), 1 << rng.below(19));
     let fetched = queue.fetch(&fetch(&[(partition, offset as i64)], bytes_max)).finish().remove(0).unwrap();

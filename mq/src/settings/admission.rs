@@ -97,7 +97,7 @@ mod tests {
     use triune_storage::MemStore;
 
     use super::*;
-    use crate::{Append, NewTopic, Queue, QueueError, Record, Sequence};
+    use crate::{Append, NewTopic, Queue, QueueError, RawRecord, Sequence};
 
     fn settings(values: &[(Setting, &str)]) -> Settings {
         Settings::default().with(&Vec::from_iter(values.iter().map(|(setting, text)| setting.set(text).unwrap())))
@@ -105,7 +105,7 @@ mod tests {
 
     /// Two records of 1,000 bytes with keys, of which the second has this timestamp.
     fn batch(first: i32, timestamp_ms: i64, codec: Compression) -> Batch {
-        let record = |timestamp_ms| Record { timestamp_ms, key: Some("k".into()), ..Record::new(vec![7; 1_000]) };
+        let record = |timestamp_ms| RawRecord { timestamp_ms, key: Some("k".into()), ..RawRecord::new(vec![7; 1_000]) };
         let sequence = Some(Sequence { producer_id: 0, epoch: 0, first });
         Batch::build(&[record(10_000), record(timestamp_ms)], sequence).compress(codec).unwrap()
     }

@@ -7,7 +7,7 @@ use triune_storage::MemStore;
 use super::*;
 use crate::{
     Append, Batch, CommitOffset, DeleteRecords, Fetch, FetchPartition, NewTopic, OffsetQuery, OffsetTarget, Plan,
-    Publish, Record, Sequence, Setting, Settings, TopicChange, Txn, consumer_group, share, transaction, wire,
+    Publish, RawRecord, Sequence, Setting, Settings, TopicChange, Txn, consumer_group, share, transaction, wire,
 };
 
 fn below(rng: &mut Rng, bound: u64) -> i32 {
@@ -20,8 +20,11 @@ fn draw_topic(rng: &mut Rng) -> String {
 
 fn draw_append(rng: &mut Rng) -> Append {
     let bytes = if below(rng, 30) == 0 { 17_000 } else { 3 };
-    let record =
-        Record { timestamp_ms: below(rng, 99).into(), value: Some(vec![b'v'; bytes].into()), ..Record::default() };
+    let record = RawRecord {
+        timestamp_ms: below(rng, 99).into(),
+        value: Some(vec![b'v'; bytes].into()),
+        ..RawRecord::default()
+    };
     let sequence = Sequence { producer_id: below(rng, 3).into(), epoch: below(rng, 2) as i16, first: below(rng, 3) };
     let batch = Batch::build(&[record], (below(rng, 2) == 0).then_some(sequence));
     Append { topic: draw_topic(rng), partition: below(rng, 2), batch }
@@ -90,7 +93,7 @@ fn draw_transaction_op(rng: &mut Rng) -> Op {
         _ => {
             let sequence = Sequence { producer_id: producer.id, epoch: 0, first: below(rng, 2) };
             let append =
-                Append { batch: Batch::build_transactional(&[Record::default()], sequence), ..draw_append(rng) };
+                Append { batch: Batch::build_transactional(&[RawRecord::default()], sequence), ..draw_append(rng) };
             return Op::ProduceAs(transaction::Sender { transactional_id, v2: true }.into(), vec![append]);
         }
     };
@@ -245,7 +248,7 @@ fn store_with_topic() -> (MqStore, Context<MqStore>) {
 fn produce(store: &mut MqStore, cx: &mut Context<MqStore>, seq: u64) -> bool {
     let (command, ticket) = (CommandId { session: 1, seq }, Some(Ticket::Command(seq)));
     let origin = Origin { index: Index(seq), stamp_ms: 0, seed: 0, command, ticket };
-    let append = Append { topic: "a".into(), partition: 0, batch: Batch::build(&[Record::default()], None) };
+    let append = Append { topic: "a".into(), partition: 0, batch: Batch::build(&[RawRecord::default()], None) };
     store.apply(cx, &origin, Op::Produce(vec![append])).unwrap() == Step::Deferred
 }
 
@@ -272,7 +275,7 @@ fn by_default_producers_wait_above_64_mib_of_backlog() {
     let (mut store, mut cx) = store_with_topic();
     store.limits = Limits::default();
     // These leave 128 bytes, which is enough for one small batch.
-    let batch = Batch::build(&[Record::new(vec![0; (1 << 20) - 74])], None);
+    let batch = Batch::build(&[RawRecord::new(vec![0; (1 << 20) - 74])], None);
     assert_eq!(batch.bytes().len(), (1 << 20) - 2);
     let append = Append { topic: "a".into(), partition: 0, batch };
     for _ in 0..64 {

@@ -11,7 +11,7 @@ use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::remote_arrival;
 use triune_mq::transaction::{self, Action, Producer};
 use triune_mq::wire::TopicPartitions;
-use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record, Txn};
+use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, RawRecord, Txn};
 use triune_storage::DiskSpace;
 use triune_transport::{Channel, GroupId, Nanos, NodeId};
 
@@ -80,7 +80,7 @@ pub(super) fn holders(c: &Cluster, group: GroupId) -> Vec<usize> {
 }
 
 pub(super) fn append(partition: i32, bytes: usize) -> Call {
-    let batch = Batch::build(&[Record { value: Some(vec![7; bytes].into()), ..Record::default() }], None);
+    let batch = Batch::build(&[RawRecord { value: Some(vec![7; bytes].into()), ..RawRecord::default() }], None);
     Call::write(Op::Produce(vec![Append { topic: "t".into(), partition, batch }])).in_group(group_of(partition))
 }
 

@@ -5,7 +5,7 @@ use triune_member::api::*;
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire::TopicPartitions;
-use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, Record, Sequence, Txn};
+use triune_mq::{Append, Batch, NewTopic, OffsetQuery, OffsetTarget, Plan, Publish, RawRecord, Sequence, Txn};
 use triune_transport::{GroupId, Nanos};
 
 use super::kit::*;
@@ -41,8 +41,10 @@ fn begin(c: &mut Cluster, timeout_ms: i32) -> Producer {
     let all = vec![TopicPartitions { name: "t".into(), partitions: vec![0, 1, 2] }];
     write(c, 1, change(producer, Action::AddPartitions(all))).unwrap();
     for partition in 0..3 {
-        let batch =
-            Batch::build_transactional(&[Record::default()], Sequence { producer_id: producer.id, epoch: 0, first: 0 });
+        let batch = Batch::build_transactional(
+            &[RawRecord::default()],
+            Sequence { producer_id: producer.id, epoch: 0, first: 0 },
+        );
         let sender = Sender { transactional_id: ID.into(), v2: false };
         write(c, partition as u32, Op::ProduceAs(sender.into(), vec![Append { topic: "t".into(), partition, batch }]))
             .unwrap();
@@ -154,7 +156,7 @@ fn a_flush_waits_for_the_transactions_of_other_members() {
 fn the_quota_and_a_deletion_cover_all_groups() {
     let c = &mut spread();
     let produce = |partition| {
-        let batch = Batch::build(&[Record { value: Some(vec![0; 500].into()), ..Record::default() }], None);
+        let batch = Batch::build(&[RawRecord { value: Some(vec![0; 500].into()), ..RawRecord::default() }], None);
         Op::Produce(vec![Append { topic: "t".into(), partition, batch }])
     };
     assert_eq!(

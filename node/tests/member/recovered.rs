@@ -6,7 +6,7 @@ use triune_member::placement::{FIRST_DATA_GROUP, Throttle};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::transaction::{self, Action, Producer, Sender, TransactionReply};
 use triune_mq::wire::TopicPartitions;
-use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan as _, Record, Sequence};
+use triune_mq::{Append, Batch, Fetch, FetchPartition, NewTopic, Plan as _, RawRecord, Sequence};
 use triune_transport::Nanos;
 
 use super::kit::Cluster;
@@ -157,7 +157,7 @@ fn the_recovery_aborts_the_transactions_that_may_have_lost_records() {
             Action::AddPartitions(vec![TopicPartitions { name: "t".into(), partitions: vec![0] }]),
         );
         let sequence = Sequence { producer_id: producer.id, epoch: producer.epoch, first: 0 };
-        let batch = Batch::build_transactional(&[Record::default()], sequence);
+        let batch = Batch::build_transactional(&[RawRecord::default()], sequence);
         let (sender, append) =
             (Sender { transactional_id: id, v2: false }, Append { topic: "t".into(), partition: 0, batch });
         c.call(6, Call::write(Op::ProduceAs(sender.into(), vec![append])).in_group(FIRST_DATA_GROUP)).unwrap();

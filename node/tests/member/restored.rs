@@ -9,7 +9,7 @@ use triune_member::format::restore::{Rewind, detach};
 use triune_member::format::snapshot;
 use triune_member::testing::{MemberError, MemberLimits, attach};
 use triune_mq::store::{Op, QueueReply};
-use triune_mq::{Append, Batch, NewTopic, Record};
+use triune_mq::{Append, Batch, NewTopic, RawRecord};
 use triune_storage::StoreBatch;
 use triune_transport::{Nanos, NodeId};
 
@@ -121,7 +121,7 @@ fn an_exact_restore_is_like_a_restart() {
 /// Returns a new revision, offset and producer id.
 fn issue_numbers(c: &mut Cluster) -> [i64; 3] {
     c.call(0, put("counted", "")).unwrap();
-    let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::default()], None) };
+    let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[RawRecord::default()], None) };
     let calls = [get("counted"), Call::write(Op::Produce(vec![append])), Call::write(Op::InitProducer)];
     calls.map(|call| match c.call(0, call).unwrap() {
         Reply::Kv(KvReply::Range(range)) => range.kvs[0].mod_revision,

@@ -7,7 +7,7 @@ use triune_member::api::*;
 use triune_member::memory::{MemoryBudget, MemoryUse};
 use triune_member::testing::MemberLimits;
 use triune_mq::store::Op;
-use triune_mq::{Append, Batch, NewTopic, Record, TopicChange};
+use triune_mq::{Append, Batch, NewTopic, RawRecord, TopicChange};
 use triune_storage::DiskSpace;
 use triune_transport::{Channel, Nanos, NodeId};
 
@@ -26,7 +26,7 @@ fn cluster(groups: u32, limits: MemberLimits) -> Cluster {
 /// Whether the member accepts a put, and a record.
 fn accepts(c: &mut Cluster, n: usize) -> [bool; 2] {
     c.run_for(SECOND);
-    let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::default()], None) };
+    let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[RawRecord::default()], None) };
     [put("k", "v"), Call::write(Op::Produce(vec![append]))].map(|call| match c.call(n, call) {
         Err(RequestError::NoSpace) => false,
         result => result.map(|_| true).unwrap(),
@@ -178,7 +178,7 @@ fn a_majority_that_is_short_of_memory_stops_new_data_before_the_log_but_no_delet
     set_memory_mib(&mut c, follower, 90);
     let log_writes = c.log_writes;
     for n in 0..3 {
-        let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[Record::default()], None) };
+        let append = Append { topic: "t".into(), partition: 0, batch: Batch::build(&[RawRecord::default()], None) };
         let more_partitions = TopicChange { name: "t".into(), partitions: Some(2), ..TopicChange::default() };
         let writes = [Op::Produce(vec![append]), Op::AlterTopics(vec![more_partitions])].map(Call::write);
         for call in writes.into_iter().chain([put("k", "w")]) {

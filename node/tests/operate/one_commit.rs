@@ -7,7 +7,7 @@ use triune_kv::pb::etcdserverpb::{
     AuthRoleGrantPermissionRequest, AuthRoleRequest, AuthUserGrantRoleRequest, Permission,
 };
 use triune_mq::wire::OffsetFetchRequest;
-use triune_mq::{Batch, Record};
+use triune_mq::{Batch, RawRecord};
 
 use crate::harness::{Cluster, Server, triune, until};
 use crate::kafka::client::{Client, fetch};
@@ -28,7 +28,7 @@ fn kafka(cluster: &Cluster) -> Client {
     Client::connect(&cluster.kafka_addrs()[0])
 }
 
-fn records(cluster: &Cluster, topic: &str) -> Vec<Record> {
+fn records(cluster: &Cluster, topic: &str) -> Vec<RawRecord> {
     let fetched = kafka(cluster).call(&fetch(topic, 0, 0)).responses.remove(0).partitions.remove(0);
     fetched.error_code.into_result().unwrap();
     fetched.records.0.into_iter().flat_map(Batch::split).flat_map(|batch| batch.records().unwrap()).collect()

@@ -10,7 +10,7 @@ use tonic::Request;
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_kv::pb::etcdserverpb::request_op::Request as Step;
 use triune_kv::pb::etcdserverpb::{PutRequest, RequestOp, TxnRequest};
-use triune_mq::{Batch, Record};
+use triune_mq::{Batch, RawRecord};
 
 use crate::harness::{Cluster, Server, total, until};
 use crate::kafka::client::{Client, produce, record};
@@ -95,7 +95,7 @@ fn a_sampled_context_reaches_the_records_and_the_collector_from_each_port() {
     publish_from_etcd(&cluster, &context(0xa1, "01"));
     publish_from_redis(&context(0xa2, "03"), "");
     let headers = vec![("traceparent".into(), Some(context(0xa3, "01").into()))];
-    let batch = Batch::build(&[record("secret"), Record { headers, ..record("secret") }], None);
+    let batch = Batch::build(&[record("secret"), RawRecord { headers, ..record("secret") }], None);
     kafka.produce(&produce("orders", batch.bytes().clone())).unwrap();
     publish_from_redis(&context(0xa4, "01"), " HEADER traceparent own");
     publish_from_redis(&context(0xa5, "00"), "");

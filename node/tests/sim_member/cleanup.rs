@@ -17,7 +17,7 @@ use triune_mq::store::{Op, QueueReply};
 use triune_mq::testing::Queue;
 use triune_mq::testing::tasks::{SimTask, clean};
 use triune_mq::{
-    Append, Batch, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Record, Sequence, Settings,
+    Append, Batch, Cleanup, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, RawRecord, Sequence, Settings,
     TopicChange,
 };
 use triune_sim::{Counters, Rng};
@@ -43,7 +43,7 @@ pub struct CleanupClients {
     has_topic: bool,
     producer_id: Option<i64>,
     /// The writer retries those from `acknowledged` on.
-    written: Vec<Record>,
+    written: Vec<RawRecord>,
     acknowledged: usize,
     /// From the highest confirmed to the highest requested start offset.
     deleted: Range<i64>,
@@ -208,7 +208,13 @@ impl CleanupClients {
         if self.acknowledged == self.written.len() {
             for offset in (self.acknowledged as i64..).take(self.rng.range(1, 6) as usize) {
                 let (key, value) = (self.rng.below(8).to_string().into(), (self.rng.below(4) > 0).then(|| "v".into()));
-                self.written.push(Record { offset, timestamp_ms: offset + 1, key: Some(key), value, headers: vec![] });
+                self.written.push(RawRecord {
+                    offset,
+                    timestamp_ms: offset + 1,
+                    key: Some(key),
+                    value,
+                    headers: vec![],
+                });
             }
         }
         let sequence = Sequence { producer_id, epoch: 0, first: self.acknowledged as i32 };
@@ -224,12 +230,12 @@ impl Role {
     }
 }
 
-fn last_values(records: &[Record]) -> Vec<&Record> {
+fn last_values(records: &[RawRecord]) -> Vec<&RawRecord> {
     let last: BTreeMap<_, _> = records.iter().map(|record| (record.key.as_deref(), record)).collect();
     last.into_values().filter(|record| record.value.is_some()).collect()
 }
 
-fn read_all(store: Arc<dyn OrderedStore>) -> (Range<i64>, Vec<Record>) {
+fn read_all(store: Arc<dyn OrderedStore>) -> (Range<i64>, Vec<RawRecord>) {
     let queue = Queue::load(store).unwrap();
     let (offsets, bytes_max) = (queue.offsets(TOPIC, 0).unwrap_or_default(), usize::MAX);
     let partitions = vec![FetchPartition { topic: TOPIC.into(), partition: 0, offset: offsets.start, bytes_max }];

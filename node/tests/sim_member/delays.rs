@@ -14,7 +14,7 @@ use bytes::Bytes;
 use triune_member::api::{Call, Consistency, RequestError, RequestId, Time};
 use triune_mq::store::{Query, QueueReply};
 use triune_mq::testing::tasks::{SimTask, schedule};
-use triune_mq::{DELIVER_AT_HEADER, NewTopic, Plan, QueueError, Record, Setting, Settings, partition_for_key};
+use triune_mq::{DELIVER_AT_HEADER, NewTopic, Plan, QueueError, RawRecord, Setting, Settings, partition_for_key};
 use triune_sim::{Counters, Rng};
 use triune_transport::GroupId;
 
@@ -48,7 +48,7 @@ pub struct DelayClients {
     /// The consumer's pending call, with its member and the partition.
     fetching: Option<(RequestId, usize, i32)>,
     /// What the consumer has read from the target.
-    seen: BTreeMap<Place, Record>,
+    seen: BTreeMap<Place, RawRecord>,
     seen_values: BTreeSet<Option<Bytes>>,
     /// The latest time that any scheduler was given.
     latest_ms: u64,
@@ -117,7 +117,7 @@ impl DelayClients {
 
     /// Whether the producer has stopped, and the consumer has seen all its acknowledged records.
     pub fn has_finished(&self) -> bool {
-        let is_seen = |record: &Record| self.seen_values.contains(&record.value);
+        let is_seen = |record: &RawRecord| self.seen_values.contains(&record.value);
         self.is_finishing && self.pipeline.open.is_none() && self.pipeline.acknowledged.values().rev().all(is_seen)
     }
 
@@ -264,6 +264,6 @@ impl DelayClients {
     }
 }
 
-fn due_ms(record: &Record) -> u64 {
+fn due_ms(record: &RawRecord) -> u64 {
     number_in(record, DELIVER_AT_HEADER).cast_unsigned()
 }

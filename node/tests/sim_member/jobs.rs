@@ -9,7 +9,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
-use triune_mq::Record;
+use triune_mq::RawRecord;
 use triune_mq::share::{AcknowledgeType, Rules};
 use triune_sim::Counters;
 
@@ -61,7 +61,7 @@ impl Jobs {
             if !dead.insert(place) {
                 return Err(format!("{place:?} has two dead letters: {job:?}"));
             }
-            let is_copy = |sent: &Record| (&letter.key, &letter.value) == (&sent.key, &sent.value);
+            let is_copy = |sent: &RawRecord| (&letter.key, &letter.value) == (&sent.key, &sent.value);
             let has_content = if rules.copies_records { sent.is_none_or(is_copy) } else { letter.value.is_none() };
             if !job.explains(&letter, rules) || !has_content || partition != place.0 % pipeline.sink().partitions {
                 return Err(format!("{job:?} has the dead letter {letter:?} in partition {partition}"));
@@ -141,7 +141,7 @@ impl Job {
         Ok(())
     }
 
-    fn explains(&self, letter: &Record, rules: &Rules) -> bool {
+    fn explains(&self, letter: &RawRecord, rules: &Rules) -> bool {
         let count = number_in(letter, "__dlq.errors.delivery.count") as i16;
         let has_cause = self.may_be_rejected || count == rules.deliveries_max;
         has_cause

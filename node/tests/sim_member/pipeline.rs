@@ -10,7 +10,7 @@ use bytes::Bytes;
 use triune_member::api::{Call, Consistency, RequestError, RequestId};
 use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
-use triune_mq::{Append, Batch, Fetch, FetchPartition, Fetched, NewTopic, Plan, Record, TopicDescription};
+use triune_mq::{Append, Batch, Fetch, FetchPartition, Fetched, NewTopic, Plan, RawRecord, TopicDescription};
 use triune_sim::Rng;
 use triune_storage::OrderedStore;
 use triune_transport::GroupId;
@@ -29,12 +29,12 @@ pub struct Pipeline {
     /// The pending call and its member.
     pub open: Option<(RequestId, usize)>,
     /// The source's records that the producer knows to be stored.
-    pub acknowledged: BTreeMap<Place, Record>,
+    pub acknowledged: BTreeMap<Place, RawRecord>,
     /// The sink comes first, because a delay topic needs its target.
     wanted: [NewTopic; 2],
     is_created: bool,
     topics: Vec<TopicDescription>,
-    sending: (i32, Vec<Record>),
+    sending: (i32, Vec<RawRecord>),
     next_value: u64,
 }
 
@@ -70,7 +70,7 @@ impl Pipeline {
         id: RequestId,
         member: usize,
         rng: &mut Rng,
-        edit: impl Fn(&mut Record, &mut Rng),
+        edit: impl Fn(&mut RawRecord, &mut Rng),
     ) -> Option<(usize, Call)> {
         if self.open.is_some() {
             return None;
@@ -88,7 +88,8 @@ impl Pipeline {
         for _ in 0..rng.range(1, 3) {
             self.next_value += 1;
             let value = Bytes::from(self.next_value.to_string());
-            let mut record = Record { key: rng.coin().then(|| value.clone()), value: Some(value), ..Record::default() };
+            let mut record =
+                RawRecord { key: rng.coin().then(|| value.clone()), value: Some(value), ..RawRecord::default() };
             edit(&mut record, rng);
             records.push(record);
         }
@@ -128,7 +129,7 @@ impl Pipeline {
     }
 
     /// Reads the sink from the members' stores, which must agree.
-    pub fn read_sink(&self, members: &[RowsByGroup]) -> Result<BTreeMap<Place, Record>, String> {
+    pub fn read_sink(&self, members: &[RowsByGroup]) -> Result<BTreeMap<Place, RawRecord>, String> {
         let sink = self.sink();
         agreed(members, |group_rows| {
             let mut records = BTreeMap::new();
@@ -172,12 +173,12 @@ pub fn fetch(topic: &TopicDescription, (partition, offset): Place) -> Fetch {
     Fetch { partitions, bytes_max: usize::MAX, ..Fetch::default() }
 }
 
-pub fn records_in(fetched: &Fetched) -> impl Iterator<Item = Record> {
+pub fn records_in(fetched: &Fetched) -> impl Iterator<Item = RawRecord> {
     fetched.batches().flat_map(|batch| batch.records().unwrap())
 }
 
 /// Parses the value of a header that the record must have.
-pub fn number_in(record: &Record, header: &str) -> i64 {
+pub fn number_in(record: &RawRecord, header: &str) -> i64 {
     let value = record.headers.iter().find(|(name, _)| name == header).and_then(|(_, value)| value.as_deref());
     std::str::from_utf8(value.expect("the record has the header")).unwrap().parse().unwrap()
 }

@@ -14,7 +14,7 @@ use triune_mq::store::{Op, Query, QueueReply};
 use triune_mq::testing::Queue;
 use triune_mq::{
     Append, Batch, BrokerChange, Compression, Entity, Fetch, FetchPartition, Fetched, GroupLayout, NewTopic, Placement,
-    Plan, Publish, QueueError, QuotaChange, QuotaKey, Record, Sequence, Setting, Txn,
+    Plan, Publish, QueueError, QuotaChange, QuotaKey, RawRecord, Sequence, Setting, Txn,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -213,7 +213,7 @@ impl QueueClients {
             let steps = values.map(|value| Publish { partition: Some(partition), ..Publish::new(TOPIC, value) }.into());
             return Call::write(Op::Txn(Txn { success: steps.collect(), ..Txn::default() }));
         }
-        let records: Vec<_> = values.map(|value| Record { value: Some(value), ..Record::default() }).collect();
+        let records: Vec<_> = values.map(|value| RawRecord { value: Some(value), ..RawRecord::default() }).collect();
         Call::write(Op::Produce(vec![Append {
             topic: TOPIC.into(),
             partition,

@@ -24,7 +24,7 @@ use triune_mq::testing::tasks::{BucketRequest, Finding, SimTask, TaskError, Visi
 use triune_mq::tier;
 use triune_mq::{
     Append, Batch, Block, Bucket, Fetch, FetchPartition, FetchPlan, NewTopic, OffsetQuery, OffsetTarget, Plan,
-    QueueError, Record, Sequence, Settings,
+    QueueError, RawRecord, Sequence, Settings,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -357,8 +357,8 @@ impl Role {
 }
 
 /// It is large enough to leave a member's memory soon.
-fn record(offset: i64) -> Record {
-    Record { offset, timestamp_ms: 1, value: Some(format!("{offset:400}").into()), ..Record::default() }
+fn record(offset: i64) -> RawRecord {
+    RawRecord { offset, timestamp_ms: 1, value: Some(format!("{offset:400}").into()), ..RawRecord::default() }
 }
 
 fn fetch(offset: i64) -> Fetch {

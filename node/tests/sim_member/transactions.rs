@@ -24,8 +24,8 @@ use triune_mq::testing::tables;
 use triune_mq::transaction::{self, Action, Producer, Sender};
 use triune_mq::wire;
 use triune_mq::{
-    Append, Batch, CommittedFilter, Fetch, FetchPartition, GroupLayout, NewTopic, Placement, Plan, QueueError, Record,
-    Sequence, consumer_group,
+    Append, Batch, CommittedFilter, Fetch, FetchPartition, GroupLayout, NewTopic, Placement, Plan, QueueError,
+    RawRecord, Sequence, consumer_group,
 };
 use triune_sim::{Counters, Rng};
 use triune_storage::OrderedStore;
@@ -162,7 +162,7 @@ impl TransactionalClient {
             Step::SendOffset => (self.producer, Action::CommitOffsets(offset_commit(self.number))),
             Step::Send(partition) => {
                 let first = self.sequences[partition as usize];
-                let record = Record { timestamp_ms: self.number, ..Record::default() };
+                let record = RawRecord { timestamp_ms: self.number, ..RawRecord::default() };
                 let batch = Batch::build_transactional(&[record], Sequence { producer_id, epoch, first });
                 let appends = vec![Append { topic: NAME.into(), partition, batch }];
                 return Call::write(Op::ProduceAs(Sender { transactional_id, v2: self.v2 }.into(), appends))

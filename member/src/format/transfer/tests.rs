@@ -7,7 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use triune_mq::testing::tables::{self, RECORDS};
 use triune_mq::testing::{Queue, SegmentStore};
-use triune_mq::{Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan as _, Record, Setting, Settings};
+use triune_mq::{
+    Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan as _, RawRecord, Setting, Settings,
+};
 use triune_sim::{Counters, Rng};
 use triune_storage::{Disk as _, Fate, MemDisk, MemStore, OrderedStore, StoreBatch, Table};
 
@@ -111,7 +113,7 @@ fn create(topic: &'static str) -> Entry {
 
 fn append(topic: &str, partition: i32, rng: &mut Rng) -> Entry {
     let key = Some(rng.below(20).to_string().into());
-    let record = Record { timestamp_ms: 1, key, ..Record::new(format!("{:0200}", rng.below(1 << 40))) };
+    let record = RawRecord { timestamp_ms: 1, key, ..RawRecord::new(format!("{:0200}", rng.below(1 << 40))) };
     let append = Append { topic: topic.into(), partition, batch: Batch::build(&[record], None) };
     Box::new(move |queue| _ = queue.append(&append, 0).unwrap())
 }

@@ -10,7 +10,7 @@ use super::super::monitor::{RECORD_BYTES_MAX, Response, Start};
 use super::super::permissions::AclOperation;
 use super::{InspectError, Inspector, THREADS, permissions_to_describe};
 use crate::tasks::reads::blocking;
-use crate::{Batch, BatchError, CommittedFilter, Countback, Record, TopicDescription};
+use crate::{Batch, BatchError, CommittedFilter, Countback, RawRecord, TopicDescription};
 
 /// Which page of a partition to read.
 #[derive(Clone, Debug)]
@@ -27,7 +27,7 @@ pub struct RecordPage {
     /// The offsets that were read. The next page begins at their end.
     pub offsets: Range<i64>,
     /// The records, oldest first.
-    pub records: Vec<Record>,
+    pub records: Vec<RawRecord>,
 }
 
 impl Inspector {

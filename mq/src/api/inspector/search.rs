@@ -22,7 +22,7 @@ use super::{InspectError, Inspector, THREADS};
 use crate::batch::record::RecordView;
 use crate::names::is_view;
 use crate::tasks::reads::blocking;
-use crate::{Batch, BatchError, Record};
+use crate::{Batch, BatchError, RawRecord};
 
 /// The search criteria. The default matches every committed record.
 #[derive(Clone, Debug, Default)]
@@ -50,7 +50,7 @@ pub struct Cursor {
 #[derive(Debug, Default)]
 pub struct Findings {
     /// The matching records, each with its partition.
-    pub matches: Vec<(i32, Record)>,
+    pub matches: Vec<(i32, RawRecord)>,
     /// The number of records that the step has compared.
     pub compared: u64,
     /// The number of partitions in the topic.
@@ -131,7 +131,7 @@ impl Inspector {
 /// What a search has found in one read.
 #[derive(Default)]
 struct Scan {
-    matches: Vec<Record>,
+    matches: Vec<RawRecord>,
     compared: u64,
     /// The size of the batches, after decompression.
     bytes: usize,

@@ -8,7 +8,7 @@ use triune_storage::{MemDisk, StoreBatch};
 use super::*;
 use crate::Setting::*;
 use crate::queue::tests::{JUMP, append, fetch, record, restart, rewind, search, setup, take};
-use crate::{Append, Batch, Compression, OffsetTarget, Plan, Publish, Record, TopicChange, Txn};
+use crate::{Append, Batch, Compression, OffsetTarget, Plan, Publish, RawRecord, TopicChange, Txn};
 
 const COMPACT: [(Setting, &str); 4] =
     [(CleanupPolicy, "compact"), (SegmentBytes, "1"), (MinCleanableDirtyRatio, "0"), (DeleteRetentionMs, "50")];
@@ -59,7 +59,7 @@ fn batches(queue: &mut Queue) -> Vec<Batch> {
     all
 }
 
-fn records(queue: &mut Queue) -> Vec<Record> {
+fn records(queue: &mut Queue) -> Vec<RawRecord> {
     let start = start_offset(queue);
     batches(queue).iter().flat_map(Batch::records).flatten().filter(|record| record.offset >= start).collect()
 }
@@ -69,11 +69,16 @@ fn delete(queue: &mut Queue, below: Option<i64>) -> Result<i64, QueueError> {
 }
 
 fn append_at(queue: &mut Queue, times: impl IntoIterator<Item = i64>, bytes: usize) {
-    times.into_iter().for_each(|timestamp_ms| _ = append(queue, 0, &[Record { timestamp_ms, ..record(bytes) }]));
+    times.into_iter().for_each(|timestamp_ms| _ = append(queue, 0, &[RawRecord { timestamp_ms, ..record(bytes) }]));
 }
 
-fn keyed(key: &str, value: Option<&'static str>) -> Record {
-    Record { timestamp_ms: 10, key: Some(key.to_owned().into()), value: value.map(Bytes::from), ..Record::default() }
+fn keyed(key: &str, value: Option<&'static str>) -> RawRecord {
+    RawRecord {
+        timestamp_ms: 10,
+        key: Some(key.to_owned().into()),
+        value: value.map(Bytes::from),
+        ..RawRecord::default()
+    }
 }
 
 #[test]
@@ -146,7 +151,7 @@ fn retention_by_size_keeps_the_limit_and_does_not_read_what_it_removes() {
 #[test]
 fn deleted_records_are_hidden_immediately_from_fetches_and_searches() {
     let (mut queue, _) = setup();
-    append(&mut queue, 0, &[90, 10, 30].map(|timestamp_ms| Record { timestamp_ms, ..record(1) }));
+    append(&mut queue, 0, &[90, 10, 30].map(|timestamp_ms| RawRecord { timestamp_ms, ..record(1) }));
     append_at(&mut queue, [20], 1);
     assert_eq!([5, -2].map(|below| delete(&mut queue, Some(below))), [Err(QueueError::OffsetOutOfRange); 2]);
     assert_eq!([1, 0].map(|below| delete(&mut queue, Some(below))), [Ok(1); 2]);
@@ -270,7 +275,7 @@ fn a_timestamp_in_the_future_is_rejected_or_replaced() {
     assert_eq!((search(&mut queue, 0, OffsetTarget::Time(0)), clean(&mut queue, 7)), (Ok((0, 5)), vec![]));
 }
 
-fn append_compressed(queue: &mut Queue, records: &[Record], codec: Compression) {
+fn append_compressed(queue: &mut Queue, records: &[RawRecord], codec: Compression) {
     let batch = Batch::build(records, None).compress(codec).unwrap();
     queue.append(&Append { topic: "t".into(), partition: 0, batch }, 0).unwrap();
 }
@@ -278,8 +283,8 @@ fn append_compressed(queue: &mut Queue, records: &[Record], codec: Compression) 
 #[test]
 fn compressed_batches_are_searched_and_compacted() {
     let (mut queue, _) = setup_with(&COMPACT);
-    let records =
-        [("a", 10), ("b", 30), ("c", 20)].map(|(key, timestamp_ms)| Record { timestamp_ms, ..keyed(key, Some("1")) });
+    let records = [("a", 10), ("b", 30), ("c", 20)]
+        .map(|(key, timestamp_ms)| RawRecord { timestamp_ms, ..keyed(key, Some("1")) });
     append_compressed(&mut queue, &records, Compression::Gzip);
     for target in [OffsetTarget::Time(11), OffsetTarget::MaxTimestamp] {
         assert_eq!(search(&mut queue, 0, target), Ok((1, 30)));
@@ -295,7 +300,7 @@ fn a_batch_that_grows_in_compaction_is_counted() {
     // One large block of lz4 finds repetitions that the queue's small blocks cannot share.
     let mut rng = Rng::new(0);
     let value = Vec::from_iter((0..30_000).map(|_| rng.below(256) as u8)).repeat(6);
-    let plain = Batch::build(&[keyed("a", None), Record { value: Some(value.into()), ..keyed("a", None) }], None);
+    let plain = Batch::build(&[keyed("a", None), RawRecord { value: Some(value.into()), ..keyed("a", None) }], None);
     let (header, records) = plain.bytes().split_at(crate::batch::HEADER_BYTES);
     let frame = lz4_flex::frame::FrameInfo::new().block_size(lz4_flex::frame::BlockSize::Max4MB);
     let mut bytes = header.to_vec();
@@ -312,7 +317,7 @@ fn a_batch_that_grows_in_compaction_is_counted() {
 }
 
 /// What a consumer that reads all these records ends up with.
-fn table(records: &[Record]) -> BTreeMap<Option<Bytes>, &Record> {
+fn table(records: &[RawRecord]) -> BTreeMap<Option<Bytes>, &RawRecord> {
     let mut table: BTreeMap<_, _> = records.iter().map(|record| (record.key.clone(), record)).collect();
     table.retain(|_, record| record.value.is_some());
     table
@@ -333,7 +338,7 @@ fn competing_cleaners_keep_every_last_value_on_every_replica() {
                 0..10 => {
                     for offset in (base as i64..).take(rng.range(1, 4) as usize) {
                         let record = keyed(&rng.below(5 + 3 * seed).to_string(), (rng.below(4) > 0).then_some("v"));
-                        model.push(Record { offset, timestamp_ms: now as i64, ..record });
+                        model.push(RawRecord { offset, timestamp_ms: now as i64, ..record });
                     }
                     let codec =
                         [Compression::None, Compression::Snappy, Compression::Lz4][rng.below(1 + seed % 3) as usize];

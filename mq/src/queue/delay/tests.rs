@@ -7,7 +7,7 @@ use triune_sim::Rng;
 use super::*;
 use crate::queue::tests::{JUMP, fetch, restart, setup, take};
 use crate::{
-    Append, BatchError, Compression, DELIVER_AT_HEADER, DeleteRecords, Marker, NewTopic, Plan, Record, Sequence,
+    Append, BatchError, Compression, DELIVER_AT_HEADER, DeleteRecords, Marker, NewTopic, Plan, RawRecord, Sequence,
     TopicChange, partition_for_key,
 };
 
@@ -23,12 +23,12 @@ fn delay_topic(name: &str, target: &str, partitions: i32) -> NewTopic {
     NewTopic { settings, ..NewTopic::new(name, partitions) }
 }
 
-fn delayed(value: impl ToString, due_ms: impl ToString) -> Record {
+fn delayed(value: impl ToString, due_ms: impl ToString) -> RawRecord {
     let headers = vec![(DELIVER_AT_HEADER.into(), Some(due_ms.to_string().into()))];
-    Record { value: Some(value.to_string().into()), headers, ..Record::default() }
+    RawRecord { value: Some(value.to_string().into()), headers, ..RawRecord::default() }
 }
 
-fn send(queue: &mut Queue, records: &[Record]) -> Result<i64, QueueError> {
+fn send(queue: &mut Queue, records: &[RawRecord]) -> Result<i64, QueueError> {
     let append = Append { topic: "d".into(), partition: 0, batch: Batch::build(records, None) };
     queue.append(&append, 0).map(|appended| appended.base_offset)
 }
@@ -45,7 +45,7 @@ fn settle(queue: &mut Queue, now_ms: u64) {
     panic!("the scheduler does not catch up");
 }
 
-fn delivered(queue: &Queue, partition: i32) -> Vec<Record> {
+fn delivered(queue: &Queue, partition: i32) -> Vec<RawRecord> {
     let mut records = Vec::new();
     loop {
         let fetched = queue.fetch(&fetch(&[(partition, records.len() as i64)], 1 << 20)).finish().remove(0).unwrap();
@@ -88,7 +88,7 @@ fn records_move_in_the_order_of_their_times_and_never_early() {
     assert_eq!(values_at(queue, 9), "");
     assert!(!queue.due(9).has_work());
     assert_eq!(values_at(queue, 20), "ab");
-    send(queue, &[delayed("x", 5), Record { headers: Vec::new(), ..delayed("y", 0) }, delayed("z", 15)]).unwrap();
+    send(queue, &[delayed("x", 5), RawRecord { headers: Vec::new(), ..delayed("y", 0) }, delayed("z", 15)]).unwrap();
     // This leader's clock is behind that of the last one.
     assert_eq!(values_at(queue, 12), "abxy");
     assert_eq!(waiting_offsets(queue, 0), 0..7);
@@ -100,12 +100,12 @@ fn records_move_in_the_order_of_their_times_and_never_early() {
 fn a_moved_record_keeps_its_content_and_goes_to_the_partition_of_its_key() {
     let queue = &mut start();
     let key = ["a", "b", "c", "d"].into_iter().find(|key| partition_for_key(key.as_bytes(), 2) == 1).unwrap();
-    let mut record = Record { key: Some(key.into()), value: None, ..delayed("", 10) };
+    let mut record = RawRecord { key: Some(key.into()), value: None, ..delayed("", 10) };
     record.headers.push(("trace".into(), None));
     let batch = Batch::build(&[record.clone()], None).compress(Compression::Lz4).unwrap();
     queue.append(&Append { topic: "d".into(), partition: 0, batch }, 0).unwrap();
     settle(queue, 11);
-    assert_eq!(delivered(queue, 1), [Record { timestamp_ms: 11, ..record }]);
+    assert_eq!(delivered(queue, 1), [RawRecord { timestamp_ms: 11, ..record }]);
 }
 
 #[test]

@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use crate::batch::HEADER_BYTES;
 use crate::consumer_group::Coordinator;
 use crate::wire::{DecodeError, Reader, Wire, Writer, messages};
-use crate::{Batch, Queue, Record};
+use crate::{Batch, Queue, RawRecord};
 
 /// The records and the committed offsets for one group.
 #[derive(Default)]
@@ -79,13 +79,13 @@ pub(crate) struct Packer {
     /// The topic and partition of `records`.
     target: (u64, i32),
     /// The records of the next batch.
-    records: Vec<Record>,
+    records: Vec<RawRecord>,
     /// An upper bound on the encoded size of `records`.
     bytes: usize,
 }
 
 impl Packer {
-    pub(crate) fn add_record(&mut self, topic: u64, partition: i32, record: Record, batch_bytes_max: usize) {
+    pub(crate) fn add_record(&mut self, topic: u64, partition: i32, record: RawRecord, batch_bytes_max: usize) {
         let has_other_time = self.records.first().is_some_and(|first| first.timestamp_ms != record.timestamp_ms);
         let timestamp_bytes = if has_other_time { TIMESTAMP_DELTA_BYTES_MAX } else { 0 };
         let bytes = record.encoded_len() + OFFSET_DELTA_BYTES_MAX + timestamp_bytes;

@@ -9,7 +9,7 @@ use triune_storage::{MemStore, StoreBatch};
 use super::*;
 use crate::transaction::{Action, Coordinator, LocalState, Op, Producer, RewindCause, Sender, TransactionReply};
 use crate::wire::{ErrorCode, TopicPartitions};
-use crate::{Delivery, Record, Sequence, Settings, TopicChange, consumer_group};
+use crate::{Delivery, RawRecord, Sequence, Settings, TopicChange, consumer_group};
 
 struct Replica {
     queue: Queue,
@@ -96,7 +96,7 @@ impl Cluster {
     }
 
     fn send(&mut self, id: &str, Producer { id: producer_id, epoch }: Producer, partition: i32, first: i32) -> bool {
-        let batch = Batch::build_transactional(&[Record::default()], Sequence { producer_id, epoch, first });
+        let batch = Batch::build_transactional(&[RawRecord::default()], Sequence { producer_id, epoch, first });
         let (sender, append) =
             (Sender { transactional_id: id.into(), v2: true }, Append { topic: "t".into(), partition, batch });
         let result =
@@ -106,7 +106,7 @@ impl Cluster {
 
     /// Returns the offset of a producer's first batch.
     fn send_first(&mut self, producer_id: i64, partition: i32) -> i64 {
-        let batch = Batch::build(&[Record::default()], Some(Sequence { producer_id, epoch: 0, first: 0 }));
+        let batch = Batch::build(&[RawRecord::default()], Some(Sequence { producer_id, epoch: 0, first: 0 }));
         self.queue(partition as usize).append(&Append { topic: "t".into(), partition, batch }, 0).unwrap().base_offset
     }
 
@@ -145,7 +145,7 @@ fn pinned(name: &str, group: i64) -> NewTopic {
 }
 
 fn plain() -> Batch {
-    Batch::build(&[Record::default()], None)
+    Batch::build(&[RawRecord::default()], None)
 }
 
 #[test]
@@ -240,7 +240,7 @@ fn producer_ids_are_unique_and_a_lost_first_batch_is_noticed_in_every_group() {
     assert!([1, 2, 0, 2, 1, 0].into_iter().all(|group| ids.insert(c.queue(group).init_producer())));
     for producer_id in ids.into_iter().rev() {
         let stored = [1, 0].map(|first| {
-            let batch = Batch::build(&[Record::default()], Some(Sequence { producer_id, epoch: 0, first }));
+            let batch = Batch::build(&[RawRecord::default()], Some(Sequence { producer_id, epoch: 0, first }));
             c.queue(1).append(&Append { topic: "t".into(), partition: 1, batch }, 0).is_ok()
         });
         assert_eq!(stored, [false, true]);

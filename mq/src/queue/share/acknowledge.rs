@@ -15,7 +15,7 @@ use super::settings::Rules;
 use super::state::LocalPartition;
 use super::window::{Span, State, Window};
 use crate::wire::{AcquiredRecords, ErrorCode};
-use crate::{Batch, Compression, Queue, QueueError, Record, Setting};
+use crate::{Batch, Compression, Queue, QueueError, RawRecord, Setting};
 
 /// The state of one partition while its acknowledgements are applied.
 struct Acknowledger<'a> {
@@ -122,15 +122,15 @@ impl Queue {
         &mut self,
         topic: &str,
         index: i32,
-        letter: Record,
+        letter: RawRecord,
         copy: Option<&Bytes>,
     ) -> Result<(), QueueError> {
         let batch = copy.cloned().and_then(|bytes| Batch::split(bytes).next());
         // The state machine must not decompress, and a proper copy is never compressed.
         let original = batch.filter(|it| it.compression() == Compression::None).and_then(|it| it.records().ok()?.pop());
-        if let Some(Record { key, value, mut headers, .. }) = original {
+        if let Some(RawRecord { key, value, mut headers, .. }) = original {
             headers.extend(letter.headers.iter().cloned());
-            match self.forward(topic, index, Batch::build(&[Record { key, value, headers, ..letter }], None)) {
+            match self.forward(topic, index, Batch::build(&[RawRecord { key, value, headers, ..letter }], None)) {
                 Err(QueueError::RecordTooLarge) => {}
                 outcome => return outcome,
             }
@@ -227,7 +227,7 @@ impl Acknowledger<'_> {
     }
 
     /// Creates a dead letter without the record's content. The headers and their texts are Kafka's.
-    fn letter(&self, offset: i64, span: Span, cause: &str, wall_time_ms: u64) -> Record {
+    fn letter(&self, offset: i64, span: Span, cause: &str, wall_time_ms: u64) -> RawRecord {
         let headers = [
             ("__dlq.errors.topic", self.place.name.topic.clone()),
             ("__dlq.errors.partition", self.place.name.index.to_string()),
@@ -237,7 +237,7 @@ impl Acknowledger<'_> {
             ("__dlq.errors.message", cause.to_owned()),
         ];
         let headers = headers.into_iter().map(|(name, value)| (name.into(), Some(value.into()))).collect();
-        Record { timestamp_ms: wall_time_ms.cast_signed(), headers, ..Record::default() }
+        RawRecord { timestamp_ms: wall_time_ms.cast_signed(), headers, ..RawRecord::default() }
     }
 }
 

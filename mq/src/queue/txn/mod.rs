@@ -25,7 +25,7 @@ use super::groups::subtransaction::{Commit, Packer};
 use super::topics::Topic;
 use crate::batch::HEADER_BYTES;
 use crate::consumer_group::{self, Coordinator};
-use crate::{NewTopic, QueueError, Record, Replication, Setting, Settings, TopicDefaults, TxnError};
+use crate::{NewTopic, QueueError, RawRecord, Replication, Setting, Settings, TopicDefaults, TxnError};
 
 /// Two lists of steps, of which the transaction's compares select one. The member fills in its own settings.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -386,8 +386,8 @@ impl Publish {
         Self { topic: topic.into(), value: Some(value.into()), ..Self::default() }
     }
 
-    fn record(&self, commit_ms: u64) -> Record {
-        Record {
+    fn record(&self, commit_ms: u64) -> RawRecord {
+        RawRecord {
             offset: 0,
             timestamp_ms: self.timestamp_ms.unwrap_or(commit_ms).min(commit_ms).cast_signed(),
             key: self.key.clone(),

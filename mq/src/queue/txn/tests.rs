@@ -123,7 +123,7 @@ impl Cluster {
         }
     }
 
-    fn records(&self, topic: &str, partition: i32) -> Vec<Record> {
+    fn records(&self, topic: &str, partition: i32) -> Vec<RawRecord> {
         self.batches(topic, partition).iter().flat_map(|batch| batch.records().unwrap()).collect()
     }
 

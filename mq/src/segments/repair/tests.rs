@@ -7,7 +7,9 @@ use triune_storage::{Disk, MemDisk, MemStore, OpenMode};
 
 use super::*;
 use crate::Setting::*;
-use crate::{Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Queue, QueueError, Record, Settings};
+use crate::{
+    Append, Batch, DeleteRecords, Fetch, FetchPartition, NewTopic, Plan, Queue, QueueError, RawRecord, Settings,
+};
 
 struct Replica {
     disk: MemDisk,
@@ -18,7 +20,7 @@ struct Replica {
 
 struct Cluster {
     replicas: [Replica; 3],
-    written: Vec<Record>,
+    written: Vec<RawRecord>,
     now: Nanos,
     rng: Rng,
 }
@@ -40,7 +42,7 @@ impl Replica {
         self.queue.rows_done(0);
     }
 
-    fn read(&self) -> Result<Vec<Record>, QueueError> {
+    fn read(&self) -> Result<Vec<RawRecord>, QueueError> {
         let (mut offsets, mut records, bytes_max) = (self.queue.offsets("t", 0).unwrap(), Vec::new(), usize::MAX);
         while !offsets.is_empty() {
             let partitions = vec![FetchPartition { topic: "t".into(), partition: 0, offset: offsets.start, bytes_max }];
@@ -88,7 +90,7 @@ impl Cluster {
 
     fn append(&mut self) {
         let (offset, key) = (self.written.len() as i64, Some(self.rng.below(9).to_string().into()));
-        let record = Record { offset, timestamp_ms: 1, key, ..Record::new(format!("{offset:031}")) };
+        let record = RawRecord { offset, timestamp_ms: 1, key, ..RawRecord::new(format!("{offset:031}")) };
         let append =
             Append { topic: "t".into(), partition: 0, batch: Batch::build(std::slice::from_ref(&record), None) };
         assert_eq!(append.batch.bytes().len() as u64, BATCH_BYTES);
@@ -242,7 +244,7 @@ fn corruption_on_all_replicas_loses_nothing_while_they_append_and_clean() {
             let reads = cluster.replicas.each_ref().map(|it| it.read().unwrap_or_else(|_| panic!("seed {seed}")));
             assert!(reads[0] == reads[1] && reads[1] == reads[2], "seed {seed}");
             let start = cluster.replicas[0].queue.offsets("t", 0).unwrap().start as usize;
-            let last = |all: &[Record]| BTreeMap::from_iter(all.iter().map(|it| (it.key.clone(), it.offset)));
+            let last = |all: &[RawRecord]| BTreeMap::from_iter(all.iter().map(|it| (it.key.clone(), it.offset)));
             assert_eq!(last(&reads[0]), last(&cluster.written[start..]), "seed {seed}");
             assert!((0..3).all(|replica| cluster.stats(replica)[2] == 0), "seed {seed}");
         }

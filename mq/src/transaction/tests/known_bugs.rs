@@ -57,7 +57,7 @@ fn a_fetch_from_any_offset_of_any_batch_returns_the_committed_rest() {
     let codecs = [Compression::None, Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd];
     for (codec, count) in codecs.into_iter().flat_map(|codec| [(codec, 1), (codec, 3)]) {
         for end in [None, Some(COMMIT), Some(ABORT)] {
-            let records = vec![Record::default(); count];
+            let records = vec![RawRecord::default(); count];
             let sequence = Sequence { producer_id: producer.id, epoch: producer.epoch, first: 0 };
             let batch = if end.is_some() {
                 Batch::build_transactional(&records, sequence)

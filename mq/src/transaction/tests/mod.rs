@@ -13,7 +13,7 @@ use triune_transport::Nanos;
 use super::*;
 use crate::wire::{self, ErrorCode, TopicPartitions};
 use crate::{
-    Append, Batch, Fetch, FetchPartition, NewTopic, Plan, Polls, Queue, QueueError, Record, SegmentStore, Sequence,
+    Append, Batch, Fetch, FetchPartition, NewTopic, Plan, Polls, Queue, QueueError, RawRecord, SegmentStore, Sequence,
     Setting, TopicChange, consumer_group,
 };
 
@@ -167,7 +167,7 @@ fn record(producer: Producer, first: i32, value: i64) -> Append {
     let sequence = Sequence { producer_id: producer.id, epoch: producer.epoch, first };
     let key = Some(Bytes::from((value % 1_000).to_string()));
     let batch = Batch::build_transactional(
-        &[Record { timestamp_ms: value, key, value: Some(Bytes::new()), ..Record::default() }],
+        &[RawRecord { timestamp_ms: value, key, value: Some(Bytes::new()), ..RawRecord::default() }],
         sequence,
     );
     Append { topic: "t".into(), partition: 0, batch }
@@ -201,7 +201,7 @@ fn a_batch_outside_its_transaction_is_rejected() {
         Err(QueueError::Transaction(ErrorCode::INVALID_PRODUCER_ID_MAPPING))
     );
     assert_eq!(broker.send("a", &record(a, 0, 1)), Ok(0));
-    let plain = Batch::build(&[Record::default()], Some(Sequence { producer_id: a.id, epoch: a.epoch, first: 1 }));
+    let plain = Batch::build(&[RawRecord::default()], Some(Sequence { producer_id: a.id, epoch: a.epoch, first: 1 }));
     assert_eq!(broker.send("a", &Append { batch: plain, ..record(a, 1, 2) }), Err(OUTSIDE));
     broker.act("a", a, COMMIT).unwrap();
     assert_eq!((broker.send("a", &record(a, 1, 2)), broker.committed()), (Err(OUTSIDE), vec![1]));

@@ -11,7 +11,7 @@ use clap::Args;
 use indicatif::ProgressBar;
 use rustix::fs::{FileType, fstat};
 use triune_mq::wire::{FetchOrderPartition, FetchOrderRequest, FetchPartition, FetchRequest, FetchTopic};
-use triune_mq::{Batch, CommittedFilter, Record};
+use triune_mq::{Batch, CommittedFilter, RawRecord};
 
 use super::client::{
     Brokers, Client, Partition, READ_COMMITTED, Rejected, check, may_succeed_elsewhere, select_partitions,
@@ -270,7 +270,7 @@ impl Printer {
         self.bar.position() >= self.records_max
     }
 
-    fn print(&mut self, name: &Partition, record: &Record) -> io::Result<()> {
+    fn print(&mut self, name: &Partition, record: &RawRecord) -> io::Result<()> {
         if self.is_done() {
             return Ok(());
         }

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
-use triune_mq::Record;
+use triune_mq::RawRecord;
 
 use super::client::Partition;
 
@@ -41,7 +41,7 @@ enum Text {
     Encoded { base64: String },
 }
 
-pub(super) fn encode((topic, partition): &Partition, record: &Record) -> Value {
+pub(super) fn encode((topic, partition): &Partition, record: &RawRecord) -> Value {
     let text = |bytes: &[u8]| {
         str::from_utf8(bytes).map_or_else(|_| json!({ "base64": BASE64_STANDARD.encode(bytes) }), Value::from)
     };
@@ -59,12 +59,12 @@ pub(super) fn encode((topic, partition): &Partition, record: &Record) -> Value {
 }
 
 /// Returns the record of a line, and its partition if it names one. Without a timestamp, the record gets `now_ms`.
-pub(super) fn decode(line: &[u8], now_ms: i64) -> anyhow::Result<(Record, Option<i32>)> {
+pub(super) fn decode(line: &[u8], now_ms: i64) -> anyhow::Result<(RawRecord, Option<i32>)> {
     let line: Line =
         serde_json::from_slice(line).map_err(|error| anyhow!("a line is not a record in JSON: {error}"))?;
     let nullable = |text: Option<Text>| text.map(Text::into_bytes).transpose();
     let header = |header: Header| Ok((header.name.into_bytes()?, nullable(header.value)?));
-    let record = Record {
+    let record = RawRecord {
         offset: 0,
         timestamp_ms: line.timestamp_ms.unwrap_or(now_ms),
         key: nullable(line.key)?,
@@ -90,7 +90,7 @@ mod tests {
     #[test]
     fn a_printed_record_is_read_with_all_its_parts() {
         let headers = vec![("a".into(), None), ("a".into(), Some(Bytes::from_static(b"\xff\n")))];
-        let record = Record { offset: 0, timestamp_ms: 7, key: Some(Bytes::new()), value: None, headers };
+        let record = RawRecord { offset: 0, timestamp_ms: 7, key: Some(Bytes::new()), value: None, headers };
         let line = encode(&("t".into(), 2), &record).to_string();
         assert_eq!(decode(line.as_bytes(), 0).unwrap(), (record, Some(2)));
     }

@@ -11,7 +11,7 @@ use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use indicatif::ProgressBar;
 use triune_mq::wire::{ErrorCode, InitProducerIdRequest, PartitionProduceData, ProduceRequest, TopicProduceData};
-use triune_mq::{BATCH_BYTES_MAX, Batch, Record, Sequence, partition_for_key};
+use triune_mq::{BATCH_BYTES_MAX, Batch, RawRecord, Sequence, partition_for_key};
 
 use super::client::{Brokers, Client, Partition, Rejected, check, select_partitions};
 use super::json;
@@ -48,7 +48,7 @@ struct Producer {
     /// Selects the partition of the next record without a key.
     turn: i32,
     /// The records that are not sent yet, by partition.
-    pending: BTreeMap<i32, Vec<Record>>,
+    pending: BTreeMap<i32, Vec<RawRecord>>,
     pending_bytes: usize,
     /// Counts the acknowledged records, even while the bar is hidden.
     bar: ProgressBar,
@@ -79,14 +79,14 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
         if options.json {
             return json::decode(&line, now_ms());
         }
-        Ok((Record { headers: headers.clone(), ..to_record(line, options.key_separator.as_deref()) }, None))
+        Ok((RawRecord { headers: headers.clone(), ..to_record(line, options.key_separator.as_deref()) }, None))
     });
     result.with_context(|| format!("stopped after {} acknowledged records", producer.bar.position()))
 }
 
 impl Producer {
     /// `parse` returns the record of a line, and its partition if the line names one.
-    fn send_lines(&mut self, parse: impl Fn(Bytes) -> anyhow::Result<(Record, Option<i32>)>) -> anyhow::Result<()> {
+    fn send_lines(&mut self, parse: impl Fn(Bytes) -> anyhow::Result<(RawRecord, Option<i32>)>) -> anyhow::Result<()> {
         let mut input = BufReader::with_capacity(REQUEST_BYTES_MAX, io::stdin());
         loop {
             // The next read may block, and the lines so far must not wait for it.
@@ -114,7 +114,7 @@ impl Producer {
         }
     }
 
-    fn choose_partition(&mut self, record: &Record) -> i32 {
+    fn choose_partition(&mut self, record: &RawRecord) -> i32 {
         let count = self.partitions.end - self.partitions.start;
         let choice = record.key.as_ref().map_or(self.turn, |key| partition_for_key(key, count));
         if record.key.is_none() {
@@ -170,20 +170,20 @@ fn send(
 }
 
 /// Splits a line into key and value. A line without the separator has no key.
-fn to_record(line: Bytes, separator: Option<&str>) -> Record {
+fn to_record(line: Bytes, separator: Option<&str>) -> RawRecord {
     let parts = separator.and_then(|separator| {
         let at = line.windows(separator.len()).position(|window| window == separator.as_bytes())?;
         Some((line.slice(..at), line.slice(at + separator.len()..)))
     });
     let (key, value) = parts.unzip();
-    Record { timestamp_ms: now_ms(), key, value: value.or(Some(line)), ..Record::default() }
+    RawRecord { timestamp_ms: now_ms(), key, value: value.or(Some(line)), ..RawRecord::default() }
 }
 
 fn now_ms() -> i64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64)
 }
 
-fn encoded_bytes_max(record: &Record) -> usize {
+fn encoded_bytes_max(record: &RawRecord) -> usize {
     let len = |bytes: Option<&Bytes>| bytes.map_or(0, Bytes::len);
     let headers = record.headers.iter().map(|(name, value)| name.len() + len(value.as_ref()) + HEADER_OVERHEAD_BYTES);
     len(record.key.as_ref()) + len(record.value.as_ref()) + headers.sum::<usize>() + RECORD_OVERHEAD_BYTES

@@ -4,7 +4,7 @@ use std::fs;
 
 use bytes::Bytes;
 use triune_mq::wire::{ErrorCode, JoinGroupRequest, SyncGroupRequest, SyncGroupRequestAssignment};
-use triune_mq::{Batch, Record};
+use triune_mq::{Batch, RawRecord};
 
 use super::{ESCAPED, MARKUP, add_user, column, link, page, page_of, stat, status};
 use crate::harness::{Cluster, triune, until};
@@ -22,7 +22,7 @@ fn member_with_topic() -> (Cluster, Client) {
     (cluster, kafka)
 }
 
-fn append(kafka: &mut Client, partition: i32, records: &[Record]) {
+fn append(kafka: &mut Client, partition: i32, records: &[RawRecord]) {
     let mut request = produce("t", Batch::build(records, None).bytes().clone());
     request.topic_data[0].partition_data[0].index = partition;
     kafka.produce(&request).unwrap();
@@ -46,7 +46,7 @@ fn steps(cluster: &Cluster, query: &str) -> Vec<Vec<String>> {
 fn a_search_finds_records_in_all_partitions_by_key_text_and_time() {
     let (cluster, mut kafka) = member_with_topic();
     for partition in 0..3 {
-        let order = |second: i64| Record {
+        let order = |second: i64| RawRecord {
             timestamp_ms: second * 1_000 + 500,
             key: Some(format!("order-{partition}{second}").into()),
             headers: vec![(MARKUP.into(), Some(format!("trace-{second}").into()))],
@@ -74,7 +74,7 @@ fn a_search_finds_records_in_all_partitions_by_key_text_and_time() {
 #[test]
 fn each_step_of_a_search_is_bounded_and_the_next_misses_nothing() {
     let (cluster, mut kafka) = member_with_topic();
-    let keyed = |key: &'static str, value: Bytes| Record { key: Some(key.into()), ..record(value) };
+    let keyed = |key: &'static str, value: Bytes| RawRecord { key: Some(key.into()), ..record(value) };
     append(&mut kafka, 0, &vec![keyed("many", Bytes::new()); 120]);
     append(&mut kafka, 1, &[keyed("rare", Bytes::new())]);
     // This is more than the 16 MiB of a step.

@@ -4,7 +4,7 @@ use std::time::{Duration, Instant};
 
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
-use triune_mq::{Batch, Compression, Record};
+use triune_mq::{Batch, Compression, RawRecord};
 
 use super::client::{Client, batch, fetch, produce, record, values};
 use super::{command, connect};
@@ -99,7 +99,7 @@ fn a_pattern_follows_new_topics(client: &mut Client) {
 fn a_compacted_topic_names_the_keyless_records(cluster: &Cluster, client: &mut Client) {
     command(cluster, "topic create table --partitions 3 --set cleanup.policy=compact --set min.insync.replicas=2", "")
         .unwrap();
-    let records = [Record { key: Some("k".into()), ..record("keyed") }, record("keyless")];
+    let records = [RawRecord { key: Some("k".into()), ..record("keyed") }, record("keyless")];
     let [valid, invalid] =
         [1, 2].map(|count| Batch::build(&records[..count], None).compress(Compression::Lz4).unwrap().bytes().clone());
     let rejected = client.call(&produce("table", invalid)).responses[0].partition_responses.remove(0);

@@ -111,7 +111,7 @@ fn compaction_removes_old_values_and_tombstones(cluster: &Cluster) {
     let eager = "--set segment.ms=1 --set min.cleanable.dirty.ratio=0 --set delete.retention.ms=0";
     command(cluster, &format!("topic create table --set cleanup.policy=compact {eager}"), "").unwrap();
     command(cluster, "produce table --key-separator =", "a=1\nb=2\na=3\nc=4").unwrap();
-    let tombstone = Batch::build(&[triune_mq::Record { key: Some("c".into()), value: None, ..record("") }], None);
+    let tombstone = Batch::build(&[triune_mq::RawRecord { key: Some("c".into()), value: None, ..record("") }], None);
     let mut client = connect(cluster, 0);
     assert_eq!(client.produce(&produce("table", batch("no key"))), Err(ErrorCode::INVALID_RECORD));
     assert!(command(cluster, "produce table", "no key").unwrap_err().contains("key"));

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 
 use bytes::Bytes;
 use triune_mq::wire::*;
-use triune_mq::{Batch, CommittedFilter, Record};
+use triune_mq::{Batch, CommittedFilter, RawRecord};
 
 use crate::harness::{TIMEOUT, until};
 
@@ -101,8 +101,8 @@ pub fn frame<A: Api>(correlation_id: i32, request: &A) -> Bytes {
     writer.to_bytes()
 }
 
-pub fn record(value: impl Into<Bytes>) -> Record {
-    Record { timestamp_ms: 1000, value: Some(value.into()), ..Record::default() }
+pub fn record(value: impl Into<Bytes>) -> RawRecord {
+    RawRecord { timestamp_ms: 1000, value: Some(value.into()), ..RawRecord::default() }
 }
 
 pub fn batch(value: impl Into<Bytes>) -> Bytes {

@@ -2,7 +2,7 @@
 
 use std::time::UNIX_EPOCH;
 
-use triune_mq::{Batch, DELIVER_AT_HEADER, Record};
+use triune_mq::{Batch, DELIVER_AT_HEADER, RawRecord};
 
 use super::client::{produce, record};
 use super::{command, connect};
@@ -27,7 +27,7 @@ fn delayed_records_and_the_total_order_survive_the_death_of_each_member() {
 
     let (mut lines, start_ms) = (Vec::new(), UNIX_EPOCH.elapsed().unwrap().as_millis() as i64);
     let due_ms = |number: i64| start_ms + 300 * (number * 7 % 10);
-    let delayed = |number: i64, due_ms: i64| Record {
+    let delayed = |number: i64, due_ms: i64| RawRecord {
         headers: vec![(DELIVER_AT_HEADER.into(), Some(due_ms.to_string().into()))],
         ..record(number.to_string())
     };

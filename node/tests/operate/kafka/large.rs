@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use triune_mq::wire::*;
-use triune_mq::{BATCH_BYTES_MAX, Batch, DELIVER_AT_HEADER, Record};
+use triune_mq::{BATCH_BYTES_MAX, Batch, DELIVER_AT_HEADER, RawRecord};
 
 use super::bit_rot::{flip_record, restart_and_read};
 use super::client::{Client, batch, fetch, produce, record, values};
@@ -11,10 +11,10 @@ use super::{command, connect};
 use crate::harness::{Cluster, Server, until};
 
 /// Returns a batch of the largest size that ends with `last`, and the value that this record gets.
-fn largest(before: &[Record], last: &Record) -> (Bytes, Bytes) {
+fn largest(before: &[RawRecord], last: &RawRecord) -> (Bytes, Bytes) {
     let of_size = |bytes: usize| {
         let value = Bytes::from([b"largest", &vec![b'x'; bytes][..]].concat());
-        let records = [before, &[Record { value: Some(value.clone()), ..last.clone() }]].concat();
+        let records = [before, &[RawRecord { value: Some(value.clone()), ..last.clone() }]].concat();
         (Batch::build(&records, None).bytes().clone(), value)
     };
     of_size(BATCH_BYTES_MAX - (of_size(3 << 20).0.len() - (3 << 20)))
@@ -59,13 +59,13 @@ fn a_batch_of_32_mib_is_stored_repaired_compacted_and_delayed() {
     flip_record(&cluster, 2, "largest", 100);
     restart_and_read(&mut cluster, 2, &[value, "x".into()]);
 
-    let keyed = Record { key: Some("k".into()), ..record("old") };
+    let keyed = RawRecord { key: Some("k".into()), ..record("old") };
     let (table, value) = largest(std::slice::from_ref(&keyed), &keyed);
     assert_eq!(client.produce(&produce("table", table)), Ok(0));
     await_values(&mut client, "table", &[value]);
 
     let (delayed, value) =
-        largest(&[], &Record { headers: vec![(DELIVER_AT_HEADER.into(), Some("1".into()))], ..keyed });
+        largest(&[], &RawRecord { headers: vec![(DELIVER_AT_HEADER.into(), Some("1".into()))], ..keyed });
     assert_eq!(client.produce(&produce("later", delayed)), Ok(0));
     await_values(&mut client, "due", &[value]);
 }

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
-use triune_mq::{Batch, Record, Sequence};
+use triune_mq::{Batch, RawRecord, Sequence};
 
 use super::client::{Client, batch, fetch, frame, produce, record, values};
 use crate::harness::until;
@@ -78,7 +78,7 @@ fn topics_with_rules_for_timestamps(client: &mut Client) {
         until("the partition is served", || client.fetch(value, 0, 0).ok());
     }
     let producer_id = client.call(&InitProducerIdRequest::default()).producer_id;
-    let records = [record("a"), Record { timestamp_ms: 1 << 50, ..record("b") }, record("c")];
+    let records = [record("a"), RawRecord { timestamp_ms: 1 << 50, ..record("b") }, record("c")];
     let batch = Batch::build(&records, Some(Sequence { producer_id, epoch: 0, first: 0 }));
     let [first, repeated, rejected] = ["LogAppendTime", "LogAppendTime", "1000"].map(|topic| {
         client.call(&produce(topic, batch.bytes().clone())).responses.remove(0).partition_responses.remove(0)

@@ -4,7 +4,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
-use triune_mq::{Batch, Compression, Record};
+use triune_mq::{Batch, Compression, RawRecord};
 
 use super::admin::subscribe;
 use super::client::{Client, batch, fetch, produce, record};
@@ -138,7 +138,7 @@ fn timestamps_are_limited(client: &mut Client) {
     assert_eq!(create(client, "timed", "message.timestamp.before.max.ms=86400000"), OK);
     let now_ms = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as i64;
     for (hours, code) in [(0, OK), (-23, OK), (2, ErrorCode::INVALID_TIMESTAMP), (-25, ErrorCode::INVALID_TIMESTAMP)] {
-        let records = [0, hours, 0].map(|hours| Record { timestamp_ms: now_ms + hours * 3_600_000, ..record("x") });
+        let records = [0, hours, 0].map(|hours| RawRecord { timestamp_ms: now_ms + hours * 3_600_000, ..record("x") });
         let sent = Batch::build(&records, None).compress(Compression::Gzip).unwrap();
         let response = client.call(&produce("timed", sent.bytes().clone())).responses[0].partition_responses.remove(0);
         assert_eq!(response.error_code, code, "{hours} hours");

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
-use triune_mq::{Batch, OFFSETS_TOPIC, Record};
+use triune_mq::{Batch, OFFSETS_TOPIC, RawRecord};
 
 use super::client::{Client, batch, fetch, produce};
 use super::settings::alter;
@@ -183,7 +183,7 @@ fn the_offsets_topic_shows_the_commits_and_cannot_be_changed() {
     let found = commits(reader, partition, 0).unwrap().remove(0).records().unwrap().remove(0);
     let key = Some(Bytes::from_static(b"\0\x01\0\x01g\0\x01t\0\0\0\0"));
     let value = [&b"\0\x03\0\0\0\0\0\0\0\x07\xff\xff\xff\xff\0\x01m"[..], &found.timestamp_ms.to_be_bytes()].concat();
-    assert_eq!(found, Record { offset: 1, key: key.clone(), value: Some(value.into()), ..found.clone() });
+    assert_eq!(found, RawRecord { offset: 1, key: key.clone(), value: Some(value.into()), ..found.clone() });
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
     assert!((found.timestamp_ms - now_ms).abs() < 600_000, "it is the wall-clock time");
     let times = [found.timestamp_ms - 60_000, found.timestamp_ms + 60_000, MAX_TIMESTAMP];

@@ -14,7 +14,7 @@ use crate::transaction::{Coordinator, LocalState};
 use crate::wire::{AcknowledgementBatch, ConsumerGroupHeartbeatResponse, ErrorCode, ShareGroupHeartbeatRequest};
 use crate::{
     Append, Batch, Compression, DeleteRecords, Fetch, FetchPartition, Marker, NewTopic, OffsetTarget, Plan, Queue,
-    Record, Sequence, Setting, Settings, TopicChange, consumer_group,
+    RawRecord, Sequence, Setting, Settings, TopicChange, consumer_group,
 };
 
 const LOCK_MS: u64 = 30_000;
@@ -93,11 +93,11 @@ impl Cluster {
     }
 
     /// The value of each record is its offset.
-    fn records(&self, group: usize, count: i64) -> Vec<Record> {
+    fn records(&self, group: usize, count: i64) -> Vec<RawRecord> {
         let end = self.queues[group].offsets("t", group as i32).unwrap().end;
         let record = |offset: i64| {
             let (text, headers) = (Some(offset.to_string().into()), vec![("own".into(), None)]);
-            Record { offset, timestamp_ms: 1, key: text.clone(), value: text, headers }
+            RawRecord { offset, timestamp_ms: 1, key: text.clone(), value: text, headers }
         };
         (end..end + count).map(record).collect()
     }
@@ -111,7 +111,7 @@ impl Cluster {
     }
 
     /// Returns the marker that ends the transaction.
-    fn begin(&mut self, group: usize, records: &[Record], commit: bool) -> Marker {
+    fn begin(&mut self, group: usize, records: &[RawRecord], commit: bool) -> Marker {
         let producer_id = self.queues[group].init_producer();
         self.append(group, Batch::build_transactional(records, Sequence { producer_id, epoch: 0, first: 0 }));
         Marker { producer_id, epoch: 0, commit }
@@ -182,7 +182,7 @@ impl Cluster {
         self.finish(self.partition_acks(member, 0, acks, Copies::new()))
     }
 
-    fn letters(&self) -> Vec<Record> {
+    fn letters(&self) -> Vec<RawRecord> {
         let mut letters = Vec::new();
         for (partition, queue) in (0..2).zip(&self.queues) {
             let (mut offset, end) = (0, queue.offsets("dead", partition).unwrap().end);
@@ -214,7 +214,7 @@ impl Cluster {
     }
 }
 
-fn header<'a>(letter: &'a Record, name: &str) -> &'a str {
+fn header<'a>(letter: &'a RawRecord, name: &str) -> &'a str {
     let found = letter.headers.iter().find(|(key, _)| *key == format!("__dlq.errors.{name}"));
     str::from_utf8(found.unwrap().1.as_ref().unwrap()).unwrap()
 }
@@ -329,7 +329,7 @@ fn the_last_delivery_is_alone_and_fails_by_release_by_time_or_with_its_session()
 #[test]
 fn a_record_waits_while_the_dead_letter_topic_is_unusable() {
     let all = &mut Cluster::new();
-    all.append(0, Batch::build(&[Record { key: Some(vec![0; 500].into()), ..all.records(0, 1).remove(0) }], None));
+    all.append(0, Batch::build(&[RawRecord { key: Some(vec![0; 500].into()), ..all.records(0, 1).remove(0) }], None));
     all.set("dead", &[(Setting::TakesDeadLetters, "false")]);
     for _ in 0..2 {
         assert_eq!((all.poll("a", 1).len(), all.ack("a", &[(0..1, Reject)])), (1, Err(ErrorCode::INVALID_CONFIG)));
@@ -410,7 +410,7 @@ fn a_group_that_has_used_up_its_memory_continues_and_harms_no_other() {
     all.produce(0, 3);
     let settings = Settings::default().with(&[Setting::Group.set("0").unwrap()]);
     let wide = all.queues[0].create_topic(&NewTopic { settings, ..NewTopic::new("wide", 60) }, 3).unwrap();
-    let (id, batch) = (u128::from_be_bytes(wide.id), Batch::build(&vec![Record::default(); 10_000], None));
+    let (id, batch) = (u128::from_be_bytes(wide.id), Batch::build(&vec![RawRecord::default(); 10_000], None));
     let start =
         |share_group: &str, index| Op::Start(Start { group_id: share_group.into(), starts: [((id, index), 0)].into() });
     let codes = (0..60).map(|partition| {

@@ -14,7 +14,7 @@ use crate::Setting::*;
 use crate::queue::tests::{append, fetch, record, restart, search, setup};
 use crate::{
     Append, Batch, Block, Bucket, Cleaner, DeleteRecords, Fetch, Marker, NewTopic, OffsetTarget, Plan, QueueError,
-    Record, Sequence, Setting, TopicChange,
+    RawRecord, Sequence, Setting, TopicChange,
 };
 
 const DELAY_MS: u64 = 40;
@@ -115,7 +115,7 @@ fn tiered(settings: &[(Setting, &str)]) -> (Queue, Arc<MemBucket>, triune_storag
     let ((mut queue, disk), bucket) = (setup(), Arc::default());
     queue.alter_topic(&change(&[&[(RemoteStorageEnable, "true"), (SegmentBytes, "1")], settings].concat())).unwrap();
     queue.apply_tier(&register("p/"), 0, 0);
-    (1..=30).for_each(|timestamp_ms| _ = append(&mut queue, 0, &[Record { timestamp_ms, ..record(330) }]));
+    (1..=30).for_each(|timestamp_ms| _ = append(&mut queue, 0, &[RawRecord { timestamp_ms, ..record(330) }]));
     settle(&mut queue, &bucket, 30);
     (queue, bucket, disk)
 }
@@ -166,7 +166,7 @@ fn records_wait_until_they_fill_an_object_or_are_old_enough() {
     let (mut queue, bucket, _) = tiered(&[]);
     queue.alter_topic(&change(&[(SegmentBytes, "800"), (SegmentMs, "50")])).unwrap();
     for (appends, now_ms, uploaded_end) in [(1, 79, 30), (1, 79, 32), (1, 79, 32), (0, 80, 33)] {
-        (0..appends).for_each(|_| _ = append(&mut queue, 0, &[Record { timestamp_ms: 30, ..record(330) }]));
+        (0..appends).for_each(|_| _ = append(&mut queue, 0, &[RawRecord { timestamp_ms: 30, ..record(330) }]));
         settle(&mut queue, &bucket, now_ms);
         assert_eq!(starts(&mut queue)[3], uploaded_end);
     }
@@ -289,8 +289,8 @@ fn audits_and_backups_list_the_objects_in_use_with_their_lengths() {
 fn two_partitions_share_an_object_and_one_read_back() {
     let (mut queue, bucket, _) = tiered(&[(LocalRetentionMs, "100")]);
     settle(&mut queue, &bucket, 200);
-    append(&mut queue, 0, &[Record { timestamp_ms: 200, ..record(20) }]);
-    append(&mut queue, 1, &[Record { timestamp_ms: 200, ..record(10) }]);
+    append(&mut queue, 0, &[RawRecord { timestamp_ms: 200, ..record(20) }]);
+    append(&mut queue, 1, &[RawRecord { timestamp_ms: 200, ..record(10) }]);
     settle(&mut queue, &bucket, 200);
     assert_eq!(checks(&queue, 400, None).unwrap().read_backs.len(), 1);
 
@@ -299,7 +299,7 @@ fn two_partitions_share_an_object_and_one_read_back() {
     assert!(plan.reads_bucket());
     let fetched = plan.finish().remove(0).unwrap();
     let records = Vec::from_iter(fetched.batches().flat_map(|batch| batch.records().unwrap()));
-    assert_eq!(records, [Record { timestamp_ms: 200, ..record(10) }]);
+    assert_eq!(records, [RawRecord { timestamp_ms: 200, ..record(10) }]);
 }
 
 #[test]
@@ -332,7 +332,7 @@ struct Simulation {
     unapplied: std::collections::VecDeque<Entry>,
     bucket: Arc<MemBucket>,
     /// The records that were written to each partition.
-    written: [Vec<Record>; 2],
+    written: [Vec<RawRecord>; 2],
     /// No setting or client has allowed a higher start offset.
     start_max: [i64; 2],
     was_compacted: bool,
@@ -387,7 +387,12 @@ impl Simulation {
         for offset in (first as i64..).take(self.rng.range(1, 4) as usize) {
             let (key, timestamp_ms) =
                 (Some(self.rng.below(40).to_string().into()), self.now_ms as i64 - self.rng.below(9) as i64);
-            self.written[partition].push(Record { offset, key, timestamp_ms, ..record(self.rng.below(400) as usize) });
+            self.written[partition].push(RawRecord {
+                offset,
+                key,
+                timestamp_ms,
+                ..record(self.rng.below(400) as usize)
+            });
         }
         let batch = Batch::build(&self.written[partition][first..], None);
         let append = Append { topic: "t".into(), partition: partition as i32, batch };

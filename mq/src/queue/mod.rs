@@ -316,6 +316,15 @@ impl Queue {
         self.topics.get(name).map(topics::Topic::describe)
     }
 
+    /// Returns the id and the number of partitions of a topic or a view, without copying a topic's settings.
+    #[cfg(feature = "replicated")]
+    pub(crate) fn id_and_partitions(&self, name: &str) -> Option<(u128, i32)> {
+        if crate::names::is_view(name) {
+            return self.topic_or_view(name).map(|view| (u128::from_be_bytes(view.id), view.partitions));
+        }
+        self.topics.get(name).map(|topic| (topic.uuid(), topic.partitions))
+    }
+
     /// Like [`Queue::topic`], and also finds the views, whose records are not in the queue.
     #[cfg(feature = "replicated")]
     pub(crate) fn topic_or_view(&self, name: &str) -> Option<TopicDescription> {

@@ -196,18 +196,22 @@ impl Topic {
     }
 
     pub(super) fn describe(&self) -> TopicDescription {
-        // Version 8 and the variant bits of RFC 9562. They also rule out 0 and 1, which Kafka reserves.
-        let high = (self.seed & !0xf000) | 0x8000;
-        let low = self.number | (1 << 63);
-        let id = ((u128::from(high) << 64) | u128::from(low)).to_be_bytes();
         TopicDescription {
             name: self.name.clone(),
-            id,
+            id: self.uuid().to_be_bytes(),
             partitions: self.partitions,
             settings: self.settings.clone(),
             replication: self.replication.clone(),
             placement: self.placement,
         }
+    }
+
+    /// Returns the id that Kafka clients see.
+    pub(super) fn uuid(&self) -> u128 {
+        // Version 8 and the variant bits of RFC 9562. They also rule out 0 and 1, which Kafka reserves.
+        let high = (self.seed & !0xf000) | 0x8000;
+        let low = self.number | (1 << 63);
+        (u128::from(high) << 64) | u128::from(low)
     }
 }
 

@@ -89,9 +89,7 @@ impl ConsumerGroups {
             // The index differs for each entry of this log, and the random seed keeps other logs' numbers apart.
             unique: u128::from(origin.seed) << 64 | u128::from(origin.index.0),
             topic: &|name| {
-                queue
-                    .topic_or_view(name)
-                    .map(|it| consumer_group::Topic { id: u128::from_be_bytes(it.id), partitions: it.partitions })
+                queue.id_and_partitions(name).map(|(id, partitions)| consumer_group::Topic { id, partitions })
             },
         };
         let mut reply = self.coordinator.apply(entry, op);

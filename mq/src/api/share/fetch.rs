@@ -163,7 +163,8 @@ impl KafkaApi {
         }
         let forgotten = request.forgotten_topics_data.iter();
         let forgotten = forgotten.flat_map(|it| it.partitions.iter().map(|index| (it.topic_id, *index))).collect();
-        self.share_sessions.advance(name, Change { epoch, added: partitions_of(&request.topics), unusable, forgotten })
+        let added = partitions_of(&request.topics);
+        self.share_sessions.advance(name, Change { epoch, is_fetch: true, added, unusable, forgotten })
     }
 
     /// Tries each group until one has records, a partition fails, or `deadline` passes.

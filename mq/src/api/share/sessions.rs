@@ -31,7 +31,7 @@ pub(super) type Name = (String, String);
 pub(super) struct Consumer {
     pub(super) name: Name,
     pub(super) holder: LockHolder,
-    /// The session's partitions. Each request starts at another one, so that all get their turn.
+    /// The session's partitions. Each ShareFetch starts at another one, so that all get their turn.
     pub(super) partitions: Vec<Partition>,
     pub(super) peers: Arc<Peers>,
 }
@@ -55,6 +55,8 @@ impl Peers {
 #[derive(Default)]
 pub(super) struct Change {
     pub(super) epoch: i32,
+    /// Whether the request is a ShareFetch.
+    pub(super) is_fetch: bool,
     pub(super) added: Vec<Partition>,
     /// The partitions of `added` that do not exist or that the user may not read.
     pub(super) unusable: Vec<Partition>,
@@ -76,6 +78,9 @@ struct Session {
     /// Identifies this session in the replicated locks.
     holder: LockHolder,
     next_epoch: i32,
+    /// Selects the partition that comes first. With the epoch, a consumer that alternates between ShareFetch and
+    /// ShareAcknowledge would starve every second partition.
+    fetches: usize,
     wanted: BTreeSet<Partition>,
     /// The partitions of `wanted` that were unusable when they were added. They stay wanted: a client names a partition
     /// only once, so it would never get the records of one that was dropped because this replica lagged.
@@ -114,6 +119,7 @@ impl Sessions {
             connection,
             holder,
             next_epoch: OPEN,
+            fetches: 0,
             wanted: BTreeSet::new(),
             unusable: BTreeSet::new(),
             used,
@@ -155,9 +161,10 @@ impl Sessions {
         sizes.resize(group_family, old_size, session.size());
         // The epoch wraps to 1, because 0 opens a session.
         session.next_epoch = session.next_epoch.checked_add(1).unwrap_or(1);
+        session.fetches = session.fetches.wrapping_add(change.is_fetch.into());
 
         let mut partitions: Vec<_> = session.wanted.iter().copied().collect();
-        partitions.rotate_left(session.next_epoch as usize % session.wanted.len().max(1));
+        partitions.rotate_left(session.fetches % session.wanted.len().max(1));
         Ok(Consumer { name, holder: session.holder, partitions, peers: Arc::clone(&session.peers) })
     }
 
@@ -265,12 +272,27 @@ mod tests {
     }
 
     #[test]
+    fn acknowledgements_between_fetches_starve_no_partition() {
+        let sessions = Sessions::new(1 << 20);
+        sessions.open(&name(0), ConnectionId::new()).unwrap();
+        let firsts = [0, 2].map(|epoch| {
+            let fetch = Change { epoch, is_fetch: true, added: vec![(1, 0), (1, 1)], ..Change::default() };
+            let consumer = sessions.advance(name(0), fetch).unwrap();
+            sessions.advance(name(0), Change { epoch: epoch + 1, ..Change::default() }).unwrap();
+            consumer.partitions[0]
+        });
+        assert_ne!(firsts[0], firsts[1]);
+    }
+
+    #[test]
     fn a_session_keeps_few_unusable_partitions() {
         let sessions = Sessions::new(1 << 20);
         sessions.open(&name(0), ConnectionId::new()).unwrap();
         let add = |epoch, topic_id, count, forgotten| {
             let added: Vec<_> = (0..count as i32).map(|index| (topic_id, index)).collect();
-            sessions.advance(name(0), Change { epoch, unusable: added.clone(), added, forgotten }).map(drop)
+            sessions
+                .advance(name(0), Change { epoch, is_fetch: true, unusable: added.clone(), added, forgotten })
+                .map(drop)
         };
         assert_eq!([add(0, 1, UNUSABLE_MAX + 1, vec![]), add(0, 1, UNUSABLE_MAX, vec![])], [REJECTED, Ok(())]);
         assert_eq!(

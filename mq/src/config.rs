@@ -5,7 +5,9 @@
 
 use std::time::Duration;
 
-use triune_member::settings::{Parsed, boolean, duration, local, optional_duration, positive_duration, shared, size};
+use triune_member::settings::{
+    Invalid, Parsed, boolean, duration, local, optional_duration, positive_duration, shared, size,
+};
 use triune_storage::bucket::BucketUrl;
 
 use crate::TopicDefaults;
@@ -47,6 +49,22 @@ triune_member::settings! {
 }
 
 impl Settings {
+    /// Applies the rules of the parsers to fields that a program has set itself.
+    pub(crate) fn check(&self) -> Result<(), Invalid> {
+        let text = |duration: Duration| format!("{}ms", duration.as_millis());
+        let faults = [
+            ("mq.partitions_default", partitions(&self.partitions_default.to_string()).err()),
+            ("mq.initial_rebalance_delay", rebalance_delay(&text(self.initial_rebalance_delay)).err()),
+            ("node.zone", zone(self.zone.as_deref().unwrap_or_default()).err()),
+            ("mq.retention", self.retention_ms.is_some_and(|ms| ms < 0).then_some("a duration that is not negative")),
+            ("mq.transaction_timeout_max", transaction_timeout(&text(self.transaction_timeout_max)).err()),
+            ("mq.cleanup_interval", self.cleanup_interval.is_zero().then_some("a duration above 0")),
+        ];
+        faults
+            .into_iter()
+            .try_for_each(|(path, fault)| fault.map_or(Ok(()), |expected| Err(Invalid { path, expected })))
+    }
+
     /// Returns the settings that new topics get. The limit on timestamps is Kafka's: one record with a timestamp far
     /// ahead would block retention in its partition.
     pub(crate) const fn topic_defaults(&self) -> TopicDefaults {

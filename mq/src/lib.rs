@@ -1,10 +1,10 @@
 //! A durable, ordered message queue with Kafka's data model.
 //!
-//! It has topics, partitions, idempotent producers and [`transaction`]s, [`consumer_group`]s and [`share`] groups. It
-//! holds records as Kafka's [`Batch`]es, byte for byte. [`wire`] is the codec of the Kafka protocol.
+//! It has topics, partitions, idempotent producers, transactions, consumer groups and share groups. It holds records as
+//! Kafka's [`Batch`]es, byte for byte. [`wire`] is the codec of the Kafka protocol.
 //!
-//! **For a replicated server, start at `api::serve`** (feature `server`). The README starts a cluster. `serve` returns
-//! a handle, whose messages are in `store`. `store` and `tasks` (feature `replicated`) run the queue on `triune-member`.
+//! **Start at `add`** (feature `server`). It adds the queue to a member and returns a `Client`, whose `Topic` sends
+//! records and starts a `Consumer` or a `Worker`. `listen` also serves Kafka clients. The README starts a cluster.
 //!
 //! **Without a cluster,** use `LocalQueue`. It needs the feature `local`; see `examples/embedded.rs`.
 //!
@@ -16,7 +16,7 @@
 //!   consumer groups and share groups.
 //! - A topic's partitions share its segment files. The unit of storage is a **chunk**: consecutive batches of one
 //!   partition, with a checksum. All other state consists of **rows** in an ordered key-value store.
-//! - Tiered storage uploads objects to a [`Bucket`]. An **extent** is one partition's part of an object.
+//! - Tiered storage uploads objects to a **bucket**. An **extent** is one partition's part of an object.
 //! - Replicated state expires by **log time**, the monotonic clock in the log's entries. Record timestamps use
 //!   wall-clock time.
 
@@ -25,12 +25,18 @@
 #![cfg_attr(not(feature = "testing"), allow(unreachable_pub, reason = "`testing` exports these items"))]
 
 #[cfg(feature = "server")]
+#[doc(hidden)]
 pub mod api;
 mod batch;
 mod branch;
 mod bucket;
+#[doc(hidden)]
+pub mod calls;
+#[cfg(feature = "server")]
+mod client;
 #[cfg(feature = "replicated")]
 pub mod config;
+#[doc(hidden)]
 pub mod consumer_group;
 mod error;
 mod limits;
@@ -44,12 +50,15 @@ mod segments;
 mod settings;
 mod sizes;
 #[cfg(feature = "replicated")]
+#[doc(hidden)]
 pub mod store;
 mod tables;
 #[cfg(feature = "replicated")]
+#[doc(hidden)]
 pub mod tasks;
 #[cfg(feature = "testing")]
 pub mod testing;
+#[doc(hidden)]
 pub mod transaction;
 mod usage;
 pub mod wire;
@@ -59,42 +68,69 @@ pub(crate) use batch::marker::Marker;
 pub use batch::marker::{CommittedFilter, Countback};
 pub use batch::record::{DELIVER_AT_HEADER, RawRecord};
 pub use batch::{Batch, Sequence};
+#[doc(hidden)]
 pub use bucket::{Block, Bucket};
-pub use error::{BatchError, QueueError, SettingError, TxnError};
+#[cfg(feature = "server")]
+pub use client::{
+    Client, Consumer, Job, Message, Record, Sending, Sent, Topic, Worker, add, listen, listen_advertising,
+};
+#[doc(hidden)]
+pub use error::TxnError;
+pub use error::{BatchError, QueueError, SettingError};
 pub(crate) use limits::{SharedLimits, UsageByFamily, family};
 #[cfg(feature = "local")]
 pub use local::{LocalQueue, LocalQueueError};
 pub use names::{AUDIT_TOPIC, OFFSETS_TOPIC, check_topic_name};
 pub use partitioner::partition_for_key;
 pub(crate) use pattern::Pattern;
+#[doc(hidden)]
 pub use queue::cleanup::{Cleaner, Cleanup, DeleteRecords};
 pub(crate) use queue::delay::Scheduler;
+#[doc(hidden)]
 pub use queue::delay::{Due, Release};
 pub(crate) use queue::fetch::FETCH_BYTES_MAX;
+#[doc(hidden)]
 pub use queue::fetch::{Fetch, FetchPartition, FetchPlan, Fetched};
+#[doc(hidden)]
 pub use queue::groups::GroupLayout;
+#[doc(hidden)]
 pub use queue::groups::message::Delivery;
+#[doc(hidden)]
 pub use queue::groups::outbox::Positions;
+#[doc(hidden)]
 pub use queue::isolation::Aborted;
+#[doc(hidden)]
 pub use queue::offsets::{FoundOffset, OffsetQuery, OffsetTarget, OffsetsPlan};
 pub(crate) use queue::order::OrderedRange;
+#[doc(hidden)]
 pub use queue::order::{OrderPlan, OrderQuery};
 pub use queue::placement::Placement;
+#[doc(hidden)]
 pub use queue::plan::Plan;
 pub(crate) use queue::polls::Polls;
+#[doc(hidden)]
 pub use queue::quotas::{Entity, QuotaChange, QuotaKey, Quotas};
 pub use queue::replication::{Assignment, Replication};
+#[doc(hidden)]
 pub use queue::request_stamp::RequestStamp;
+#[doc(hidden)]
 pub use queue::share;
+#[doc(hidden)]
 pub use queue::tier;
-pub use queue::topics::{NewTopic, TopicChange, TopicDescription};
+#[doc(hidden)]
+pub use queue::topics::TopicChange;
+pub use queue::topics::{NewTopic, TopicDescription};
+#[doc(hidden)]
 pub use queue::txn::{CommitOffset, Decided, Publish, Published, Step, Txn};
+#[doc(hidden)]
 pub use queue::{Append, Appended};
 pub(crate) use queue::{Queue, QueueStats};
 pub(crate) use segments::SegmentStore;
 pub(crate) use segments::repair::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer};
 pub(crate) use settings::Admission;
-pub use settings::{BrokerChange, BrokerSettings, Setting, SettingEdit, Settings, TopicDefaults};
+#[doc(hidden)]
+pub use settings::{BrokerChange, BrokerSettings, TopicDefaults};
+pub use settings::{Setting, SettingEdit, Settings};
 pub(crate) use sizes::{
     BATCH_BYTES_DEFAULT, DATA_GROUPS_MAX, FIRST_DATA_GROUP, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX,
 };
@@ -103,6 +139,8 @@ pub use sizes::{BATCH_BYTES_MAX, GLOBAL_GROUPS_MAX};
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]
 pub use triune_member as member;
+#[cfg(feature = "server")]
+pub use triune_member::{DecodeError, Error, ErrorKind, codec};
 
 #[cfg(all(doctest, feature = "server"))]
 #[doc = include_str!("../README.md")]

@@ -172,10 +172,11 @@ impl KafkaApi {
         let retention_hours = own.retention_ms.map_or(-1, |ms| ms.saturating_add(3_599_999) / 3_600_000);
         let delay_ms = own.initial_rebalance_delay.as_millis();
         let timeout_ms = own.transaction_timeout_max.as_millis();
+        let advertised = self.advertise.get().map(|addr| format!("CLIENT://{addr}"));
         // `max` looks up this member's setting of a limit.
         let connections = self.member_client.gauges().max(limits::CONNECTIONS);
         [
-            ("advertised.listeners", List, text(format!("CLIENT://{}", self.advertise)), "use --kafka-advertise"),
+            ("advertised.listeners", List, advertised, "use --kafka-advertise"),
             ("auto.create.topics.enable", Boolean, text(own.auto_create_topics), "use --mq-auto-create-topics"),
             ("broker.rack", Type::String, own.zone.clone(), "use --zone"),
             ("default.replication.factor", Int, text(factor), "the cluster places the records itself"),

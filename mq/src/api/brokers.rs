@@ -23,7 +23,7 @@ use super::errors::Rejection;
 use super::frames::Closed;
 use super::listing::ReplicaHosts;
 use super::permissions::{AclOperation, Permissions};
-use super::{KafkaApi, LEADER_WAIT_MAX};
+use super::{KafkaApi, LEADER_WAIT_MAX, embedded};
 use crate::store::requests;
 use crate::wire::{
     ApiVersionsRequest, ErrorCode, FindCoordinatorRequest, FindCoordinatorResponse, FoundCoordinator,
@@ -275,6 +275,9 @@ impl KafkaApi {
     /// still serve the request, but only at the pace of its own log, and a client looks for another broker only after
     /// an error.
     pub(super) fn redirect_if_slow(&self, group: GroupId) -> Result<(), RequestError> {
+        if embedded::is_caller() {
+            return Ok(());
+        }
         let topology = self.member_client.topology();
         let topology = topology.borrow();
         // While it leads any group, that group's clients must stay, and their transactions need the other groups here.
@@ -296,7 +299,7 @@ impl KafkaApi {
         node == topology.node || (is_connected() && !topology.stuck.contains(&node))
     }
 
-    /// Describes a member as a broker. Returns `None` if it has no Kafka port.
+    /// Describes a member as a broker. Returns `None` for another member that has no Kafka port.
     pub(super) fn broker(
         &self,
         topology: &Topology,
@@ -304,10 +307,14 @@ impl KafkaApi {
     ) -> Option<(NodeId, MetadataResponseBroker)> {
         // Just after a start, the table does not have this member's address yet.
         let is_own = member.node() == topology.node;
-        let addr: HostPort =
-            if is_own { self.advertise.clone() } else { member.addrs.as_ref()?.get(ADDRESS)?.parse().ok()? };
-        let host = addr.host().trim_matches(['[', ']']).into();
-        let port = addr.port().into();
+        let addr: Option<HostPort> = if is_own {
+            self.advertise.get().cloned()
+        } else {
+            Some(member.addrs.as_ref()?.get(ADDRESS)?.parse().ok()?)
+        };
+        // Without a port, only the typed client can ask, and it needs no address.
+        let host = addr.as_ref().map_or("", HostPort::host).trim_matches(['[', ']']).into();
+        let port = addr.map_or(-1, |addr| addr.port().into());
         let rack = if is_own { self.settings.zone.clone() } else { member.zone().map(str::to_owned) };
         Some((member.node(), MetadataResponseBroker { node_id: member.ordinal as i32, host, port, rack }))
     }

@@ -35,7 +35,7 @@ use super::pipeline_order::{PipelineChain, PipelineOrder};
 use super::session::Session;
 use super::throttle::{QuotaBucket, QuotaPermit, WAIT_MAX};
 use super::topic_ids::unnamed;
-use super::{KafkaApi, recording, request_stamp};
+use super::{KafkaApi, embedded, recording, request_stamp};
 use crate::store::limits;
 use crate::wire::{
     ApiKey, ApiVersion, ApiVersionsResponse, DecodeError, ErrorCode, Feature, FetchRequest, FetchResponse,
@@ -108,7 +108,7 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
             frames,
             output: Output::default(),
             slot: client.slot.clone(),
-            members_down: Some(Vec::new()),
+            members_down: (!embedded::is_caller()).then(Vec::new),
             permit: None,
             pipelines: PipelineChain::default(),
             stop,
@@ -129,7 +129,8 @@ impl<'a, S: AsyncRead + AsyncWrite + Unpin> Connection<'a, S> {
         self.kafka.wait_for_cluster().await?;
         self.kafka.refresh_quotas().await;
         loop {
-            if self.session.permissions().is_none() {
+            // The typed client never logs in. If its user is unknown, its request is denied whatever its size.
+            if self.session.permissions().is_none() && !embedded::is_caller() {
                 self.log_in().await?;
                 self.slot.log_in();
             }
@@ -1047,7 +1048,7 @@ mod tests {
 
     fn kafka_and_client(auth: AuthSettings) -> (Arc<KafkaApi>, Client) {
         let logins = triune_listener::login::Logins::new(Arc::default(), auth);
-        let kafka = Arc::new(KafkaApi::new(logins, "host:1".parse().unwrap(), Default::default()));
+        let kafka = Arc::new(KafkaApi::new(logins, Default::default()));
         let address = ([127, 0, 0, 1], 1).into();
         (kafka, Client { user: User::Anonymous, remote: address, local: address, slot: ConnectionSlot::default() })
     }

@@ -14,7 +14,8 @@
 //! separately, in `replicas.rs`: after 5 s without a leader, its requests that need one fail immediately.
 //!
 //! `connection.rs` reads the requests of one client, and passes each to a method of `KafkaApi`. Those methods are in
-//! one file for each family of requests. `routing.rs` finds the group for each call.
+//! one file for each family of requests. `routing.rs` finds the group for each call. The typed client sends the same
+//! requests without a socket, through `endpoint.rs`.
 
 mod acls;
 mod admission;
@@ -28,6 +29,8 @@ mod configs;
 mod connection;
 mod consumer_groups;
 mod describe;
+mod embedded;
+mod endpoint;
 mod errors;
 mod fetch;
 mod frames;
@@ -40,6 +43,7 @@ mod order;
 mod partitions;
 mod patterns;
 mod permissions;
+mod pipe;
 mod pipeline_order;
 mod produce;
 mod progress;
@@ -56,11 +60,11 @@ mod throttle;
 mod topic_ids;
 mod topics;
 mod transactions;
+mod tunnel;
 mod users;
 mod warnings;
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -71,89 +75,27 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::{Instant, sleep};
 use triune_listener::login::Logins;
 use triune_listener::requests::Recorder;
-use triune_listener::{Acceptor, BindError, Client, HostPort, Listeners, Protocol, ServeError};
+use triune_listener::{Client, HostPort};
+use triune_member::MemberClient;
 use triune_member::api::{Call, Consistency, RequestError, WaitPolicy};
-use triune_member::host::Host;
 use triune_member::limits::Limit;
 use triune_member::store::Ops;
-use triune_member::{Handle, MemberClient};
 use triune_storage::Disk;
 use triune_transport::GroupId;
 
 use self::admission::TopicSettings;
 use self::connection::Connection;
+pub(crate) use self::endpoint::{Endpoint, Link, RoutedRequest};
 pub use self::inspector::{Cursor, Findings, InspectError, Inspector, PageAt, RecordPage, Search};
 use self::metrics::KafkaMetrics;
-use self::monitor::Monitor;
 use self::progress::Progress;
-use self::queue_metrics::QueueMetrics;
 use self::request_stamp::SharedProgress;
 use self::throttle::Throttle;
 use self::warnings::RecentWarnings;
+use crate::GroupLayout;
 use crate::config::Settings;
 use crate::store::requests::{QueueCall, QueueRead};
-use crate::store::{MqStore, Op, QueueReply, limits};
-use crate::{GroupLayout, tasks};
-
-/// Adds the queue to `host`, and serves it on `addr`. Clients are sent to the same address.
-///
-/// To advertise another address, use [`add_store`] and [`listen`].
-///
-/// # Errors
-/// If the port cannot be bound, or is not [one that clients can use](HostPort::advertising).
-pub async fn serve(
-    host: &mut Host,
-    listeners: &Listeners,
-    addr: SocketAddr,
-    settings: &Settings,
-) -> Result<Handle<MqStore>, ServeError> {
-    listen(host, listeners, addr, &HostPort::advertising(addr)?, settings).await?;
-    Ok(add_store(host, listeners, settings))
-}
-
-/// Adds the queue, its background work and its metrics to `host`.
-pub fn add_store(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Handle<MqStore> {
-    let (queue, tasks) = tasks::add_store(host, settings);
-    listeners.collectors().add(Arc::new(QueueMetrics { monitor: Monitor::add(host, queue_metrics::SERVICE), tasks }));
-    queue
-}
-
-/// Serves Kafka's protocol on `addr` until the member stops, and publishes `advertise` in metadata. The member must
-/// have the queue.
-///
-/// # Errors
-/// If the port cannot be bound.
-pub async fn listen(
-    host: &mut Host,
-    listeners: &Listeners,
-    addr: SocketAddr,
-    advertise: &HostPort,
-    settings: &Settings,
-) -> Result<(), BindError> {
-    const PROTOCOL: Protocol = Protocol::binary("kafka");
-    let acceptor = listeners.bind(addr, PROTOCOL, listeners.limit(limits::CONNECTIONS, PROTOCOL)).await?;
-    accept(host, listeners, acceptor, KafkaApi::new(listeners.logins().clone(), advertise.clone(), settings.clone()));
-    Ok(())
-}
-
-/// Starts serving the clients of `acceptor`.
-///
-/// This is not part of [`listen`], whose future is compiled in each crate that calls it, with all that it spawns.
-fn accept(host: &mut Host, listeners: &Listeners, acceptor: Acceptor, kafka: KafkaApi) {
-    let recorder = listeners.requests().add_port("kafka");
-    let kafka = Arc::new(KafkaApi { disk: Some(Arc::downgrade(host.disk())), recorder, ..kafka });
-    let closing = host.closing();
-    host.client_addrs.set(brokers::ADDRESS, kafka.advertise.to_string());
-    listeners.collectors().add(kafka.metrics.clone());
-    host.serve(async move {
-        let server = Arc::clone(&kafka);
-        let stop = closing.clone();
-        tokio::select! {
-            () = acceptor.serve(closing, move |stream, client| server.serve(stream, client, stop)) => {}
-            () = kafka.watch() => {}
-        }
-    });
-}
+use crate::store::{Op, QueueReply, limits};
 
 /// The state that all Kafka connections of one member share. Its methods are the handlers of the requests.
 #[derive(Debug)]
@@ -165,7 +107,8 @@ struct KafkaApi {
     progress: Arc<SharedProgress>,
     /// The progress of all members' replicas, which determines the ISR.
     replica_progress: Arc<Progress>,
-    advertise: HostPort,
+    /// The address of the port, once one is open.
+    advertise: OnceLock<HostPort>,
     settings: Settings,
     topic_settings: Arc<TopicSettings>,
     /// The data directory, for DescribeLogDirs. It is weak because the disk keeps the directory locked.
@@ -187,12 +130,12 @@ struct KafkaApi {
     leaderless: Mutex<BTreeMap<GroupId, Instant>>,
     /// The ids of removed brokers, and when this API learned of each.
     removed: Mutex<BTreeMap<i32, Instant>>,
-    /// When the port was opened. Without a leader, the members are advertised round-robin by the seconds since then.
+    /// When the queue was added. Without a leader, the members are advertised round-robin by the seconds since then.
     opened: Instant,
 }
 
 impl KafkaApi {
-    fn new(logins: Logins, advertise: HostPort, settings: Settings) -> Self {
+    fn new(logins: Logins, settings: Settings) -> Self {
         let member_client = Arc::clone(logins.member_client());
         let progress = Arc::new(SharedProgress::default());
         let topic_settings = Arc::new(TopicSettings::default());
@@ -205,7 +148,7 @@ impl KafkaApi {
             logins,
             progress,
             replica_progress,
-            advertise,
+            advertise: OnceLock::new(),
             settings,
             topic_settings,
             disk: None,
@@ -226,7 +169,7 @@ impl KafkaApi {
     }
 
     /// Serves one connection until it closes. After `stop` it finishes the current request, unless that is a long wait.
-    async fn serve<S>(self: Arc<Self>, stream: S, client: Client, stop: watch::Receiver<bool>)
+    async fn serve<S>(self: Arc<Self>, stream: S, client: Client, stop: watch::Receiver<bool>) -> frames::Closed
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
@@ -238,6 +181,7 @@ impl KafkaApi {
             self.warn_of_bad_request(&client, &reason);
         }
         tracing::debug!(%reason, "Kafka connection closed");
+        reason
     }
 
     /// Logs the reason, because the client sees only a closed connection. Clients retry, so most repeats are omitted.

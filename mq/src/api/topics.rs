@@ -15,6 +15,7 @@ use super::listing::{ReplicaHosts, Replicas};
 use super::permissions::{AclOperation, Permissions};
 use super::session::Session;
 use super::{KafkaApi, configs, recording};
+use crate::calls::IfMissing;
 use crate::store::requests;
 use crate::wire::{
     CreatableTopic, CreatableTopicResult, CreateTopicsRequest, CreateTopicsResponse, DeletableTopicResult, ErrorCode,
@@ -28,14 +29,6 @@ use crate::{
 pub(super) struct Describer {
     replica_hosts: BTreeMap<GroupId, ReplicaHosts>,
     capacity: Capacity,
-}
-
-/// What a lookup does about a topic that does not exist.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum IfMissing {
-    Fail,
-    /// Create it, if this member's settings allow that.
-    Create,
 }
 
 impl KafkaApi {

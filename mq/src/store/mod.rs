@@ -67,7 +67,7 @@ use crate::{
     Polls, Positions, Queue, QueueError, QueueStats, SegmentStore, SharedLimits, TopicDescription, TxnError, tables,
 };
 
-/// The queue as a store of a member. Add it with [`crate::tasks::add_store`].
+/// The queue as a store of a member. The crate's `add` adds it.
 #[derive(Debug)]
 pub struct MqStore {
     queue: Queue,

@@ -135,11 +135,12 @@ fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::
     Ok(EtcdApi::new(listeners.logins().clone(), api))
 }
 
-async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<()> {
-    triune_mq::api::add_store(host, listeners, &config.mq);
-    let Some(port) = config.port(Listener::Kafka) else { return Ok(()) };
-    triune_mq::api::listen(host, listeners, port.addr, &port.advertise, &config.mq).await?;
-    Ok(())
+async fn add_queue(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_mq::Client> {
+    let queue = triune_mq::add(host, listeners, &config.mq)?;
+    if let Some(port) = config.port(Listener::Kafka) {
+        triune_mq::listen_advertising(host, listeners, &queue, port.addr, &port.advertise).await?;
+    }
+    Ok(queue)
 }
 
 async fn add_cache(

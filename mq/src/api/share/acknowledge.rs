@@ -16,7 +16,7 @@ use super::super::errors::{Kind, Rejection, Results, all_rejected};
 use super::super::permissions::{AclOperation, Permissions};
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
 use crate::api::session::ConnectionId;
-use crate::api::{KafkaApi, LEADER_WAIT_MAX};
+use crate::api::{KafkaApi, LEADER_WAIT_MAX, embedded};
 use crate::share::{Ack, Acknowledge, Copies, Op, Partition, PartitionAcks, Remainder, Rules, ShareReply};
 use crate::store::requests;
 use crate::tasks::reads::finish;
@@ -72,6 +72,10 @@ impl KafkaApi {
             if let Some(consumer) = self.share_sessions.close(name) {
                 consumers.push(consumer);
             }
+        }
+        // A typed worker still holds its jobs, and renews them through its next connection.
+        if embedded::is_caller() {
+            return;
         }
         let release = async {
             for consumer in &consumers {

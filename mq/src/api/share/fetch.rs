@@ -10,6 +10,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use bytes::Bytes;
 use futures_util::future::{FutureExt as _, select_all};
 use tokio::sync::SemaphorePermit;
 use tokio::time::{Instant, sleep};
@@ -19,18 +20,20 @@ use triune_transport::GroupId;
 use super::super::errors::{Kind, Rejection, code_of};
 use super::super::fetch::IsolationLevel;
 use super::super::permissions::Permissions;
+use super::super::produce::DECODERS;
 use super::super::session::Session;
-use super::super::{KafkaApi, LEADER_WAIT_MAX};
+use super::super::{KafkaApi, LEADER_WAIT_MAX, embedded};
 use super::acknowledge::{Topics, by_topic, name_of, partitions_of};
 use super::code_in;
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
 use crate::share::{Acquire, Availability, Offer, OfferPlan, Op, Partition, Poll, ShareReply, Start};
 use crate::store::requests;
-use crate::tasks::reads::finish;
+use crate::tasks::reads::{blocking, finish};
 use crate::wire::{
-    ErrorCode, Records, ShareFetchRequest, ShareFetchResponse, ShareFetchedPartition, ShareFetchedTopic,
+    AcquiredRecords, ErrorCode, Records, ShareFetchRequest, ShareFetchResponse, ShareFetchedPartition,
+    ShareFetchedTopic,
 };
-use crate::{Fetch, OffsetQuery};
+use crate::{Batch, Fetch, OffsetQuery};
 
 /// The partitions of a response, and the memory reserved for them.
 #[derive(Default)]
@@ -42,7 +45,7 @@ struct Found<'k> {
 
 /// The result of one attempt to acquire records in a group.
 enum AcquireOutcome {
-    /// The records are in [`Search::found`].
+    /// The records are in [`Search::found`], unless the search only waits for them.
     Records,
     /// There were none. `fetch` waits for new records, and locks may have expired after `retry`.
     Nothing { fetch: Fetch, retry: Duration },
@@ -56,6 +59,8 @@ struct Search<'a, 'k> {
     polls: Vec<(GroupId, Poll)>,
     /// The groups whose exhausted records were archived. That happens once, as the dead-letter topic may reject them.
     has_archived: Vec<GroupId>,
+    /// Whether the search ends when records are available, without acquiring them.
+    only_waits: bool,
     found: &'a mut Found<'k>,
 }
 
@@ -108,25 +113,34 @@ impl KafkaApi {
         let is_unavailable = settings.is_err();
         let rules = settings.unwrap_or_default().0.rules();
         let acquisition_lock_timeout_ms = rules.lock_ms;
+        let only_waits = embedded::is_caller() && request.max_records == 0 && request.max_wait_ms > 0;
         if epoch == CLOSE {
             self.close_share_session(consumer.name.clone()).await;
         } else if is_unavailable {
             found.fail(&consumer.partitions, unavailable(RequestError::NoLeader));
-        } else if !request.is_renew_ack && request.max_records > 0 {
+        } else if only_waits || (!request.is_renew_ack && request.max_records > 0) {
             // Only this case acquires records. A request that renews locks, or asks for 0 records, only acknowledges.
             let poll = Poll {
                 group_id: consumer.name.0.clone(),
                 rules,
                 partitions: Vec::new(),
-                records_max: request.max_records as usize,
+                records_max: request.max_records.max(1) as usize,
                 whole_batches: request.share_acquire_mode == 0,
                 bytes_max: request.max_bytes.clamp(0, BYTES_MAX) as usize,
                 // A placeholder: `availability` sets the current time for each read.
                 now_ms: 0,
             };
             let wait = Duration::from_millis(request.max_wait_ms.max(0) as u64).min(WAIT_MAX);
-            self.search_records(Search::new(permissions, &consumer, &topics, &poll, &mut found), Instant::now() + wait)
-                .await;
+            let search = Search { only_waits, ..Search::new(permissions, &consumer, &topics, &poll, &mut found) };
+            self.search_records(search, Instant::now() + wait).await;
+        }
+
+        if embedded::is_caller() {
+            for slot in found.partitions.values_mut() {
+                for batch in &mut slot.records.0 {
+                    *batch = only_acquired(batch.clone(), slot.acquired_records.clone()).await;
+                }
+            }
         }
 
         // A long poll must not deliver records that were written after its user lost access.
@@ -236,7 +250,7 @@ impl KafkaApi {
             Duration::from_millis(at.saturating_sub(self.member_client.clock.now().log_ms) + 1)
         });
         if !plan.partitions().is_empty() {
-            if self.lock_records(search, group, &poll, plan).await? {
+            if search.only_waits || self.lock_records(search, group, &poll, plan).await? {
                 return Ok(AcquireOutcome::Records);
             }
             // The offsets had no records, another member was faster, or the leader's clock is behind this one.
@@ -350,7 +364,7 @@ impl<'a, 'k> Search<'a, 'k> {
                 Err(code) => found.at(partition).error_code = code,
             }
         }
-        Self { consumer, topics, polls, has_archived: Vec::new(), found }
+        Self { consumer, topics, polls, has_archived: Vec::new(), only_waits: false, found }
     }
 }
 
@@ -366,6 +380,18 @@ impl Found<'_> {
         let blank = || ShareFetchedPartition { partition_index: partition.1, ..Default::default() };
         self.partitions.entry(partition).or_insert_with(blank)
     }
+}
+
+/// Removes the other records from a batch. Otherwise each job would cost the memory and the quota of its whole batch.
+async fn only_acquired(bytes: Bytes, acquired: Vec<AcquiredRecords>) -> Bytes {
+    let is_slow = Batch::is_slow_to_parse(&bytes);
+    let filter = move || {
+        let is_acquired = |offset: i64| acquired.iter().any(|it| (it.first_offset..=it.last_offset).contains(&offset));
+        let Some(batch) = Batch::split(bytes.clone()).next() else { return bytes };
+        let Ok(inflated) = batch.view().inflate() else { return bytes };
+        inflated.filter(&mut |record| is_acquired(record.offset)).bytes().clone()
+    };
+    if is_slow { blocking(&DECODERS, filter).await } else { filter() }
 }
 
 fn unavailable(error: RequestError) -> ErrorCode {

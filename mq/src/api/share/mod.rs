@@ -15,7 +15,7 @@ use triune_transport::GroupId;
 
 pub(super) use self::sessions::Sessions;
 use super::errors::{Kind, code_of};
-use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
+use super::{KafkaApi, LEADER_WAIT_MAX, embedded, unexpected};
 use crate::share::{self, GroupSettings};
 use crate::store::requests;
 use crate::wire::ErrorCode;
@@ -34,7 +34,11 @@ impl KafkaApi {
     /// Returns the settings of a share group, and whether it exists.
     async fn share_settings(&self, id: &str, consistency: Consistency) -> Result<(GroupSettings, bool), RequestError> {
         let call = requests::share_settings(id.into()).with_consistency(consistency);
-        self.call_in(self.group_of_name(id), call, LEADER_WAIT_MAX).await
+        let (mut settings, exists) = self.call_in(self.group_of_name(id), call, LEADER_WAIT_MAX).await?;
+        if embedded::is_caller() {
+            settings.use_worker_defaults();
+        }
+        Ok((settings, exists))
     }
 }
 

@@ -162,6 +162,13 @@ impl GroupSettings {
         self.0.contains_key(setting.name())
     }
 
+    /// Replaces the two defaults of Kafka with which a work queue would skip early jobs, and run aborted ones.
+    pub(crate) fn use_worker_defaults(&mut self) {
+        for (setting, text) in [(GroupSetting::OffsetReset, "earliest"), (GroupSetting::Isolation, "read_committed")] {
+            self.0.entry(setting.name().into()).or_insert_with(|| text.into());
+        }
+    }
+
     /// Returns what operations on records must carry.
     pub fn rules(&self) -> Rules {
         Rules {

@@ -2,7 +2,7 @@
 //!
 //! The client stays with one member while that works, because any member serves the partitions that it stores. Some
 //! partitions are stored only on some members, so [`Client::at_replicas`] retries a rejected partition on its other
-//! replicas.
+//! replicas. `triune_mq::calls` builds the requests, as it does for the typed client.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Read, Write};
@@ -14,10 +14,10 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use clap::Args;
 use triune_listener::blocking::{Endpoint, Stream};
+use triune_mq::calls::{self, EARLIEST, IfMissing, LATEST};
 use triune_mq::wire::{
-    Api, ApiVersionsRequest, ErrorCode, FetchPartition, FetchRequest, FetchTopic, ListOffsetsPartition,
-    ListOffsetsRequest, ListOffsetsTopic, MetadataRequest, MetadataRequestTopic, MetadataResponseTopic,
-    SaslAuthenticateRequest, SaslHandshakeRequest, Writer, decode_response,
+    Api, ApiVersionsRequest, ErrorCode, FetchPartition, FetchRequest, FetchTopic, MetadataRequest,
+    MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, decode_response,
 };
 use triune_mq::{Batch, Countback};
 
@@ -54,13 +54,6 @@ pub(super) type Partition = (String, i32);
 
 /// The partitions that another replica may serve, each with the reason why this member did not.
 pub(super) type Rejected = Vec<(Partition, anyhow::Error)>;
-
-/// What a metadata request does about a topic that does not exist.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum IfMissing {
-    Create,
-    Fail,
-}
 
 impl Client {
     pub(super) fn new(options: Brokers) -> anyhow::Result<Self> {
@@ -173,13 +166,7 @@ impl Client {
         name: &str,
         if_missing: IfMissing,
     ) -> anyhow::Result<(MetadataResponseTopic, BTreeMap<i32, String>)> {
-        let topics = Some(vec![MetadataRequestTopic { topic_id: 0, name: Some(name.into()) }]);
-        let request = MetadataRequest {
-            topics,
-            allow_auto_topic_creation: if_missing == IfMissing::Create,
-            ..Default::default()
-        };
-        let mut response = self.call(&request)?;
+        let mut response = self.call(&calls::metadata(name, if_missing))?;
         let addrs =
             BTreeMap::from_iter(response.brokers.iter().map(|it| (it.node_id, format!("{}:{}", it.host, it.port))));
         for addr in addrs.values() {
@@ -248,11 +235,7 @@ impl Client {
     ) -> anyhow::Result<Vec<i64>> {
         let mut offsets = BTreeMap::new();
         self.at_replicas(partitions.map(|index| (topic.into(), index)).collect(), |client, partitions| {
-            let wanted =
-                |it: &Partition| ListOffsetsPartition { partition_index: it.1, timestamp, ..Default::default() };
-            let topics =
-                vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.iter().map(wanted).collect() }];
-            let request = ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level: READ_COMMITTED, topics };
+            let request = calls::list_offsets(topic, partitions.iter().map(|(_, index)| *index), timestamp);
             let mut rejected = Rejected::new();
             for found in client.call(&request)?.topics.into_iter().flat_map(|topic| topic.partitions) {
                 let index = found.partition_index;
@@ -352,9 +335,7 @@ fn call_once<A: Api>(stream: &mut Stream, request: &A) -> io::Result<A::Response
 }
 
 fn encode<A: Api>(request: &A) -> Bytes {
-    let mut writer = Writer::default();
-    writer.request(A::KEY.version_by_name(), 0, "triune", request);
-    writer.to_bytes()
+    calls::encode(request, A::KEY.version_by_name())
 }
 
 fn decode<A: Api>(frame: Vec<u8>) -> anyhow::Result<A::Response> {
@@ -376,12 +357,8 @@ fn round_trip(stream: &mut Stream, request: &[u8]) -> io::Result<Vec<u8>> {
     Ok(response)
 }
 
-pub(super) const READ_COMMITTED: i8 = 1;
-/// Kafka's special timestamps ask for an end of the partition: this one for its first offset.
-const EARLIEST: i64 = -2;
 /// Like [`EARLIEST`], without the records that are only in object storage (KIP-405).
 pub(super) const EARLIEST_LOCAL: i64 = -4;
-const LATEST: i64 = -1;
 /// A member holds a request for up to 10 s during an election.
 const TIMEOUT: Duration = Duration::from_secs(15);
 const RESPONSE_BYTES_MAX: usize = 100 << 20;

@@ -10,12 +10,10 @@ use anyhow::Context as _;
 use clap::Args;
 use indicatif::ProgressBar;
 use rustix::fs::{FileType, fstat};
-use triune_mq::wire::{FetchOrderPartition, FetchOrderRequest, FetchPartition, FetchRequest, FetchTopic};
-use triune_mq::{Batch, CommittedFilter, RawRecord};
+use triune_mq::wire::{FetchOrderPartition, FetchOrderRequest, FetchPartition, FetchTopic};
+use triune_mq::{Batch, RawRecord, calls};
 
-use super::client::{
-    Brokers, Client, Partition, READ_COMMITTED, Rejected, check, may_succeed_elsewhere, select_partitions,
-};
+use super::client::{Brokers, Client, Partition, Rejected, check, may_succeed_elsewhere, select_partitions};
 use super::json;
 use crate::progress::{self, Unit};
 
@@ -211,13 +209,7 @@ fn fetch(
             None => topics.push(FetchTopic { topic_id: 0, topic: topic.clone(), partitions: vec![wanted] }),
         }
     }
-    let response = client.call(&FetchRequest {
-        max_wait_ms,
-        min_bytes: 1,
-        isolation_level: READ_COMMITTED,
-        topics,
-        ..Default::default()
-    })?;
+    let response = client.call(&calls::fetch(topics, max_wait_ms))?;
     response.error_code.into_result()?;
     let mut rejected = Rejected::new();
     for response in response.responses {
@@ -229,14 +221,7 @@ fn fetch(
                 Err(error) if may_succeed_elsewhere(fetched.error_code) => rejected.push((name, error)),
                 result => result?,
             }
-            let aborted = fetched.aborted_transactions.into_iter().flatten();
-            let mut filter = CommittedFilter::new(aborted.map(|it| (it.producer_id, it.first_offset)));
-            for batch in fetched.records.0.into_iter().flat_map(Batch::split) {
-                cursor.fetched_end = batch.end_offset();
-                if filter.accepts(&batch) {
-                    cursor.batches.push_back(batch);
-                }
-            }
+            cursor.batches.extend(calls::committed_batches(fetched, &mut cursor.fetched_end));
         }
     }
     Ok(rejected)

@@ -10,8 +10,9 @@ use bytes::Bytes;
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
 use indicatif::ProgressBar;
-use triune_mq::wire::{ErrorCode, InitProducerIdRequest, PartitionProduceData, ProduceRequest, TopicProduceData};
-use triune_mq::{BATCH_BYTES_MAX, Batch, RawRecord, Sequence, partition_for_key};
+use triune_mq::calls::{self, PRODUCE_BYTES_MAX};
+use triune_mq::wire::{ErrorCode, InitProducerIdRequest, PartitionProduceData};
+use triune_mq::{BATCH_BYTES_MAX, RawRecord, Sequence, partition_for_key};
 
 use super::client::{Brokers, Client, Partition, Rejected, check, select_partitions};
 use super::json;
@@ -44,7 +45,7 @@ struct Producer {
     partitions: Range<i32>,
     /// The producer ID. With the sequence numbers, it lets a member discard a duplicate batch.
     id: i64,
-    next_sequences: BTreeMap<i32, i32>,
+    next_sequences: BTreeMap<i32, Sequence>,
     /// Selects the partition of the next record without a key.
     turn: i32,
     /// The records that are not sent yet, by partition.
@@ -87,7 +88,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
 impl Producer {
     /// `parse` returns the record of a line, and its partition if the line names one.
     fn send_lines(&mut self, parse: impl Fn(Bytes) -> anyhow::Result<(RawRecord, Option<i32>)>) -> anyhow::Result<()> {
-        let mut input = BufReader::with_capacity(REQUEST_BYTES_MAX, io::stdin());
+        let mut input = BufReader::with_capacity(PRODUCE_BYTES_MAX, io::stdin());
         loop {
             // The next read may block, and the lines so far must not wait for it.
             if !input.buffer().contains(&b'\n') {
@@ -105,8 +106,8 @@ impl Producer {
                 self.partitions.contains(&partition),
                 "the topic has no partition {partition}; create it with more partitions"
             );
-            let bytes = encoded_bytes_max(&record);
-            if self.pending_bytes + bytes > REQUEST_BYTES_MAX {
+            let bytes = calls::encoded_bytes_max(&record);
+            if self.pending_bytes + bytes > PRODUCE_BYTES_MAX {
                 self.flush()?;
             }
             self.pending_bytes += bytes;
@@ -131,11 +132,9 @@ impl Producer {
         }
         let mut batches = BTreeMap::new();
         for (index, records) in std::mem::take(&mut self.pending) {
-            let next = self.next_sequences.entry(index).or_default();
-            let batch = Batch::build(&records, Some(Sequence { producer_id: self.id, epoch: 0, first: *next }));
-            // Sequence numbers wrap around to 0.
-            *next = next.wrapping_add(records.len() as i32) & i32::MAX;
-            batches.insert(index, PartitionProduceData { index, records: batch.bytes().clone() });
+            let next =
+                self.next_sequences.entry(index).or_insert(Sequence { producer_id: self.id, epoch: 0, first: 0 });
+            batches.insert(index, calls::next_batch(index, &records, next));
         }
 
         let partitions = batches.keys().map(|index| (self.topic.clone(), *index)).collect();
@@ -153,8 +152,7 @@ fn send(
     partitions: &[Partition],
 ) -> anyhow::Result<Rejected> {
     let partition_data = partitions.iter().filter_map(|(_, index)| batches.get(index).cloned()).collect();
-    let topic_data = vec![TopicProduceData { topic_id: 0, name: topic.into(), partition_data }];
-    let request = ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data };
+    let request = calls::produce(topic, partition_data);
     let mut rejected = Rejected::new();
     for result in client.call(&request)?.responses.into_iter().flat_map(|topic| topic.partition_responses) {
         // The outcome is unknown if the partition has moved to other members meanwhile. The sequence numbers make a
@@ -183,21 +181,7 @@ fn now_ms() -> i64 {
     UNIX_EPOCH.elapsed().map_or(0, |time| time.as_millis() as i64)
 }
 
-fn encoded_bytes_max(record: &RawRecord) -> usize {
-    let len = |bytes: Option<&Bytes>| bytes.map_or(0, Bytes::len);
-    let headers = record.headers.iter().map(|(name, value)| name.len() + len(value.as_ref()) + HEADER_OVERHEAD_BYTES);
-    len(record.key.as_ref()) + len(record.value.as_ref()) + headers.sum::<usize>() + RECORD_OVERHEAD_BYTES
-}
-
 fn to_header(text: &str) -> (Bytes, Option<Bytes>) {
     let (name, value) = text.split_once('=').unzip();
     (name.unwrap_or(text).to_owned().into(), value.map(|value| value.to_owned().into()))
 }
-
-/// The maximum number of bytes of records in one request. It leaves headroom below the default limit of a batch. A
-/// longer line is sent alone.
-const REQUEST_BYTES_MAX: usize = 1_000_000;
-/// At least the encoded size of a record's lengths, offset and timestamp.
-const RECORD_OVERHEAD_BYTES: usize = 24;
-/// At least the encoded size of a header's two lengths.
-const HEADER_OVERHEAD_BYTES: usize = 6;

@@ -1,0 +1,95 @@
+//! Builds a client's requests, and reads its fetches. The typed client and the `triune` commands share this, and differ
+//! in how they reach a member.
+
+use bytes::Bytes;
+
+use crate::wire::{
+    Api, FetchPartitionResponse, FetchRequest, FetchTopic, ListOffsetsPartition, ListOffsetsRequest, ListOffsetsTopic,
+    MetadataRequest, MetadataRequestTopic, PartitionProduceData, ProduceRequest, TopicProduceData, Writer,
+};
+use crate::{Batch, CommittedFilter, RawRecord, Sequence};
+
+/// What a lookup does about a topic that does not exist.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum IfMissing {
+    /// Report that it is unknown.
+    Fail,
+    /// Create it, if the member's settings allow that.
+    Create,
+}
+
+/// Encodes a request with its size, for a connection that has one request in flight at a time.
+pub fn encode<A: Api>(request: &A, version: i16) -> Bytes {
+    let mut writer = Writer::default();
+    writer.request(version, 0, CLIENT_ID, request);
+    writer.to_bytes()
+}
+
+/// Looks up one topic.
+pub fn metadata(topic: &str, if_missing: IfMissing) -> MetadataRequest {
+    let topics = Some(vec![MetadataRequestTopic { topic_id: 0, name: Some(topic.into()) }]);
+    MetadataRequest { topics, allow_auto_topic_creation: if_missing == IfMissing::Create, ..Default::default() }
+}
+
+/// Finds the first offset from this time on in each partition, up to the oldest open transaction.
+pub fn list_offsets(topic: &str, partitions: impl IntoIterator<Item = i32>, timestamp: i64) -> ListOffsetsRequest {
+    let wanted = |partition_index| ListOffsetsPartition { partition_index, timestamp, ..Default::default() };
+    let topics =
+        vec![ListOffsetsTopic { name: topic.into(), partitions: partitions.into_iter().map(wanted).collect() }];
+    ListOffsetsRequest { timeout_ms: 0, replica_id: -1, isolation_level: READ_COMMITTED, topics }
+}
+
+/// Builds an idempotent producer's next batch for a partition, and moves `next` past it.
+///
+/// # Panics
+/// If there are no records.
+pub fn next_batch(partition: i32, records: &[RawRecord], next: &mut Sequence) -> PartitionProduceData {
+    let batch = Batch::build(records, Some(*next));
+    // Sequence numbers wrap around to 0.
+    next.first = next.first.wrapping_add(records.len() as i32) & i32::MAX;
+    PartitionProduceData { index: partition, records: batch.bytes().clone() }
+}
+
+/// Appends batches to one topic, with `acks=all`.
+pub fn produce(topic: &str, partition_data: Vec<PartitionProduceData>) -> ProduceRequest {
+    let topic_data = vec![TopicProduceData { topic_id: 0, name: topic.into(), partition_data }];
+    ProduceRequest { transactional_id: None, acks: -1, timeout_ms: 10_000, topic_data }
+}
+
+/// Returns an upper bound on the size of a record, wherever it is in its batch.
+pub fn encoded_bytes_max(record: &RawRecord) -> usize {
+    record.encoded_len() + DELTAS_BYTES_MAX
+}
+
+/// Reads with `read_committed`, and waits for the first record.
+pub fn fetch(topics: Vec<FetchTopic>, max_wait_ms: i32) -> FetchRequest {
+    FetchRequest { max_wait_ms, min_bytes: 1, isolation_level: READ_COMMITTED, topics, ..Default::default() }
+}
+
+/// Returns the batches of a [`fetch`] without markers and aborted ones, and moves `next_offset` past all of them. The
+/// first batch may begin before the offset that was requested.
+pub fn committed_batches(fetched: FetchPartitionResponse, next_offset: &mut i64) -> Vec<Batch> {
+    let aborted = fetched.aborted_transactions.into_iter().flatten();
+    let mut filter = CommittedFilter::new(aborted.map(|it| (it.producer_id, it.first_offset)));
+    let mut batches = Vec::new();
+    for batch in fetched.records.0.into_iter().flat_map(Batch::split) {
+        *next_offset = batch.end_offset();
+        if filter.accepts(&batch) {
+            batches.push(batch);
+        }
+    }
+    batches
+}
+
+/// The timestamp with which [`list_offsets`] finds a partition's first offset.
+pub const EARLIEST: i64 = -2;
+/// The timestamp with which [`list_offsets`] finds a partition's end.
+pub const LATEST: i64 = -1;
+/// The maximum number of bytes of records in one Produce. It leaves headroom below the default limit of a batch. A
+/// larger record is sent alone.
+pub const PRODUCE_BYTES_MAX: usize = 1_000_000;
+/// The `client.id`, by which a quota can select these clients.
+const CLIENT_ID: &str = "triune";
+const READ_COMMITTED: i8 = 1;
+/// How much the varints of a record's timestamp, offset and length can grow if it is not the first of its batch.
+const DELTAS_BYTES_MAX: usize = 9 + 4 + 1;

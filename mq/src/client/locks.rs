@@ -1,0 +1,252 @@
+//! The task that acquires, renews and acknowledges a worker's jobs in one [`Shard`]. It ends after the last of them.
+//!
+//! 1. Each delivery has a number. So a late release cannot hit the next delivery of the same record.
+//! 2. A job whose `next` was dropped during the acquisition is kept for the next call. If none comes, the job is
+//!    released instead of renewed.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
+use triune_listener::RequestKind;
+use triune_member::{Error, ErrorKind};
+
+use super::context::{ShutdownGuard, Subscription};
+use super::errors::only;
+use super::fetcher::decode;
+use super::membership::millis;
+use super::share_session::{Shard, ShareSession};
+use crate::share::AcknowledgeType;
+use crate::wire::ShareFetchedPartition;
+use crate::{Batch, RawRecord};
+
+/// A handle to the task, which runs as long as one exists.
+#[derive(Clone)]
+pub(super) struct Locks(mpsc::UnboundedSender<Command>);
+
+/// Says that a shard probably has a job. Nothing is acquired until it is accepted.
+pub(super) struct Offer {
+    pub(super) locks: Locks,
+    pub(super) report: oneshot::Sender<Result<Outcome, Error>>,
+}
+
+/// What has become of an accepted [`Offer`].
+pub(super) enum Outcome {
+    /// The worker has a job. Its quota allows the next one after `throttle`.
+    Acquired {
+        throttle: Duration,
+    },
+    Empty,
+}
+
+/// A job that is not decoded yet.
+pub(super) struct Acquired {
+    pub(super) partition: i32,
+    pub(super) raw: RawRecord,
+    pub(super) deliveries: u16,
+    pub(super) lock: Lock,
+}
+
+/// The lock of one delivery. Dropping it releases the job, unless that is acknowledged.
+pub(super) struct Lock {
+    pub(super) subscription: Arc<Subscription>,
+    locks: Locks,
+    number: u64,
+    /// Set by the first to take the job: the stream to yield it, or the task to release it.
+    is_taken: Arc<AtomicBool>,
+}
+
+enum Command {
+    Acquire { offer: Offer, reply: oneshot::Sender<Acquired> },
+    Acknowledge { number: u64, kind: AcknowledgeType, reply: oneshot::Sender<Result<(), Error>> },
+    Abandon { number: u64 },
+}
+
+struct Holder {
+    session: ShareSession,
+    held: BTreeMap<u64, Held>,
+    last_number: u64,
+    /// No lock in `held` was acquired or last renewed before this.
+    renewed: Instant,
+}
+
+struct Held {
+    partition: i32,
+    offset: i64,
+    since: Instant,
+    is_taken: Arc<AtomicBool>,
+    /// False once a renewal was rejected. If the share group only forbids renewals, the lock may still be valid.
+    is_renewable: bool,
+}
+
+impl Locks {
+    pub(super) fn spawn(shard: &Arc<Shard>) -> Self {
+        let context = &shard.subscription.context;
+        let (commands, inbox) = mpsc::unbounded_channel();
+        let session = ShareSession::new(Arc::clone(shard));
+        let holder = Holder { session, held: BTreeMap::new(), last_number: 0, renewed: Instant::now() };
+        context.endpoint.spawn(holder.run(inbox, context.shutdown_guard()));
+        Self(commands)
+    }
+}
+
+impl Offer {
+    /// Tries to acquire a job. The receiver is closed if there is none.
+    pub(super) fn accept(self) -> oneshot::Receiver<Acquired> {
+        let (reply, acquired) = oneshot::channel();
+        let locks = self.locks.clone();
+        _ = locks.0.send(Command::Acquire { offer: self, reply });
+        acquired
+    }
+}
+
+impl Lock {
+    /// Takes the job for the program. Returns false if it has been released meanwhile.
+    pub(super) fn take(&self) -> bool {
+        !self.is_taken.swap(true, Ordering::Relaxed) && !self.subscription.context.is_stopping()
+    }
+
+    pub(super) async fn acknowledge(self, kind: AcknowledgeType) -> Result<(), Error> {
+        self.subscription.context.session.retry(RequestKind::IdempotentWrite, |_| self.try_acknowledge(kind)).await
+    }
+
+    async fn try_acknowledge(&self, kind: AcknowledgeType) -> Result<(), Error> {
+        let (reply, result) = oneshot::channel();
+        _ = self.locks.0.send(Command::Acknowledge { number: self.number, kind, reply });
+        // The task answers each command that it has begun.
+        result.await.unwrap_or_else(|_| Err(Error::stopped()))
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        _ = self.locks.0.send(Command::Abandon { number: self.number });
+    }
+}
+
+impl Holder {
+    async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Command>, mut shutdown: ShutdownGuard) {
+        loop {
+            // Two renewals may fail before a lock expires.
+            let renewal = self.renewed + (self.session.lock_duration / 4).min(RENEWAL_INTERVAL_MAX);
+            tokio::select! {
+                command = inbox.recv() => match command {
+                    Some(command) => self.execute(command).await,
+                    None => return,
+                },
+                () = sleep_until(renewal), if !self.held.is_empty() => self.renew().await,
+                () = shutdown.stopping() => break,
+            }
+        }
+        // Jobs that are done must not be released with the others.
+        inbox.close();
+        while let Some(command) = inbox.recv().await {
+            if matches!(command, Command::Acknowledge { .. }) {
+                self.execute(command).await;
+            }
+        }
+        self.acknowledge_all(AcknowledgeType::Release).await;
+    }
+
+    async fn execute(&mut self, command: Command) {
+        match command {
+            Command::Acquire { offer, reply } => _ = offer.report.send(self.acquire(offer.locks, reply).await),
+            Command::Acknowledge { number, kind, reply } => _ = reply.send(self.acknowledge(number, kind).await),
+            Command::Abandon { number } => self.abandon(number).await,
+        }
+    }
+
+    async fn acquire(&mut self, locks: Locks, reply: oneshot::Sender<Acquired>) -> Result<Outcome, Error> {
+        let subscription = Arc::clone(&self.session.shard.subscription);
+        // Waiting for a leader here would keep the worker from its other shards.
+        if reply.is_closed() || !subscription.context.endpoint.has_leader(self.session.shard.group) {
+            return Ok(Outcome::Empty);
+        }
+        if self.held.is_empty() {
+            self.renewed = Instant::now();
+        }
+        let response = self.session.acquire().await?;
+        let found = response
+            .responses
+            .into_iter()
+            .flat_map(|topic| topic.partitions)
+            .find(|it| !it.acquired_records.is_empty());
+        let Some(ShareFetchedPartition { partition_index: partition, records, acquired_records, .. }) = found else {
+            return Ok(Outcome::Empty);
+        };
+        let deliveries = only(acquired_records)?.delivery_count.unsigned_abs();
+        let batch = only(Vec::from_iter(Batch::split(only(records.0)?)))?;
+        let raw = only(decode(&subscription.topic, partition, &batch).await?)?;
+
+        let offset = raw.offset;
+        // The lock of an earlier delivery to this worker may have expired.
+        self.held.retain(|_, held| (held.partition, held.offset) != (partition, offset));
+        self.last_number += 1;
+        let lock = Lock { subscription, locks, number: self.last_number, is_taken: Arc::default() };
+        let is_taken = Arc::clone(&lock.is_taken);
+        self.held.insert(lock.number, Held { partition, offset, since: Instant::now(), is_taken, is_renewable: true });
+        _ = reply.send(Acquired { partition, raw, deliveries, lock });
+        Ok(Outcome::Acquired { throttle: millis(response.throttle_time_ms) })
+    }
+
+    async fn acknowledge(&mut self, number: u64, kind: AcknowledgeType) -> Result<(), Error> {
+        let held =
+            self.held.get(&number).ok_or_else(|| Error::new(ErrorKind::Conflict, "the job's lock has expired"))?;
+        self.session.acknowledge(held.partition, &[held.offset], kind).await?;
+        self.held.remove(&number);
+        Ok(())
+    }
+
+    async fn abandon(&mut self, number: u64) {
+        if let Some(held) = self.held.remove(&number) {
+            let _expires_otherwise =
+                self.session.acknowledge(held.partition, &[held.offset], AcknowledgeType::Release).await;
+        }
+    }
+
+    async fn renew(&mut self) {
+        self.renewed = Instant::now();
+        let mut unwanted = Vec::new();
+        for (number, held) in &self.held {
+            if held.since.elapsed() > UNTAKEN_MIN && !held.is_taken.swap(true, Ordering::Relaxed) {
+                unwanted.push(*number);
+            }
+        }
+        for number in unwanted {
+            self.abandon(number).await;
+        }
+        self.acknowledge_all(AcknowledgeType::Renew).await;
+    }
+
+    /// Renews or releases the locks, with one request for each partition.
+    async fn acknowledge_all(&mut self, kind: AcknowledgeType) {
+        let mut by_partition = BTreeMap::<i32, Vec<&mut Held>>::new();
+        for held in self.held.values_mut() {
+            if held.is_renewable || kind == AcknowledgeType::Release {
+                by_partition.entry(held.partition).or_default().push(held);
+            }
+        }
+        for (partition, jobs) in by_partition {
+            let mut offsets = Vec::from_iter(jobs.iter().map(|held| held.offset));
+            offsets.sort_unstable();
+            // One expired lock fails the whole request, and must not make the others expire too.
+            if is_conflict(self.session.acknowledge(partition, &offsets, kind).await) {
+                for held in jobs {
+                    held.is_renewable = !is_conflict(self.session.acknowledge(partition, &[held.offset], kind).await);
+                }
+            }
+        }
+    }
+}
+
+fn is_conflict(result: Result<(), Error>) -> bool {
+    result.is_err_and(|error| error.kind() == ErrorKind::Conflict)
+}
+
+/// Bounds how long a job that the stream has not taken stays locked.
+const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(10);
+/// The stream has at least this long to take a job.
+const UNTAKEN_MIN: Duration = Duration::from_secs(5);

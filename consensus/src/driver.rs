@@ -26,6 +26,7 @@
 //! 4. A panic of the machine terminates the driver with [`DriverExit::Panicked`]; no further write starts.
 //! 5. Every queue is bounded, see [`DriverConfig`].
 
+mod clock;
 mod handle;
 mod hosted;
 mod inbox;
@@ -43,15 +44,16 @@ mod wal_log;
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::sync::watch;
 use triune_transport::{Nanos, Transport};
 
 use crate::{Machine, MachineInput};
 
+pub use clock::boot_time;
 pub use handle::{DriverExit, DriverHandle, RequestError};
-pub use hosted::{CallError, Hosted};
+pub use hosted::{CallError, ExitError, Hosted, HostedConfig, OpenError, Start};
 pub use inbox::EventSink;
 pub use log::{DriverLog, LogError, LogRead, LogWrite, Space};
 pub use mem_log::MemLog;
@@ -87,7 +89,7 @@ pub struct DriverConfig {
     pub space_retry: Nanos,
     /// How long a stop waits for accepted requests and unsynced writes. Default 10 s.
     pub drain_max: Nanos,
-    /// The machine's clock. Default: time since this configuration was created, measured with [`Instant`].
+    /// The machine's clock. Default: time since this configuration was created, measured with [`boot_time`].
     pub clock: ClockFn,
     /// Called on the log thread after each sync, for a latency histogram. It must not block. Default: does nothing.
     pub on_sync: SyncObserver,
@@ -95,7 +97,7 @@ pub struct DriverConfig {
 
 impl Default for DriverConfig {
     fn default() -> Self {
-        let origin = Instant::now();
+        let origin = boot_time();
         Self {
             name: "driver".to_owned(),
             requests_max: 65_536,
@@ -106,7 +108,7 @@ impl Default for DriverConfig {
             fetches_max: 1024,
             space_retry: Nanos::from_millis(250),
             drain_max: Nanos::from_secs(10),
-            clock: Arc::new(move || Nanos::from(origin.elapsed())),
+            clock: Arc::new(move || boot_time().since(origin)),
             on_sync: Arc::new(|_| {}),
         }
     }

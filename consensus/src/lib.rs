@@ -5,7 +5,11 @@
 //!
 //! It does not include a key-value store, a network or a disk format. See `triune-transport` and `triune-storage`.
 //!
-//! Three replicas connected by a loop, with instant writes and a reliable network:
+//! Start with `driver::Hosted` (feature `driver`): a complete replica with a log on disk, snapshots and membership
+//! changes. The README has an example.
+//!
+//! The protocols also run without it. Here are three replicas connected by a loop,
+//! with instant writes and a reliable network:
 //!
 //! ```
 //! # #[cfg(feature = "raft")] {
@@ -43,7 +47,8 @@
 //! minority and a power loss on all members. Reads are linearizable on any replica. **Limits.** Progress needs a
 //! quorum. A proposal that got no response may still be applied.
 
-#![forbid(unsafe_code)]
+// On macOS, the driver reads its clock through libc.
+#![cfg_attr(not(target_os = "macos"), forbid(unsafe_code))]
 
 mod buffered_replica;
 mod config;

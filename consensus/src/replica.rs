@@ -95,7 +95,7 @@ pub enum ReplicaOutput<R, N, D> {
     Rejected { token: Token, error: RejectedError },
     /// A new leader replaced the command's entry, so it was not applied. Propose it again.
     Lost { token: Token },
-    /// The command may or may not have been applied: this replica skipped its index with a snapshot, or failed.
+    /// The command may or may not be applied: this replica skipped its index with a snapshot, reused it, or failed.
     Unknown { token: Token },
     /// The response to a read or peek.
     QueryResult {
@@ -147,6 +147,9 @@ pub struct ReplicaConfig {
     pub snapshot_bytes_max: u64,
     /// Save the state and compact the log after this many entries. 0, the default, disables it.
     pub save_every: u64,
+    /// Also save when the applied log has grown by this many bytes, and by the size of the last saved state. A large
+    /// state is thus saved less often. Each entry counts 512 bytes more than its payload. 0, the default, disables it.
+    pub save_bytes: u64,
     /// Whether the application saves states ([`ReplicaOutput::Save`]). If false, nothing is saved, and a replica whose
     /// log was compacted cannot be recovered. Default true.
     pub durable: bool,
@@ -154,14 +157,7 @@ pub struct ReplicaConfig {
 
 impl Default for ReplicaConfig {
     fn default() -> Self {
-        Self { pending_max: 65_536, snapshot_bytes_max: 1 << 30, save_every: 0, durable: true }
-    }
-}
-
-impl ReplicaConfig {
-    /// The settings of a replica that need not survive its process, so that no state is saved.
-    pub fn in_memory() -> Self {
-        Self { durable: false, ..Self::default() }
+        Self { pending_max: 65_536, snapshot_bytes_max: 1 << 30, save_every: 0, save_bytes: 0, durable: true }
     }
 }
 
@@ -225,6 +221,10 @@ pub struct Replica<P: Protocol, A: App> {
     saving: VecDeque<Saving>,
     /// The index of the last state saved.
     saved: Index,
+    /// The size of the last state that was output for saving, or recovered.
+    saved_bytes: u64,
+    /// The size of the entries that were applied after that state.
+    unsaved_bytes: u64,
 }
 
 /// A state that the application has been asked to save.
@@ -236,6 +236,8 @@ struct Saving {
 
 /// The number of snapshots that are kept for peers.
 const OUTGOING_MAX: usize = 2;
+/// What an entry adds to the log besides its payload, if it is synced alone.
+const ENTRY_OVERHEAD_BYTES: u64 = 512;
 
 impl<P: Protocol, A: App> Replica<P, A> {
     /// Rebuilds a replica from its log (`recovered`) and its last `saved` state. `app` must be empty.
@@ -253,6 +255,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
     ) -> Result<Self, ReplicaError> {
         let formed = recovered.formed.clone().unwrap_or_default();
         let mut descriptor = SnapshotDescriptor { config: formed, ..SnapshotDescriptor::default() };
+        let saved_bytes = saved.as_ref().map_or(0, |saved| saved.len() as u64);
         if let Some(saved) = saved {
             let (saved_descriptor, state) = decode_saved(saved).ok_or(ReplicaError::Malformed)?;
             app.restore(state).map_err(ReplicaError::App)?;
@@ -265,6 +268,8 @@ impl<P: Protocol, A: App> Replica<P, A> {
             app,
             config,
             saved: descriptor.position.index,
+            saved_bytes,
+            unsaved_bytes: 0,
             descriptor,
             effects: Vec::new(),
             scratch: Vec::new(),
@@ -395,8 +400,9 @@ impl<P: Protocol, A: App> Replica<P, A> {
                 None if position.index <= self.descriptor.position.index => Some(ReplicaOutput::Unknown { token }),
                 None => {
                     let replaced = self.accepted.insert(position.index, (position.epoch, token));
-                    // Two commands share an index only if this replica led twice and the first was lost.
-                    replaced.map(|(_, token)| ReplicaOutput::Lost { token })
+                    // Two commands share an index only if this replica led twice. The first has left this log, but a
+                    // peer that still has it can be elected and commit it (Raft, figure 8).
+                    replaced.map(|(_, token)| ReplicaOutput::Unknown { token })
                 }
             },
         };
@@ -433,6 +439,7 @@ impl<P: Protocol, A: App> Replica<P, A> {
         let position = entry.position;
         assert_eq!(position.index, self.descriptor.position.index.next(), "entries are applied in order, each once");
         self.descriptor.position = position;
+        self.unsaved_bytes += entry.payload_bytes() as u64 + ENTRY_OVERHEAD_BYTES;
         let response = match EntryKind::from_u8(entry.kind) {
             Some(EntryKind::Command) => Some(self.app.apply(entry)),
             Some(EntryKind::Config) => {

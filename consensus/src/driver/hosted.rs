@@ -1,252 +1,383 @@
-//! An async interface to a replica on a driver: the simplest way to replicate an [`App`].
+//! A complete replica of an [`App`]: a log on disk, snapshots, compaction, restart and membership changes.
 //!
-//! 1. Each call completes exactly once, even if the driver exits while it waits.
-//! 2. A dropped call is not undone: its command may be applied.
+//! ```text
+//!  calls ──────▶ driver, with the Replica ──▶ Router ─┬─ responses ──▶ calls
+//!  transport ──▶    ▲                                 └─ Save ──▶ saver thread ──▶ snapshot file
+//!                   └────────────────── Saved ────────────────────────┘
+//! ```
 //!
-//! Each call registers a reply channel under a new token, and sends the token with its request. The replica's output
-//! carries the same token, which selects the channel.
+//! 1. Each call completes, even if the driver exits while it waits.
+//! 2. A write that was submitted and got no response is reported as [`CallError::Unknown`].
+//! 3. The driver, the saver and the transport end together. The exit is reported after all three have ended.
 
-use std::collections::BTreeMap;
+mod calls;
+mod config;
+mod directory;
+mod error;
+mod saver;
+
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::path::Path;
+use std::pin::{Pin, pin};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
 
 use bytes::Bytes;
 use tokio::sync::{oneshot, watch};
+use tokio::task::spawn_blocking;
+use tokio::time::{Sleep, sleep};
+use triune_storage::{Disk, FileDisk, Wal};
 use triune_transport::{NodeId, Transport};
 
-use super::{Driver, DriverConfig, DriverExit, DriverHandle, DriverLog};
-use crate::replica::{App, OutputOf, RejectedError, Replica, ReplicaOutput, ReplicaRequest, Token};
-use crate::{AdminError, AdminOp, Protocol, ReadError, RoleChange};
+use self::calls::Calls;
+pub use self::config::{HostedConfig, Start};
+use self::directory::{Directory, random};
+pub use self::error::{CallError, ExitError, OpenError};
+use self::saver::{Job, Saver};
+use super::{Driver, DriverExit, DriverHandle, DriverStats, OutputSink};
+use crate::replica::{App, OutputOf, Replica, ReplicaOutput, ReplicaRequest, Token};
+use crate::{AdminError, AdminOp, Config, ConfigChange, Protocol, View};
 
-/// Why a call failed.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum CallError {
-    /// The command was rejected and not applied. Usually it must be sent to the leader instead.
-    #[error(transparent)]
-    Rejected(#[from] RejectedError),
-    /// The command was lost with its leader, and is not applied. Propose it again.
-    #[error("the command was dropped in a leader change; retry it")]
-    Lost,
-    /// The command may or may not have been applied.
-    #[error("outcome unknown: the command may or may not have been applied")]
-    Unknown,
-    /// The read was rejected. Retry it.
-    #[error(transparent)]
-    Read(#[from] ReadError),
-    /// The administrative request failed.
-    #[error(transparent)]
-    Admin(#[from] AdminError),
-    /// The replica has stopped. A command in progress may have been applied.
-    #[error("the replica has stopped")]
-    Stopped,
-}
-
-/// A running replica. Clones share it; dropping all of them does not stop it.
+/// A running replica of the application `A`, with the protocol `P`. Clones share it, and dropping the last one stops it.
 ///
-/// Only for replicas without saved state ([`crate::replica::ReplicaConfig::durable`] is false). To save state, handle
-/// the outputs of a [`Replica`] directly.
+/// It neither forwards commands to the leader nor distributes addresses: give each transport the addresses of all
+/// other replicas, with [`Transport::set_peer`]. `triune-member` does both.
+///
+/// The methods of [`App`] run on the replica's own thread. Each must take much less than an election timeout.
+///
+/// # Cancel safety
+/// Every call can be dropped. A dropped write takes effect once or not at all, as after [`CallError::Unknown`].
 pub struct Hosted<P: Protocol, A: App> {
-    handle: DriverHandle<ReplicaRequest<A::Query>>,
-    waiting: Arc<Mutex<Waiting<A>>>,
-    role: watch::Receiver<Option<RoleChange>>,
-    protocol: std::marker::PhantomData<fn() -> P>,
+    driver: Arc<StopOnDrop<ReplicaRequest<A::Query>>>,
+    calls: Arc<Calls<OutputOf<P, A>>>,
+    leader: watch::Receiver<Option<NodeId>>,
+    exit: watch::Receiver<Option<Result<(), ExitError>>>,
+    timeout: Duration,
+    command_bytes_max: usize,
 }
 
-type Reply<T> = oneshot::Sender<Result<T, CallError>>;
-
-/// The calls that wait for a response.
-struct Waiting<A: App> {
-    /// The last token that was issued.
-    token: u64,
-    /// Whether the driver has stopped, so that new calls fail.
-    is_stopped: bool,
-    commands: BTreeMap<Token, Reply<A::Response>>,
-    queries: BTreeMap<Token, Reply<A::QueryResult>>,
-    changes: BTreeMap<Token, Reply<()>>,
-}
-
-impl<A: App> Default for Waiting<A> {
-    fn default() -> Self {
-        Self {
-            token: 0,
-            is_stopped: false,
-            commands: BTreeMap::new(),
-            queries: BTreeMap::new(),
-            changes: BTreeMap::new(),
-        }
-    }
-}
-
-impl<P: Protocol + Send + 'static, A: App> Hosted<P, A>
-where
-    P::Msg: Send,
-    P::Detail: Send,
-{
-    /// Starts the replica's threads, and pumps `transport` on the current tokio runtime.
+impl<P: Protocol<Msg: Send, Detail: Send> + Send + 'static, A: App> Hosted<P, A> {
+    /// Locks `dir`, recovers or creates the replica in it, and starts it. It does not wait for a leader.
+    ///
+    /// `app` must be in its initial state, also at a restart. The replica receives all events of `transport`, and
+    /// shuts it down when it stops.
     ///
     /// # Errors
-    /// If a thread cannot be spawned.
+    /// See [`OpenError`].
     ///
     /// # Panics
     /// Outside a tokio runtime.
-    pub fn spawn(
-        replica: Replica<P, A>,
-        log: DriverLog,
-        transport: Arc<dyn Transport>,
-        config: DriverConfig,
-    ) -> std::io::Result<Self> {
-        let waiting: Arc<Mutex<Waiting<A>>> = Arc::default();
-        let (report_role, role) = watch::channel(None);
-        let answers = Arc::clone(&waiting);
-        let sink = move |output: OutputOf<P, A>| match output {
-            ReplicaOutput::Role(change) => drop(report_role.send(Some(change))),
-            output => lock(&answers).answer(output),
-        };
-        let handle = Driver::spawn(replica, log, transport, sink, config)?;
-        let driver = handle.clone();
-        let unanswered = Arc::clone(&waiting);
-        tokio::spawn(async move {
-            driver.exited().await;
-            lock(&unanswered).end();
-        });
-        Ok(Self { handle, waiting, role, protocol: std::marker::PhantomData })
-    }
-
-    /// Replicates a command, applies it locally and returns the response. Call it on the leader ([`Hosted::leader`]).
-    ///
-    /// # Errors
-    /// [`CallError`] says whether it may have been applied.
     ///
     /// # Cancel safety
-    /// A cancelled call may still be applied.
+    /// A dropped call starts nothing, but may create the replica. It unlocks the directory in the background.
+    pub async fn open(
+        dir: impl AsRef<Path>,
+        config: HostedConfig,
+        app: A,
+        transport: Arc<dyn Transport>,
+    ) -> Result<Self, OpenError> {
+        let dir = dir.as_ref().to_owned();
+        let disk = spawn_blocking(|| FileDisk::open(dir)).await.map_err(std::io::Error::from)??;
+        Self::open_on(Arc::new(disk), config, app, transport).await
+    }
+
+    /// Like [`Hosted::open`], on any disk. Tests can use a [`triune_storage::MemDisk`].
+    ///
+    /// # Errors
+    /// See [`OpenError`].
+    pub async fn open_on(
+        disk: Arc<dyn Disk>,
+        config: HostedConfig,
+        app: A,
+        transport: Arc<dyn Transport>,
+    ) -> Result<Self, OpenError> {
+        config.validate(transport.local())?;
+        let opened = spawn_blocking(|| Opened::recover(disk, config, app)).await.map_err(std::io::Error::from)??;
+        Ok(Self::start(opened, transport)?)
+    }
+
+    /// Replicates a command, applies it locally and returns the response. Call it on the leader. While no leader is
+    /// known, it waits.
+    ///
+    /// # Errors
+    /// After [`CallError::Unknown`], the command may be applied. After any other error, it never is.
     pub async fn propose(&self, command: impl Into<Bytes>) -> Result<A::Response, CallError> {
         let head = command.into();
+        if head.len() > self.command_bytes_max {
+            return Err(CallError::TooLarge { bytes_max: self.command_bytes_max });
+        }
         let request = |token| ReplicaRequest::Propose { token, head, sections: Vec::new() };
-        self.call(|waiting| &mut waiting.commands, request).await
+        let mut deadline = pin!(sleep(self.timeout));
+        before(deadline.as_mut(), self.leader()).await?;
+        match self.call(deadline, request).await? {
+            ReplicaOutput::Applied { response, .. } => Ok(response),
+            ReplicaOutput::Rejected { error, .. } => Err(error.into()),
+            ReplicaOutput::Lost { .. } => Err(CallError::Lost),
+            _ => Err(CallError::Unknown),
+        }
     }
 
-    /// Runs a linearizable query. Works on any replica.
+    /// Runs a linearizable query. Works on any replica. While no leader is known, it waits.
     ///
     /// # Errors
-    /// If the read is rejected. A retry is always safe.
-    ///
-    /// # Cancel safety
-    /// Cancel safe.
+    /// If no leader confirms the read. A retry is always safe.
     pub async fn read(&self, query: A::Query) -> Result<A::QueryResult, CallError> {
-        self.call(|waiting| &mut waiting.queries, |token| ReplicaRequest::Read { token, query }).await
+        let mut deadline = pin!(sleep(self.timeout));
+        before(deadline.as_mut(), self.leader()).await?;
+        match self.call(deadline, |token| ReplicaRequest::Read { token, query }).await? {
+            ReplicaOutput::QueryResult { answer, .. } => Ok(answer?),
+            _ => unreachable!("a read gets a query result"),
+        }
     }
 
-    /// Changes the configuration or transfers leadership.
+    /// Changes the membership, and waits for the commit. Call it on the leader. Until the timeout, it waits for an
+    /// earlier change to end, and for a learner to catch up.
+    ///
+    /// To add a voter, open it with [`Start::Join`], add it as a learner, and promote it. A removed replica runs until
+    /// you stop it.
+    ///
+    /// # Errors
+    /// After [`CallError::Unknown`], the change may be made; [`Hosted::view`] shows the membership.
+    pub async fn change(&self, change: ConfigChange) -> Result<(), CallError> {
+        use AdminError::{InProgress, LearnerLags, NotReady};
+
+        let op = AdminOp::Change { change, context: Bytes::new() };
+        let mut deadline = pin!(sleep(self.timeout));
+        before(deadline.as_mut(), self.leader()).await?;
+        loop {
+            let result = self.admin_before(deadline.as_mut(), op.clone()).await;
+            if !matches!(result, Err(CallError::Admin(InProgress | LearnerLags | NotReady))) {
+                return result;
+            }
+            tokio::select! {
+                biased;
+                () = &mut deadline => return result,
+                () = sleep(CHANGE_RETRY) => {}
+            }
+        }
+    }
+
+    /// Makes one attempt at an administrative operation, such as a transfer of leadership.
     ///
     /// # Errors
     /// If the request was rejected, or its outcome is unknown.
-    ///
-    /// # Cancel safety
-    /// A cancelled call may still be executed.
     pub async fn admin(&self, op: AdminOp) -> Result<(), CallError> {
-        self.call(|waiting| &mut waiting.changes, |token| ReplicaRequest::Admin { token, op }).await
+        self.admin_before(pin!(sleep(self.timeout)), op).await
     }
 
-    /// Waits until this replica knows a leader. The leader can change at any time afterwards.
+    /// Returns this replica's role, membership and log positions. It needs no leader, and may be stale.
+    ///
+    /// # Errors
+    /// If the replica has stopped or is overloaded.
+    pub async fn view(&self) -> Result<View<P::Detail>, CallError> {
+        match self.call(pin!(sleep(self.timeout)), |token| ReplicaRequest::View { token }).await? {
+            ReplicaOutput::View { view, .. } => Ok(view),
+            _ => unreachable!("a request for the view gets the view"),
+        }
+    }
+
+    /// Waits, without a timeout, until this replica knows a leader. The leader can change at any time afterwards.
     ///
     /// # Errors
     /// [`CallError::Stopped`].
-    ///
-    /// # Cancel safety
-    /// Cancel safe.
     pub async fn leader(&self) -> Result<NodeId, CallError> {
-        let mut role = self.role.clone();
-        let known = role.wait_for(|role| role.as_ref().is_some_and(|role| role.leader.is_some())).await;
-        known.ok().and_then(|role| role.as_ref()?.leader).ok_or(CallError::Stopped)
+        let mut leader = self.leader.clone();
+        let known = leader.wait_for(Option::is_some).await;
+        known.ok().and_then(|leader| *leader).ok_or(CallError::Stopped)
     }
 
-    /// Stops the replica, and waits until everything that it accepted is durable.
-    pub async fn stop(&self) -> DriverExit {
-        self.handle.stop();
-        self.handle.exited().await
+    /// Returns the driver's counters.
+    pub fn stats(&self) -> DriverStats {
+        self.driver.0.stats()
     }
 
-    /// The underlying driver.
-    pub const fn handle(&self) -> &DriverHandle<ReplicaRequest<A::Query>> {
-        &self.handle
+    /// Finishes the writes to the disk and stops the replica, then returns as [`Hosted::stopped`] does. Commands that
+    /// still wait for other replicas get [`CallError::Unknown`].
+    ///
+    /// # Errors
+    /// If the replica has failed.
+    pub async fn stop(&self) -> Result<(), ExitError> {
+        self.driver.0.stop();
+        self.stopped().await
     }
 
-    async fn call<T>(
+    /// Waits until the replica has stopped, its directory is unlocked, and its transport is shut down.
+    ///
+    /// # Errors
+    /// If the replica has failed.
+    pub async fn stopped(&self) -> Result<(), ExitError> {
+        let mut exit = self.exit.clone();
+        let reported = exit.wait_for(Option::is_some).await.ok().and_then(|exit| exit.clone());
+        reported.unwrap_or_else(|| Err(ExitError::Panicked("its transport panicked, or its runtime ended".to_owned())))
+    }
+
+    fn start(opened: Opened<P, A>, transport: Arc<dyn Transport>) -> std::io::Result<Self> {
+        let Opened { config, directory, wal, replica } = opened;
+        let calls = Arc::new(Calls::new());
+        let (report_leader, leader) = watch::channel(replica.view().leader);
+        let (submit_job, jobs) = mpsc::channel();
+        let router = Router::<P, A> { calls: Arc::clone(&calls), leader: report_leader, jobs: submit_job };
+        let handle = Driver::new(config.driver.clone()).start(replica, wal.into(), Arc::clone(&transport), router)?;
+        let driver = Arc::new(StopOnDrop(handle.clone()));
+
+        let saver = Saver { directory, jobs, driver: handle.clone(), space_retry: config.driver.space_retry.into() };
+        let saver = saver.spawn(format!("{}-snapshot", config.driver.name))?;
+        let (report_exit, exit) = watch::channel(None);
+        tokio::spawn(supervise(StopOnDrop(handle), saver, transport, report_exit));
+        Ok(Self { driver, calls, leader, exit, timeout: config.timeout, command_bytes_max: config.command_bytes_max })
+    }
+
+    async fn admin_before(&self, deadline: Pin<&mut Sleep>, op: AdminOp) -> Result<(), CallError> {
+        match self.call(deadline, |token| ReplicaRequest::Admin { token, op }).await? {
+            ReplicaOutput::Admin { outcome, .. } => Ok(outcome?),
+            _ => unreachable!("an administrative request gets its outcome"),
+        }
+    }
+
+    /// Submits a request, and returns the output with its token.
+    async fn call(
         &self,
-        queue: impl FnOnce(&mut Waiting<A>) -> &mut BTreeMap<Token, Reply<T>>,
+        mut deadline: Pin<&mut Sleep>,
         request: impl FnOnce(Token) -> ReplicaRequest<A::Query>,
-    ) -> Result<T, CallError> {
-        let (reply, answer) = oneshot::channel();
-        let token = lock(&self.waiting).register(queue, reply)?;
-        self.handle.request_wait(request(token)).await.map_err(|_| CallError::Stopped)?;
-        answer.await.unwrap_or(Err(CallError::Stopped))
-    }
-}
+    ) -> Result<OutputOf<P, A>, CallError> {
+        let mut call = self.calls.register();
+        let request = request(call.token);
+        let is_write = matches!(request, ReplicaRequest::Propose { .. } | ReplicaRequest::Admin { .. });
+        let submit = async { self.driver.0.request_wait(request).await.map_err(|_| CallError::Stopped) };
+        before(deadline.as_mut(), submit).await?;
 
-impl<A: App> Waiting<A> {
-    /// Registers a call in the map that `queue` selects, and returns its token.
-    fn register<T>(
-        &mut self,
-        queue: impl FnOnce(&mut Self) -> &mut BTreeMap<Token, Reply<T>>,
-        reply: Reply<T>,
-    ) -> Result<Token, CallError> {
-        if self.is_stopped {
-            return Err(CallError::Stopped);
-        }
-        self.token += 1;
-        let token = Token(self.token);
-        queue(self).insert(token, reply);
-        Ok(token)
-    }
-
-    fn answer<D>(&mut self, output: ReplicaOutput<A::Response, A::QueryResult, D>) {
-        match output {
-            ReplicaOutput::Applied { token, response, .. } => reply(&mut self.commands, token, Ok(response)),
-            ReplicaOutput::Rejected { token, error } => reply(&mut self.commands, token, Err(error.into())),
-            ReplicaOutput::Lost { token } => reply(&mut self.commands, token, Err(CallError::Lost)),
-            ReplicaOutput::Unknown { token } => reply(&mut self.commands, token, Err(CallError::Unknown)),
-            ReplicaOutput::QueryResult { token, answer } => {
-                reply(&mut self.queries, token, answer.map_err(CallError::from));
-            }
-            ReplicaOutput::Admin { token, outcome } => {
-                reply(&mut self.changes, token, outcome.map_err(CallError::from));
-            }
-            ReplicaOutput::View { .. } | ReplicaOutput::Role(_) | ReplicaOutput::Save(_) | ReplicaOutput::LogLost => {}
+        let response = async { (&mut call.response).await.map_err(|_| CallError::Stopped) };
+        match before(deadline, response).await {
+            Err(_) if is_write => Err(CallError::Unknown),
+            result => result,
         }
     }
-
-    /// Drops the reply channels, so that waiting callers get an error.
-    fn end(&mut self) {
-        *self = Self { token: self.token, is_stopped: true, ..Self::default() };
-    }
-}
-
-fn reply<T>(waiting: &mut BTreeMap<Token, Reply<T>>, token: Token, outcome: Result<T, CallError>) {
-    if let Some(reply) = waiting.remove(&token) {
-        // The caller may have been cancelled.
-        let _ = reply.send(outcome);
-    }
-}
-
-/// Locks the waiting calls. Ignores poisoning, because each change is a single insert or remove.
-fn lock<A: App>(waiting: &Mutex<Waiting<A>>) -> MutexGuard<'_, Waiting<A>> {
-    waiting.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl<P: Protocol, A: App> Clone for Hosted<P, A> {
     fn clone(&self) -> Self {
         Self {
-            handle: self.handle.clone(),
-            waiting: Arc::clone(&self.waiting),
-            role: self.role.clone(),
-            protocol: std::marker::PhantomData,
+            driver: Arc::clone(&self.driver),
+            calls: Arc::clone(&self.calls),
+            leader: self.leader.clone(),
+            exit: self.exit.clone(),
+            ..*self
         }
     }
 }
 
 impl<P: Protocol, A: App> fmt::Debug for Hosted<P, A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Hosted").field("role", &*self.role.borrow()).finish_non_exhaustive()
+        f.debug_struct("Hosted").field("leader", &*self.leader.borrow()).finish_non_exhaustive()
     }
 }
+
+/// A recovered replica that has not started.
+struct Opened<P: Protocol, A: App> {
+    config: HostedConfig,
+    directory: Directory,
+    wal: Wal,
+    replica: Replica<P, A>,
+}
+
+impl<P: Protocol, A: App> Opened<P, A> {
+    fn recover(disk: Arc<dyn Disk>, config: HostedConfig, app: A) -> Result<Self, OpenError> {
+        let mut directory = Directory::open(disk, &config, P::NAME)?;
+        let (wal, recovered) = directory.open_log(&config)?;
+        let snapshot = directory.read_snapshot()?;
+        let protocol = Config { boot: config.protocol.boot ^ random(), ..config.protocol.clone() };
+        let now = (config.driver.clock)();
+        let replica = Replica::recover(protocol, config.replica(), now, recovered, app, snapshot)?;
+        Ok(Self { config, directory, wal, replica })
+    }
+}
+
+/// Passes each output of the replica to its consumer.
+struct Router<P: Protocol, A: App> {
+    calls: Arc<Calls<OutputOf<P, A>>>,
+    leader: watch::Sender<Option<NodeId>>,
+    /// Sending fails only after the saver has failed, which stops the replica.
+    jobs: mpsc::Sender<Job>,
+}
+
+impl<P: Protocol<Detail: Send> + 'static, A: App> OutputSink<OutputOf<P, A>> for Router<P, A> {
+    fn output(&mut self, output: OutputOf<P, A>) {
+        match output {
+            ReplicaOutput::Applied { token, .. }
+            | ReplicaOutput::Rejected { token, .. }
+            | ReplicaOutput::Lost { token }
+            | ReplicaOutput::Unknown { token }
+            | ReplicaOutput::QueryResult { token, .. }
+            | ReplicaOutput::Admin { token, .. }
+            | ReplicaOutput::View { token, .. } => self.calls.respond(token, output),
+            ReplicaOutput::Role(change) => {
+                self.leader.send_replace(change.leader);
+            }
+            ReplicaOutput::Save(state) => drop(self.jobs.send(Job::Save(state))),
+            ReplicaOutput::LogLost => drop(self.jobs.send(Job::Retire)),
+        }
+    }
+}
+
+impl<P: Protocol, A: App> Drop for Router<P, A> {
+    /// The driver has closed its inbox by now, so no later call can wait for a response.
+    fn drop(&mut self) {
+        self.leader.send_replace(None);
+        self.calls.fail_all();
+    }
+}
+
+struct StopOnDrop<R: Send + 'static>(DriverHandle<R>);
+
+impl<R: Send + 'static> Drop for StopOnDrop<R> {
+    fn drop(&mut self) {
+        self.0.stop();
+    }
+}
+
+/// Feeds the driver from the transport. When either of them or the saver ends, it ends the others and reports the exit.
+async fn supervise<R: Send + 'static>(
+    driver: StopOnDrop<R>,
+    mut saver: oneshot::Receiver<Result<(), ExitError>>,
+    transport: Arc<dyn Transport>,
+    exit: watch::Sender<Option<Result<(), ExitError>>>,
+) {
+    let saved = tokio::select! {
+        () = driver.0.clone().pump(Arc::clone(&transport)) => {
+            driver.0.stop();
+            saver.await
+        }
+        saved = &mut saver => {
+            driver.0.abort();
+            saved
+        }
+    };
+    let saved = saved.unwrap_or_else(|_| Err(ExitError::Panicked("while saving a snapshot".to_owned())));
+    if let Err(error) = &saved {
+        tracing::error!(%error, "stopping the replica");
+    }
+    let driven = match driver.0.exited().await {
+        DriverExit::Stopped | DriverExit::StoppedEarly => Ok(()),
+        DriverExit::Poisoned(error) => Err(ExitError::Log(error)),
+        DriverExit::Panicked(message) => Err(ExitError::Panicked(message)),
+    };
+    transport.shutdown(TRANSPORT_DRAIN_MS).await;
+    exit.send_replace(Some(saved.and(driven)));
+}
+
+/// Runs `work`, but returns [`CallError::Unavailable`] at the deadline.
+async fn before<T>(
+    deadline: Pin<&mut Sleep>,
+    work: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
+    tokio::select! {
+        biased;
+        result = work => result,
+        () = deadline => Err(CallError::Unavailable),
+    }
+}
+
+/// The interval between attempts at a membership change that is not possible yet.
+const CHANGE_RETRY: Duration = Duration::from_millis(20);
+/// How long the last frames of a stopped replica may take to leave.
+const TRANSPORT_DRAIN_MS: u64 = 1_000;

@@ -1,7 +1,7 @@
 //! The snapshot side of [`Replica`]. The application's state is one byte string, which is sent to peers, received from
 //! them, and saved by the application.
 //!
-//! A saved state is little-endian: version `u8`, CRC32C of the application's bytes `u32`, epoch `u64`, index `u64`,
+//! A saved state is little-endian: version `u8`, CRC32C of all that follows it `u32`, epoch `u64`, index `u64`,
 //! configuration index `u64`, the configuration after its `u32` length, then the application's bytes.
 //!
 //! `Replica::execute` passes the protocol's snapshot operations here.
@@ -10,13 +10,15 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use triune_storage::{Index, Position};
 use triune_transport::Nanos;
 
-use super::{App, OUTGOING_MAX, OutputOf, Replica, ReplicaOutput, Saving};
+use super::{App, OUTGOING_MAX, OutputOf, Replica, ReplicaConfig, ReplicaOutput, Saving};
 use crate::{
     ConfigEntry, Configuration, Input, MachineEffect, Protocol, SnapshotDescriptor, SnapshotEvent, SnapshotMeta,
     SnapshotOp,
 };
 
-const SAVED_VERSION: u8 = 1;
+const SAVED_VERSION: u8 = 2;
+/// The version whose checksum covers only the application's bytes.
+const SAVED_VERSION_1: u8 = 1;
 
 impl<P: Protocol, A: App> Replica<P, A> {
     /// Executes a snapshot operation. Returns its result, if that is available immediately.
@@ -99,10 +101,11 @@ impl<P: Protocol, A: App> Replica<P, A> {
         self.descriptor = meta.descriptor.clone();
         // Forget the results that were kept for pending proposals. Their outcome is now reported as unknown.
         self.early.clear();
+        self.unsaved_bytes = 0;
         // The protocol discards its log once it receives `Installed`, so the state must be saved before that.
         let installed = if self.config.durable {
             self.saving.push_back(Saving { descriptor: self.descriptor.clone(), is_received: true });
-            out.push(MachineEffect::Output(ReplicaOutput::Save(self.encode_saved())));
+            self.output_save(out);
             None
         } else {
             self.saved = position.index;
@@ -114,15 +117,17 @@ impl<P: Protocol, A: App> Replica<P, A> {
     }
 
     pub(super) fn save_if_due(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
-        let due = self.config.save_every > 0
-            && self.saving.is_empty()
-            && self.descriptor.position.index.0 - self.saved.0 >= self.config.save_every;
-        if !due {
+        let ReplicaConfig { save_every, save_bytes, .. } = self.config;
+        let has_entries = save_every > 0 && self.descriptor.position.index.0 - self.saved.0 >= save_every;
+        let has_bytes = save_bytes > 0 && self.unsaved_bytes >= save_bytes.max(self.saved_bytes);
+        let is_due = self.saving.is_empty() && (has_entries || has_bytes);
+        if !is_due {
             return;
         }
+        self.unsaved_bytes = 0;
         self.saving.push_back(Saving { descriptor: self.descriptor.clone(), is_received: false });
         if self.config.durable {
-            out.push(MachineEffect::Output(ReplicaOutput::Save(self.encode_saved())));
+            self.output_save(out);
         }
     }
 
@@ -141,17 +146,26 @@ impl<P: Protocol, A: App> Replica<P, A> {
         self.advance(now, input, out);
     }
 
+    fn output_save(&mut self, out: &mut Vec<MachineEffect<OutputOf<P, A>>>) {
+        let saved = self.encode_saved();
+        self.saved_bytes = saved.len() as u64;
+        out.push(MachineEffect::Output(ReplicaOutput::Save(saved)));
+    }
+
     fn encode_saved(&self) -> Bytes {
         let state = self.app.snapshot();
         let config = ConfigEntry { config: self.descriptor.config.clone(), context: Bytes::new() }.encode();
-        let mut buf = BytesMut::with_capacity(40 + config.len() + state.len());
+        let mut descriptor = Vec::new();
+        descriptor.put_u64_le(self.descriptor.position.epoch.0);
+        descriptor.put_u64_le(self.descriptor.position.index.0);
+        descriptor.put_u64_le(self.descriptor.config_index.0);
+        descriptor.put_u32_le(u32::try_from(config.len()).unwrap_or(u32::MAX));
+        descriptor.put_slice(&config);
+
+        let mut buf = BytesMut::with_capacity(5 + descriptor.len() + state.len());
         buf.put_u8(SAVED_VERSION);
-        buf.put_u32_le(crc32c::crc32c(&state));
-        buf.put_u64_le(self.descriptor.position.epoch.0);
-        buf.put_u64_le(self.descriptor.position.index.0);
-        buf.put_u64_le(self.descriptor.config_index.0);
-        buf.put_u32_le(u32::try_from(config.len()).unwrap_or(u32::MAX));
-        buf.put_slice(&config);
+        buf.put_u32_le(crc32c::crc32c_append(crc32c::crc32c(&descriptor), &state));
+        buf.put_slice(&descriptor);
         buf.put_slice(&state);
         buf.freeze()
     }
@@ -166,10 +180,9 @@ fn chunk(state: &Bytes, offset: u64, len_max: usize) -> Option<Bytes> {
 /// Decodes the bytes of a [`ReplicaOutput::Save`] into the descriptor and the application's state. `None` if they are
 /// corrupt.
 pub(super) fn decode_saved(mut saved: Bytes) -> Option<(SnapshotDescriptor, Bytes)> {
-    if saved.try_get_u8().ok()? != SAVED_VERSION {
-        return None;
-    }
+    let version = saved.try_get_u8().ok()?;
     let crc = saved.try_get_u32_le().ok()?;
+    let body = saved.clone();
     let position = Position::new(saved.try_get_u64_le().ok()?, saved.try_get_u64_le().ok()?);
     let config_index = Index(saved.try_get_u64_le().ok()?);
     let config_len = saved.try_get_u32_le().ok()? as usize;
@@ -177,7 +190,12 @@ pub(super) fn decode_saved(mut saved: Bytes) -> Option<(SnapshotDescriptor, Byte
         return None;
     }
     let config: Configuration = ConfigEntry::decode(saved.split_to(config_len)).ok()?.config;
+    let covered = match version {
+        SAVED_VERSION => &body,
+        SAVED_VERSION_1 => &saved,
+        _ => return None,
+    };
     // The same bound as on the wire, so that incrementing the position cannot overflow.
-    let intact = crc32c::crc32c(&saved) == crc && position.epoch.0.max(position.index.0) <= u64::MAX / 2;
+    let intact = crc32c::crc32c(covered) == crc && position.epoch.0.max(position.index.0) <= u64::MAX / 2;
     intact.then_some((SnapshotDescriptor { position, config, config_index }, saved))
 }

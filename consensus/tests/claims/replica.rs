@@ -176,3 +176,25 @@ fn a_read_beyond_a_snapshot_waits_for_its_entry() {
         other => panic!("{other:?}"),
     }
 }
+
+/// Figure 8 of the Raft paper: an entry that was overwritten here can still be committed from a peer's log.
+#[test]
+fn a_command_whose_index_is_reused_has_an_unknown_outcome() {
+    let mut replica = Follower::of(ReplicaConfig::default());
+    // The replica leads twice. Its first commands get the indexes 3 and 4, and its last one gets 4 again.
+    for (term, prev, tokens) in [(1, Position::ZERO, 1..=2), (3, Position::new(1, 1), 3..=3)] {
+        let next_term = Epoch(term + 1);
+        let term = Epoch(term);
+        let position = Position { epoch: term, index: prev.index.next() };
+        let entries = vec![Entry { position, kind: EntryKind::Barrier as u8, ..Entry::default() }];
+        replica.inject(&RaftMsg::Append { term, prev, commit: Index::ZERO, matched: Index::ZERO, entries });
+        replica.inject(&RaftMsg::TimeoutNow { term });
+        replica.inject(&RaftMsg::VoteReply { term: next_term, granted: true });
+        for token in tokens.map(Token) {
+            let request = ReplicaRequest::Propose { token, head: Bytes::new(), sections: Vec::new() };
+            replica.step(MachineInput::Request(request));
+        }
+    }
+    let outputs = replica.outputs();
+    assert!(matches!(outputs[..], [ReplicaOutput::Unknown { token: Token(2) }]), "{outputs:?}");
+}

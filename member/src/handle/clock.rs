@@ -3,8 +3,7 @@
 use std::time::UNIX_EPOCH;
 
 use parking_lot::Mutex;
-use rustix::time::{ClockId, clock_gettime};
-use triune_transport::Nanos;
+pub use triune_consensus::driver::boot_time;
 
 use crate::api::{ClusterClock, Time};
 
@@ -26,14 +25,6 @@ impl SharedClock {
     pub fn now(&self) -> Time {
         self.known().unwrap_or_else(|| Time { log_ms: wall_ms(), wall_offset_ms: 0 })
     }
-}
-
-/// The member's monotonic clock. It advances while the machine is suspended, so that leases expire during a suspend.
-pub fn boot_time() -> Nanos {
-    let now = clock_gettime(ClockId::Boottime);
-    let seconds = u64::try_from(now.tv_sec).unwrap_or(0);
-    let nanos = u64::try_from(now.tv_nsec).unwrap_or(0);
-    Nanos::from_secs(seconds).after(Nanos(nanos))
 }
 
 /// The system clock, as Unix time in ms.

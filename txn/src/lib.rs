@@ -56,7 +56,7 @@
 //! # }
 //! ```
 //! With the driver, call `driver::spawn` at each node and `DriverHandle::commit` at the coordinator's: see
-//! `examples/transfer.rs`, `examples/recovery.rs` and `examples/nonblocking.rs`.
+//! `examples/transfer.rs`, `examples/durable.rs` and `examples/nonblocking.rs`.
 //!
 //! **Duties of the application**, if it runs machines itself rather than with the driver:
 //! 1. Recover each machine from its own log, and execute the resulting effects.

@@ -10,16 +10,15 @@
 //!            cached     direct     cached
 //! ```
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{FileExt, OpenOptionsExt};
+use std::os::unix::fs::FileExt;
 
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 use rustix::io::{pread, retry_on_intr};
 
-use crate::OpenMode;
+use crate::{OpenMode, os};
 
 /// A file with a second descriptor for direct I/O. Both calls fail with `InvalidInput` if the device has larger blocks.
 pub(crate) struct DirectFile<'a> {
@@ -30,10 +29,7 @@ pub(crate) struct DirectFile<'a> {
 impl<'a> DirectFile<'a> {
     /// Opens the file of `cached` a second time. Returns `None` if the system or the file system has no direct I/O.
     pub(crate) fn open(cached: &'a File, mode: OpenMode) -> Option<Self> {
-        // The file's own name may have been removed or given to another file.
-        let path = format!("/proc/self/fd/{}", cached.as_raw_fd());
-        let direct =
-            OpenOptions::new().read(true).write(mode != OpenMode::Read).custom_flags(O_DIRECT?).open(path).ok()?;
+        let direct = os::reopen_direct(cached, mode).ok()?;
         Some(Self { cached, direct })
     }
 
@@ -155,11 +151,6 @@ fn with_aligned_capacity(len: usize) -> Vec<u8> {
     buffer.shrink_to(padding + len);
     buffer
 }
-
-#[cfg(target_os = "linux")]
-const O_DIRECT: Option<i32> = Some(rustix::fs::OFlags::DIRECT.bits().cast_signed());
-#[cfg(not(target_os = "linux"))]
-const O_DIRECT: Option<i32> = None;
 
 const BLOCK_BYTES: usize = crate::PAGE_BYTES;
 /// The size of one direct write. It is bounded because a sync of the log may have to wait for it.

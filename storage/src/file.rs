@@ -1,7 +1,11 @@
 //! [`FileDisk`], the real disk: files below one directory, owned by one process at a time.
 //!
 //! `fallocate` reserves space, `pwritev` writes a batch without copying it, and `fdatasync` makes it durable. `flock` on
-//! the file `LOCK` keeps a second process out. Only `EINTR` is retried. Direct I/O is in `direct.rs`.
+//! the file `LOCK` keeps a second process out. Only `EINTR` is retried. Direct I/O is in `direct.rs`, and the calls that
+//! only Linux has are in `os`.
+//!
+//! Syncs must go through the standard library. On macOS it uses `F_FULLFSYNC`, whereas `fsync` leaves the data in the
+//! drive's cache.
 
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
@@ -11,14 +15,15 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use rustix::fs::{FallocateFlags, IFlags};
 
 use crate::direct::{BlockFile, DirectFile};
 use crate::disk::read_to_bytes;
 use crate::headroom::Headroom;
-use crate::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
+use crate::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout, os};
 
 /// A data directory on the real disk, locked until this value is dropped.
+///
+/// Only Linux can reserve space reliably. On macOS, any write to a full disk may fail with [`DiskError::NoSpace`].
 #[derive(Debug)]
 pub struct FileDisk {
     root: PathBuf,
@@ -54,27 +59,13 @@ fn create_root(root: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes Btrfs overwrite in place the files that are created below `root` from now on, as `chattr +C` does.
-///
-/// By default it copies on every write. Reserving space then guarantees nothing, and on a full disk a member could
-/// neither start nor delete.
-fn disable_copy_on_write(root: &Path) -> io::Result<()> {
-    if rustix::fs::statfs(root)?.f_type as u32 != BTRFS_SUPER_MAGIC {
-        return Ok(());
-    }
-    let dir = File::open(root)?;
-    let flags = rustix::fs::ioctl_getflags(&dir)?;
-    if !flags.contains(IFlags::NOCOW) {
-        // Btrfs rejects this flag in combination with the compression flag.
-        rustix::fs::ioctl_setflags(&dir, flags.difference(IFlags::COMPRESSED) | IFlags::NOCOW)?;
-    }
-    Ok(())
-}
-
 /// Reserves in `file` what the file system of `root` needs on a full disk.
 fn reserve_headroom(root: &Path, file: File) -> Headroom {
-    let is_xfs = rustix::fs::statfs(root).is_ok_and(|found| found.f_type as u32 == XFS_SUPER_MAGIC);
-    if is_xfs { Headroom::new(file, XFS_RENAME_BYTES, XFS_SPARE_BYTES) } else { Headroom::new(file, 0, SPARE_BYTES) }
+    if os::is_xfs(root) {
+        Headroom::new(file, XFS_RENAME_BYTES, XFS_SPARE_BYTES)
+    } else {
+        Headroom::new(file, 0, SPARE_BYTES)
+    }
 }
 
 impl FileDisk {
@@ -86,7 +77,7 @@ impl FileDisk {
         let root = root.as_ref().to_path_buf();
         let shown = root.display().to_string();
         create_root(&root).map_err(|e| disk_error(&shown, "create directory", &e))?;
-        if let Err(error) = disable_copy_on_write(&root) {
+        if let Err(error) = os::disable_copy_on_write(&root) {
             tracing::warn!(%error, dir = shown, "cannot disable copy-on-write, which a full disk needs; run `chattr +C`");
         }
         let path = root.join(layout::LOCK);
@@ -95,7 +86,7 @@ impl FileDisk {
         match lock.try_lock() {
             Ok(()) => {
                 // Nothing has been written yet, so an error here cannot be that of a lost write.
-                let can_write_back = sync_file_range(&lock, 0, 1).is_ok();
+                let can_write_back = os::sync_file_range(&lock, 0, 1).is_ok();
                 let headroom = reserve_headroom(&root, lock);
                 Ok(Self { root, uses_direct_io: true, can_write_back, headroom })
             }
@@ -323,34 +314,12 @@ impl DiskFile for OpenFile {
             return Ok(());
         }
         // No error may be ignored. The call consumes the file's pending write error, and the sync would then succeed.
-        sync_file_range(&self.file, range.start, range.end - range.start).map_err(|e| self.error("sync", &e))
+        os::sync_file_range(&self.file, range.start, range.end - range.start).map_err(|e| self.error("sync", &e))
     }
 
     fn sync(&self) -> Result<(), DiskError> {
         self.file.sync_data().map_err(|e| self.error("sync", &e))
     }
-}
-
-/// Writes the dirty pages among `len` bytes at `offset` to the device, and waits for them.
-#[cfg(target_os = "linux")]
-#[expect(unsafe_code, reason = "rustix does not wrap this function")]
-fn sync_file_range(file: &File, offset: u64, len: u64) -> io::Result<()> {
-    use std::ffi::{c_int, c_uint};
-    use std::os::fd::AsRawFd as _;
-
-    /// `SYNC_FILE_RANGE_WAIT_BEFORE | SYNC_FILE_RANGE_WRITE | SYNC_FILE_RANGE_WAIT_AFTER`
-    const WRITE_AND_WAIT: c_uint = 7;
-    // SAFETY: this is its signature in fcntl.h, and it takes no pointer.
-    unsafe extern "C" {
-        safe fn sync_file_range(fd: c_int, offset: i64, len: i64, flags: c_uint) -> c_int;
-    }
-    let status = sync_file_range(file.as_raw_fd(), offset as i64, len as i64, WRITE_AND_WAIT);
-    if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
-}
-
-#[cfg(not(target_os = "linux"))]
-fn sync_file_range(_: &File, _: u64, _: u64) -> io::Result<()> {
-    Err(io::ErrorKind::Unsupported.into())
 }
 
 #[derive(Debug)]
@@ -378,9 +347,6 @@ fn would_strand_space(len: u64, file_len: u64, taken: u64, free: u64) -> bool {
 impl OpenFile {
     /// Reserves the first `len` bytes with `fallocate`.
     fn reserve(&self, len: u64) -> rustix::io::Result<()> {
-        let allocate = |offset, len| {
-            rustix::io::retry_on_intr(|| rustix::fs::fallocate(&self.file, FallocateFlags::empty(), offset, len))
-        };
         let stat = rustix::fs::fstat(&self.file)?;
         let taken = stat.st_blocks as u64 * 512;
         let space = rustix::fs::fstatvfs(&self.file)?;
@@ -389,7 +355,7 @@ impl OpenFile {
         if space.f_blocks > 0 && would_strand_space(len, stat.st_size as u64, taken, free) {
             return Err(rustix::io::Errno::NOSPC);
         }
-        match allocate(0, len) {
+        match os::fallocate(&self.file, 0, len) {
             Err(rustix::io::Errno::NOSPC) => {}
             done => return done,
         }
@@ -403,12 +369,12 @@ impl OpenFile {
             return Err(rustix::io::Errno::NOSPC);
         }
         for offset in (0..len).step_by(step as usize) {
-            allocate(offset, step.min(len - offset))?;
+            os::fallocate(&self.file, offset, step.min(len - offset))?;
         }
         Ok(())
     }
 
-    /// Reserves space by writing zeros, for file systems without `fallocate`.
+    /// Reserves space by writing zeros, where `fallocate` is missing. Holes in the file stay unreserved.
     fn fill_to(&self, len: u64) -> Result<(), DiskError> {
         let zeros = vec![0; 1 << 16];
         let mut at = self.len()?;
@@ -451,10 +417,6 @@ fn disk_error(path: &str, op: &'static str, e: &io::Error) -> DiskError {
     }
 }
 
-/// The type of Btrfs in `statfs(2)`.
-const BTRFS_SUPER_MAGIC: u32 = 0x9123_683E;
-/// The type of XFS in `statfs(2)`.
-const XFS_SUPER_MAGIC: u32 = 0x5846_5342;
 /// A rename keeps about one block, but XFS first sets aside enough for the worst case.
 const XFS_RENAME_BYTES: u64 = 2 << 20;
 /// Enough for the pages of a small commit, and for a step of a merge that rewrites a block in each of 32 runs.
@@ -463,7 +425,7 @@ pub(crate) const SPARE_BYTES: u64 = 4 << 20;
 const XFS_SPARE_BYTES: u64 = 8 << 20;
 /// The shortest range in which a large file is reserved. With less free space than that, the disk counts as full.
 const ALLOCATE_STEP_BYTES_MIN: u64 = 1 << 20;
-/// The limit on buffers per `pwritev` (Linux: UIO_MAXIOV).
+/// The limit on buffers per `pwritev` on Linux and macOS.
 const IOV_MAX: usize = 1024;
 /// The smallest direct write. For less, waiting for the device costs more than the page cache does.
 const DIRECT_WRITE_BYTES_MIN: usize = 256 << 10;
@@ -494,6 +456,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn a_file_system_without_a_size_has_no_known_space() {
         let dir = crate::testdir::TestDir::new("space");
         let disk = FileDisk::open(dir.path()).unwrap();

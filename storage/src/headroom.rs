@@ -7,12 +7,14 @@
 //! The spare is the part of the headroom that its user releases temporarily. It has two uses. A state file is sparse,
 //! so on any file system a commit that deletes rows, or a merge that drops them, may need a few new blocks. And XFS
 //! needs several MiB to create a file, such as the copy that shrinks a state file.
+//!
+//! Without `fallocate`, as on macOS, there is no headroom.
 
 use std::fs::File;
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use rustix::fs::FallocateFlags;
+use crate::os;
 
 /// A ballast file, whose space is released for an operation that finds the disk full.
 #[derive(Debug)]
@@ -77,7 +79,7 @@ impl State {
         let len = self.file.metadata().map_or(self.bytes, |metadata| metadata.len());
         for offset in (len..self.bytes).step_by(STEP_BYTES as usize) {
             // The rest is reserved after a later operation.
-            if rustix::fs::fallocate(&self.file, FallocateFlags::empty(), offset, STEP_BYTES).is_err() {
+            if os::fallocate(&self.file, offset, STEP_BYTES).is_err() {
                 break;
             }
         }
@@ -87,6 +89,7 @@ impl State {
 const STEP_BYTES: u64 = 64 << 10;
 
 #[cfg(test)]
+#[cfg(all(target_os = "linux", not(triune_portable)))]
 mod tests {
     use super::*;
     use crate::testdir::TestDir;

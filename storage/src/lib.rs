@@ -73,6 +73,8 @@ pub mod layout;
 mod lossy;
 mod lsm;
 mod mem;
+#[cfg(feature = "file")]
+mod os;
 #[cfg(feature = "redb")]
 mod redb_store;
 mod state_file;

@@ -87,7 +87,7 @@ impl Directory {
             let Ok(name) = entry.file_name().into_string() else { continue };
             if name.ends_with(PARTIAL) {
                 remove_if_abandoned(&entry.path());
-            } else {
+            } else if name != FINDER_FILE {
                 found.push((name, entry.file_type()?.is_dir()));
             }
         }
@@ -181,4 +181,6 @@ fn remove_if_abandoned(path: &Path) {
 }
 
 const PARTIAL: &str = ".triune-partial";
+/// The Finder of macOS leaves this file in the directories that it shows. It is not an object.
+const FINDER_FILE: &str = ".DS_Store";
 const ABANDONED_AFTER: Duration = Duration::from_secs(3_600);

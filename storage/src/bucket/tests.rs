@@ -8,6 +8,7 @@ use crate::testdir::TestDir;
 fn a_directory_lists_like_a_server() {
     let dir = TestDir::new("bucket");
     std::fs::create_dir_all(dir.path()).unwrap();
+    std::fs::write(dir.path().join(".DS_Store"), "not an object").unwrap();
     let directory = open(&BucketUrl::Directory(dir.path().into()), "--test").unwrap();
     for store in [&*directory, &MemObjects::default()] {
         for key in ["a/2/y", "a/1/x", "a/2/x", "a/z", "a-b", "b/1"] {

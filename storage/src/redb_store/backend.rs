@@ -150,8 +150,6 @@ const MARGIN_BYTES_MIN: u64 = 1 << 20;
 
 #[cfg(test)]
 mod tests {
-    use std::os::unix::fs::MetadataExt as _;
-
     use super::*;
     use crate::guarded::{Guard, GuardedFile};
     use crate::testdir::TestDir;
@@ -172,7 +170,10 @@ mod tests {
         Backend::sparse(&guarded)
     }
 
+    #[cfg(all(target_os = "linux", not(triune_portable)))]
     fn taken_mib(dir: &TestDir) -> u64 {
+        use std::os::unix::fs::MetadataExt as _;
+
         (std::fs::metadata(dir.path().join("state")).unwrap().blocks() * 512) >> 20
     }
 
@@ -240,6 +241,29 @@ mod tests {
     }
 
     #[test]
+    fn a_write_in_the_middle_of_a_reopened_file_keeps_the_rest() {
+        let dir = TestDir::new("backend");
+        let backend = with_space_limit(&dir, u64::MAX);
+        backend.set_len(100 << 20).unwrap();
+        let offsets = [0, 30 << 20, 99 << 20];
+        for offset in offsets {
+            backend.write(offset, b"kept").unwrap();
+        }
+        drop(backend);
+
+        // The new backend knows of no reservation, so this write reserves the first 36 MiB.
+        let backend = with_space_limit(&dir, u64::MAX);
+        backend.write(20 << 20, b"page").unwrap();
+        assert_eq!(backend.len().unwrap(), 100 << 20);
+        for offset in offsets {
+            let mut found = [0; 4];
+            backend.read(offset, &mut found).unwrap();
+            assert_eq!(&found, b"kept", "at {offset}");
+        }
+    }
+
+    #[test]
+    #[cfg(all(target_os = "linux", not(triune_portable)))]
     fn only_a_margin_beyond_the_written_part_takes_space() {
         let dir = TestDir::new("backend");
         let backend = with_space_limit(&dir, u64::MAX);
@@ -250,6 +274,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(all(target_os = "linux", not(triune_portable)))]
     fn a_rejected_reservation_at_the_far_end_does_not_stop_those_at_the_front() {
         let dir = TestDir::new("backend");
         let backend = with_space_limit(&dir, 40 << 20);
@@ -260,6 +285,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(all(target_os = "linux", not(triune_portable)))]
     fn a_large_file_grows_without_room_for_a_whole_margin() {
         let dir = TestDir::new("backend");
         let backend = with_space_limit(&dir, 20 << 20);

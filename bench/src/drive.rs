@@ -10,6 +10,7 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use tokio::task::JoinSet;
 use triune_listener::Dialer;
+use triune_member::host::process::cpu_time;
 
 use super::process::Usage;
 use super::report::{Errors, Report};
@@ -46,7 +47,7 @@ pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<
     let limit = Limit { ops: ops.unwrap_or(u64::MAX), time };
 
     let server_before = Usage::of(&options.pids)?;
-    let own_before = Usage::of(&[std::process::id()])?;
+    let own_before = own_cpu_time()?;
     let began = Instant::now();
     let outcome = drive(&options, &connections, limit, epoch).await;
     let elapsed = began.elapsed();
@@ -55,8 +56,12 @@ pub(super) async fn run(options: Options, access: Access<'_>) -> anyhow::Result<
         None => None,
     };
     let server = Usage::of(&options.pids)?.since(&server_before);
-    let own = Usage::of(&[std::process::id()])?.since(&own_before);
-    Ok(Report { options, elapsed, latency: outcome.latency, errors: outcome.errors, deliveries, server, own })
+    let own_cpu = own_cpu_time()?.saturating_sub(own_before);
+    Ok(Report { options, elapsed, latency: outcome.latency, errors: outcome.errors, deliveries, server, own_cpu })
+}
+
+fn own_cpu_time() -> anyhow::Result<Duration> {
+    Ok(cpu_time().context("cannot read the CPU time of this process")?.total())
 }
 
 /// A phase ends when it reaches either limit.

@@ -38,6 +38,9 @@ impl Usage {
 
 impl Process {
     fn read(pid: u32) -> io::Result<Self> {
+        if !cfg!(target_os = "linux") {
+            return Err(io::Error::new(io::ErrorKind::Unsupported, "other processes can be measured only on Linux"));
+        }
         let named = |error: io::Error| io::Error::new(error.kind(), format!("process {pid}: {error}"));
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).map_err(named)?;
         let malformed = || named(io::Error::from(io::ErrorKind::InvalidData));
@@ -73,6 +76,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg(target_os = "linux")]
     fn this_process_uses_memory() {
         let usage = Usage::of(&[std::process::id()]).expect("this process is there");
         assert!(usage.since(&usage).rss_bytes[0] > 0);

@@ -22,8 +22,8 @@ pub(super) struct Report {
     pub(super) deliveries: Option<Deliveries>,
     /// The resource usage of the processes in `--pids`.
     pub(super) server: Used,
-    /// The resource usage of the load generator itself.
-    pub(super) own: Used,
+    /// The CPU time of the load generator itself.
+    pub(super) own_cpu: Duration,
 }
 
 impl Errors {
@@ -58,8 +58,8 @@ impl Report {
         self.latency.len() as f64 / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE)
     }
 
-    fn per_op_us(&self, used: &Used) -> f64 {
-        used.cpu.as_secs_f64() * 1e6 / (self.latency.len().max(1) as f64)
+    fn per_op_us(&self, cpu: Duration) -> f64 {
+        cpu.as_secs_f64() * 1e6 / (self.latency.len().max(1) as f64)
     }
 
     fn text(&self) -> String {
@@ -96,13 +96,13 @@ impl Report {
             let rss: Vec<String> = self.server.rss_bytes.iter().map(|bytes| format!("{} MiB", bytes >> 20)).collect();
             text += &format!(
                 "server CPU  {:.1} us per operation, {:.2} cores, all {} processes\nserver RSS  {}\n",
-                self.per_op_us(&self.server),
+                self.per_op_us(self.server.cpu),
                 self.server.cpu.as_secs_f64() / self.elapsed.as_secs_f64().max(f64::MIN_POSITIVE),
                 options.pids.len(),
                 rss.join(", "),
             );
         }
-        text += &format!("own CPU     {:.1} us per operation\n", self.per_op_us(&self.own));
+        text += &format!("own CPU     {:.1} us per operation\n", self.per_op_us(self.own_cpu));
         for (reason, count) in &self.errors.by_reason {
             text += &format!("failed      {count} x {reason}\n");
         }
@@ -119,7 +119,7 @@ impl Report {
         });
         let server = (!options.pids.is_empty()).then(|| {
             json!({
-                "cpu_seconds": self.server.cpu.as_secs_f64(), "cpu_us_per_op": self.per_op_us(&self.server),
+                "cpu_seconds": self.server.cpu.as_secs_f64(), "cpu_us_per_op": self.per_op_us(self.server.cpu),
                 "rss_bytes": self.server.rss_bytes,
             })
         });
@@ -129,7 +129,7 @@ impl Report {
             "value_bytes": options.value_bytes, "read_percent": options.read_percent, "seed": options.seed,
             "seconds": self.elapsed.as_secs_f64(), "ops": self.latency.len(), "errors": self.errors.by_reason,
             "ops_per_second": self.ops_per_second(), "latency_us": percentiles_json(&self.latency),
-            "deliveries": deliveries, "server": server, "own_cpu_us_per_op": self.per_op_us(&self.own),
+            "deliveries": deliveries, "server": server, "own_cpu_us_per_op": self.per_op_us(self.own_cpu),
         })
     }
 }

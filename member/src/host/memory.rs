@@ -2,13 +2,13 @@
 //!
 //! The member's core decides from these reports which writes to reject. See [`crate::memory`].
 
-use std::path::Path;
 use std::sync::atomic::{AtomicIsize, Ordering};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
 use super::port::MemberPort;
+use super::process;
 use crate::api::Request;
 use crate::handle::Port as _;
 use crate::memory::{MemoryBudget, MemoryUse};
@@ -44,10 +44,10 @@ impl AllocationCounter {
     }
 }
 
-/// Returns the machine's memory, or the limit of this process's control group if that is lower. Without `/proc`, it
-/// returns [`MemoryBudget::AMPLE`].
+/// Returns the machine's memory, or the limit of this process's control group if that is lower. If both are unknown,
+/// it returns [`MemoryBudget::AMPLE`].
 pub fn available_memory() -> MemoryBudget {
-    lowest_limit(read).map_or(MemoryBudget::AMPLE, MemoryBudget)
+    process::memory_limit().map_or(MemoryBudget::AMPLE, MemoryBudget)
 }
 
 /// Reports the use of memory until it is dropped: each second, and whenever it has changed noticeably.
@@ -70,41 +70,8 @@ pub(super) async fn run(budget: MemoryBudget, port: MemberPort) {
 
 /// Measures the process. The kernel reads its counters, so this does not block.
 pub(super) fn measure(budget: MemoryBudget) -> MemoryUse {
-    let resident_bytes = size_after("VmRSS:", &read("/proc/self/status".as_ref())).unwrap_or(0);
+    let resident_bytes = process::resident_bytes().unwrap_or(0);
     MemoryUse { budget, allocated_bytes: ALLOCATED.total(), resident_bytes }
-}
-
-fn read(path: &Path) -> String {
-    std::fs::read_to_string(path).unwrap_or_default()
-}
-
-/// The bytes in the line `LABEL 123 kB` of `text`.
-fn size_after(label: &str, text: &str) -> Option<u64> {
-    let kib = |line: &str| line.strip_prefix(label)?.strip_suffix("kB")?.trim().parse::<u64>().ok();
-    text.lines().find_map(kib).map(|kib| kib << 10)
-}
-
-/// `read` returns the text of a file, or an empty string if the file is missing.
-fn lowest_limit(read: impl Fn(&Path) -> String) -> Option<u64> {
-    let physical = size_after("MemTotal:", &read("/proc/meminfo".as_ref()));
-    read("/proc/self/cgroup".as_ref()).lines().filter_map(|line| cgroup_limit(line, &read)).chain(physical).min()
-}
-
-/// The memory limit for one line of `/proc/self/cgroup`, in version 1 or 2. See cgroups(7).
-fn cgroup_limit(line: &str, read: impl Fn(&Path) -> String) -> Option<u64> {
-    let (controllers, group) = line.split_once(':')?.1.split_once(":/")?;
-    let (root, files): (_, &[&str]) = match controllers {
-        // Above `memory.high`, the kernel slows the process almost to a halt.
-        "" => ("/sys/fs/cgroup", &["memory.max", "memory.high"]),
-        _ if controllers.split(',').any(|name| name == "memory") => {
-            ("/sys/fs/cgroup/memory", &["memory.limit_in_bytes"])
-        }
-        _ => return None,
-    };
-    // The limits of all parent groups apply too. A container often sees its own group as the root.
-    let directories = Path::new(group).ancestors().map(|group| Path::new(root).join(group));
-    let paths = directories.flat_map(|directory| files.iter().map(move |file| directory.join(file)));
-    paths.filter_map(|path| read(&path).trim().parse::<u64>().ok()).min()
 }
 
 /// A prime, because the stacks of threads lie at equal distances.
@@ -112,25 +79,3 @@ const SHARDS: usize = 61;
 /// Clients can add tens of megabytes in this time.
 const MEASURE_EVERY: Duration = Duration::from_millis(50);
 const REPORT_EVERY: Duration = Duration::from_secs(1);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn memory(cgroup: &str, limits: &[(&str, &str)]) -> Option<u64> {
-        let files = [&[("/proc/meminfo", "MemTotal:   8 kB\n"), ("/proc/self/cgroup", cgroup)], limits].concat();
-        lowest_limit(|path| files.iter().find(|file| Path::new(file.0) == path).map_or("", |file| file.1).to_owned())
-    }
-
-    #[test]
-    fn the_lowest_of_physical_memory_and_all_enclosing_cgroups_counts() {
-        assert_eq!(memory("0::/", &[("/sys/fs/cgroup/memory.max", "99999\n")]), Some(8192));
-        let nested = [("/sys/fs/cgroup/a/b/memory.max", "max\n"), ("/sys/fs/cgroup/a/memory.max", "500\n")];
-        assert_eq!(memory("0::/a/b", &nested), Some(500));
-        assert_eq!(memory("0::/a", &[("/sys/fs/cgroup/a/memory.high", "400\n")]), Some(400));
-        let container = [("/sys/fs/cgroup/memory/memory.limit_in_bytes", "700\n")];
-        assert_eq!(memory("5:cpu:/x\n4:memory:/docker/x", &container), Some(700));
-        assert_eq!(memory("4:hugetlb,memory:/", &container), Some(700));
-        assert_eq!(lowest_limit(|_| String::new()), None);
-    }
-}

@@ -17,6 +17,7 @@ use super::data_dir;
 use super::end::End;
 use super::metrics::Metrics;
 use super::port::MemberPort;
+use super::process::raise_open_files_max;
 use super::settings::Settings;
 use crate::handle::{Handle, MemberClient, PlainHandle, Relay};
 use crate::list::StoreList;
@@ -76,6 +77,9 @@ pub struct Host {
 impl Host {
     /// Locks the data directory, and waits up to 15 s if another process still holds the lock.
     ///
+    /// It also raises the process's soft limit on open files to 10,240, if the hard limit allows. Each log segment stays
+    /// open, so a long log or a few parallel tests would exceed the default of macOS, which is 256.
+    ///
     /// # Errors
     /// If the directory is in use, is corrupt, or belongs to another member.
     pub async fn open(settings: Settings) -> Result<Self, End> {
@@ -89,6 +93,7 @@ impl Host {
     pub async fn open_until(settings: Settings, stop: &watch::Receiver<bool>) -> Result<Self, End> {
         let disk = data_dir::with_disk_mode(data_dir::lock(&settings.data_dir, stop).await?, &settings);
         let identity = data_dir::identity(&*disk, &settings)?;
+        raise_open_files_max(OPEN_FILES_MIN);
         let member_client = Arc::new(MemberClient::new(settings.limits.clone()));
         let MemberLimits { request_bytes_max, quota_bytes, free_bytes_min, .. } = MemberLimits::default();
         Ok(Self {
@@ -266,3 +271,6 @@ pub enum Departure {
     /// No member accepts the data, so the member stops without transferring its leadership.
     Stranded,
 }
+
+/// `OPEN_MAX` of macOS, which every version of it allows.
+const OPEN_FILES_MIN: u64 = 10_240;

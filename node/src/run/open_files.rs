@@ -1,6 +1,6 @@
 //! Divides the process's limit on open files between client connections and a member's essential files.
 
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use triune_member::host::process;
 
 use crate::config::Resolved;
 
@@ -11,11 +11,8 @@ pub(super) struct OpenFiles(u64);
 impl OpenFiles {
     /// Raises the soft limit to the hard limit, and divides it between the members of this process.
     pub(super) fn raise(members: usize) -> Self {
-        let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-        if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }) {
-            tracing::warn!(%error, "cannot raise the limit on open files");
-        }
-        Self(getrlimit(Resource::Nofile).current.unwrap_or(u32::MAX.into()) / members as u64)
+        process::raise_open_files_max(u64::MAX);
+        Self(process::open_files_max().unwrap_or(u32::MAX.into()) / members as u64)
     }
 
     /// The maximum number of connections on all client ports together.

@@ -1,28 +1,19 @@
-//! The standard `process_*` metrics. Those that `/proc` does not provide are left out.
+//! The standard `process_*` metrics. Those that the system does not report are left out.
 
-use std::fs;
-use std::time::Duration;
-
-use rustix::time::{ClockId, clock_gettime};
 use triune_listener::metrics::Page;
+use triune_member::host::process;
 
 pub(super) fn export(page: &mut Page) {
-    if let Ok(cpu) = Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)) {
-        page.counter("process_cpu_seconds", "User and system CPU time", cpu.as_secs_f64());
+    if let Some(cpu) = process::cpu_time() {
+        page.counter("process_cpu_seconds", "User and system CPU time", cpu.total().as_secs_f64());
     }
-    if let Some(kib) = number_after("/proc/self/status", "VmRSS:") {
-        page.gauge("process_resident_memory_bytes", "Resident memory", kib << 10);
+    if let Some(bytes) = process::resident_bytes() {
+        page.gauge("process_resident_memory_bytes", "Resident memory", bytes);
     }
-    if let Ok(descriptors) = fs::read_dir("/proc/self/fd") {
-        page.gauge("process_open_fds", "Open file descriptors", descriptors.count());
+    if let Some(count) = process::open_files() {
+        page.gauge("process_open_fds", "Open file descriptors", count);
     }
-    if let Some(limit) = number_after("/proc/self/limits", "Max open files") {
+    if let Some(limit) = process::open_files_max() {
         page.gauge("process_max_fds", "The limit on open file descriptors", limit);
     }
-}
-
-/// The first number on the line of a file that starts with `label`.
-fn number_after(path: &str, label: &str) -> Option<i64> {
-    let text = fs::read_to_string(path).ok()?;
-    text.lines().find_map(|line| line.strip_prefix(label))?.split_whitespace().next()?.parse().ok()
 }

@@ -30,7 +30,7 @@ use triune_member::system::ClientAddrs;
 pub(crate) use self::bucket::BucketStats;
 use self::bucket::Client;
 use self::repair::Repair;
-use self::shell::{Shell, creation_time};
+use self::shell::{Shell, directory_id};
 use crate::RepairStats;
 use crate::config::Settings;
 use crate::store::{Limits, MqStore};
@@ -64,7 +64,7 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
     let shell = Shell {
         member_client: Arc::clone(host.member_client()),
         bucket: bucket.clone(),
-        directory: creation_time(&host.settings().data_dir),
+        directory: directory_id(&host.settings().data_dir),
     };
     host.spawn(shell.clone().run_bucket_monitor());
     // The member would reject their entries, but tiering and the probe change the bucket without asking it.

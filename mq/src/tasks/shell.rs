@@ -6,6 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant, UNIX_EPOCH};
@@ -33,7 +34,7 @@ use crate::{DATA_GROUPS_MAX, GLOBAL_GROUPS_MAX, GroupLayout};
 pub(super) struct Shell {
     pub(super) member_client: Arc<MemberClient>,
     pub(super) bucket: Client,
-    /// The [`creation_time`] of the data directory.
+    /// The [`directory_id`] of the data directory.
     pub(super) directory: u64,
 }
 
@@ -223,9 +224,13 @@ impl TaskIo for GroupIo {
     }
 }
 
-/// Returns when a directory was created, in nanoseconds, or 0 if its file system does not record that. No tool that
-/// copies files can preserve this time.
-pub(super) fn creation_time(dir: &Path) -> u64 {
+/// Returns a number that distinguishes a directory from its copies: its creation time in nanoseconds, or 0 if its file
+/// system does not record that. On Linux, no tool that copies files can preserve this time.
+pub(super) fn directory_id(dir: &Path) -> u64 {
+    // On macOS a copy can have the time of the original, but APFS gives it a new inode number.
+    if cfg!(target_os = "macos") {
+        return dir.metadata().map_or(0, |metadata| metadata.ino());
+    }
     let created = dir.metadata().and_then(|metadata| metadata.created()).unwrap_or(UNIX_EPOCH);
     created.duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64
 }

@@ -187,9 +187,9 @@ fn flushes(c: &mut Criterion) {
     group.finish();
 }
 
-fn resident_bytes() -> u64 {
-    let statm = std::fs::read_to_string("/proc/self/statm").unwrap_or_default();
-    statm.split(' ').nth(1).and_then(|pages| pages.parse::<u64>().ok()).unwrap_or(0) * 4096
+fn resident_bytes() -> Option<u64> {
+    let statm = std::fs::read_to_string("/proc/self/statm").ok()?;
+    Some(statm.split(' ').nth(1)?.parse::<u64>().ok()? * 4096)
 }
 
 /// An ordered store that discards all writes, so that only the MVCC store's own memory is measured.
@@ -209,7 +209,10 @@ impl OrderedStore for NullStore {
 fn memory(_: &mut Criterion) {
     let limits = StoreLimits { cache_bytes_max: 0, ..StoreLimits::default() };
     let mut store = Store::open(Arc::new(NullStore(MemStore::default())), TABLES, limits).unwrap();
-    let before = resident_bytes();
+    let Some(before) = resident_bytes() else {
+        println!("memory: measured only on Linux");
+        return;
+    };
     let keys = 1_000_000;
     for n in 0..keys {
         let op = PutOp {
@@ -223,7 +226,7 @@ fn memory(_: &mut Criterion) {
             store.flushed(flush.token);
         }
     }
-    let after = resident_bytes();
+    let after = resident_bytes().unwrap();
     println!("memory: {} B a key of 16 B, values on disk, {keys} keys", after.saturating_sub(before) / keys);
 }
 

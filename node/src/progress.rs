@@ -43,15 +43,22 @@ pub(crate) fn above<T>(print: impl FnOnce() -> T) -> T {
     if is_visible() { BARS.suspend(print) } else { print() }
 }
 
-/// Whether stderr is a terminal, and this process is in its foreground. A job in the background would draw over the
-/// shell's prompt.
-static IS_VISIBLE: LazyLock<bool> = LazyLock::new(|| {
+#[cfg(target_os = "linux")]
+fn is_in_foreground() -> bool {
     // This reads `/proc`, because a process group outside this PID namespace has the number 0, which rustix cannot return.
     let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
     let fields = Vec::from_iter(stat.rsplit(") ").next().unwrap_or_default().split(' '));
     matches!(fields[..], [_, _, group, _, _, foreground, ..] if group == foreground)
-        && !ProgressDrawTarget::stderr().is_hidden()
-});
+}
+
+#[cfg(not(target_os = "linux"))]
+fn is_in_foreground() -> bool {
+    rustix::termios::tcgetpgrp(std::io::stderr()) == Ok(rustix::process::getpgrp())
+}
+
+/// Whether stderr is a terminal, and this process is in its foreground. A job in the background would draw over the
+/// shell's prompt.
+static IS_VISIBLE: LazyLock<bool> = LazyLock::new(|| is_in_foreground() && !ProgressDrawTarget::stderr().is_hidden());
 static BARS: LazyLock<MultiProgress> = LazyLock::new(|| {
     MultiProgress::with_draw_target(if is_visible() {
         ProgressDrawTarget::stderr()

@@ -4,6 +4,7 @@
 //! It needs `etcd`, `etcdctl` and `bash`, so `cargo test` leaves it out. Each session starts on a fresh cluster, so that
 //! revisions are compared as they are.
 
+#![cfg(target_os = "linux")]
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

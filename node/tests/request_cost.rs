@@ -7,10 +7,9 @@
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::task::{Context, Wake, Waker};
-use std::thread;
 
 use triune_cache::partition::StepResult;
 use triune_cache::testing::server::{Client, Clock, DurableResult, Effect, Input, Lease, Reading, Server, Settings};
@@ -78,7 +77,11 @@ fn a_redis_pipeline_is_one_record_and_allocates_no_more_for_it() {
 
 /// A system call ends the test's process with `SIGSYS`.
 #[test]
+#[cfg(target_os = "linux")]
 fn recording_makes_no_system_call() {
+    use std::sync::atomic::AtomicBool;
+    use std::thread;
+
     static HAS_ENDED: AtomicBool = AtomicBool::new(false);
     let recorder = Requests::new(Nanos::MAX.into(), Default::default(), None).add_port("etcd");
     let record = move |number| {
@@ -103,6 +106,7 @@ fn recording_makes_no_system_call() {
 }
 
 /// Leaves this thread only `exit`, and `clock_gettime`, which is a real call on a machine without a fast clock.
+#[cfg(target_os = "linux")]
 fn forbid_system_calls() {
     let step = |code: u32, jt, k| libc::sock_filter { code: code as u16, jt, jf: 0, k };
     let mut filter = [

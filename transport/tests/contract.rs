@@ -135,6 +135,8 @@ impl Hosts for Sockets {
         // Each host has its own loopback address, so that no other test can take the port before it is bound.
         static HOSTS: AtomicU8 = AtomicU8::new(1);
         let ip = Ipv4Addr::new(127, 26, std::process::id() as u8, HOSTS.fetch_add(1, Ordering::Relaxed));
+        // macOS has only one.
+        let ip = if cfg!(target_os = "linux") { ip } else { Ipv4Addr::LOCALHOST };
         let addr = TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap();
         Host { addr: addr.to_string(), network: self.0(addr) }
     }

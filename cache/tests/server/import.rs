@@ -157,7 +157,9 @@ impl Member {
         let mut settings = Settings::new("a", &dir, &[("a", "a")]);
         settings.limits.set(limits::WORK, WORK_MAX);
         // Outgoing connections use 127.0.0.1, so none of them takes this port before the member does.
-        let addr = TcpListener::bind("127.0.0.2:0").unwrap().local_addr().unwrap();
+        // macOS has no second loopback address.
+        let ip = if cfg!(target_os = "linux") { "127.0.0.2" } else { "127.0.0.1" };
+        let addr = TcpListener::bind((ip, 0)).unwrap().local_addr().unwrap();
         let running = runtime.block_on(async {
             let mut host = Host::open(settings).await.unwrap();
             let listeners = Listeners::new(&mut host, listener::Settings::default());

@@ -6,7 +6,7 @@
 //! 2. An idle member returns its free memory to the system. mimalloc looks for free pages only in a thread that
 //!    allocates heavily, and only among that thread's own pages. So a timer starts rounds, in each of which every
 //!    thread that allocates at all collects once.
-//! 3. In a round, a thread also returns the tail of each of its pages: the part that has not been cut into blocks yet.
+//! 3. On Linux, a round also returns the tail of each page of a thread: the part that has not been cut into blocks yet.
 //!    mimalloc builds a page from memory that was freed a moment ago, so the tail is often resident. Without this, a
 //!    single lasting block of 100 KiB can hold a whole page of 4 MiB.
 
@@ -77,6 +77,10 @@ pub(crate) fn purge_regularly() {
 fn collect() {
     COLLECTED_ROUND.set(ROUND.load(Ordering::Relaxed));
     mi_collect(/* force */ false);
+    // Elsewhere `MADV_DONTNEED` is only a hint, and frees nothing.
+    if !cfg!(target_os = "linux") {
+        return;
+    }
     // SAFETY: these are this thread's own pages. No other thread cuts blocks from them, and the visitor does not allocate.
     unsafe {
         mi_theap_visit_blocks(mi_theap_get_default(), /* visit_blocks */ false, release_tail, ptr::null_mut())

@@ -305,6 +305,8 @@ impl Texts<'_> {
             }
         }
 
+        // macOS lacks this file, and must not use `uname` instead. A Mac takes its host name from the network that it is
+        // on, and under a new name the member would start with an empty data directory.
         let host_name = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
         self.defaults.push(("node.name", parse_name(host_name.trim()).unwrap_or_else(|_| "m1".to_owned())));
         let name = self.text("node.name");

@@ -24,7 +24,7 @@ use crate::stores;
 settings! {
     /// The section `node`.
     pub struct Node {
-        /// Member name, unique in the cluster [default: the host name]
+        /// Member name, unique in the cluster [default: the host name, or m1 on macOS]
         name: String = parse_name, local("node.name", "name", "").named("NAME").per_member();
         /// Data directory [default: ./triune-data/<name>; dev: ./triune-dev]
         data_dir: PathBuf = |text| file(text)?.ok_or("a path"), local("node.data_dir", "data-dir", "").named("DIR");

@@ -1,6 +1,7 @@
 //! Operational tests with real processes: malformed input, failed starts, lost and full disks, and lagging or failed
 //! members. Other clients must see no errors.
 
+#![cfg(target_os = "linux")]
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

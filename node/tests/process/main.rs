@@ -5,6 +5,7 @@
 //! `TRIUNE_PROCESS_SERVER=etcd` the same runs against Debian's etcd, which validates the test on a server known to be
 //! good. `SEED` repeats the choice of requests and faults, but not their interleaving.
 
+#![cfg(target_os = "linux")]
 #![allow(
     clippy::unwrap_used,
     clippy::indexing_slicing,

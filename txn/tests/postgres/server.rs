@@ -191,8 +191,12 @@ fn programs() -> PathBuf {
         let versions = fs::read_dir("/usr/lib/postgresql").ok()?.map(|entry| entry.unwrap().path().join("bin"));
         versions.filter(|programs| programs.join("initdb").exists()).max()
     };
+    let configured = || {
+        let output = Command::new("pg_config").arg("--bindir").output().ok()?;
+        text(output).ok().map(PathBuf::from).filter(|programs| programs.join("initdb").exists())
+    };
     let named = env::var_os("TRIUNE_POSTGRES_DIR").map(PathBuf::from);
-    named.or_else(newest).expect("PostgreSQL is not installed: run scripts/install postgres")
+    named.or_else(newest).or_else(configured).expect("PostgreSQL is not installed: run scripts/install postgres")
 }
 
 /// An empty data directory, which later runs use too. Copying it takes a tenth of the time of `initdb`.

@@ -30,3 +30,14 @@ jobs:
       - name: Once a day, what is too slow for the gate
         if: github.event_name == 'schedule'
         run: .ci/long docs slow_tests
+
+  # The suites that start the binary, and the scripts, need Linux.
+  macos:
+    runs-on: macos-latest
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v4
+      - run: rustup update --no-self-update stable
+      - run: cargo test --workspace --no-fail-fast
+      - run: cargo clippy --workspace --all-targets --all-features --keep-going -- -D warnings
+        if: ${{ !cancelled() }}

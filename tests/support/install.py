@@ -80,6 +80,18 @@ def tools():
     return once("tools", lambda prefix: conda(prefix, "mdbook", *packages), packages, stamp="complete") / "bin"
 
 
+def macos():
+    """Rust's target for macOS, and cargo-zigbuild, which compiles C and links for it with Zig."""
+    packages = "ziglang==0.17.0", "cargo-zigbuild==0.24.0"
+
+    def build(directory):
+        run(sys.executable, "-m", "venv", directory)
+        run(directory / "bin/pip", "install", "--quiet", "--no-compile", *packages)
+
+    run("rustup", "--quiet", "target", "add", "aarch64-apple-darwin")
+    return once("zigbuild", build, packages, stamp="complete") / "bin"
+
+
 @cache
 def go():
     """A Go toolchain that is recent enough to build etcd."""

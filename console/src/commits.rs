@@ -18,7 +18,7 @@ pub trait CommitStats: Debug + Send + Sync {
 #[derive(Clone, Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub struct CommitCounts {
-    /// `etcd`, `redis` or `source`. A batch of SQL transactions counts as one.
+    /// `etcd`, `redis`, `source` or `embedded`. A batch of SQL transactions counts as one.
     pub origin: String,
     /// Committed in all participating stores.
     pub committed: u64,

@@ -67,6 +67,7 @@ fn commits(commits: &[CommitCounts]) -> Markup {
             "etcd" => "etcd clients",
             "redis" => "Redis clients",
             "source" => "SQL source batches",
+            "embedded" => "Embedded clients",
             other => other,
         };
         [origin.to_owned(), count(*committed), count(*guard_failed), count(*rejected), count(*unknown)]

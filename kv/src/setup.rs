@@ -60,5 +60,5 @@ pub async fn listen_advertising(
     addr: SocketAddr,
     advertise: &HostPort,
 ) -> Result<(), ServeError> {
-    Ok(api::listen(host, listeners, addr, advertise, client.api(), axum::Router::new()).await?)
+    Ok(api::listen(host, listeners, addr, advertise, client.api(), listeners.exporter().routes()).await?)
 }

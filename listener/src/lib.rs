@@ -1,5 +1,5 @@
-//! What the client ports of a member share: accepting connections within limits, TLS, logins, protected pages, and
-//! the records of requests.
+//! What the client ports of a member share: accepting connections within limits, TLS, logins, protected pages, the
+//! records of requests, the audit log and the metrics.
 //!
 //! A store's crate supplies the protocol. It binds its port through [`Listeners`], and gets each connection together
 //! with its [`Client`].
@@ -17,6 +17,7 @@ mod client;
 mod connections;
 mod dialer;
 mod error;
+mod exporter;
 mod host_port;
 pub mod http;
 pub mod limits;
@@ -34,6 +35,7 @@ pub use client::{Client, User};
 pub use connections::{ConnectionLimit, ConnectionSlot, Connections};
 pub use dialer::{Dialer, TlsRequired, handshake_failed};
 pub use error::{BindError, ServeError};
+pub use exporter::Exporter;
 pub use host_port::HostPort;
 pub use listeners::{Listeners, Settings, bind_without_member};
 pub use local::{LocalSession, RequestKind};

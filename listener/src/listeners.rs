@@ -15,6 +15,7 @@ use triune_transport::tcp::Security;
 use crate::accept::Acceptor;
 use crate::connections::{ConnectionLimit, Connections};
 use crate::error::BindError;
+use crate::exporter::{Exporter, warn_near_limits};
 use crate::local::LocalSession;
 use crate::login::{AuthSettings, Logins};
 use crate::metrics::Collectors;
@@ -36,6 +37,8 @@ pub struct Settings {
     pub slow_after: Duration,
     /// Where traced requests wait for the application's exporter. By default, none is traced.
     pub traces: Option<Traces>,
+    /// Names the setting that raises a limit, for the warning when 80% of it is in use. Default: the limit's own name.
+    pub setting_of_limit: fn(&str) -> String,
 }
 
 impl Default for Settings {
@@ -46,6 +49,7 @@ impl Default for Settings {
             connections_max: 500,
             slow_after: Requests::SLOW_AFTER,
             traces: None,
+            setting_of_limit: str::to_owned,
         }
     }
 }
@@ -56,21 +60,26 @@ pub struct Listeners {
     logins: Logins,
     connections: Connections,
     collectors: Collectors,
+    exporter: Exporter,
     requests: Requests,
     local_session: LocalSession,
     certificates: Arc<Certificates>,
 }
 
 impl Listeners {
-    /// Adds the logins and the reloading of certificates to `host`.
+    /// Adds the logins, the audit log, the metrics and the reloading of certificates to `host`.
+    ///
+    /// The audit log is a store, so all members of a cluster must do this, or none.
     pub fn new(host: &mut Host, settings: Settings) -> Self {
-        let Settings { auth, certificates, connections_max, slow_after, traces } = settings;
+        let Settings { auth, certificates, connections_max, slow_after, traces, setting_of_limit } = settings;
         let logins = Logins::new(Arc::clone(host.member_client()), auth);
         let connections = Connections::new(connections_max);
         let measured = connections.clone();
         host.member_client().gauges().measure_other("open_files", connections_max as u64, move || measured.open());
         host.spawn(logins.clone().run());
         host.spawn(logins.clone().follow_issuer());
+        host.spawn(warn_near_limits(Arc::clone(host.member_client()), setting_of_limit));
+        logins.audit_log().start(host);
 
         // Reload from now on, not only while the member runs: it may need a new certificate to join its cluster.
         let watched = Arc::clone(&certificates);
@@ -93,8 +102,9 @@ impl Listeners {
         let requests = Requests::new(slow_after, logins.audit_log().clone(), traces);
         let collectors = Collectors::default();
         collectors.add(Arc::new(requests.clone()));
+        let exporter = Exporter::new(host, collectors.clone(), logins.clone(), Arc::clone(&certificates));
         let local_session = LocalSession::new(host.closing());
-        Self { logins, connections, collectors, requests, local_session, certificates }
+        Self { logins, connections, collectors, exporter, requests, local_session, certificates }
     }
 
     /// Returns the session with which the typed client of each store begins.
@@ -110,6 +120,11 @@ impl Listeners {
     /// Returns the metrics of the stores and ports that were added so far.
     pub const fn collectors(&self) -> &Collectors {
         &self.collectors
+    }
+
+    /// Returns the metrics of the member together with those of all [collectors](Self::collectors).
+    pub const fn exporter(&self) -> &Exporter {
+        &self.exporter
     }
 
     /// Returns the records of the requests on all ports.

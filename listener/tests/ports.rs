@@ -31,3 +31,27 @@ async fn a_port_in_use_is_named_with_its_flag() {
     let text = cluster.await.unwrap_err().to_string();
     assert!(text.contains("--admin-addr"), "{text}");
 }
+
+#[tokio::test]
+async fn a_member_with_only_listeners_has_an_audit_log_and_metrics() {
+    use triune_listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery};
+    use triune_member::api::Consistency;
+
+    let cluster = LocalCluster::start(async |host| {
+        let listeners = Listeners::new(host, Settings::default());
+        Ok((listeners.logins().clone(), listeners.exporter().clone()))
+    });
+    let cluster = cluster.await.unwrap();
+    let (logins, exporter) = cluster.client(0);
+    logins.login([127, 0, 0, 1].into(), b"nobody", b"guess").await.unwrap_err();
+    assert!(exporter.scrape().await.contains("triune_login_failures_total 1"));
+
+    let query = || AuditQuery { kind: AuditKind::Denial, from: AuditFrom::Offset(0), bytes_max: 1 << 10 };
+    let replicated = async {
+        while AuditLog::read(cluster.member_client(1), query(), Consistency::Local).await.unwrap().entries.is_empty() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(120), replicated).await.unwrap();
+    cluster.stop().await;
+}

@@ -1,21 +1,41 @@
-//! The latency of one client at the leader of three members.
+//! The latency of one client of a plain store, at the leader of three members.
 //!
 //! They have an in-memory network, and sync real files in the temporary directory.
 
-#![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing, reason = "a benchmark")]
+#![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use tokio::runtime::Runtime;
-use triune_member::api::Call;
+use triune_member::codec::Json;
 use triune_member::host::LocalCluster;
+use triune_member::store::{PlainStore, RowError, Rows};
+
+struct Sum;
+
+impl PlainStore for Sum {
+    type Op = u64;
+    type Codec = Json;
+    type Query = ();
+    type Reply = u64;
+    type Error = RowError;
+
+    fn apply(rows: &mut Rows, amount: u64) -> Result<u64, RowError> {
+        let sum = Self::read(rows, ())? + amount;
+        rows.insert_json("sum", &sum)?;
+        Ok(sum)
+    }
+
+    fn read(rows: &Rows, (): ()) -> Result<u64, RowError> {
+        Ok(rows.get_json("sum")?.unwrap_or(0))
+    }
+}
 
 fn replicated(c: &mut Criterion) {
     let runtime = Runtime::new().unwrap();
-    let cluster = runtime.block_on(LocalCluster::start(async |_| Ok(()))).unwrap();
-    let leader = cluster.members[cluster.leader().unwrap()].0.member_client();
-    for (name, call) in [("empty write", Call::Probe { group: 0 }), ("linearizable read", Call::Health)] {
-        c.bench_function(name, |b| b.iter(|| runtime.block_on(leader.execute(call.clone())).unwrap()));
-    }
+    let cluster = runtime.block_on(LocalCluster::start(async |host| Ok(host.add_plain_store::<Sum>()))).unwrap();
+    let sum = cluster.client(runtime.block_on(cluster.leader()));
+    c.bench_function("write", |b| b.iter(|| runtime.block_on(sum.write(1)).unwrap()));
+    c.bench_function("linearizable read", |b| b.iter(|| runtime.block_on(sum.read(())).unwrap()));
     runtime.block_on(cluster.stop());
 }
 

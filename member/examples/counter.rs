@@ -98,14 +98,15 @@ impl LeaderState for Counter {
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut cluster = LocalCluster::start(async |host| Ok(host.add_store::<Counter>(()))).await?;
-    let (leader, counter) = cluster.members.remove(cluster.leader().unwrap_or(0));
-    counter.write(Add(40)).await?;
-    leader.stop().await;
+    let leader = cluster.leader().await;
+    cluster.client(leader).write(Add(40)).await?;
+    cluster.stop_member(leader).await;
 
-    for (_, counter) in &cluster.members {
+    let others = [1, 2].map(|distance| cluster.client((leader + distance) % 3));
+    for counter in &others {
         counter.write(Add(1)).await?;
     }
-    for (_, counter) in &cluster.members {
+    for counter in &others {
         assert_eq!(counter.read(()).await?, 42);
     }
     println!("the counter has survived its leader");

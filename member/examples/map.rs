@@ -1,59 +1,61 @@
-//! A store of your own: a map that survives its leader.
+//! A store of your own: a map from seats to guests that survives its leader.
 //!
 //! ```text
 //! cargo run -p triune-member --features examples --example own-store
 //! ```
 
-#![allow(clippy::print_stdout, clippy::indexing_slicing, reason = "an example")]
+#![allow(clippy::print_stdout, reason = "an example")]
 
-use prost::bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use triune_member::codec::Json;
 use triune_member::host::LocalCluster;
-use triune_member::store::{PlainStore, RowTooLarge, Rows};
+use triune_member::store::{PlainStore, Rows};
+use triune_member::{BoxError, ErrorKind};
 
-/// A write, as it goes into the log. Without a value, it removes the key.
-#[derive(Clone, PartialEq, prost::Message)]
-struct Set {
-    #[prost(string, tag = "1")]
-    key: String,
-    #[prost(string, optional, tag = "2")]
-    value: Option<String>,
+/// A write, as it goes into the log.
+#[derive(Clone, Serialize, Deserialize)]
+struct Book {
+    seat: String,
+    guest: String,
 }
 
-struct Map;
+struct Seats;
 
-impl PlainStore for Map {
-    type Op = Set;
+impl PlainStore for Seats {
+    type Op = Book;
+    type Codec = Json;
     type Query = String;
-    type Reply = Result<Option<Bytes>, RowTooLarge>;
+    type Reply = Option<String>;
+    type Error = BoxError;
 
-    // Every member runs this, in the order of the log. It must not read a clock or draw a random number.
-    fn apply(rows: &mut Rows, Set { key, value }: Set) -> Self::Reply {
-        match value {
-            Some(value) => rows.insert(key, value),
-            None => Ok(rows.remove(key)),
-        }
+    // Every member runs `check` and `apply`, in the order of the log. They must not use a clock or a random number.
+    fn check(rows: &Rows, book: &Book) -> Result<(), BoxError> {
+        if rows.get(&book.seat).is_some() { Err("the seat is taken".into()) } else { Ok(()) }
     }
 
-    fn read(rows: &Rows, key: String) -> Self::Reply {
-        Ok(rows.get(key))
+    fn apply(rows: &mut Rows, book: Book) -> Result<Option<String>, BoxError> {
+        rows.insert_json(book.seat, &book.guest)?;
+        Ok(None)
+    }
+
+    fn read(rows: &Rows, seat: String) -> Result<Option<String>, BoxError> {
+        Ok(rows.get_json(seat)?)
     }
 }
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let mut cluster = LocalCluster::start(async |host| Ok(host.add_plain_store::<Map>())).await?;
-    let (leader, map) = cluster.members.remove(cluster.leader().unwrap_or(0));
-    map.write(Set { key: "city".into(), value: Some("Oslo".into()) }).await??;
-    leader.stop().await;
+    let mut cluster = LocalCluster::start(async |host| Ok(host.add_plain_store::<Seats>())).await?;
+    let leader = cluster.leader().await;
+    cluster.client(leader).write(Book { seat: "7A".into(), guest: "Ada".into() }).await?;
+    cluster.crash(leader).await;
 
     // The other two members elect a new leader. Either of them accepts writes and reads.
-    let (_, map) = &cluster.members[0];
-    map.write(Set { key: "country".into(), value: Some("Norway".into()) }).await??;
-    for (_, map) in &cluster.members {
-        assert_eq!(map.read("city".into()).await??, Some("Oslo".into()));
-        assert_eq!(map.read("country".into()).await??, Some("Norway".into()));
-    }
-    println!("the map has survived its leader");
+    let seats = cluster.client((leader + 1) % 3);
+    assert_eq!(seats.read("7A".into()).await?, Some("Ada".into()));
+    let second = seats.write(Book { seat: "7A".into(), guest: "Bob".into() }).await;
+    assert_eq!(second.map_err(|error| error.kind()), Err(ErrorKind::Conflict));
+    println!("the booking has survived its leader");
     cluster.stop().await;
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::error::{AuthError, BoxError, RequestError};
+use crate::error::{AuthError, BoxError, RequestError, Veto};
 
 /// Why a call of a typed client failed. Decide what to do by its [`kind`](Self::kind).
 ///
@@ -76,7 +76,8 @@ impl Error {
 
     /// Returns the cause if it has the type `E`, such as a [`DecodeError`] or the veto of a store of your own.
     pub fn downcast_ref<E: std::error::Error + 'static>(&self) -> Option<&E> {
-        self.cause.downcast_ref()
+        let veto = self.cause.downcast_ref::<RequestError>().and_then(RequestError::as_own::<Veto>);
+        veto.map_or(&self.cause, |veto| &veto.reason).downcast_ref()
     }
 }
 
@@ -126,6 +127,7 @@ impl From<&RequestError> for ErrorKind {
             | E::Overtaken { .. }
             | E::NotEnoughStarted
             | E::Auth(AuthError::Conflict | AuthError::UserExists | AuthError::RoleExists) => Self::Conflict,
+            E::Own(_) if error.as_own::<Veto>().is_some() => Self::Conflict,
             E::Denied(_) | E::Auth(_) => Self::PermissionDenied,
             E::Own(_)
             | E::Invalid(_)

@@ -1,5 +1,7 @@
 //! The member's errors: why a call is rejected, why a state cannot be read, and why the member stops.
 
+use std::sync::Arc;
+
 use triune_consensus::session::SessionRowError;
 use triune_storage::StoreError;
 use triune_transport::GroupId;
@@ -58,7 +60,7 @@ impl StateError {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the data directory was first started with {difference} stores than this binary has. The stores of a cluster \
-     cannot change; use a binary with the original ones, or an empty directory"
+     cannot change, except that plain stores can be added; use a binary with all of its stores, or an empty directory"
 )]
 pub struct StoresMismatch {
     difference: &'static str,
@@ -66,8 +68,11 @@ pub struct StoresMismatch {
 
 impl StoresMismatch {
     /// Compares the store IDs that a directory has `recorded` with this binary's `own`.
+    ///
+    /// A plain store can be added, because it has no rows and does not affect the digest until it is written to.
     pub(crate) fn check(recorded: &[u32], own: &[u32]) -> Result<(), Self> {
-        if recorded == own {
+        let plain_stores = 1_000..=1_055;
+        if own.iter().filter(|id| recorded.contains(id) || !plain_stores.contains(*id)).eq(recorded) {
             return Ok(());
         }
         let difference = if own.iter().all(|id| recorded.contains(id)) { "more" } else { "fewer or other" };
@@ -108,7 +113,10 @@ pub enum Fatal {
     #[error("this cluster uses {cluster}, not {mine}; start this member with --protocol {cluster}")]
     Protocols { mine: String, cluster: String },
     /// The log holds an operation this version does not know.
-    #[error("entry {index} of group {group} has operation {op}, which this version does not know: upgrade this member")]
+    #[error(
+        "entry {index} of group {group} has operation {op}, which this version does not know: upgrade this member, or \
+         run a program that has all stores of the cluster"
+    )]
     UnknownOperation { group: GroupId, index: u64, op: u32 },
     /// Start a newer binary on the same data.
     #[error("the cluster has version {cluster}, but this binary understands only up to {mine}; upgrade this member")]
@@ -392,3 +400,26 @@ pub struct OwnError {
 }
 
 impl Eq for OwnError {}
+
+/// The error of a plain store, as an [`OwnError`].
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("the store {store} rejected the request: {reason}")]
+pub(crate) struct Veto {
+    store: &'static str,
+    pub(crate) reason: Arc<dyn std::error::Error + Send + Sync>,
+}
+
+impl Veto {
+    pub(crate) fn new(store: &'static str, reason: BoxError) -> Self {
+        Self { store, reason: reason.into() }
+    }
+}
+
+/// Compares the messages, so that a store's error type need not be comparable.
+impl PartialEq for Veto {
+    fn eq(&self, other: &Self) -> bool {
+        self.store == other.store && self.reason.to_string() == other.reason.to_string()
+    }
+}
+
+impl Eq for Veto {}

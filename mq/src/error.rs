@@ -145,6 +145,9 @@ pub enum TxnError {
     /// Correct the name, or create the topic.
     #[error("cannot publish to topic \"{topic:.249}\": it does not exist, and --mq-auto-create-topics is off")]
     NoTopic { topic: String },
+    /// Skip the record.
+    #[error("cannot consume the record: its topic was deleted")]
+    ConsumedTopicDeleted,
     /// Do not retry.
     #[error("cannot commit an offset of consumer group \"{consumer_group:.249}\" for topic \"{topic:.249}\": {error}")]
     Commit { consumer_group: String, topic: String, error: QueueError },

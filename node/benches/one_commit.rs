@@ -2,41 +2,30 @@
 //!
 //! They have an in-memory network, and sync real files in the temporary directory.
 
-#![allow(missing_docs, clippy::unwrap_used, clippy::indexing_slicing, reason = "a benchmark")]
+#![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 
 use criterion::{Criterion, criterion_group, criterion_main};
 use tokio::runtime::Runtime;
-use triune_cache::store::CacheStore;
-use triune_cache::txn::{self as cache, Step};
-use triune_kv::mvcc::{PutOp, Request, TxnOp};
-use triune_kv::store::KvStore;
-use triune_member::host::LocalCluster;
-use triune_mq::Publish;
-use triune_txn::global::{Branch, Transaction};
+use triune_node::{Client, Node, Txn};
 
-fn order() -> Transaction {
-    let mut order = Transaction::default();
-    let row = PutOp { key: "order/1".into(), value: "paid".into(), ..PutOp::default() };
-    order.push::<TxnOp>(Branch::Success, Request::Put(row).into());
-    order.push::<cache::Txn>(Branch::Success, Step::set(0, "order/1".into(), "paid".into(), None));
-    order.push::<triune_mq::Txn>(Branch::Success, Publish::new("orders", "paid").into());
-    order
+fn order(db: &Client) -> Txn {
+    db.txn()
+        .put(&db.kv::<u32>("order/"), 1, &250)
+        .set(&db.cache::<u32>("order:"), 1, &250)
+        .send(&db.topic::<u32>("orders"), &250)
 }
 
 fn one_commit(c: &mut Criterion) {
     let runtime = Runtime::new().unwrap();
-    let cluster = runtime
-        .block_on(LocalCluster::start(async |host| {
-            let (_queue, _tasks) = triune_mq::tasks::add_store(host, &Default::default());
-            host.add_store::<KvStore>(Default::default());
-            host.add_store::<CacheStore>(Default::default());
-            Ok(())
-        }))
-        .unwrap();
-    let leader = cluster.members[cluster.leader().unwrap()].0.member_client();
-    c.bench_function("a row, a cache key and a record", |b| {
+    let cluster = runtime.block_on(Node::local_cluster().start()).unwrap();
+    let db = cluster.client(runtime.block_on(cluster.leader()));
+    c.bench_function("a row, a cache key and a record", |b| b.iter(|| runtime.block_on(order(&db).commit()).unwrap()));
+
+    let mut request_id = 0_u64;
+    c.bench_function("the same with an idempotency key", |b| {
         b.iter(|| {
-            assert_eq!(runtime.block_on(order().commit(leader, None)).unwrap().branch, Branch::Success);
+            request_id += 1;
+            runtime.block_on(order(&db).idempotency_key(request_id).commit()).unwrap()
         });
     });
     runtime.block_on(cluster.stop());

@@ -1,5 +1,5 @@
-//! A cross-store transaction from Rust: a row, a cache key and a record change together, on three members in one
-//! process.
+//! A cross-store transaction from Rust: a row, a cache key, a record and a store of your own change together, on three
+//! members in one process.
 //!
 //! ```text
 //! cargo run -p triune-node --features examples --example one_commit
@@ -7,35 +7,56 @@
 
 #![allow(clippy::print_stdout, reason = "an example")]
 
-use triune_cache::store::CacheStore;
-use triune_cache::txn::{self as cache, Step};
-use triune_kv::mvcc::{PutOp, Request, TxnOp};
-use triune_kv::store::KvStore;
-use triune_member::host::LocalCluster;
-use triune_mq::Publish;
-use triune_txn::global::{Branch, Transaction};
+use triune_node::codec::Json;
+use triune_node::{BoxError, Client, Error, ErrorKind, Node, Outcome, PlainStore, Rows};
+
+/// The units in a warehouse. A write adds or takes some.
+struct Stock;
+
+impl PlainStore for Stock {
+    type Op = i32;
+    type Codec = Json;
+    type Query = ();
+    type Reply = u32;
+    type Error = BoxError;
+
+    fn apply(rows: &mut Rows, change: i32) -> Result<u32, BoxError> {
+        let units = Self::read(rows, ())?.checked_add_signed(change).ok_or("sold out")?;
+        rows.insert_json("units", &units)?;
+        Ok(units)
+    }
+
+    fn read(rows: &Rows, (): ()) -> Result<u32, BoxError> {
+        Ok(rows.get_json("units")?.unwrap_or(0))
+    }
+}
+
+async fn order(db: &Client, id: u32, units: i32) -> Result<Outcome, Error> {
+    db.txn()
+        .idempotency_key(format!("order-{id}"))
+        .put(&db.kv::<i32>("order/"), id, &units)
+        .set(&db.cache::<i32>("order:"), id, &units)
+        .send(&db.topic::<u32>("orders"), &id)
+        .apply(&db.store::<Stock>(), -units)
+        .commit()
+        .await
+}
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let cluster = LocalCluster::start(async |host| {
-        let (_queue, _tasks) = triune_mq::tasks::add_store(host, &Default::default());
-        host.add_store::<KvStore>(Default::default());
-        host.add_store::<CacheStore>(Default::default());
-        Ok(())
-    })
-    .await?;
-    let (member, ()) = cluster.members.first().ok_or("a cluster has members")?;
+async fn main() -> Result<(), Error> {
+    let cluster = Node::local_cluster().store::<Stock>().start().await?;
+    let db = cluster.client(0);
+    db.store::<Stock>().write(3).await?;
 
-    let mut order = Transaction::default();
-    let row = PutOp { key: "order/1".into(), value: "paid".into(), ..PutOp::default() };
-    order.push::<TxnOp>(Branch::Success, Request::Put(row).into());
-    order.push::<cache::Txn>(Branch::Success, Step::set(0, "order/1".into(), "paid".into(), None));
-    order.push::<triune_mq::Txn>(Branch::Success, Publish::new("orders", "paid").into());
+    println!("order 1: {:?}", order(&db, 1, 2).await?);
+    println!("order 1 again, at another member: {:?}", order(&cluster.client(1), 1, 2).await?);
+    match order(&db, 2, 2).await {
+        Err(veto) if veto.kind() == ErrorKind::Conflict => println!("order 2: {veto}"),
+        other => println!("order 2: {:?}", other?),
+    }
 
-    let mut committed = order.commit(member.member_client(), None).await?;
-    println!("revision: {:?}", committed.take::<TxnOp>().map(|result| result.revision));
-    let decided = committed.take::<triune_mq::Txn>().ok_or("the queue took part")?;
-    println!("records: {:?}", triune_mq::store::delivered(member.member_client(), decided).await?);
+    assert!(db.kv::<i32>("order/").get(2).await?.is_none());
+    assert_eq!(db.store::<Stock>().read(()).await?, 1);
     cluster.stop().await;
     Ok(())
 }

@@ -24,16 +24,18 @@ use crate::config::{Listener, Resolved};
 use crate::read_through::{BoundKeys, SourceChanges};
 use crate::sources;
 
-/// What the ports gain from a member that has all stores.
+/// What the ports and the application gain from a member that has all stores.
 pub(crate) struct AllStores {
+    /// Adds transactions across the stores, and backups, to etcd's API.
     pub(crate) etcd_extension: Arc<dyn Extension>,
     /// Also has the console.
     pub(crate) admin: AdminApi,
+    pub(crate) commits: Arc<Commits>,
+    pub(crate) backups: Backups,
 }
 
 pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved, cache: CacheService) -> AllStores {
     host.add_store::<triune_txn::global::Cursors>(());
-    listeners.logins().audit_log().start(host);
     if !config.cache.bind.is_empty() {
         host.member_client().observe(Arc::new(SourceChanges(cache.clone())));
     }
@@ -65,7 +67,8 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
         is_unprotected: config.is_admin_port_unprotected(),
     };
     let backups = Backups::add(host);
-    AllStores { etcd_extension: Arc::new(EtcdExtension { commits, backups }), admin }
+    let etcd_extension = Arc::new(EtcdExtension { commits: Arc::clone(&commits), backups: backups.clone() });
+    AllStores { etcd_extension, admin, commits, backups }
 }
 
 /// Records the audit entry for `triune restore`, `promote` or `recover`, if this is the first start after one. Those

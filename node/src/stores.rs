@@ -1,10 +1,53 @@
-//! The stores of the binary. A running member gets them in `run::assembly`; these lists serve
-//! what needs no running member, such as backups and `--help`.
+//! The built-in stores, and those that an application adds. A running member gets them in `run::assembly`; these lists
+//! serve what needs no running member, such as a restore and `--help`.
 
-use triune_member::StoreList;
+use std::any::type_name;
+
+use triune_member::host::Host;
 use triune_member::limits::Limit;
+use triune_member::store::{Engine as _, Plain, PlainStore};
+use triune_member::{Error, ErrorKind, StoreList};
 
-/// Returns the stores with default settings, which is enough to read the rows of a member that does not run.
+/// The stores of one member. The default has the built-in ones.
+#[derive(Clone, Debug)]
+pub(crate) struct Stores {
+    /// [`list`], with the application's stores.
+    pub(crate) all: StoreList,
+    /// Each adds one store of the application.
+    adders: Vec<fn(&mut Host)>,
+}
+
+impl Stores {
+    /// Adds a store of the application, unless its ID is taken.
+    pub(crate) fn with<S: PlainStore>(mut self) -> Result<Self, Error> {
+        let taken = self.all.all_tables();
+        if Plain::<S>::TABLES.iter().any(|table| taken.contains(table)) {
+            let name = type_name::<S>();
+            let message = format!("the ID {} of the store {name} is taken; choose another PlainStore::ID", S::ID);
+            return Err(Error::new(ErrorKind::Invalid, message));
+        }
+        self.all = self.all.with::<Plain<S>>(());
+        self.adders.push(|host| {
+            host.add_plain_store::<S>();
+        });
+        Ok(self)
+    }
+
+    /// Adds the application's stores to `host`.
+    pub(crate) fn add_own(&self, host: &mut Host) {
+        for add in &self.adders {
+            add(host);
+        }
+    }
+}
+
+impl Default for Stores {
+    fn default() -> Self {
+        Self { all: list(), adders: Vec::new() }
+    }
+}
+
+/// Returns the built-in stores with default settings, which is enough to read the rows of a member that does not run.
 pub(crate) fn list() -> StoreList {
     StoreList::default()
         .with::<triune_kv::store::KvStore>(Default::default())
@@ -13,7 +56,7 @@ pub(crate) fn list() -> StoreList {
         .with::<triune_cache::store::CacheDecisions>(())
         .with::<triune_txn::global::Cursors>(())
         .with::<triune_txn::source::SourceStore>(())
-        .with::<triune_member::store::Plain<triune_listener::requests::AuditStore>>(())
+        .with::<Plain<triune_listener::requests::AuditStore>>(())
 }
 
 /// Returns the limits that all clients share, in the order of `--help`.

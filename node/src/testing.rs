@@ -5,7 +5,8 @@ use triune_member::StoreList;
 use triune_member::host::Host;
 use triune_member::settings::Key;
 
-use crate::config::{Layers, Resolved, keys};
+use crate::config::{Config, keys};
+use crate::run::assembly::{self, Plan};
 
 /// Returns the stores of the binary, with default settings.
 pub fn stores() -> StoreList {
@@ -32,16 +33,12 @@ pub fn value_name(key: &Key) -> &'static str {
 /// # Errors
 /// If a setting is unknown or invalid, or a file or a port cannot be used.
 pub async fn assemble(settings: &[(&str, String)]) -> anyhow::Result<Host> {
-    let mut flags = Vec::new();
-    for (path, text) in settings {
-        let key = keys::find(path).ok_or_else(|| anyhow::anyhow!("unknown setting {path}"))?;
-        flags.push((key, text.clone()));
+    let mut config = Config::from_toml("")?;
+    for (key, value) in settings {
+        config = config.set(key, value);
     }
-    let config = Resolved::start(&Layers::read(None, std::iter::empty(), flags)?)?;
     let (_never_sent, stop) = watch::channel(false);
-    let connections_max = 100;
-    let (host, _certificates) = crate::run::assemble(&config, connections_max, &stop).await?;
-    Ok(host)
+    Ok(assembly::assemble(&Plan::new(config.resolve()?), &stop).await?.host)
 }
 
 /// Backup files in memory. A body is a file without its trailer, the final checksum.
@@ -72,7 +69,7 @@ pub mod backup {
     pub fn restore(file: &[u8]) -> anyhow::Result<StoredState> {
         let mut file = Cursor::new(file);
         let store = Arc::new(MemStore::new());
-        Verified::check(&mut file)?.import(&mut file, FIRST_GROUP, &*store)?;
+        Verified::check(&mut file)?.import(&mut file, &super::stores(), FIRST_GROUP, &*store)?;
         detach(&*store)?;
         Ok(StoredState::read(&super::stores(), FIRST_GROUP, store)?)
     }
@@ -94,8 +91,8 @@ pub mod backup {
             data_groups: 0,
             taken_ms: 0,
         };
-        native::write(&header, [rows], &mut one_group)?;
-        native::write(&native::Header { groups: 2, ..header }, [rows; 2], &mut two_groups)?;
+        native::write(&header, &super::stores(), [rows], &mut one_group)?;
+        native::write(&native::Header { groups: 2, ..header }, &super::stores(), [rows; 2], &mut two_groups)?;
         etcd::write(etcd::measure(rows, bbolt::PAGE_BYTES_MIN)?, rows, &mut snapshot)?;
         Ok([one_group, two_groups, snapshot])
     }

@@ -13,6 +13,6 @@ pub(crate) mod txn;
 
 #[cfg(feature = "replicated")]
 pub use self::engine::{
-    CacheDecisions, CacheReply, CacheStore, Event, Finish, Finished, Input, Limits, LoanControl, Op, Query, Report,
-    Stored, limits, rejection, rules_of,
+    CacheDecisions, CacheReply, CacheStore, CurrentMaxMemory, Event, Finish, Finished, Input, Limits, LoanControl, Op,
+    Query, Report, Stored, limits, rejection, rules_of,
 };

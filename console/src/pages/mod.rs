@@ -55,6 +55,8 @@ pub(crate) fn routes(site: Site) -> Router {
     let file = |kind: &'static str, text: &'static str| get(async move || ([(header::CONTENT_TYPE, kind)], text));
     Router::new()
         .route("/", get(overview))
+        // The link of the first tab. `./` would not work in a nested router, where axum has no route with a final slash.
+        .route("/cluster", get(overview))
         .route("/placement", get(groups::groups))
         .route("/topics", get(topics::topics))
         .route("/topic", get(topic::topic))
@@ -81,5 +83,5 @@ async fn overview(request: PageRequest) -> Response {
         let cluster = request.site.status_poll.recent().await;
         Ok(PreEscaped(blocking(move || overview_html(&cluster)).await))
     };
-    request.respond(Page::live("./", "Cluster").with_script("plots.js"), content.await)
+    request.respond(Page::live("cluster", "Cluster").with_script("plots.js"), content.await)
 }

@@ -232,7 +232,7 @@ pub(super) fn text_field(request: &PageRequest, label: &str, name: &str) -> Mark
 }
 
 const TABS: [(&str, &str); 10] = [
-    ("./", "Cluster"),
+    ("cluster", "Cluster"),
     ("placement", "Groups"),
     ("topics", "Topics"),
     ("consumer-groups", "Consumer groups"),

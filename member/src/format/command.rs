@@ -131,7 +131,7 @@ impl Body {
         self.head.len()
     }
 
-    /// Adds a field of another head, as [`take_any_field`] has returned it.
+    /// Adds a field that is encoded already, for example one that [`take_any_field`] has returned.
     pub(crate) fn put_encoded(&mut self, number: u32, field: &Bytes) {
         prost::encoding::bytes::encode(number, field, &mut self.head);
     }

@@ -52,7 +52,10 @@ pub enum ReadError {
     /// The magic number or version is unknown.
     #[error("not a snapshot of a known version")]
     Header,
-    /// A row has an unknown table or is too long.
+    /// A row belongs to none of the reader's stores.
+    #[error("it has rows of a store that this program lacks (table {0}); use a program with all stores of the cluster")]
+    UnknownTable(u8),
+    /// A row is too long, or does not decode.
     #[error("malformed row")]
     Row,
     /// The end is missing, or not where it should be.
@@ -261,7 +264,10 @@ impl Reader {
             let Some(mut lens) = self.buf.get(1..ROW_HEADER_BYTES) else { return Ok(()) };
             let key_len = lens.get_u32_le() as usize;
             let value_len = lens.get_u32_le() as usize;
-            if !self.tables.contains(&Table(first)) || key_len > ROW_BYTES_MAX || value_len > ROW_BYTES_MAX {
+            if !self.tables.contains(&Table(first)) {
+                return Err(ReadError::UnknownTable(first));
+            }
+            if key_len > ROW_BYTES_MAX || value_len > ROW_BYTES_MAX {
                 return Err(ReadError::Row);
             }
             let row_len = ROW_HEADER_BYTES + key_len + value_len;

@@ -11,6 +11,7 @@
 //! Before the member sends a delayed write to the leader, it checks here that the client is still waiting
 //! (`Output::Resend`).
 
+use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fmt;
 use std::pin::Pin;
@@ -188,6 +189,7 @@ pub struct MemberClient {
     /// The calls without a response, by ID, each with its client.
     calls: Mutex<HashMap<u64, (oneshot::Sender<CallResult>, DisconnectSignal)>>,
     observers: RwLock<Vec<Arc<dyn Observer>>>,
+    extensions: RwLock<Vec<Box<dyn Any + Send + Sync>>>,
 }
 
 impl fmt::Debug for MemberClient {
@@ -219,6 +221,7 @@ impl MemberClient {
             topology: watch::Sender::default(),
             calls: Mutex::default(),
             observers: RwLock::default(),
+            extensions: RwLock::default(),
         }
     }
 
@@ -250,6 +253,16 @@ impl MemberClient {
     /// Adds an observer after the others. To see all outputs, add it before the member starts.
     pub fn observe(&self, observer: Arc<dyn Observer>) {
         self.observers.write().push(observer);
+    }
+
+    /// Shares a store's local state with code that has only this client, such as the store's part of a transaction.
+    pub fn add_extension<T: Any + Send + Sync>(&self, extension: T) {
+        self.extensions.write().push(Box::new(extension));
+    }
+
+    /// Returns the first [extension](Self::add_extension) of this type.
+    pub fn extension<T: Any + Clone>(&self) -> Option<T> {
+        self.extensions.read().iter().find_map(|extension| extension.downcast_ref::<T>()).cloned()
     }
 
     pub(crate) fn connect_files(&self, jobs: FileJobs) {

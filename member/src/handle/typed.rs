@@ -1,5 +1,6 @@
 //! Typed calls to one store. They go through the [`MemberClient`], and are retried when that is safe.
 
+use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
@@ -9,7 +10,8 @@ use triune_transport::GroupId;
 
 use super::MemberClient;
 use crate::api::{Call, FIRST_GROUP, RequestError};
-use crate::store::{LeaderState, Plain, PlainOp, PlainReply, PlainStore};
+use crate::client_error::{Error, ErrorKind};
+use crate::store::{LeaderState, Plain, PlainReply, PlainStore, PlainWrite};
 use crate::users::Principal;
 
 /// Calls the store `E` in one group, through any member. A clone is cheap.
@@ -103,9 +105,8 @@ impl<E> Clone for Handle<E> {
     }
 }
 
-/// Calls the plain store `S`, through any member. A clone is cheap. Retries and errors are those of [`Handle`].
-#[derive(Debug)]
-pub struct PlainHandle<S> {
+/// Calls the plain store `S`, through any member. A clone is cheap. It has all permissions, and retries like [`Handle`].
+pub struct PlainHandle<S: PlainStore> {
     engine: Handle<Plain<S>>,
 }
 
@@ -115,32 +116,41 @@ impl<S: PlainStore> PlainHandle<S> {
     }
 
     /// Applies `op` at most once, and returns when a quorum has it on disk and this member has applied it.
-    pub async fn write(&self, op: S::Op) -> Result<S::Reply, RequestError> {
-        self.engine.write(PlainOp(op)).await.map(unwrap_reply)
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`] for the store's [veto](PlainStore::Error). Only after [`ErrorKind::OutcomeUnknown`] can
+    /// the write have taken effect.
+    pub async fn write(&self, op: S::Op) -> Result<S::Reply, Error> {
+        let write = PlainWrite::<S>::new(&op).map_err(Error::encode)?;
+        Ok(self.engine.write(write.into()).await?.into_last())
     }
 
     /// Does a linearizable read, which sees every write previously acknowledged by any member.
-    pub async fn read(&self, query: S::Query) -> Result<S::Reply, RequestError> {
-        self.engine.read(query).await.map(unwrap_reply)
+    pub async fn read(&self, query: S::Query) -> Result<S::Reply, Error> {
+        self.engine.read(query).await.map(PlainReply::into_last).map_err(read_error)
     }
 
     /// Reads this member's state, which may be stale. It needs no leader.
-    pub async fn read_local(&self, query: S::Query) -> Result<S::Reply, RequestError> {
-        self.engine.read_local(query).await.map(unwrap_reply)
+    pub async fn read_local(&self, query: S::Query) -> Result<S::Reply, Error> {
+        self.engine.read_local(query).await.map(PlainReply::into_last).map_err(read_error)
     }
 }
 
-impl<S> Clone for PlainHandle<S> {
+impl<S: PlainStore> Clone for PlainHandle<S> {
     fn clone(&self) -> Self {
         Self { engine: self.engine.clone() }
     }
 }
 
-fn unwrap_reply<A>(reply: PlainReply<A>) -> A {
-    match reply {
-        PlainReply::Done(reply) => reply,
-        PlainReply::Skipped => unreachable!("only a write that shares its entry with compares is skipped"),
+impl<S: PlainStore> fmt::Debug for PlainHandle<S> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("PlainHandle").field(&self.engine).finish()
     }
+}
+
+/// A read that times out has had no effect.
+fn read_error(error: RequestError) -> Error {
+    if error.is_outcome_unknown() { Error::new(ErrorKind::Unavailable, error) } else { error.into() }
 }
 
 /// How long a call without effect is retried. It is longer than an election.

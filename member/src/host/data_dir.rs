@@ -199,10 +199,13 @@ fn reject_older(settings: &Settings, error: OlderFormat) -> End {
     End::rejected(anyhow::Error::new(error).context(format!("data directory {}", settings.data_dir.display())))
 }
 
-/// Saves the stores of a new member, and rejects others later. A snapshot would otherwise leave out a store's rows.
+/// Saves the member's stores, and rejects a later start that lacks one. A snapshot would otherwise leave out its rows.
 pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
     if !is_new(identity) {
-        return StoresMismatch::check(&identity.stores, &stores.ids()).map_err(End::rejected);
+        if identity.stores == stores.ids() {
+            return Ok(());
+        }
+        StoresMismatch::check(&identity.stores, &stores.ids()).map_err(End::rejected)?;
     }
     identity.stores = stores.ids();
     identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))

@@ -145,6 +145,11 @@ impl Host {
         PlainHandle::new(self.add_store::<Plain<S>>(()))
     }
 
+    /// Returns the handle of the plain store `S`, if it was added.
+    pub fn plain_store<S: PlainStore>(&self) -> Option<PlainHandle<S>> {
+        self.stores.contains::<Plain<S>>().then(|| PlainHandle::new(Handle::new(Arc::clone(&self.member_client))))
+    }
+
     /// Returns the data directory, for example to measure its free space. It stays locked until all clones are dropped.
     pub const fn disk(&self) -> &Arc<dyn Disk> {
         &self.disk

@@ -8,6 +8,7 @@ mod instances;
 mod kind;
 mod stored;
 
+use std::any::TypeId;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -85,6 +86,11 @@ impl StoreList {
     /// Returns every table that can hold a part of a group's state.
     pub fn state_tables(&self) -> BTreeSet<Table> {
         self.constants().flat_map(|constants| constants.tables).copied().chain([META_TABLE, SESSION_TABLE]).collect()
+    }
+
+    /// Whether the store `E` was added. Another store with the same numbers does not count.
+    pub fn contains<E: LeaderState>(&self) -> bool {
+        self.constants().any(|constants| constants.type_id == TypeId::of::<E>())
     }
 
     /// Like [`Self::state_tables`], with those that a state file keeps for itself.

@@ -20,7 +20,7 @@ pub use self::engine::{
 };
 pub(crate) use self::messages::id_of;
 pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};
-pub use self::plain::{Plain, PlainOp, PlainReply, PlainStore, RowTooLarge, Rows};
+pub use self::plain::{Plain, PlainOp, PlainReply, PlainStore, PlainWrite, RowError, Rows};
 pub use crate::error::{OlderFormat, StateError, StoresMismatch};
 pub use crate::format::command::{Body, CommandError, Payload, take_field};
 pub use crate::ids::Ticket;

@@ -1,7 +1,7 @@
-//! What the caller of a cross-store transaction does for the queue's other groups.
+//! What the coordinator of a cross-store transaction does for the queue's other groups.
 //!
 //! Group 0 decides the transaction, and sends each other group its steps as a message, which that group cannot reject.
-//! The caller therefore runs [`check_capacity`] before the commit, and [`delivered`] after it. Both are asynchronous,
+//! So the coordinator runs [`check_capacity`] before the commit, and [`delivered`] after it. Both are asynchronous,
 //! and reach the member through its `MemberClient`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,12 +16,12 @@ use triune_transport::GroupId;
 
 use super::MqStore;
 use super::requests::{self, QueueCall, RecordOffsets};
-use crate::{DATA_GROUPS_MAX, Decided, Publish, Published, Step, TopicDescription, Txn, partition_for_key};
+use crate::{DATA_GROUPS_MAX, Decided, Publish, Step, TopicDescription, Txn, partition_for_key};
 
 /// Returns the value for [`Txn::replication_factor`]: three, or the number of members of a smaller cluster.
 ///
 /// It is 0 while this member does not know the members yet.
-pub fn default_replication_factor(member_client: &MemberClient) -> u32 {
+pub(super) fn default_replication_factor(member_client: &MemberClient) -> u32 {
     let topology = member_client.topology();
     let started = topology.borrow().members.iter().filter(|member| member.is_started()).count();
     started.min(DATA_VOTERS) as u32
@@ -36,7 +36,7 @@ pub fn default_replication_factor(member_client: &MemberClient) -> u32 {
 /// [`RequestError::Exhausted`] if a group has no capacity for offsets, [`RequestError::NoSpace`] if a data group has
 /// none for records, [`RequestError::NoLeader`] if it has no leader for 8 s, or the error of a read. Nothing has
 /// changed.
-pub async fn check_capacity(member_client: &MemberClient, txn: &Txn) -> Result<(), RequestError> {
+pub(super) async fn check_capacity(member_client: &MemberClient, txn: &Txn) -> Result<(), RequestError> {
     check_data_groups(member_client, txn).await?;
     let offsets: Vec<_> = txn.all_steps().filter_map(Step::as_commit).collect();
     if offsets.is_empty() {
@@ -104,8 +104,8 @@ fn possible_groups(record: &Publish, topic: &TopicDescription) -> impl Iterator<
     partitions.map(|index| GroupId(topic.placement.group_of(index)))
 }
 
-/// Waits until every client can read the records and offsets of a committed transaction. Returns one result for each
-/// record, in the order of the steps. If all steps were in group 0, it returns immediately.
+/// Waits until every client can read the records and offsets of a committed transaction. Fills in the offset of each
+/// record. If all steps were in group 0, it returns immediately.
 ///
 /// # Errors
 /// [`RequestError::TimedOut`] if a group has not applied its steps within 8 s, and [`RequestError::Unknown`] if this
@@ -113,7 +113,7 @@ fn possible_groups(record: &Publish, topic: &TopicDescription) -> impl Iterator<
 ///
 /// # Cancel safety
 /// Dropping the future ends only the wait.
-pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Result<Vec<Published>, RequestError> {
+pub(super) async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Result<Decided, RequestError> {
     while let Some((group, position)) = decided.awaited() {
         let reply = timeout(Duration::from_nanos(MqStore::WAIT_MAX.0), arrival(member_client, group, position)).await;
         // The transaction is committed. Passing on the read's own error could tell the caller that nothing has changed,
@@ -121,7 +121,7 @@ pub async fn delivered(member_client: &MemberClient, mut decided: Decided) -> Re
         let offsets = reply.or(Err(RequestError::TimedOut))?.or(Err(RequestError::Unknown))?;
         decided.arrived(&offsets);
     }
-    Ok(decided.records)
+    Ok(decided)
 }
 
 /// Reads the offset of a partition's next record linearizably. Returns `None` if the partition does not exist.

@@ -53,7 +53,7 @@ use self::consumer_groups::ConsumerGroups;
 pub use self::consumer_groups::{Request, Response};
 pub(crate) use self::cross_group::has_queue;
 use self::cross_group::{CrossGroup, GroupKind};
-pub use self::delivered::{check_capacity, default_replication_factor, delivered, end_offset};
+pub use self::delivered::end_offset;
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
 use self::permissions::{AclOperation, ResourceType};

@@ -3,14 +3,15 @@
 //! The coordinator in `triune_txn::global` knows each store only through the trait `Participant`. It uses it to add
 //! steps to either branch, to put them into the log entry, and to take the queue's results out of the reply.
 
+use triune_member::MemberClient;
+use triune_member::api::RequestError;
 use triune_member::store::{self, Reply};
 use triune_txn::global::{Branch, Participant};
 
+use super::delivered::{check_capacity, default_replication_factor, delivered};
 use super::{Op, QueueReply};
 use crate::{Decided, Step, Txn};
 
-/// Pass the transaction to [`check_capacity`](super::check_capacity) first, and the results to
-/// [`delivered`](super::delivered()).
 impl Participant for Txn {
     type Step = Step;
     type Results = Decided;
@@ -28,5 +29,15 @@ impl Participant for Txn {
 
     fn results(reply: Reply) -> Option<Self::Results> {
         if let QueueReply::Txn(results) = reply.downcast()? { Some(results) } else { None }
+    }
+
+    async fn before_commit(&mut self, member_client: &MemberClient) -> Result<(), RequestError> {
+        self.replication_factor = default_replication_factor(member_client);
+        check_capacity(member_client, self).await
+    }
+
+    async fn after_commit(reply: Reply, member_client: &MemberClient) -> Result<Reply, RequestError> {
+        let decided = Self::results(reply).ok_or(RequestError::Unknown)?;
+        Ok(Reply::of(QueueReply::Txn(delivered(member_client, decided).await?)))
     }
 }

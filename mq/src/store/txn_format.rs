@@ -25,6 +25,16 @@ pub(super) struct LoggedTxn {
     timestamp_after_max_ms: Option<i64>,
     #[prost(uint32, tag = "7")]
     replication_factor: u32,
+    #[prost(message, repeated, tag = "8")]
+    consumed_topics: Vec<TopicId>,
+}
+
+#[derive(Message)]
+struct TopicId {
+    #[prost(fixed64, tag = "1")]
+    high: u64,
+    #[prost(fixed64, tag = "2")]
+    low: u64,
 }
 
 /// A [`CommitOffset`] if it has a consumer group, and otherwise a [`Publish`].
@@ -67,6 +77,7 @@ impl LoggedTxn {
             requires_topics: txn.requires_topics,
             timestamp_after_max_ms: txn.topic_defaults.timestamp_after_max_ms,
             replication_factor: txn.replication_factor,
+            consumed_topics: txn.consumed_topics.into_iter().map(TopicId::new).collect(),
         }
     }
 
@@ -77,11 +88,22 @@ impl LoggedTxn {
             requires_topics: self.requires_topics,
             partitions_default: self.partitions_default,
             replication_factor: self.replication_factor,
+            consumed_topics: self.consumed_topics.into_iter().map(TopicId::into_u128).collect(),
             topic_defaults: TopicDefaults {
                 retention_ms: self.retention_ms,
                 timestamp_after_max_ms: self.timestamp_after_max_ms,
             },
         }
+    }
+}
+
+impl TopicId {
+    const fn new(id: u128) -> Self {
+        Self { high: (id >> 64) as u64, low: id as u64 }
+    }
+
+    fn into_u128(self) -> u128 {
+        (u128::from(self.high) << 64) | u128::from(self.low)
     }
 }
 

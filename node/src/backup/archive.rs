@@ -1,41 +1,43 @@
-//! Fills a data directory from the [archive](triune_member::recovery::archive), for `triune restore` and `triune dev --from`.
+//! Fills a data directory from the [archive](triune_member::recovery::archive).
 
 use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
-use indicatif::ProgressBar;
-use triune_member::format::restore::Rewind;
 use triune_member::host::StateFiles;
 use triune_member::recovery;
 use triune_member::recovery::archive::{
     Archive, ArchiveError, Catalog, Codec, Manifest, Progress, Restorer, Timeline, WallTime,
 };
-use triune_member::system::initial_placement::RestoreScope;
 use triune_transport::ClusterId;
 
-use super::restore::{self, Origin};
+use super::phase::{Meter, Phase, ShowPhase};
+use super::restore::{self, Destination, Origin};
 use crate::config::ArchiveUrl;
 use crate::encryption::Identities;
-use crate::progress::{self, Unit};
-use crate::stores;
 
 /// One cluster's archive, with the list of its cuts.
 pub(crate) struct Source {
     pub(crate) archive: Archive,
     pub(crate) catalog: Catalog,
+    show: ShowPhase,
 }
 
 impl Source {
     /// Opens the archive that the URL names, or else that of the cluster that ran at the time `at`.
-    pub(crate) fn open(url: &ArchiveUrl, at: Option<WallTime>, identity: Option<&Path>) -> anyhow::Result<Self> {
+    pub(crate) fn open(
+        url: &ArchiveUrl,
+        at: Option<WallTime>,
+        identity: Option<&Path>,
+        show: ShowPhase,
+    ) -> anyhow::Result<Self> {
         let decrypt = identity.map(decryption).transpose()?;
-        let _bar = progress::bar("listing the archive", Unit::None, None);
+        let _meter = show(Phase::ListingArchive);
         let mut archive = choose(url, at)?;
         archive.decrypt = decrypt;
         archive.concurrency = Archive::DOWNLOADS_MAX;
         archive.retries = DOWNLOAD_RETRIES;
-        Ok(Self { catalog: Catalog::read(&archive)?, archive })
+        Ok(Self { catalog: Catalog::read(&archive)?, archive, show })
     }
 
     /// Reads the manifest of the last cut up to the time `at`, or of the newest.
@@ -43,21 +45,19 @@ impl Source {
         self.catalog.target(&self.archive, at).map_err(|error| self.explain(error))
     }
 
-    /// Restores the cut `target` into the empty directory `dir`, and returns its revision. `check` sees the rows before
+    /// Restores the cut `target`, and returns its revision. `check` sees the rows before
     /// they are detached. A failed attempt removes what it wrote.
     pub(crate) fn restore(
         &self,
         target: &Manifest,
-        rewind: Rewind,
-        scope: RestoreScope,
-        dir: &Path,
+        destination: Destination<'_>,
         check: impl FnOnce(&StateFiles) -> anyhow::Result<()>,
     ) -> anyhow::Result<i64> {
-        let stores = stores::list();
+        let Destination { dir, stores, scope, rewind } = destination;
         let scope = scope.for_data_groups(target.data_groups());
         let mut revision = 0;
-        recovery::restore::restore(dir, &stores, target.global_groups(), scope, |files| {
-            let mut restorer = Restorer::new(self.archive.clone(), &stores, scope);
+        recovery::restore::restore(dir, stores, target.global_groups(), scope, |files| {
+            let mut restorer = Restorer::new(self.archive.clone(), stores, scope);
             self.advance(&mut restorer, target, files)?;
             restorer.flush()?;
             drop(restorer);
@@ -69,16 +69,16 @@ impl Source {
         Ok(revision)
     }
 
-    /// Brings the rows to `target`, with a progress bar.
+    /// Brings the rows to `target`, and shows the progress.
     pub(crate) fn advance(
         &self,
         restorer: &mut Restorer,
         target: &Manifest,
         files: &mut StateFiles,
     ) -> anyhow::Result<()> {
-        let mut bars = Bars::default();
+        let mut meters = Meters::default();
         let advanced = restorer.advance(target, &mut |group| files.rows(group), &mut |progress| {
-            bars.show(progress);
+            meters.update(progress, self.show);
             true
         });
         advanced.map_err(|error| self.explain(error))
@@ -123,24 +123,24 @@ pub(crate) fn origin(cluster: ClusterId, cut: &Manifest) -> Origin {
     }
 }
 
-/// One bar for the base snapshots, and then one for the cuts.
+/// One meter for the base snapshots, and then one for the cuts.
 #[derive(Default)]
-struct Bars {
-    bases: Option<ProgressBar>,
-    cuts: Option<ProgressBar>,
+struct Meters {
+    bases: Option<Meter>,
+    cuts: Option<Meter>,
 }
 
-impl Bars {
-    fn show(&mut self, progress: Progress) {
+impl Meters {
+    fn update(&mut self, progress: Progress, show: ShowPhase) {
         match progress {
             Progress::Bases { done, total } => {
-                let bar = self.bases.get_or_insert_with(|| progress::bar("importing", Unit::Bytes, Some(total)));
-                bar.set_position(done);
+                let meter = self.bases.get_or_insert_with(|| show(Phase::Importing { bytes: total }));
+                meter(done);
             }
             Progress::Cuts { done, total } => {
                 self.bases = None;
-                let bar = self.cuts.get_or_insert_with(|| progress::bar("replaying", Unit::Count("cuts"), Some(total)));
-                bar.set_position(done);
+                let meter = self.cuts.get_or_insert_with(|| show(Phase::Replaying { cuts: total }));
+                meter(done);
             }
         }
     }

@@ -1,7 +1,7 @@
 //! Backups, in two kinds of file: Triune's own ([`native`]), which holds every store, and etcd's snapshot ([`etcd`]).
 //!
 //! Those two modules convert between files and rows. [`serve`] streams a file from a running member, and [`restore`]
-//! makes a data directory from one. [`bucket`] keeps a file in a bucket, and [`tiered`] checks the queue's objects
+//! makes a data directory from one. `bucket` keeps a file in a bucket, and [`tiered`] checks the queue's objects
 //! that a file refers to. `docs/internals/formats-backup.md` describes the bytes.
 //!
 //! 1. Both kinds end with a trailer, the SHA-256 of all earlier bytes. No row is imported before that has been checked.
@@ -9,10 +9,12 @@
 
 pub(crate) mod archive;
 pub(crate) mod bbolt;
+#[cfg(feature = "cli")]
 pub(crate) mod bucket;
 mod checksum;
 pub(crate) mod etcd;
 pub(crate) mod native;
+pub(crate) mod phase;
 pub(crate) mod restore;
 pub(crate) mod serve;
 #[cfg(test)]
@@ -24,6 +26,7 @@ use std::io::{self, Read, Seek};
 
 use bytes::Bytes;
 use triune_kv::mvcc::MetaRow;
+use triune_member::StoreList;
 use triune_member::format::snapshot;
 use triune_member::placement::is_data_group;
 use triune_member::store::StateError;
@@ -120,11 +123,12 @@ impl Verified {
     pub(crate) fn import(
         &self,
         file: &mut dyn ReadSeek,
+        stores: &StoreList,
         group: GroupId,
         store: &dyn OrderedStore,
     ) -> Result<(), Error> {
         match &self.header {
-            Some(header) => native::import(header, file, group, store),
+            Some(header) => native::import(header, file, stores, group, store),
             None => etcd::import(file, store),
         }
     }
@@ -188,6 +192,10 @@ impl From<snapshot::ReadError> for Error {
     fn from(error: snapshot::ReadError) -> Self {
         match error {
             snapshot::ReadError::Older(_) => Self::Older,
+            snapshot::ReadError::UnknownTable(table) => Self::Unsupported(format!(
+                "the backup has rows of a store that this program lacks (table {table}). Restore it with the \
+                 application that has this store, or with a newer release"
+            )),
             _ => Self::Unsupported(format!("{error}; a newer release may have written the file")),
         }
     }

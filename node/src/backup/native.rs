@@ -13,6 +13,7 @@ use std::io::{BufRead as _, BufReader, Read as _, SeekFrom, Write};
 use std::ops::Range;
 
 use bytes::Buf as _;
+use triune_member::StoreList;
 use triune_member::format::snapshot::{self, WriteError};
 use triune_member::placement::{DATA_GROUPS_MAX, FIRST_DATA_GROUP};
 use triune_mq::GLOBAL_GROUPS_MAX;
@@ -20,7 +21,6 @@ use triune_storage::{OrderedStore, StateView, StoreBatch, StoreView};
 use triune_transport::{ClusterId, GroupId};
 
 use super::{Error, Importer, READ_BYTES, ReadSeek, Row, TRAILER_BYTES, kv_metadata};
-use crate::stores;
 
 /// The first [`HEADER_BYTES`] of a backup. They describe it without reading its rows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,13 +46,14 @@ impl Header {
     /// Measures the backup of these global groups, and of data groups whose snapshots have `data_bytes`. It visits
     /// every row, but does not read the queue's records.
     pub(crate) fn of(
+        stores: &StoreList,
         views: &[&dyn StateView],
         data_bytes: &[u64],
         cluster: ClusterId,
         taken_ms: u64,
     ) -> Result<Self, Error> {
         let metadata = kv_metadata(*views.first().expect("a backup has group 0"))?;
-        let tables = stores::list().state_tables();
+        let tables = stores.state_tables();
         let global_bytes: u64 = views.iter().map(|view| snapshot::length(*view, &tables)).sum::<Result<_, _>>()?;
         let framing_bytes = HEADER_BYTES + (views.len() + data_bytes.len()) * LENGTH_BYTES + TRAILER_BYTES;
         Ok(Self {
@@ -127,11 +128,12 @@ impl fmt::Display for Header {
 /// Writes the file up to the end of its global groups. Each data group must follow, and then its [`length_field`].
 pub(crate) fn write<'a>(
     header: &Header,
+    stores: &StoreList,
     views: impl IntoIterator<Item = &'a dyn StoreView>,
     out: &mut dyn Write,
 ) -> Result<(), Error> {
     out.write_all(&header.encode())?;
-    let tables = stores::list().state_tables();
+    let tables = stores.state_tables();
     for view in views {
         let written = snapshot::write(view, &tables, |piece| out.write_all(&piece)).map_err(|error| match error {
             WriteError::State(error) => error.into(),
@@ -152,11 +154,12 @@ pub(crate) const fn length_field(bytes: u64) -> [u8; LENGTH_BYTES] {
 pub(super) fn import(
     header: &Header,
     file: &mut dyn ReadSeek,
+    stores: &StoreList,
     group: GroupId,
     store: &dyn OrderedStore,
 ) -> Result<(), Error> {
     let mut importer = Importer::new(store);
-    read_rows(header, file, group, &mut |row| importer.push(row))?;
+    read_rows(header, file, stores, group, &mut |row| importer.push(row))?;
     importer.commit()
 }
 
@@ -164,6 +167,7 @@ pub(super) fn import(
 pub(super) fn read_rows(
     header: &Header,
     file: &mut dyn ReadSeek,
+    stores: &StoreList,
     group: GroupId,
     visit: &mut dyn FnMut(Row) -> Result<(), Error>,
 ) -> Result<(), Error> {
@@ -171,7 +175,7 @@ pub(super) fn read_rows(
     file.seek(SeekFrom::Start(place.start))?;
     let mut pieces = BufReader::with_capacity(READ_BYTES, file.take(place.end.saturating_sub(place.start)));
 
-    let mut reader = snapshot::Reader::new(stores::list().state_tables());
+    let mut reader = snapshot::Reader::new(stores.state_tables());
     let mut rows = StoreBatch::default();
     while let len @ 1.. = pieces.fill_buf()?.len() {
         reader.push(pieces.buffer(), &mut rows)?;

@@ -1,4 +1,4 @@
-//! Fills an empty data directory from a backup, for `triune restore`.
+//! Fills an empty data directory from a backup.
 //!
 //! Each group's rows are imported, and then detached from their old cluster. [`triune_member::recovery::restore`] says
 //! how the directories of several members then form a new one.
@@ -13,25 +13,28 @@ use triune_member::format::restore::{self, Rewind};
 use triune_member::host::{End, StateFiles};
 use triune_member::store::StateError;
 use triune_member::system::initial_placement::{self, RestoreScope};
-use triune_member::{StoredState, recovery};
+use triune_member::{StoreList, StoredState, recovery};
 use triune_mq::GLOBAL_GROUPS_MAX;
 use triune_storage::OrderedStore;
 use triune_transport::{ClusterId, GroupId};
 
 use super::{ReadSeek, Verified, kv_metadata};
-use crate::stores;
 
-/// Restores `backup` into the empty directory `dir`, and returns its revision. A failed attempt removes what it wrote.
-///
-/// Only the groups in `scope` are imported.
-pub(crate) fn run(
-    file: &mut dyn ReadSeek,
-    backup: Verified,
-    rewind: Rewind,
-    scope: RestoreScope,
-    dir: &Path,
-) -> anyhow::Result<i64> {
-    let stores = stores::list();
+/// The data directory that a restore fills, and how.
+#[derive(Clone, Copy)]
+pub(crate) struct Destination<'a> {
+    /// It must be empty.
+    pub(crate) dir: &'a Path,
+    /// The member's stores. Rows of any other store are an error.
+    pub(crate) stores: &'a StoreList,
+    /// The groups to import.
+    pub(crate) scope: RestoreScope,
+    pub(crate) rewind: Rewind,
+}
+
+/// Restores `backup`, and returns its revision. A failed attempt removes what it wrote.
+pub(crate) fn run(file: &mut dyn ReadSeek, backup: Verified, destination: Destination<'_>) -> anyhow::Result<i64> {
+    let Destination { dir, stores, scope, rewind } = destination;
     let origin = Origin {
         name: format!("sha256 {}", backup.checksum),
         cluster: backup.header.map(|header| header.cluster),
@@ -41,17 +44,17 @@ pub(crate) fn run(
     let mut revision = 0;
     // `restore` prepares the directory, and passes the store of each group in `files`. The closure fills them, and
     // returns a line that describes the backup.
-    recovery::restore::restore(dir, &stores, origin.groups, scope.for_data_groups(backup.data_groups()), |files| {
+    recovery::restore::restore(dir, stores, origin.groups, scope.for_data_groups(backup.data_groups()), |files| {
         for group in backup.data_groups().filter(|group| scope.has(*group)) {
             files.add(group)?;
         }
         for (group, rows) in files.by_group() {
-            backup.import(file, group, &**rows)?;
+            backup.import(file, stores, group, &**rows)?;
         }
         revision = detach_all(files, &origin, rewind)?;
         // Loading the rows only checks them, so that a bad backup fails here and not at the first start.
         for (group, rows) in files.by_group() {
-            StoredState::read(&stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
+            StoredState::read(stores, group, rows.clone()).context("the backup's rows cannot be loaded")?;
         }
         Ok(origin.describe(revision, rewind))
     })?;

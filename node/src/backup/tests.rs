@@ -13,6 +13,7 @@ use triune_storage::{Index, MemDisk, MemStore};
 use triune_transport::ClusterId;
 
 use super::*;
+use crate::stores;
 
 /// Both kinds of file, of a store at revision 7 whose compaction at 4 is not finished.
 fn files() -> [Vec<u8>; 2] {
@@ -31,7 +32,8 @@ fn files() -> [Vec<u8>; 2] {
     let view = &*store.pinned_view().unwrap();
     let mut files = [Vec::new(), Vec::new()];
     let [mut ours, mut theirs] = files.each_mut().map(|file| ChecksumWriter::new(file));
-    native::write(&native::Header::of(&[view], &[], ClusterId(9), 0).unwrap(), [view as _], &mut ours).unwrap();
+    let header = native::Header::of(&stores::list(), &[view], &[], ClusterId(9), 0).unwrap();
+    native::write(&header, &stores::list(), [view as _], &mut ours).unwrap();
     etcd::write(etcd::measure(view, bbolt::PAGE_BYTES_MIN).unwrap(), view, &mut theirs).unwrap();
     ours.finish().and(theirs.finish()).unwrap();
     files
@@ -56,7 +58,7 @@ fn an_unfinished_compaction_is_kept_and_a_disabled_user_does_not_reach_etcd() {
     for (file, users) in files().into_iter().zip([2, 1]) {
         let file = &mut Cursor::new(file);
         let store = MemStore::new();
-        Verified::check(file).unwrap().import(file, GroupId(0), &store).unwrap();
+        Verified::check(file).unwrap().import(file, &stores::list(), GroupId(0), &store).unwrap();
         let view = &*store.view().unwrap();
         let mark = kv_metadata(view).unwrap();
         let accounts = Accounts::read(view).unwrap();

@@ -5,38 +5,46 @@
 
 use std::fmt;
 use std::panic::resume_unwind;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 use anyhow::{Context as _, anyhow};
+use triune_member::StoreList;
 use triune_member::host::StateFiles;
 use triune_mq::tier;
 use triune_storage::bucket::{self, BucketUrl, ObjectError, ObjectStore};
 use triune_storage::{MemStore, OrderedStore as _, StoreView};
 
+use super::phase::{Phase, ShowPhase};
 use super::{Importer, ReadSeek, Verified, native};
-use crate::progress::{self, Unit};
 
 /// The check of one backup, which goes through its groups. `Display` reports what has been found so far.
 pub(crate) struct TieredCheck {
     /// Without a bucket, the objects are only counted.
     bucket: Option<Box<dyn ObjectStore>>,
     objects: u64,
+    show: ShowPhase,
 }
 
 impl TieredCheck {
     /// Begins a check against the value of `--mq-bucket`, without making a request.
-    pub(crate) fn new(url: Option<&BucketUrl>) -> anyhow::Result<Self> {
+    pub(crate) fn new(url: Option<&BucketUrl>, show: ShowPhase) -> anyhow::Result<Self> {
         let bucket = url.map(|url| bucket::open(url, "--mq-bucket")).transpose();
-        Ok(Self { bucket: bucket.map_err(|cause| anyhow!("cannot use --mq-bucket: {cause}"))?, objects: 0 })
+        Ok(Self { bucket: bucket.map_err(|cause| anyhow!("cannot use --mq-bucket: {cause}"))?, objects: 0, show })
     }
 
     /// Checks all groups of a backup. It reads the whole file, but keeps only the list of objects.
-    pub(crate) fn check_file(&mut self, file: &mut dyn ReadSeek, backup: Verified) -> anyhow::Result<()> {
+    pub(crate) fn check_file(
+        &mut self,
+        file: &mut dyn ReadSeek,
+        backup: Verified,
+        stores: &StoreList,
+    ) -> anyhow::Result<()> {
         // An etcd snapshot has no queue.
         let Some(header) = backup.header else { return Ok(()) };
         for group in header.all_groups() {
             let list = MemStore::new();
             let mut importer = Importer::new(&list);
-            native::read_rows(&header, file, group, &mut |row| {
+            native::read_rows(&header, file, stores, group, &mut |row| {
                 if row.0 == tier::OBJECTS_TABLE { importer.push(row) } else { Ok(()) }
             })?;
             importer.commit()?;
@@ -57,11 +65,12 @@ impl TieredCheck {
         self.objects += objects.len() as u64;
         let Some(bucket) = self.bucket.as_deref().filter(|_| !objects.is_empty()) else { return Ok(()) };
 
-        let bar = progress::bar("checking the bucket", Unit::Count("objects"), Some(objects.len() as u64));
+        let meter = (self.show)(Phase::CheckingBucket { objects: objects.len() as u64 });
+        let checked = AtomicU64::new(0);
         let check_all = |share: &[(String, u64)]| -> anyhow::Result<()> {
             for (key, bytes) in share {
                 check_object(bucket, key, *bytes)?;
-                bar.inc(1);
+                meter(checked.fetch_add(1, Ordering::Relaxed) + 1);
             }
             Ok(())
         };

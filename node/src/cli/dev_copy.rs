@@ -14,12 +14,14 @@ use triune_member::system::initial_placement::RestoreScope;
 
 use super::backup::input::Backup;
 use super::backup::location::Location;
+use super::backup::show_phase;
 use crate::backup::archive::Source;
-use crate::backup::restore;
+use crate::backup::restore::{self, Destination};
 use crate::backup::tiered::TieredCheck;
 use crate::config::{Dev, Layers, Resolved};
 use crate::encryption::Identities;
 use crate::run::dev::Fill;
+use crate::stores;
 
 #[derive(Debug, Args)]
 #[group(skip)]
@@ -62,20 +64,23 @@ pub(super) fn open(from: &Path, options: &Options, dev: &Dev) -> anyhow::Result<
     let has_bucket = |member: &&Resolved| member.is_set("mq.bucket");
     let bucket = dev.members.first().filter(has_bucket).and_then(|member| member.mq.bucket.as_ref());
     let backup = Backup::open(&location, identities.as_ref(), Path::new(&dev.root))?;
-    let Some(mut backup) = backup else { return open_archive(&location, options, TieredCheck::new(bucket)?) };
+    let Some(mut backup) = backup else {
+        return open_archive(&location, options, TieredCheck::new(bucket, show_phase)?);
+    };
     ensure!(options.at.is_none(), "--at needs an archive, and {location} is a backup");
     let verified = backup.verified;
     eprintln!("{location} is {verified}");
     warn_of_tiered(backup.check_tiered(bucket).as_ref());
 
     let fill = move |dir: &Path| {
-        backup.read("restoring", |file| restore::run(file, verified, EXACT, RestoreScope::AllGroups, dir)).map(drop)
+        let destination = Destination { dir, stores: &stores::list(), scope: RestoreScope::AllGroups, rewind: EXACT };
+        backup.read("restoring", |file| restore::run(file, verified, destination)).map(drop)
     };
     Ok(Contents { groups: verified.groups(), fill: Box::new(fill) })
 }
 
 fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck) -> anyhow::Result<Contents> {
-    let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref());
+    let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref(), show_phase);
     let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
     let target = source.target(options.at)?;
     eprintln!("copying {} as of {}", source.archive.directory(), WallTime(target.key.wall_time_ms));
@@ -86,7 +91,8 @@ fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck)
             warn_of_tiered(checked.as_ref().map(|()| &tiered));
             Ok(())
         };
-        source.restore(&target, EXACT, RestoreScope::AllGroups, dir, check).map(drop)
+        let destination = Destination { dir, stores: &stores::list(), scope: RestoreScope::AllGroups, rewind: EXACT };
+        source.restore(&target, destination, check).map(drop)
     };
     Ok(Contents { groups, fill: Box::new(fill) })
 }

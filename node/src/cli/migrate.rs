@@ -23,9 +23,9 @@ use triune_listener::tls::{ClientIdentity, read_client_config};
 
 use super::credentials::Credentials;
 use super::output::print_line;
-use super::part_file::PartFile;
 use super::ports::Endpoints;
 use crate::config::Listener;
+use crate::part_file::PartFile;
 use crate::progress::{self, Unit};
 use crate::run::start::EXIT_INTERRUPTED;
 

@@ -28,7 +28,6 @@ mod log_level;
 mod member;
 mod migrate;
 mod output;
-mod part_file;
 mod ports;
 mod queue;
 mod requests;

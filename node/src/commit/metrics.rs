@@ -18,7 +18,9 @@ pub(crate) struct CommitMetrics {
     pub(super) redis: Series,
     /// The batches of SQL transactions.
     pub(super) source: Series,
-    /// The durations of all three, for the console.
+    /// Those of the program that embeds this member.
+    pub(super) embedded: Series,
+    /// The durations of all kinds, for the console.
     timer: Arc<Timer>,
 }
 
@@ -77,13 +79,13 @@ impl Default for CommitMetrics {
             seconds: Histogram::new(exponential_buckets(0.000_25, 2.0, 17)),
             timer: Arc::clone(&timer),
         };
-        Self { etcd: series(), redis: series(), source: series(), timer }
+        Self { etcd: series(), redis: series(), source: series(), embedded: series(), timer }
     }
 }
 
 impl CommitMetrics {
-    fn by_origin(&self) -> [(&'static str, &Series); 3] {
-        [("etcd", &self.etcd), ("redis", &self.redis), ("source", &self.source)]
+    fn by_origin(&self) -> [(&'static str, &Series); 4] {
+        [("etcd", &self.etcd), ("redis", &self.redis), ("source", &self.source), ("embedded", &self.embedded)]
     }
 }
 

@@ -2,8 +2,9 @@
 //!
 //! ```text
 //! etcd Txn with reserved keys ── etcd.rs, keys.rs ──┐
-//! MULTI … EXEC ──────────────────┬─ redis.rs ───────┴─▶ Transaction ─▶ Commits::commit ─▶ each grammar's replies
-//! the calls of a SQL source ─────┘
+//! MULTI … EXEC ──────────────────┬─ redis.rs ───────┼─▶ Transaction ─▶ Commits::commit ─▶ each grammar's replies
+//! the calls of a SQL source ─────┘                  │
+//! the embedded client's Txn ────────────────────────┘
 //! ```
 //! A reserved key, such as `.triune/cache/0/a`, lets an etcd client address another store. [`triune_txn::global`] makes
 //! the transaction atomic; this module only translates, and waits until the result is visible everywhere.
@@ -27,6 +28,7 @@ use triune_cache::{store as cache_store, txn as cache_txn};
 use triune_kv::api::{CallOptions, EtcdApi, mismatch, status};
 use triune_kv::mvcc::{TxnOp, TxnResult};
 use triune_kv::store::KvError;
+use triune_listener::requests::TraceContext;
 use triune_member::MemberClient;
 use triune_member::api::{AuthError, Header, RequestError};
 use triune_mq::Published;
@@ -43,7 +45,7 @@ use crate::read_through::BoundKeys;
 pub(crate) struct Commits {
     pub(crate) member_client: Arc<MemberClient>,
     pub(crate) bound_keys: BoundKeys,
-    /// The maximum number of compares, and of operations per branch, in an etcd transaction.
+    /// The maximum number of compares, and of operations per branch, in a transaction of an etcd or embedded client.
     pub(crate) txn_ops_max: usize,
     /// The SQL sources, for the command `SOURCE.WAIT`.
     pub(crate) sources: Sources,
@@ -137,26 +139,33 @@ impl Commits {
         Ok(None)
     }
 
+    /// Runs a transaction of the embedded client. `ops` is the number of its guards or its writes, whichever is higher.
+    pub(crate) async fn run_embedded(
+        &self,
+        mut transaction: Transaction,
+        ops: usize,
+        options: Options,
+        context: Option<TraceContext>,
+    ) -> Result<Committed, Error> {
+        let attempt = self.metrics.embedded.begin();
+        if ops > self.txn_ops_max {
+            return Err(Error::Rejected(KvError::TooManyOps { max: self.txn_ops_max }.into()));
+        }
+        if let Some(context) = context {
+            trace::propagate(&mut transaction, context);
+        }
+        self.commit(transaction, options, attempt).await.map(|(committed, _)| committed)
+    }
+
     /// Returns once every client can see the whole transaction, with the position of each record that it appended.
     async fn commit(
         &self,
-        mut transaction: Transaction,
+        transaction: Transaction,
         options: Options,
         mut attempt: Attempt<'_>,
     ) -> Result<(Committed, Vec<Published>), Error> {
         // The commit must not be acknowledged while the cache can still return the old value of a bound key.
         let needs_sync = self.bound_keys.are_written_in(&transaction)?;
-        if transaction.get::<cache_txn::Txn>().is_some() {
-            transaction.part::<cache_txn::Txn>().bytes_max = self.bound_keys.cache.txn_bytes_max();
-        }
-        if transaction.get::<triune_mq::Txn>().is_some() {
-            let queue = transaction.part::<triune_mq::Txn>();
-            queue.replication_factor = triune_mq::store::default_replication_factor(&self.member_client);
-            // The partitions may be in other replicated logs, which cannot reject a transaction once it is decided. So
-            // their limits are checked first.
-            triune_mq::store::check_capacity(&self.member_client, queue).await.map_err(Error::Rejected)?;
-        }
-
         attempt.outcome = Outcome::Unknown;
         let result = transaction.commit_with(&self.member_client, options).await;
         attempt.outcome = match &result {
@@ -166,10 +175,8 @@ impl Commits {
             Err(_) => Outcome::Unknown,
         };
         let mut committed = result?;
-        // The transaction is committed, so whatever fails from here on must not look like a rejection. `delivered`
-        // waits until the logs of its partitions have appended the records.
-        let decided = committed.take::<triune_mq::Txn>().unwrap_or_default();
-        let records = triune_mq::store::delivered(&self.member_client, decided).await.map_err(Error::Unknown)?;
+        let records = committed.take::<triune_mq::Txn>().unwrap_or_default().records;
+        // The transaction is committed, so a failure must not look like a rejection.
         if needs_sync {
             self.bound_keys.sync(committed.header.revision).await.map_err(Error::Unknown)?;
         }

@@ -213,7 +213,7 @@ fn once(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     }
     // The id is a cursor that must be missing (0), and that is then 1 until it expires.
     let at_most = 0;
-    Ok(guarded(to, at_most, CursorStep { name, value: Some(1), ttl_ms: Some(u64::from(seconds) * 1_000) }))
+    Ok(guarded(to, at_most, CursorStep::new(name, Some(1), Some(u64::from(seconds) * 1_000))))
 }
 
 /// `TXN.ADVANCE name bound value`: the transaction fails if the cursor is above the bound, and otherwise sets it.
@@ -226,7 +226,7 @@ fn advance(to: &mut Transaction, args: &mut Args<'_>) -> Result<Reply, String> {
     if !(at_most..=i64::MAX.cast_unsigned()).contains(&next) {
         return Err("the new value must be at least the bound, and below 2^63".into());
     }
-    Ok(guarded(to, at_most, CursorStep { name, value: Some(next), ttl_ms: None }))
+    Ok(guarded(to, at_most, CursorStep::new(name, Some(next), None)))
 }
 
 /// Adds a step of a cursor, and the guard that the cursor is `at_most` this value before.
@@ -239,7 +239,7 @@ fn guarded(to: &mut Transaction, at_most: u64, step: CursorStep) -> Reply {
 /// Adds a step that reads the named cursor, and sets it if there is a `value`.
 fn cursor(to: &mut Transaction, args: &mut Args<'_>, value: Option<u64>, reply: Reply) -> Result<Reply, String> {
     let name = args.text("name")?;
-    to.push::<CursorTxn>(Branch::Success, CursorStep { name, value, ttl_ms: None });
+    to.push::<CursorTxn>(Branch::Success, CursorStep::new(name, value, None));
     Ok(reply)
 }
 

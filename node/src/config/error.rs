@@ -14,8 +14,8 @@ pub(crate) enum ConfigError {
     #[error("cannot read the configuration file {}", path.display())]
     FileUnreadable { path: PathBuf, source: std::io::Error },
     /// Fix the syntax error that the source describes.
-    #[error("{} is not valid TOML", path.display())]
-    FileMalformed { path: PathBuf, source: Box<toml::de::Error> },
+    #[error("{origin} is not valid TOML")]
+    Malformed { origin: Origin, source: Box<toml::de::Error> },
     /// Fix the spelling.
     #[error("unknown setting {key} ({origin}){}", nearest.map(|n| format!("; did you mean {n}?")).unwrap_or_default())]
     UnknownKey { key: String, origin: Origin, nearest: Option<&'static str> },

@@ -75,6 +75,13 @@ impl Layers {
         self.values.insert(path, Written { text, origin: Origin::Flag });
     }
 
+    /// Sets a key for a program that embeds the member.
+    pub(super) fn set(&mut self, path: &str, text: String) -> Result<(), ConfigError> {
+        let key = keys::find(path).ok_or_else(|| unknown(path, Origin::Program))?;
+        self.insert(key, text, Origin::Program);
+        Ok(())
+    }
+
     /// The keys that were written.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &'static Key> {
         self.values.keys().filter_map(|path| keys::find(path))
@@ -84,14 +91,17 @@ impl Layers {
         self.values.insert(key.path, Written { text, origin });
     }
 
-    fn read_file(&mut self, path: PathBuf) -> Result<(), ConfigError> {
+    pub(super) fn read_file(&mut self, path: PathBuf) -> Result<(), ConfigError> {
         let text = std::fs::read_to_string(&path)
             .map_err(|source| ConfigError::FileUnreadable { path: path.clone(), source })?;
+        self.read_toml(&text, Origin::File(path))
+    }
+
+    pub(super) fn read_toml(&mut self, text: &str, origin: Origin) -> Result<(), ConfigError> {
         let table: toml::Table = text.parse().map_err(|mut source: toml::de::Error| {
-            source.set_input(Some(&mask_urls(&text)));
-            ConfigError::FileMalformed { path: path.clone(), source: Box::new(source) }
+            source.set_input(Some(&mask_urls(text)));
+            ConfigError::Malformed { origin: origin.clone(), source: Box::new(source) }
         })?;
-        let origin = Origin::File(path);
         for (section, body) in table {
             let toml::Value::Table(body) = body else { return Err(unknown(&section, origin)) };
             for (name, value) in body {

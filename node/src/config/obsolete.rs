@@ -112,7 +112,7 @@ impl Obsolete {
         let spell = |path: &str, flag: &str| match &origin {
             Origin::Flag => format!("--{flag}"),
             Origin::Environment => keys::variable_of_flag(flag),
-            Origin::File(_) | Origin::Default => path.to_owned(),
+            Origin::File(_) | Origin::Default | Origin::Program => path.to_owned(),
         };
         let key = spell(self.path, self.flag);
         match self.replacement {

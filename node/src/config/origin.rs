@@ -14,6 +14,8 @@ pub(crate) enum Origin {
     Environment,
     /// The command line.
     Flag,
+    /// The [`Config`](crate::Config) of a program that embeds the member.
+    Program,
 }
 
 impl fmt::Display for Origin {
@@ -23,6 +25,7 @@ impl fmt::Display for Origin {
             Self::File(path) => write!(f, "{}", path.display()),
             Self::Environment => f.write_str("environment"),
             Self::Flag => f.write_str("flag"),
+            Self::Program => f.write_str("Config"),
         }
     }
 }

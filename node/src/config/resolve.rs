@@ -14,6 +14,7 @@ use triune_member::limits::LimitValues;
 use triune_member::settings::{Invalid, Key, Parsed, Section, TextOf, duration, number, positive};
 
 use super::archive::{ArchiveSection, StandbySection};
+#[cfg(feature = "cli")]
 use super::dev_certificates::DevCertificates;
 use super::error::{ConfigError, InitialClusterProblem};
 use super::keys::{self, KEYS};
@@ -45,7 +46,9 @@ pub(crate) struct Resolved {
     pub(crate) limits: LimitValues,
     /// Whether the member belongs to a read-only copy. It is not a setting: only `triune dev --from` sets it.
     pub(crate) is_read_only: bool,
-    /// All ports, also those that `--listeners` leaves closed.
+    /// Whether the member runs within an application, which owns the process and its environment.
+    pub(crate) is_embedded: bool,
+    /// The ports that `--listeners` can open.
     ports: BTreeMap<Listener, Port>,
     settings: Vec<Setting>,
 }
@@ -79,7 +82,19 @@ impl Resolved {
     /// Reports the first invalid setting.
     pub(crate) fn start(layers: &Layers) -> Result<Self, ConfigError> {
         let index = 0;
-        Self::of_member(Texts { layers, defaults: Vec::new() }, index)
+        Self::of_member(Texts { layers, defaults: Vec::new() }, index, &Listener::ALL)
+    }
+
+    /// Like [`Self::start`], for a member within an application. Unless `node.listeners` is set, only the client ports
+    /// whose addresses are set are opened.
+    pub(super) fn embedded(layers: &Layers) -> Result<Self, ConfigError> {
+        let mut listeners = Listener::ALL.to_vec();
+        if layers.find("node.listeners").is_none() {
+            listeners.retain(|it| *it == Listener::Peer || layers.find(it.addr_key().path).is_some());
+        }
+        let index = 0;
+        let resolved = Self::of_member(Texts { layers, defaults: Vec::new() }, index, &listeners)?;
+        Ok(Self { is_embedded: true, ..resolved })
     }
 
     /// The effective settings, in the order of [`keys::KEYS`].
@@ -130,11 +145,10 @@ impl Resolved {
     }
 
     /// Parses and checks the settings of one member. `index` counts the members of `triune dev` from 0 and selects their default ports.
-    fn of_member(mut texts: Texts<'_>, index: u16) -> Result<Self, ConfigError> {
+    fn of_member(mut texts: Texts<'_>, index: u16, listeners: &[Listener]) -> Result<Self, ConfigError> {
         texts.compute_defaults(index)?;
         texts.check_pairs()?;
-        let ports =
-            Listener::ALL.into_iter().map(|it| Ok((it, texts.port(it)?))).collect::<Result<_, ConfigError>>()?;
+        let ports = listeners.iter().map(|&it| Ok((it, texts.port(it)?))).collect::<Result<_, ConfigError>>()?;
         let node = texts.section()?;
         let limits = texts.limits(&node)?;
         let resolved = Self {
@@ -155,6 +169,7 @@ impl Resolved {
             oidc: texts.section()?,
             limits,
             is_read_only: false,
+            is_embedded: false,
             settings: KEYS.iter().map(|key| texts.setting(key.path)).collect(),
         };
 
@@ -234,6 +249,7 @@ impl Dev {
     ///
     /// # Errors
     /// Reports the first invalid setting.
+    #[cfg(feature = "cli")]
     pub(crate) fn resolve(layers: &Layers, count: u16, tls: bool) -> Result<Self, ConfigError> {
         if !(1..=Self::MEMBERS_MAX).contains(&count) {
             return Err(InitialClusterProblem::Count(count.into()).into());
@@ -265,7 +281,7 @@ impl Dev {
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];
             defaults.extend(Self::DIRS.map(|(key, name)| (key, Self::dir_under(root, name).display().to_string())));
-            Resolved::of_member(Texts { layers: &layers, defaults }, index)
+            Resolved::of_member(Texts { layers: &layers, defaults }, index, &Listener::ALL)
         });
         Ok(Self { fresh: false, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
     }

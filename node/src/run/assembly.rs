@@ -1,7 +1,7 @@
 //! Assembles a member: its stores, the ports that `--listeners` selects, and the network between members.
 //!
-//! `triune start` and `triune dev` call `run_member`. It opens the data directory as a `Host`, which is what runs a
-//! member on threads, files and a network. It then adds the stores, binds the ports, and runs the host.
+//! [`assemble`] opens the data directory as a `Host`, which is what runs a member on threads, files and a network. It
+//! then adds the stores and binds the ports. `node/launch.rs` runs the result.
 
 use std::sync::Arc;
 
@@ -9,68 +9,68 @@ use tokio::sync::watch;
 use triune_cache::Mode;
 use triune_kv::api::EtcdConfig;
 use triune_listener::tls::Certificates;
-use triune_listener::{Listeners, Protocol, http};
-use triune_member::host::{End, Host};
+use triune_listener::{Exporter, Listeners, LocalSession, Protocol, http};
+use triune_member::host::{self, End, Host};
+use triune_transport::Network;
 use triune_transport::grpc::GrpcNetwork;
 use triune_transport::tcp::TcpNetwork;
-use triune_transport::{ClusterId, Network};
 
 use super::open_files::OpenFiles;
-use super::{phases, settings};
-use crate::admin::metrics::Exporter;
-use crate::admin::pages;
+use super::settings;
+use crate::admin::api::AdminApi;
+use crate::admin::metrics::ProcessMetrics;
+use crate::all_stores::{self, AllStores};
+use crate::backup::serve::Backups;
+use crate::client::Client;
 use crate::config::{Listener, PeerTransport, Resolved};
+use crate::stores::Stores;
 use crate::traces::TraceExporter;
-use crate::{all_stores, read_through};
+use crate::{admin, read_through};
 
-/// Whether the terminal shows the progress of the member's long phases.
-pub(super) enum ProgressDisplay {
-    Shown,
-    Hidden,
+/// All that a member is assembled from.
+#[derive(Clone)]
+pub(crate) struct Plan {
+    pub(super) config: Resolved,
+    /// The part of `config` that the host reads.
+    pub(super) member: host::Settings,
+    pub(super) stores: Stores,
+    /// `None` within an application, which shares its files with the member.
+    pub(super) files: Option<OpenFiles>,
 }
 
-/// Runs the member until `stop` or a fatal error. Calls `ready` once, when the member starts serving.
-pub(super) async fn run_member(
-    config: &Resolved,
-    files: OpenFiles,
-    stop: watch::Receiver<bool>,
-    progress: ProgressDisplay,
-    ready: impl FnOnce(ClusterId) + Send + 'static,
-) -> End {
-    let (host, certificates) = match assemble(config, files.for_clients(config), &stop).await {
-        Ok(assembled) => assembled,
-        Err(end) => return end,
-    };
-    let listen = config.peer_port().addr;
-    let security = certificates.for_peers();
-    let inbound_max = files.for_peers();
-    let network: Box<dyn Network> = match config.peer.transport {
-        PeerTransport::Tcp => Box::new(TcpNetwork { listen, security, inbound_max }),
-        PeerTransport::Grpc => Box::new(GrpcNetwork { listen, security, inbound_max }),
-    };
-    let member_client = Arc::clone(host.member_client());
-    let metrics = Arc::clone(host.metrics());
-    let running = host.run(&*network, stop.clone(), ready);
-    match progress {
-        ProgressDisplay::Shown => phases::show_during(member_client, metrics, stop, running).await,
-        ProgressDisplay::Hidden => running.await,
+impl Plan {
+    pub(crate) fn new(config: Resolved) -> Self {
+        Self { member: settings::member(&config), config, stores: Stores::default(), files: None }
     }
 }
 
-/// Locks the data directory, adds the stores and opens the client ports. The caller chooses the network.
+/// A member that has its directory and its client ports, and does not run yet.
+pub(crate) struct Assembled {
+    pub(crate) host: Host,
+    pub(super) network: Box<dyn Network>,
+    pub(super) services: Services,
+}
+
+/// What a member offers to its own process. None of it keeps the data directory locked.
+#[derive(Clone)]
+pub(super) struct Services {
+    pub(super) client: Client,
+    pub(super) session: LocalSession,
+    pub(super) admin: AdminApi,
+    pub(super) exporter: Exporter,
+    pub(super) backups: Backups,
+}
+
+/// Locks the data directory, adds the stores and opens the client ports.
 ///
 /// # Errors
 /// If a file or a port cannot be used, or `stop` becomes true while another process has the directory.
-pub(crate) async fn assemble(
-    config: &Resolved,
-    connections_max: usize,
-    stop: &watch::Receiver<bool>,
-) -> Result<(Host, Arc<Certificates>), End> {
-    let mut listeners = settings::listeners(config, connections_max).map_err(End::rejected)?;
-    let trace_exporter = TraceExporter::of_environment(&config.node.name).map_err(End::rejected)?;
+pub(crate) async fn assemble(plan: &Plan, stop: &watch::Receiver<bool>) -> Result<Assembled, End> {
+    let config = &plan.config;
+    let mut listeners = settings::listeners(config).map_err(End::rejected)?;
+    let trace_exporter = trace_exporter(config).map_err(End::rejected)?;
     listeners.traces = trace_exporter.as_ref().map(TraceExporter::traces);
-    let certificates = Arc::clone(&listeners.certificates);
-    let mut host = Host::open_until(settings::member(config), stop).await?;
+    let mut host = Host::open_until(plan.member.clone(), stop).await?;
     host.is_read_only = config.is_read_only;
     if let Some(backup) = host.restored_from()? {
         crate::backup::restore::check_groups(&backup, config.node.groups)?;
@@ -78,8 +78,13 @@ pub(crate) async fn assemble(
     if let Some(exporter) = trace_exporter {
         host.serve(exporter.run(host.closing()));
     }
+
+    let files = plan.files.unwrap_or_else(OpenFiles::embedded);
+    listeners.connections_max = files.for_clients(config);
+    let network = network(config, &listeners.certificates, files);
+    plan.stores.add_own(&mut host);
     match add_parts(&mut host, config, listeners).await {
-        Ok(()) => Ok((host, certificates)),
+        Ok(services) => Ok(Assembled { host, network, services }),
         Err(error) => {
             // `add_parts` may have started services and opened ports. Wait until they are closed and the directory is
             // unlocked. The returns above come before any of that.
@@ -89,34 +94,51 @@ pub(crate) async fn assemble(
     }
 }
 
-/// Adds the stores and opens their ports. A member has all stores, whichever ports it opens.
-async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::Settings) -> anyhow::Result<()> {
+fn trace_exporter(config: &Resolved) -> anyhow::Result<Option<TraceExporter>> {
+    match TraceExporter::of_environment(&config.node.name) {
+        // The variables may be right for the application's own exporter.
+        Err(error) if config.is_embedded => {
+            tracing::warn!("the member's traces are not exported: {error:#}");
+            Ok(None)
+        }
+        result => result,
+    }
+}
+
+fn network(config: &Resolved, certificates: &Certificates, files: OpenFiles) -> Box<dyn Network> {
+    let listen = config.peer_port().addr;
+    let security = certificates.for_peers();
+    let inbound_max = files.for_peers();
+    match config.peer.transport {
+        PeerTransport::Tcp => Box::new(TcpNetwork { listen, security, inbound_max }),
+        PeerTransport::Grpc => Box::new(GrpcNetwork { listen, security, inbound_max }),
+    }
+}
+
+/// Adds the built-in stores and opens their ports. A member has all stores, whichever ports it opens.
+async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::Settings) -> anyhow::Result<Services> {
     host.archive = settings::archive(config)?;
-    let certificates = Arc::clone(&shared.certificates);
     let listeners = &Listeners::new(host, shared);
-    let exporter = Exporter::new(host, listeners, certificates);
+    listeners.collectors().add(Arc::new(ProcessMetrics));
     let kv = add_kv(host, listeners, config)?;
-    add_queue(host, listeners, config).await?;
+    let mq = add_queue(host, listeners, config).await?;
     let cache = add_cache(host, listeners, config).await?;
-    // `etcd_extension` adds cross-store transactions and backups to the etcd port.
-    let all_stores::AllStores { etcd_extension, admin } =
+    let AllStores { etcd_extension, admin, commits, backups } =
         all_stores::connect(host, listeners, config, cache.service().clone());
     kv.api().set_extension(host, etcd_extension);
     all_stores::audit_first_start(host, listeners)?;
 
+    let exporter = listeners.exporter().clone();
     if let Some(port) = config.port(Listener::Etcd) {
         let pages = exporter.routes().merge(admin.etcd_port_routes());
         triune_kv::api::listen(host, listeners, port.addr, &port.advertise, kv.api(), pages).await?;
     }
     if let Some(port) = config.port(Listener::Admin) {
         let acceptor = listeners.bind(port.addr, ADMIN, listeners.fixed_limit(ADMIN_CONNECTIONS_MAX, ADMIN)).await?;
-        let routes = pages::routes(listeners.logins().clone())
-            .merge(exporter.routes())
-            .merge(admin.routes())
-            .merge(admin.console.routes());
-        host.serve(http::serve(acceptor, routes, host.closing()));
+        host.serve(http::serve(acceptor, admin::routes(&admin, &exporter), host.closing()));
     }
-    Ok(())
+    let client = Client::new(listeners, kv, cache, mq, commits, host.stores().clone());
+    Ok(Services { client, session: listeners.local_session().clone(), admin, exporter, backups })
 }
 
 fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_kv::Client> {

@@ -14,13 +14,14 @@ use std::time::{Duration, Instant};
 use anyhow::bail;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use triune_member::host::{End, retire};
+use triune_member::host::End;
 use triune_transport::ClusterId;
 
-use super::assembly::{ProgressDisplay, run_member};
+use super::assembly::Plan;
+use super::node::Node;
 use super::open_files::OpenFiles;
 use super::start::{fail, ignore_hangups, on_signals};
-use super::{dev_dirs, dev_examples, logs, settings};
+use super::{dev_dirs, dev_examples, logs};
 use crate::config::{Dev, DevCertificates, Resolved};
 use crate::stderr;
 
@@ -218,15 +219,12 @@ fn supervise(
                 let _gone = reporter.send(Report::Rejected(member.node.name.clone(), anyhow::Error::from_boxed(error)));
                 break;
             }
-            // The data is corrupt, or the member was removed and added again. `retire` moves the data aside, so that it
-            // restarts with an empty directory.
-            End::Corrupt(_) | End::AddedAgain => {
-                tracing::error!("{end}");
-                if let Err(error) = retire(&settings::member(&member)).map_err(anyhow::Error::new) {
-                    tracing::error!(error = %format!("{error:#}"), "cannot move the corrupt data aside");
-                }
-            }
-            End::CorruptState(..) | End::Poisoned(_) | End::Panicked(_) | End::Rejected(_) => tracing::error!("{end}"),
+            End::Corrupt(_)
+            | End::AddedAgain
+            | End::CorruptState(..)
+            | End::Poisoned(_)
+            | End::Panicked(_)
+            | End::Rejected(_) => tracing::error!("{end}"),
         }
 
         is_first_run = false;
@@ -264,7 +262,13 @@ fn run_once(
     let ready = move |cluster| {
         let _gone = reporter.send(Report::Ready(at, cluster));
     };
-    let end = runtime.block_on(run_member(member, files, stop.clone(), ProgressDisplay::Hidden, ready));
+    let plan = Plan { files: Some(files), ..Plan::new(member.clone()) };
+    let end = runtime.block_on(async {
+        match Node::open(&plan, stop).await {
+            Ok(member) => Node::run(member, stop.clone(), ready).await,
+            Err(end) => end,
+        }
+    });
     runtime.shutdown_timeout(DROP_TIMEOUT);
     Some(end)
 }

@@ -1,15 +1,20 @@
-//! Runs members: one with [`start`], or a whole cluster with [`dev`]. [`assembly`] puts each of them together.
+//! Runs members: within an application as a [`node`], one with `triune start`, or a whole cluster with `triune dev`.
+//!
+//! All three open and run a member through [`node`], and [`assembly`] puts it together.
 
-mod assembly;
+pub(crate) mod assembly;
+#[cfg(feature = "cli")]
 pub(crate) mod dev;
 pub(crate) mod dev_dirs;
+#[cfg(feature = "cli")]
 mod dev_examples;
+#[cfg(feature = "cli")]
 mod logs;
+pub(crate) mod node;
 mod open_files;
+#[cfg(feature = "cli")]
 mod phases;
 mod settings;
 mod standby;
+#[cfg(feature = "cli")]
 pub(crate) mod start;
-
-#[cfg(feature = "testing")]
-pub(crate) use assembly::assemble;

@@ -26,6 +26,11 @@ impl OpenFiles {
         (self.0 - segments.saturating_add(RESERVED).min(self.0 / 2)) as usize
     }
 
+    /// Returns half of the soft limit, for a member within an application. The application keeps the other half.
+    pub(super) fn embedded() -> Self {
+        Self(process::open_files_max().unwrap_or(u32::MAX.into()) / 2)
+    }
+
     /// The maximum number of connections on the peer port.
     pub(super) fn for_peers(self) -> usize {
         (self.0 / 8).clamp(16, 256) as usize

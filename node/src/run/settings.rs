@@ -10,7 +10,7 @@ use triune_member::host;
 use triune_member::recovery::ArchiveSettings;
 use triune_member::users::Password;
 
-use crate::config::Resolved;
+use crate::config::{Resolved, keys};
 
 pub(super) fn member(config: &Resolved) -> host::Settings {
     let node = &config.node;
@@ -42,11 +42,20 @@ pub(super) fn archive(Resolved { archive, .. }: &Resolved) -> anyhow::Result<Opt
 }
 
 /// Reads the certificates and the secrets.
-pub(super) fn listeners(config: &Resolved, connections_max: usize) -> anyhow::Result<triune_listener::Settings> {
+pub(super) fn listeners(config: &Resolved) -> anyhow::Result<triune_listener::Settings> {
     let peers = config.tls.peers(config.peer_port().advertise.clone());
     let certificates = Arc::new(Certificates::load(config.tls.clients(), peers)?);
     let slow_after = config.node.slow_request_threshold;
-    Ok(triune_listener::Settings { auth: auth(config)?, certificates, connections_max, slow_after, traces: None })
+    let auth = auth(config)?;
+    Ok(triune_listener::Settings { auth, certificates, slow_after, setting_of_limit, ..Default::default() })
+}
+
+fn setting_of_limit(limit: &str) -> String {
+    match keys::find(limit) {
+        Some(key) => format!("--{}", key.flag),
+        None if limit == "open_files" => "ulimit -Hn".to_owned(),
+        None => format!("--limit-override {limit}"),
+    }
 }
 
 /// Reads the files that the section `auth` names.

@@ -17,25 +17,24 @@ use axum::routing::get;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use triune_listener::metrics::Page;
-use triune_listener::{bind_without_member, http};
+use triune_listener::{Exporter, bind_without_member, http};
 use triune_member::format::restore::Rewind;
 use triune_member::host::{End, lock};
 use triune_member::recovery::archive::WallTime;
 use triune_member::recovery::standby::{Promoted, Standby, StandbyEnd, StandbyStatus};
 use triune_storage::Disk;
 
-use super::assembly::{ADMIN, ADMIN_CONNECTIONS_MAX};
+use super::assembly::{ADMIN, ADMIN_CONNECTIONS_MAX, Plan};
 use super::settings;
-use crate::admin::metrics::OPEN_METRICS;
 use crate::backup::tiered::TieredCheck;
-use crate::backup::{archive, restore};
+use crate::backup::{archive, phase, restore};
 use crate::config::{ArchiveUrl, Listener, Resolved};
-use crate::stores;
 
 type SharedStatus = Arc<Mutex<StandbyStatus>>;
 
 /// Waits until a standby is promoted. Returns immediately for any other member.
-pub(super) async fn follow_until_promoted(config: &Resolved, stop: &watch::Receiver<bool>) -> Result<(), End> {
+pub(super) async fn follow_until_promoted(plan: &Plan, stop: &watch::Receiver<bool>) -> Result<(), End> {
+    let config = &plan.config;
     let Some(url) = config.standby.url.clone() else { return Ok(()) };
     let disk: Arc<dyn Disk> = Arc::new(lock(&config.node.data_dir, stop).await?);
     if !Standby::is_needed(&*disk).map_err(|error| End::Poisoned(error.to_string()))? {
@@ -44,8 +43,9 @@ pub(super) async fn follow_until_promoted(config: &Resolved, stop: &watch::Recei
     let status = SharedStatus::default();
     let serving = open_admin_port(config, Arc::clone(&status), stop.clone()).await.map_err(End::rejected)?;
 
-    let (config, stop) = (config.clone(), stop.clone());
-    let mut following = tokio::task::spawn_blocking(move || follow(&config, &url, disk, &status, &stop));
+    let plan = plan.clone();
+    let stop = stop.clone();
+    let mut following = tokio::task::spawn_blocking(move || follow(&plan, &url, disk, &status, &stop));
     let result = tokio::select! {
         result = &mut following => result,
         () = serving => following.await,
@@ -60,13 +60,12 @@ pub(super) async fn follow_until_promoted(config: &Resolved, stop: &watch::Recei
 
 /// Runs the standby. It blocks its thread.
 fn follow(
-    config: &Resolved,
+    Plan { config, member, stores, .. }: &Plan,
     url: &ArchiveUrl,
     disk: Arc<dyn Disk>,
     status: &Mutex<StandbyStatus>,
     stop: &watch::Receiver<bool>,
 ) -> anyhow::Result<StandbyEnd> {
-    let member = settings::member(config);
     let standby = Standby {
         disk,
         bucket: url.connect("--standby")?,
@@ -75,12 +74,12 @@ fn follow(
         name: &member.name,
         initial_cluster: &member.initial_cluster,
         groups: member.groups,
-        stores: &stores::list(),
+        stores: &stores.all,
         status,
         is_stopped: &|| *stop.borrow(),
     };
     let end = standby.run(|Promoted { files, manifest, parent }| {
-        let mut tiered = TieredCheck::new(None)?;
+        let mut tiered = TieredCheck::new(None, phase::hidden)?;
         tiered.check_groups(files)?;
         if tiered.has_objects() && config.mq.bucket.is_none() {
             tracing::error!("{tiered}; start this member with the old cluster's --mq-bucket to read them");
@@ -100,7 +99,7 @@ async fn open_admin_port(
     status: SharedStatus,
     mut stop: watch::Receiver<bool>,
 ) -> anyhow::Result<impl Future<Output = ()> + use<>> {
-    let certificates = settings::listeners(config, ADMIN_CONNECTIONS_MAX)?.certificates;
+    let certificates = settings::listeners(config)?.certificates;
     let acceptor = match config.port(Listener::Admin) {
         Some(port) => Some(bind_without_member(port.addr, ADMIN, ADMIN_CONNECTIONS_MAX, &certificates).await?),
         None => None,
@@ -143,5 +142,5 @@ async fn metrics(State(status): State<SharedStatus>) -> impl IntoResponse {
         let lag_s = newest.log_ms.saturating_sub(reached.log_ms) as f64 / 1e3 + listed_at.elapsed().as_secs_f64();
         page.gauge("triune_standby_lag_seconds", "Lag of this member behind the archive", lag_s);
     }
-    ([(header::CONTENT_TYPE, OPEN_METRICS)], page.encode())
+    ([(header::CONTENT_TYPE, Exporter::CONTENT_TYPE)], page.encode())
 }

@@ -1,15 +1,17 @@
 //! `triune start`: one member in the foreground, until a signal ends it.
 
 use std::process::ExitCode;
+use std::sync::Arc;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
-use triune_member::host::{End, retire};
+use triune_member::host::End;
 
-use super::assembly::{ProgressDisplay, run_member};
+use super::assembly::{Assembled, Plan};
+use super::node::{Node, needs_restart, preflight};
 use super::open_files::OpenFiles;
-use super::{dev_dirs, logs, settings};
-use crate::config::{Port, Resolved};
+use super::{logs, phases};
+use crate::config::Resolved;
 use crate::{progress, stderr};
 
 /// The exit code after a bug in Triune: `EX_SOFTWARE` of sysexits.
@@ -22,23 +24,22 @@ pub(crate) const EXIT_INTERRUPTED: i32 = 130;
 
 /// Runs the member until it stops, and returns the exit code.
 pub(crate) fn run(config: Resolved) -> ExitCode {
-    if let Err(error) = logs::init(&config).and_then(|()| dev_dirs::reject_marked(&config.node.data_dir)) {
+    if let Err(error) = logs::init(&config).and_then(|()| preflight(&config)) {
         return fail(&error);
     }
-    warn_if_unreachable(config.peer_port());
-    let files = OpenFiles::raise(1);
+    let plan = Plan { files: Some(OpenFiles::raise(1)), ..Plan::new(config) };
     let mut builder = tokio::runtime::Builder::new_multi_thread();
     let runtime = match builder.worker_threads(workers()).thread_name("triune").enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return fail(&error.into()),
     };
 
-    let end = runtime.block_on(run_until_end(&config, files));
+    let end = runtime.block_on(run_until_end(&plan));
     let code = match &end {
         End::Stopped => ExitCode::SUCCESS,
         End::Removed => {
-            let name = &config.node.name;
-            let dir = config.node.data_dir.display();
+            let name = &plan.member.name;
+            let dir = plan.member.data_dir.display();
             stderr::print(format!(
                 "triune: {name} was removed from its cluster and has stopped; you can delete {dir}\n"
             ));
@@ -59,44 +60,32 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
     code
 }
 
-/// Runs the member. If its data can no longer be used, moves that aside and starts again without it.
-async fn run_until_end(config: &Resolved, files: OpenFiles) -> End {
+/// Runs the member, and starts it again whenever it has moved unusable data aside.
+async fn run_until_end(plan: &Plan) -> End {
     let stop = match ignore_hangups().and_then(|()| on_signals()) {
         Ok(stop) => stop,
         Err(error) => return End::rejected(error),
     };
-    if let Err(end) = super::standby::follow_until_promoted(config, &stop).await {
-        return end;
-    }
     loop {
-        let name = config.node.name.clone();
-        let on_ready = move |cluster| tracing::info!(member = name, %cluster, "ready");
-        let progress = if progress::is_visible() { ProgressDisplay::Shown } else { ProgressDisplay::Hidden };
-        let end = run_member(config, files, stop.clone(), progress, on_ready).await;
-        match &end {
-            End::CorruptState(..) => continue,
-            End::Corrupt(reason) => {
-                tracing::error!(reason, "the data is corrupt; this member stops voting until it is restored");
-            }
-            // The member was removed, and has been added again. It must join without its old data.
-            End::AddedAgain => {}
-            _ => return end,
-        }
-        if let Err(error) = retire(&settings::member(config)) {
-            return End::rejected(anyhow::Error::new(error).context("cannot move the old data aside"));
+        let end = match Node::open(plan, &stop).await {
+            Ok(member) => run_with_progress(member, stop.clone()).await,
+            Err(end) => end,
+        };
+        if !needs_restart(&end) {
+            return end;
         }
     }
 }
 
-/// Warns if peers are sent to an address on which this member does not listen.
-///
-/// Debian and Ubuntu map a machine's own name to 127.0.1.1, which would otherwise look like a network failure.
-fn warn_if_unreachable(Port { addr, advertise }: &Port) {
-    if addr.ip().is_loopback() && !advertise.is_loopback() {
-        tracing::warn!(
-            %addr, %advertise,
-            "listening for peers on loopback, where other machines cannot connect; check --peer-addr and /etc/hosts"
-        );
+async fn run_with_progress(member: Assembled, stop: watch::Receiver<bool>) -> End {
+    let name = member.host.settings().name.clone();
+    let member_client = Arc::clone(member.host.member_client());
+    let metrics = Arc::clone(member.host.metrics());
+    let running = Node::run(member, stop.clone(), move |cluster| tracing::info!(member = name, %cluster, "ready"));
+    if progress::is_visible() {
+        phases::show_during(member_client, metrics, stop, running).await
+    } else {
+        running.await
     }
 }
 

@@ -122,7 +122,8 @@ pub(super) struct Cluster {
     pub(super) log_writes: u64,
     held: Vec<(usize, Flush)>,
     pub(super) limits: MemberLimits,
-    stores: StoreList,
+    /// The stores of members that are started from now on.
+    pub(super) stores: StoreList,
     pub(super) keep_entries: u64,
     /// The `--groups` of members that are started from now on.
     pub(super) groups: u32,

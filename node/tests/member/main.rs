@@ -34,9 +34,11 @@ mod serving;
 mod slices;
 mod sources_sql;
 mod space;
+mod stock;
 mod stores;
 mod transaction_cost;
 #[path = "../sim_member/typed.rs"]
 mod typed;
 mod versions;
+mod vetoes;
 mod voters;

@@ -115,7 +115,7 @@ impl Orders {
         }
     }
 
-    /// Returns the next call of `triune_mq::store::delivered`. Any member can serve it.
+    /// Returns the next call of the queue's `after_commit`. Any member can serve it.
     pub fn ask_arrival(&mut self, id: RequestId) -> Option<Call> {
         let (order, decided, remote) = self.undelivered.pop()?;
         let (group, position) = decided.awaited()?;

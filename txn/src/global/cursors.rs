@@ -9,6 +9,8 @@
 //!
 //! 1. A cursor that is missing or has expired is 0.
 //! 2. Expiry depends only on log time, so all members agree on it. Each operation removes some expired cursors.
+//! 3. [Evictable keys](CursorStep::evictable_key) expire early while the store is more than half full. So a key for each
+//!    request neither fills the store nor takes the space of other cursors.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -16,6 +18,7 @@ use std::mem;
 use std::ops::Bound::Unbounded;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use prost::Message;
@@ -74,6 +77,8 @@ pub struct CursorStep {
     /// The TTL of the new value. With `None` it never expires.
     #[prost(uint64, optional, tag = "3")]
     pub ttl_ms: Option<u64>,
+    #[prost(bool, tag = "4")]
+    is_evictable: bool,
 }
 
 /// The store of cursors, in group 0.
@@ -82,8 +87,10 @@ pub struct CursorStep {
 #[derive(Debug, Default)]
 pub struct Cursors {
     cursors: BTreeMap<Arc<str>, Cursor>,
-    /// The cursors that expire, earliest first.
-    deadlines: BTreeSet<(u64, Arc<str>)>,
+    /// The cursors that expire and are not evictable, earliest first.
+    deadlines: Deadlines,
+    /// The evictable cursors. All have the same TTL, so the oldest is first.
+    evictable: Deadlines,
     /// The sum of [`cost`] over all cursors.
     bytes: u64,
     bytes_max: u64,
@@ -93,6 +100,8 @@ pub struct Cursors {
     changed: BTreeSet<Arc<str>>,
 }
 
+type Deadlines = BTreeSet<(u64, Arc<str>)>;
+
 /// A row of [`TABLE`], under the cursor's name.
 #[derive(Clone, Copy, PartialEq, Eq, Message)]
 struct Cursor {
@@ -100,6 +109,8 @@ struct Cursor {
     value: u64,
     #[prost(uint64, optional, tag = "2")]
     deadline_ms: Option<u64>,
+    #[prost(bool, tag = "3")]
+    is_evictable: bool,
 }
 
 impl Engine for Cursors {
@@ -161,9 +172,9 @@ impl Engine for Cursors {
         let steps = txn.branch(branch);
         let creates = |step: &&CursorStep| step.stores_cursor() && !self.cursors.contains_key(&*step.name);
         let added: u64 = steps.iter().filter(creates).map(|step| cost(&step.name)).sum();
-        // Count the expired cursors that `execute` will remove as free. A rejected operation removes none, so a full
+        // Count the cursors that `execute` will remove as free. A rejected operation removes none, so a full
         // store would otherwise stay full forever.
-        let freed: u64 = self.removable(steps, origin.stamp_ms).map(|name| cost(name)).sum();
+        let freed: u64 = self.removable(steps, origin.stamp_ms).iter().map(|name| cost(name)).sum();
         if added > freed && self.bytes + added - freed > self.bytes_max {
             return Err(RequestError::Exhausted(FULL.into()).into());
         }
@@ -173,7 +184,7 @@ impl Engine for Cursors {
     fn execute(&mut self, _: &mut Context<Self>, origin: &Origin, txn: CursorTxn, branch: Branch) -> Outcome<Vec<u64>> {
         let steps = txn.branch(branch);
         let now_ms = origin.stamp_ms;
-        for name in Vec::from_iter(self.removable(steps, now_ms).cloned()) {
+        for name in self.removable(steps, now_ms) {
             self.remove(&name);
         }
         Ok(Step::Done(steps.iter().map(|step| self.run(step, now_ms)).collect()))
@@ -201,7 +212,11 @@ impl Engine for Cursors {
 
     fn check_invariants(&self) {
         let deadlines = self.cursors.iter().filter_map(|(name, it)| Some((it.deadline_ms?, Arc::clone(name))));
-        assert_eq!(deadlines.collect::<BTreeSet<_>>(), self.deadlines, "the deadlines differ from the cursors");
+        assert_eq!(
+            deadlines.collect::<Deadlines>(),
+            &self.deadlines | &self.evictable,
+            "the deadlines differ from the cursors"
+        );
         assert_eq!(self.cursors.keys().map(|name| cost(name)).sum::<u64>(), self.bytes, "the cursors are miscounted");
     }
 
@@ -240,7 +255,7 @@ impl Cursors {
                 let name: Arc<str> = step.name.as_str().into();
                 let deadline_ms = step.ttl_ms.map(|ttl_ms| now_ms.saturating_add(ttl_ms));
                 self.changed.insert(Arc::clone(&name));
-                self.insert(name, Cursor { value, deadline_ms });
+                self.insert(name, Cursor { value, deadline_ms, is_evictable: step.is_evictable });
             }
         }
         before
@@ -250,7 +265,7 @@ impl Cursors {
         self.bytes += cost(&name);
         self.digest ^= cursor.hash(&name);
         if let Some(at_ms) = cursor.deadline_ms {
-            self.deadlines.insert((at_ms, Arc::clone(&name)));
+            self.deadlines_of(cursor).insert((at_ms, Arc::clone(&name)));
         }
         self.cursors.insert(name, cursor);
     }
@@ -260,15 +275,34 @@ impl Cursors {
         self.bytes -= cost(&name);
         self.digest ^= cursor.hash(&name);
         if let Some(at_ms) = cursor.deadline_ms {
-            self.deadlines.remove(&(at_ms, Arc::clone(&name)));
+            self.deadlines_of(cursor).remove(&(at_ms, Arc::clone(&name)));
         }
         self.changed.insert(name);
     }
 
-    /// The expired cursors that an operation removes: more than it can add, so that they do not accumulate.
-    fn removable(&self, steps: &[CursorStep], now_ms: u64) -> impl Iterator<Item = &Arc<str>> {
-        let expired = self.deadlines.iter().take_while(move |(at_ms, _)| *at_ms <= now_ms);
-        expired.map(|(_, name)| name).take(2 * steps.len() + 16)
+    const fn deadlines_of(&mut self, cursor: Cursor) -> &mut Deadlines {
+        if cursor.is_evictable { &mut self.evictable } else { &mut self.deadlines }
+    }
+
+    /// The expired and evicted cursors that an operation removes: more than it can add, so that they do not accumulate.
+    fn removable(&self, steps: &[CursorStep], now_ms: u64) -> Vec<Arc<str>> {
+        let count_max = 2 * steps.len() + 16;
+        let expired = self.deadlines.iter().take_while(|(at_ms, _)| *at_ms <= now_ms);
+        let mut names = Vec::from_iter(expired.map(|(_, name)| Arc::clone(name)).take(count_max));
+
+        // A branch that only reads evicts nothing, because it must see the key that has made its guard fail.
+        let may_evict = steps.iter().any(CursorStep::stores_cursor);
+        let mut bytes = self.bytes;
+        for (at_ms, name) in self.evictable.iter().take(count_max) {
+            let is_old = at_ms.saturating_sub(now_ms) <= KEY_TTL_MS - KEY_AGE_MS_MIN;
+            let is_evicted = may_evict && is_old && bytes > self.bytes_max / 2;
+            if *at_ms > now_ms && !is_evicted {
+                break;
+            }
+            bytes -= cost(name);
+            names.push(Arc::clone(name));
+        }
+        names
     }
 }
 
@@ -280,6 +314,20 @@ impl Cursor {
 }
 
 impl CursorStep {
+    /// The time for which an [evictable key](Self::evictable_key) is kept in any case.
+    pub const RETENTION_MIN: Duration = Duration::from_millis(KEY_AGE_MS_MIN);
+
+    /// Creates a step whose cursor is kept for its whole TTL.
+    pub const fn new(name: String, value: Option<u64>, ttl_ms: Option<u64>) -> Self {
+        Self { name, value, ttl_ms, is_evictable: false }
+    }
+
+    /// Sets an idempotency key to 1 for a day. While the store is more than half full, the oldest such keys are evicted,
+    /// but none before [`Self::RETENTION_MIN`].
+    pub const fn evictable_key(name: String) -> Self {
+        Self { name, value: Some(1), ttl_ms: Some(KEY_TTL_MS), is_evictable: true }
+    }
+
     /// Whether the step leaves a cursor behind, as opposed to reading or deleting it.
     fn stores_cursor(&self) -> bool {
         self.value.is_some_and(|value| value > 0)
@@ -298,8 +346,10 @@ impl CursorTxn {
     /// Lists the cursors of the guards and both branches, each with the permission that it needs.
     fn uses(&self) -> impl Iterator<Item = (&str, Access)> {
         let access = |step: &CursorStep| if step.value.is_some() { Access::Write } else { Access::Read };
-        let steps = self.success.iter().chain(&self.failure).map(move |step| (step.name.as_str(), access(step)));
-        self.guards.iter().map(|guard| (guard.name.as_str(), Access::Write)).chain(steps)
+        let steps = self.success.iter().map(move |step| (step.name.as_str(), access(step)));
+        // A read in the failure branch tells which guard has failed, so it needs the same permission as the guard.
+        let guarded = self.guards.iter().map(|guard| &guard.name).chain(self.failure.iter().map(|step| &step.name));
+        guarded.map(|name| (name.as_str(), Access::Write)).chain(steps)
     }
 }
 
@@ -350,6 +400,9 @@ const TXN: u32 = 130;
 const TABLE: Table = Table(40);
 const NAMESPACE: &str = "cursor";
 const NAME_BYTES_MAX: usize = 512;
+// These two decide the result of an entry, so they are part of the log's format.
+const KEY_TTL_MS: u64 = 86_400_000;
+const KEY_AGE_MS_MIN: u64 = 60_000;
 const FULL: &str =
     "the cursors are at their limit; use shorter expiries, delete some, or raise the limit txn.cursors_bytes_max";
 
@@ -364,7 +417,7 @@ mod tests {
     fn once(name: &str, ttl_ms: u64) -> CursorTxn {
         CursorTxn {
             guards: vec![CursorGuard { name: name.into(), at_most: 0 }],
-            success: vec![CursorStep { name: name.into(), value: Some(1), ttl_ms: Some(ttl_ms) }],
+            success: vec![CursorStep::new(name.into(), Some(1), Some(ttl_ms))],
             failure: Vec::new(),
         }
     }
@@ -393,6 +446,34 @@ mod tests {
         assert_eq!((apply(cursors, 20, two), cursors.cursors.len()), (None, 1));
     }
 
+    fn evictable(number: u64) -> CursorTxn {
+        let name = format!("{number:04}");
+        CursorTxn { success: vec![CursorStep::evictable_key(name.clone())], ..once(&name, 1) }
+    }
+
+    #[test]
+    fn a_steady_stream_of_evictable_keys_leaves_half_of_the_store_to_others() {
+        let cursors = &mut Cursors { bytes_max: 20 * cost("0000"), ..Cursors::default() };
+        assert_eq!(apply(cursors, 0, once("kept", KEY_TTL_MS)), Some(true));
+        for number in 0..100 {
+            assert_eq!(apply(cursors, number * 10_000, evictable(number)), Some(true));
+        }
+        assert_eq!(cursors.cursors.len(), 11);
+        for repeat in [evictable(90), evictable(90), once("kept", 1)] {
+            assert_eq!(apply(cursors, 1_000_000, repeat), Some(false));
+        }
+        assert_eq!(apply(cursors, 2 * KEY_TTL_MS, evictable(99)), Some(true));
+        assert_eq!(cursors.cursors.len(), 1);
+    }
+
+    #[test]
+    fn a_full_store_evicts_no_key_before_its_minimum_retention() {
+        let cursors = &mut Cursors { bytes_max: cost("0000"), ..Cursors::default() };
+        assert_eq!(apply(cursors, 0, evictable(0)), Some(true));
+        assert_eq!(apply(cursors, KEY_AGE_MS_MIN - 1, evictable(1)), None);
+        assert_eq!(apply(cursors, KEY_AGE_MS_MIN, evictable(1)), Some(true));
+    }
+
     #[test]
     fn the_cursors_conform() {
         let draw = |rng: &mut Rng| {
@@ -401,6 +482,7 @@ mod tests {
                 name: below(3).to_string(),
                 value: below(5).checked_sub(1),
                 ttl_ms: below(20).checked_sub(5),
+                is_evictable: below(2) == 0,
             };
             let success = vec![step(), step()];
             let failure = vec![step()];

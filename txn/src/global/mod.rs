@@ -5,7 +5,10 @@
 //!
 //! A [`Transaction`] has one part for each store that it concerns: that store's compares, and its steps for both
 //! branches. If the compares of all parts hold, all parts take their success branch, and otherwise their failure
-//! branch. `examples/one_commit.rs` of `triune-node` runs one.
+//! branch.
+//!
+//! This module is for authors of stores. Applications use `Client::txn` of `triune-node`, which adds typed values,
+//! retries, the audit log and traces.
 //!
 //! # In one group: one entry
 //! ```text
@@ -63,16 +66,20 @@ mod coordinator;
 mod cursors;
 mod decisions;
 pub mod limits;
+mod plain;
 mod shell;
 mod voter;
 
 use std::any::{Any, TypeId};
 use std::fmt;
+use std::future::ready;
+use std::pin::Pin;
 
 use triune_member::api::{Header, Reply, RequestError, WaitPolicy};
 pub use triune_member::store::Branch;
 use triune_member::store::Op;
 use triune_member::users::Principal;
+use triune_member::{ErrorKind, MemberClient};
 
 #[cfg(feature = "testing")]
 pub use self::coordinator::{Coordinator, Next, Now};
@@ -96,6 +103,18 @@ pub trait Participant: Any + fmt::Debug + Default + Send {
     fn into_op(self) -> Op;
     /// Returns `None` if `reply` does not belong to that operation.
     fn results(reply: Reply) -> Option<Self::Results>;
+
+    /// Runs once before anything is proposed. The store fills in this member's settings, and checks the limits that
+    /// the deciding entry cannot see. An error rejects the transaction.
+    fn before_commit(&mut self, _: &MemberClient) -> impl Future<Output = Result<(), RequestError>> + Send {
+        ready(Ok(()))
+    }
+
+    /// Runs after the commit. The store waits until every client can see its changes, and completes its `reply`. An
+    /// error is reported as an unknown outcome.
+    fn after_commit(reply: Reply, _: &MemberClient) -> impl Future<Output = Result<Reply, RequestError>> + Send {
+        ready(Ok(reply))
+    }
 }
 
 /// Compares and steps for any number of stores.
@@ -163,6 +182,19 @@ impl From<Error> for RequestError {
     }
 }
 
+impl From<Error> for triune_member::Error {
+    fn from(error: Error) -> Self {
+        let kind = match &error {
+            Error::Unknown(_) => ErrorKind::OutcomeUnknown,
+            // A read before the commit has timed out.
+            Error::Rejected(rejection) if rejection.is_outcome_unknown() => ErrorKind::Unavailable,
+            Error::Rejected(rejection) if rejection.as_own::<RetryReason>().is_some() => ErrorKind::Unavailable,
+            Error::Rejected(rejection) => rejection.into(),
+        };
+        Self::new(kind, RequestError::from(error))
+    }
+}
+
 /// The outcome of a transaction.
 #[derive(Debug)]
 pub struct Committed {
@@ -186,7 +218,14 @@ trait AnyPart: Any + fmt::Debug + Send {
     fn kind(&self) -> TypeId;
     fn splitter(&self) -> Option<&'static dyn Splitter>;
     fn into_op(self: Box<Self>) -> Op;
+    fn before_commit<'a>(&'a mut self, member_client: &'a MemberClient) -> Hook<'a, ()>;
+    /// Returns a function, because the commit consumes the part.
+    fn after_commit(&self) -> AfterCommit;
 }
+
+type Hook<'a, T> = Pin<Box<dyn Future<Output = Result<T, RequestError>> + Send + 'a>>;
+
+struct AfterCommit(for<'a> fn(Reply, &'a MemberClient) -> Hook<'a, Reply>);
 
 impl<P: Participant> AnyPart for P {
     fn kind(&self) -> TypeId {
@@ -199,5 +238,13 @@ impl<P: Participant> AnyPart for P {
 
     fn into_op(self: Box<Self>) -> Op {
         Participant::into_op(*self)
+    }
+
+    fn before_commit<'a>(&'a mut self, member_client: &'a MemberClient) -> Hook<'a, ()> {
+        Box::pin(Participant::before_commit(self, member_client))
+    }
+
+    fn after_commit(&self) -> AfterCommit {
+        AfterCommit(|reply, member_client| Box::pin(<P as Participant>::after_commit(reply, member_client)))
     }
 }

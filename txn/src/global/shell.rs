@@ -9,17 +9,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use triune_member::api::{RequestError, WaitPolicy};
 use triune_member::placement::is_data_group;
 use triune_member::users::Principal;
 use triune_member::{DisconnectSignal, MemberClient, Stopwatch};
 
 use super::coordinator::{Coordinator, Next, Now};
-use super::{Committed, Error, Options, Transaction};
+use super::{AfterCommit, Committed, Error, Options, Transaction};
 
 impl Transaction {
-    /// Commits the transaction with the permissions of `principal`, or with all permissions.
+    /// Commits the transaction with the permissions of `principal`, or with all permissions. Returns once every client
+    /// can see all of it.
     ///
     /// # Errors
     /// [`Error`] says whether the transaction may have taken effect.
@@ -38,7 +39,35 @@ impl Transaction {
     ///
     /// # Errors
     /// [`Error`] says whether the transaction may have taken effect.
-    pub async fn commit_with(self, member_client: &Arc<MemberClient>, options: Options) -> Result<Committed, Error> {
+    pub async fn commit_with(
+        mut self,
+        member_client: &Arc<MemberClient>,
+        mut options: Options,
+    ) -> Result<Committed, Error> {
+        let began = Instant::now();
+        let time_max = options.wait.timeout.map_or(Duration::MAX, Duration::from);
+        let checked = timeout(time_max, self.check_parts(member_client)).await;
+        checked.unwrap_or(Err(RequestError::NeverProposed)).map_err(Error::Rejected)?;
+        options.wait.timeout = options.wait.timeout.map(|total| total.since(began.elapsed().into()));
+
+        let hooks = Vec::from_iter(self.parts.iter().map(|part| part.after_commit()));
+        let mut committed = self.coordinate(member_client, options).await?;
+        // The transaction is committed, so whatever fails from here on must not look like a rejection.
+        for ((kind, reply), AfterCommit(hook)) in mem::take(&mut committed.replies).into_iter().zip(hooks) {
+            let reply = hook(reply, member_client).await.map_err(Error::Unknown)?;
+            committed.replies.push((kind, reply));
+        }
+        Ok(committed)
+    }
+
+    async fn check_parts(&mut self, member_client: &MemberClient) -> Result<(), RequestError> {
+        for part in &mut self.parts {
+            part.before_commit(member_client).await?;
+        }
+        Ok(())
+    }
+
+    async fn coordinate(self, member_client: &Arc<MemberClient>, options: Options) -> Result<Committed, Error> {
         // Data groups hold only partitions of the queue, so they never take part in a transaction.
         let has_groups = member_client.topology().borrow().other_leaders.keys().any(|group| !is_data_group(*group));
         let require_leader = options.wait.require_leader;

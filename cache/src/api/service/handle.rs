@@ -53,7 +53,7 @@ pub(super) struct Shared {
     /// is false, such a write does not wake the service's thread.
     pub(super) wants_durable_changes: AtomicBool,
     /// The server's current `maxmemory`, for transactions across stores. 0 means no limit.
-    pub(super) txn_bytes_max: AtomicU64,
+    pub(super) txn_bytes_max: Arc<AtomicU64>,
     /// The last [`Effect::Synced`](crate::api::server::Effect::Synced).
     pub(super) synced_revision: watch::Sender<u64>,
     /// The monotonic clock by which leases expire.
@@ -155,7 +155,7 @@ impl CacheService {
             leases: Mutex::default(),
             stats: Mutex::default(),
             wants_durable_changes: AtomicBool::new(false),
-            txn_bytes_max: AtomicU64::new(0),
+            txn_bytes_max: Arc::default(),
             synced_revision: watch::Sender::new(0),
             now,
             cluster,
@@ -198,11 +198,6 @@ impl CacheService {
     /// Returns the last stats.
     pub(crate) fn stats(&self) -> ServiceStats {
         self.shared.stats.lock().clone()
-    }
-
-    /// The limit for transactions across stores: the current `maxmemory`, or 0 for no limit.
-    pub fn txn_bytes_max(&self) -> u64 {
-        self.shared.txn_bytes_max.load(Ordering::Relaxed)
     }
 
     /// Reports a change of the [`Source`](super::Source). Changes must arrive in order, before their writes are

@@ -48,7 +48,7 @@ use crate::api::server::{self, Capacities, Round};
 use crate::messages::{Load, Mode, SourceValue};
 pub use crate::model::resp::Reply;
 use crate::store::durable::RequestLimit;
-use crate::store::{CacheDecisions, CacheStore, Limits, limits};
+use crate::store::{CacheDecisions, CacheStore, CurrentMaxMemory, Limits, limits};
 use crate::{Budget, Classes};
 
 /// A port for Redis clients.
@@ -88,6 +88,7 @@ pub(crate) fn start(
     let maxmemory = settings.maxmemory.bytes(host.settings().memory);
 
     let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.member_client().clock));
+    host.member_client().add_extension(CurrentMaxMemory(Arc::clone(&inbox.shared.txn_bytes_max)));
     let server = server_settings(host, settings, maxmemory);
     let logins = listeners.logins().clone();
     let recorder = listeners.requests().add_port(PROTOCOL.name);

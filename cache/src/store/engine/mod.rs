@@ -71,6 +71,7 @@ use long_read::LongRead;
 use messages::Request;
 pub use messages::{CacheReply, Event, Input, Limits, LoanControl, Query, Report};
 pub use op::{Finish, Op};
+pub use participant::CurrentMaxMemory;
 pub use permissions::rules_of;
 use prepared::{PreparedLocks, Uncollected};
 

@@ -7,7 +7,10 @@
 
 use std::collections::BTreeMap;
 use std::mem;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
+use triune_member::MemberClient;
 use triune_member::api::{Call, FIRST_GROUP, RequestError};
 use triune_member::store::{self, Reply};
 use triune_transport::GroupId;
@@ -40,7 +43,19 @@ impl Participant for Txn {
     fn results(reply: Reply) -> Option<Self::Results> {
         if let CacheReply::Txn(results) = reply.downcast()? { Some(results) } else { None }
     }
+
+    async fn before_commit(&mut self, member_client: &MemberClient) -> Result<(), RequestError> {
+        if let Some(CurrentMaxMemory(bytes)) = member_client.extension() {
+            self.bytes_max = bytes.load(Ordering::Relaxed);
+        }
+        Ok(())
+    }
 }
+
+/// The server's `maxmemory`, which `CONFIG SET` can change, as an extension of the `MemberClient`. 0 means no limit.
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+pub struct CurrentMaxMemory(pub(crate) Arc<AtomicU64>);
 
 /// Divides a transaction by the hash slots of its keys.
 #[derive(Debug)]

@@ -456,6 +456,11 @@ impl Step {
         Self { db: db.into(), key, writes: true, ..Self::default() }
     }
 
+    /// Returns the step's database and its first key, if it has one.
+    pub fn first_key(&self) -> Option<(u8, &Bytes)> {
+        Some((u8::try_from(self.db).ok()?, self.keys().next()?))
+    }
+
     /// Makes a write return the string that it replaces.
     #[must_use]
     pub fn with_previous(self, wanted: bool) -> Self {

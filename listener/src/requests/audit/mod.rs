@@ -16,6 +16,7 @@
 mod backlog;
 mod store;
 
+use std::hash::{BuildHasher as _, RandomState};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -36,7 +37,7 @@ pub use self::store::{AuditBatch, AuditEntry, AuditFrom, AuditPage, AuditQuery, 
 use super::record::{AuditKind, Name, Record, Subject};
 use crate::metrics::Page;
 
-/// One member's handle to the audit log. A clone shares it. It drops all entries until [`Self::start`].
+/// One member's handle to the audit log. A clone shares it. The default belongs to no member, and drops all entries.
 #[derive(Clone, Debug, Default)]
 pub struct AuditLog(Arc<Shared>);
 
@@ -59,9 +60,10 @@ struct Queue {
 }
 
 impl AuditLog {
-    /// Adds the store and the writers to `host`. All members of a cluster must do this, or none.
-    pub fn start(&self, host: &mut Host) {
-        let store = host.add_plain_store::<AuditStore>();
+    /// Adds the store and the writers to `host`.
+    pub(crate) fn start(&self, host: &mut Host) {
+        // A member can have several `Listeners`.
+        let store = host.plain_store::<AuditStore>().unwrap_or_else(|| host.add_plain_store::<AuditStore>());
         for kind in AuditKind::ALL {
             let writer = Writer {
                 log: self.clone(),
@@ -96,10 +98,8 @@ impl AuditLog {
         query: AuditQuery,
         consistency: Consistency,
     ) -> Result<AuditPage, RequestError> {
-        match member_client.execute(Call::read_with::<Plain<AuditStore>>(query, consistency)).await?.downcast() {
-            Some(PlainReply::Done(page)) => Ok(page),
-            _ => Err(RequestError::Unknown),
-        }
+        let reply = member_client.execute(Call::read_with::<Plain<AuditStore>>(query, consistency)).await?;
+        reply.downcast::<PlainReply<AuditPage>>().map(PlainReply::into_last).ok_or(RequestError::Unknown)
     }
 
     pub(super) fn export(&self, page: &mut Page) {
@@ -139,8 +139,9 @@ struct Writer {
 
 impl Writer {
     async fn run(mut self) {
-        // The store compares an ID only with that of the member's last batch, which may be from an earlier run.
-        let mut id = triune_member::clock::wall_ms() << 16;
+        // The store compares an ID only with that of the member's last batch, which may be from an earlier run or
+        // from the writer of other `Listeners`.
+        let mut id = RandomState::new().hash_one(self.kind as u8) >> 1;
         loop {
             self.set_writing(true);
             self.unconfirmed = self.take_entries();

@@ -12,9 +12,11 @@
 //! | `w`, the kind, a member's name | the ID of that member's last batch |
 
 use std::collections::BinaryHeap;
+use std::convert::Infallible;
 
 use bytes::Bytes;
 use prost::Message;
+use triune_member::codec::Protobuf;
 use triune_member::store::{PlainStore, Rows};
 
 use crate::requests::record::AuditKind;
@@ -105,17 +107,19 @@ struct Partition<'a> {
 
 impl PlainStore for AuditStore {
     type Op = AuditBatch;
+    type Codec = Protobuf;
     type Query = AuditQuery;
     type Reply = AuditPage;
+    type Error = Infallible;
 
     const ID: u8 = 44;
 
-    fn apply(rows: &mut Rows, batch: AuditBatch) -> AuditPage {
+    fn apply(rows: &mut Rows, batch: AuditBatch) -> Result<AuditPage, Infallible> {
         let kind = batch.kind as u8;
         let last_id_key = [&[b'w', kind], batch.member.as_bytes()].concat();
         let id = batch.id.to_be_bytes();
         if rows.get(&last_id_key).is_some_and(|last_id| last_id[..] == id) {
-            return AuditPage::default();
+            return Ok(AuditPage::default());
         }
         put(rows, last_id_key, id.to_vec());
 
@@ -126,10 +130,10 @@ impl PlainStore for AuditStore {
             partition.append(entry);
         }
         partition.save();
-        AuditPage::default()
+        Ok(AuditPage::default())
     }
 
-    fn read(rows: &Rows, query: AuditQuery) -> AuditPage {
+    fn read(rows: &Rows, query: AuditQuery) -> Result<AuditPage, Infallible> {
         let kind = query.kind as u8;
         let Range { start, end, .. } = range_of(rows, kind);
         let (first, from_ms) = match query.from {
@@ -148,7 +152,7 @@ impl PlainStore for AuditStore {
                 break;
             }
         }
-        AuditPage { start, end, entries }
+        Ok(AuditPage { start, end, entries })
     }
 }
 
@@ -266,11 +270,11 @@ mod tests {
 
     fn write_as(rows: &mut Rows, user: Option<&str>, kind: AuditKind, id: u64, bytes: usize) {
         let entries = vec![AuditEntry { time_ms: 10 * id, json: vec![b' '; bytes].into(), user: user.map(Into::into) }];
-        AuditStore::apply(rows, AuditBatch { kind: kind as u32, member: "m0".into(), id, entries });
+        AuditStore::apply(rows, AuditBatch { kind: kind as u32, member: "m0".into(), id, entries }).unwrap();
     }
 
     fn offsets(rows: &Rows, kind: AuditKind, from: AuditFrom) -> Vec<u64> {
-        let page = AuditStore::read(rows, AuditQuery { kind, from, bytes_max: usize::MAX });
+        let page = AuditStore::read(rows, AuditQuery { kind, from, bytes_max: usize::MAX }).unwrap();
         page.entries.into_iter().map(|(offset, _)| offset).collect()
     }
 

@@ -114,6 +114,8 @@ fn read_base(
     }
     let reject = |error: ReadError| match error {
         ReadError::Older(older) => StateError::from(older).into(),
+        // The objects have matched their checksums, so the archive is intact.
+        ReadError::UnknownTable(_) => StateError::Invalid(format!("cannot read the archive: {error}")).into(),
         error => archive.corrupt(&base.directory, error),
     };
     let mut reader = Reader::new(tables);

@@ -40,9 +40,12 @@ pub struct Txn {
     pub partitions_default: i32,
     /// The settings of each topic that the transaction creates.
     pub topic_defaults: TopicDefaults,
-    /// The replication factor of each topic that the transaction creates. The caller sets it. With 0, the number of
+    /// The replication factor of each topic that the transaction creates. The commit sets it. With 0, the number of
     /// listed replicas follows the size of the cluster.
     pub replication_factor: u32,
+    /// The ids of topics that must still exist for the success branch. Without this, a late consumer of a deleted topic
+    /// could commit its offset for a new topic of the same name.
+    pub consumed_topics: Vec<u128>,
 }
 
 /// One change of a [`Txn`].
@@ -173,6 +176,9 @@ impl Queue {
         is_success: bool,
         now_ms: u64,
     ) -> Result<(), TxnError> {
+        if is_success && txn.consumed_topics.iter().any(|id| self.topics.by_id(*id).is_none()) {
+            return Err(TxnError::ConsumedTopicDeleted);
+        }
         let steps = txn.branch(is_success);
         let mut created = BTreeSet::new();
         for step in steps {

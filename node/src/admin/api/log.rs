@@ -22,7 +22,8 @@ pub(super) async fn set_level(_: Root, Body(request): Body<NewLevel>) -> ApiResu
 }
 
 fn installed() -> Result<&'static LogLevel, ApiError> {
-    LogLevel::installed().ok_or_else(|| ApiError::unavailable("logging is not initialized"))
+    LogLevel::installed()
+        .ok_or_else(|| ApiError::conflict("the application that embeds this member sets the log level"))
 }
 
 fn describe(log: &LogLevel) -> Json<Levels> {

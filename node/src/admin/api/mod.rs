@@ -17,6 +17,7 @@ mod audit_context;
 mod cluster;
 mod error;
 mod groups;
+#[cfg(feature = "cli")]
 mod log;
 mod members;
 mod requests;
@@ -57,12 +58,14 @@ pub(crate) struct AdminApi {
 impl AdminApi {
     /// Returns the routes of the admin port.
     pub(crate) fn routes(&self) -> Router {
-        Router::new()
+        let router = Router::new();
+        #[cfg(feature = "cli")]
+        let router = router.route(path::LOG_LEVEL, get(log::level).post(log::set_level));
+        router
             .route(path::LOCATION, get(locate_on_admin_port))
             .route(path::STATUS, get(cluster::status))
             .route(path::AUDIT, get(audit::list))
             .route(path::CLUSTER_NAME, get(cluster::name).post(cluster::set_name))
-            .route(path::LOG_LEVEL, get(log::level).post(log::set_level))
             .route(path::UPGRADE, get(cluster::upgrade))
             .route(path::UPGRADE_FINISH, post(cluster::finish_upgrade))
             .route(path::GROUPS, get(groups::list))

@@ -30,7 +30,7 @@ use triune_listener::login::Logins;
 use triune_member::api::{AlarmKind, Call, FIRST_GROUP, RequestError, WaitPolicy};
 use triune_member::host::{Host, Relay};
 use triune_member::users::Principal;
-use triune_member::{View, calls};
+use triune_member::{StoreList, View, calls};
 use triune_storage::{Disk, StateView};
 use triune_transport::{ClusterId, Nanos};
 
@@ -50,11 +50,18 @@ pub(crate) struct Backups {
     permits: Arc<Semaphore>,
     /// Carries the requests for the data groups of other members.
     relay: Arc<Relay>,
+    stores: StoreList,
 }
 
 impl Backups {
+    /// Call it after the last store has been added.
     pub(crate) fn add(host: &mut Host) -> Self {
-        Self { permits: Arc::new(Semaphore::new(BACKUPS_MAX)), relay: source::add(host) }
+        Self { permits: Arc::new(Semaphore::new(BACKUPS_MAX)), relay: source::add(host), stores: host.stores().clone() }
+    }
+
+    /// Like [`start`], for a linearizable backup of all stores that the member's own process takes.
+    pub(crate) fn start_local(&self, logins: Logins, principal: Principal) -> Responses<SnapshotResponse> {
+        Backup { logins, shared: self.clone(), principal, format: Format::Triune, allow_stale: false }.spawn()
     }
 }
 
@@ -88,16 +95,20 @@ pub(crate) fn start(
         Some(_) => return Err(Status::invalid_argument(format!("etcdserver: unknown value of {BACKUP_HEADER}"))),
     };
     let backup = Backup { logins, shared, principal: CallOptions::of(request).principal, format, allow_stale };
-    Ok(spawn_stream(1, |responder| async move {
-        let result = backup.run(&responder).await;
-        if let Err(status) = &result {
-            tracing::warn!(reason = status.message(), "backup failed");
-        }
-        result
-    }))
+    Ok(backup.spawn())
 }
 
 impl Backup {
+    fn spawn(self) -> Responses<SnapshotResponse> {
+        spawn_stream(1, |responder| async move {
+            let result = self.run(&responder).await;
+            if let Err(status) = &result {
+                tracing::warn!(reason = status.message(), "backup failed");
+            }
+            result
+        })
+    }
+
     async fn run(&self, responder: &Responder<SnapshotResponse>) -> Result<(), Status> {
         let permit =
             Arc::clone(&self.shared.permits).try_acquire_owned().map_err(|_| status_of(&RequestError::Busy))?;
@@ -124,7 +135,8 @@ impl Backup {
     ) -> Result<(), Status> {
         let format = self.format;
         let began = Instant::now();
-        let origin = Origin { cluster, taken_ms: self.logins.member_client().clock.now().wall_time_ms() };
+        let taken_ms = self.logins.member_client().clock.now().wall_time_ms();
+        let origin = Origin { cluster, stores: self.shared.stores.clone(), taken_ms };
         let lengths = parts.measure().await?;
         let (sender, chunks) = mpsc::channel(2);
         let (fetched, pieces) = mpsc::channel(2);
@@ -241,6 +253,7 @@ struct DataGroups {
 /// Where and when the views were taken.
 struct Origin {
     cluster: ClusterId,
+    stores: StoreList,
     taken_ms: u64,
 }
 
@@ -266,9 +279,9 @@ fn encode(
             send(meta.file_bytes(), &mut |out| etcd::write(meta, rows, out))
         }
         Format::Triune => {
-            let header = native::Header::of(groups, &data.lengths, origin.cluster, origin.taken_ms)?;
+            let header = native::Header::of(&origin.stores, groups, &data.lengths, origin.cluster, origin.taken_ms)?;
             send(header.file_bytes - TRAILER_BYTES as u64, &mut |out| {
-                native::write(&header, groups.iter().map(|rows| *rows as _), out)?;
+                native::write(&header, &origin.stores, groups.iter().map(|rows| *rows as _), out)?;
                 let expected: u64 =
                     data.lengths.iter().map(|bytes| bytes + native::length_field(*bytes).len() as u64).sum();
                 let mut found = 0;

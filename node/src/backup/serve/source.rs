@@ -10,6 +10,7 @@
 //!    would hide that the first had expired.
 //! 2. A source for another member is closed when its backup falls silent, or when half of the disk's free space is
 //!    gone.
+//! 3. A data group has no store of an application, so the tables of the built-in stores are all that it has.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

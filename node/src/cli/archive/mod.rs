@@ -11,6 +11,7 @@ use triune_member::recovery;
 use triune_member::recovery::archive::{Archive, Catalog, Restorer, Span, Timeline, WallTime, check_base};
 use triune_member::system::initial_placement::RestoreScope;
 
+use super::backup::show_phase;
 use super::output::print_line;
 use crate::backup::archive::Source;
 use crate::config::ArchiveUrl;
@@ -124,7 +125,8 @@ fn verify_all(url: &ArchiveUrl, identity: Option<&Path>, work_dir: &Path) -> any
         let mut url = url.clone();
         url.cluster = Some(archive.cluster());
         let has_successor = Some(newest.wall_time_ms) < newest_ms;
-        let verified = Source::open(&url, None, identity).and_then(|source| verify(&source, has_successor, work_dir));
+        let verified =
+            Source::open(&url, None, identity, show_phase).and_then(|source| verify(&source, has_successor, work_dir));
         if let Err(error) = verified {
             failures.push(format!("{}: {error:#}", archive.directory()));
         }

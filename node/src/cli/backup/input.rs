@@ -18,11 +18,13 @@ use triune_member::recovery::archive::Archive;
 use triune_storage::bucket::{BucketUrl, ObjectStore};
 
 use super::location::{Location, connect};
+use super::show_phase;
 use crate::backup::bucket::Download;
 use crate::backup::tiered::TieredCheck;
 use crate::backup::{Error, ReadSeek, Verified};
 use crate::encryption::{self, Identities};
 use crate::progress::{self, Unit};
+use crate::stores;
 
 /// A backup whose checksum matches.
 pub(in crate::cli) struct Backup {
@@ -58,9 +60,9 @@ impl Backup {
 
     /// Checks the objects of the backup's tiered topics in `bucket`, or only counts them.
     pub(in crate::cli) fn check_tiered(&mut self, bucket: Option<&BucketUrl>) -> anyhow::Result<TieredCheck> {
-        let mut check = TieredCheck::new(bucket)?;
+        let mut check = TieredCheck::new(bucket, show_phase)?;
         let verified = self.verified;
-        self.read("looking for tiered topics", |file| check.check_file(file, verified))?;
+        self.read("looking for tiered topics", |file| check.check_file(file, verified, &stores::list()))?;
         Ok(check)
     }
 

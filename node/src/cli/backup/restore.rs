@@ -14,11 +14,13 @@ use triune_storage::bucket::BucketUrl;
 
 use super::input::Backup;
 use super::location::Location;
+use super::show_phase;
 use crate::backup::archive::Source;
-use crate::backup::restore;
+use crate::backup::restore::{self, Destination};
 use crate::backup::tiered::TieredCheck;
 use crate::cli::output::print_line;
 use crate::encryption::Identities;
+use crate::stores;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -92,7 +94,7 @@ fn is_empty(dir: &Path) -> anyhow::Result<bool> {
 }
 
 fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) -> anyhow::Result<ExitCode> {
-    let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref());
+    let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref(), show_phase);
     let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
     let Some(dir) = &options.data_dir else { bail!("{location} is an archive; check it with `triune archive verify`") };
     let target = source.target(options.at)?;
@@ -105,8 +107,9 @@ fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) 
     }
     print_line(&format!("restoring {} as of {time}", source.archive.directory()));
 
-    let mut tiered = TieredCheck::new(options.mq_bucket.as_ref())?;
-    let revision = source.restore(&target, options.rewind(), scope, dir, |files| tiered.check_groups(files));
+    let mut tiered = TieredCheck::new(options.mq_bucket.as_ref(), show_phase)?;
+    let destination = Destination { dir, stores: &stores::list(), scope, rewind: options.rewind() };
+    let revision = source.restore(&target, destination, |files| tiered.check_groups(files));
     let revision = revision.with_context(|| format!("cannot restore into {}", dir.display()))?;
     report_tiered(&tiered);
     report_restored(options, dir, revision, &format!("with --at {time}"), target.global_groups());
@@ -124,7 +127,8 @@ fn restore_backup(
     report_tiered(&input.check_tiered(options.mq_bucket.as_ref())?);
 
     if let Some(dir) = &options.data_dir {
-        let restored = input.read("restoring", |file| restore::run(file, backup, options.rewind(), scope, dir));
+        let destination = Destination { dir, stores: &stores::list(), scope, rewind: options.rewind() };
+        let restored = input.read("restoring", |file| restore::run(file, backup, destination));
         let revision = restored.with_context(|| format!("cannot restore into {}", dir.display()))?;
         report_restored(options, dir, revision, "the same file", backup.groups());
     }

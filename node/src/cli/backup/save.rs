@@ -29,8 +29,8 @@ use crate::backup::serve::BACKUP_HEADER;
 use crate::backup::{Error, Verified, Verifier};
 use crate::cli::client::{Target, rejected};
 use crate::cli::output::print_line;
-use crate::cli::part_file::PartFile;
 use crate::encryption::{self, Recipients};
+use crate::part_file::PartFile;
 use crate::progress::{self, Unit};
 use crate::run::start::on_signals;
 

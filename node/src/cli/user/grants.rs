@@ -1,14 +1,10 @@
-//! Translates between the options of `triune user add` and the permissions of a role.
-//!
-//! etcd's permissions cover only keys. Access in another store is a permission on a reserved key, such as
-//! `.triune/mq/orders` for a topic. Each [`Space`] is one such kind of key.
+//! The options of `triune user` and `triune role` that grant [`Permissions`].
 
 use clap::Args;
 use clap::builder::NonEmptyStringValueParser;
-use triune_kv::mvcc::prefix_end;
 use triune_kv::pb::etcdserverpb::Permission;
-use triune_member::users::Permission as Kind;
-use triune_mq::check_topic_name;
+
+use crate::permissions::{Permissions, parse_topic};
 
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Permissions (each option can be repeated; a trailing * in a NAME matches any suffix)")]
@@ -58,117 +54,22 @@ pub(super) struct Grants {
 
 impl Grants {
     pub(super) fn permissions(&self, is_read_only: bool) -> Vec<Permission> {
-        let perm_type = if is_read_only { Kind::READ } else { Kind::READ_WRITE };
-        let prefixes = Vec::from_iter(self.prefix.iter().map(String::as_str).chain(self.all.then_some("")));
-        // In the order of `SPACES`.
-        let names = [
-            &self.cache,
-            &self.channel,
-            &self.topic,
-            &self.consumer_group,
-            &self.transactional_id,
-            &self.cursor,
-            &self.kv,
-        ];
-        let mut permissions = Vec::new();
-        for (space, names) in SPACES.iter().zip(names) {
-            // Permission to read in a consumer group lets a user take its partitions and move its offsets. So with
-            // `--read-only`, a prefix grants no consumer groups: they must be named.
-            let is_included = !(is_read_only && space.option == "consumer-group");
-            let by_prefix = prefixes.iter().filter(|_| is_included).filter_map(|prefix| space.name_for(prefix));
-            permissions.extend(by_prefix.chain(names.iter().cloned()).map(|name| space.permission(&name, perm_type)));
-        }
-        permissions.extend(self.consume.iter().map(|name| CONSUME.permission(name, Kind::READ)));
-        permissions.extend(self.produce.iter().map(|name| PRODUCE.permission(name, Kind::READ)));
-        permissions.extend(self.scripts.then(|| SCRIPTS.permission("run", Kind::READ)));
-        permissions
-    }
-}
-
-/// Returns the access, the option that grants it, and that option's value.
-pub(super) fn describe(Permission { perm_type, key, range_end }: &Permission) -> [String; 3] {
-    let access = match *perm_type {
-        Kind::READ if key.starts_with(PRODUCE.key.as_bytes()) => "write",
-        Kind::READ => "read",
-        Kind::WRITE => "write",
-        _ => "readwrite",
-    };
-    let is_prefix = *range_end == prefix_end(key);
-    let key = String::from_utf8_lossy(key);
-    let end = String::from_utf8_lossy(range_end);
-    let mut spaces = [&SCRIPTS, &CONSUME, &PRODUCE].into_iter().chain(&SPACES);
-    let named = spaces.find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
-    let (option, name) = named.unwrap_or_default();
-    // As in etcd, an empty end means a single key, and a zero byte means no upper limit.
-    let name = match (name, &*end) {
-        (_, "") => name.to_owned(),
-        ("" | "\0", "\0") => "*".to_owned(),
-        _ if is_prefix => format!("{name}*"),
-        (_, "\0") => format!("{name}.."),
-        _ => format!("{name}..{end}"),
-    };
-    [access.to_owned(), option.to_owned(), name]
-}
-
-/// Accepts a topic's name, or a prefix with a final `*`. The cluster would store an ACL that matches no topic.
-fn parse_topic(text: &str) -> Result<String, &'static str> {
-    let example = text.strip_suffix('*').map_or(text.to_owned(), |prefix| format!("{prefix}x"));
-    check_topic_name(&example).map_err(|_| "expected a topic name, or a prefix followed by *")?;
-    Ok(text.to_owned())
-}
-
-/// A resource type that a permission can apply to.
-struct Space {
-    option: &'static str,
-    /// What the key of a permission begins with.
-    key: &'static str,
-    /// Whether a name is a Redis pattern, which the cache interprets.
-    has_patterns: bool,
-}
-
-impl Space {
-    /// Returns the name that matches everything with this prefix, or `None` if nothing of this kind can have it.
-    fn name_for(&self, prefix: &str) -> Option<String> {
-        // The letter stands for the rest of a name, because the prefix alone may be empty.
-        if self.option == "topic" && check_topic_name(&format!("{prefix}x")).is_err() {
-            return None;
-        }
-        let mut name = String::new();
-        for letter in prefix.chars() {
-            if self.has_patterns && r"*?[]\".contains(letter) {
-                name.push('\\');
-            }
-            name.push(letter);
-        }
-        Some(name + "*")
-    }
-
-    fn permission(&self, name: &str, perm_type: i32) -> Permission {
-        let prefix = name.strip_suffix('*').filter(|_| !self.has_patterns);
-        let key = [self.key, prefix.unwrap_or(name)].concat().into_bytes();
-        let (key, range_end) = match prefix {
-            // This is how etcd writes "all keys".
-            Some(_) if key.is_empty() => (vec![0], vec![0]),
-            Some(_) => (key.clone(), prefix_end(&key)),
-            None => (key, Vec::new()),
+        let permissions = Permissions {
+            all: self.all,
+            prefix: self.prefix.clone(),
+            kv: self.kv.clone(),
+            cache: self.cache.clone(),
+            channel: self.channel.clone(),
+            consume: self.consume.clone(),
+            produce: self.produce.clone(),
+            topic: self.topic.clone(),
+            consumer_group: self.consumer_group.clone(),
+            transactional_id: self.transactional_id.clone(),
+            cursor: self.cursor.clone(),
+            scripts: self.scripts,
+            roles: self.roles.clone(),
+            is_read_only,
         };
-        Permission { perm_type, key: key.into(), range_end: range_end.into() }
+        permissions.ranges()
     }
 }
-
-/// Permission to run scripts, whose only name is `run`.
-const SCRIPTS: Space = Space { option: "scripts", key: ".triune/scripts/", has_patterns: false };
-/// Kafka's ACL to read a topic. An ACL is stored as permission to read its key.
-const CONSUME: Space = Space { option: "consume", key: ".triune/acl/topic/read/", has_patterns: false };
-/// Kafka's ACL to write a topic. Together with [`CONSUME`] it still does not allow a deletion, as `readwrite` would.
-const PRODUCE: Space = Space { option: "produce", key: ".triune/acl/topic/write/", has_patterns: false };
-/// All kinds of data. The key-value store is last, because its empty prefix matches every key.
-const SPACES: [Space; 7] = [
-    Space { option: "cache", key: ".triune/cache/*/", has_patterns: true },
-    Space { option: "channel", key: ".triune/channel/", has_patterns: true },
-    Space { option: "topic", key: ".triune/mq/", has_patterns: false },
-    Space { option: "consumer-group", key: ".triune/group/", has_patterns: false },
-    Space { option: "transactional-id", key: ".triune/transaction/", has_patterns: false },
-    Space { option: "cursor", key: ".triune/cursor/", has_patterns: false },
-    Space { option: "kv", key: "", has_patterns: false },
-];

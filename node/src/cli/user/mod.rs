@@ -30,6 +30,7 @@ use self::grants::Grants;
 use super::client::{Channel, Target, rejected};
 use super::listing::{Format, Listing};
 use super::output::print_line;
+use crate::permissions::{BUILT_IN_ROLES, describe, own_role};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
@@ -152,8 +153,7 @@ fn print_changes(before: &BTreeSet<String>, after: &BTreeSet<String>) {
 
 /// Returns a line for each of a user's own permissions, and for each of its other roles.
 fn describe_permissions(permissions: &[Permission], roles: &[String]) -> BTreeSet<String> {
-    let own =
-        permissions.iter().map(grants::describe).map(|[access, option, name]| format!("--{option} {name} ({access})"));
+    let own = permissions.iter().map(describe).map(|[access, option, name]| format!("--{option} {name} ({access})"));
     own.chain(roles.iter().map(|role| format!("--role {role}"))).collect()
 }
 
@@ -316,7 +316,7 @@ impl<'a> Auth<'a> {
             return Ok(vec![["readwrite", "all", "*"].map(Value::from)]);
         }
         let granted = self.check(self.client().role_get(AuthRoleRequest { role: role.into() }).await)?.perm;
-        let grants = Vec::from_iter(granted.iter().map(|permission| grants::describe(permission).map(Value::from)));
+        let grants = Vec::from_iter(granted.iter().map(|permission| describe(permission).map(Value::from)));
         Ok(if grants.is_empty() { vec![Default::default()] } else { grants })
     }
 
@@ -336,10 +336,3 @@ impl<'a> Auth<'a> {
         }
     }
 }
-
-fn own_role(user: &str) -> String {
-    format!("rights:{user}")
-}
-
-/// The roles for the metrics and the audit log. The member knows them by name, but they must exist to be granted.
-const BUILT_IN_ROLES: [&str; 2] = ["monitor", "auditor"];

@@ -1,4 +1,4 @@
-//! A temporary file that is renamed into place only when it is complete and synced. `triune backup` and `triune export`
+//! A temporary file that is renamed into place only when it is complete and synced. Backups and `triune export`
 //! write through it, so that a failure never leaves half a file, and never destroys the previous one.
 
 use std::fs::{self, File};
@@ -7,15 +7,15 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 /// A temporary file beside the destination. Dropping it removes it.
-pub(super) struct PartFile {
-    pub(super) file: File,
+pub(crate) struct PartFile {
+    pub(crate) file: File,
     path: PathBuf,
 }
 
 impl PartFile {
     /// Creates the temporary file. Fails if `destination` exists and is not of the same `kind`, which means that it
     /// begins with one of `magics`.
-    pub(super) fn create(destination: &Path, kind: &str, magics: &[&[u8]]) -> io::Result<Self> {
+    pub(crate) fn create(destination: &Path, kind: &str, magics: &[&[u8]]) -> io::Result<Self> {
         // Renaming would replace a device or a link such as /dev/stdout.
         if destination.symlink_metadata().is_ok_and(|existing| !existing.is_file()) {
             return Err(io::Error::other("it exists and is not a regular file"));
@@ -34,7 +34,7 @@ impl PartFile {
     }
 
     /// Renames the file into place, durably.
-    pub(super) fn rename(self, destination: &Path) -> io::Result<()> {
+    pub(crate) fn rename(self, destination: &Path) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.path, destination)?;
         self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())

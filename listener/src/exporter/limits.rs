@@ -6,15 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::ConstGauge;
-use triune_listener::metrics::Page;
 use triune_member::MemberClient;
 use triune_member::api::Status;
 use triune_member::limits::{Level, Usage};
 
-use crate::config::keys;
+use crate::metrics::Page;
 
 /// Logs each limit when its use reaches 80 %, and again when it has fallen below 70 %. Never returns.
-pub(super) async fn watch(member_client: Arc<MemberClient>) {
+pub(crate) async fn warn_near_limits(member_client: Arc<MemberClient>, setting_of_limit: fn(&str) -> String) {
     // The limits with an active warning. The two thresholds provide hysteresis.
     let mut near = BTreeSet::new();
     loop {
@@ -24,11 +23,7 @@ pub(super) async fn watch(member_client: Arc<MemberClient>) {
         for (limit, level @ Level { used, max }) in usage.iter() {
             if level.reaches_percent(80) && !near.contains(limit) {
                 near.insert(limit);
-                let setting = match keys::find(limit) {
-                    Some(key) => format!("--{}", key.flag),
-                    None if limit == "open_files" => "ulimit -Hn".to_owned(),
-                    None => format!("--limit-override {limit}"),
-                };
+                let setting = setting_of_limit(limit);
                 tracing::warn!(
                     limit,
                     used,

@@ -10,15 +10,16 @@ use std::time::Duration;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
-use triune_listener::metrics::Page;
 use triune_member::api::Output;
 use triune_member::system::MemberRecord;
 use triune_member::{MemberClient, Observer};
 use triune_transport::{ExchangeError, NodeId, Transport};
 
+use crate::metrics::Page;
+
 /// The members by their current disk id.
 #[derive(Debug, Default)]
-pub(crate) struct PeerMetrics(Mutex<BTreeMap<NodeId, Peer>>);
+pub(super) struct PeerMetrics(Mutex<BTreeMap<NodeId, Peer>>);
 
 #[derive(Clone, Debug)]
 struct Peer {
@@ -40,7 +41,7 @@ impl PeerMetrics {
     }
 
     /// Measures the round trip to each connected peer periodically, until it is dropped.
-    pub(crate) async fn probe(self: Arc<Self>, member_client: Arc<MemberClient>) {
+    pub(super) async fn probe(self: Arc<Self>, member_client: Arc<MemberClient>) {
         loop {
             tokio::time::sleep(PROBE_EVERY).await;
             let Some(transport) = member_client.transport() else { return };

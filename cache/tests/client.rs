@@ -334,8 +334,13 @@ async fn every_member_serves_across_a_partition_and_a_crash() {
 
     let isolated = cluster.leader().await;
     cluster.isolate(isolated);
-    let minority = numbers(&cluster.client(isolated).timeout(Duration::from_millis(300)), 0);
-    assert!(matches!(kind(minority.set("k", &1).await), ErrorKind::OutcomeUnknown | ErrorKind::Unavailable));
+    let hasty = cluster.client(isolated).timeout(Duration::from_millis(300));
+    let minority = numbers(&hasty, 0);
+    // The writes of several connections must not share a log entry, which none of them could withdraw.
+    let users = ["a", "b", "c", "d"].map(|user| numbers(&hasty.as_user(user), 0));
+    for result in join_all(users.iter().map(|cache| cache.set("k", &1))).await {
+        assert!(matches!(kind(result), ErrorKind::OutcomeUnknown | ErrorKind::Unavailable));
+    }
     let majority = numbers(&cluster.client(cluster.leader().await), 0);
     until(async || majority.set("k", &2).await.is_ok()).await;
     assert_eq!(kind(minority.get("k").await), ErrorKind::Unavailable);

@@ -47,8 +47,8 @@ pub struct Client {
 ///
 /// # Cancel safety
 /// Every future can be dropped. A write that is dropped, or fails with [`ErrorKind::OutcomeUnknown`], takes effect once
-/// or not at all, and never after a later write through the same member. If it is stuck, as in a partition, the member
-/// stops sending it once it is a second old.
+/// or not at all, and never after a later write of a `Cache` on the same member. If it is stuck, as in a partition, the
+/// member stops sending it once it is a second old.
 pub struct Cache<T, C = Json> {
     namespace: Namespace,
     types: PhantomData<fn() -> (T, C)>,

@@ -82,8 +82,9 @@ impl Clients {
         let group = conn.pending.group;
         let commands = conn.pending.pipeline_len();
         match request {
-            // `group_commit` joins the requests of several connections into one.
-            DurableRequest::Write(mut batch) if may_share => {
+            // `group_commit` joins the requests of several connections into one. A shared write is withdrawn only by a
+            // closed socket, and the member's own program has none.
+            DurableRequest::Write(mut batch) if may_share && !conn.client.kind.is_embedded() => {
                 let piggybacked = self.waiters_to_piggyback(&batch);
                 let part =
                     Part { may_block: conn.pending.is_blocking(), ..Part::take_from(&mut batch, call, commands) };

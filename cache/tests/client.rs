@@ -316,6 +316,25 @@ async fn a_stalled_write_is_withdrawn_when_its_caller_has_gone() {
 }
 
 #[tokio::test]
+async fn a_token_is_cancelled_even_after_its_callers_timeout() {
+    let cluster = start(1, settings()).await;
+    let client = cluster.client(0);
+    let brief = Duration::from_millis(500);
+    let hasty = numbers(&client.timeout(brief), 0);
+    let stall_and_fail = || async {
+        let _detached = stalled_write(&client, "ahead").await;
+        missing().await
+    };
+    until(async || kind(hasty.get_or_load("k", stall_and_fail).await) == ErrorKind::Load).await;
+    // Meanwhile the cancellation waits behind the stalled write.
+    sleep(2 * brief).await;
+    assert_eq!(redis(&client, "CLIENT UNPAUSE").await, "+OK");
+    let cache = numbers(&client, 0);
+    assert_eq!(timeout(PATIENCE, cache.get_or_load("k", || found(1))).await.unwrap().unwrap(), 1);
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn every_member_serves_across_a_partition_and_a_crash() {
     let mut cluster = start(3, settings()).await;
     for database in BOTH_CLASSES {

@@ -65,6 +65,11 @@ impl Caller {
         Self { session: self.session.with_timeout(timeout), ..self.clone() }
     }
 
+    /// Returns a caller with at least the default timeout, for work that continues after a call has ended.
+    pub(super) fn for_background(&self) -> Self {
+        self.with_timeout(self.session.timeout().max(LocalSession::TIMEOUT))
+    }
+
     pub(super) fn service(&self) -> &CacheService {
         &self.shared.connector.service
     }

@@ -233,15 +233,17 @@ impl Miss {
     /// Runs `FILL.GET`, which blocks if it has a place among the waiters.
     async fn fill_get(&self, waiter: Option<OwnedSemaphorePermit>) -> Result<Lookup, Error> {
         let lease_ms = self.current_lease().as_millis().to_string();
-        let wait_ms = if waiter.is_some() { WAIT.as_millis() } else { 0 };
-        let get = command(&[b"FILL.GET", &self.key.name, lease_ms.as_bytes(), wait_ms.to_string().as_bytes()]);
+        let wait = if waiter.is_some() { WAIT } else { Duration::ZERO };
+        let wait_ms = wait.as_millis().to_string();
+        let get = command(&[b"FILL.GET", &self.key.name, lease_ms.as_bytes(), wait_ms.as_bytes()]);
         let caller = self.caller.clone();
         let key = self.key.clone();
-        // If this future is dropped, the task still receives the token, and drops it (invariant 3).
+        // If this future is dropped or times out, the task still receives the token, and drops it (invariant 3).
         let task = self.caller.runtime().spawn(async move {
+            let background = caller.for_background();
             let reply = match waiter {
-                Some(_place) => caller.call_blocking(key.database, &get, WAIT).await,
-                None => caller.call(key.database, Traffic::Tokens, &get).await,
+                Some(_place) => background.call_blocking(key.database, &get, wait).await,
+                None => background.call(key.database, Traffic::Tokens, &get).await,
             };
             reply.map(|reply| match <[Reply; 2]>::try_from(reply.into_items()) {
                 Ok([Reply::Text(value), _]) => Lookup::Hit(value.into()),
@@ -249,7 +251,11 @@ impl Miss {
                 _ => Lookup::Refused,
             })
         });
-        task.await.unwrap_or_else(|_| Err(Error::stopped()))
+        // The server may end a wait late, which must not use up a short timeout.
+        match timeout(self.caller.session.timeout() + 2 * wait, task).await {
+            Ok(joined) => joined.unwrap_or_else(|_| Err(Error::stopped())),
+            Err(_) => Err(Error::new(ErrorKind::Unavailable, "the request timed out")),
+        }
     }
 
     fn current_lease(&self) -> Duration {
@@ -339,7 +345,7 @@ impl Drop for Token {
         if self.is_redeemed {
             return;
         }
-        let caller = self.caller.clone();
+        let caller = self.caller.for_background();
         let database = self.key.database;
         let cancel = command(&[b"FILL.CANCEL", &self.key.name, &self.id]);
         self.caller.runtime().spawn(async move {

@@ -29,7 +29,8 @@ use triune_member::Error;
 
 use super::connector::{Connector, result_of, unanswered};
 use crate::api::service::LocalConnection;
-use crate::model::resp::Reply;
+use crate::model::resp::{Parser, Reply};
+use crate::model::slot::slot;
 
 /// The callers' end of a lane. The task ends when this is dropped.
 #[derive(Debug)]
@@ -45,8 +46,8 @@ pub(super) enum Traffic {
     /// In a pipeline with writes, reads would go through the log and wait for the disk.
     Reads,
     Writes,
-    /// `FILL.GET` without a wait. The server runs a connection's blocking commands one by one, and batches only those
-    /// of different connections. So this lane spreads its commands over several.
+    /// `FILL.GET` without a wait. The server runs a connection's blocking commands one by one, so this lane spreads
+    /// its commands over several.
     Tokens,
 }
 
@@ -174,7 +175,12 @@ impl Pipeline {
         Ok(())
     }
 
+    /// Sorts the requests by slot, and joins their commands. Those of one key keep their order.
+    ///
+    /// The server batches only consecutive commands of one group, and a group has ranges of slots. Unsorted, a sharded
+    /// cache would commit the writes almost one by one.
     fn take_commands(&mut self) -> Vec<u8> {
+        self.requests.sort_by_cached_key(|request| slot_of(&request.command));
         let mut commands = self.requests.iter_mut().map(|request| mem::take(&mut request.command));
         let mut joined = commands.next().unwrap_or_default();
         for command in commands {
@@ -204,6 +210,13 @@ impl Pipeline {
     }
 }
 
+/// Returns the slot of a command's first argument, which is the key in all commands of the typed client.
+fn slot_of(command: &[u8]) -> Option<u16> {
+    let mut parser = Parser::default();
+    let args = parser.parse(command).ok()??;
+    args.get(1).copied().map(slot)
+}
+
 const QUEUE_BYTES_MAX: usize = 4 << 20;
 /// The memory of a request without its command.
 const REQUEST_BYTES: usize = 256;
@@ -214,3 +227,28 @@ const TOKEN_CONNECTIONS: usize = 64;
 const IDLE_CONNECTIONS_MAX: usize = 128;
 /// The shortest default election timeout.
 const STALL: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::connector::command;
+
+    #[test]
+    fn a_pipeline_is_sorted_by_slot_and_keeps_the_order_of_each_key() {
+        assert!(slot(b"b") < slot(b"a"));
+        let set_a = command(&[b"SET", b"a", b"1"]);
+        let set_b = command(&[b"SET", b"b", b"1"]);
+        let remove_a = command(&[b"DEL", b"a"]);
+        let mut pipeline = Pipeline::default();
+        for encoded in [&set_a, &set_b, &remove_a] {
+            pipeline.requests.push(Request {
+                user: "root".into(),
+                command: encoded.clone(),
+                claim: None,
+                reply: oneshot::channel().0,
+                _capacity: Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap(),
+            });
+        }
+        assert_eq!(pipeline.take_commands(), [set_b, set_a, remove_a].concat());
+    }
+}

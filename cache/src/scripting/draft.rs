@@ -271,7 +271,7 @@ impl Draft {
         self.record_reads(keyspace, call);
         let estimate = cost_of(keyspace, call, Batch::REVISION);
         self.check_short(estimate.total())?;
-        if call.command.is_write() || call.command.acquires_fill() {
+        if call.command.may_change_keyspace() {
             let mut seeds = self.seeds;
             // The `SELECT` before the command takes a seed too.
             if call.db != self.selected {

@@ -174,7 +174,7 @@ impl<'a> Session<'a> {
         let call = Call { command, args, db: self.db, now_ms: self.now_ms, in_multi: true };
         match (command.name, args) {
             _ if can_grow(command) && self.exceeds_limit_by(OVERSHOOT_BYTES_MAX) => out.error(Error::OOM),
-            _ if command.is_write() && !self.may_write => out.error(Error::OOM),
+            _ if command.may_change_keyspace() && !self.may_write => out.error(Error::OOM),
             _ if command.is_data() => match self.store {
                 Store::Memory(keyspace) => {
                     keyspace.no_touch = self.batch.no_touch;
@@ -251,7 +251,7 @@ impl<'a> Session<'a> {
         }
         self.authorize(command, args)?;
         let script = &mut self.script;
-        if script.is_read_only && (command.is_write() || command.name.ends_with("publish")) {
+        if script.is_read_only && (command.may_change_keyspace() || command.name.ends_with("publish")) {
             return Err(Error::new("ERR Write commands are not allowed from read-only scripts."));
         }
         if script.is_out_of_memory && !script.has_written && command.flags.contains(Flags::DENYOOM) {

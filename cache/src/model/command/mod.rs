@@ -202,6 +202,11 @@ impl Command {
         self.name == "fill.get"
     }
 
+    /// Whether the command writes, or may get a fill token.
+    pub(crate) fn may_change_keyspace(&self) -> bool {
+        self.is_write() || self.acquires_fill()
+    }
+
     /// Returns the arguments if this is a valid `XREAD` or `XREADGROUP`.
     pub(crate) fn stream_read<'a, 'b>(&self, args: &'b [&'a [u8]]) -> Option<Read<'a, 'b>> {
         self.keys.stream_read(args)

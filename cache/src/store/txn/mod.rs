@@ -486,7 +486,7 @@ impl Step {
     }
 
     fn only_reads(&self) -> bool {
-        !self.writes && self.request().is_none_or(|(command, _)| !command.is_write() && !command.acquires_fill())
+        !self.writes && self.request().is_none_or(|(command, _)| !command.may_change_keyspace())
     }
 
     fn adds_data(&self) -> bool {

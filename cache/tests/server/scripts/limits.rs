@@ -8,6 +8,7 @@ use super::{Simulation, assert_has};
 
 /// Writes without adding data, and returns as many bytes as its argument says.
 const POP: &str = "redis.call('lpop', 'list') return ('x'):rep(ARGV[1])";
+const MISS: &str = "return redis.call('fill.get', 'k', 60000, 0)";
 const TOKEN: &str = "*2 $-1 $16 ";
 
 #[test]
@@ -34,6 +35,16 @@ fn a_fill_token_expires_during_an_unbroken_series_of_rounds() {
     [first, second].into_iter().for_each(|conn| sim.send(conn, &["EVAL", "return 1", "0"]));
     sim.end_round_after(100);
     assert_has(sim.cluster.output(waiter), TOKEN);
+}
+
+#[test]
+fn a_read_only_script_gets_no_fill_token() {
+    for db in [0, 9] {
+        let mut sim = Simulation::new();
+        let conn = sim.connect(0, db);
+        assert_has(sim.call(conn, &["EVAL_RO", MISS, "0"]), "not allowed from read-only scripts");
+        assert_has(sim.eval(conn, MISS), TOKEN);
+    }
 }
 
 #[test]
@@ -74,6 +85,8 @@ fn above_maxmemory_the_number_of_receipts_is_limited() {
     assert_eq!(sim.call(known, &["EVAL", POP, "0", "1"]), "$1 x");
     let reader = sim.connect(0, 9);
     assert_eq!(sim.eval(reader, "return redis.call('llen', 'list')"), ":38");
+    // A script that gets a fill token is logged, so it needs a receipt too.
+    assert_has(sim.eval(reader, MISS), "-OOM");
 }
 
 #[test]

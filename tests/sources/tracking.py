@@ -257,11 +257,9 @@ class Servers:
     def connect(self):
         return psycopg.connect(self.postgres.url, autocommit=True, prepare_threshold=None)
 
-    def cache(self):
+    def cache(self, database=CACHE_DATABASE):
         port = self.cluster.ports[0]["redis"]
-        return redis.Redis(
-            HOST, port, CACHE_DATABASE, socket_timeout=130, retry=Retry(NoBackoff(), 0), decode_responses=True
-        )
+        return redis.Redis(HOST, port, database, socket_timeout=130, retry=Retry(NoBackoff(), 0), decode_responses=True)
 
     def await_backfills(self):
         """The view says "done" until Triune has noticed a change of columns. So this also runs each track's worker."""

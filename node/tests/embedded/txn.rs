@@ -14,8 +14,10 @@ use triune_listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery};
 use triune_member::api::{Call, Consistency};
 use triune_member::users::{self, Permission, Role, User};
 use triune_mq::store::{end_offset, requests};
+use triune_node::codec::Json;
 use triune_node::{
-    Client, Consumer, Error, ErrorKind, FailedGuard, LocalCluster, LocalClusterBuilder, Node, Outcome, Record, Txn,
+    Client, Consumer, Error, ErrorKind, FailedGuard, LocalCluster, LocalClusterBuilder, Node, Outcome, PlainStore,
+    Record, RowError, Rows, Txn,
 };
 use triune_transport::GroupId;
 
@@ -75,6 +77,45 @@ async fn a_veto_changes_no_store_in_any_group() {
         assert_eq!(repeat.commit().await.unwrap(), Outcome::AlreadyCommitted);
         assert_orders(&cluster, 0, 1).await;
         cluster.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn a_store_that_panics_changes_nothing_and_stops_no_member() {
+    let mut cluster = start(one_member().store::<Divider>()).await;
+    let db = cluster.client(0);
+    let divider = db.store::<Divider>();
+    divider.write(4).await.unwrap();
+    let error = order(&db, 0).apply(&divider, 0).commit().await.unwrap_err();
+    assert_eq!(error.kind(), ErrorKind::Invalid, "{error}");
+    assert!(error.to_string().contains("divide by zero"), "{error}");
+    assert_eq!(kind(divider.read(0).await), ErrorKind::Invalid);
+    assert_eq!(divider.read(1).await.unwrap(), 4);
+
+    cluster.crash(0).await;
+    cluster.restart(0).await.unwrap();
+    assert_orders(&cluster, 0, 0).await;
+    assert_eq!(cluster.client(0).store::<Divider>().read(1).await.unwrap(), 4);
+    cluster.stop().await;
+}
+
+/// Panics for the divisor 0, in a write only after it has changed its row.
+struct Divider;
+
+impl PlainStore for Divider {
+    type Op = u64;
+    type Codec = Json;
+    type Query = u64;
+    type Reply = u64;
+    type Error = RowError;
+
+    fn apply(rows: &mut Rows, divisor: u64) -> Result<u64, RowError> {
+        rows.insert_json("last", &divisor)?;
+        Self::read(rows, divisor)
+    }
+
+    fn read(rows: &Rows, divisor: u64) -> Result<u64, RowError> {
+        Ok(rows.get_json::<u64>("last")?.unwrap_or(0) / divisor)
     }
 }
 

@@ -9,6 +9,7 @@ use std::cell::{Cell, RefCell};
 use std::convert::Infallible;
 use std::fmt;
 use std::ops::Bound::Unbounded;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -53,6 +54,19 @@ impl<S: PlainStore> Plain<S> {
         Ok(replies)
     }
 
+    /// Runs the application's code, and rejects the request if it panics. A write is in the log by then, so its panic
+    /// would otherwise stop every member, and again at each restart.
+    fn catch_panic<T>(call: impl FnOnce() -> T) -> Result<T, RequestError> {
+        // The code can change only the rows, and `check` rolls them back.
+        catch_unwind(AssertUnwindSafe(call)).map_err(|panic| {
+            let store = type_name::<S>();
+            let formatted = panic.downcast_ref::<String>().map(String::as_str);
+            let reason = formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message");
+            tracing::error!(store, reason, "a store panicked; the request is rejected");
+            RequestError::Invalid(format!("the store {store} panicked: {reason}").into())
+        })
+    }
+
     fn veto(error: S::Error) -> RequestError {
         RequestError::own(Veto::new(type_name::<S>(), error.into()))
     }
@@ -88,20 +102,20 @@ impl<S: PlainStore> Engine for Plain<S> {
     }
 
     fn may_apply(&self, account: &Account, op: &PlainOp<S>) -> Result<(), RequestError> {
-        let is_allowed = op.all().all(|op| S::may_write(account, op));
+        let is_allowed = Self::catch_panic(|| op.all().all(|op| S::may_write(account, op)))?;
         if is_allowed { Ok(()) } else { Err(RequestError::denied("write to the store", type_name::<S>().as_bytes())) }
     }
 
     fn may_read(&self, account: &Account, query: &S::Query) -> bool {
-        S::may_read(account, query)
+        Self::catch_panic(|| S::may_read(account, query)).unwrap_or(false)
     }
 
     fn check(&self, _: &Origin, op: &PlainOp<S>, branch: Branch) -> Result<(), Failure> {
         let writes = if branch.is_success() { &op.success } else { &op.failure };
         let mut rows = self.rows.borrow_mut();
-        let result = Self::run(&mut rows, writes);
+        let result = Self::catch_panic(|| Self::run(&mut rows, writes));
         let changes = rows.roll_back();
-        let replies = result.map_err(Self::veto)?;
+        let replies = result?.map_err(Self::veto)?;
         self.staged.set(Some(Staged { changes, replies }));
         Ok(())
     }
@@ -116,7 +130,7 @@ impl<S: PlainStore> Engine for Plain<S> {
     }
 
     fn read(&mut self, _: &mut Context<Self>, _: Ticket, query: S::Query) -> Deferrable<Self::Reply> {
-        let reply = S::read(self.rows.get_mut(), query).map_err(Self::veto)?;
+        let reply = Self::catch_panic(|| S::read(self.rows.get_mut(), query))?.map_err(Self::veto)?;
         Ok(Some(PlainReply(vec![reply])))
     }
 

@@ -21,7 +21,11 @@ use crate::value::Message;
 ///
 /// Every member runs `may_write`, `check` and `apply` in the order of the log, and again when it replays the log. So
 /// their results must depend only on their arguments: not on a clock, a random number, the order of a `HashMap` or the
-/// version of your program. To change what a write does, add a new kind of write. A panic stops the member.
+/// version of your program. To change what a write does, add a new kind of write.
+///
+/// A panic in one of them or in `read` changes nothing, and fails the request with
+/// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid). It is a result like any other, so it too must depend only on the
+/// arguments. With `panic = "abort"`, such a write stops every member until you deploy a fix.
 ///
 /// Implement [`Engine`](super::Engine) instead if the state does not fit into memory, if a call can run long, or if the
 /// store needs timers or events.

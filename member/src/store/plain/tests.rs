@@ -29,9 +29,7 @@ impl PlainStore for Numbers {
     }
 
     fn read(rows: &Rows, prefix: Vec<u8>) -> Result<Vec<Bytes>, BoxError> {
-        let found = Vec::from_iter(rows.scan(&prefix).map(|(_, value)| value.clone()));
-        assert_eq!(found.len(), rows.scan_from("").filter(|(key, _)| key.starts_with(&prefix)).count());
-        Ok(found)
+        Ok(rows.scan(prefix).map(|(_, value)| value.clone()).collect())
     }
 }
 
@@ -76,6 +74,16 @@ fn a_write_that_does_not_decode_is_neither_proposed_nor_skipped() {
     assert!(PlainWrite::<Floats<Json>>::new(&f64::NAN).is_err());
     let logged = PlainOp::<Floats<Json>>::decode(1_000, "null".into(), &mut Vec::new().into_iter());
     assert_eq!(logged, Err(CommandError::Unknown { op: 1_000 }));
+}
+
+#[test]
+fn a_scan_ends_with_its_prefix() {
+    let mut rows = Rows::default();
+    for key in ["a", "b", "bc", "c"] {
+        rows.insert(key, "").unwrap();
+    }
+    assert_eq!(Vec::from_iter(rows.scan("b").map(|(key, _)| key.clone())), ["b", "bc"]);
+    assert_eq!(Vec::from_iter(rows.scan_from("bc").map(|(key, _)| key.clone())), ["bc", "c"]);
 }
 
 #[test]

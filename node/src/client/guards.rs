@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use triune_kv::mvcc::{Compare, CompareOperand, CompareResult, CompareTarget, OpResult, RangeOp, Request};
 use triune_kv::store::Sequence;
-use triune_mq::CommitOffset;
+use triune_mq::{CommitOffset, Record};
 use triune_txn::global::{Branch, Committed, CursorGuard, CursorStep, CursorTxn, Transaction};
 
 /// The guard that has stopped a transaction. It is the [cause](crate::Error::downcast_ref) of a `Conflict` that is not
@@ -26,8 +26,12 @@ pub enum FailedGuard {
     /// Use the existing entry, or another key.
     #[error("if_absent: the key {key:?} exists")]
     IfAbsent { key: String },
-    /// The consumer group has moved past the record. Continue with the records from `next_offset` on.
-    #[error("consume: {topic}/{partition} is already consumed up to offset {next_offset} (cursor {cursor:?})")]
+    /// The consumer group has moved past the record. Drop it and take the next one. To process records again after a
+    /// reset of the offsets, call [`Client::forget_consumed`](crate::Client::forget_consumed).
+    #[error(
+        "consume: {topic}/{partition} is already consumed up to offset {next_offset}; skip the record, or to process \
+         it again, call Client::forget_consumed or run TXN.FORGET {cursor:?}"
+    )]
     Consume { topic: String, partition: i32, next_offset: i64, cursor: String },
 }
 
@@ -41,11 +45,11 @@ pub(super) struct Guards {
 
 /// The records of one partition that a transaction consumes.
 #[derive(Debug)]
-pub(super) struct Consumed {
-    pub(super) topic_id: u128,
-    pub(super) first_offset: i64,
+struct Consumed {
+    topic_id: u128,
+    first_offset: i64,
     /// Has the offset after the last record.
-    pub(super) commit: CommitOffset,
+    commit: CommitOffset,
 }
 
 #[derive(Debug)]
@@ -70,14 +74,17 @@ pub(super) enum Diagnosis {
 }
 
 impl Guards {
-    pub(super) fn consume(&mut self, new: Consumed) {
-        let CommitOffset { consumer_group, partition, .. } = &new.commit;
-        // A recreated topic has another id, and so starts with new cursors. The consumer group comes first, so that a
-        // permission for a prefix covers its cursors.
-        let cursor = format!("{consumer_group}/{:032x}/{partition}", new.topic_id);
-        let first_offset = new.first_offset;
-        let next_offset = new.commit.offset;
-        let all = self.consumed.entry(cursor).or_insert(new);
+    pub(super) fn consume<T>(&mut self, record: &Record<T>) {
+        let first_offset = record.offset();
+        let next_offset = first_offset + 1;
+        let commit = CommitOffset {
+            consumer_group: record.group().to_owned(),
+            topic: record.topic().to_owned(),
+            partition: record.partition(),
+            offset: next_offset,
+        };
+        let new = Consumed { topic_id: record.topic_id(), first_offset, commit };
+        let all = self.consumed.entry(cursor_of(record)).or_insert(new);
         all.first_offset = all.first_offset.min(first_offset);
         all.commit.offset = all.commit.offset.max(next_offset);
     }
@@ -172,6 +179,16 @@ impl KeyGuard {
             _ => None,
         }
     }
+}
+
+/// Names the cursor that guards the record's partition.
+///
+/// The committed offset cannot be the guard. It may be in another group, which gets it only after the commit. It also
+/// expires, and a plain commit of an earlier record moves it back.
+pub(super) fn cursor_of<T>(record: &Record<T>) -> String {
+    // A recreated topic has another id, and so starts with new cursors. The consumer group comes first, so that a
+    // permission for a prefix covers its cursors.
+    format!("{}/{:032x}/{}", record.group(), record.topic_id(), record.partition())
 }
 
 /// Adds `step`, and the guard that its cursor is `at_most` this value before.

@@ -17,11 +17,11 @@ use triune_member::api::WaitPolicy;
 use triune_member::codec::Codec;
 use triune_member::store::{PlainOp, PlainStore};
 use triune_member::{BoxError, Error, ErrorKind};
-use triune_mq::{CommitOffset, Publish, Record, Topic};
-use triune_txn::global::{Branch, CursorStep, Options, Participant, Transaction};
+use triune_mq::{Publish, Record, Topic};
+use triune_txn::global::{Branch, CursorStep, CursorTxn, Options, Participant, Transaction};
 
 use super::connection::{Connection, Request};
-use super::guards::{Consumed, Diagnosis, Expected, Guards, KeyGuard};
+use super::guards::{Diagnosis, Expected, Guards, KeyGuard};
 use super::store::Store;
 
 /// Writes to any of the stores that take effect together or not at all. [`Client::txn`](crate::Client::txn) begins one.
@@ -126,15 +126,9 @@ impl Txn {
     /// | is from a topic that was deleted | `Invalid`. A new topic of that name starts from its beginning |
     ///
     /// The position is a cursor, so the user needs permission to write the prefix `.triune/cursor/<consumer group>/`.
-    /// Resetting the offsets does not reset it. To process records again, use a new consumer group.
+    /// It outlives a reset of the offsets. See [`Client::forget_consumed`](crate::Client::forget_consumed).
     pub fn consume<T>(mut self, record: &Record<T>) -> Self {
-        let commit = CommitOffset {
-            consumer_group: record.group().to_owned(),
-            topic: record.topic().to_owned(),
-            partition: record.partition(),
-            offset: record.offset() + 1,
-        };
-        self.guards.consume(Consumed { topic_id: record.topic_id(), first_offset: record.offset(), commit });
+        self.guards.consume(record);
         self
     }
 
@@ -240,6 +234,12 @@ impl Txn {
             Diagnosis::Repeat => Ok(Outcome::AlreadyCommitted),
             Diagnosis::Failed(guard) => Err(Error::new(ErrorKind::Conflict, guard)),
         }
+    }
+
+    /// It is not public, because in one transaction with a guard on the cursor it would make retries unsafe.
+    pub(super) fn delete_cursor(self, name: String) -> Self {
+        let subject = Subject::Text(Name::new(name.as_bytes()));
+        self.write::<CursorTxn>(subject, name.len(), CursorStep::new(name, Some(0), None))
     }
 
     fn guard(mut self, key: &[u8], expected: Expected) -> Self {

@@ -13,6 +13,7 @@ use triune_cache::store::{self as cache_store, CacheReply, CacheStore};
 use triune_listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery};
 use triune_member::api::{Call, Consistency};
 use triune_member::users::{self, Permission, Role, User};
+use triune_mq::CommitOffset;
 use triune_mq::store::{end_offset, requests};
 use triune_node::codec::Json;
 use triune_node::{
@@ -20,6 +21,7 @@ use triune_node::{
     Record, RowError, Rows, Txn,
 };
 use triune_transport::GroupId;
+use triune_txn::global::{Branch, Transaction};
 
 use self::stock::{Change, Stock, StockError};
 use crate::Counter;
@@ -158,6 +160,33 @@ async fn a_record_is_consumed_once_and_a_recreated_topic_starts_over() {
     assert_eq!(kind(of_old_topic.commit().await), ErrorKind::Invalid);
     let of_new_topic = process(&take(input.consumer("billing").await.unwrap(), 1).await[0]);
     of_new_topic.commit().await.unwrap();
+    assert_eq!(stock.read(()).await.unwrap(), UNITS - 4);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn an_offset_that_moves_back_repeats_no_record_until_it_is_forgotten() {
+    let cluster = start(one_member().set("node.groups", 2)).await;
+    let db = cluster.client(0).timeout(PATIENCE);
+    let stock = db.store::<Stock>();
+    let input = db.topic::<u32>("input");
+    let process = |record: &Record<u32>| db.txn().consume(record).apply(&stock, Change::Reserve(1));
+    db.txn().send_keyed(&input, "key", &0).send_keyed(&input, "key", &1).commit().await.unwrap();
+    for record in take(input.consumer("billing").await.unwrap(), 2).await {
+        process(&record).commit().await.unwrap();
+    }
+
+    let first = CommitOffset { consumer_group: "billing".into(), topic: "input".into(), partition: 0, offset: 0 };
+    let mut reset = Transaction::default();
+    reset.push::<triune_mq::Txn>(Branch::Success, first.into());
+    reset.commit(cluster.member_client(0), None).await.unwrap();
+    let records = take(input.consumer("billing").await.unwrap(), 2).await;
+    assert!(matches!(failed_guard(process(&records[0])).await, FailedGuard::Consume { next_offset: 2, .. }));
+
+    db.forget_consumed(&records[0]).await.unwrap();
+    for record in records {
+        process(&record).commit().await.unwrap();
+    }
     assert_eq!(stock.read(()).await.unwrap(), UNITS - 4);
     cluster.stop().await;
 }

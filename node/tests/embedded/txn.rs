@@ -24,7 +24,7 @@ use triune_transport::GroupId;
 use triune_txn::global::{Branch, Transaction};
 
 use self::stock::{Change, Stock, StockError};
-use crate::Counter;
+use crate::{Counter, Scratch};
 
 #[tokio::test]
 async fn a_conflict_names_the_guard_that_is_false() {
@@ -225,6 +225,29 @@ async fn the_limits_of_the_ports_apply() {
 }
 
 #[tokio::test]
+async fn the_quota_rejects_a_whole_transaction_and_each_outcome_is_counted() {
+    let dir = Scratch::new();
+    let node = Node::builder(dir.config("a").set("etcd.quota", "64KiB")).store::<Stock>().start().await.unwrap();
+    let db = node.client().timeout(PATIENCE);
+    let stock = db.store::<Stock>();
+    stock.write(Change::Add(UNITS)).await.unwrap();
+    order(&db, 0).commit().await.unwrap();
+    assert_eq!(order(&db, 0).commit().await.unwrap(), Outcome::AlreadyCommitted);
+    let large = order(&db, 1).put(&db.kv::<String>(""), "large", &"x".repeat(100 << 10));
+    assert_eq!(kind(large.commit().await), ErrorKind::Exhausted);
+    assert_eq!(stock.read(()).await.unwrap(), UNITS - 1);
+
+    // Each attempt is counted, so a retry can raise these numbers.
+    let metrics = node.metrics().await;
+    for outcome in ["committed", "guard_failed", "rejected"] {
+        let series = format!(r#"triune_commits_total{{origin="embedded",outcome="{outcome}"}} "#);
+        let count = metrics.lines().find_map(|line| line.strip_prefix(series.as_str())).unwrap();
+        assert_ne!(count, "0", "{outcome}");
+    }
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
 async fn a_user_needs_each_permission_and_a_denial_is_audited() {
     let cluster = start(one_member()).await;
     let member = cluster.member_client(0);
@@ -310,7 +333,9 @@ fn one_member() -> LocalClusterBuilder {
 
 async fn start(builder: LocalClusterBuilder) -> LocalCluster<Client> {
     let cluster = builder.store::<Stock>().start().await.unwrap();
-    cluster.client(0).store::<Stock>().write(Change::Add(UNITS)).await.unwrap();
+    let db = cluster.client(0).timeout(PATIENCE);
+    // With a key, the write is retried after an election.
+    db.txn().idempotency_key("stock").apply(&db.store::<Stock>(), Change::Add(UNITS)).commit().await.unwrap();
     cluster
 }
 

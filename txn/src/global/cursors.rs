@@ -410,6 +410,7 @@ const FULL: &str =
 mod tests {
     use triune_member::api::CommandId;
     use triune_member::store::conformance;
+    use triune_storage::MemStore;
     use triune_transport::Nanos;
 
     use super::*;
@@ -472,6 +473,24 @@ mod tests {
         assert_eq!(apply(cursors, 0, evictable(0)), Some(true));
         assert_eq!(apply(cursors, KEY_AGE_MS_MIN - 1, evictable(1)), None);
         assert_eq!(apply(cursors, KEY_AGE_MS_MIN, evictable(1)), Some(true));
+    }
+
+    /// The conformance suite never fills the store, and its time stays below the minimum retention.
+    #[test]
+    fn a_replica_that_is_loaded_from_its_rows_evicts_the_same_keys() {
+        let bytes_max = 20 * cost("0000");
+        let rows: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
+        let mut running = Cursors { bytes_max, ..Cursors::default() };
+        for number in 0..40 {
+            let mut loaded = Cursors { bytes_max, ..Cursors::load(&rows).unwrap() };
+            for replica in [&mut running, &mut loaded] {
+                assert_eq!(apply(replica, number * 10_000, evictable(number)), Some(true));
+            }
+            assert_eq!(loaded.cursors, running.cursors);
+            let mut batch = StoreBatch::default();
+            loaded.take_rows(Index(number), &mut batch);
+            rows.commit(batch).unwrap();
+        }
     }
 
     #[test]

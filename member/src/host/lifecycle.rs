@@ -70,6 +70,10 @@ pub(super) type OnReady = Box<dyn FnOnce(ClusterId) + Send>;
 
 /// Runs a member until it ends. See [`Host::run`].
 pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Receiver<bool>, ready: OnReady) -> End {
+    if let Some(clash) = host.store_clash.take() {
+        host.abandon().await;
+        return End::rejected(format!("{clash}; add each store once, and give each plain store its own ID"));
+    }
     let metrics = Arc::clone(&host.metrics);
     let defaults = DriverConfig::default();
     let driver = Driver::<Member>::new(DriverConfig {

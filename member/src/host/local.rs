@@ -387,6 +387,13 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn a_store_that_clashes_with_another_fails_the_start() {
+        let started = LocalCluster::start_with(1, |_| {}, async |host| Ok(host.add_store::<UserStore>(())));
+        let end = started.await.unwrap_err();
+        assert!(matches!(end, End::Rejected(_)) && end.to_string().contains("is taken by"), "{end}");
+    }
+
+    #[tokio::test]
     async fn wrong_settings_are_errors() {
         let mistakes: [fn(&mut Settings); 6] = [
             |settings| *settings = Settings::new("unlisted", &settings.data_dir, &[("a", "a")]),

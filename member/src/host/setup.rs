@@ -55,6 +55,8 @@ pub struct Host {
     pub(super) reserved_request_bytes: usize,
     pub(super) settings: Settings,
     pub(super) stores: StoreList,
+    /// Why a store could not be added. The member then does not start.
+    pub(super) store_clash: Option<String>,
     /// The data directory. It stays locked while this exists.
     pub(super) disk: Arc<dyn Disk>,
     pub(super) identity: Identity,
@@ -108,6 +110,7 @@ impl Host {
             client_addrs: ClientAddrs::default(),
             settings,
             stores: StoreList::default(),
+            store_clash: None,
             disk,
             identity,
             port: MemberPort::connect(&member_client),
@@ -130,17 +133,18 @@ impl Host {
 
     /// Adds the store `E`, and returns its handle. All members of a cluster must add the same stores.
     ///
-    /// # Panics
-    /// As [`StoreList::with`].
+    /// If one of its tables or operation numbers is taken, the start fails with [`End::Rejected`].
     pub fn add_store<E: LeaderState>(&mut self, settings: E::Settings) -> Handle<E> {
-        self.stores = self.stores.clone().with::<E>(settings);
+        match self.stores.try_with::<E>(settings) {
+            Ok(stores) => self.stores = stores,
+            Err(clash) => self.store_clash = Some(clash),
+        }
         Handle::new(Arc::clone(&self.member_client))
     }
 
     /// Adds the plain store `S`, and returns its handle. All members of a cluster must add the same stores.
     ///
-    /// # Panics
-    /// If another store has its [`PlainStore::ID`].
+    /// If another store has its [`PlainStore::ID`], the start fails with [`End::Rejected`].
     pub fn add_plain_store<S: PlainStore>(&mut self) -> PlainHandle<S> {
         PlainHandle::new(self.add_store::<Plain<S>>(()))
     }

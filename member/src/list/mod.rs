@@ -9,7 +9,7 @@ mod kind;
 mod stored;
 
 use std::any::TypeId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -61,26 +61,33 @@ impl StoreList {
     /// If it uses a table or an operation number of another store, or of the member itself.
     #[must_use]
     pub fn with<E: LeaderState>(self, settings: E::Settings) -> Self {
+        self.try_with::<E>(settings).expect("each store has its own tables and operation numbers")
+    }
+
+    /// Like [`Self::with`], but returns a description of the clash.
+    pub(crate) fn try_with<E: LeaderState>(&self, settings: E::Settings) -> Result<Self, String> {
         let mut kinds = self.0.to_vec();
         kinds.push(Arc::new(Typed::<E>::new(settings)));
         kinds.sort_by_key(|kind| kind.constants().id);
-        let mut tables = BTreeSet::from(MEMBER_TABLES);
-        let mut numbers = BTreeSet::from(MEMBER_NUMBERS);
+        let mut tables = BTreeMap::from(MEMBER_TABLES.map(|table| (table, "the member")));
+        // In an entry, the field numbers below 16 are not operations.
+        let mut numbers = BTreeMap::from_iter((0..16).chain(MEMBER_NUMBERS).map(|number| (number, "the member")));
 
         for Constants { name, tables: own, file_tables, numbers: range, .. } in
             kinds.iter().map(|kind| kind.constants())
         {
             for table in own.iter().chain(*file_tables) {
-                let is_free = tables.insert(table.0);
-                assert!(is_free, "table {} of {name} is taken", table.0);
+                if let Some(owner) = tables.insert(table.0, *name) {
+                    return Err(format!("table {} of {name} is taken by {owner}", table.0));
+                }
             }
             for number in range.clone() {
-                let is_free = numbers.insert(number);
-                // In an entry, the field numbers below 16 are not operations.
-                assert!(number >= 16 && is_free, "operation number {number} of {name} is taken");
+                if let Some(owner) = numbers.insert(number, *name) {
+                    return Err(format!("operation number {number} of {name} is taken by {owner}"));
+                }
             }
         }
-        Self(kinds.into())
+        Ok(Self(kinds.into()))
     }
 
     /// Returns every table that can hold a part of a group's state.

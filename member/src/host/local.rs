@@ -395,13 +395,16 @@ mod tests {
 
     #[tokio::test]
     async fn wrong_settings_are_errors() {
-        let mistakes: [fn(&mut Settings); 6] = [
+        let mistakes: [fn(&mut Settings); 9] = [
             |settings| *settings = Settings::new("unlisted", &settings.data_dir, &[("a", "a")]),
             |settings| settings.initial_cluster.push(("a".into(), "b".into())),
             |settings| settings.groups = 0,
             |settings| settings.consensus.heartbeat_interval = Duration::ZERO,
             |settings| settings.consensus.heartbeat_interval = Duration::MAX,
+            |settings| settings.consensus.drift_ppm = 500_000,
+            |settings| settings.consensus.replace_after = Duration::from_millis(5),
             |settings| settings.storage.segment_bytes = 0,
+            |settings| settings.storage.scrub_interval = Some(Duration::ZERO),
         ];
         for mistake in mistakes {
             let end = LocalCluster::start_with(1, mistake, async |_| Ok(())).await.unwrap_err();

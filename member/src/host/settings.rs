@@ -83,6 +83,9 @@ impl Settings {
         ensure(!consensus.heartbeat_interval.is_zero(), "consensus.heartbeat_interval", "a positive duration")?;
         ensure(consensus.log_retention.as_secs() > 0, "consensus.log_retention", "at least 1s")?;
         ensure(storage.purge_interval.as_secs() > 0, "storage.purge_interval", "at least 1s")?;
+        ensure(storage.scrub_interval != Some(Duration::ZERO), "storage.scrub_interval", "None, or more than 0")?;
+        ensure(consensus.drift_ppm <= 400_000, "consensus.clock_drift_max", "at most 40%")?;
+        ensure(is_zero_or_from_1s(consensus.replace_after), "consensus.replace_after", "0, or at least 1s")?;
         check_timeouts(consensus)
     }
 
@@ -172,7 +175,11 @@ fn check_timeouts(settings: &ConsensusSettings) -> Result<(), Invalid> {
 }
 
 fn replace_after(text: &str) -> Parsed<Duration> {
-    Some(duration(text)?).filter(|time| time.is_zero() || time.as_secs() >= 1).ok_or("0, or a duration of at least 1s")
+    Some(duration(text)?).filter(|time| is_zero_or_from_1s(*time)).ok_or("0, or a duration of at least 1s")
+}
+
+const fn is_zero_or_from_1s(time: Duration) -> bool {
+    time.is_zero() || time.as_secs() >= 1
 }
 
 fn read_mode(text: &str) -> Parsed<ReadMode> {

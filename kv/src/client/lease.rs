@@ -23,6 +23,7 @@ pub(super) struct Lease {
     pub(super) id: LeaseId,
     /// Its timeout follows from the TTL. The caller's own may be too short for any renewal.
     connection: Arc<Connection>,
+    /// The part of the granted TTL that the holder relies on.
     ttl: Duration,
     /// When the last confirmed renewal, or the grant, was sent.
     renewed_at: Nanos,
@@ -35,7 +36,7 @@ impl Lease {
         // A retry can grant a second lease. The first has no key, and expires.
         let request = pb::LeaseGrantRequest { ttl: ttl_s, id: 0 };
         let granted = connection.call(GRANT, RequestKind::IdempotentWrite, request).await?;
-        let ttl = Duration::from_secs(granted.ttl.cast_unsigned());
+        let ttl = reliable_ttl(granted.ttl);
         Ok(Self { id: granted.id, connection: connection.with_timeout(ttl / 2), ttl, renewed_at })
     }
 
@@ -72,7 +73,7 @@ impl Lease {
         Ok(())
     }
 
-    /// Deletes the lease and its key. It is retried for as long as they can block others.
+    /// Deletes the lease and its key. It is retried for at least `self.ttl`, because they block others.
     pub(super) async fn revoke(self) -> Result<(), Error> {
         let connection = self.connection.with_timeout(self.ttl.max(LocalSession::TIMEOUT));
         match connection.call(REVOKE, RequestKind::IdempotentWrite, pb::LeaseRevokeRequest { id: self.id }).await {
@@ -108,4 +109,28 @@ pub(super) fn is_not_found(error: &Error) -> bool {
 
 pub(super) fn time_until(deadline: Nanos) -> Duration {
     deadline.since(boot_time()).into()
+}
+
+/// The leader logs the remaining time of a lease that was not renewed for five minutes. It confirms the next renewal
+/// before it has cleared that checkpoint, so its successor could end the lease early. A holder must not get that far.
+fn reliable_ttl(granted_s: i64) -> Duration {
+    Duration::from_secs(granted_s.cast_unsigned()).min(RELIABLE_TTL_MAX)
+}
+
+const RELIABLE_TTL_MAX: Duration = Duration::from_secs(300);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::mvcc::LeaseClock;
+
+    #[test]
+    fn a_holder_relies_on_no_lease_that_is_checkpointed_or_expired() {
+        for ttl_s in [2, 300, 301, 3_600] {
+            let mut leader = LeaseClock::new();
+            leader.promote(Nanos::ZERO, &Default::default(), Nanos::ZERO);
+            leader.granted(Nanos::ZERO, 1, ttl_s);
+            assert!(Nanos::from(reliable_ttl(ttl_s)) <= leader.next_deadline().unwrap(), "{ttl_s}");
+        }
+    }
 }

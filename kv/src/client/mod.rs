@@ -87,7 +87,7 @@ impl Client {
     /// Returns a client whose locks and campaigns expire this long after their last renewal. The default is 10 s.
     ///
     /// Others wait this long after a holder has crashed. A holder keeps its lock through an outage of about half this
-    /// time. The TTL is rounded up to whole seconds, and to at least 2 s and 1.5 election timeouts.
+    /// time, up to 3 minutes. The TTL is rounded up to whole seconds, and to at least 2 s and 1.5 election timeouts.
     #[must_use]
     pub fn lock_ttl(&self, ttl: Duration) -> Self {
         Self { lock_ttl: ttl, ..self.clone() }

@@ -64,7 +64,7 @@ impl pb::kv_server::Kv for EtcdApi {
         let principal = CallOptions::of(&request).principal;
         let range = request.get_ref().clone();
         let start = (self.clone(), CallOptions::of(&request), Some(range_call(request.into_inner())));
-        // A chunk is read only when HTTP/2 flow control asks for it.
+        // A later chunk is read only when HTTP/2 flow control asks for it.
         let chunks = futures_util::stream::try_unfold(start, move |(etcd, options, call)| async move {
             let Some(call) = call else { return Ok(None) };
             let (chunk, mut rest) = etcd.range_chunk(&options, call).await?;
@@ -85,11 +85,14 @@ impl pb::kv_server::Kv for EtcdApi {
 
         // The member checks the permissions only for the first chunk, so they are checked here for each one.
         let accounts = self.logins.subscribe();
-        Ok(Response::new(Box::pin(chunks.map(move |chunk| {
+        let mut chunks: Self::RangeStreamStream = Box::pin(chunks.map(move |chunk| {
             let keys = Resource::Keys(&range.key, &range.range_end);
             accounts.borrow().authorize(&principal, |account| account.allows(Access::Read, keys)).map_err(status)?;
             chunk
-        }))))
+        }));
+        // The call's record ends when the response begins. Otherwise a denial would count as a success, unaudited.
+        let first = chunks.next().await.ok_or_else(mismatch)??;
+        Ok(Response::new(Box::pin(futures_util::stream::iter([Ok(first)]).chain(chunks))))
     }
 
     async fn put(&self, request: Request<pb::PutRequest>) -> Result<Response<pb::PutResponse>, Status> {

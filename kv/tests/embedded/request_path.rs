@@ -9,7 +9,8 @@ use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses};
 use triune_kv::codec::Raw;
 use triune_kv::config::Settings;
 use triune_kv::listener::Listeners;
-use triune_kv::member::api::{Call, Header, RequestError};
+use triune_kv::listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery};
+use triune_kv::member::api::{Call, Consistency, Header, RequestError};
 use triune_kv::member::host::{self, LocalCluster};
 use triune_kv::mvcc::{TxnOp, TxnResult};
 use triune_kv::pb::etcdserverpb as pb;
@@ -70,6 +71,34 @@ async fn a_user_has_only_its_permissions_and_only_while_it_has_them() {
     }
     soon(lock.lost()).await;
     drop(lock);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn denials_and_changes_are_audited() {
+    let cluster = start(1).await;
+    let root = cluster.client(0);
+    enable_auth(&root).await;
+    let secrets = root.as_user("shop").kv::<()>("secret/");
+    secrets.put("a", &()).await.unwrap_err();
+    secrets.list().await.unwrap_err();
+    AuthClient::new(root.channel()).role_delete(pb::AuthRoleRequest { role: "shop".into() }).await.unwrap();
+
+    for (kind, user, operation) in [
+        (AuditKind::Denial, "shop", "Put"),
+        (AuditKind::Denial, "shop", "RangeStream"),
+        (AuditKind::Administration, "root", "RoleDelete"),
+    ] {
+        let is_audited = async || {
+            let query = AuditQuery { kind, from: AuditFrom::Offset(0), bytes_max: 1 << 20 };
+            let page = AuditLog::read(cluster.member_client(0), query, Consistency::Local).await.unwrap();
+            page.entries.iter().any(|(_, entry)| {
+                let json: serde_json::Value = serde_json::from_slice(&entry.json).unwrap();
+                json["user"] == user && json["operation"] == operation
+            })
+        };
+        until(is_audited).await;
+    }
     cluster.stop().await;
 }
 

@@ -17,8 +17,8 @@ fn a_range_stream_merges_to_the_response_of_range() {
         let mut kv = KvClient::new(channel);
         let all = RangeRequest { key: "k".into(), range_end: "l".into(), ..RangeRequest::default() };
         let by_creation = RangeRequest { sort_target: 2, ..all.clone() };
-        let mut too_large = kv.range_stream(by_creation.clone()).await.unwrap().into_inner();
-        assert_eq!(too_large.message().await.unwrap_err().code(), tonic::Code::Unimplemented);
+        let too_large = kv.range_stream(by_creation.clone()).await.unwrap_err();
+        assert_eq!(too_large.code(), tonic::Code::Unimplemented);
         for (request, pairs) in [
             (RangeRequest { keys_only: true, ..by_creation }, 30),
             (all.clone(), 30),

@@ -18,6 +18,7 @@ use tonic::body::Body;
 use tonic::codegen::http::{HeaderValue, Request, StatusCode, Uri};
 use tonic::{Code, Status, Streaming};
 use tonic_prost::ProstDecoder;
+use triune_listener::requests::TraceContext;
 use triune_listener::{LocalSession, RequestKind};
 use triune_member::{Error, ErrorKind};
 
@@ -29,7 +30,7 @@ use crate::pb::etcdserverpb::request_op::Request as Step;
 use crate::store::limits;
 
 /// A channel with a user and a timeout.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct Connection {
     pub(super) channel: Channel,
     pub(super) session: LocalSession,
@@ -37,6 +38,7 @@ pub(super) struct Connection {
     ///
     /// A stream takes none: its reader may pause it for any time, and a lease renewal must not wait behind a burst.
     permits: Arc<Semaphore>,
+    traceparent: Option<HeaderValue>,
 }
 
 /// A gRPC method with the request `Q` and the response `R`.
@@ -56,17 +58,21 @@ impl Connection {
     pub(super) fn new(etcd: &EtcdApi, session: LocalSession) -> Arc<Self> {
         // Half of the limit stays free for streams and for the port.
         let calls_max = (etcd.logins().member_client().gauges().max(limits::CALLS) / 2).clamp(1, CALLS_MAX);
-        Arc::new(Self { channel: Channel::new(etcd, &session), session, permits: Arc::new(Semaphore::new(calls_max)) })
+        let permits = Arc::new(Semaphore::new(calls_max));
+        Arc::new(Self { channel: Channel::new(etcd, &session), session, permits, traceparent: None })
     }
 
     pub(super) fn as_user(&self, name: &str) -> Arc<Self> {
         let session = self.session.as_user(name);
-        Arc::new(Self { channel: self.channel.for_session(&session), session, permits: Arc::clone(&self.permits) })
+        Arc::new(Self { channel: self.channel.for_session(&session), session, ..self.clone() })
     }
 
     pub(super) fn with_timeout(&self, limit: Duration) -> Arc<Self> {
-        let session = self.session.with_timeout(limit);
-        Arc::new(Self { channel: self.channel.clone(), session, permits: Arc::clone(&self.permits) })
+        Arc::new(Self { session: self.session.with_timeout(limit), ..self.clone() })
+    }
+
+    pub(super) fn with_traceparent(&self, header: &str) -> Arc<Self> {
+        Arc::new(Self { traceparent: HeaderValue::from_str(header).ok(), ..self.clone() })
     }
 
     /// Makes a unary call.
@@ -128,7 +134,14 @@ impl Connection {
     }
 
     async fn send(&self, path: &'static str, frame: Bytes, left: Duration) -> Result<Body, Error> {
-        let mut response = self.channel.send(http_request(path, frame, left)).await;
+        let mut request = http_request(path, frame, left);
+        // These repeat for as long as a lock or a stream exists, so the trace would never end.
+        if let Some(traceparent) = &self.traceparent
+            && ![KEEP_ALIVE.path, WATCH.path].contains(&path)
+        {
+            request.headers_mut().insert(TraceContext::HEADER, traceparent.clone());
+        }
+        let mut response = self.channel.send(request).await;
         match response.extensions_mut().remove::<Status>() {
             Some(status) => Err(call_error(status)),
             None => Ok(response.into_body()),

@@ -84,6 +84,13 @@ impl Client {
         Self { connection: self.connection.with_timeout(timeout), ..self.clone() }
     }
 
+    /// Returns a client whose calls are a part of a trace. `header` is the value of a W3C `traceparent` header, and is
+    /// ignored if it is malformed. It does not apply to renewals, to the wait for changes, or to [`Self::channel`].
+    #[must_use]
+    pub fn traceparent(&self, header: &str) -> Self {
+        Self { connection: self.connection.with_traceparent(header), ..self.clone() }
+    }
+
     /// Returns a client whose locks and campaigns expire this long after their last renewal. The default is 10 s.
     ///
     /// Others wait this long after a holder has crashed. A holder keeps its lock through an outage of about half this

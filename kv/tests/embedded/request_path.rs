@@ -9,7 +9,7 @@ use triune_kv::api::{CallOptions, EtcdApi, Extension, Responses};
 use triune_kv::codec::Raw;
 use triune_kv::config::Settings;
 use triune_kv::listener::Listeners;
-use triune_kv::listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery};
+use triune_kv::listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery, TraceSettings, Traces};
 use triune_kv::member::api::{Call, Consistency, Header, RequestError};
 use triune_kv::member::host::{self, LocalCluster};
 use triune_kv::mvcc::{TxnOp, TxnResult};
@@ -163,6 +163,31 @@ async fn requests_are_measured_and_recorded_without_a_port() {
         assert!(page.lines().any(|line| line.starts_with(&series) && line.ends_with(" 1")), "{series}");
     }
     assert_eq!(listeners.requests().report()[0].slow[0].operation, "Put");
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_call_joins_the_trace_of_its_client() {
+    const PARENT: &str = "00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-01";
+    let cluster = LocalCluster::start_with(
+        1,
+        |_| {},
+        async |host| {
+            let traces = Traces::new(TraceSettings::default());
+            let traced = triune_kv::listener::Settings { traces: Some(traces.clone()), ..Default::default() };
+            let listeners = Listeners::new(host, traced);
+            Ok((triune_kv::add(host, &listeners, &Settings::default())?.timeout(PATIENCE), traces))
+        },
+    );
+    let cluster = cluster.await.unwrap();
+    let (client, traces) = cluster.client(0);
+    client.traceparent(PARENT).as_user("shop").kv::<()>("").put("a", &()).await.unwrap();
+    client.traceparent("malformed\n").kv::<()>("").get("a").await.unwrap();
+    client.kv::<()>("").get("a").await.unwrap();
+
+    let span = traces.take_batch().pop().unwrap();
+    assert_eq!(span.operation, "Put");
+    assert_eq!(span.parent.unwrap().to_string(), PARENT);
     cluster.stop().await;
 }
 

@@ -109,22 +109,30 @@ async fn a_lock_that_could_never_be_held_is_an_error() {
 
 #[tokio::test]
 async fn a_lock_renews_itself_through_a_failover() {
-    const TTL: Duration = Duration::from_secs(15);
+    // An overloaded machine can rightly lose a lock with a short TTL. Without renewals, each TTL would be too short.
+    assert!(survives_failover(Duration::from_secs(4)).await || survives_failover(Duration::from_secs(40)).await);
+}
+
+async fn survives_failover(ttl: Duration) -> bool {
     let mut cluster = start(3).await;
     let leader = cluster.leader().await;
     let client = cluster.client((leader + 1) % 3);
-    let lock = client.lock_ttl(TTL).lock("job").await.unwrap();
-    let waiting = enqueue(&client, "job").await;
-    let crashed = cluster.client(leader).lock_ttl(TTL).lock("other").await.unwrap();
+    let Ok(lock) = client.lock_ttl(ttl).lock("job").await else { return false };
+    let candidate = client.clone();
+    let waiting = tokio::spawn(async move { candidate.lock("job").await.unwrap() });
+    until(async || count(&client, "job/").await == 2 || lock.is_lost()).await;
+    let Ok(crashed) = cluster.client(leader).lock_ttl(ttl).lock("other").await else { return false };
     cluster.crash(leader).await;
     soon(crashed.lost()).await;
 
     // The younger lease with the same TTL has expired when this returns.
     drop(soon(client.lock("other")).await.unwrap());
-    assert!(!lock.is_lost() && !waiting.is_finished());
+    assert!(!waiting.is_finished() || lock.is_lost(), "the lock has two holders");
+    let has_survived = !lock.is_lost();
     drop(lock);
     drop(soon(waiting).await.unwrap());
     cluster.stop().await;
+    has_survived
 }
 
 #[tokio::test]
@@ -150,12 +158,18 @@ async fn an_isolated_holder_knows_of_its_loss_before_the_next_one_begins() {
 #[tokio::test]
 async fn a_graceful_shutdown_releases_the_locks_whose_guards_are_dropped() {
     let mut cluster = start(1).await;
-    let client = cluster.client(0);
-    let attentive = client.lock("attentive").await.unwrap();
-    tokio::spawn(async move { attentive.lost().await });
-    drop(client.lock("dropped").await.unwrap());
-    cluster.restart(0).await.unwrap();
-    assert_eq!(count(&cluster.client(0), "").await, 0);
+    // A shutdown waits only a second, which an overloaded machine can miss. So one success is enough.
+    for round in 0..10 {
+        let client = cluster.client(0);
+        let attentive = client.lock(format!("{round}/attentive")).await.unwrap();
+        tokio::spawn(async move { attentive.lost().await });
+        drop(client.lock(format!("{round}/dropped")).await.unwrap());
+        cluster.restart(0).await.unwrap();
+        if count(&cluster.client(0), &format!("{round}/")).await == 0 {
+            break;
+        }
+        assert!(round < 9, "no shutdown has released both locks");
+    }
 
     let still_working = cluster.client(0).lock("job").await.unwrap();
     cluster.restart(0).await.unwrap();

@@ -109,7 +109,8 @@ impl Client {
     /// Waits for the lock `name`. Callers get it in FIFO order, also those of `etcdctl lock`. It is not reentrant.
     ///
     /// As in etcd, the lock uses all keys under `name/`, and the user must be allowed to read and write them. So `a`
-    /// also waits for the earlier callers of `a/b`.
+    /// also waits for the earlier callers of `a/b`. Keep names outside the prefix of any [`Kv`], as in `lock/order/17`,
+    /// or its lists and watches will find the keys of the lock.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`] if this member loses the cluster during the wait. [`ErrorKind::Invalid`] if there is

@@ -1,8 +1,8 @@
 //! The admin routes within an application's own HTTP server.
 //!
 //! The admin port listens on loopback unless it has authentication. An application's port is usually public, and the
-//! member cannot know that. So the same rule is applied to each request: it needs a login, or a client on loopback.
-//! `node.insecure` does not lift that, because it describes the network of the member's own ports.
+//! member cannot know that. Even a client on loopback may be a reverse proxy or a tunnel, which need not add any header.
+//! So each request needs a login. `node.insecure` does not lift that, because it describes the member's own ports.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -17,12 +17,12 @@ use triune_listener::{Client, ConnectionSlot, Exporter, LocalSession, User};
 
 use super::api::AdminApi;
 
-/// The clients that are served while authentication is off.
+/// What happens to requests while authentication is off.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Anonymous {
-    LoopbackOnly,
+    Denied,
     /// The application has its own check in front of the routes.
-    All,
+    Served,
 }
 
 #[derive(Clone)]
@@ -53,7 +53,7 @@ async fn admit(State(guard): State<Guard>, mut request: Request, next: Next) -> 
     {
         return Redirect::temporary(&format!("{}/cluster", prefix.as_str().trim_end_matches('/'))).into_response();
     }
-    let client = Arc::new(guard.client_of(&request));
+    let client = Arc::new(client_of(&request));
     request.extensions_mut().insert(client);
     next.run(request).await
 }
@@ -62,32 +62,15 @@ impl Guard {
     /// Whether the request may reach its handler, which then checks the login.
     fn admits(&self, request: &Request) -> bool {
         let is_probe = matches!(request.uri().path(), "/healthz" | "/readyz");
-        is_probe || self.logins.accounts().is_enabled() || self.anonymous == Anonymous::All || is_local(request)
-    }
-
-    fn client_of(&self, request: &Request) -> Client {
-        let unknown = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
-        let local = match self.anonymous {
-            // On a loopback port, the handlers also check the host name against DNS rebinding.
-            Anonymous::LoopbackOnly => SocketAddr::from((Ipv4Addr::LOCALHOST, 0)),
-            Anonymous::All => unknown,
-        };
-        let remote = remote_addr(request).unwrap_or(unknown);
-        Client { user: User::Anonymous, remote, local, slot: ConnectionSlot::default() }
+        is_probe || self.logins.accounts().is_enabled() || self.anonymous == Anonymous::Served
     }
 }
 
-/// Whether the request comes from this machine, and shows no sign of a reverse proxy.
-fn is_local(request: &Request) -> bool {
-    let is_proxied = PROXY_HEADERS.into_iter().any(|name| request.headers().contains_key(name));
-    !is_proxied && remote_addr(request).is_some_and(|addr| addr.ip().to_canonical().is_loopback())
+fn client_of(request: &Request) -> Client {
+    let unknown = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+    let remote = request.extensions().get::<ConnectInfo<SocketAddr>>().map_or(unknown, |addr| addr.0);
+    Client { user: User::Anonymous, remote, local: unknown, slot: ConnectionSlot::default() }
 }
 
-fn remote_addr(request: &Request) -> Option<SocketAddr> {
-    request.extensions().get::<ConnectInfo<SocketAddr>>().map(|addr| addr.0)
-}
-
-const PROXY_HEADERS: [&str; 5] = ["forwarded", "via", "x-forwarded-for", "x-forwarded-proto", "x-real-ip"];
-const ADVICE: &str = "authentication is disabled, and this request is not known to come from the member's machine. \
-    Enable authentication with Config::root_password_file. For development, serve the router with \
-    into_make_service_with_connect_info::<SocketAddr>() and connect to localhost\n";
+const ADVICE: &str = "these routes need a login, but authentication is disabled. Enable it with \
+    Config::root_password_file, or open the console on a loopback port with Config::admin_addr\n";

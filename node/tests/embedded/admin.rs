@@ -13,7 +13,7 @@ use crate::harness::until_async;
 use crate::{Scratch, free_addr};
 
 #[tokio::test]
-async fn without_authentication_only_known_local_clients_are_served() {
+async fn without_authentication_only_the_health_checks_are_served() {
     let dir = Scratch::new();
     let node = Node::builder(dir.config("a").insecure()).start().await.unwrap();
     let app = Router::new().nest("/triune", node.admin_routes()).nest("/own", node.unguarded_admin_routes());
@@ -25,10 +25,9 @@ async fn without_authentication_only_known_local_clients_are_served() {
     get(plain, "/triune/healthz", LOCAL, 200).await;
     for path in ["/triune/keys", "/triune/metrics", "/triune/api/status"] {
         get(plain, path, LOCAL, 403).await;
-        get(informed, path, LOCAL, 200).await;
-        get(informed, path, "Host: localhost\r\nX-Forwarded-For: 192.0.2.1", 403).await;
+        // By default, nginx forwards a request from the internet like this.
+        get(informed, path, &format!("Host: {informed}"), 403).await;
     }
-    get(informed, "/triune/keys", "Host: rebound.example", 403).await;
     get(plain, "/own/api/status", "Host: shop.example", 200).await;
 
     let metrics = node.metrics().await;

@@ -66,11 +66,8 @@ impl Node {
     /// Returns the routes of the admin port for the application's own server: the console, `/metrics`, `/healthz`,
     /// `/readyz` and the admin API under `/api`.
     ///
-    /// The health checks are open. For the other routes:
-    ///
-    /// - With [authentication](Config::root_password_file), a client logs in as on the admin port. Serve them over TLS.
-    /// - Without it, only clients on loopback are served, and only if the server supplies their addresses as below.
-    ///   Do not do that behind a proxy on the same machine that adds no header such as `X-Forwarded-For`.
+    /// The health checks are open. The other routes need a login, so serve them over TLS. Without
+    /// [authentication](Config::root_password_file) they deny everyone; use [`Config::admin_addr`] for development.
     ///
     /// ```no_run
     /// # use std::net::SocketAddr;
@@ -79,16 +76,16 @@ impl Node {
     /// axum::serve(listener, app.into_make_service_with_connect_info::<SocketAddr>()).await
     /// # }
     /// ```
-    /// The console is then at `/triune`. The addresses also go into the audit log, and keep the failed logins of one
-    /// client from delaying the others.
+    /// The console is then at `/triune`. The clients' addresses go into the audit log, and keep the failed logins of
+    /// one client from delaying the others.
     pub fn admin_routes<S>(&self) -> Router<S> {
-        self.mounted_routes(Anonymous::LoopbackOnly).with_state(())
+        self.mounted_routes(Anonymous::Denied).with_state(())
     }
 
     /// Like [`Self::admin_routes`], for an application that protects the routes with its own middleware. While
     /// authentication is off, any request that reaches them can read all data and remove members.
     pub fn unguarded_admin_routes<S>(&self) -> Router<S> {
-        self.mounted_routes(Anonymous::All).with_state(())
+        self.mounted_routes(Anonymous::Served).with_state(())
     }
 
     /// Waits until the member has stopped, and has released its directory and its ports. It is cancel safe.

@@ -83,8 +83,8 @@ impl Config {
         self.set("node.join", addrs.join(","))
     }
 
-    /// Sets the `host:port` to listen on for other members. Default: this member's entry in [`Self::peers`], or else
-    /// `127.0.0.1:2380`.
+    /// Sets the `host:port` to listen on for other members. Default: this member's entry in [`Self::peers`]. A member
+    /// without peers opens no such port. To let its cluster grow, set this from any later start on.
     pub fn peer_addr(self, addr: impl Display) -> Self {
         self.set("peer.addr", addr)
     }
@@ -207,6 +207,7 @@ mod tests {
         assert_eq!(ports(config.clone()), "peer=2");
         assert_eq!(ports(config.clone().redis_addr("127.0.0.1:3")), "peer=2 redis=3");
         assert_eq!(ports(config.set("node.listeners", "etcd").admin_addr("127.0.0.1:4")), "peer=2 etcd=2379 admin=4");
-        assert_eq!(ports(Config::from_toml("kafka.addr = '127.0.0.1:5'").unwrap()), "peer=2380 kafka=5");
+        let file = Config::from_toml("kafka.addr = '127.0.0.1:5'").unwrap();
+        assert_eq!(ports(file.peer_addr("127.0.0.1:2")), "peer=2 kafka=5");
     }
 }

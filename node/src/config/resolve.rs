@@ -134,6 +134,20 @@ impl Resolved {
         self.port(Listener::Peer).expect("it is always open")
     }
 
+    /// Whether the member is embedded, and no setting mentions peers. It then does not bind [`Self::peer_port`].
+    pub(crate) fn is_standalone(&self) -> bool {
+        const PEER_KEYS: [&str; 7] = [
+            "peer.addr",
+            "peer.advertise",
+            "node.initial_cluster",
+            "node.join",
+            "node.listen_host",
+            "node.advertise_host",
+            "node.port_offset",
+        ];
+        self.is_embedded && !PEER_KEYS.into_iter().any(|key| self.is_set(key))
+    }
+
     /// The ports that this member opens.
     pub(crate) fn listeners(&self) -> impl Iterator<Item = (Listener, SocketAddr)> {
         Listener::ALL.into_iter().filter_map(|listener| Some((listener, self.port(listener)?.addr)))

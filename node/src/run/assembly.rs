@@ -13,6 +13,7 @@ use triune_listener::{Exporter, Listeners, LocalSession, Protocol, http};
 use triune_member::host::{self, End, Host};
 use triune_transport::Network;
 use triune_transport::grpc::GrpcNetwork;
+use triune_transport::mem::MemNetwork;
 use triune_transport::tcp::TcpNetwork;
 
 use super::open_files::OpenFiles;
@@ -59,6 +60,8 @@ pub(super) struct Services {
     pub(super) admin: AdminApi,
     pub(super) exporter: Exporter,
     pub(super) backups: Backups,
+    /// Whether the member has no port for peers.
+    pub(super) is_standalone: bool,
 }
 
 /// Locks the data directory, adds the stores and opens the client ports.
@@ -106,6 +109,9 @@ fn trace_exporter(config: &Resolved) -> anyhow::Result<Option<TraceExporter>> {
 }
 
 fn network(config: &Resolved, certificates: &Certificates, files: OpenFiles) -> Box<dyn Network> {
+    if config.is_standalone() {
+        return Box::new(MemNetwork::default());
+    }
     let listen = config.peer_port().addr;
     let security = certificates.for_peers();
     let inbound_max = files.for_peers();
@@ -138,7 +144,8 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
         host.serve(http::serve(acceptor, admin::routes(&admin, &exporter), host.closing()));
     }
     let client = Client::new(listeners, kv, cache, mq, commits, host.stores().clone());
-    Ok(Services { client, session: listeners.local_session().clone(), admin, exporter, backups })
+    let session = listeners.local_session().clone();
+    Ok(Services { client, session, admin, exporter, backups, is_standalone: config.is_standalone() })
 }
 
 fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_kv::Client> {

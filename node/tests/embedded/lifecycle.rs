@@ -69,6 +69,22 @@ async fn a_restart_keeps_the_data_and_can_add_a_store_but_not_remove_one() {
 }
 
 #[tokio::test]
+async fn a_member_without_peers_needs_no_port_and_can_get_one_later() {
+    let dir = Scratch::new();
+    let alone = |name: &str| Node::builder(Config::new(name, dir.0.join(name)));
+    let (a, other) = tokio::try_join!(alone("a").start(), alone("other").start()).unwrap();
+    let addr = free_addr();
+    assert_eq!(a.add_member("b", &addr).await.unwrap_err().kind(), ErrorKind::Invalid);
+    tokio::try_join!(a.shutdown(), other.shutdown()).unwrap();
+
+    let a = dir.node("a").start().await.unwrap();
+    a.add_member("b", &addr).await.unwrap();
+    let members = a.members().await.unwrap();
+    let b = Node::builder(dir.config("b").peer_addr(&addr).join([&members[0].peer_addr])).start().await.unwrap();
+    tokio::try_join!(a.shutdown(), b.shutdown()).unwrap();
+}
+
+#[tokio::test]
 async fn a_member_joins_and_stops_when_it_is_removed() {
     let dir = Scratch::new();
     let a = dir.node("a").store::<Counter<1>>().start().await.unwrap();

@@ -51,8 +51,11 @@ impl Node {
     ///
     /// # Errors
     /// [`ErrorKind::Conflict`] if the name or the address is taken, and [`ErrorKind::Unavailable`] if too few members
-    /// are running.
+    /// are running. [`ErrorKind::Invalid`] if this member has no peer address itself.
     pub async fn add_member(&self, name: &str, peer_addr: &str) -> Result<(), Error> {
+        if self.services.is_standalone {
+            return Err(invalid("this member has no port for peers; restart it with Config::peer_addr"));
+        }
         let name =
             parse_name(name).map_err(|expected| invalid(format!("member name {name:?}: expected {expected}")))?;
         connectable(peer_addr)

@@ -71,14 +71,16 @@ impl StoresMismatch {
     ///
     /// A plain store can be added, because it has no rows and does not affect the digest until it is written to.
     pub(crate) fn check(recorded: &[u32], own: &[u32]) -> Result<(), Self> {
-        let plain_stores = 1_000..=1_055;
-        if own.iter().filter(|id| recorded.contains(id) || !plain_stores.contains(*id)).eq(recorded) {
+        if own.iter().filter(|id| recorded.contains(id) || !PLAIN_STORE_IDS.contains(*id)).eq(recorded) {
             return Ok(());
         }
         let difference = if own.iter().all(|id| recorded.contains(id)) { "more" } else { "fewer or other" };
         Err(Self { difference })
     }
 }
+
+/// The IDs of plain stores in a list of stores.
+pub(crate) const PLAIN_STORE_IDS: std::ops::RangeInclusive<u32> = 1_000..=1_055;
 
 /// An application error, which the member only propagates.
 pub type BoxError = Box<dyn std::error::Error + Send + Sync>;

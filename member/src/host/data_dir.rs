@@ -26,12 +26,12 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::end::{End, state_failed};
 use super::settings::Settings;
 use crate::bootstrap::list_hash;
-use crate::error::{OlderFormat, StoresMismatch};
+use crate::error::{OlderFormat, PLAIN_STORE_IDS, StateError, StoresMismatch};
 use crate::ids::FIRST_GROUP;
 use crate::list::StoreList;
 use crate::random::random_id;
 use crate::recovery::restore;
-use crate::state_files::{OnLostState, StateFiles, read_state};
+use crate::state_files::{OnLostState, StateFiles, has_unknown_rows, read_state};
 use crate::system::MemberRecord;
 use crate::system::initial_placement::Share;
 use crate::version::ClusterVersion;
@@ -200,15 +200,41 @@ fn reject_older(settings: &Settings, error: OlderFormat) -> End {
 }
 
 /// Saves the member's stores, and rejects a later start that lacks one. A snapshot would otherwise leave out its rows.
-pub(super) fn record_stores(disk: &dyn Disk, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
+///
+/// A plain store without rows may be missing, so that the deployment that has added it can be rolled back. If the log
+/// still has a write to it, the member stops at that entry.
+pub(super) fn record_stores(disk: &Arc<dyn Disk>, identity: &mut Identity, stores: &StoreList) -> Result<(), End> {
+    let own = stores.ids();
     if !is_new(identity) {
-        if identity.stores == stores.ids() {
+        if identity.stores == own {
             return Ok(());
         }
-        StoresMismatch::check(&identity.stores, &stores.ids()).map_err(End::rejected)?;
+        let mut required = identity.stores.clone();
+        required.retain(|id| own.contains(id) || !PLAIN_STORE_IDS.contains(id));
+        StoresMismatch::check(&required, &own).map_err(End::rejected)?;
+        if required != identity.stores {
+            reject_unknown_rows(disk, stores)?;
+        }
     }
-    identity.stores = stores.ids();
-    identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))
+    identity.stores = own;
+    identity.save(&**disk).map_err(|error| End::Poisoned(error.to_string()))
+}
+
+fn reject_unknown_rows(disk: &Arc<dyn Disk>, stores: &StoreList) -> Result<(), End> {
+    let first_path = layout::group_state(FIRST_GROUP.0);
+    for (group, path) in [(FIRST_GROUP, first_path.as_str()), (GroupId(1), layout::SHARED_STATE)] {
+        // Opening a lost file would create it, and hide the loss.
+        if is_missing_or_empty(&**disk, path) {
+            continue;
+        }
+        if has_unknown_rows(disk, stores, path).map_err(|error| state_failed(group, &StateError::from(error)))? {
+            return Err(End::rejected(
+                "the data directory has rows of a store that this program lacks; run a program that has all stores of \
+                 the cluster",
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Whether the member has neither formed nor joined a cluster yet.
@@ -526,6 +552,25 @@ mod tests {
         assert!(first.disk != 0 && !first.formed && first.replaces == 0);
         let message = rejection(identity(&*disk, &dir.config("m1", "m1=127.0.0.1:7001")).unwrap_err());
         assert!(message.contains("belongs to member m0") && message.contains("--name"), "{message}");
+    }
+
+    #[test]
+    fn a_plain_store_may_be_missing_only_if_it_has_no_rows() {
+        use triune_storage::{StoreBatch, Table};
+
+        for group in [FIRST_GROUP, GroupId(1)] {
+            let dir = Dir::new("stores");
+            let disk = open_disk(&dir.config("m0", LIST)).unwrap();
+            let stores = StoreList::default();
+            let mut recorded = Identity { formed: true, stores: stores.ids(), ..Identity::blank("m0", 1) };
+            recorded.stores.push(1_003);
+            for value in [Some(bytes::Bytes::from("v")), None] {
+                let batch = StoreBatch { ops: vec![(Table(203), "k".into(), value.clone())] };
+                StateFiles::open(&disk, &stores, 2).unwrap().get(group).commit(batch).unwrap();
+                assert_eq!(record_stores(&disk, &mut recorded, &stores).is_ok(), value.is_none());
+            }
+            assert_eq!(recorded.stores, stores.ids());
+        }
     }
 
     #[test]

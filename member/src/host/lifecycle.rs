@@ -187,7 +187,7 @@ impl Lifecycle {
     async fn start(&mut self, driver: Driver<Member>, ready: OnReady) -> Result<(), End> {
         self.check_archive().await?;
         let Host { settings, stores, disk, identity, member_client, services, metrics, .. } = &mut self.host;
-        data_dir::record_stores(&**disk, identity, stores)?;
+        data_dir::record_stores(disk, identity, stores)?;
         let (responder, mut announcements) = Responder::new(identity, Arc::clone(member_client));
         self.tasks.spawn(Arc::clone(&responder).serve(Arc::clone(&self.transport)));
         self.tasks.spawn(watch_ready(

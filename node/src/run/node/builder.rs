@@ -30,7 +30,7 @@ impl NodeBuilder {
     ///
     /// Each store needs its own [`PlainStore::ID`], and the audit log has 44. All members need the same stores. To add
     /// one to an existing cluster, restart every member with it before its first write: a member that lacks it stops
-    /// there. A store cannot be removed.
+    /// there. Until that write, you can roll back to a program without the store.
     pub fn store<S: PlainStore>(mut self) -> Self {
         self.stores = self.stores.and_then(Stores::with::<S>);
         self

@@ -79,7 +79,7 @@ pub use permissions::Permissions;
 pub use run::node::{LocalClusterBuilder, Member, Node, NodeBuilder, Restore};
 pub use triune_cache::{self as cache, Cache};
 pub use triune_kv::{self as kv, Change, Entry, Kv, KvStream, Leader, Lock};
-pub use triune_member::host::{End, LocalCluster};
+pub use triune_member::host::{CountingAllocator, End, LocalCluster};
 pub use triune_member::store::{PlainStore, RowError, Rows};
 pub use triune_member::users::Account;
 pub use triune_member::{BoxError, DecodeError, Error, ErrorKind, codec};

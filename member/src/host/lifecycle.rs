@@ -35,7 +35,7 @@ use super::port::MemberPort;
 use super::setup::{Departure, Host};
 use super::store_thread::StoreThread;
 use super::used_space;
-use super::{free_space, memory};
+use super::{allocator, free_space, memory};
 use crate::api::{FIRST_GROUP, Fatal, Header, Output, Request};
 use crate::error::{BoxError, with_causes};
 use crate::handle::clock::{boot_time, wall_ms};
@@ -313,6 +313,7 @@ impl Lifecycle {
         self.tasks.spawn(send_wall_clock(port.clone()));
         self.tasks.spawn(review_peers(peers, Arc::clone(member_client)));
         self.tasks.spawn(memory::run(settings.memory, port.clone()));
+        self.tasks.spawn(allocator::trim_while_short(settings.memory));
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
         self.tasks.spawn(used_space::run(Arc::clone(disk), Arc::clone(metrics)));
         let member_client = Arc::clone(member_client);

@@ -9,10 +9,11 @@
 //! | `data_dir`, `member_config` | opening the data directory and recovering the member from it |
 //! | `bootstrap`, `peers`, `names` | forming or joining a cluster; the addresses and names of the other members |
 //! | `port`, `outputs` | requests to the member, and its outputs |
-//! | `free_space`, `used_space`, `memory`, `process` | measuring the disk, the memory and the process |
+//! | `free_space`, `used_space`, `memory`, `allocator`, `process` | measuring the disk, the memory and the process |
 //! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag`, `purge` | background work on the state files |
 //! | `local` | a whole cluster in one process, for tests |
 
+mod allocator;
 mod bootstrap;
 mod data_dir;
 mod defrag;
@@ -40,6 +41,7 @@ mod store_thread;
 mod timer;
 mod used_space;
 
+pub use self::allocator::CountingAllocator;
 pub use self::data_dir::{DataDirError, lock, retire};
 pub use self::end::End;
 pub use self::local::LocalCluster;

@@ -29,7 +29,8 @@ use super::sections::parse_members;
 /// - A client port is opened only if its address is set. If `node.listeners` is set, that selects the ports instead.
 /// - The `TRIUNE_*` variables are not read.
 /// - The log goes to the application's `tracing` subscriber, so `node.log_level` and `node.log_format` do not apply.
-/// - `node.memory_budget` counts the whole process, including the application's own memory.
+/// - `node.memory_budget` counts the whole process, including the application's own memory. See
+///   [`CountingAllocator`](crate::CountingAllocator).
 #[derive(Clone)]
 #[must_use]
 pub struct Config {

@@ -71,6 +71,11 @@ impl Connector {
                 Some(SslOpts::default().with_disable_built_in_roots(true).with_root_certs(vec![roots.clone().into()]))
             }
         };
+        if tls.is_some() {
+            // The driver uses the default provider. Without one, rustls panics if the application also enables aws-lc.
+            #[allow(deprecated, reason = "ring lacks post-quantum key exchange, but builds much faster than aws-lc")]
+            let _already_installed = rustls::crypto::ring::default_provider().install_default();
+        }
         let mut connection = match Conn::new(plain.clone().ssl_opts(tls)).await {
             Err(mysql_async::Error::Driver(DriverError::NoClientSslFlagFromServer)) if self.tls == Tls::Prefer => {
                 Conn::new(plain).await?

@@ -311,6 +311,8 @@ pub(crate) fn has_unknown_rows(disk: &Arc<dyn Disk>, stores: &StoreList, path: &
     let application_tables = (200..=u8::MAX).map(Table);
     let mut has_rows = false;
     for table in application_tables.filter(|table| !known.contains(table)) {
+        // An `Engine` can have the ID of a plain store, and scattered tables.
+        has_rows |= rows.has_runs(table)?;
         view.scan(table, (Unbounded, Unbounded), &mut |_, _| {
             has_rows = true;
             false

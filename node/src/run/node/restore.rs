@@ -58,8 +58,10 @@ impl Restore {
         Self { identity: Some(path.as_ref().to_owned()), ..self }
     }
 
-    /// Skips the restore if the directory holds data, so that it can be a part of each start. By default, that is an
-    /// error. Existing data is never overwritten.
+    /// Skips the restore if the directory holds data, so that the program can restart with the same settings. By
+    /// default, that is an error. Existing data is never overwritten.
+    ///
+    /// Remove the restore once the cluster runs. A member that loses its disk would restore again, and could not rejoin.
     pub fn if_empty(self) -> Self {
         Self { is_only_if_empty: true, ..self }
     }

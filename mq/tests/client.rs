@@ -31,7 +31,7 @@ use triune_mq::{
 };
 use triune_sim::cancel_at;
 
-/// Below the session timeout of 45 s, so that a consumer that does not leave fails its test.
+/// Below the 45 s of a Kafka client's session, which must not apply to the typed client.
 const PATIENCE: Duration = Duration::from_secs(40);
 const RESOURCE_GROUP: i8 = 32;
 /// The value that ends a test's records.
@@ -373,6 +373,19 @@ async fn a_rebalance_waits_for_the_records_in_use() {
     let kept = next_record(&mut old).await;
     assert_eq!([moved.offset(), kept.offset()], [1, 1]);
     assert_ne!(moved.partition(), kept.partition());
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn the_partitions_of_a_crashed_consumer_move() {
+    let mut cluster = start(3).await;
+    let topic = topic_at(&cluster, 0);
+    send_all(&topic, 0..2).await;
+    let mut crashed = topic.consumer("c").await.unwrap();
+    next_record(&mut crashed).await.commit().await.unwrap();
+    let mut survivor = topic_at(&cluster, 1).consumer("c").await.unwrap();
+    cluster.crash(0).await;
+    assert_eq!(next_record(&mut survivor).await.offset(), 1);
     cluster.stop().await;
 }
 

@@ -17,8 +17,8 @@ use super::permissions::{AclOperation, Permissions};
 use super::recording::record_changes;
 use super::topic_ids::unnamed;
 use super::topics::distinct;
-use super::{KafkaApi, LEADER_WAIT_MAX, unexpected};
-use crate::consumer_group::{ConsumerGroupReply, Heartbeat, Join, Op, Query};
+use super::{KafkaApi, LEADER_WAIT_MAX, embedded, unexpected};
+use crate::consumer_group::{ConsumerGroupReply, EMBEDDED_HOST, Heartbeat, Join, Op, Query};
 use crate::store::requests::{self, QueueCall};
 use crate::wire::{
     ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse, ConsumerGroupHeartbeatRequest,
@@ -100,7 +100,7 @@ impl KafkaApi {
         address: IpAddr,
     ) -> ConsumerGroupHeartbeatResponse {
         let client_id = String::from_utf8_lossy(&header.client_id).into();
-        let client_host = format!("/{address}");
+        let client_host = if embedded::is_caller() { EMBEDDED_HOST.to_owned() } else { format!("/{address}") };
         let error_code = match self.subscription(permissions, &request).await {
             Ok(matches) => {
                 let heartbeat = Heartbeat { request, client_id, client_host, matches };

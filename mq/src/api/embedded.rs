@@ -7,6 +7,7 @@
 //! 3. A ShareFetch for 0 records waits until one is available, so that an idle worker need not acquire one in advance.
 //! 4. A ShareFetch returns only the acquired records of a batch.
 //! 5. The locks of a share session outlast its connection.
+//! 6. In a consumer group its host is `embedded`, which gives it a shorter session.
 
 tokio::task_local! {
     static EMBEDDED: ();

@@ -24,7 +24,7 @@ use super::message::{Decode, Message};
 ///
 /// Heartbeats run in the background, so a record may take any time. A rebalance waits up to 30 s until the records of a
 /// partition that moves are committed or dropped. The consumer leaves its group in the same way when it is dropped, and
-/// immediately when its member shuts down. After a crash, its partitions move when its session expires, after 45 s.
+/// immediately when its member shuts down. After a crash, its partitions move when its session expires, after 10 s.
 pub struct Consumer<T> {
     batches: mpsc::Receiver<Result<Decoded, Error>>,
     current: Option<Decoded>,

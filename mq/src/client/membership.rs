@@ -158,7 +158,7 @@ impl Identity {
                     member_id,
                     member_epoch,
                     subscribed_topic_names,
-                    rebalance_timeout_ms: SESSION_TIMEOUT_MS,
+                    rebalance_timeout_ms: REBALANCE_TIMEOUT_MS,
                     topic_partitions: Some(owned),
                     ..Default::default()
                 };
@@ -180,7 +180,7 @@ impl Identity {
     }
 
     async fn leave(self, _guard: ShutdownGuard) {
-        let session = self.subscription.context.session.with_timeout(millis(SESSION_TIMEOUT_MS));
+        let session = self.subscription.context.session.with_timeout(LEAVE_TIMEOUT);
         let _expires_otherwise = session.retry(RequestKind::IdempotentWrite, |_| self.try_leave()).await;
     }
 
@@ -202,6 +202,8 @@ pub(super) fn millis(count: i32) -> Duration {
 const JOIN: i32 = 0;
 /// The epoch of a member that leaves.
 const LEAVE: i32 = -1;
-/// By default, the coordinator removes a silent member after this time.
-const SESSION_TIMEOUT_MS: i32 = 45_000;
+/// The coordinator removes a consumer that takes longer to release a partition.
+const REBALANCE_TIMEOUT_MS: i32 = 45_000;
+/// How long a member tries to leave. It does not depend on the client's timeout, because no caller waits.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(45);
 const TOPIC_POLL_INTERVAL: Duration = Duration::from_millis(100);

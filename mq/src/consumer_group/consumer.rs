@@ -75,8 +75,11 @@ impl ConsumerGroup {
             (consumer.epoch, (has_all_fields || has_changed).then(assignment))
         };
 
-        let is_settled = self.consumers.get(&id).is_none_or(|consumer| consumer.is_at(self.header.generation));
-        let heartbeat_interval_ms = if is_settled { HEARTBEAT_INTERVAL_MS } else { RECONCILING_INTERVAL_MS };
+        let heartbeat_interval_ms = match self.consumers.get(&id) {
+            Some(consumer) if !consumer.is_at(self.header.generation) => RECONCILING_INTERVAL_MS,
+            Some(consumer) if consumer.is_embedded() => EMBEDDED_INTERVAL_MS,
+            _ => HEARTBEAT_INTERVAL_MS,
+        };
         Ok(ConsumerGroupReply::Heartbeat(Response {
             member_id: Some(id),
             member_epoch,
@@ -386,6 +389,10 @@ pub(super) fn by_topic(partitions: &Partitions) -> impl Iterator<Item = Assigned
 pub(super) const SESSION_TIMEOUT_MS: i32 = 45_000;
 /// Kafka's default for `group.consumer.heartbeat.interval.ms`.
 pub(crate) const HEARTBEAT_INTERVAL_MS: i32 = 5_000;
+/// The session timeout of the typed client. It can be short: that client never has to find another broker, and each
+/// election restarts all sessions.
+pub(super) const EMBEDDED_SESSION_MS: i32 = 10_000;
+const EMBEDDED_INTERVAL_MS: i32 = 2_000;
 /// The interval of a consumer that has not reached its target. A released partition is unread until its next owner
 /// sends a heartbeat.
 const RECONCILING_INTERVAL_MS: i32 = 1_000;

@@ -74,6 +74,11 @@ impl Consumer {
         self.extras().filter(|extras| !extras.protocols.is_empty())
     }
 
+    /// Whether this is the typed client inside a member.
+    pub(super) fn is_embedded(&self) -> bool {
+        self.client_host == EMBEDDED_HOST
+    }
+
     /// Whether another member may take its instance id. A classic member does not announce its restart.
     pub(super) fn is_replaceable(&self) -> bool {
         self.epoch == RESTART || self.classic().is_some()
@@ -179,6 +184,8 @@ pub(super) const JOIN: i32 = 0;
 pub(super) const LEAVE: i32 = -1;
 /// The epoch in a request with which a static consumer leaves temporarily.
 pub(super) const RESTART: i32 = -2;
+/// The `client_host` of the typed client. No other client can claim it, because the broker fills that field in.
+pub(crate) const EMBEDDED_HOST: &str = "embedded";
 
 pub(super) const fn has_subscription(request: &Request) -> bool {
     request.subscribed_topic_names.is_some() || request.subscribed_topic_regex.is_some()

@@ -40,6 +40,7 @@ pub(crate) use self::op::Entry;
 pub(crate) use assignor::Topic;
 pub use commits::{Commit, CommitKey, CommitPage, CommitsFrom};
 pub(crate) use consumer::HEARTBEAT_INTERVAL_MS;
+pub(crate) use consumer_state::EMBEDDED_HOST;
 pub(crate) use coordinator::{Coordinator, check_id};
 pub use description::{ConsumerGroupDescription, MemberDescription};
 pub use lag::{ConsumerGroupLag, LagReport, PartitionLag};

@@ -12,7 +12,7 @@ use triune_transport::Nanos;
 
 use super::assignor::Partitions;
 use super::classic::ConsumerGroup;
-use super::consumer::SESSION_TIMEOUT_MS;
+use super::consumer::{EMBEDDED_SESSION_MS, SESSION_TIMEOUT_MS};
 use super::coordinator::Coordinator;
 use super::op::{Expire, Op, Phase};
 use crate::wire::{ErrorCode, HeartbeatRequest};
@@ -237,8 +237,11 @@ impl GroupTimeouts {
         let stage_ends = self.stage_ends(group);
         let is_preparing = group.header.phase == Phase::PreparingRebalance;
         let consumers = group.consumers.iter().filter_map(move |(id, consumer)| {
-            let own_ms = consumer.classic().map(|extras| extras.session_timeout_ms);
-            let session_ms = own_ms.or(self.session_ms).unwrap_or(SESSION_TIMEOUT_MS);
+            let session_ms = match consumer.classic() {
+                Some(extras) => extras.session_timeout_ms,
+                None if consumer.is_embedded() => EMBEDDED_SESSION_MS,
+                None => self.session_ms.unwrap_or(SESSION_TIMEOUT_MS),
+            };
             let session_ends = self.last_heartbeat.get(id)?.after(span(session_ms));
             let revocation_ends = self.revoking.get(id)?.1.after(span(consumer.rebalance_timeout_ms));
             Some((if consumer.revoking.is_empty() { session_ends } else { session_ends.min(revocation_ends) }, id))

@@ -94,7 +94,7 @@ impl ConsumerGroups {
         };
         let mut reply = self.coordinator.apply(entry, op);
         // The coordinator returns the default interval, which the consumer group's own setting replaces. A consumer
-        // that waits for partitions gets a shorter interval from the coordinator, and keeps it.
+        // that is embedded or waits for partitions gets a shorter interval from the coordinator, and keeps it.
         if let consumer_group::ConsumerGroupReply::Heartbeat(response) = &mut reply
             && response.heartbeat_interval_ms == consumer_group::HEARTBEAT_INTERVAL_MS
         {

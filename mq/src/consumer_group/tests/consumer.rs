@@ -126,6 +126,21 @@ fn a_group_can_have_a_longer_session_also_after_an_election() {
 }
 
 #[test]
+fn only_an_embedded_consumer_has_a_short_session() {
+    let broker = &mut Broker::new();
+    let request = Client::new("a").request();
+    let join = Heartbeat { request, client_host: EMBEDDED_HOST.into(), ..Heartbeat::default() };
+    let reply = broker.apply(Op::Heartbeat(join));
+    assert!(matches!(reply, ConsumerGroupReply::Heartbeat(response) if response.heartbeat_interval_ms == 2_000));
+    let mut stock = Client::new("b");
+    assert_eq!(stock.beat(broker), Ok(0));
+    broker.fail_over(60_000);
+    assert!(broker.proposals_after(9_999).is_empty());
+    broker.pass(1);
+    assert_eq!(stock.beat(broker), Ok(8));
+}
+
+#[test]
 fn a_static_consumer_restarts_without_a_rebalance() {
     let [mut old, mut new] = ["old", "new"].map(|id| Client { instance_id: Some("host".into()), ..Client::new(id) });
     let broker = &mut Broker::new();

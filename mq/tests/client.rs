@@ -5,7 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::ops::Range;
-use std::time::{Duration, UNIX_EPOCH};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use futures_util::future::{join_all, try_join_all};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -449,6 +449,24 @@ async fn a_worker_acquires_only_the_jobs_that_it_is_asked_for() {
     assert_eq!(next_job(&mut busy).await.deliveries(), 3);
     for job in jobs {
         tokio::spawn(job.ack()).await.unwrap().unwrap();
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_loop_that_restarts_after_each_error_keeps_its_job_through_an_outage() {
+    let cluster = start(1).await;
+    let topic = topic_at(&cluster, 0);
+    topic.send(&0).await.unwrap();
+    // A slow machine only makes fewer attempts.
+    let outage_ends = Instant::now() + Duration::from_secs(4);
+    loop {
+        let job = next_job(&mut topic.worker("w").await.unwrap()).await;
+        assert!(job.deliveries() <= 3);
+        if Instant::now() >= outage_ends {
+            job.ack().await.unwrap();
+            break;
+        }
     }
     cluster.stop().await;
 }

@@ -3,6 +3,8 @@
 //! 1. Each delivery has a number. So a late release cannot hit the next delivery of the same record.
 //! 2. A job whose `next` was dropped during the acquisition is kept for the next call. If none comes, the job is
 //!    released instead of renewed.
+//! 3. A job that the program drops is released after a backoff. Otherwise a loop that restarts after each error would
+//!    use up all deliveries of its jobs during a short outage.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -10,7 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep_until, timeout};
 use triune_listener::RequestKind;
 use triune_member::{Error, ErrorKind};
 
@@ -57,6 +59,8 @@ pub(super) struct Lock {
     number: u64,
     /// Set by the first to take the job: the stream to yield it, or the task to release it.
     is_taken: Arc<AtomicBool>,
+    /// Delays the release after a drop. It is set while the program has the job and has not decided its outcome.
+    backoff: Option<Duration>,
 }
 
 enum Command {
@@ -105,11 +109,13 @@ impl Offer {
 
 impl Lock {
     /// Takes the job for the program. Returns false if it has been released meanwhile.
-    pub(super) fn take(&self) -> bool {
+    pub(super) fn take(&mut self, deliveries: u16) -> bool {
+        self.backoff = Some(Duration::from_secs(u64::from(deliveries).pow(2)).min(BACKOFF_MAX));
         !self.is_taken.swap(true, Ordering::Relaxed) && !self.subscription.context.is_stopping()
     }
 
-    pub(super) async fn acknowledge(self, kind: AcknowledgeType) -> Result<(), Error> {
+    pub(super) async fn acknowledge(mut self, kind: AcknowledgeType) -> Result<(), Error> {
+        self.backoff = None;
         self.subscription.context.session.retry(RequestKind::IdempotentWrite, |_| self.try_acknowledge(kind)).await
     }
 
@@ -123,7 +129,16 @@ impl Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        _ = self.locks.0.send(Command::Abandon { number: self.number });
+        let abandon = Command::Abandon { number: self.number };
+        let Some(backoff) = self.backoff else {
+            _ = self.locks.0.send(abandon);
+            return;
+        };
+        let commands = self.locks.0.clone();
+        self.subscription.context.endpoint.spawn(async move {
+            _ = timeout(backoff, commands.closed()).await;
+            _ = commands.send(abandon);
+        });
     }
 }
 
@@ -185,7 +200,7 @@ impl Holder {
         // The lock of an earlier delivery to this worker may have expired.
         self.held.retain(|_, held| (held.partition, held.offset) != (partition, offset));
         self.last_number += 1;
-        let lock = Lock { subscription, locks, number: self.last_number, is_taken: Arc::default() };
+        let lock = Lock { subscription, locks, number: self.last_number, is_taken: Arc::default(), backoff: None };
         let is_taken = Arc::clone(&lock.is_taken);
         self.held.insert(lock.number, Held { partition, offset, since: Instant::now(), is_taken, is_renewable: true });
         _ = reply.send(Acquired { partition, raw, deliveries, lock });
@@ -250,3 +265,5 @@ fn is_conflict(result: Result<(), Error>) -> bool {
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// The stream has at least this long to take a job.
 const UNTAKEN_MIN: Duration = Duration::from_secs(5);
+/// A partition's deliveries can be only so far ahead of its oldest unfinished job, so a long backoff would stall them.
+const BACKOFF_MAX: Duration = Duration::from_secs(16);

@@ -32,7 +32,8 @@ pub struct Worker<T> {
 
 /// A record that a [`Worker`] has acquired. Its lock is renewed as long as it exists, also without its worker.
 ///
-/// Dropping it [releases](Self::release) it in the background.
+/// Dropping it, as `?` or a panic does, [releases](Self::release) it after a backoff: 1 s after its first delivery,
+/// then 4, 9 and at most 16 s. So its five deliveries outlast an outage of 30 s.
 #[must_use = "a job that is dropped is delivered again; call `ack` when it is done"]
 pub struct Job<T> {
     message: Message<T>,
@@ -66,8 +67,8 @@ impl<T> Stream for Worker<T> {
             if let Some(acquiring) = &mut self.acquiring {
                 let acquired = ready!(Pin::new(acquiring).poll(context));
                 self.acquiring = None;
-                if let Ok(Acquired { partition, raw, deliveries, lock }) = acquired
-                    && lock.take()
+                if let Ok(Acquired { partition, raw, deliveries, mut lock }) = acquired
+                    && lock.take(deliveries)
                 {
                     let message = Message::new(Arc::clone(&lock.subscription), partition, raw, self.decode);
                     return Poll::Ready(Some(Ok(Job { message, deliveries, lock })));
@@ -95,7 +96,8 @@ impl<T> Job<T> {
     ///
     /// # Errors
     /// [`Conflict`](triune_member::ErrorKind::Conflict) if the lock has expired, because this member could not renew
-    /// it. After any error, the job may be delivered again.
+    /// it. [`OutcomeUnknown`](triune_member::ErrorKind::OutcomeUnknown) if a failover has lost the response. After any
+    /// error, the job may be delivered again, and the worker can continue.
     ///
     /// # Cancel safety
     /// If the future is dropped, the job is either acknowledged or released.

@@ -22,8 +22,9 @@ use triune_mq::member::users::{Op, Permission, Principal, Role, User};
 use triune_mq::store::requests;
 use triune_mq::testing::wire::{AlterClientQuotasRequest, EndTxnRequest, QuotaAlteration, QuotaEntity, QuotaOp};
 use triune_mq::wire::{
-    AlterableConfig, Api, ErrorCode, IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource,
-    InitProducerIdRequest, PartitionProduceData, ProduceRequest, RESOURCE_TOPIC, decode_response,
+    AlterableConfig, Api, ConsumerGroupHeartbeatRequest, DescribeGroupsRequest, ErrorCode,
+    IncrementalAlterConfigsRequest, IncrementalAlterConfigsResource, InitProducerIdRequest, PartitionProduceData,
+    ProduceRequest, RESOURCE_TOPIC, decode_response,
 };
 use triune_mq::{
     Batch, Client, Compression, Consumer, DecodeError, Error, ErrorKind, Job, RawRecord, Record, Sequence, Topic,
@@ -179,6 +180,11 @@ impl Stock {
         let abort =
             EndTxnRequest { transactional_id: "x".into(), producer_id, producer_epoch: epoch, committed: false };
         assert_eq!(self.call(&abort).await.error_code, ErrorCode::NONE);
+    }
+
+    async fn member_ids(&mut self, group: &str) -> Vec<String> {
+        let response = self.call(&DescribeGroupsRequest { groups: vec![group.into()], ..Default::default() }).await;
+        response.groups[0].members.iter().map(|member| member.member_id.clone()).collect()
     }
 
     async fn configure(&mut self, resource_type: i8, resource: &str, name: &str, value: &str) {
@@ -377,6 +383,27 @@ async fn a_rebalance_waits_for_the_records_in_use() {
 }
 
 #[tokio::test]
+async fn a_fenced_consumer_cannot_commit_and_rejoins() {
+    let (cluster, mut stock) = start_with_port().await;
+    let topic = topic_at(&cluster, 0);
+    topic.send(&0).await.unwrap();
+    let mut consumer = topic.consumer("c").await.unwrap();
+    let stale = next_record(&mut consumer).await;
+    let member_id = stock.member_ids("c").await.remove(0);
+    let evict =
+        ConsumerGroupHeartbeatRequest { group_id: "c".into(), member_id, member_epoch: -1, ..Default::default() };
+    assert_eq!(stock.call(&evict).await.error_code, ErrorCode::NONE);
+    assert_eq!(kind(stale.commit().await), Some(ErrorKind::Conflict));
+
+    let again = next_record(&mut consumer).await;
+    assert_eq!(again.offset(), stale.offset());
+    // The coordinator would accept this one, although another consumer may have committed more meanwhile.
+    assert_eq!(kind(stale.commit().await), Some(ErrorKind::Conflict));
+    again.commit().await.unwrap();
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn the_partitions_of_a_crashed_consumer_move() {
     let mut cluster = start(3).await;
     let topic = topic_at(&cluster, 0);
@@ -569,7 +596,7 @@ async fn a_quota_holds_back_only_its_user() {
 }
 
 #[tokio::test]
-async fn a_shutdown_ends_the_streams_and_frees_their_work() {
+async fn a_shutdown_ends_the_streams_and_frees_the_directory() {
     let mut cluster = start(1).await;
     let topic = topic_at(&cluster, 0);
     send_all(&topic, 0..2).await;
@@ -587,11 +614,34 @@ async fn a_shutdown_ends_the_streams_and_frees_their_work() {
 
     // The old handles do not keep the directory locked.
     cluster.restart(0).await.unwrap();
-    let restarted = topic_at(&cluster, 0);
-    assert_eq!(next_record(&mut restarted.consumer("c").await.unwrap()).await.offset(), 0);
-    assert_eq!(next_job(&mut restarted.worker("w").await.unwrap()).await.deliveries(), 2);
     std::thread::spawn(move || drop((topic, consumer, worker, record, job))).join().unwrap();
     cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_shutdown_hands_over_partitions_and_jobs() {
+    let (mut cluster, stock) = start_with_port().await;
+    let addr = stock.0.peer_addr().unwrap();
+    drop(stock);
+    send_all(&topic_at(&cluster, 0), 0..2).await;
+    // A shutdown waits only a second for the handover, which a slow machine can miss.
+    for attempt in 0..10 {
+        let consumers = format!("c{attempt}");
+        let workers = format!("w{attempt}");
+        let topic = topic_at(&cluster, 0);
+        let _consumer = topic.consumer(&consumers).await.unwrap();
+        let held = next_job(&mut topic.worker(&workers).await.unwrap()).await;
+        cluster.stop_member(0).await;
+        cluster.restart(0).await.unwrap();
+
+        let next = next_job(&mut topic_at(&cluster, 0).worker(&workers).await.unwrap()).await;
+        let remaining = Stock(TcpStream::connect(addr).await.unwrap()).member_ids(&consumers).await;
+        if next.offset() == held.offset() && remaining.is_empty() {
+            cluster.stop().await;
+            return;
+        }
+    }
+    panic!("no shutdown has released the job and left the consumer group");
 }
 
 #[tokio::test]

@@ -176,3 +176,45 @@ async fn call(relay: &Relay, member: NodeId, request: Request, wait: Duration) -
 const SERVICE: ServiceId = ServiceId { number: 0x114, channel: Channel::Bulk };
 const IDLE_MAX: Duration = Duration::from_secs(60);
 const RESEND_AFTER: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use triune_listener::Listeners;
+    use triune_member::host::LocalCluster;
+    use triune_member::users::ROOT;
+
+    use super::*;
+    use crate::api::KafkaApi;
+    use crate::config::Settings;
+    use crate::wire::ApiVersionsRequest;
+    use crate::{calls, tasks};
+
+    fn add_pipes(host: &mut Host) -> Pipes {
+        let settings = Settings { disk_free_bytes_min: 0, ..Settings::default() };
+        let listeners = Listeners::new(host, triune_listener::Settings::default());
+        tasks::add_store(host, &settings);
+        let kafka = Arc::new(KafkaApi::new(listeners.logins().clone(), settings));
+        Pipes { kafka, session: listeners.local_session().clone(), closing: host.closing(), runtime: Handle::current() }
+    }
+
+    #[tokio::test]
+    async fn a_retransmitted_request_is_not_served_again() {
+        let cluster = LocalCluster::start_with(1, |_| {}, async |host: &mut Host| Ok(add_pipes(host))).await.unwrap();
+        let server = Server { pipes: cluster.client(0), tunnels: Mutex::default() };
+        let id = u64::from_le_bytes(*server.open(ROOT).first_chunk().unwrap());
+        // The two versions have different responses, which show which frame was served.
+        let frame = calls::encode(&ApiVersionsRequest::default(), 0);
+        let other = calls::encode(&ApiVersionsRequest::default(), 1);
+
+        let (first, concurrent) = tokio::join!(server.exchange(id, 1, &frame), server.exchange(id, 1, &other));
+        assert_eq!(concurrent, first);
+        assert_eq!(server.exchange(id, 1, &other).await, first);
+        assert_ne!(server.exchange(id, 2, &other).await.unwrap(), first.unwrap());
+        assert_eq!(server.exchange(id, 1, &frame).await, Err(Broken::Lost));
+
+        // After a restart, the member must not claim that it has not served the request.
+        server.tunnels.lock().clear();
+        assert_eq!(server.exchange(id, 2, &other).await, Err(Broken::Lost));
+        cluster.stop().await;
+    }
+}

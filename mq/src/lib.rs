@@ -54,8 +54,7 @@ mod sizes;
 pub mod store;
 mod tables;
 #[cfg(feature = "replicated")]
-#[doc(hidden)]
-pub mod tasks;
+mod tasks;
 #[cfg(feature = "testing")]
 pub mod testing;
 #[doc(hidden)]

@@ -56,7 +56,7 @@ enum Route {
 impl Endpoint {
     /// Adds the queue to `host`, with its background work, its metrics and the records of its requests.
     pub(crate) fn add(host: &mut Host, listeners: &Listeners, settings: &Settings) -> Self {
-        let (_, tasks) = tasks::add_store(host, settings);
+        let tasks = tasks::add_store(host, settings);
         let monitor = Monitor::add(host, queue_metrics::SERVICE);
         listeners.collectors().add(Arc::new(QueueMetrics { monitor, tasks }));
         let kafka = Arc::new(KafkaApi {

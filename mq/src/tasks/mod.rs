@@ -23,7 +23,6 @@ pub(crate) mod tier;
 
 use std::sync::Arc;
 
-use triune_member::Handle;
 use triune_member::host::Host;
 use triune_member::system::ClientAddrs;
 
@@ -37,7 +36,7 @@ use crate::store::{Limits, MqStore};
 
 /// Reports on the background work of one member.
 #[derive(Clone, Debug)]
-pub struct Tasks {
+pub(crate) struct Tasks {
     repair: Repair,
     bucket: Client,
 }
@@ -55,7 +54,7 @@ impl Tasks {
 }
 
 /// Adds the queue and its background work to `host`.
-pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Tasks) {
+pub(crate) fn add_store(host: &mut Host, settings: &Settings) -> Tasks {
     host.free_bytes_min = settings.disk_free_bytes_min;
     let memory = host.settings().memory;
     let interval = settings.cleanup_interval;
@@ -81,12 +80,12 @@ pub fn add_store(host: &mut Host, settings: &Settings) -> (Handle<MqStore>, Task
         host.client_addrs.set(ClientAddrs::ZONE, rack.clone());
     }
     let limits = settings.limits();
-    let queue = host.add_store(Limits {
+    host.add_store::<MqStore>(Limits {
         unwritten_bytes_max: memory.buffer_bytes(limits.unwritten_bytes_max),
         recent_bytes_max: memory.buffer_bytes(limits.recent_bytes_max),
         bucket: Some(Arc::new(bucket.clone())),
         ..limits
     });
     let scrub_interval = host.settings().storage.scrub_interval;
-    (queue, Tasks { repair: Repair::start(host, scrub_interval), bucket })
+    Tasks { repair: Repair::start(host, scrub_interval), bucket }
 }

@@ -216,23 +216,20 @@ impl Archive {
     /// # Errors
     /// If the bucket fails.
     pub fn cuts_after(&self, log_ms: u64) -> Result<Vec<CutKey>, ArchiveError> {
+        self.first_cuts_after(log_ms, usize::MAX)
+    }
+
+    /// Like [`Self::cuts_after`], but lists no further hour once it has `enough` cuts.
+    pub(super) fn first_cuts_after(&self, log_ms: u64, enough: usize) -> Result<Vec<CutKey>, ArchiveError> {
         let after = timed_key(CUTS, log_ms.saturating_add(1));
         let mut cuts = Vec::new();
         for hour in self.hours(log_ms..=u64::MAX)? {
             cuts.extend(self.cuts_in(&hour, &after)?);
-        }
-        Ok(cuts)
-    }
-
-    /// Returns the first cut after this log time. It lists one hour at a time.
-    pub(super) fn first_cut_after(&self, log_ms: u64) -> Result<Option<CutKey>, ArchiveError> {
-        let after = timed_key(CUTS, log_ms.saturating_add(1));
-        for hour in self.hours(log_ms..=u64::MAX)? {
-            if let Some(cut) = self.cuts_in(&hour, &after)?.first() {
-                return Ok(Some(*cut));
+            if cuts.len() >= enough {
+                break;
             }
         }
-        Ok(None)
+        Ok(cuts)
     }
 
     /// Returns the newest cut that is `wanted`. It lists one hour at a time.

@@ -63,7 +63,7 @@ impl Archive {
 /// Whether the next cut continues another one. That happens if a deposed leader's manifest reaches the bucket after
 /// its successor has read the chain.
 fn is_bypassed(archive: &Archive, cut: CutKey) -> Result<bool, ArchiveError> {
-    let Some(next) = archive.first_cut_after(cut.log_ms)? else { return Ok(false) };
+    let Some(next) = archive.first_cuts_after(cut.log_ms, 1)?.first().copied() else { return Ok(false) };
     Ok(archive.manifest(next)?.previous != Some(cut))
 }
 

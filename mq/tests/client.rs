@@ -624,24 +624,15 @@ async fn a_shutdown_hands_over_partitions_and_jobs() {
     let addr = stock.0.peer_addr().unwrap();
     drop(stock);
     send_all(&topic_at(&cluster, 0), 0..2).await;
-    // A shutdown waits only a second for the handover, which a slow machine can miss.
-    for attempt in 0..10 {
-        let consumers = format!("c{attempt}");
-        let workers = format!("w{attempt}");
-        let topic = topic_at(&cluster, 0);
-        let _consumer = topic.consumer(&consumers).await.unwrap();
-        let held = next_job(&mut topic.worker(&workers).await.unwrap()).await;
-        cluster.stop_member(0).await;
-        cluster.restart(0).await.unwrap();
+    let topic = topic_at(&cluster, 0);
+    let _consumer = topic.consumer("c").await.unwrap();
+    let held = next_job(&mut topic.worker("w").await.unwrap()).await;
+    cluster.restart(0).await.unwrap();
 
-        let next = next_job(&mut topic_at(&cluster, 0).worker(&workers).await.unwrap()).await;
-        let remaining = Stock(TcpStream::connect(addr).await.unwrap()).member_ids(&consumers).await;
-        if next.offset() == held.offset() && remaining.is_empty() {
-            cluster.stop().await;
-            return;
-        }
-    }
-    panic!("no shutdown has released the job and left the consumer group");
+    let next = next_job(&mut topic_at(&cluster, 0).worker("w").await.unwrap()).await;
+    assert_eq!(next.offset(), held.offset());
+    assert!(Stock(TcpStream::connect(addr).await.unwrap()).member_ids("c").await.is_empty());
+    cluster.stop().await;
 }
 
 #[tokio::test]

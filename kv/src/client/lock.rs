@@ -161,6 +161,9 @@ impl Candidate {
         let _cancelled = reply.send(acquired.clone());
         if let Ok(own) = acquired {
             self.hold(&own, &mut lease, &guard).await;
+            self.interrupted(&guard).await;
+            // A holder that outlasts the shutdown may still be working, so its lease must expire by itself.
+            timeout(SHUTDOWN_GRACE, guard.closed()).await.map_err(|_| Error::stopped())?;
         }
         lease.revoke().await
     }
@@ -222,7 +225,7 @@ impl Candidate {
         Err(Error::new(ErrorKind::Invalid, reason))
     }
 
-    /// Keeps the lock for as long as possible. Returns when the guard is dropped or the member has stopped.
+    /// Keeps the lock for as long as possible, and then marks it as lost.
     async fn hold(&self, own: &KeyValue, lease: &mut Lease, guard: &watch::Sender<Nanos>) {
         let deleted = async {
             // During an outage, the deadline decides.
@@ -239,10 +242,6 @@ impl Candidate {
             () = deleted => tracing::warn!(name = %self.name, "lost a lock: its key was deleted, or cannot be read"),
         }
         guard.send_replace(Nanos::ZERO);
-        tokio::select! {
-            () = guard.closed() => {}
-            () = self.connection.session.closed() => {}
-        }
     }
 
     /// Waits until the caller has dropped its future or its guard, or the member begins to stop.
@@ -310,5 +309,7 @@ fn evicted() -> Error {
     Error::new(ErrorKind::Unavailable, "the lease expired or the key was deleted during the wait for the lock; retry")
 }
 
+/// How long a graceful shutdown waits for a guard to be dropped.
+const SHUTDOWN_GRACE: Duration = Duration::from_secs(1);
 /// How often a holder reads the boot clock, and reopens a watch that has failed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);

@@ -158,18 +158,11 @@ async fn an_isolated_holder_knows_of_its_loss_before_the_next_one_begins() {
 #[tokio::test]
 async fn a_graceful_shutdown_releases_the_locks_whose_guards_are_dropped() {
     let mut cluster = start(1).await;
-    // A shutdown waits only a second, which an overloaded machine can miss. So one success is enough.
-    for round in 0..10 {
-        let client = cluster.client(0);
-        let attentive = client.lock(format!("{round}/attentive")).await.unwrap();
-        tokio::spawn(async move { attentive.lost().await });
-        drop(client.lock(format!("{round}/dropped")).await.unwrap());
-        cluster.restart(0).await.unwrap();
-        if count(&cluster.client(0), &format!("{round}/")).await == 0 {
-            break;
-        }
-        assert!(round < 9, "no shutdown has released both locks");
-    }
+    let attentive = cluster.client(0).lock("released/attentive").await.unwrap();
+    tokio::spawn(async move { attentive.lost().await });
+    drop(cluster.client(0).lock("released/dropped").await.unwrap());
+    cluster.restart(0).await.unwrap();
+    assert_eq!(count(&cluster.client(0), "released/").await, 0);
 
     let still_working = cluster.client(0).lock("job").await.unwrap();
     cluster.restart(0).await.unwrap();

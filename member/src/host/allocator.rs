@@ -61,7 +61,7 @@ const fn block_bytes(size: usize) -> isize {
 
 /// Returns free pages to the system whenever the process is short of memory, until it is dropped.
 ///
-/// By itself, glibc shrinks a heap only at its end. One live block there would keep the member short for ever.
+/// By itself, glibc shrinks a heap only at its end. One live block there would keep the member short forever.
 pub(super) async fn trim_while_short(budget: MemoryBudget) {
     loop {
         let began = Instant::now();
@@ -94,18 +94,20 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_shortage_releases_the_free_pages_between_live_blocks() {
-        let budget = MemoryBudget(1);
-        // Concurrent tests allocate too, which can spoil an attempt.
-        for _ in 0..10 {
-            let blocks = std::hint::black_box(vec![vec![1_u8; 32 << 10]; 4096]);
-            let _live = std::hint::black_box(Vec::from_iter(blocks.into_iter().step_by(16)));
-            let before = measure(budget).resident_bytes;
-            // The paused clock does not advance during a blocking task.
-            tokio::time::timeout(TRIM_PAUSE_MIN / 2, trim_while_short(budget)).await.unwrap_err();
-            if measure(budget).resident_bytes + (64 << 20) < before {
-                return;
-            }
+        // Concurrent tests allocate too, so this one runs itself in a process of its own.
+        if !std::env::args().any(|arg| arg == "--exact") {
+            let mut alone = std::process::Command::new(std::env::current_exe().unwrap());
+            let name = "host::allocator::tests::a_shortage_releases_the_free_pages_between_live_blocks";
+            let output = String::from_utf8(alone.args(["--exact", name]).output().unwrap().stdout).unwrap();
+            assert!(output.contains(" 1 passed"), "{output}");
+            return;
         }
-        panic!("the freed blocks are still resident");
+        let budget = MemoryBudget(1);
+        let blocks = std::hint::black_box(vec![vec![1_u8; 32 << 10]; 4096]);
+        let _live = std::hint::black_box(Vec::from_iter(blocks.into_iter().step_by(16)));
+        let before = measure(budget).resident_bytes;
+        // The paused clock does not advance during a blocking task.
+        tokio::time::timeout(TRIM_PAUSE_MIN / 2, trim_while_short(budget)).await.unwrap_err();
+        assert!(measure(budget).resident_bytes + (64 << 20) < before);
     }
 }

@@ -16,6 +16,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
+use futures_util::future::{BoxFuture, join_all};
 use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -55,6 +56,7 @@ const HANDOVER_TIMEOUT: Duration = Duration::from_secs(300);
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long the ports may take to close at the end of a shutdown.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a shutdown waits for its last tasks if there is no leader, or if a repair is waiting.
 const LAST_TASKS_TIMEOUT: Duration = Duration::from_secs(1);
 /// It exceeds [`LAST_TASKS_TIMEOUT`], so a peer that began its repair in one round has reported that by the next.
 const REPAIR_ROUND_MS: u64 = 2_000;
@@ -361,7 +363,8 @@ impl Lifecycle {
             }
         } else if first_fatal.is_none() && driver.exit().is_none() {
             let last_tasks = std::mem::take(self.host.last_tasks.get_mut());
-            let _late = timeout(LAST_TASKS_TIMEOUT, futures_util::future::join_all(last_tasks)).await;
+            let limit = if corrupt.is_some() { LAST_TASKS_TIMEOUT } else { DRAIN_TIMEOUT };
+            let _late = timeout(limit, run_last_tasks(last_tasks, &self.host.member_client)).await;
             self.drain(&driver).await;
         }
         // The driver may have failed during the drain.
@@ -456,6 +459,18 @@ impl Lifecycle {
         self.transport.shutdown(if graceful { FLUSH_MS } else { 0 }).await;
         self.tasks.shutdown().await;
         exit
+    }
+}
+
+/// Runs the tasks of [`Host::before_stop`]. They write to the log, so without a leader they get only a moment.
+async fn run_last_tasks(tasks: Vec<BoxFuture<'static, ()>>, member_client: &MemberClient) {
+    let leaderless = async {
+        sleep(LAST_TASKS_TIMEOUT).await;
+        let _closed = member_client.topology().wait_for(|topology| topology.leader.is_none()).await.is_err();
+    };
+    tokio::select! {
+        _ = join_all(tasks) => {}
+        () = leaderless => {}
     }
 }
 

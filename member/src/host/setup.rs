@@ -169,8 +169,8 @@ impl Host {
         self.tasks.get_mut().push(Box::pin(task));
     }
 
-    /// Runs `task` when a graceful shutdown begins, while the member still accepts writes. The shutdown waits up to a
-    /// second for all such tasks together.
+    /// Runs `task` when a graceful shutdown begins, while the member still accepts writes. The shutdown waits up to
+    /// 10 s for all such tasks together, or 1 s without a leader.
     pub fn before_stop(&mut self, task: impl Future<Output = ()> + Send + 'static) {
         self.last_tasks.get_mut().push(Box::pin(task));
     }

@@ -40,7 +40,7 @@ pub(super) struct Connection {
     link: Link,
 }
 
-/// Delays a graceful shutdown by up to a second, so that its owner can hand its partitions or jobs to other members.
+/// Delays a graceful shutdown, so that its owner can hand its partitions or jobs to other members.
 pub(super) struct ShutdownGuard {
     leaving: watch::Receiver<bool>,
     session: LocalSession,

@@ -88,3 +88,7 @@ pub use triune_mq::{self as mq, Consumer, Job, Record, Topic, Worker};
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 struct Readme;
+
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/using/rust.md")]
+struct Book;

@@ -70,7 +70,7 @@ fn the_workspace_has_these_crates_and_no_other() {
     let workspace: toml::Table = fs::read_to_string(root().join("Cargo.toml")).unwrap().parse().unwrap();
     let members: Vec<_> =
         workspace["workspace"]["members"].as_array().unwrap().iter().map(|m| m.as_str().unwrap()).collect();
-    assert_eq!(members, CRATES);
+    assert_eq!(members, [CRATES.as_slice(), &["examples/axum"]].concat());
 }
 
 #[test]

@@ -40,7 +40,7 @@ pub(crate) use self::{
     dev_certificates::DevCertificates,
     error::ConfigError,
     layers::Layers,
-    listener::{Api, Port, parse_bind},
+    listener::{Api, parse_bind},
     obsolete::Obsolete,
     resolve::check_distinct,
     sections::{InitialMember, LogFormat, log_level as parse_log_level, parse_members},

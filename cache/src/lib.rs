@@ -131,7 +131,7 @@ pub(crate) use model::fill::{FillGrant, FillLease, FillToken, Fills};
 pub(crate) use model::glob::glob_match;
 pub(crate) use model::keyspace::Keyspace;
 #[doc(hidden)]
-pub use model::keyspace::{ChangedKeys, DatabaseStats, Stats, Watch};
+pub use model::keyspace::{ChangedKeys, DatabaseStats, MarkLimits, MarkedKey, Stats, Watch};
 pub use model::keyspace::{EventClasses, Policy, UnknownPolicy};
 pub use model::local;
 pub(crate) use model::number::parse_int;

@@ -3,6 +3,7 @@
 //! A problem's text is its identity: equal texts of several members are merged, and a text that appears or disappears
 //! becomes an event. So changing numbers belong in the advice.
 
+use triune_cache::store::limits::MARK_BYTES;
 use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, MemoryLevel, Status};
 use triune_member::limits::{Level, Usage};
 use triune_member::memory;
@@ -116,6 +117,14 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
         _ => false,
     };
     for (limit, level) in usage.iter().filter(|(limit, level)| level.reaches_percent(80) && !is_listed(limit)) {
+        if limit == MARK_BYTES.name && level.reaches_percent(100) {
+            add(
+                "The cache may keep stale values: too many keys were invalidated",
+                "The oldest of them are not protected from slow readers. Change fewer rows at a time, or raise \
+                 cache.invalidation_bytes_max with --limit-override.",
+            );
+            continue;
+        }
         let is_size = matches!(limit, QUOTA | memory::SETTING | "cache.maxmemory") || limit.contains("bytes");
         let [used, max] = [level.used, level.max].map(|it| if is_size { size(it) } else { count(it) });
         let advice = format!("{used} of {max} are in use. Reduce usage, or raise the limit.");
@@ -271,6 +280,14 @@ mod tests {
         usage.record("b", 120, 100);
         let status = Status { has_leader: true, ..Status::default() };
         assert_eq!(texts(&status, &usage), ["The limit a is nearly reached", "The limit b is reached"]);
+    }
+
+    #[test]
+    fn an_overflow_of_invalidated_keys_names_its_consequence() {
+        let mut usage = Usage::default();
+        usage.record(MARK_BYTES.name, 100, 100);
+        let status = Status { has_leader: true, ..Status::default() };
+        assert_eq!(texts(&status, &usage), ["The cache may keep stale values: too many keys were invalidated"]);
     }
 
     #[test]

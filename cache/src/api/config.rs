@@ -1,7 +1,9 @@
 //! The settings of the cache and its ports.
 
+use std::time::Duration;
+
 use triune_member::memory::MemoryBudget;
-use triune_member::settings::{Invalid, Parsed, shared, size};
+use triune_member::settings::{Invalid, Parsed, duration, shared, size};
 use triune_member::sizes::REQUEST_BYTES_CEILING;
 
 use crate::model::bindings::Bindings;
@@ -31,6 +33,10 @@ triune_member::settings! {
         /// Maximum size of a command, a transaction or a script's writes in a durable database, 2MiB to 128MiB
         request_bytes_max: usize = request_size,
             shared("cache.request_size_max", "cache-request-size-max", "64MiB").named("SIZE");
+        /// Time after an invalidation in which a value that a client stores under the key lives for at most 1s. Choose
+        /// more than the slowest cache fill takes; 0 disables this
+        invalidation_window: Duration = duration,
+            shared("cache.invalidation_window", "cache-invalidation-window", "10s").named("DURATION");
         /// Keyspace notification classes, as in Redis, such as Ex or KEA. Must match on all members
         notify_keyspace_events: EventClasses = |text| text.parse().or(Err("letters from Ag$lshzxeKEtmdn")),
             shared("cache.notify_keyspace_events", "notify-keyspace-events", "").named("CLASSES");

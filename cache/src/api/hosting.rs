@@ -128,6 +128,7 @@ fn of_event(group: GroupId, event: cache::Event) -> Input {
         cache::Event::Ready(keys) => Input::DurableReady(keys),
         cache::Event::Installed => Input::DurableInstalled,
         cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
+        cache::Event::Marked(keys) => Input::Marked(group, keys),
         cache::Event::Begin(epoch) => Input::Begin(group, epoch),
         cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
         cache::Event::Proposed(id) => Input::Proposed(id),

@@ -8,7 +8,7 @@ use triune_transport::{Nanos, NodeId};
 
 use crate::model::keyspace::STREAM_NODE_ENTRIES;
 use crate::store::durable::RequestLimit;
-use crate::{Bindings, Class, Classes, EventClasses, Fills, Policy};
+use crate::{Bindings, Class, Classes, EventClasses, Fills, MarkLimits, Policy};
 
 /// Local settings. They may differ between members.
 #[derive(Clone, Debug, Default)]
@@ -48,6 +48,8 @@ pub struct Settings {
     pub tracking_table_max_keys: u64,
     /// The limits of the tables that all clients share.
     pub capacities: Capacities,
+    /// The window and the memory for invalidated keys of the memory class.
+    pub mark_limits: MarkLimits,
     /// The largest request to a durable database. For a script, the value of the owner counts.
     pub request_limit: RequestLimit,
     /// After a script has run this long, other commands get `BUSY`. 0 means never.

@@ -11,17 +11,10 @@
 //! 2. A token is redeemed at most once, and never after its key was revoked. The cache must revoke a key at every write
 //!    and delete, even if the key is missing.
 
-use std::collections::{BTreeMap, BTreeSet};
+use crate::model::timed_map::{ENTRY_BYTES, Timed, TimedMap};
 
-use bytes::Bytes;
-
-/// Fill tokens by key. Expired ones stay until the cache removes them. Times are milliseconds on any clock.
-#[derive(Debug, Default)]
-pub(crate) struct Fills {
-    by_key: BTreeMap<Bytes, FillGrant>,
-    by_deadline: BTreeSet<(u64, Bytes)>,
-    bytes: usize,
-}
+/// Fill tokens by key.
+pub(crate) type Fills = TimedMap<FillGrant>;
 
 /// A token that a caller holds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,28 +46,6 @@ impl Fills {
     /// The default limit on the size of the table: about 90,000 tokens for short keys.
     pub(crate) const BYTES_DEFAULT: usize = 16 << 20;
 
-    /// Estimates the memory that the tokens take.
-    pub(crate) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    pub(crate) fn is_empty(&self) -> bool {
-        self.by_key.is_empty()
-    }
-
-    pub(crate) fn get(&self, key: &[u8]) -> Option<FillGrant> {
-        self.by_key.get(key).copied()
-    }
-
-    pub(crate) fn keys(&self) -> impl Iterator<Item = &Bytes> {
-        self.by_key.keys()
-    }
-
-    /// The deadline and the key of the token that expires first.
-    pub(crate) fn earliest(&self) -> Option<&(u64, Bytes)> {
-        self.by_deadline.first()
-    }
-
     /// Decides whether a miss gets `token`, if the table may grow by `free_bytes`. [`Self::replace`] then records it.
     pub(crate) fn offer(&self, key: &[u8], token: FillToken, now_ms: u64, free_bytes: usize) -> FillLease {
         match self.get(key) {
@@ -82,25 +53,6 @@ impl Fills {
             None if key.len() + ENTRY_BYTES > free_bytes => FillLease::Full,
             _ => FillLease::Granted(token),
         }
-    }
-
-    /// Sets or removes the key's token, and returns the one that it had.
-    pub(crate) fn replace(&mut self, key: &[u8], grant: Option<FillGrant>) -> Option<FillGrant> {
-        let old = self.remove(key);
-        if let Some(grant) = grant {
-            let key = Bytes::copy_from_slice(key);
-            self.bytes += key.len() + ENTRY_BYTES;
-            self.by_deadline.insert((grant.until_ms, key.clone()));
-            self.by_key.insert(key, grant);
-        }
-        old
-    }
-
-    fn remove(&mut self, key: &[u8]) -> Option<FillGrant> {
-        let (key, grant) = self.by_key.remove_entry(key)?;
-        self.bytes -= key.len() + ENTRY_BYTES;
-        self.by_deadline.remove(&(grant.until_ms, key));
-        Some(grant)
     }
 }
 
@@ -125,9 +77,11 @@ impl FillGrant {
     }
 }
 
-/// The memory of a token in both maps, without its key. It decides which logged miss gets a token, so it is part of the
-/// log format.
-const ENTRY_BYTES: usize = 160;
+impl Timed for FillGrant {
+    fn until_ms(self) -> u64 {
+        self.until_ms
+    }
+}
 
 #[cfg(test)]
 mod tests {

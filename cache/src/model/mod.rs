@@ -10,7 +10,7 @@
 //! | `families/` | the data commands, one file per family |
 //! | `keyspace/` | the databases of one class, with expiry, eviction and versions |
 //! | `value/`, `table.rs` | the collections, and the hash table under them |
-//! | `s3fifo.rs`, `deadlines.rs`, `fill.rs` | eviction, expiry and fill tokens, for the keyspace and for `local/` |
+//! | `s3fifo.rs`, `deadlines.rs`, `fill.rs`, `timed_map.rs` | eviction, expiry and fill tokens, for the keyspace and for `local/` |
 //! | `local/` | the typed cache inside a process |
 //! | `classes.rs`, `bindings.rs` | which databases are durable, and which keys mirror keys of another store |
 //! | `slot.rs`, `partition/` | the slot of a key, and which group has which slots |
@@ -39,5 +39,6 @@ pub(crate) mod resp;
 mod s3fifo;
 pub(crate) mod slot;
 pub(crate) mod table;
+mod timed_map;
 pub(crate) mod value;
 pub(crate) mod waiters;

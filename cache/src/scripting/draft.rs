@@ -22,7 +22,7 @@ use crate::model::classes::{CATALOG_DB, Class, DATABASES, RECEIPTS_DB};
 use crate::model::command::{Call, Flags};
 use crate::model::error::Error;
 use crate::model::hash::Rng;
-use crate::model::keyspace::{Keyspace, STREAM_NODE_ENTRIES, Watch};
+use crate::model::keyspace::{Freshness, Keyspace, STREAM_NODE_ENTRIES, Watch};
 use crate::model::number::parse_int;
 use crate::model::resp::{Writer, encode_request};
 use crate::store::durable::{Batch, Loan, ReadSet, RequestLimit, command_seeds, copy_cost, cost_of};
@@ -68,6 +68,7 @@ pub struct Draft {
 #[derive(Clone, Copy, Debug, Default)]
 struct Request {
     limit: RequestLimit,
+    freshness: Freshness,
     earlier_written_bytes: usize,
     earlier_speculation_bytes: u64,
     /// The estimate of the client's writes outside scripts.
@@ -143,8 +144,10 @@ impl Draft {
     pub fn execute(&mut self, call: Call<'_>, origin: CallOrigin, out: &mut Writer<'_>) -> Result<(), Interruption> {
         self.with_keyspace(|draft, keyspace| {
             keyspace.in_script = origin == CallOrigin::Script;
+            keyspace.freshness = draft.request.freshness;
             let result = draft.run(keyspace, call, out);
             keyspace.in_script = false;
+            keyspace.freshness = Freshness::Unknown;
             result
         })?
     }
@@ -154,8 +157,8 @@ impl Draft {
         self.read_set.now_ms
     }
 
-    /// Undoes the speculation, and returns the commit. It has the classes, the tracker and the memory limit of
-    /// `template`.
+    /// Undoes the speculation, and returns the commit. It has the classes, the tracker, the origin and the memory limit
+    /// of `template`.
     pub fn finish(self, template: &Batch) -> Batch {
         self.loan.end_speculation();
         Batch {
@@ -170,6 +173,7 @@ impl Draft {
             revision: Batch::REVISION,
             stream_node_entries: STREAM_NODE_ENTRIES,
             tracker: template.tracker,
+            is_from_source: template.is_from_source,
             read_set: Some(Box::new(ReadSet { bytes_max: template.bytes_max, ..self.read_set })),
             slots_digest: template.slots_digest,
             memory_databases: template.memory_databases,
@@ -189,9 +193,10 @@ impl Draft {
     }
 
     /// Begins a script or a `MULTI`. What earlier ones have written does not count towards its limit.
-    pub(crate) const fn begin_request(&mut self, limit: RequestLimit) {
+    pub(crate) const fn begin_request(&mut self, limit: RequestLimit, freshness: Freshness) {
         self.request = Request {
             limit,
+            freshness,
             earlier_written_bytes: self.commands.len(),
             earlier_speculation_bytes: self.speculation_bytes,
             plain_work: 0,

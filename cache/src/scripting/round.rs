@@ -259,7 +259,7 @@ impl Engine {
             if let Store::Durable(workspace) = session.store
                 && (ends.is_empty() || !batch.multi)
             {
-                workspace.begin_request();
+                workspace.begin_request(batch);
             }
             let rejection = context.rejected.filter(|position| *position == ends.len() as u64);
             match rejection {

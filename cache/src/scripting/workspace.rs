@@ -91,10 +91,10 @@ impl Workspace {
         }
     }
 
-    /// Begins a script or a `MULTI`, which gets the whole size limit.
-    pub(super) const fn begin_request(&mut self) {
+    /// Begins a script or a `MULTI` of `batch`. It gets the whole size limit.
+    pub(super) const fn begin_request(&mut self, batch: &Batch) {
         if let Some((_, draft)) = &mut self.loan {
-            draft.begin_request(self.limit);
+            draft.begin_request(self.limit, batch.freshness());
         }
     }
 

@@ -62,7 +62,9 @@ fn key_specifications_have_the_positions_that_redis_gives() {
         let pairs = reply.array_windows().filter(|[name, _]| fields.contains(&&name[1..]));
         pairs.map(|pair| pair.concat()).collect::<Vec<_>>()
     };
-    for command in Command::all().filter(|command| command.name != "delifeq" && !command.name.contains('.')) {
+    for command in Command::all()
+        .filter(|command| !matches!(command.name, "delifeq" | "invalidate") && !command.name.contains('.'))
+    {
         let words = ["COMMAND", "INFO", command.name].map(String::from);
         let ours = positions(call(&mut server, id, &words));
         assert!(ours == positions(redis.call(&words)), "{}: {ours:?}", command.name);

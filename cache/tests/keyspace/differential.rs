@@ -28,7 +28,7 @@ fn random_commands_get_the_replies_of_redis() {
     {
         assert!(
             pair.succeeded.contains(command.name)
-                || matches!(command.name, "dump" | "restore" | "delifeq")
+                || matches!(command.name, "dump" | "restore" | "delifeq" | "invalidate")
                 || command.name.starts_with("fill."),
             "{} never succeeded",
             command.name
@@ -43,7 +43,7 @@ fn the_command_table_equals_that_of_redis() {
     let list = |names: Vec<&str>| names.iter().fold(format!("*{}", names.len()), |list, name| list + " +" + name);
     let differs = |name: &str| {
         matches!(name, "client|setinfo" | "role" | "delifeq" | "wait" | "waitaof" | "lastsave")
-            || name == "client|no-work-limit"
+            || matches!(name, "client|no-work-limit" | "invalidate")
             // Redis rejects them when its memory is full.
             || matches!(name, "subscribe" | "psubscribe" | "ssubscribe")
             || name.starts_with("fill.")

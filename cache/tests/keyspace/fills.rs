@@ -10,9 +10,10 @@ use crate::durable::{Replica, STAMP, batch};
 use crate::{loans, readable};
 
 const MISS: &str = "FILL.GET k 100 0";
-const WRITES: [&str; 10] = [
+const WRITES: [&str; 11] = [
     "DEL k",
     "UNLINK other k",
+    "INVALIDATE k",
     "GETDEL k",
     "DELEX k IFNE v",
     "EXPIRE k 0",
@@ -24,21 +25,21 @@ const WRITES: [&str; 10] = [
 ];
 
 /// The replica of the client's member, and one that computes no replies and restarts after every entry.
-struct Replicas {
-    own: Replica,
-    other: Replica,
-    stamp: Stamp,
+pub(crate) struct Replicas {
+    pub(crate) own: Replica,
+    pub(crate) other: Replica,
+    pub(crate) stamp: Stamp,
 }
 
 impl Replicas {
-    fn new() -> Self {
+    pub(crate) fn new() -> Self {
         let mut replicas = Self { own: Replica::default(), other: Replica::default(), stamp: STAMP };
         // The first entry chooses the hash seed, on which a commit of scripts depends.
         replicas.run("DEL k");
         replicas
     }
 
-    fn log<R>(&mut self, entry: impl Fn(&mut Durable, Stamp, ReplyPolicy) -> R) -> R {
+    pub(crate) fn log<R>(&mut self, entry: impl Fn(&mut Durable, Stamp, ReplyPolicy) -> R) -> R {
         self.stamp.seed += 1;
         let result = entry(&mut self.own.state, self.stamp, ReplyPolicy::Collect);
         entry(&mut self.other.state, self.stamp, ReplyPolicy::Discard);
@@ -49,11 +50,11 @@ impl Replicas {
         result
     }
 
-    fn apply(&mut self, batch: &Batch) -> Replies {
+    pub(crate) fn apply(&mut self, batch: &Batch) -> Replies {
         self.log(|state, stamp, policy| state.apply(batch, stamp, policy))
     }
 
-    fn run(&mut self, commands: &str) -> String {
+    pub(crate) fn run(&mut self, commands: &str) -> String {
         readable(&self.apply(&batch(commands)).bytes)
     }
 
@@ -64,7 +65,7 @@ impl Replicas {
     }
 
     /// Runs commands as a script does. Returns the last reply, and the commit.
-    fn speculate(&mut self, commands: &str) -> (String, Batch) {
+    pub(crate) fn speculate(&mut self, commands: &str) -> (String, Batch) {
         let mut draft = loans::draft(&self.own.state.lend(1));
         let mut reply = String::new();
         for command in commands.split(';') {
@@ -73,11 +74,11 @@ impl Replicas {
         (reply, draft.finish(&Batch::default()))
     }
 
-    fn miss(&mut self) -> String {
+    pub(crate) fn miss(&mut self) -> String {
         token_of(&self.run(MISS))
     }
 
-    fn fill(&mut self, token: &str) -> String {
+    pub(crate) fn fill(&mut self, token: &str) -> String {
         self.run(&format!("FILL.SET k {token} v"))
     }
 }

@@ -17,6 +17,7 @@ mod grammar;
 mod limits;
 mod loans;
 mod local;
+mod marks;
 mod memory;
 mod packed;
 mod sockets;

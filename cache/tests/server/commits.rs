@@ -107,7 +107,7 @@ fn a_transaction_with_a_command_that_does_not_fit_is_not_sent() {
         (
             conn,
             "INCR n",
-            "only GET, SET, DEL and UNLINK in the databases that --cache-memory-databases names, not 'incr'",
+            "only GET, SET, DEL, UNLINK and INVALIDATE in the databases that --cache-memory-databases names, not 'incr'",
         ),
         (conn, "SELECT 8;FLUSHALL", "not 'flushall'"),
         (conn, "EVAL return 0", "--cache-memory-databases names, not 'eval'"),

@@ -14,6 +14,7 @@ mod group_commit;
 mod hot_keys;
 #[cfg(feature = "server")]
 mod import;
+mod marks;
 mod memory;
 mod near;
 mod read_through;

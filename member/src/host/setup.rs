@@ -20,6 +20,7 @@ use super::port::MemberPort;
 use super::process::raise_open_files_max;
 use super::settings::Settings;
 use crate::handle::{Handle, MemberClient, PlainHandle, Relay};
+use crate::limits::Limit;
 use crate::list::StoreList;
 use crate::machine::MemberLimits;
 use crate::recovery::{ArchiveSettings, restore};
@@ -129,6 +130,12 @@ impl Host {
     /// operations with [their own size limit](crate::store::Operation::own_size_limit).
     pub fn reserve_request_bytes(&mut self, bytes: usize) {
         self.reserved_request_bytes = self.reserved_request_bytes.max(bytes);
+    }
+
+    /// Sets the value that this member logs for a limit with a number, when it leads. It is for a store's setting that
+    /// decides the result of entries.
+    pub fn set_replicated_limit(&mut self, limit: Limit, value: u64) {
+        self.settings.limits.set(limit, value);
     }
 
     /// Adds the store `E`, and returns its handle. All members of a cluster must add the same stores.

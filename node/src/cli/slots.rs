@@ -127,6 +127,6 @@ The slots are being spread over several groups. For Redis clients this means:
     that are used together the same {tag}. Most job queues and session stores do not, unless they are set up for Redis Cluster.
     Inside MULTI, such a command works in the durable databases.
   - KEYS, SCAN, DBSIZE and FLUSHDB are no longer atomic, and SWAPDB fails.
-  - A MULTI with keys of several groups is slower, and allows only GET, SET, DEL and UNLINK in memory databases.
+  - A MULTI with keys of several groups is slower, and allows only GET, SET and deletions in memory databases.
 To undo it, run `triune slots move 0-16383 --to 0`.";
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

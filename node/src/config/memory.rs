@@ -44,6 +44,7 @@ const SCALED: &[(&str, MemoryBudget)] = &[
     ("cache.script_bytes_max", MemoryBudget::AMPLE),
     ("cache.tracking_bytes_max", MemoryBudget::AMPLE),
     ("cache.fill_bytes_max", MemoryBudget::AMPLE),
+    ("cache.invalidation_bytes_max", MemoryBudget::AMPLE),
     ("kafka.large_requests_bytes_max", MemoryBudget::AMPLE),
     ("kafka.fetch_requests_bytes_max", MemoryBudget::AMPLE),
     ("kafka.fetch_responses_bytes_max", MemoryBudget::AMPLE),

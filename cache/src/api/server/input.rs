@@ -10,7 +10,7 @@ use crate::model::partition::Ownership;
 use crate::model::publication::Publication;
 use crate::scripting::{Round, ScriptHost};
 use crate::store::txn::Txn;
-use crate::{ChangedKeys, ReadyKey};
+use crate::{ChangedKeys, MarkedKey, ReadyKey};
 
 /// Everything that happens to a server, apart from bytes that clients send.
 #[derive(Debug)]
@@ -25,6 +25,8 @@ pub enum Input {
     /// This member's replica of the group has loaded or changed its record of slots and owners. This input must keep
     /// its order with `Begin` and `Conclude`.
     Ownership(GroupId, Box<Ownership>),
+    /// The group's log has invalidated these memory-class keys recently, perhaps under another owner.
+    Marked(GroupId, Vec<MarkedKey>),
     /// The leadership of this term is about to be transferred. Copy the values to one of these members, preferably the
     /// first, and respond with [`Effect::HandedOver`](crate::api::server::Effect::HandedOver) unless the term ends.
     HandOver(GroupId, u64, Vec<NodeId>),

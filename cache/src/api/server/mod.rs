@@ -112,6 +112,7 @@ impl Server {
             | Input::Following(group, _)
             | Input::Begin(group, _)
             | Input::Ownership(group, _)
+            | Input::Marked(group, _)
             | Input::DurableReleased(group) => *group,
             Input::Prepare(id, _) | Input::Proposed(id) | Input::RestoreLocks(_, id, _) | Input::Conclude(id, _) => {
                 id.group()
@@ -138,6 +139,7 @@ impl Server {
                 }
             }
             Input::Ownership(group, ownership) => self.set_ownership(group, *ownership),
+            Input::Marked(group, keys) => router.with_owner(group, |owner, _| owner.transfer.logged_marks = keys),
             Input::HandOver(group, epoch, candidates) => {
                 self.transfers.begin_handover(router, group, epoch, candidates)
             }

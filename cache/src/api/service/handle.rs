@@ -145,6 +145,11 @@ impl ServiceStats {
         page.counter("triune_cache_misses", "Keyspace misses in memory databases in this term", stats.misses);
         page.counter("triune_cache_expired", "Keys expired in this term", stats.expired);
         page.counter("triune_cache_evicted", "Keys evicted in this term", stats.evicted);
+        page.counter(
+            "triune_cache_dropped_marks",
+            "Marks of invalidated keys dropped early from memory databases in this term",
+            stats.dropped_marks,
+        );
     }
 }
 
@@ -308,7 +313,7 @@ impl Service for CacheService {
 impl Collector for CacheService {
     async fn collect(&self, page: &mut Page, member: Option<MemberStatus<'_>>) {
         self.stats().export(page);
-        let Some(crate::store::Report { prepared, votes, hits, misses }) =
+        let Some(crate::store::Report { prepared, votes, hits, misses, dropped_marks }) =
             member.map(|member| member.status.reports.get())
         else {
             return;
@@ -317,5 +322,10 @@ impl Collector for CacheService {
         page.counter("triune_cache_votes", "Votes on cross-group transactions since cluster bootstrap", votes);
         page.counter("triune_cache_durable_hits", "Keyspace hits in durable databases on this member", hits);
         page.counter("triune_cache_durable_misses", "Keyspace misses in durable databases on this member", misses);
+        page.counter(
+            "triune_cache_durable_dropped_marks",
+            "Marks of invalidated keys dropped early from the replicas on this member",
+            dropped_marks,
+        );
     }
 }

@@ -39,8 +39,8 @@ use triune_transport::Nanos;
 pub use self::commits::{Commits, Exec, ExecError};
 pub use self::durable::local_classes;
 use self::event_loop::EventLoop;
-use self::handle::BoundPort;
 pub use self::handle::CacheService;
+use self::handle::{BoundPort, ServiceStats};
 pub use self::local::LocalConnection;
 use crate::api::config::Settings;
 use crate::api::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
@@ -86,6 +86,8 @@ pub(crate) fn start(
         );
     }
     let maxmemory = settings.maxmemory.bytes(host.settings().memory);
+    let window_ms = settings.invalidation_window.as_millis().try_into().unwrap_or(u64::MAX);
+    host.set_replicated_limit(limits::INVALIDATION_WINDOW_MS, window_ms);
 
     let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.member_client().clock));
     host.member_client().add_extension(CurrentMaxMemory(Arc::clone(&inbox.shared.txn_bytes_max)));
@@ -110,13 +112,14 @@ pub(crate) fn start(
     host.member_client().observe(Arc::new(cache.clone()));
     listeners.collectors().add(Arc::new(cache.clone()));
 
-    let measure = |limit, used: fn(Capacities) -> usize| {
+    let measure = |limit, used: fn(ServiceStats) -> u64| {
         let cache = cache.clone();
-        host.member_client().gauges().measure(limit, move || used(cache.stats().used) as u64);
+        host.member_client().gauges().measure(limit, move || used(cache.stats()));
     };
-    measure(limits::SCRIPT_BYTES, |used| used.script_bytes);
-    measure(limits::TRACKING_BYTES, |used| used.tracking_bytes);
-    measure(limits::FILL_BYTES, |used| used.fill_bytes);
+    measure(limits::SCRIPT_BYTES, |stats| stats.used.script_bytes as u64);
+    measure(limits::TRACKING_BYTES, |stats| stats.used.tracking_bytes as u64);
+    measure(limits::FILL_BYTES, |stats| stats.used.fill_bytes as u64);
+    measure(limits::MARK_BYTES, |stats| stats.memory.map_or(0, |memory| memory.mark_bytes));
 
     host.add_store::<CacheStore>(Limits {
         turn_budget: Budget(20_000_000),
@@ -181,6 +184,7 @@ fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::
             tracking_bytes: member.limits.len(limits::TRACKING_BYTES),
             fill_bytes: member.limits.len(limits::FILL_BYTES),
         },
+        mark_limits: limits::of_marks(&member.limits),
         request_limit: RequestLimit(settings.request_bytes_max),
         busy_reply_threshold_ms: 5000,
         keyspace_events: settings.notify_keyspace_events,

@@ -378,6 +378,9 @@ impl Owner {
 
     /// Runs what can run, and returns the messages that may be sent.
     pub(crate) fn run(&mut self, clock: &dyn Clock, effects: &mut Vec<Effect>) -> Vec<(NodeId, ToClients)> {
+        if !self.transfer.logged_marks.is_empty() {
+            self.adopt_logged_marks(&clock.read());
+        }
         self.drain_changes(None);
         self.start_publishing();
         self.is_used |= !self.queue.is_empty() || !self.unconfirmed.is_empty();

@@ -12,10 +12,10 @@ use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{Attempt, Caller, Owner, Task};
-use crate::Keyspace;
 use crate::messages::{Job, Reading, Reply, Settings, Status, ToClients, value_bytes_max};
 use crate::model::partition::{Chunk, Layout, Ownership, Phase, SlotSet, StepResult};
 use crate::store::txn::Txn;
+use crate::{Keyspace, MarkedKey};
 
 /// An owner's state in both kinds of transfer.
 #[derive(Debug, Default)]
@@ -34,6 +34,8 @@ pub(crate) struct TransferState {
     /// The transactions of earlier owners that have committed in [`Stage::Starting`], each with its branch and its
     /// time.
     pub(crate) early_commits: Vec<(Txn, bool, u64)>,
+    /// The marks from the group's log that wait for the keyspace.
+    pub(crate) logged_marks: Vec<MarkedKey>,
     /// Set while orphan keys are being deleted.
     pub(crate) next_gc: Option<Nanos>,
 }
@@ -172,6 +174,15 @@ impl Owner {
         self.retry_deferred();
     }
 
+    /// Adopts the marks from the log, unless the keyspace is lent or may still be replaced.
+    pub(super) fn adopt_logged_marks(&mut self, time: &Reading) {
+        if self.transfer.stage == Stage::Serving && self.values().is_some() {
+            for marked in std::mem::take(&mut self.transfer.logged_marks) {
+                self.keyspace.adopt_mark(marked, time.unix_ms);
+            }
+        }
+    }
+
     /// Stops serving for the rest of the term, so that the last changes can go to the successor.
     pub(crate) fn freeze(&mut self, time: &Reading) {
         if self.values().is_some() {
@@ -306,6 +317,7 @@ impl Owner {
 pub(super) fn set_up(keyspace: &mut Keyspace, settings: &Settings, group: GroupId, epoch: u64) {
     keyspace.set_limit(value_bytes_max(settings.maxmemory), settings.policy);
     keyspace.free_in_slices();
+    keyspace.set_mark_limits(settings.mark_limits);
     // This sets up read-through keys and fill tokens. The group and the term make the tokens of each owner unique.
     keyspace.start_loading(
         settings.bindings.clone(),

@@ -227,11 +227,15 @@ impl Commands {
     }
 
     fn include(&self, command: &Command, args: &[&[u8]]) -> bool {
+        // A rule for `DEL` also covers `INVALIDATE`, which a SQL source sends in its place.
+        let is_named = |name: &str| name == command.name || (name == "del" && command.name == "invalidate");
         match self {
             Self::Category(category) => category.contains(command),
-            Self::Named(name) => matches!(command.name.strip_prefix(name).map(str::as_bytes), Some([] | [b'|', ..])),
+            Self::Named(name) => {
+                is_named(name) || command.name.strip_prefix(name).is_some_and(|rest| rest.starts_with('|'))
+            }
             Self::WithArgument(name, argument) => {
-                *name == command.name && args.get(1).is_some_and(|arg| arg.eq_ignore_ascii_case(argument.as_bytes()))
+                is_named(name) && args.get(1).is_some_and(|arg| arg.eq_ignore_ascii_case(argument.as_bytes()))
             }
             Self::Unknown(_) => false,
             Self::Confined => is_confined(command),

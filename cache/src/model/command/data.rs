@@ -52,6 +52,7 @@ pub(super) static COMMANDS: &[&[Command]] = &[
     commands! { Generic:
         "del" -2 [WRITE] ALL => keys::del();
         "unlink" -2 [WRITE FAST] ALL => keys::del();
+        "invalidate" -2 [WRITE] ALL => keys::invalidate();
         "exists" -2 [READONLY FAST; ANY] ALL => keys::exists();
         "touch" -2 [READONLY FAST; ANY] ALL => keys::exists();
         "type" 2 [READONLY FAST; ANY] FIRST => keys::type_name();

@@ -140,7 +140,7 @@ impl Keyspace {
         let mut keys = command.keys(args).filter(|key| self.bindings().binds(db, key));
         match command.name {
             // A deletion only drops the cached value. The next read loads it again.
-            "del" | "unlink" => Ok(()),
+            "del" | "unlink" | "invalidate" => Ok(()),
             _ if command.is_write() => keys.next().map_or(Ok(()), |_| Err(Error::BOUND_KEY)),
             _ if !keys.any(|key| self.needs_load(db, key)) => Ok(()),
             // The key is not loaded. Either the caller had no memory to load it into, or could not foresee the read, as

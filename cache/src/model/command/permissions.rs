@@ -62,7 +62,7 @@ impl Command {
         // These rules reproduce the flags in Redis' command table. The first match counts.
         let (mode, change) = match (self.name, index) {
             _ if !permissions.write => ("RO", None),
-            ("del" | "unlink", _) => ("RM", Some("delete")),
+            ("del" | "unlink" | "invalidate", _) => ("RM", Some("delete")),
             ("setnx" | "msetnx", _) | ("renamenx", 1) => ("OW", Some("insert")),
             ("set" | "mset" | "copy" | "rename" | "sort" | "bitop", _) if !permissions.read => ("OW", Some("update")),
             ("hsetex", _) => ("RW", Some("update")),

@@ -10,6 +10,7 @@ use super::expiry::TimeUnit;
 use super::{Args, Context};
 use crate::model::error::{Error, Result};
 use crate::model::fill::{FillLease, FillToken};
+use crate::model::keyspace::Freshness;
 use crate::model::resp::Writer;
 
 /// `FILL.GET key lease-ms wait-ms` replies with a value and a token. At most one of them is not null.
@@ -49,6 +50,7 @@ pub(crate) fn set(cx: &mut Context, args: Args) -> Result {
         deadline = Some(unit.deadline(cx, options.value()?, 1)?);
     }
     if redeem(cx, key, token)? {
+        cx.db.freshness = Freshness::Current;
         cx.db.set(key, value, deadline);
     }
     Ok(())

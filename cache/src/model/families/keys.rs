@@ -26,6 +26,12 @@ pub(crate) fn del(cx: &mut Context, keys: Args) -> Result {
     Ok(())
 }
 
+/// `INVALIDATE key [key ...]` is a `DEL` that also bounds the staleness of the next values. Redis has no such command.
+pub(crate) fn invalidate(cx: &mut Context, keys: Args) -> Result {
+    cx.out.count(apply_and_count(keys, |key| cx.db.invalidate(key)));
+    Ok(())
+}
+
 /// `EXISTS` never counts as an access. `TOUCH` always does, even after `CLIENT NO-TOUCH`.
 pub(crate) fn exists(cx: &mut Context, keys: Args) -> Result {
     // Each command gets a new `cx.db`, so the flag needs no reset.

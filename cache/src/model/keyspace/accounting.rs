@@ -18,6 +18,7 @@ use super::garbage::Garbage;
 use super::journal::{Journal, KeyChange};
 use super::lazy_free::{EAGER_LEN_MAX, LazyFree};
 use super::loading::Loading;
+use super::marks::{Mark, MarkTable};
 use super::ready::ReadyKeys;
 use super::undo::Undo;
 use crate::model::classes::DATABASES;
@@ -52,6 +53,7 @@ pub(super) struct Accounting {
     /// The changed keys, for the members and tracking clients that cache them. `None` while they are not needed.
     pub(super) changes: Option<ChangedKeys>,
     pub(super) fills: FillTable,
+    pub(super) marks: MarkTable,
     /// The bound keys that are loaded.
     pub(super) loading: Loading,
     /// Keys that a blocked client may wait for. `None` while they are not tracked.
@@ -250,7 +252,7 @@ impl Accounting {
     #[inline]
     pub(super) fn written(&mut self, db: u8, key: &[u8]) {
         // This is on the path of every write, and `&` needs one branch where `&&` needs two.
-        if !(self.fills.is_empty() & self.loading.loaded.is_empty()) {
+        if !(self.fills.grants.is_empty() & self.loading.loaded.is_empty()) {
             self.end_loading(db, key);
         }
     }
@@ -265,7 +267,7 @@ impl Accounting {
 
     /// Gives a key a fill token, or takes it away and wakes the clients that wait for it.
     pub(super) fn set_fill(&mut self, db: u8, key: &[u8], grant: Option<FillGrant>) {
-        let old = self.fills.replace(db, key, grant);
+        let old = self.fills.grants.replace(db, key, grant);
         if old == grant {
             return;
         }
@@ -279,6 +281,25 @@ impl Accounting {
         }
         if grant.is_none() {
             self.mark_key_ready(db, key);
+        }
+    }
+
+    /// Sets or removes the mark of an invalidated key.
+    pub(super) fn set_mark(&mut self, db: u8, key: &[u8], mark: Option<Mark>) {
+        let old = self.marks.by_key.replace(db, key, mark);
+        if let Some(undo) = &mut self.undo {
+            undo.mark_changed(db, key, old);
+            // As in `set_fill`, the command must count as a change.
+            self.next_number();
+        }
+        if let Some(journal) = &mut self.journal {
+            journal.mark_changed(db, key, mark);
+        }
+        // The receiver expires its marks itself.
+        if let Some(export_stream) = &mut self.export_stream
+            && mark.is_some()
+        {
+            export_stream.resend(db, key);
         }
     }
 

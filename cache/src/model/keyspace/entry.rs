@@ -73,7 +73,7 @@ impl Entry {
     }
 
     /// The keyspace's change counter at the last write.
-    pub(super) fn version(&self) -> u64 {
+    pub(crate) fn version(&self) -> u64 {
         self.meta.version()
     }
 

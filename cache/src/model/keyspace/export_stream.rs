@@ -52,12 +52,16 @@ impl ExportStream {
     pub(super) fn key_changed(&mut self, db: u8, entry: &Entry) {
         let position = u64::from(db) << 32 | u64::from(entry.hash());
         let is_scanned = self.scan_from.is_none_or(|from| position < from);
-        if !is_scanned || self.has_failed() {
-            return;
+        if is_scanned {
+            self.resend(db, entry.name());
         }
+    }
+
+    /// Queues the key for the next pass, if it is in one of the slots.
+    pub(super) fn resend(&mut self, db: u8, key: &[u8]) {
         // Databases from `DATABASES` on are internal. Their keys belong to no slot, and are never sent.
-        if db < DATABASES && self.slots.contains_key(entry.name()) {
-            self.changed.insert((db, entry.name().to_vec()));
+        if !self.has_failed() && db < DATABASES && self.slots.contains_key(key) {
+            self.changed.insert((db, key.to_vec()));
         }
     }
 

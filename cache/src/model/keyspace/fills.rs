@@ -9,9 +9,8 @@
 //!    leaves, and when the log has lost entries.
 //! 4. A token is 64 random bits. A counter would repeat in another group, and after a restore.
 
-use bytes::Bytes;
-
-use super::{Keyspace, PerDatabase};
+use super::Keyspace;
+use super::side_table::SideTable;
 use crate::model::classes::TABLES;
 use crate::model::fill::{FillGrant, FillLease, FillToken, Fills};
 use crate::model::hash::Hasher;
@@ -19,8 +18,7 @@ use crate::model::hash::Hasher;
 /// The tokens of all databases.
 #[derive(Debug)]
 pub(super) struct FillTable {
-    databases: PerDatabase<Fills>,
-    bytes: usize,
+    pub(super) grants: SideTable<FillGrant>,
     bytes_max: usize,
     /// Separates the tokens of owners that draw the same random numbers. It is 0 in a replica.
     salt: u64,
@@ -41,35 +39,13 @@ pub(crate) enum FillMode {
 
 impl FillTable {
     pub(super) fn new(salt: u64, bytes_max: usize) -> Self {
-        Self { databases: PerDatabase::default(), bytes: 0, bytes_max, salt }
-    }
-
-    #[inline]
-    pub(super) const fn is_empty(&self) -> bool {
-        self.bytes == 0
+        Self { grants: SideTable::default(), bytes_max, salt }
     }
 
     /// Returns what a miss would get. A new token is made from `random`.
     pub(super) fn offer(&self, db: u8, key: &[u8], random: u64, now_ms: u64) -> FillLease {
         let token = FillToken(Hasher(self.salt).long(&random.to_le_bytes()));
-        self.databases[db].offer(key, token, now_ms, self.bytes_max.saturating_sub(self.bytes))
-    }
-
-    /// Sets or removes the key's token, and returns the one that it had.
-    pub(super) fn replace(&mut self, db: u8, key: &[u8], grant: Option<FillGrant>) -> Option<FillGrant> {
-        let fills = &mut self.databases[db];
-        self.bytes -= fills.bytes();
-        let old = fills.replace(key, grant);
-        self.bytes += fills.bytes();
-        old
-    }
-
-    /// The deadline, the database and the key of the token that expires first.
-    pub(super) fn earliest(&self) -> Option<(u64, u8, &Bytes)> {
-        if self.is_empty() {
-            return None;
-        }
-        (0..TABLES).filter_map(|db| self.databases[db].earliest().map(|(until_ms, key)| (*until_ms, db, key))).min()
+        self.grants.database(db).offer(key, token, now_ms, self.bytes_max.saturating_sub(self.grants.bytes()))
     }
 }
 
@@ -82,11 +58,11 @@ impl Default for FillTable {
 impl Keyspace {
     /// Returns the key's token, which may have expired.
     pub(crate) fn fill(&self, db: u8, key: &[u8]) -> Option<FillGrant> {
-        self.accounting.fills.databases[db].get(key)
+        self.accounting.fills.grants.database(db).get(key)
     }
 
     pub(crate) const fn fill_bytes(&self) -> usize {
-        self.accounting.fills.bytes
+        self.accounting.fills.grants.bytes()
     }
 
     pub(crate) const fn fill_bytes_max(&self) -> usize {
@@ -108,7 +84,7 @@ impl Keyspace {
     /// Revokes the tokens whose database and key pass the test. O(tokens).
     pub(crate) fn revoke_fills_if(&mut self, test: fn(&Self, u8, &[u8]) -> bool) {
         for db in 0..TABLES {
-            let keys = self.accounting.fills.databases[db].keys();
+            let keys = self.accounting.fills.grants.database(db).keys();
             let revoked: Vec<_> = keys.filter(|key| test(self, db, key)).cloned().collect();
             for key in revoked {
                 self.revoke_fill(db, &key);
@@ -119,7 +95,7 @@ impl Keyspace {
     /// Removes up to `count` expired tokens, so that the clients that wait for their keys take over.
     pub(super) fn expire_fills(&mut self, now_ms: u64, count: usize) {
         for _ in 0..count {
-            let expired = self.accounting.fills.earliest().filter(|(until_ms, ..)| *until_ms <= now_ms);
+            let expired = self.accounting.fills.grants.earliest().filter(|(until_ms, ..)| *until_ms <= now_ms);
             let Some((_, db, key)) = expired else { return };
             let key = key.clone();
             self.revoke_fill(db, &key);

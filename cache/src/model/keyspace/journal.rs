@@ -15,6 +15,7 @@ use prost::Message;
 
 use super::entry::Entry;
 use super::fragments::{ChangedBytes, long_len};
+use super::marks::Mark;
 use super::record::{Record, SHORT_BYTES_MAX, is_long};
 use crate::model::fill::FillGrant;
 use crate::model::hash::Hasher;
@@ -29,7 +30,7 @@ pub(super) struct Journal {
     places: HashMap<u32, u32, BuildHasherDefault<Spread>>,
     /// In the order of the changes. `elements` come after them.
     pub(super) element_rows: Vec<(Bytes, Option<Bytes>)>,
-    /// The memory of the three above, and of `fills`.
+    /// The memory of the three above, and of `side_rows`.
     bytes: usize,
     /// The part of `bytes` that is in `element_rows`.
     element_bytes: usize,
@@ -46,8 +47,8 @@ pub(super) struct Journal {
     /// Collections with a higher ID have no rows outside `elements`.
     pub(super) taken_id: u64,
     pub(super) buckets: BTreeSet<u16>,
-    /// The fill tokens that were granted or removed, by the key of their row.
-    pub(super) fills: BTreeMap<Vec<u8>, Option<FillGrant>>,
+    /// The rows of the fill tokens and marks that were set or removed.
+    pub(super) side_rows: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
     /// A hash chain over the effects of all commands. It shows when two replicas run a command differently.
     pub(super) digest: u64,
 }
@@ -172,13 +173,11 @@ impl Journal {
     }
 
     pub(super) fn fill_changed(&mut self, db: u8, key: &[u8], grant: Option<FillGrant>) {
-        let row = [&[FILL, db], key].concat();
-        self.chain(&row);
-        self.chain(&grant.map(FillGrant::encode).unwrap_or_default());
-        let is_new = self.fills.insert(row, grant).is_none();
-        if is_new {
-            self.bytes += ROW_OVERHEAD + key.len();
-        }
+        self.side_row_changed([&[FILL, db], key].concat(), grant.map(FillGrant::encode));
+    }
+
+    pub(super) fn mark_changed(&mut self, db: u8, key: &[u8], mark: Option<Mark>) {
+        self.side_row_changed([&[MARK, db], key].concat(), mark.as_ref().map(Mark::encode_to_vec));
     }
 
     pub(super) fn all_elements_added(&mut self, entry: &Entry) {
@@ -189,6 +188,16 @@ impl Journal {
     /// Takes only the end of a long string, so that `APPEND` stays O(1).
     pub(super) fn chain(&mut self, bytes: &[u8]) {
         self.digest = Hasher(self.digest).long(bytes.split_at(bytes.len().saturating_sub(256)).1);
+    }
+
+    fn side_row_changed(&mut self, row: Vec<u8>, value: Option<Vec<u8>>) {
+        self.chain(&row);
+        self.chain(value.as_deref().unwrap_or_default());
+        let bytes = ROW_OVERHEAD + row.len();
+        let is_new = self.side_rows.insert(row, value).is_none();
+        if is_new {
+            self.bytes += bytes;
+        }
     }
 
     fn changed_bytes(&mut self, db: u8, entry: &Entry) -> &mut ChangedBytes {
@@ -275,6 +284,7 @@ pub(super) const TOMBSTONE: u8 = 1;
 pub(super) const KEY: u8 = 2;
 pub(super) const ELEMENT: u8 = 3;
 pub(super) const FILL: u8 = 5;
+pub(super) const MARK: u8 = 6;
 
 #[cfg(test)]
 mod tests {

@@ -12,6 +12,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::fills::FillTable;
+use super::marks::Freshness;
 use super::{Access, Keyspace};
 use crate::Bindings;
 
@@ -68,7 +69,9 @@ impl Keyspace {
         if let Some(value) = value {
             // This is not a client's write, so it must not send the keyspace notification of the last command.
             self.notifications.current = None;
-            self.view(self.bindings().database(&key), now_ms, Access::Write).set(&key, value, None);
+            let mut db = self.view(self.bindings().database(&key), now_ms, Access::Write);
+            db.freshness = Freshness::Current;
+            db.set(&key, value, None);
         }
         // This comes last, because the write above marks the key as not loaded (invariant 1).
         self.accounting.loading.loaded_bytes += key.len() + ENTRY_BYTES;

@@ -28,12 +28,14 @@ mod label;
 mod large_keys;
 mod lazy_free;
 mod loading;
+mod marks;
 mod notifications;
 mod ready;
 mod record;
 mod rollback;
 mod saved;
 mod share;
+mod side_table;
 mod speculation;
 mod time;
 mod transfer;
@@ -61,6 +63,9 @@ pub(crate) use fills::FillMode;
 pub(crate) use fragments::FRAGMENT_BYTES_MIN;
 pub use garbage::{DeadRows, Garbage};
 pub(crate) use journal::key_row;
+use marks::Mark;
+pub(crate) use marks::{Freshness, WriteScope};
+pub use marks::{MarkLimits, MarkedKey};
 pub use notifications::EventClasses;
 use notifications::Notifications;
 pub(crate) use notifications::{Event, Notification};
@@ -108,6 +113,8 @@ pub struct Keyspace {
     pub(crate) no_touch: bool,
     /// A replica sets it for the time of one command.
     pub(crate) fill_mode: FillMode,
+    /// Of the values that the running command stores. A replica sets it for the time of one command.
+    pub(crate) freshness: Freshness,
     /// The time of the first command after keys last came from disk or from another keyspace. Such keys have no access
     /// time, and count as idle since then. `None` until that command runs.
     pub(crate) loaded_at_ms: Option<u64>,
@@ -150,6 +157,10 @@ pub struct Stats {
     pub expired: u64,
     /// Keys removed to make space.
     pub evicted: u64,
+    /// The memory of the marks of invalidated keys, or their limit during an overflow. Of several groups, the highest.
+    pub mark_bytes: u64,
+    /// Marks removed early to make space.
+    pub dropped_marks: u64,
     /// Indexed by database number.
     pub databases: [DatabaseStats; DATABASES as usize],
 }
@@ -208,6 +219,7 @@ impl Keyspace {
             has_blocked: false,
             no_touch: false,
             fill_mode: FillMode::Grant,
+            freshness: Freshness::Unknown,
             loaded_at_ms: None,
             rng: Rng(Hasher(seed).long(b"random")),
             in_script: false,
@@ -277,9 +289,10 @@ impl Keyspace {
         true
     }
 
-    /// Removes up to `keys_max` expired keys, and as many expired fields and fill tokens, earliest deadline first.
+    /// Removes up to `keys_max` expired keys, and as many expired fields, fill tokens and marks, earliest first.
     pub fn expire(&mut self, now_ms: u64, keys_max: usize) {
         self.expire_fills(now_ms, keys_max);
+        self.expire_marks(now_ms, keys_max);
         for _ in 0..keys_max {
             let Some((db, place)) = self.accounting.deadlines.first_expired(&self.databases.0, now_ms) else { break };
             self.discard_expired(db, place);
@@ -348,9 +361,12 @@ impl Keyspace {
 
     /// The time from which [`Self::expire`] has work.
     pub fn next_expiry(&self) -> Option<u64> {
-        let Accounting { deadlines, field_deadlines, fills, .. } = &self.accounting;
-        let of_fills = fills.earliest().map(|(until_ms, ..)| until_ms);
-        [deadlines.next_expiry(), field_deadlines.next_expiry(), of_fills].into_iter().flatten().min()
+        let Accounting { deadlines, field_deadlines, fills, marks, .. } = &self.accounting;
+        let of_fills = fills.grants.earliest().map(|(until_ms, ..)| until_ms);
+        [deadlines.next_expiry(), field_deadlines.next_expiry(), of_fills, marks.next_expiry()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 
     /// Returns a number that changes whenever the key is written, deleted or expires. `WATCH` compares it.
@@ -376,9 +392,11 @@ impl Keyspace {
     /// Like [`Self::value_version`], but a missing key with a fill token has an even number that identifies that.
     ///
     /// Scripts depend on this. Their `DEL` of a missing key without a token is not logged, so their commit must fail at
-    /// a replica where the key has one.
+    /// a replica where the key has one. A mark changes the number too, because it decides the TTL of what they store.
     pub(crate) fn read_version(&self, db: u8, key: &[u8], now_ms: u64) -> u64 {
-        self.fill(db, key).map_or_else(|| self.value_version(db, key, now_ms), |grant| (grant.token.0 | 1) << 1)
+        let version =
+            self.fill(db, key).map_or_else(|| self.value_version(db, key, now_ms), |grant| (grant.token.0 | 1) << 1);
+        version ^ self.mark(db, key).map_or(0, Mark::fingerprint)
     }
 
     /// Rises by at least one for each key that is written.
@@ -401,7 +419,12 @@ impl Keyspace {
     /// Returns current sizes, and event counts since the last reset.
     pub fn stats(&self) -> Stats {
         let of = |db| DatabaseStats { keys: self.databases[db].len() as u64, expires: self.accounting.volatile[db] };
-        Stats { used_bytes: self.used_bytes(), databases: std::array::from_fn(|db| of(db as u8)), ..self.counters }
+        Stats {
+            used_bytes: self.used_bytes(),
+            mark_bytes: self.accounting.marks.used_bytes() as u64,
+            databases: std::array::from_fn(|db| of(db as u8)),
+            ..self.counters
+        }
     }
 
     /// Sets the event counts to 0.
@@ -552,7 +575,7 @@ impl Keyspace {
 
     /// Gives a command access to one database at one instant.
     pub(crate) fn view(&mut self, db: u8, now_ms: u64, access: Access) -> View<'_> {
-        View { counts_uses: !self.no_touch, keyspace: self, number: db, now_ms, access }
+        View { counts_uses: !self.no_touch, freshness: self.freshness, keyspace: self, number: db, now_ms, access }
     }
 
     /// Starts or stops collecting keys for [`Self::take_changes`].
@@ -693,6 +716,8 @@ impl Stats {
         self.misses += other.misses;
         self.expired += other.expired;
         self.evicted += other.evicted;
+        self.mark_bytes = self.mark_bytes.max(other.mark_bytes);
+        self.dropped_marks += other.dropped_marks;
         for (sum, db) in self.databases.iter_mut().zip(other.databases) {
             sum.keys += db.keys;
             sum.expires += db.expires;

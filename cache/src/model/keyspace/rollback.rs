@@ -34,7 +34,10 @@ impl Keyspace {
                 Step::Cleared(db, database) => drop(self.replace_database(db, *database)),
                 Step::Swapped(first, second) => self.swap_databases(first, second),
                 Step::Fill(db, key, grant) => {
-                    self.accounting.fills.replace(db, &key, grant);
+                    self.accounting.fills.grants.replace(db, &key, grant);
+                }
+                Step::Mark(db, key, mark) => {
+                    self.accounting.marks.by_key.replace(db, &key, mark);
                 }
             }
         }

@@ -2,9 +2,9 @@
 //!
 //! The keyspace's journal records what has changed. At each flush, the store calls `take_rows`.
 //!
-//! There are six kinds of rows. Their keys sort in this order: one [`Header`], a tombstone for each bucket of removed
-//! keys, a [`Record`] for each key, a row for each element of a collection, the fragments of long strings, and the fill
-//! tokens. An element's row names its collection by an ID, which is never used again.
+//! There are seven kinds of rows. Their keys sort in this order: one [`Header`], a tombstone for each bucket of removed
+//! keys, a [`Record`] for each key, a row for each element of a collection, the fragments of long strings, the fill
+//! tokens, and the marks. An element's row names its collection by an ID, which is never used again.
 //! `docs/internals/formats-cache.md` describes the bytes.
 //!
 //! Deleting a large value or emptying a database leaves its rows on disk for a while. Such rows are dead. Loading skips
@@ -24,7 +24,8 @@ use super::accounting::Footprint;
 use super::entry::Entry;
 use super::fragments::{Division, FRAGMENT, PartialString, fragment_prefix, fragment_row, split_fragment_row};
 use super::garbage::DeadRows;
-use super::journal::{ELEMENT, FILL, HEADER, Journal, KEY, TOMBSTONE, element_row, key_row, split_element_row};
+use super::journal::{ELEMENT, FILL, HEADER, Journal, KEY, MARK, TOMBSTONE, element_row, key_row, split_element_row};
+use super::marks::Mark;
 use super::record::{Record, is_long};
 use super::{Keyspace, PerDatabase};
 use crate::model::classes::TABLES;
@@ -166,8 +167,8 @@ impl Keyspace {
         for ((id, name), value) in journal.elements {
             put(element_row(id, &name), value);
         }
-        for (row, grant) in journal.fills {
-            put(row, grant.map(FillGrant::encode));
+        for (row, value) in journal.side_rows {
+            put(row, value);
         }
         for row in fragments.into_iter().filter(|row| !self.is_used_again(row)) {
             put(row, None);
@@ -283,7 +284,11 @@ impl RowLoader {
             }
             ([FILL, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
                 let grant = FillGrant::decode(value).ok_or(FormatError("fill token"))?;
-                keyspace.accounting.fills.replace(*db, name, Some(grant));
+                keyspace.accounting.fills.grants.replace(*db, name, Some(grant));
+            }
+            ([MARK, db @ 0..TABLES, name @ ..], Some((keyspace, _))) => {
+                let mark = Mark::decode(value).map_err(|_| FormatError("mark"))?;
+                keyspace.accounting.marks.by_key.replace(*db, name, Some(mark));
             }
             _ => return Err(FormatError("row key")),
         }

@@ -10,6 +10,7 @@
 //! The keys travel as a stream of numbered [`Chunk`]s. The sender calls [`Keyspace::begin_export`] and then
 //! [`Keyspace::export`], and keeps its state in an [`ExportStream`]. The receiver calls [`Keyspace::import`].
 
+use std::collections::BTreeSet;
 use std::mem;
 
 use bytes::Bytes;
@@ -17,6 +18,7 @@ use prost::Message;
 
 use super::export_stream::ExportStream;
 use super::large_keys::{LargeKey, ROW_BATCH_BYTES};
+use super::marks::Mark;
 use super::record::Record;
 use super::saved::{load_element, validate};
 use super::share::{ImportStream, Page};
@@ -27,7 +29,7 @@ use crate::model::partition::{Chunk, SlotSet, StepResult};
 use crate::model::table::Item;
 use crate::model::value::{Field, Row, Value};
 
-/// One key in a stream, or one row batch of it. A stream is a sequence of these, each with its length.
+/// One key in a stream, one row batch of it, or its mark. A stream is a sequence of these, each with its length.
 #[derive(Clone, PartialEq, Message)]
 struct Transferred {
     #[prost(uint32, tag = "1")]
@@ -46,6 +48,9 @@ struct Transferred {
     /// In a row batch, the names of the rows to remove.
     #[prost(bytes = "vec", repeated, tag = "6")]
     removed: Vec<Vec<u8>>,
+    /// If set, this only marks the key as invalidated, and leaves its value alone.
+    #[prost(message, optional, tag = "7")]
+    mark: Option<Mark>,
 }
 
 /// The keys that the next chunk encodes.
@@ -70,9 +75,13 @@ impl Keyspace {
     pub(crate) fn begin_export(&mut self, stream: u64, slots: SlotSet) -> Chunk {
         // The first pass begins at position 0. Without slots there is nothing to scan.
         let scan_from = (slots.count() > 0).then_some(0);
-        let changed_max = (0..DATABASES).map(|db| self.databases[db].len()).sum::<usize>() + NEW_KEYS_MAX;
+        // The scan of the tables would miss the marks of missing keys.
+        let marked = self.accounting.marks.keys().filter(|(_, key)| slots.contains_key(key));
+        let changed: BTreeSet<_> = marked.map(|(db, key)| (db, key.to_vec())).collect();
+        let changed_max =
+            (0..DATABASES).map(|db| self.databases[db].len()).sum::<usize>() + changed.len() + NEW_KEYS_MAX;
         self.accounting.export_stream =
-            Some(Box::new(ExportStream { stream, slots, scan_from, changed_max, ..ExportStream::default() }));
+            Some(Box::new(ExportStream { stream, slots, scan_from, changed, changed_max, ..ExportStream::default() }));
         Chunk { stream, ..Chunk::default() }
     }
 
@@ -249,6 +258,9 @@ impl Keyspace {
     /// Encodes a key that has left the queue, or its next row batch. It is queued again if more batches follow.
     fn pack_next(&self, export_stream: &mut ExportStream, db: u8, key: Vec<u8>, now_ms: u64, out: &mut Vec<u8>) {
         let mut put = |transferred: Transferred| transferred.encode_length_delimited(out).expect("the buffer grows");
+        if let mark @ Some(_) = self.mark(db, &key) {
+            put(Transferred { db: db.into(), key: key.clone(), mark, ..Transferred::default() });
+        }
         let begun = export_stream.large[db].remove(&key);
         let is_large = |entry: &&Entry| begun.is_some() || entry.expanded_bytes() > ROW_BATCH_BYTES;
         let Some(entry) = self.stored(db, &key).filter(|entry| !self.is_expired(entry, now_ms)).filter(is_large) else {
@@ -310,9 +322,13 @@ impl Keyspace {
     /// Stores or deletes the encoded keys. At malformed bytes it stops, and the keys before them stay stored.
     pub(crate) fn unpack(&mut self, mut bytes: &[u8]) -> Result<(), FormatError> {
         while !bytes.is_empty() {
-            let Transferred { db, key, record, elements, is_row_batch, removed } =
+            let Transferred { db, key, record, elements, is_row_batch, removed, mark } =
                 Transferred::decode_length_delimited(&mut bytes).map_err(|_| FormatError("record"))?;
             let db = u8::try_from(db).ok().filter(|db| *db < DATABASES).ok_or(FormatError("database number"))?;
+            if let Some(mark) = mark {
+                self.merge_mark(db, &key, mark);
+                continue;
+            }
             // The key has no access time. Its idle time counts from the next command.
             if record.is_some() {
                 self.loaded_at_ms = None;

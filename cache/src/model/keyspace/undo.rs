@@ -11,6 +11,7 @@
 //! | a key is renamed | its old name |
 //! | a database is emptied | its table, which is moved too |
 //! | a fill token is granted or revoked | the token that the key had |
+//! | a mark is set | the mark that the key had |
 //!
 //! A collection behaves the same whenever it has the same rows (`value/mod.rs`), so restoring them is enough.
 
@@ -18,6 +19,7 @@ use std::mem;
 
 use super::entry::Entry;
 use super::entry_meta::EntryMeta;
+use super::marks::Mark;
 use super::record::sequence_of;
 use crate::model::deadlines::Index;
 use crate::model::fill::FillGrant;
@@ -45,6 +47,8 @@ pub(super) enum Step {
     Swapped(u8, u8),
     /// The key in this database had this fill token.
     Fill(u8, Box<[u8]>, Option<FillGrant>),
+    /// The key in this database had this mark.
+    Mark(u8, Box<[u8]>, Option<Mark>),
 }
 
 /// Where an entry is.
@@ -139,6 +143,11 @@ impl Undo {
     pub(super) fn fill_changed(&mut self, db: u8, key: &[u8], old: Option<FillGrant>) {
         self.bytes += key.len() as u64;
         self.push(Step::Fill(db, key.into(), old));
+    }
+
+    pub(super) fn mark_changed(&mut self, db: u8, key: &[u8], old: Option<Mark>) {
+        self.bytes += key.len() as u64;
+        self.push(Step::Mark(db, key.into(), old));
     }
 
     /// Returns the steps in the order in which to revert them.

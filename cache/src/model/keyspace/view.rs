@@ -8,6 +8,7 @@ use std::mem;
 use super::accounting::{Accounting, Footprint};
 use super::entry::{Entry, Key};
 use super::fills::FillMode;
+use super::marks::{Freshness, WriteScope};
 use super::undo::Before;
 use super::{Access, Event, Keyspace};
 use crate::model::classes::Class;
@@ -26,6 +27,8 @@ pub(crate) struct View<'a> {
     pub(super) access: Access,
     /// Whether a lookup counts for eviction and for the idle time.
     pub(crate) counts_uses: bool,
+    /// Of the values that are stored through this view.
+    pub(crate) freshness: Freshness,
 }
 
 /// A hash without the fields that have expired.
@@ -59,7 +62,7 @@ impl<'a> LiveHash<'a> {
 impl View<'_> {
     /// Returns a view of another database at the same instant.
     pub(crate) fn other(&mut self, db: u8) -> View<'_> {
-        self.keyspace.view(db, self.now_ms, self.access)
+        View { freshness: self.freshness, ..self.keyspace.view(db, self.now_ms, self.access) }
     }
 
     pub(crate) fn class(&self) -> Class {
@@ -186,6 +189,7 @@ impl View<'_> {
         let event = (!self.keyspace.is_orphan(self.number, entry)).then_some(('h', "hexpired"));
         let command_event = mem::replace(&mut self.keyspace.notifications.current, event);
         let counted_uses = mem::take(&mut self.counts_uses);
+        let freshness = mem::replace(&mut self.freshness, Freshness::Current);
 
         let removed = self.edit::<Hash, _>(key, |hash| {
             for name in names {
@@ -196,6 +200,7 @@ impl View<'_> {
 
         self.keyspace.notifications.current = command_event;
         self.counts_uses = counted_uses;
+        self.freshness = freshness;
         self.keyspace.accounting.record_no_writer();
     }
 
@@ -261,6 +266,7 @@ impl View<'_> {
                 self.keyspace.insert(self.number, place, Entry::with_string(key, string, deadline).used_at(self.now_ms))
             }
         }
+        self.limit_lifetime(key.name, WriteScope::WholeValue);
     }
 
     /// Overwrites part of a string or of a missing key.
@@ -285,11 +291,13 @@ impl View<'_> {
                     journal.overwriting(self.number, &mut databases[self.number][place], offset, bytes);
                 }
                 self.modify(place, |entry| entry.write_at(offset, bytes));
+                self.limit_lifetime(key.name, WriteScope::PartOfValue);
             }
             Err(place) => {
                 let mut entry = Entry::with_string(key, b"", None).used_at(self.now_ms);
                 entry.write_at(offset, bytes);
                 self.keyspace.insert(self.number, place, entry);
+                self.limit_lifetime(key.name, WriteScope::WholeValue);
             }
         }
     }
@@ -308,10 +316,8 @@ impl View<'_> {
             }
             None if self.table()[place].deadline().is_none() => {}
             _ => {
-                if let Some(undo) = &mut self.keyspace.accounting.undo {
-                    undo.changing_deadline(self.number, &self.keyspace.databases[self.number][place]);
-                }
-                self.modify(place, |entry| entry.set_deadline(deadline));
+                self.change_deadline(place, deadline);
+                self.limit_lifetime(key, WriteScope::Deadline);
                 self.notify(('g', if deadline.is_some() { "expire" } else { "persist" }), key);
             }
         }
@@ -376,6 +382,9 @@ impl View<'_> {
             (Err(place), Some(entry)) if !is_empty => self.keyspace.insert(db, place, entry.used_at(self.now_ms)),
             _ => {}
         }
+        if changes.any {
+            self.limit_lifetime(key.name, if found.is_ok() { WriteScope::PartOfValue } else { WriteScope::WholeValue });
+        }
         Ok(result)
     }
 
@@ -405,6 +414,7 @@ impl View<'_> {
             journal.all_elements_added(&entry);
         }
         self.keyspace.replace(db, entry.used_at(self.now_ms));
+        self.limit_lifetime(key, WriteScope::PartOfValue);
     }
 
     /// Stores a new collection in place of any value and returns its length.
@@ -441,6 +451,7 @@ impl View<'_> {
             journal.all_elements_added(&entry);
         }
         self.keyspace.replace(self.number, entry.used_at(self.now_ms));
+        self.limit_lifetime(key.name, WriteScope::WholeValue);
         // The value that is replaced counts as deleted first.
         self.notify(CREATED, key.name);
         self.notify_write(key.name);
@@ -453,6 +464,20 @@ impl View<'_> {
         true
     }
 
+    /// Deletes and marks the key (`marks.rs`), and returns whether it existed.
+    pub(crate) fn invalidate(&mut self, key: &[u8]) -> bool {
+        self.keyspace.mark_invalidated(self.number, key, self.now_ms);
+        self.delete(key)
+    }
+
+    /// Shortens the life of a key that was just written, if its value is suspect (`marks.rs`).
+    #[inline]
+    pub(crate) fn limit_lifetime(&mut self, key: &[u8], scope: WriteScope) {
+        if !self.keyspace.accounting.marks.by_key.is_empty() {
+            self.apply_mark(key, scope);
+        }
+    }
+
     /// Moves a value to another key or database, in place of any value there. A collection keeps its ID, so no row of
     /// an element changes.
     pub(crate) fn rename(&mut self, key: &[u8], to_db: u8, to_key: &[u8]) {
@@ -463,6 +488,7 @@ impl View<'_> {
         }
         let id = entry.id();
         self.keyspace.replace(to_db, entry.renamed(self.keyspace.key(to_key), id).used_at(self.now_ms));
+        self.other(to_db).limit_lifetime(to_key, WriteScope::WholeValue);
         let (from, to) = if to_db == self.number { ("rename_from", "rename_to") } else { ("move_from", "move_to") };
         self.keyspace.notify(CREATED, to_db, to_key);
         self.notify(('g', from), key);
@@ -477,6 +503,7 @@ impl View<'_> {
             journal.all_elements_added(&entry);
         }
         self.keyspace.replace(to_db, entry.used_at(self.now_ms));
+        self.other(to_db).limit_lifetime(to_key, WriteScope::WholeValue);
         self.keyspace.notify(CREATED, to_db, to_key);
         self.keyspace.notify(('g', "copy_to"), to_db, to_key);
     }
@@ -499,14 +526,55 @@ impl View<'_> {
         // A speculation has no orphan keys to leave in place: its caller rejects `SWAPDB` unless the group has all
         // slots.
         if self.keyspace.is_speculating() {
-            return self.keyspace.swap_speculatively(this, other);
+            self.keyspace.swap_speculatively(this, other);
+        } else {
+            let mut moved = Vec::new();
+            self.drain(|_, entry| moved.push((other, entry)));
+            self.other(other).drain(|_, entry| moved.push((this, entry)));
+            for (db, entry) in moved {
+                self.keyspace.replace(db, entry);
+            }
         }
-        let mut moved = Vec::new();
-        self.drain(|_, entry| moved.push((other, entry)));
-        self.other(other).drain(|_, entry| moved.push((this, entry)));
-        for (db, entry) in moved {
-            self.keyspace.replace(db, entry);
+        self.apply_all_marks();
+        self.other(other).apply_all_marks();
+    }
+
+    /// Treats every value of the database as new. O(keys), unless it has no marks.
+    fn apply_all_marks(&mut self) {
+        let marks = self.keyspace.accounting.marks.by_key.database(self.number);
+        if marks.is_empty() {
+            return;
         }
+        let served = self.table().iter().filter(|entry| !self.keyspace.is_orphan(self.number, entry)).map(Item::name);
+        let marked: Vec<_> = served.filter(|key| marks.get(key).is_some()).map(<[u8]>::to_vec).collect();
+        for key in marked {
+            self.apply_mark(&key, WriteScope::WholeValue);
+        }
+    }
+
+    #[cold]
+    fn apply_mark(&mut self, key: &[u8], scope: WriteScope) {
+        let Some(old) = self.keyspace.mark(self.number, key) else { return };
+        let Ok(place) = self.table().search(self.keyspace.hash(key), key) else { return };
+        let expiry_ms = self.keyspace.expiry(&self.table()[place]).unwrap_or(u64::MAX);
+        let mark = old.after_write(scope, self.freshness, expiry_ms, self.now_ms);
+        if mark != old {
+            self.keyspace.accounting.set_mark(self.number, key, Some(mark));
+        }
+
+        let Some(deadline_max) = mark.deadline_max else { return };
+        // This also converts an earlier wall-clock deadline, which a step of the system clock could postpone.
+        let deadline = Some(expiry_ms.min(deadline_max));
+        if self.table()[place].deadline() != deadline {
+            self.change_deadline(place, deadline);
+        }
+    }
+
+    fn change_deadline(&mut self, place: Place, deadline: Option<u64>) {
+        if let Some(undo) = &mut self.keyspace.accounting.undo {
+            undo.changing_deadline(self.number, &self.keyspace.databases[self.number][place]);
+        }
+        self.modify(place, |entry| entry.set_deadline(deadline));
     }
 
     /// Takes every entry out of the database and passes it to `receive`. Orphan keys stay, because they belong to

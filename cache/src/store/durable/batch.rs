@@ -9,7 +9,7 @@ use super::Section;
 use crate::model::classes::{Classes, DATABASES, TABLES};
 use crate::model::command::Command;
 use crate::model::error::{Error, Result};
-use crate::model::keyspace::{Keyspace, Watch};
+use crate::model::keyspace::{Freshness, Keyspace, Watch};
 use crate::model::number::parse_int;
 use crate::model::resp::{Parser, Splices};
 
@@ -59,6 +59,9 @@ pub struct Batch {
     /// Whether the leader has held the batch for so long that its client may have timed out. It is then rejected.
     #[prost(bool, tag = "32")]
     pub is_stale: bool,
+    /// Whether the commands are those of a SQL source. No invalidation shortens the life of their values.
+    #[prost(bool, tag = "33")]
+    pub is_from_source: bool,
     /// Identifies a client that has `CLIENT TRACKING` on, so that its member recognizes the changes as its own.
     #[prost(fixed64, optional, tag = "30")]
     pub tracker: Option<u64>,
@@ -81,6 +84,10 @@ pub struct Batch {
 impl Batch {
     pub(crate) fn classes(&self) -> Classes {
         Classes::from_field(self.memory_databases)
+    }
+
+    pub(crate) const fn freshness(&self) -> Freshness {
+        if self.is_from_source { Freshness::Current } else { Freshness::Unknown }
     }
 
     /// The bytes of commands and watched keys.
@@ -174,7 +181,7 @@ pub struct ReadSet {
     #[prost(fixed64, tag = "2")]
     pub seed: u64,
     /// The keys that must be unchanged, each with its [version](Keyspace::version). A missing key has 0, or a number
-    /// that identifies its fill token.
+    /// that identifies its fill token. The mark of an invalidated key changes the number.
     #[prost(message, repeated, tag = "3")]
     pub reads: Vec<Watch>,
     /// If set, no key at all may have changed since the replica's digest had this value.

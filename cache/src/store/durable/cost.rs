@@ -307,7 +307,7 @@ impl<'a> Estimate<'a> {
             // rejected, only moves a large one to another thread.
             "restore" => self.expanded_payload().bytes,
             "xadd" => self.all_touched(ROW),
-            "del" | "unlink" | "getdel" | "delex" | "delifeq" => 0,
+            "del" | "unlink" | "invalidate" | "getdel" | "delex" | "delifeq" => 0,
             // These commands copy what remains if that is less.
             "ltrim" | "zremrangebyrank" | "zremrangebyscore" | "zremrangebylex" => {
                 let size = self.first().size;
@@ -677,7 +677,7 @@ pub(super) fn only_removes(command: &Command) -> bool {
     match command.name {
         "del" | "unlink" | "getdel" | "flushdb" | "flushall" | "hdel" | "srem" | "zrem" | "lrem" | "ltrim" | "xdel"
         | "delex" | "delifeq" | "hgetdel" | "xdelex" | "xackdel" | "xtrim" | "xack" | "xgroup|destroy"
-        | "xgroup|delconsumer" => true,
+        | "xgroup|delconsumer" | "invalidate" => true,
         name => name.starts_with("zremrange") || name.contains("pop") && !name.ends_with("push"),
     }
 }

@@ -29,7 +29,7 @@ use crate::model::command::{Call, Command, Flags};
 use crate::model::error::Error;
 use crate::model::families::Outcome;
 use crate::model::hash::{Hasher, Rng};
-use crate::model::keyspace::{FillMode, Keyspace, Policy, STREAM_NODE_ENTRIES};
+use crate::model::keyspace::{FillMode, Freshness, Keyspace, Policy, STREAM_NODE_ENTRIES};
 use crate::model::number::parse_int;
 use crate::model::resp::{BULK_BYTES_MAX, Parser, Protocol, Writer};
 
@@ -524,6 +524,7 @@ impl BatchExecution {
             (Ok(_), Some(call)) => {
                 keyspace.no_touch = self.batch.no_touch;
                 keyspace.fill_mode = fill_mode;
+                keyspace.freshness = self.batch.freshness();
                 keyspace.durable_string_bytes_max = string_bytes_max(self.batch.revision);
                 if let Outcome::Blocked { timeout_ms } = keyspace.execute(call, &mut out) {
                     self.replies.end = End::Blocked { timeout_ms };
@@ -531,6 +532,7 @@ impl BatchExecution {
                 self.needs_log |= keyspace.fill_mode == FillMode::NeedsLog;
                 keyspace.no_touch = false;
                 keyspace.fill_mode = FillMode::Grant;
+                keyspace.freshness = Freshness::Unknown;
                 keyspace.durable_string_bytes_max = string_bytes_max(Batch::REVISION);
             }
         }

@@ -47,7 +47,7 @@ use steps::SlotRows;
 use crate::model::classes::{CATALOG_DB, CATALOG_KEY, RECEIPTS_DB};
 use crate::model::command::{Call, Command, Flags};
 use crate::model::error::FormatError;
-use crate::model::keyspace::{ChangedKeys, DeadRows, Garbage, Keyspace, Policy, RowLoader, Stats};
+use crate::model::keyspace::{ChangedKeys, DeadRows, Garbage, Keyspace, MarkLimits, Policy, RowLoader, Stats};
 use crate::model::number::parse_int;
 use crate::model::partition::Ownership;
 use crate::model::resp::Parser;
@@ -210,6 +210,12 @@ impl Durable {
         self.keyspace.set_fill_bytes_max(bytes_max);
     }
 
+    /// Sets the window and the maximum memory of the marks of invalidated keys.
+    pub fn set_mark_limits(&mut self, limits: MarkLimits) {
+        self.reclaim();
+        self.keyspace.set_mark_limits(limits);
+    }
+
     /// Revokes all fill tokens. Call it when the log has lost entries, because those may have revoked any of them.
     pub fn revoke_all_fills(&mut self) {
         self.reclaim();
@@ -353,6 +359,7 @@ impl Durable {
             let mut seeded = Keyspace::with_journal(stamp.seed, 0);
             seeded.work_max = self.keyspace.work_max;
             seeded.set_fill_bytes_max(self.keyspace.fill_bytes_max());
+            seeded.set_mark_limits(self.keyspace.mark_limits());
             if let Some(offset_ms) = self.keyspace.wall_offset_ms() {
                 seeded.set_wall_offset(0, offset_ms);
             }

@@ -10,7 +10,9 @@ use super::Finished;
 use crate::model::partition::{Ownership, SlotMap, StepResult};
 use crate::store::txn::TxnId;
 use crate::store::txn::{self, Copies, Txn};
-use crate::{Batch, Budget, ChangedKeys, Classes, Loan, Policy, Publication, ReadyKey, Replies, Stats, Watch};
+use crate::{
+    Batch, Budget, ChangedKeys, Classes, Loan, MarkedKey, Policy, Publication, ReadyKey, Replies, Stats, Watch,
+};
 
 /// A request that a replica serves without a log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -102,6 +104,8 @@ pub enum Event {
     Installed,
     /// The group's slots or owners have changed, or the service may not know them yet.
     Ownership(Box<Ownership>),
+    /// Follows `Ownership`. The log has invalidated these memory-class keys recently.
+    Marked(Vec<MarkedKey>),
     /// This member leads this term and has applied all entries of earlier terms.
     Begin(u64),
     /// Lock the transaction's memory-class keys, and evaluate its compares and steps on them. Run its scripts. The
@@ -131,6 +135,8 @@ pub struct Report {
     pub hits: u64,
     /// Keyspace misses on this member's replicas.
     pub misses: u64,
+    /// The marks of invalidated keys that this member's replicas have dropped early.
+    pub dropped_marks: u64,
 }
 
 /// This member's settings.

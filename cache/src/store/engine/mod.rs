@@ -120,6 +120,8 @@ pub struct CacheStore {
     seed: u64,
     /// The limit `cache.work_max`, in the unit of the setting.
     work_max: u64,
+    /// The limit `cache.invalidation_bytes_max`, for the member's status.
+    mark_bytes_max: u64,
     /// The highest estimate of a recent write, for the member's status.
     peak_work: u64,
     peak_forgotten_at: Nanos,
@@ -195,6 +197,7 @@ impl Engine for CacheStore {
             ticket: None,
             seed: 0,
             work_max: u64::MAX,
+            mark_bytes_max: limits::MARK_BYTES.default,
             peak_work: 0,
             peak_forgotten_at: Nanos::ZERO,
             has_job: false,
@@ -224,6 +227,8 @@ impl Engine for CacheStore {
         self.work_max = limits.get(limits::WORK);
         self.durable.set_work_max(self.work_max.saturating_mul(UNITS_PER_LIMIT));
         self.durable.set_fill_bytes_max(limits.len(limits::FILL_BYTES));
+        self.mark_bytes_max = limits.get(limits::MARK_BYTES);
+        self.durable.set_mark_limits(limits::of_marks(limits));
     }
 
     fn admit_query(query: &Query, _: &Limits, corrupt: bool) -> Result<(), RequestError> {
@@ -459,6 +464,8 @@ impl Engine for CacheStore {
         self.prepared.report(report);
         report.hits += stats.hits;
         report.misses += stats.misses;
+        report.dropped_marks += stats.dropped_marks;
+        status.usage.record(limits::MARK_BYTES.name, stats.mark_bytes, self.mark_bytes_max);
         status.usage.record(limits::WORK.name, self.peak_work / UNITS_PER_LIMIT, self.work_max);
         let keyspace = self.durable.keyspace();
         // The service reports the limit itself, with the memory class. A placeholder keyspace does not know it.
@@ -555,6 +562,11 @@ impl CacheStore {
         if self.announced != *self.durable.ownership() {
             self.announced.clone_from(self.durable.ownership());
             cx.emit(Event::Ownership(Box::new(self.announced.clone())));
+            // A new owner, or one that gains slots, may not have received the previous owner's marks.
+            let marked = self.durable.keyspace().marked_memory_keys();
+            if !marked.is_empty() {
+                cx.emit(Event::Marked(marked));
+            }
         }
     }
 

@@ -21,9 +21,9 @@ use crate::store::durable::Batch;
 impl Step {
     /// Runs a Redis command, given with its name. As inside `MULTI`, it does not block, and an error is only its reply.
     ///
-    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL` and `UNLINK`. In a
-    /// branch with a durable command, a [read](Self::get) of a durable key that is not a string is not an error, and
-    /// has no value.
+    /// A durable database allows every data command. A memory database allows `GET`, `SET`, `DEL`, `UNLINK` and
+    /// `INVALIDATE`. In a branch with a durable command, a [read](Self::get) of a durable key that is not a string is
+    /// not an error, and has no value.
     ///
     /// # Errors
     /// The reply for a Redis client, if there is no such database or data command, or the number of arguments is wrong.
@@ -73,8 +73,9 @@ impl Step {
 
     /// Returns the steps that represent this one, each with the group that must run it. See also [`Self::merge`].
     ///
-    /// `DEL`, `UNLINK`, `EXISTS`, `TOUCH`, `MGET` and `MSET` become one step for each key if they need several groups.
-    /// For any other command that does, the list is empty. It must run on copies of its keys.
+    /// `DEL`, `UNLINK`, `INVALIDATE`, `EXISTS`, `TOUCH`, `MGET` and `MSET` become one step for each key if they need
+    /// several groups. For any other command that does, the list is empty.
+    /// It must run on copies of its keys.
     ///
     /// # Errors
     /// [`TxnError::SpansGroups`] if it can reach keys that it does not name, unless all slots are in group 0.
@@ -175,6 +176,14 @@ impl Step {
         self.args.first().is_some_and(|name| name.eq_ignore_ascii_case(b"publish"))
     }
 
+    /// Returns the keys of an `INVALIDATE`, and none for any other step.
+    pub(super) fn invalidated_keys(&self) -> &[Bytes] {
+        match self.args.as_slice() {
+            [name, keys @ ..] if name.eq_ignore_ascii_case(b"invalidate") => keys,
+            _ => &[],
+        }
+    }
+
     /// Returns the command and its arguments, or `None` unless the step is a command.
     pub(super) fn request(&self) -> Option<(&'static Command, Vec<&[u8]>)> {
         let args = self.is_command().then(|| slices(&self.args))?;
@@ -186,7 +195,7 @@ impl Command {
     /// Whether the command can be a step in this database.
     pub(crate) fn fits_transaction(&self, db: u8, classes: Classes) -> bool {
         match classes.of(db) {
-            Class::Memory => matches!(self.name, "get" | "set" | "del" | "unlink"),
+            Class::Memory => matches!(self.name, "get" | "set" | "del" | "unlink" | "invalidate"),
             Class::Durable => self.name != "flushall" || !classes.has(Class::Memory),
         }
     }
@@ -199,7 +208,7 @@ impl Command {
     /// How many arguments belong to each key, if the command treats its keys independently.
     pub(crate) fn args_per_key(&self) -> Option<usize> {
         match self.name {
-            "del" | "unlink" | "exists" | "touch" | "mget" => Some(1),
+            "del" | "unlink" | "invalidate" | "exists" | "touch" | "mget" => Some(1),
             "mset" => Some(2),
             _ => None,
         }
@@ -258,6 +267,7 @@ impl Txn {
             multi: true,
             bytes_max: self.bytes_max,
             revision: self.revision,
+            is_from_source: self.is_from_source,
             ..Batch::default()
         };
         (batch, positions)

@@ -24,6 +24,7 @@ pub struct Commit {
     succeeded: bool,
     stamp: Stamp,
     replies_wanted: bool,
+    has_begun: bool,
     /// The durable steps as a batch. `None` if the branch has no command.
     commands: Option<Commands>,
     /// The results of the durable steps, if the branch has no commands.
@@ -57,6 +58,7 @@ impl Commit {
             succeeded,
             stamp,
             replies_wanted: reply_policy == ReplyPolicy::Collect,
+            has_begun: false,
             commands,
             results: Vec::new(),
         }
@@ -183,10 +185,14 @@ impl Durable {
     /// Writes the durable keys of a checked branch. Returns false at the first work that the budget does not cover.
     /// Nothing else may use the replica until a later call has returned true.
     pub fn resume_commit(&mut self, commit: &mut Commit, budget: &mut Budget) -> bool {
-        let Commit { txn, succeeded, stamp, replies_wanted, commands, results } = commit;
+        let Commit { txn, succeeded, stamp, replies_wanted, has_begun, commands, results } = commit;
         self.advance(*stamp);
         // In a new cluster, the first transaction records which databases are durable. Later this has no effect.
         self.choose_classes(txn.memory_databases);
+        if !*has_begun {
+            *has_begun = true;
+            self.mark_memory_keys(txn, *succeeded, *stamp);
+        }
 
         if let Some(writeback) = &txn.writeback {
             let writes = writeback.writes(*succeeded);
@@ -195,7 +201,8 @@ impl Durable {
             }
             let keyspace = self.advance(*stamp);
             writeback.revoke_fills(keyspace);
-            writes.apply(keyspace);
+            writeback.mark_invalidated_keys(txn, keyspace, stamp.now_ms);
+            writeback.store(writes, keyspace, txn.freshness(), stamp.now_ms);
             // The other steps may pause, and this must not happen again when they resume.
             txn.writeback = None;
         }
@@ -214,6 +221,16 @@ impl Durable {
         }
         part.write(self.advance(*stamp), *succeeded, &[]);
         true
+    }
+
+    /// Records the invalidations of the memory class, so that they outlive its owner.
+    fn mark_memory_keys(&mut self, txn: &Txn, succeeded: bool, stamp: Stamp) {
+        let keyspace = self.advance(stamp);
+        for (db, step) in txn.steps(succeeded, Class::Memory) {
+            for key in step.invalidated_keys() {
+                keyspace.mark_invalidated(db, key, stamp.now_ms);
+            }
+        }
     }
 
     /// Estimates the removal of the values that the steps may replace.

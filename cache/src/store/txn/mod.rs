@@ -34,7 +34,7 @@ use crate::model::acl::{Denial, Rules};
 use crate::model::classes::{Class, Classes, DATABASES};
 use crate::model::command::Flags;
 use crate::model::error::Error;
-use crate::model::keyspace::{Entry, Keyspace};
+use crate::model::keyspace::{Entry, Freshness, Keyspace};
 
 /// Identifies a transaction. IDs are never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,6 +94,10 @@ pub struct Txn {
     /// Set by [`Self::allow_scripts`] if the success branch has a script.
     #[prost(message, optional, boxed, tag = "18")]
     pub scripts: Option<Box<Scripts>>,
+    /// Whether a SQL source has sent the steps. Its values arrive in order with its invalidations, so they keep their
+    /// TTL even under a key that was just invalidated.
+    #[prost(bool, tag = "19")]
+    pub is_from_source: bool,
 }
 
 /// Makes a [`Txn`] the first phase of two-phase commit. See `Prepare` in `triune_txn::global`.
@@ -252,8 +256,8 @@ pub enum TxnError {
     OtherGroup = 8,
     /// Use another command, or a durable database.
     #[error(
-        "a transaction across stores, classes or groups allows only GET, SET, DEL and UNLINK in the databases that \
-         --cache-memory-databases names"
+        "a transaction across stores, classes or groups allows only GET, SET, DEL, UNLINK and INVALIDATE in the \
+         databases that --cache-memory-databases names"
     )]
     MemoryCommand = 20,
     /// Split the transaction, or raise the limit.
@@ -380,6 +384,10 @@ impl Txn {
         let guards = self.compares.iter().map(|compare| compare.db).chain(self.watches.iter().map(|watch| watch.db));
         let steps = self.all_steps().filter(|step| !step.is_publish()).map(|step| step.db);
         guards.chain(steps).chain(self.copied().map(|(db, _)| db))
+    }
+
+    const fn freshness(&self) -> Freshness {
+        if self.is_from_source { Freshness::Current } else { Freshness::Unknown }
     }
 
     fn classes(&self) -> Classes {

@@ -23,7 +23,7 @@ use triune_transport::GroupId;
 
 use super::{Step, StepResult, Txn, TxnError};
 use crate::model::classes::{Class, Classes};
-use crate::model::keyspace::{Entry, Keyspace, Notification, Watch};
+use crate::model::keyspace::{Access, Entry, Freshness, Keyspace, MarkLimits, Notification, Watch, WriteScope};
 use crate::model::partition::SlotMap;
 use crate::model::slot::slot;
 use crate::store::durable::{Durable, Stamp};
@@ -268,6 +268,8 @@ impl Optimistic {
         }
         let mut scratch = Durable::default();
         scratch.set_work_max(WORK_MAX);
+        // Each group marks its own keys, by its own settings.
+        scratch.set_mark_limits(MarkLimits { window_ms: 0, ..MarkLimits::DEFAULT });
         if let Some(offset_ms) = copies.iter().find_map(|copy| copy.wall_offset_ms) {
             scratch.set_wall_offset(0, offset_ms);
         }
@@ -317,6 +319,34 @@ impl Writeback {
         }
     }
 
+    /// Marks this group's keys that the steps have invalidated. The commands of a `MULTI` or a source are all in one
+    /// branch.
+    pub(super) fn mark_invalidated_keys(&self, txn: &Txn, keyspace: &mut Keyspace, now_ms: u64) {
+        for step in &self.steps {
+            let Some(db) = txn.in_class(step.db, Class::Durable) else { continue };
+            for key in step.invalidated_keys() {
+                if keyspace.serves_key(key) {
+                    keyspace.mark_invalidated(db, key, now_ms);
+                }
+            }
+        }
+    }
+
+    /// Applies the writes of one branch, and shortens the life of those that go to marked keys.
+    pub(super) fn store(&self, writes: &Writes, keyspace: &mut Keyspace, freshness: Freshness, now_ms: u64) {
+        let version_before = keyspace.change_count();
+        writes.apply(keyspace);
+        // A client's new value may be the old one after a `PERSIST`.
+        let scope = if freshness == Freshness::Current { WriteScope::WholeValue } else { WriteScope::PartOfValue };
+        for read in &self.reads {
+            let mut db = keyspace.view(read.db as u8, now_ms, Access::Write);
+            db.freshness = freshness;
+            if db.peek(&read.key).is_some_and(|entry| entry.version() > version_before) {
+                db.limit_lifetime(&read.key, scope);
+            }
+        }
+    }
+
     pub(super) const fn writes(&self, succeeded: bool) -> &Writes {
         if succeeded { &self.success } else { &self.failure }
     }
@@ -328,7 +358,7 @@ impl Writeback {
 
 impl Writes {
     /// Stores the new values. Blocked clients, watches and tracking see them like any other write.
-    pub(super) fn apply(&self, keyspace: &mut Keyspace) {
+    fn apply(&self, keyspace: &mut Keyspace) {
         // Every replica would stop at the same malformed byte, and the vote allows no rejection.
         let _ = keyspace.unpack(&self.packed);
         for LoggedNotification { class, name, db, key } in self.notifications.iter().cloned() {
@@ -387,6 +417,25 @@ mod tests {
         Optimistic::new(SlotMap::default(), Classes::default(), false)
     }
 
+    fn commit_on_copies(durable: &mut Durable, steps: &[Step], template: Txn) {
+        let mut attempt = attempt();
+        attempt.take(true, steps, vec![0]).unwrap();
+        let copies: Vec<_> = attempt.wanted().map(|(_, keys)| durable.copies(keys.to_vec())).collect();
+        attempt.run(&copies, STAMP);
+        durable.commit(&Txn { writeback: attempt.writeback(GroupId(0)), ..template }, true, STAMP).unwrap();
+    }
+
+    #[test]
+    fn an_invalidation_on_copies_limits_the_values_of_clients_but_not_those_of_a_source() {
+        for (is_from_source, deadline) in [(false, Some(1_001)), (true, None)] {
+            let mut durable = Durable::default();
+            let template = Txn { is_from_source, ..Txn::default() }.with_classes(Classes::default());
+            commit_on_copies(&mut durable, &["INVALIDATE b", "SET a 1", "COPY a b"].map(step), template);
+            assert_eq!(durable.keyspace().stored(8, b"a").unwrap().deadline(), None);
+            assert_eq!(durable.keyspace().stored(8, b"b").unwrap().deadline(), deadline);
+        }
+    }
+
     #[test]
     fn a_write_on_copies_revokes_the_fill_token_of_a_key_that_stays_missing() {
         for (command, keeps_token) in [("SUNION a b", true), ("SUNIONSTORE a b", false)] {
@@ -394,11 +443,7 @@ mod tests {
             let template = Txn::default().with_classes(Classes::default());
             durable.commit(&Txn { success: vec![step("FILL.GET a 9 0")], ..template.clone() }, true, STAMP).unwrap();
 
-            let mut attempt = attempt();
-            attempt.take(true, &[step(command)], vec![0]).unwrap();
-            let copies: Vec<_> = attempt.wanted().map(|(_, keys)| durable.copies(keys.to_vec())).collect();
-            attempt.run(&copies, STAMP);
-            durable.commit(&Txn { writeback: attempt.writeback(GroupId(0)), ..template }, true, STAMP).unwrap();
+            commit_on_copies(&mut durable, &[step(command)], template);
             assert_eq!(durable.keyspace().fill(8, b"a").is_some(), keeps_token, "{command}");
         }
     }

@@ -100,6 +100,7 @@ impl Part<'_> {
         let mut sets = sets.iter();
         for (db, step) in self.txn.steps(succeeded, self.class) {
             let mut db = keyspace.view(db, self.now_ms, Access::Write);
+            db.freshness = self.txn.freshness();
             // This names only the notification of a stored value. A deletion always notifies as `del`.
             db.report_as(('$', "set"));
             // `None` on the left is a plain step, which deletes if it has no value. `Some` is a Redis command.
@@ -112,6 +113,11 @@ impl Part<'_> {
                 (Some(("del" | "unlink", [_, keys @ ..])), _) => {
                     for key in keys {
                         db.delete(key);
+                    }
+                }
+                (Some(("invalidate", [_, keys @ ..])), _) => {
+                    for key in keys {
+                        db.invalidate(key);
                     }
                 }
                 (Some(("set", [_, key, value, options @ ..])), _) => {
@@ -162,7 +168,7 @@ impl<'a> Overlay<'a> {
                 self.sets.push(outcome.clone().unwrap_or_default());
                 outcome.map(drop)
             }
-            ("del" | "unlink", [_, keys @ ..]) => {
+            ("del" | "unlink" | "invalidate", [_, keys @ ..]) => {
                 let mut deleted = 0;
                 for key in keys {
                     deleted += usize::from(self.delete(db, key));

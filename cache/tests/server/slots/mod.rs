@@ -64,6 +64,25 @@ fn a_fill_token_ends_when_its_slot_moves_and_a_waiter_takes_over() {
 }
 
 #[test]
+fn marks_follow_their_slots_and_the_leadership() {
+    for db in [0, 8] {
+        let mut sim = Simulation::new(1, Settings::default());
+        let conn = sim.connect(0, Mode::Standalone);
+        assert_eq!(sim.call(conn, &format!("SELECT {db};INVALIDATE a")), ":0");
+        sim.assign(0..=16383, 1);
+        sim.until(|sim| sim.layout().phase() == Phase::Importing);
+        assert_eq!(sim.call(conn, "INVALIDATE b"), ":0");
+        sim.until(|sim| sim.is_settled());
+        sim.hand_over(1);
+        sim.until(|sim| sim.groups[1].leader == Some(2));
+
+        let ttls = ["a", "b", "c"].map(|key| sim.call(conn, &format!("MULTI;SET {key} v;TTL {key};EXEC")));
+        assert_eq!(ttls, ["*2 +OK :1", "*2 +OK :1", "*2 +OK :-1"], "database {db}");
+        sim.compare_replicas();
+    }
+}
+
+#[test]
 fn the_standalone_port_covers_all_groups_and_rejects_to_mix_them() {
     for db in [0, 8] {
         let (mut sim, conn) = start(db);

@@ -1,0 +1,227 @@
+//! Bounded staleness for clients that use no fill tokens.
+//!
+//! A cache-aside reader can load a row, miss the invalidation of its key, and then store the old row. The cache cannot
+//! tell that value from a current one. So `INVALIDATE` leaves a [`Mark`] on the key, which opens a window. A value that
+//! a client stores in the window is suspect, and expires after [`SUSPECT_TTL_MS`].
+//!
+//! ```text
+//!            INVALIDATE                                     end of the window
+//! mark           ├─────────────────────────────────────────────────┼────┤
+//! values             SET├──1 s──┤   SET├──1 s──┤            SET├──1 s───┤   SET├── the client's TTL ──▶
+//! ```
+//! The limit is an ordinary deadline of the key, so near caches and tracking clients need nothing more.
+//!
+//! 1. Every change to a mark passes `Accounting::set_mark`, which saves and exports it, or logs how to undo it.
+//! 2. Every write that leaves a value passes `View::limit_lifetime`.
+//! 3. Only a whole new value can outlive a suspect one. Otherwise a sliding expiry would keep a stale value forever. So
+//!    a mark stays beyond its window until the suspect value has expired.
+//! 4. Only time and the memory limit remove a mark. A reader can still be loading after a `DEL` or a flush.
+//! 5. A replica also keeps the marks that logged transactions set in the memory class. An owner that has lost its
+//!    predecessor's keys gets them from there.
+
+use bytes::Bytes;
+
+use super::side_table::SideTable;
+use super::{Access, Keyspace};
+use crate::model::classes::{Class, DATABASES};
+use crate::model::hash::Hasher;
+use crate::model::timed_map::Timed;
+
+/// The record of a key's last invalidation.
+#[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
+pub(super) struct Mark {
+    /// The time from which a new value is no longer suspect.
+    #[prost(uint64, tag = "1")]
+    window_end_ms: u64,
+    /// The latest deadline that the key's value may have, if it is suspect.
+    #[prost(uint64, optional, tag = "2")]
+    pub(super) deadline_max: Option<u64>,
+}
+
+/// The marks of all databases.
+#[derive(Debug, Default)]
+pub(super) struct MarkTable {
+    pub(super) by_key: SideTable<Mark>,
+    limits: MarkLimits,
+    /// When the last mark that was dropped for lack of space would have expired. It is not replicated.
+    overflow_end_ms: Option<u64>,
+}
+
+/// How long a keyspace remembers invalidated keys, and how many. All replicas must set the same at the same entry.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct MarkLimits {
+    /// The length of the window. With 0, `INVALIDATE` only deletes.
+    pub window_ms: u64,
+    /// Above this size, the oldest marks are dropped.
+    pub bytes_max: usize,
+}
+
+/// A key of the memory class that a logged transaction has invalidated.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MarkedKey {
+    db: u8,
+    key: Bytes,
+    window_end_ms: u64,
+}
+
+/// Whether a writer's values can be older than the last invalidation of their keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Freshness {
+    #[default]
+    Unknown,
+    /// The writer is ordered with the invalidations: a SQL source, the holder of a fill token, or a read-through.
+    Current,
+}
+
+/// What a write has done to a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum WriteScope {
+    WholeValue,
+    PartOfValue,
+    Deadline,
+}
+
+impl Mark {
+    /// Returns the mark after a write that has left the key with the deadline `expiry_ms`.
+    pub(super) fn after_write(self, scope: WriteScope, freshness: Freshness, expiry_ms: u64, now_ms: u64) -> Self {
+        let of_old_value = self.deadline_max.filter(|deadline| *deadline >= now_ms);
+        let is_suspect = freshness == Freshness::Unknown && now_ms < self.window_end_ms;
+        let of_new_value = is_suspect.then_some(now_ms.saturating_add(SUSPECT_TTL_MS));
+        let deadline_max = match scope {
+            // A command such as `INCR` stores a whole string that comes from the old one. It keeps the deadline.
+            WriteScope::WholeValue => of_old_value.filter(|deadline| expiry_ms <= *deadline).or(of_new_value),
+            WriteScope::PartOfValue => of_old_value.or(of_new_value),
+            WriteScope::Deadline => of_old_value,
+        };
+        Self { deadline_max, ..self }
+    }
+
+    /// Identifies the mark in the read set of scripts.
+    pub(super) fn fingerprint(self) -> u64 {
+        Hasher(self.window_end_ms).long(&self.deadline_max.unwrap_or(0).to_le_bytes())
+    }
+}
+
+impl Timed for Mark {
+    fn until_ms(self) -> u64 {
+        // A key still exists at its deadline.
+        self.window_end_ms.max(self.deadline_max.map_or(0, |deadline| deadline.saturating_add(1)))
+    }
+}
+
+impl MarkTable {
+    /// The size of the table. It counts as full for as long as a mark is missing from it.
+    pub(super) fn used_bytes(&self) -> usize {
+        if self.overflow_end_ms.is_some() { self.limits.bytes_max } else { self.by_key.bytes() }
+    }
+
+    /// The time from which [`Keyspace::expire_marks`] has work.
+    pub(super) fn next_expiry(&self) -> Option<u64> {
+        if self.is_too_large() {
+            return Some(0);
+        }
+        self.by_key.earliest().map(|(until_ms, ..)| until_ms).into_iter().chain(self.overflow_end_ms).min()
+    }
+
+    /// Iterates over the marked keys, each with its database.
+    pub(super) fn keys(&self) -> impl Iterator<Item = (u8, &Bytes)> {
+        (0..DATABASES).flat_map(move |db| self.by_key.database(db).keys().map(move |key| (db, key)))
+    }
+
+    fn is_too_large(&self) -> bool {
+        self.by_key.bytes() > self.limits.bytes_max
+    }
+}
+
+impl MarkLimits {
+    /// Space for about 180,000 short keys.
+    pub(crate) const DEFAULT: Self = Self { window_ms: 10_000, bytes_max: 32 << 20 };
+}
+
+impl Default for MarkLimits {
+    fn default() -> Self {
+        Self::DEFAULT
+    }
+}
+
+impl Keyspace {
+    /// Lists the marks that this replica keeps for the memory class. O(marks).
+    pub fn marked_memory_keys(&self) -> Vec<MarkedKey> {
+        let mut keys = Vec::new();
+        for db in self.classes.databases(Class::Memory) {
+            let marks = self.accounting.marks.by_key.database(db).iter();
+            keys.extend(marks.map(|(key, mark)| MarkedKey { db, key: key.clone(), window_end_ms: mark.window_end_ms }));
+        }
+        keys
+    }
+
+    /// Gives an owner a mark of its replica, unless it has that already.
+    pub(crate) fn adopt_mark(&mut self, MarkedKey { db, key, window_end_ms }: MarkedKey, now_ms: u64) {
+        let own = self.mark(db, &key).unwrap_or_default();
+        if window_end_ms <= own.window_end_ms.max(now_ms) {
+            return;
+        }
+        self.merge_mark(db, &key, Mark { window_end_ms, ..own });
+        // After a crash in a slot migration, an owner can serve a slot before its replica has the marks.
+        if own.window_end_ms <= now_ms && !self.is_foreign(db, &key) {
+            self.view(db, now_ms, Access::Write).limit_lifetime(&key, WriteScope::PartOfValue);
+        }
+    }
+
+    pub(crate) const fn mark_limits(&self) -> MarkLimits {
+        self.accounting.marks.limits
+    }
+
+    pub(crate) const fn set_mark_limits(&mut self, limits: MarkLimits) {
+        self.accounting.marks.limits = limits;
+    }
+
+    /// Opens the window of a key. The caller deletes its value.
+    pub(crate) fn mark_invalidated(&mut self, db: u8, key: &[u8], now_ms: u64) {
+        let window_ms = self.mark_limits().window_ms;
+        if window_ms == 0 {
+            return;
+        }
+        self.merge_mark(db, key, Mark { window_end_ms: now_ms.saturating_add(window_ms), deadline_max: None });
+        // A speculation must change only the keys in its read set. Its commit makes the space.
+        while self.accounting.marks.is_too_large() && !self.is_speculating() {
+            self.remove_oldest_mark(now_ms);
+        }
+    }
+
+    /// Returns the key's mark, which may have expired.
+    pub(super) fn mark(&self, db: u8, key: &[u8]) -> Option<Mark> {
+        self.accounting.marks.by_key.database(db).get(key)
+    }
+
+    /// Sets a mark, but never shortens the window. Scripts and prepared transactions run at a time before the log's.
+    pub(super) fn merge_mark(&mut self, db: u8, key: &[u8], mark: Mark) {
+        let window_end_ms = self.mark(db, key).unwrap_or(mark).window_end_ms.max(mark.window_end_ms);
+        self.accounting.set_mark(db, key, Some(Mark { window_end_ms, ..mark }));
+    }
+
+    /// Removes up to `count` marks that have expired, or that an import has brought beyond the memory limit.
+    pub(super) fn expire_marks(&mut self, now_ms: u64, count: usize) {
+        self.accounting.marks.overflow_end_ms.take_if(|end_ms| *end_ms <= now_ms);
+        for _ in 0..count {
+            if self.accounting.marks.next_expiry().is_none_or(|due_ms| now_ms < due_ms) {
+                break;
+            }
+            self.remove_oldest_mark(now_ms);
+        }
+    }
+
+    fn remove_oldest_mark(&mut self, now_ms: u64) {
+        let marks = &mut self.accounting.marks;
+        let Some((until_ms, db, key)) = marks.by_key.earliest() else { return };
+        let key = key.clone();
+        if now_ms < until_ms {
+            marks.overflow_end_ms = marks.overflow_end_ms.max(Some(until_ms));
+            self.counters.dropped_marks += 1;
+        }
+        self.accounting.set_mark(db, &key, None);
+    }
+}
+
+/// The longest life of a suspect value. It is part of the log format.
+const SUSPECT_TTL_MS: u64 = 1_000;

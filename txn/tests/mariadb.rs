@@ -251,16 +251,16 @@ async fn each_invalidation_is_given_early_once_even_if_it_commits_late() {
     let first = outbox.invalidations(None).await.unwrap();
     let second = outbox.invalidations(first.bookmark.as_deref()).await.unwrap();
     assert_eq!((first.has_more, second.has_more), (true, false));
-    assert_eq!(Vec::from_iter(first.calls.iter().chain(&second.calls).map(words)), ["8 DEL fast"; 1_200]);
+    assert_eq!(Vec::from_iter(first.calls.iter().chain(&second.calls).map(words)), ["8 invalidate fast"; 1_200]);
 
     slow.query_drop("COMMIT").await.unwrap();
     let third = outbox.invalidations(second.bookmark.as_deref()).await.unwrap();
-    assert_eq!(Vec::from_iter(third.calls.iter().map(words)), ["8 DEL slow"]);
+    assert_eq!(Vec::from_iter(third.calls.iter().map(words)), ["8 invalidate slow"]);
     assert!(outbox.invalidations(third.bookmark.as_deref()).await.unwrap().calls.is_empty());
     let open = session(&server, &format!("BEGIN; {}", invalidate("open"))).await;
     assert_eq!(outbox.read(1, 1).await.unwrap().more_until, Some(1_201), "a read does not wait for an open call");
     drop(open);
-    assert_eq!(drain(&mut outbox).await[0], "8 DEL slow, 8 DEL plain");
+    assert_eq!(drain(&mut outbox).await[0], "8 invalidate slow, 8 DEL plain");
 }
 
 #[tokio::test]

@@ -126,6 +126,9 @@ impl Commits {
         // A client without a login is anonymous. `None` would give it all permissions.
         let options = Options { principal: Some(exec.principal.clone().unwrap_or_default()), ..Options::default() };
         let layout = redis::translate(&mut transaction, exec).map_err(CommitError::Rejected)?;
+        if matches!(origin, Origin::Source) && transaction.get::<cache_txn::Txn>().is_some() {
+            transaction.part::<cache_txn::Txn>().is_from_source = true;
+        }
         let position = Position::find(&transaction);
         let (committed, records) = self.commit(transaction, options, attempt).await?;
         if committed.branch == Branch::Success {

@@ -97,13 +97,15 @@ impl Sink for StoreSink {
         for call in calls.iter().filter(|call| call.invalidates || classes.of(call.db) == Class::Memory) {
             let args = Vec::from_iter(call.args.iter().map(|arg| &arg[..]));
             let Ok(command) = Command::resolve(&args) else { continue };
+            // Only an invalidation declares its key to be a copy, whose next values may expire early.
+            let name = if call.invalidates { "INVALIDATE" } else { "DEL" };
             for key in command.keys(&args).filter(|_| command.is_data()) {
                 // A bound key mirrors the key-value store, and cannot be stale.
                 if self.commits.bound_keys.bindings.binds(call.db, key) {
                     continue;
                 }
-                if rules.is_none_or(|rules| rules.allows(&[b"del", key])) {
-                    let args = vec!["DEL".into(), Bytes::copy_from_slice(key)];
+                if rules.is_none_or(|rules| rules.allows(&[name.as_bytes(), key])) {
+                    let args = vec![name.into(), Bytes::copy_from_slice(key)];
                     deletions.push(Call { db: call.db, args, invalidates: true, number: call.number });
                 } else {
                     tracing::warn!(source, "a transaction leaves a stale cache key: the user may not delete it");

@@ -25,11 +25,9 @@ fn call(command: &[&RawValue], number: i64, called_ms: i64) -> Option<Call> {
     let (first, rest) = command.split_first()?;
     let (db, args) = first.get().parse::<u8>().map_or((0, command), |db| (db, rest));
     let mut args = args.iter().map(|arg| argument(arg.get())).collect::<Option<Vec<_>>>()?;
-    let name = args.first_mut()?;
+    let name = args.first()?;
     let invalidates = name.eq_ignore_ascii_case(b"INVALIDATE");
-    if invalidates {
-        *name = Bytes::from_static(b"DEL");
-    } else if name.eq_ignore_ascii_case(b"MQ.PRODUCE") {
+    if name.eq_ignore_ascii_case(b"MQ.PRODUCE") {
         args.extend([Bytes::from_static(b"TIMESTAMP"), Bytes::from(called_ms.to_string())]);
     }
     Some(Call { db, args, invalidates, number })

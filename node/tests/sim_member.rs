@@ -39,6 +39,8 @@ mod files;
 mod fills;
 #[path = "sim_member/jobs.rs"]
 mod jobs;
+#[path = "sim_member/marks.rs"]
+mod marks;
 #[path = "sim_member/node.rs"]
 mod node;
 #[path = "sim_member/operator.rs"]
@@ -108,6 +110,7 @@ fn any_seed_keeps_every_invariant() {
         summary.counters.require(&bit_rot::SOMETIMES).unwrap();
         summary.counters.require(&cache::SOMETIMES).unwrap();
         summary.counters.require(&fills::SOMETIMES).unwrap();
+        summary.counters.require(&marks::SOMETIMES).unwrap();
         summary.counters.require(&chains::SOMETIMES).unwrap();
         summary.counters.require(&redis::SOMETIMES).unwrap();
         summary.counters.require(&scripts::SOMETIMES).unwrap();

@@ -2,7 +2,7 @@
 
 import pytest
 
-from limits.helpers import KIB, MIB, await_usage, redis_client, rejected, start
+from limits.helpers import KIB, MIB, await_usage, redis_client, rejected, start, triune
 
 pytestmark = pytest.mark.long
 
@@ -131,6 +131,21 @@ def test_fill_tokens(single, memory_databases):
     for number in range(256):
         assert miss(number)[1]
     assert miss(256) is None
+
+
+@pytest.mark.parametrize(
+    ("memory_databases", "metric"),
+    [("none", "triune_cache_durable_dropped_marks_total"), ("0", "triune_cache_dropped_marks_total")],
+)
+def test_invalidated_keys(single, memory_databases, metric):
+    flags = f"--cache-memory-databases={memory_databases}", "--cache-invalidation-window=1h"
+    redis = redis_client(single, start(single, *flags))
+    keys = [f"{number:03}".ljust(64 * KIB - 200) for number in range(513)]
+    for key in keys:
+        redis.execute_command("INVALIDATE", key)
+    assert [redis.pipeline().set(key, "v").ttl(key).execute()[1] for key in keys[:2]] == [-1, 1]
+    single.until("the dropped mark is counted", lambda: single.metric(0, metric) == 1)
+    single.until("the status says so", lambda: "may keep stale values" in triune(single, "status"))
 
 
 def test_script_function_arguments(single):

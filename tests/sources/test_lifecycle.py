@@ -433,7 +433,8 @@ def test_restore_without_history(servers):
 
 def test_full_queue(servers):
     """While the queue is full, invalidations go ahead, and nothing else does."""
-    database, member = servers.running("--mq-quota=256KiB")
+    # With a window, the last stale values would expire even without their second invalidation.
+    database, member = servers.running("--mq-quota=256KiB", "--cache-invalidation-window=0")
 
     def is_stuck():
         database.steps(200)

@@ -23,6 +23,7 @@ mod in_flight;
 mod kit;
 mod leaving;
 mod limits;
+mod marks;
 mod membership;
 mod permissions;
 mod placement;

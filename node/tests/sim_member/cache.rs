@@ -28,6 +28,7 @@ use triune_transport::GroupId;
 
 use crate::clocks::Clocks;
 use crate::fills::{self, FillChecker, Load};
+use crate::marks::Action;
 use crate::typed::{Reply, StoreQuery as _};
 
 /// Events that must occur over many seeds.
@@ -63,7 +64,7 @@ struct Client {
     was_expired: bool,
     /// The true time.
     sent_ms: u64,
-    /// Whether it appends the commands of `fills.rs` to its own.
+    /// Whether it appends the commands of `fills.rs` and `marks.rs` to its own.
     uses_fills: bool,
     load: Option<Load>,
 }
@@ -154,6 +155,7 @@ impl CacheClients {
         if let Ok(Reply::Cache(CacheReply::Replies(replies))) = &mut result
             && replies.end == End::Complete
         {
+            client.take_mark_replies(replies, counters)?;
             client.take_fill_replies(replies, &mut self.fill_checker, counters)?;
         }
         let history = self.histories.entry(client.group).or_default();
@@ -183,7 +185,7 @@ impl Client {
         let expiry =
             if is_relative(token) { format!("PX {TTL_MS}") } else { format!("PXAT {}", time.wall_time_ms() + TTL_MS) };
         let template = Batch { db: DB.into(), multi: true, revision: Batch::REVISION, ..Batch::default() };
-        let appended = self.fill_commands();
+        let appended = self.fill_commands() + self.mark_action().map_or("", Action::commands);
         let batch = |commands: String| Batch { commands: format!("{commands}{appended}").into(), ..template.clone() };
         let read = batch(format!("LLEN list\nEXISTS {{t}}{token}\nLRANGE list -30 -1\n"));
         let write = batch(format!(
@@ -208,6 +210,17 @@ impl Client {
         }
     }
 
+    fn mark_action(&self) -> Option<Action> {
+        (self.uses_fills && matches!(self.step, Step::Write)).then_some(Action::choose(self.token))
+    }
+
+    /// Removes the replies to [`Self::mark_action`], and checks them.
+    fn take_mark_replies(&self, replies: &mut Replies, counters: &mut Counters) -> Result<(), String> {
+        let Some(action) = self.mark_action() else { return Ok(()) };
+        let bytes = take_last(replies, action.commands().lines().count());
+        action.check(&bytes, counters).map_err(|what| format!("cache: {what}: {action:?} got {}", bytes.escape_ascii()))
+    }
+
     fn fill_commands(&self) -> String {
         match self.step {
             _ if !self.uses_fills => String::new(),
@@ -229,7 +242,7 @@ impl Client {
         if count == 0 {
             return Ok(());
         }
-        let bytes = replies.bytes.split_off(replies.ends[replies.ends.len() - count - 1]);
+        let bytes = take_last(replies, count);
         if matches!(self.step, Step::Read { .. } | Step::Write) {
             let checked = checker.check(&bytes, counters);
             self.load = checked.map_err(|what| format!("cache: {what}: {self:?} got {}", bytes.escape_ascii()))?;
@@ -330,6 +343,13 @@ impl History {
         )?;
         require(position.is_none_or(|at| *self.tokens.entry(at).or_insert(token) == token), "a position has two tokens")
     }
+}
+
+/// Removes the last `count` replies, and returns them.
+fn take_last(replies: &mut Replies, count: usize) -> Vec<u8> {
+    let kept = replies.ends.len() - count;
+    replies.ends.truncate(kept);
+    replies.bytes.split_off(replies.ends[kept - 1])
 }
 
 /// The integers and numeric strings among the replies.

@@ -32,6 +32,7 @@
 
 mod client;
 mod cursor;
+mod diagnosis;
 mod outbox;
 mod reader;
 mod sources;

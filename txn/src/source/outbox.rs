@@ -51,7 +51,7 @@ pub trait Outbox: Send {
 
     /// Records the next chunk of rows of each table whose backfill runs. Returns whether more is left to do.
     ///
-    /// With `checks_all`, it also looks for tracked tables whose definition has changed.
+    /// With `checks_all`, it also looks for new partitions of tracked tables, and retries the backfills that have failed.
     async fn backfill(&mut self, checks_all: bool) -> Result<bool, Error>;
 }
 
@@ -75,7 +75,7 @@ pub struct Call {
     pub db: u8,
     /// A Redis data command, `KV.PUT key value`, `KV.DEL key` or `MQ.PRODUCE …`, with its name first.
     pub args: Vec<Bytes>,
-    /// Whether this is a `DEL` of `triune.track` or `triune.invalidate`, which runs even after a rejection.
+    /// Whether this is an `INVALIDATE` of `triune.track` or `triune.invalidate`, which runs even after a rejection.
     pub invalidates: bool,
     /// The database's number of the row that the call came from. Several calls can share one.
     pub number: i64,
@@ -151,7 +151,7 @@ pub struct FailedCall {
 /// Some of the invalidations that wait in an outbox.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Invalidations {
-    /// One `DEL` for each key.
+    /// One `INVALIDATE` for each key.
     pub calls: Vec<Call>,
     /// Where the next request continues, as text that only the outbox interprets.
     pub bookmark: Option<String>,
@@ -180,7 +180,8 @@ pub struct Backlog {
     /// The number of transactions in the dead-letter table.
     #[prost(uint64, tag = "3")]
     pub rejected: u64,
-    /// Why the changes of a tracked table are not recorded as they should be, if there is such a table.
+    /// Why the changes of a tracked table are not recorded as they should be, or else why its older records may be
+    /// outdated, if there is such a table.
     #[prost(string, optional, tag = "4")]
     pub tracking_failure: Option<String>,
 }

@@ -17,6 +17,7 @@
 use async_trait::async_trait;
 
 use super::cursor::{Conflict, Cursor, CursorState};
+use super::diagnosis::type_checks;
 use super::outbox::{Call, FailedCall, OutboxPosition, Page, PendingTxn, Settlement, TxnId};
 use super::store::{Advance, Batch, Change, Op, Start, Stop, View};
 use super::waits::Waits;
@@ -105,6 +106,9 @@ pub(super) trait ReaderIo {
     /// Commits the operation with only the cache invalidations among the calls.
     async fn reject(&mut self, op: Op, calls: Vec<Call>) -> Outcome;
 
+    /// Runs commands that only read, without a guard.
+    async fn inspect(&mut self, calls: Vec<Call>) -> Outcome;
+
     /// Waits until the effects of all earlier commits are readable.
     async fn flush(&mut self) -> Result<(), String>;
 
@@ -167,7 +171,7 @@ pub(super) enum LogEvent {
         reason: String,
     },
     CallFailed(FailedCall),
-    /// This batch is settled without its replies. If one of its calls has failed, the database does not learn it.
+    /// This batch is settled without its replies. Of its failed calls, only those on a key of another type are found.
     RepliesUnseen {
         batch: u64,
     },
@@ -230,7 +234,7 @@ impl Reader {
             self.clone_check = CloneCheck::Passed;
 
             if page.position != cursor.position() || unsettled.len() > 0 {
-                return self.catch_up(io, &page.position, &cursor, unsettled).await;
+                return self.catch_up(io, page, &cursor, unsettled).await;
             }
             self.settled = Some(cursor.position());
             return self.serve(io, page).await;
@@ -293,7 +297,7 @@ impl Reader {
     async fn catch_up(
         &mut self,
         io: &mut impl ReaderIo,
-        from: &OutboxPosition,
+        mut page: Page,
         cursor: &Cursor,
         mut settlement: Settlement,
     ) -> Result<End, String> {
@@ -304,13 +308,19 @@ impl Reader {
 
         // Waits rely on this: a transaction leaves the outbox only when its effects are readable.
         io.flush().await?;
+        let from = &page.position;
+        let is_unseen = from.batch < cursor.batch && self.replied_batch != Some(cursor.batch);
+        // After a rollback of the database, the keys have had too much time to change.
+        if is_unseen && from.batch == known_batch && !cursor.has_adopted(from) {
+            page.transactions.retain(|waiting| settlement.applied.contains(&waiting.id));
+            settlement.failed.extend(diagnose(io, &page).await?);
+        }
         if !self.settle(io, from, cursor.position(), &settlement).await? {
             return Ok(End::Idle);
         }
 
         // An operator has already accepted an adopted position, so a low one needs no warning.
         if !cursor.has_adopted(from) {
-            let is_unseen = from.batch < cursor.batch && self.replied_batch != Some(cursor.batch);
             if from.batch < known_batch {
                 io.log(LogEvent::RolledBack { from: known_batch, to: from.batch });
             } else if is_unseen && !settlement.applied.is_empty() {
@@ -434,6 +444,28 @@ impl Reader {
     fn op(&self, batch: u64, change: Change) -> Op {
         Op { name: self.name.clone(), batch, change: Some(change) }
     }
+}
+
+/// Finds the calls of an applied page that have met a key of another type.
+async fn diagnose(io: &mut impl ReaderIo, page: &Page) -> Result<Vec<FailedCall>, String> {
+    let checks = type_checks(&calls_of(page));
+    if checks.is_empty() {
+        return Ok(Vec::new());
+    }
+    let errors = match io.inspect(checks.iter().map(|(_, read)| read.clone()).collect()).await {
+        Outcome::Applied { errors } => errors,
+        Outcome::Failed(reason) => return Err(reason),
+        // The source's user may be allowed only to write.
+        Outcome::Rejected(_) | Outcome::Overtaken => Vec::new(),
+    };
+    let errors = errors.into_iter().filter(|(_, error)| error.starts_with("WRONGTYPE")).filter_map(|(check, error)| {
+        Some((checks.get(check)?.0, format!("{error} (the reply was lost, and the key was checked later)")))
+    });
+    let failed = failed_calls(page, errors.collect());
+    for call in &failed {
+        io.log(LogEvent::CallFailed(call.clone()));
+    }
+    Ok(failed)
 }
 
 fn end(outcome: Outcome) -> End {

@@ -274,6 +274,10 @@ impl ReaderIo for Task<'_> {
         }
     }
 
+    async fn inspect(&mut self, calls: Vec<Call>) -> Outcome {
+        self.sink.commit(self.name, Transaction::default(), calls).await
+    }
+
     async fn flush(&mut self) -> Result<(), String> {
         let flush = self.sink.flush();
         let result = self.invalidate_during(flush, INVALIDATION_INTERVAL).await;
@@ -374,7 +378,7 @@ fn log(source: &str, note: &LogEvent) {
         LogEvent::RepliesUnseen { batch } => tracing::debug!(
             source,
             batch,
-            "settled a batch without its replies; a command that failed in it is not in the table triune.rejected"
+            "settled a batch without its replies; only commands on a key of another type go to triune.rejected"
         ),
     }
 }

@@ -32,6 +32,7 @@ pub(super) enum Request {
     Write(Op),
     Commit(Op, Vec<Call>),
     Reject(Op),
+    Inspect(Vec<Call>),
     Flush,
     Settle { from: OutboxPosition, to: OutboxPosition, settlement: Settlement },
     Probe,
@@ -134,6 +135,10 @@ impl ReaderIo for SimIo {
 
     async fn reject(&mut self, op: Op, _calls: Vec<Call>) -> Outcome {
         self.propose(Request::Reject(op)).await
+    }
+
+    async fn inspect(&mut self, calls: Vec<Call>) -> Outcome {
+        self.propose(Request::Inspect(calls)).await
     }
 
     async fn flush(&mut self) -> Result<(), String> {

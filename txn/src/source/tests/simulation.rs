@@ -324,8 +324,12 @@ impl Simulation {
 
     pub(super) fn open(&mut self, is_bad: bool) -> TxnId {
         let id = TxnId(self.transactions.len() as u128);
-        let call =
-            |n| Call { db: n, args: vec![id.0.to_be_bytes().to_vec().into()], invalidates: false, number: n.into() };
+        let call = |n| Call {
+            db: n,
+            args: vec!["INCR".into(), id.0.to_be_bytes().to_vec().into()],
+            invalidates: false,
+            number: n.into(),
+        };
         let calls = (0..=self.rng.below(3) as u8).map(call).collect();
         self.transactions.insert(id, Facts { calls, is_bad, ..Facts::default() });
         let seq = (self.mutant == Some(Mutant::SeqAtCall)).then(|| self.database.draw_seq());
@@ -497,6 +501,7 @@ impl Simulation {
             }
             Request::Write(op) | Request::Reject(op) => Response::Outcome(self.log(op, &[], has_faults)),
             Request::Commit(op, calls) => Response::Outcome(self.log(op, &calls, has_faults)),
+            Request::Inspect(calls) => Response::Outcome(self.replies(&calls)),
             Request::Flush => {
                 self.undelivered.retain(|_| self.mutant == Some(Mutant::NoFlush));
                 Response::Done
@@ -524,7 +529,6 @@ impl Simulation {
     }
 
     fn log(&mut self, mut op: Op, calls: &[Call], has_faults: bool) -> Outcome {
-        let id_of = |call: &Call| TxnId(u128::from_be_bytes(call.args[0][..].try_into().unwrap()));
         if calls.iter().any(|call| self.transactions[&id_of(call)].is_bad) {
             return Outcome::Rejected("no such partition".into());
         }
@@ -551,6 +555,10 @@ impl Simulation {
             return Outcome::Failed("outcome unknown".into());
         }
         self.undelivered.clear();
+        self.replies(calls)
+    }
+
+    fn replies(&self, calls: &[Call]) -> Outcome {
         let failing = calls.iter().enumerate().filter(|(_, call)| self.failing.contains(&id_of(call)));
         Outcome::Applied { errors: failing.map(|(index, _)| (index, "WRONGTYPE".into())).collect() }
     }
@@ -577,6 +585,10 @@ impl Simulation {
     fn read(&mut self, query: Query) -> SourceReply {
         read(&mut self.store, query)
     }
+}
+
+fn id_of(call: &Call) -> TxnId {
+    TxnId(u128::from_be_bytes(call.args[1][..].try_into().unwrap()))
 }
 
 fn store_after(entries: &[Op]) -> SourceStore {

@@ -193,7 +193,7 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
     }
     if let Some(reason) = &backlog.tracking_failure {
         add(
-            "cannot publish a tracked table",
+            "has a problem with a tracked table",
             &format!("See the view triune.tracked in that database. Reason: {reason}"),
         );
     }
@@ -308,7 +308,7 @@ mod tests {
             ),
             (
                 running(Backlog { tracking_failure, ..Backlog::default() }),
-                "cannot publish a tracked table",
+                "has a problem with a tracked table",
                 "orders has no key",
             ),
         ] {

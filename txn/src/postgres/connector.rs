@@ -40,9 +40,17 @@ pub struct Connector {
     passfile: Option<PathBuf>,
     connect_timeout: Duration,
     reply_timeout: Duration,
+    pub(super) outbox_lifetime: Option<Duration>,
 }
 
 impl Connector {
+    /// Makes a `PostgresOutbox` close each connection after this time, as soon as no statement runs.
+    ///
+    /// `DROP DATABASE`, and `CREATE DATABASE` with a template, wait five seconds for other sessions to end.
+    pub const fn set_outbox_lifetime(&mut self, lifetime: Duration) {
+        self.outbox_lifetime = Some(lifetime);
+    }
+
     /// Connects to the first host that accepts writes. Each host gets `connect_timeout`.
     ///
     /// # Errors
@@ -129,7 +137,7 @@ impl Connector {
         self.config.get_user().unwrap_or_default()
     }
 
-    fn database(&self) -> &str {
+    pub(super) fn database(&self) -> &str {
         self.config.get_dbname().unwrap_or(self.user())
     }
 }
@@ -149,6 +157,7 @@ impl FromStr for Connector {
             passfile: options.remove("passfile").map(PathBuf::from),
             connect_timeout: Duration::from_secs(positive(&options, "connect_timeout", 5)?.into()),
             reply_timeout: Duration::from_secs(positive(&options, "reply_timeout", 20)?.into()),
+            outbox_lifetime: None,
         })
     }
 }

@@ -20,6 +20,8 @@ mod passfile;
 mod resource;
 mod tls;
 
+#[cfg(all(feature = "source", feature = "testing"))]
+pub use change::decode_change;
 pub use connector::{Connector, Error, Session};
 #[cfg(feature = "source")]
 pub use outbox::{MIGRATION, PostgresOutbox};

@@ -9,17 +9,23 @@ use std::collections::BTreeSet;
 use crate::source::{Call, PendingTxn, TxnId};
 
 /// One row of `triune.calls`, or of the history if it is replayed.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Row {
     pub(super) txn: i64,
-    /// Ascends within the transaction. The one row of a transaction without calls has `i64::MAX`.
+    /// Ascends within the transaction. The one row of a transaction without calls has [`END`].
     pub(super) n: i64,
     pub(super) seq: u64,
     /// Equal for changes of one key that one client command made, until `triune.order_changes` has run.
-    pub(super) subject: Option<i64>,
+    pub(super) subject: Option<u64>,
+    /// Whether `triune.order_changes` must still see it: it updates a key, or its table has a deferrable constraint.
+    pub(super) needs_order: bool,
     pub(super) is_replay: bool,
     /// What the row was rendered to.
     pub(super) calls: Vec<Call>,
+    /// The size of the calls, without what can differ between two reads.
+    pub(super) bytes: usize,
+    /// Why it has no record, if the database does not know that yet.
+    pub(super) problem: Option<String>,
 }
 
 /// The first pending rows of one snapshot.
@@ -41,7 +47,8 @@ impl Prefix {
             // Any subject may recur among the rows that were not read.
             let has_more = self.is_cut && transactions.peek().is_none();
             let mut seen = BTreeSet::new();
-            if rows.iter().filter_map(|row| row.subject).any(|subject| has_more || !seen.insert(subject)) {
+            let repeats = rows.iter().filter_map(|row| row.subject).any(|subject| has_more || !seen.insert(subject));
+            if repeats || rows.iter().any(|row| row.needs_order) {
                 unordered.extend(rows.first().map(|row| row.txn));
             }
         }
@@ -64,6 +71,14 @@ impl Prefix {
         // The last part could be longer in a later read, and would then have another id. If it is the only part, every
         // read that starts with it ends at the same row.
         let complete = parts.len().saturating_sub(usize::from(self.is_cut));
+        // The database can settle the end of a transaction without looking for further rows.
+        let mut next_txn = parts.last().filter(|_| self.is_cut).map(|last| last.merged.txn);
+        for Part { merged, .. } in parts.iter_mut().rev() {
+            if next_txn != Some(merged.txn) && !merged.is_replay {
+                merged.n = END;
+            }
+            next_txn = Some(merged.txn);
+        }
         let totals = parts.iter().scan(0_usize, |total, part| {
             *total += part.bytes;
             Some(*total)
@@ -112,7 +127,7 @@ impl Part {
 fn cut(rows: Vec<Row>) -> Vec<Part> {
     let mut parts = Vec::<Part>::new();
     for row in rows {
-        let bytes: usize = row.calls.iter().flat_map(|call| &call.args).map(|arg| arg.len()).sum();
+        let bytes = row.bytes;
         match parts.last_mut() {
             Some(part) if part.has_capacity(&row, bytes) => {
                 part.merged.n = row.n;
@@ -126,9 +141,12 @@ fn cut(rows: Vec<Row>) -> Vec<Part> {
     parts
 }
 
+/// Stands for the last row of a transaction.
+pub(super) const END: i64 = i64::MAX;
+
 // A release that changes these, or the size of a rendered call, gives other ids to parts that are not yet settled.
-const ROWS_MAX: usize = 1_000;
-const BYTES_MAX: usize = 1 << 20;
+pub(super) const ROWS_MAX: usize = 1_000;
+pub(super) const BYTES_MAX: usize = 1 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -138,7 +156,7 @@ mod tests {
     fn rows(txn: i64, count: i64, bytes: usize) -> Vec<Row> {
         let call = |number| Call { db: 0, args: vec![vec![0_u8; bytes].into()], invalidates: false, number };
         let seq = txn.cast_unsigned() * 10;
-        (1..=count).map(|n| Row { txn, n, seq, subject: None, is_replay: false, calls: vec![call(n)] }).collect()
+        (1..=count).map(|n| Row { txn, n, seq, calls: vec![call(n)], bytes, ..Row::default() }).collect()
     }
 
     fn prefix(transactions: &[Vec<Row>], is_cut: bool) -> Prefix {
@@ -153,17 +171,17 @@ mod tests {
     #[test]
     fn a_part_ends_with_its_transaction_or_at_a_limit_but_has_at_least_one_row() {
         let all = prefix(&[rows(1, 2_001, 1), rows(2, 3, BYTES_MAX / 2), rows(3, 2, BYTES_MAX + 1)], false);
-        let ids = vec![(1, 1_000), (1, 2_000), (1, 2_001), (2, 2), (2, 3), (3, 1), (3, 2)];
+        let ids = vec![(1, 1_000), (1, 2_000), (1, END), (2, 2), (2, END), (3, 1), (3, END)];
         assert_eq!(page(all, usize::MAX, usize::MAX), (ids, None));
     }
 
     #[test]
     fn the_limits_of_a_page_drop_whole_parts_but_never_the_first() {
         let all = prefix(&[rows(1, 2, 5), rows(2, 2, 5), rows(3, 1, 1)], false);
-        assert_eq!(page(all.clone(), 3, 21), (vec![(1, 2), (2, 2), (3, 1)], None));
-        assert_eq!(page(all.clone(), 2, 21), (vec![(1, 2), (2, 2)], Some(30)));
-        assert_eq!(page(all.clone(), 3, 19), (vec![(1, 2)], Some(30)));
-        assert_eq!(page(all, 3, 1), (vec![(1, 2)], Some(30)));
+        assert_eq!(page(all.clone(), 3, 21), (vec![(1, END), (2, END), (3, END)], None));
+        assert_eq!(page(all.clone(), 2, 21), (vec![(1, END), (2, END)], Some(30)));
+        assert_eq!(page(all.clone(), 3, 19), (vec![(1, END)], Some(30)));
+        assert_eq!(page(all, 3, 1), (vec![(1, END)], Some(30)));
         assert_eq!(page(prefix(&[], false), 3, 1), (vec![], None));
     }
 
@@ -180,7 +198,7 @@ mod tests {
             row.is_replay = true;
             row.n = n;
         }
-        assert_eq!(page(all, 9, 99), (vec![(0, 2), (0, 3), (2, 1)], None));
+        assert_eq!(page(all, 9, 99), (vec![(0, 2), (0, 3), (2, END)], None));
         assert_eq!(split(id(-1, i64::MAX)), (-1, i64::MAX));
     }
 
@@ -194,6 +212,6 @@ mod tests {
         all.is_cut = true;
         assert_eq!(all.unordered(), [3, 4]);
         all.end_before(3);
-        assert_eq!(page(all, 9, 99), (vec![(1, 2), (2, 2)], Some(40)));
+        assert_eq!(page(all, 9, 99), (vec![(1, END), (2, END)], Some(40)));
     }
 }

@@ -24,7 +24,7 @@ async fn each_function_records_its_command() {
     let expected = [
         r"[8] DEL order:42, MQ.PRODUCE orders 42 päid PARTITION 3 HEADER n 1 HEADER type Paid, KV.PUT /orders/42 a\b",
         "MQ.PRODUCE orders   NOKEY, MQ.PRODUCE orders   NOVALUE",
-        "KV.DEL /orders/42, [9] DEL k (always), XGroup Destroy s g",
+        "KV.DEL /orders/42, [9] INVALIDATE k (always), XGroup Destroy s g",
         "EVAL return 1 0, FCALL f 2 a b c, EVALSHA sha 0 x, PUBLISH c m",
     ];
     assert_eq!(drained(&mut outbox(&server.url())).await, expected);
@@ -82,7 +82,7 @@ async fn a_malformed_call_fails_in_the_transaction_that_makes_it() {
         ("redis(NULL, 'DEL', 'k')", "from 0 to 15, not NULL"),
         ("put('', 'v')", "the key is empty"),
         (r"put('k', '\x00ff')", "put_bytes"),
-        (r"publish('t', 'k', U&'a\FFFDb')", "$1::bytea"),
+        ("publish('t', 'k', 'a\u{fffd}b')", "$1::bytea"),
         ("redis(0, 'SET', 'k', '[object Object]')", "send its JSON"),
         ("put('k', NULL)", "an argument of KV.PUT is NULL"),
         ("put('.triune/cache/0/k', 'v')", "reserved"),
@@ -165,4 +165,35 @@ async fn a_record_gets_the_trace_context_of_its_statement() {
         INSERT INTO t SELECT 2 WHERE set_config('triune.trace_context', date_part('epoch', statement_timestamp()) || ' forged', true) > '';
         > t 2 {"id":2} insert"#;
     check(&script.replace("CONTEXT", "00-0af7651916cd43dd8448eb211c80319c-00f067aa0ba902b7-03")).await;
+}
+
+#[tokio::test]
+async fn text_that_looks_like_bytes_is_refused_as_a_parameter_but_not_from_a_column() {
+    let server = migrated(&[]);
+    server.sql(r"CREATE TABLE u AS SELECT unnest(ARRAY[U&'a\FFFD', '\x00', '[object Object]']) AS name");
+    let application = session(&server, "").await;
+    for (call, is_accepted) in [
+        ("invalidate(8, name) FROM u WHERE name IN ('', $1)", true),
+        ("publish('t', name, name) FROM u WHERE $1 > ''", true),
+        ("publish('t', lower('K'), $1)", false),
+        ("put($1, 'v')", false),
+        ("script(0, 'EVAL', 'f(', args => ARRAY[$1])", false),
+    ] {
+        let values = [(&"a\u{fffd}" as _, tokio_postgres::types::Type::TEXT)];
+        assert_eq!(application.query(&format!("SELECT triune.{call}"), &values).await.is_ok(), is_accepted, "{call}");
+    }
+}
+
+#[tokio::test]
+async fn a_transaction_sees_its_own_pending_calls_as_text() {
+    check(
+        r#"CREATE ROLE app; SELECT triune.allow('app', 'publish'), triune.delete('of another transaction');
+        SET ROLE app; BEGIN; SELECT triune.publish('t', NULL, '\xff'::bytea, '{"a": "NOVALUE"}', 1);
+        SELECT n, command, topic, key IS NULL, value, headers FROM triune.pending;
+        = 1|MQ.PRODUCE|t|t|\xff|{"a": "NOVALUE"}
+        CREATE TABLE t (a text, b text, c text, id int PRIMARY KEY); SELECT triune.track('t', 't');
+        BEGIN; INSERT INTO t VALUES ('x",\', NULL, '', 1); SELECT relation, operation, old_row, new_row FROM triune.pending;
+        = public.t|insert||{"a": "x\",\\", "b": null, "c": "", "id": "1"}"#,
+    )
+    .await;
 }

@@ -108,7 +108,9 @@ async fn a_silent_host_and_a_standby_are_passed_over() {
     assert!(error.contains("no reply within 1 s") && error.contains("does not allow writes"), "{error}");
     connect(&format!("postgres://postgres@{others},127.0.0.1:{}?connect_timeout=2", primary.port)).await.unwrap();
     // A pooler can move a connection that is open.
-    assert!(standby.try_sql("SELECT triune.read(1, 1, NULL)").unwrap_err().contains("this server is a standby"));
+    assert!(
+        standby.try_sql("SELECT triune.read(1, 1, 1, NULL, NULL)").unwrap_err().contains("this server is a standby")
+    );
 }
 
 #[tokio::test]
@@ -173,5 +175,17 @@ async fn calls_and_reads_work_through_a_pooler_in_transaction_mode() {
         one.execute(&format!("{} COMMIT", call("c"))).await.unwrap();
         assert_eq!(outbox.backlog().await.unwrap().transactions, 2);
         assert_eq!(drained(&mut outbox).await, ["KV.DEL b", "KV.DEL a, KV.DEL c"]);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn an_outbox_with_a_lifetime_hangs_up_while_it_is_not_used() {
+    let server = migrated(&[]);
+    let mut connector: Connector = server.url().parse().unwrap();
+    connector.set_outbox_lifetime(Duration::from_millis(100));
+    let mut outbox = PostgresOutbox::new(connector);
+    for _ in 0..2 {
+        read(&mut outbox).await;
+        server.wait_until("SELECT count(*) = 1 FROM pg_stat_activity WHERE backend_type = 'client backend'");
     }
 }

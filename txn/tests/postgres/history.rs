@@ -58,7 +58,7 @@ async fn a_bookmark_skips_the_invalidations_that_were_returned_but_not_a_late_co
 
     late.execute("COMMIT").await.unwrap();
     let third = outbox.invalidations(second.bookmark.as_deref()).await.unwrap();
-    assert_eq!(third.calls.iter().map(words).collect::<Vec<_>>(), ["[9] DEL late (always)"]);
+    assert_eq!(third.calls.iter().map(words).collect::<Vec<_>>(), ["[9] INVALIDATE late (always)"]);
     assert_eq!(outbox.invalidations(third.bookmark.as_deref()).await.unwrap().calls, []);
     assert_eq!(outbox.backlog().await.unwrap().transactions, 3);
 }

@@ -8,6 +8,7 @@ mod calls;
 mod connecting;
 mod failures;
 mod history;
+mod migrations;
 mod order;
 mod participant;
 mod permissions;
@@ -15,12 +16,18 @@ mod reading;
 mod script;
 mod server;
 mod tracking;
+mod upgrade;
+mod values;
 
 use std::time::Duration;
 
 use server::Postgres;
 use triune_txn::postgres::{Connector, MIGRATION, PostgresOutbox, Session};
 use triune_txn::source::{Call, Outbox, OutboxPosition, Page, PendingTxn, Retention, Settlement};
+
+/// Creates a role that can run the migration, and is no superuser.
+const OWNER: &str =
+    "CREATE ROLE owner LOGIN; GRANT CREATE ON DATABASE postgres TO owner; GRANT ALL ON SCHEMA public TO owner;";
 
 /// Starts a server and runs the migration.
 fn migrated(settings: &[&str]) -> Postgres {

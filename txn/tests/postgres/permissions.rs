@@ -30,7 +30,9 @@ async fn the_migration_needs_no_superuser_can_be_repeated_and_grants_nothing() {
     assert_eq!(source.backlog().await.unwrap().transactions, 3);
     assert_eq!(drained(&mut source).await, ["KV.DEL a", "KV.DEL b", "FCALL f 0"]);
     call_the_rest(&mut source).await;
-    for statement in ["TABLE triune.calls", "SELECT triune.append(0, '{GET}', false)", "SELECT triune.read(1, 1, '')"] {
+    for statement in
+        ["TABLE triune.calls", "SELECT triune.append(0, '{GET}', false)", "SELECT triune.read(1, 1, 1, NULL, NULL)"]
+    {
         assert!(as_app(statement).unwrap_err().contains("permission denied"), "{statement}");
     }
 }
@@ -47,18 +49,54 @@ async fn a_permission_allows_nothing_else() {
         CREATE TABLE t (id int PRIMARY KEY); SELECT triune.track('t', 't'), triune.allow('app', 'track');
         SET ROLE app; SELECT triune.track('t', 'mine');
         ! only the owner
-        SELECT id FROM triune.tracked \gset
         SET ROLE app; CREATE TEMP TABLE mine (id int);
-        CREATE TRIGGER a AFTER INSERT ON mine EXECUTE FUNCTION triune_tracks.:id();
+        CREATE TRIGGER a AFTER INSERT ON mine EXECUTE FUNCTION triune_tracks.capture_1();
         ! permission denied for function
-        -- Not even a superuser can use it for another table.
-        SELECT id FROM triune.tracked \gset
-        CREATE TABLE u (id int); CREATE TRIGGER a AFTER INSERT ON u EXECUTE FUNCTION triune_tracks.:id();
-        INSERT INTO u VALUES (1);
-        ! tracks another table
-        SELECT count(DISTINCT pronamespace), every(('search_path=pg_catalog, pg_temp' = ANY (proconfig)) IS TRUE)
-        FROM pg_proc WHERE prosecdef AND pronamespace IN ('triune'::regnamespace, 'triune_tracks'::regnamespace);
-        = 2|t"#,
+        SET ROLE app; CREATE TEMP TABLE mine (id int);
+        CREATE TRIGGER a AFTER INSERT ON mine FOR EACH ROW EXECUTE FUNCTION triune.capture('(a,t,,,{id},true,json,f,,,,,,)');
+        INSERT INTO mine VALUES (1);
+        ! not made by triune.track
+        SET ROLE app; CREATE TEMP TABLE mine (id name); CREATE TEMP VIEW new_rows AS SELECT current_user AS id;
+        CREATE TRIGGER a AFTER INSERT ON mine EXECUTE FUNCTION triune.capture('', a, t, json, '{id}', '', '', 0);
+        INSERT INTO mine VALUES ('');
+        > nothing
+        SELECT string_agg(proname, ' ' ORDER BY proname) FROM pg_proc
+        WHERE prosecdef AND (proconfig[1] LIKE 'search_path=pg_catalog, %pg_temp') IS NOT TRUE;
+        = append_command append_invalidation append_record draw_seq"#,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn the_functions_without_a_search_path_use_nothing_from_that_of_their_caller() {
+    check(
+        r#"CREATE SCHEMA evil; SET check_function_bodies = off;
+        SELECT format('CREATE FUNCTION evil.%I(%s) RETURNS %s LANGUAGE plpgsql AS $$BEGIN RAISE $e$used$e$; END$$',
+            proname, oidvectortypes(proargtypes), prorettype::regtype)
+        FROM pg_proc WHERE pronamespace = 11 AND prorettype || proargtypes::oid[] <@ '{16,17,19,20,23,25,1184,1700,3220,3802,5069}' \gexec
+        SELECT format('CREATE OPERATOR evil.%s (LEFTARG = %s, RIGHTARG = %s, FUNCTION = evil.%s)', oprname, oprleft::regtype, oprright::regtype, proname)
+        FROM pg_operator JOIN pg_proc ON proname = oprcode::text AND pronamespace = 'evil'::regnamespace WHERE oprleft > 0 \gexec
+        SET search_path = evil, pg_catalog; SELECT 1 = 1;
+        ! used
+        SET search_path = evil, pg_catalog;
+        SELECT triune.append_record('t', 'k', 'v', NULL, NULL), triune.append_record('t', 'k', 'v', NULL, 1),
+            triune.append_command(0, '{DEL,a}'), triune.append_command(0, '{MSET,a,b}'), triune.append_invalidation(0, 'k');
+        > t k v, t k v PARTITION 1, DEL a, MSET a b, INVALIDATE k"#,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn a_filter_runs_as_the_role_that_owned_the_table_and_its_loss_of_rights_fails_no_write() {
+    check(
+        r#"CREATE ROLE alice; CREATE ROLE bob; CREATE TABLE t (id int PRIMARY KEY); ALTER TABLE t OWNER TO alice;
+        INSERT INTO t VALUES (1); SELECT triune.track('t', 't', filter => 'current_user = ''alice''');
+        backfill
+        > t 1 {"id":1} read
+        ALTER TABLE t OWNER TO postgres; INSERT INTO t VALUES (2);
+        > t 2 {"id":2} insert
+        REASSIGN OWNED BY alice TO bob; INSERT INTO t VALUES (3); TRUNCATE t; SELECT split_part(failure, ';', 1) FROM triune.tracked;
+        = the role bob needs the right track"#,
     )
     .await;
 }
@@ -72,13 +110,11 @@ async fn a_track_runs_no_cast_and_an_excluded_column_stays_out_after_a_rename() 
         = "cast"
         CREATE TABLE t (id int PRIMARY KEY, m mood, ms mood[]); SELECT triune.track('t', 't', '{m}', 0);
         INSERT INTO t VALUES (1, 'ok', '{ok}');
-        > DEL ok, t 1 {"id":1,"m":"ok","ms":["ok"]} insert
+        > INVALIDATE ok, t 1 {"id":1,"m":"ok","ms":["ok"]} insert
         SELECT triune.untrack('t'); CREATE TABLE u (id int PRIMARY KEY, pin text, note text);
         SELECT triune.track('u', 'u', exclude => '{pin}', backfill => false);
         ALTER TABLE u RENAME pin TO code; INSERT INTO u VALUES (1, 'hidden', '');
         > u 1 {"id":1,"note":""} insert
-        -- This writes the trigger function for the new name.
-        backfill
         INSERT INTO u VALUES (2, 'hidden', ''), (3, 'hidden', repeat('x', 1000001));
         > u 2 {"id":2,"note":""} insert
         SELECT count(*), bool_or(r::text LIKE '%hidden%') FROM triune.rejected AS r;
@@ -92,7 +128,7 @@ async fn a_track_runs_no_cast_and_an_excluded_column_stays_out_after_a_rename() 
 async fn a_trigger_cannot_read_the_calls() {
     check(
         "CREATE TABLE t (id int);
-        CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM triune.read(1, 1, NULL); RETURN NULL; END';
+        CREATE FUNCTION f() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM triune.read(1, 1, 1, NULL, NULL); RETURN NULL; END';
         CREATE TRIGGER f AFTER INSERT ON t EXECUTE FUNCTION f(); INSERT INTO t VALUES (1);
         ! a trigger cannot read",
     )

@@ -31,10 +31,10 @@ async fn a_probe_shows_until_the_next_batch() {
 #[tokio::test]
 async fn a_schema_of_another_version_is_not_read() {
     let server = migrated(&[]);
-    let newer = "CREATE OR REPLACE FUNCTION triune.version() RETURNS integer LANGUAGE sql AS 'SELECT 3'";
+    let newer = "CREATE OR REPLACE FUNCTION triune.version() RETURNS integer LANGUAGE sql AS 'SELECT 4'";
     let older = "DROP FUNCTION triune.read;
         CREATE FUNCTION triune.read(bigint, bigint, text, OUT batch bigint) LANGUAGE sql AS 'SELECT 0::bigint'";
-    for (change, advice) in [(newer, "upgrade Triune"), (older, "has version 1")] {
+    for (change, advice) in [(newer, "upgrade Triune"), (older, "does not exist")] {
         server.sql(change);
         let error = outbox(&server.url()).read(1, 1).await.unwrap_err();
         assert!(matches!(&error, Error::NotInstalled(text) if text.contains(advice)), "{error}");
@@ -82,9 +82,9 @@ async fn a_transaction_whose_calls_were_deleted_by_hand_does_not_hold_up_the_oth
 
 /// Reads one transaction with the hint of an earlier read, and returns how many pages that touches.
 fn pages_of_a_read(server: &Postgres, hint: &str) -> u32 {
-    let read = format!("SELECT FROM triune.read(1, 1000000, {hint});");
+    let read = format!("SELECT FROM triune.read(1, 4001, 1000000, {hint}, :seq);");
     let script = format!(
-        "SELECT hint FROM triune.read(1, 1, NULL) WHERE txn IS NULL \\gset\n{read} EXPLAIN (ANALYZE, BUFFERS) {read}"
+        "SELECT max(summary[3]) AS hint, (array_agg(seq))[1] AS seq FROM triune.read(1, 1, 1, NULL, NULL) \\gset\n{read} EXPLAIN (ANALYZE, BUFFERS) {read}"
     );
     let plan = server.sql(&script);
     plan.split_once("shared hit=").unwrap().1.split_whitespace().next().unwrap().parse().unwrap()

@@ -13,8 +13,18 @@ use std::mem;
 use super::*;
 
 pub(crate) async fn check(script: &str) {
-    let server = migrated(&[]);
-    let mut outbox = outbox(&server.url());
+    check_on(&migrated(&[]), "postgres", script).await;
+}
+
+/// Runs the migration, the script and the reader without a superuser.
+pub(crate) async fn check_as_owner(script: &str) {
+    let server = Postgres::start();
+    server.sql(&format!("{OWNER} SET ROLE owner; {MIGRATION}"));
+    check_on(&server, "owner", script).await;
+}
+
+async fn check_on(server: &Postgres, role: &str, script: &str) {
+    let mut outbox = outbox(&format!("{}?user={role}", server.url()));
     let mut pending = String::new();
     let mut waiting = VecDeque::<String>::new();
     for line in script.lines().map(str::trim) {
@@ -24,7 +34,7 @@ pub(crate) async fn check(script: &str) {
             pending.extend([line, "\n"]);
             continue;
         }
-        let sql = mem::take(&mut pending);
+        let sql = format!("SET ROLE {role}; {}", mem::take(&mut pending));
         if sign == "!" {
             let error = server.try_sql(&sql).expect_err(&sql);
             assert!(error.contains(expected), "{sql}{error}");

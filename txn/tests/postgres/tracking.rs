@@ -14,17 +14,15 @@ async fn a_tracked_table_publishes_its_rows_and_invalidates_their_keys_until_it_
         -- This role has no right in the schema triune.
         SET ROLE writer;
         INSERT INTO t VALUES (1, 0); UPDATE t SET n = 5; UPDATE t SET n = 5; UPDATE t SET id = 2; DELETE FROM t;
-        > [8] DEL k:1, t 1 {"id":1,"n":0} insert
-        > [8] DEL k:1, t 1 {"id":1,"n":5} update
-        > [8] DEL k:1
-        > [8] DEL k:1, t 1 delete, [8] DEL k:2, t 2 {"id":2,"n":5} insert
-        > [8] DEL k:2, t 2 delete
-        ALTER TABLE t RENAME id TO number; INSERT INTO t VALUES (3, 0);
-        > [8] DEL k:3, t 3 {"number":3,"n":0} insert
-        BEGIN ISOLATION LEVEL REPEATABLE READ; TRUNCATE t;
-        ! use DELETE
+        > [8] INVALIDATE k:1, t 1 {"id":1,"n":0} insert
+        > [8] INVALIDATE k:1, t 1 {"id":1,"n":5} update
+        > [8] INVALIDATE k:1
+        > [8] INVALIDATE k:1, t 1 delete, [8] INVALIDATE k:2, t 2 {"id":2,"n":5} insert
+        > [8] INVALIDATE k:2, t 2 delete
+        ALTER TABLE t RENAME n TO m; INSERT INTO t VALUES (3, 0);
+        > [8] INVALIDATE k:3, t 3 {"id":3,"m":0} insert
         SET ROLE writer; TRUNCATE t;
-        > [8] DEL k:3, t 3 delete
+        > [8] INVALIDATE k:3, t 3 delete
         SET ROLE owner; SELECT triune.untrack('t'); INSERT INTO t VALUES (4, 0);
         > nothing
         SELECT count(*) FROM pg_proc WHERE pronamespace = 'triune_tracks'::regnamespace;
@@ -40,12 +38,12 @@ async fn keys_follow_their_templates_whatever_the_session_has_set() {
         SELECT triune.track('"A b"', topic => 't', exclude => '{mail}');
         SELECT triune.track('"A b"', invalidate => '{{{a}}}''s,"{mail}', database => 9, name => 'mail');
         INSERT INTO "A b" VALUES (1, 'x', '{b}'), (2, 'y', NULL);
-        > t x:1 {"a":1,"b":"x"} insert, t y:2 {"a":2,"b":"y"} insert, [9] DEL {1}'s,"{b}
+        > t x:1 {"a":1,"b":"x"} insert, t y:2 {"a":2,"b":"y"} insert, [9] INVALIDATE {1}'s,"{b}
         CREATE TABLE u (b bytea, i interval, f float8, at timestamptz);
         SELECT triune.track('u', invalidate => '{b} {i} {f} {at}', database => 0);
         SET bytea_output = escape; SET IntervalStyle = iso_8601; SET extra_float_digits = -10; SET timezone = -9;
         INSERT INTO u VALUES ('a', '1 day', 0.123456789, '2020-01-02 03:04:05Z');
-        > DEL \x61 1 day 0.123456789 2020-01-02T03:04:05+00:00"#,
+        > INVALIDATE \x61 1 day 0.123456789 2020-01-02T03:04:05+00:00"#,
     )
     .await;
 }
@@ -67,7 +65,9 @@ async fn the_changes_of_a_key_are_in_their_true_order_whatever_the_order_of_the_
         > u 2 {"id":2,"n":0} insert, u 1 {"id":1,"n":0} insert, u 2 {"id":2,"n":1} update
         INSERT INTO t VALUES (2, 7); UPDATE t SET id = id + 1;
         > t 2 {"id":2,"n":7} insert
-        > t 1 delete, t 2 delete, t 2 {"id":2,"n":1} insert, t 3 {"id":3,"n":7} insert"#,
+        > t 1 delete, t 2 delete, t 2 {"id":2,"n":1} insert, t 3 {"id":3,"n":7} insert
+        BEGIN; SET CONSTRAINTS ALL DEFERRED; INSERT INTO t VALUES (3, 8); DELETE FROM t WHERE n = 7; COMMIT;
+        > t 3 delete, t 3 {"id":3,"n":8} insert"#,
     )
     .await;
 }
@@ -90,21 +90,21 @@ async fn filters_choose_the_records_but_never_fail_a_write_or_skip_an_invalidati
         r#"CREATE TABLE t (id int PRIMARY KEY, n int, note text);
         SELECT triune.track('t', 't', '{id}', 0, columns => '{id,note}', filter => '10 / n > 0');
         INSERT INTO t VALUES (1, -1); UPDATE t SET n = 1; UPDATE t SET n = 2; UPDATE t SET n = -1;
-        > DEL 1
-        > DEL 1, t 1 {"id":1,"note":null} insert
-        > DEL 1
-        > DEL 1, t 1 delete, DEL 1
+        > INVALIDATE 1
+        > INVALIDATE 1, t 1 {"id":1,"note":null} insert
+        > INVALIDATE 1
+        > INVALIDATE 1, t 1 delete
         INSERT INTO t VALUES (2, 0); INSERT INTO t VALUES (3, 1, repeat('x', 1000001)), (4, 1, '');
-        > DEL 2
-        > DEL 3, DEL 4, t 4 {"id":4,"note":""} insert
-        SELECT string_agg(change[5] || ': ' || left(reason, 21), ', ' ORDER BY n) FROM triune.rejected;
-        = 2: the filter has failed, 3: the row has more than"#,
+        > INVALIDATE 2
+        > INVALIDATE 3, INVALIDATE 4, t 4 {"id":4,"note":""} insert
+        SELECT string_agg((new_row ->> 'id') || ': ' || rtrim(left(reason, 23)), ', ' ORDER BY n) FROM triune.rejected_calls;
+        = 2: the filter or a column, 3: the row has more than 1"#,
     )
     .await;
 }
 
 #[tokio::test]
-async fn a_backfill_publishes_the_existing_rows_and_starts_again_when_records_are_outdated() {
+async fn a_backfill_publishes_the_existing_rows_in_chunks() {
     check(
         r#"CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 100);
         SELECT triune.track('t', 't', filter => 'id IN (1, 100)');
@@ -114,14 +114,7 @@ async fn a_backfill_publishes_the_existing_rows_and_starts_again_when_records_ar
         > t 1 {"id":1} read
         > t 100 {"id":100} read
         SELECT backfill, backfilled_rows FROM triune.tracked;
-        = done|100
-        ALTER TABLE t ADD a int;
-        backfill
-        > nothing
-        ALTER TABLE t ADD b int DEFAULT 7;
-        backfill
-        > t 1 {"id":1,"a":null,"b":7} read
-        > t 100 {"id":100,"a":null,"b":7} read"#,
+        = done|100"#,
     )
     .await;
 }
@@ -192,12 +185,11 @@ async fn odd_names_colons_in_keys_and_a_change_of_shape_within_a_command_give_th
 }
 
 #[tokio::test]
-async fn a_snapshot_from_before_a_new_column_gives_a_serialization_failure_and_no_incomplete_record() {
+async fn a_snapshot_from_before_a_new_column_gives_a_complete_record() {
     let server = migrated(&[]);
     server.sql("CREATE TABLE t (id int PRIMARY KEY); SELECT triune.track('t', 't')");
     let old = session(&server, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
     server.sql("ALTER TABLE t ADD n int");
-    assert_eq!(old.execute("INSERT INTO t VALUES (1, 42)").await.unwrap_err().code(), Some("40001"));
-    old.execute("ROLLBACK; BEGIN ISOLATION LEVEL REPEATABLE READ; INSERT INTO t VALUES (1, 42); COMMIT").await.unwrap();
+    old.execute("INSERT INTO t VALUES (1, 42); COMMIT").await.unwrap();
     assert!(shown(&drain(&mut outbox(&server.url())).await).concat().contains(r#"{"id":1,"n":42}"#));
 }

@@ -7,9 +7,8 @@ BEGIN
     RAISE invalid_parameter_value USING MESSAGE = 'triune: ' || message;
 END $$;
 
-CREATE OR REPLACE FUNCTION triune.is_topic(topic text) RETURNS boolean LANGUAGE sql IMMUTABLE AS $$
-    SELECT (topic COLLATE "C" ~ '^[A-Za-z0-9._-]+$' AND octet_length(topic) <= 249 AND topic NOT IN ('.', '..')) IS TRUE
-$$;
+CREATE OR REPLACE FUNCTION triune.is_topic(topic text) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN (topic COLLATE "C" ~ '^[A-Za-z0-9._-]+$' AND octet_length(topic) <= 249 AND topic NOT IN ('.', '..')) IS TRUE;
 
 CREATE OR REPLACE FUNCTION triune.refuse_topic(topic text) RETURNS boolean LANGUAGE plpgsql AS $$
 BEGIN
@@ -27,12 +26,15 @@ BEGIN
     END);
 END $$;
 
+CREATE OR REPLACE FUNCTION triune.is_valid(database bigint, args bytea[]) RETURNS boolean LANGUAGE sql STABLE
+RETURN database BETWEEN 0 AND 15 AND num_nulls(VARIADIC args) = 0 AND pg_column_size(args) <= 1000000;
+
 -- Each transaction prepares again every expression that it runs. So the usual path has few and small ones, and what is
 -- rare is in a branch or a function of its own.
 CREATE OR REPLACE FUNCTION triune.append(database bigint, args bytea[], invalidates boolean)
-RETURNS boolean LANGUAGE plpgsql AS $$
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
-    IF database BETWEEN 0 AND 15 AND array_position(args, NULL) IS NULL AND pg_column_size(args) <= 1000000 THEN
+    IF triune.is_valid(database, args) THEN
         INSERT INTO triune.calls (db, invalidates, args) VALUES (database, invalidates, args);
         RETURN true;
     END IF;
@@ -62,6 +64,11 @@ BEGIN
     PERFORM set_config('triune.trace_context', concat(statement, ' ', context), true);
     RETURN context;
 END $$;
+
+-- A quick test, which PostgreSQL inlines. It searches only short statements, and copies a long one only once.
+CREATE OR REPLACE FUNCTION triune.may_be_traced() RETURNS boolean LANGUAGE sql
+RETURN (current_setting('triune.trace_context', true) <> '' OR octet_length(current_query()) > 1000
+    OR current_query() LIKE '%traceparent%' OR starts_with(current_setting('application_name'), '00-')) IS TRUE;
 
 CREATE OR REPLACE FUNCTION triune.is_trace_context(context text) RETURNS boolean LANGUAGE plpgsql IMMUTABLE AS $$
 BEGIN
@@ -107,24 +114,32 @@ BEGIN
     RETURN ARRAY['HEADER', 'traceparent', convert_to(context, 'UTF8')];
 END $$;
 
+CREATE OR REPLACE FUNCTION triune.is_plain_record(topic text, key bytea, value bytea) RETURNS boolean LANGUAGE sql
+RETURN length(key || value) < 999000 AND triune.is_topic(topic) AND NOT triune.may_be_traced();
+
 CREATE OR REPLACE FUNCTION triune.append_record(topic text, key bytea, value bytea, headers text, partition bigint)
-RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-DECLARE
-    context constant text := triune.trace_context();
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER AS $$
+BEGIN
+    IF headers IS NULL AND partition IS NULL AND triune.is_plain_record(topic, key, value) THEN
+        INSERT INTO triune.calls (args) VALUES (ARRAY['MQ.PRODUCE', pg_catalog.textsend(topic), key, value]);
+        RETURN FOUND;
+    END IF;
+    RETURN triune.append_with_options(topic, key, value, headers, partition);
+END $$;
+
+CREATE OR REPLACE FUNCTION triune.append_with_options(topic text, key bytea, value bytea, headers text, partition bigint)
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 BEGIN
     IF NOT triune.is_topic(topic) THEN
         RETURN triune.refuse_topic(topic);
-    ELSIF key IS NOT NULL AND value IS NOT NULL AND headers IS NULL AND partition IS NULL AND context IS NULL THEN
-        RETURN triune.append(0, ARRAY['MQ.PRODUCE', convert_to(topic, 'UTF8'), key, value], false);
     END IF;
     RETURN triune.append(0, ARRAY['MQ.PRODUCE', convert_to(topic, 'UTF8'), coalesce(key, ''), coalesce(value, '')]
-                            || triune.record_options(key, value, headers, partition) || triune.trace_option(headers, context), false);
+        || triune.record_options(key, value, headers, partition) || triune.trace_option(headers, triune.trace_context()), false);
 END $$;
 
-CREATE OR REPLACE FUNCTION triune.append_command(database bigint, command bytea[])
-RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+-- The commands that write, each with its number of arguments including the name. -n means at least n.
+CREATE OR REPLACE FUNCTION triune.arities() RETURNS jsonb LANGUAGE plpgsql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    -- The commands that write, each with its number of arguments including the name. -n means at least n.
     arities constant jsonb := '{
         "append": 3, "bitfield": -2, "bitop": -4, "blmove": 6, "blmpop": -5, "blpop": -3, "brpop": -3,
         "brpoplpush": 4, "bzmpop": -5, "bzpopmax": -3, "bzpopmin": -3, "copy": -3, "decr": 2, "decrby": 3, "del": -2,
@@ -144,11 +159,37 @@ DECLARE
         "zpopmax": -2, "zpopmin": -2, "zrangestore": -5, "zrem": -3, "zremrangebylex": 4, "zremrangebyrank": 4,
         "zremrangebyscore": 4, "zunionstore": -4
     }'::jsonb;
+BEGIN
+    RETURN arities;
+END $$;
+
+-- Returns NULL for a command that needs a closer look.
+CREATE OR REPLACE FUNCTION triune.plain_arity(name bytea) RETURNS integer LANGUAGE sql IMMUTABLE
+RETURN (triune.arities() - '{mset, msetnx, xgroup|create, xgroup|createconsumer, xgroup|delconsumer, xgroup|destroy, xgroup|setid}'::text[]
+    -> lower(encode(name, 'escape') COLLATE "C"))::integer;
+
+CREATE OR REPLACE FUNCTION triune.has_arity(command bytea[], arity integer) RETURNS boolean LANGUAGE sql IMMUTABLE
+RETURN command[0] IS NULL AND CASE WHEN arity > 0 THEN cardinality(command) = arity ELSE command[-arity] IS NOT NULL END;
+
+CREATE OR REPLACE FUNCTION triune.append_command(database bigint, command bytea[]) RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER AS $$
+DECLARE
+    arity constant pg_catalog.int4 := triune.plain_arity(command[1]);
+BEGIN
+    IF triune.has_arity(command, arity) AND triune.is_valid(database, command) THEN
+        INSERT INTO triune.calls (db, args) VALUES (database, command);
+        RETURN FOUND;
+    END IF;
+    RETURN triune.append_checked(database, command);
+END $$;
+
+CREATE OR REPLACE FUNCTION triune.append_checked(database bigint, command bytea[])
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
     name  text    := lower(encode(command[1], 'escape') COLLATE "C");
-    arity integer := arities -> name;
+    arity integer := triune.arities() -> name;
 BEGIN
     IF name = 'xgroup' OR strpos(name, '|') > 0 THEN
-        arity := arities -> (name || '|' || lower(encode(command[2], 'escape') COLLATE "C"));
+        arity := triune.arities() -> (name || '|' || lower(encode(command[2], 'escape') COLLATE "C"));
     END IF;
     IF arity IS NULL OR array_lower(command, 1) <> 1 THEN
         RETURN triune.refuse(format('%L is not a Redis command that writes data', left(name, 100))
@@ -175,9 +216,13 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION triune.append_invalidation(database bigint, key bytea)
-RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER AS $$
 BEGIN
-    RETURN triune.append(database, ARRAY['DEL', key], true);
+    IF triune.is_valid(database, ARRAY[key]) THEN
+        INSERT INTO triune.calls (db, invalidates, args) VALUES (database, true, ARRAY['INVALIDATE', key]);
+        RETURN true;
+    END IF;
+    RETURN triune.append(database, ARRAY['INVALIDATE', key], true);
 END $$;
 
 CREATE OR REPLACE FUNCTION triune.append_key(deletes boolean, key bytea, value bytea)
@@ -203,13 +248,23 @@ EXCEPTION WHEN invalid_text_representation THEN
     RETURN false;
 END $$;
 
+-- Whether the text may have come straight from a driver: the client's statement has a call with this literal, or with a
+-- bare parameter that is not the topic or the database. The text of a column is the user's data, and must not fail.
+CREATE OR REPLACE FUNCTION triune.may_be_parameter(written text) RETURNS boolean LANGUAGE sql AS $$
+    SELECT pg_trigger_depth() = 0 AND EXISTS (
+        SELECT FROM regexp_matches(current_query(),
+            $re$triune"*[.]([\w" ]+[(]('[^']*'|[^'()]|[(]([^()]|[(][^()]*[)])*[)])*)$re$, 'gi') AS call (parts)
+        WHERE strpos(parts[1], replace(written, '''', '''''')) > 0
+            OR parts[1] ~* $re$([,>[]|^(put|delete)\w*[(])\s*[$]\d+(:+(text|varchar))*\s*([],]|$)$re$)
+$$;
+
 -- Returns the text as UTF-8, unless it is what a driver makes of bytes: their hex digits, or U+FFFD for invalid ones.
 CREATE OR REPLACE FUNCTION triune.checked_bytes_of(written text) RETURNS bytea LANGUAGE plpgsql AS $$
 DECLARE
     bytes bytea := convert_to(written, 'UTF8');
 BEGIN
-    IF starts_with(written, E'\\x') AND written ~ '^.x([0-9a-fA-F]{2})*$' OR written = '[object Object]'
-        OR position(E'\\xefbfbd'::bytea IN bytes) > 0 AND NOT triune.is_json(written) THEN
+    IF (starts_with(written, E'\\x') AND written ~ '^.x([0-9a-fA-F]{2})*$' OR written = '[object Object]'
+        OR position(E'\\xefbfbd'::bytea IN bytes) > 0 AND NOT triune.is_json(written)) AND triune.may_be_parameter(written) THEN
         PERFORM triune.refuse(
             'a value looks like bytes or an object that the driver has turned into text. For bytes, call '
             'triune.publish_bytes, put_bytes or redis_bytes, or write $1::bytea. For an object, send its JSON. '
@@ -218,10 +273,16 @@ BEGIN
     RETURN bytes;
 END $$;
 
+-- The patterns of text that checked_bytes_of must see. Only these two encodings can have U+FFFD.
+CREATE OR REPLACE FUNCTION triune.suspect_patterns() RETURNS text[] LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+    RETURN ARRAY[E'\\\\x%', '[object Object]',
+        CASE WHEN getdatabaseencoding() IN ('UTF8', 'SQL_ASCII') THEN convert_from(decode('25efbfbd25', 'hex'), 'UTF8') END];
+END $$;
+
 -- PostgreSQL inlines this, so ordinary text costs no call.
 CREATE OR REPLACE FUNCTION triune.bytes_of(value anyelement) RETURNS bytea LANGUAGE sql AS $$
-    SELECT CASE WHEN value::text COLLATE "C" LIKE ANY (ARRAY[E'\\\\x%', '[object Object]'])
-                    OR position(E'\\xefbfbd'::bytea IN convert_to(value::text, 'UTF8')) > 0
+    SELECT CASE WHEN value::text COLLATE "C" LIKE ANY (triune.suspect_patterns())
                 THEN triune.checked_bytes_of(value::text COLLATE "C") ELSE convert_to(value::text, 'UTF8') END
 $$;
 
@@ -307,7 +368,16 @@ BEGIN
         IF parameters ~ 'anycompatible.*anycompatible' THEN
             arguments := replace(arguments, 'bytes_of(arg', 'bytes_of_unrounded(arg');
         END IF;
-        EXECUTE format(definition, 'redis', parameters || ', VARIADIC rest text[] DEFAULT ''{}''',
-            format('append_command(database, triune.with_texts(ARRAY[%s], rest))', arguments));
+        -- The loop of with_texts is repeated here, which saves a call.
+        EXECUTE format($sql$CREATE OR REPLACE FUNCTION triune.redis(%s, VARIADIC rest text[] DEFAULT '{}') RETURNS boolean LANGUAGE plpgsql AS $$
+            DECLARE
+                args bytea[] := ARRAY[%s];
+                item text;
+            BEGIN
+                FOREACH item IN ARRAY rest LOOP
+                    args := array_append(args, triune.bytes_of(item));
+                END LOOP;
+                RETURN triune.append_command(database, args);
+            END $$ $sql$, parameters, arguments);
     END LOOP;
 END $do$;

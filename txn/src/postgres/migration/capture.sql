@@ -1,311 +1,430 @@
 
--- Tracking a table --------------------------------------------------------------------------------------------------
--- A *track* is two functions in the schema triune_tracks, which run as the table's owner: the trigger function, and a
--- worker that Triune calls for the backfill. The trigger function has the track's *settings* as JSON in a comment, so
--- they are part of a dump of the schema, and no snapshot hides them.
+-- Capturing changes -------------------------------------------------------------------------------------------------
+-- A *track* is a set of triggers, whose arguments are its settings. They store *images*: PostgreSQL's text of a row, such
+-- as (1,"a b",). No cast runs, because it may be code of another role. Triune makes keys and records of the images.
+-- An image that begins with ! instead of ( stands for a row that is too large, and has only the templates' columns.
 --
--- It also has statements for the table's *shape*: its name, and the names and types of its columns. After a change of
--- the shape, the next write or the worker writes the function again. Until that commits, others build their statements.
---
--- The functions here run as their caller. What they build converts only built-in types, and takes the text of any other,
--- because a cast to JSON or text may be code of another role.
+-- triune.capture runs as the schema's owner, so it does not depend on who owns the table. It never runs a filter or
+-- reads a table. That is left to a copy of it in triune_tracks, which belongs to the table's owner.
 
-CREATE OR REPLACE FUNCTION triune.hash_of(image text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
-    SELECT hashtextextended(image COLLATE "C", 0)::text
+-- A domain counts as its base type, and any other type that is not built in as text.
+CREATE OR REPLACE FUNCTION triune.base_type(type oid, typmod integer) RETURNS text LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    WHILE type >= 16384 LOOP
+        SELECT CASE WHEN typtype = 'd' THEN typbasetype WHEN typinput = 'array_in'::regproc AND typdelim = ',' THEN 1009 ELSE 25 END,
+            typtypmod INTO type, typmod FROM pg_catalog.pg_type WHERE oid = type;
+    END LOOP;
+    RETURN CASE WHEN type <> 1043 THEN concat_ws(' ', type, typmod) ELSE '25 -1' END;
+END $$;
+
+-- Describes a column of an image, as in '23 -1 id'. A varchar counts as text, because its length changes no record.
+-- A minus sign is put before a column that is stored only for the cache key.
+CREATE OR REPLACE FUNCTION triune.describe(type oid, typmod integer, name name) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT CASE WHEN type = 1043 THEN '25 -1 ' || name WHEN type < 16384 THEN concat_ws(' ', type, typmod, name)
+                ELSE concat_ws(' ', triune.base_type(type, typmod), name) END
 $$;
 
-CREATE OR REPLACE FUNCTION triune.settings_of(trigger_function oid) RETURNS jsonb LANGUAGE sql STABLE AS $$
-    SELECT substring(pg_catalog.pg_get_functiondef(trigger_function) FROM E'\n-- ([{][^\n]*)')::jsonb
+CREATE OR REPLACE FUNCTION triune.name_in(description text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
+    SELECT substr(description, length(split_part(description, ' ', 1) || split_part(description, ' ', 2)) + 3)
+$$;
+
+CREATE OR REPLACE FUNCTION triune.fields_of(image text) RETURNS text[] LANGUAGE sql IMMUTABLE STRICT AS $$
+    SELECT ARRAY(
+        SELECT CASE WHEN field[1] LIKE '"%' THEN replace(replace(substr(left(field[1], -2), 2), '""', '"'), E'\\\\', E'\\')
+                    ELSE nullif(left(field[1], -1), '') END
+        FROM regexp_matches(substr(image, 2) COLLATE "C", '(("[^"]*")+.|[^",)]*[,)])', 'g') AS field)
+$$;
+
+-- The columns in 'order:{id}'. {{ and }} stand for braces. A single brace counts as a column, which no table has.
+CREATE OR REPLACE FUNCTION triune.template_columns(template text) RETURNS text[] LANGUAGE sql IMMUTABLE AS $$
+    SELECT ARRAY(SELECT coalesce(piece[1], piece[2]) FROM regexp_matches(template, '[{][{]|[}][}]|[{]([^{}]+)[}]|([{}])', 'g') AS piece
+                 WHERE coalesce(piece[1], piece[2]) IS NOT NULL)
 $$;
 
 -- Above READ COMMITTED, a query may see the columns as they were before an ALTER TABLE. Then a row that it sees has been
--- replaced, or the table has a column beyond the last one. has_column_privilege looks at the present.
-CREATE OR REPLACE FUNCTION triune.check_snapshot(relation regclass) RETURNS void LANGUAGE plpgsql STABLE AS $$
+-- replaced, or the table has a column beyond the last one. The functions on single objects look at the present.
+CREATE OR REPLACE FUNCTION triune.sees_old_columns(relation oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
-    IF (SELECT has_column_privilege(relation, (max(attnum) + 1)::smallint, 'SELECT') IS NOT NULL OR bool_or(CASE WHEN xmax <> '0'
-            THEN pg_xact_status((pg_current_xact_id()::text::bigint - age(xmax))::text::xid8) = 'committed' END)
-        FROM pg_attribute WHERE attrelid = relation AND attnum > 0) THEN
-        RAISE serialization_failure USING MESSAGE = format('triune: %s has changed since this transaction began', relation);
-    END IF;
+    RETURN (
+        SELECT bool_or(xmax <> '0' AND pg_xact_status((pg_current_xact_id()::text::bigint - age(xmax))::text::xid8) = 'committed') IS NOT FALSE
+            OR (pg_identify_object('pg_class'::regclass, relation, max(attnum) + 1)).identity IS NOT NULL
+        FROM pg_attribute WHERE attrelid = relation AND attnum > 0);
 END $$;
 
-CREATE OR REPLACE FUNCTION triune.expression_of(relation regclass, attnum smallint) RETURNS text LANGUAGE sql STABLE AS $$
-    SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef WHERE adrelid = relation AND adnum = attnum
-$$;
-
-CREATE OR REPLACE FUNCTION triune.shape_of(relation regclass) RETURNS text LANGUAGE plpgsql STABLE AS $$
-BEGIN
-    IF current_setting('transaction_isolation') <> 'read committed' THEN
-        PERFORM triune.check_snapshot(relation);
-    END IF;
-    RETURN triune.hash_of(concat(relation::oid, relation, ARRAY(
-        SELECT concat_ws(' ', attname, atttypid, atttypmod, CASE WHEN attgenerated = 'v' THEN triune.expression_of(relation, attnum) END)
-        FROM pg_attribute WHERE attrelid = relation AND attnum > 0 ORDER BY attnum)));
-END $$;
-
--- The table of a track. The trigger that triune.track has created is the oldest one with that function.
-CREATE OR REPLACE FUNCTION triune.table_of(trigger_function oid) RETURNS regclass LANGUAGE sql STABLE AS $$
-    SELECT tgrelid FROM pg_catalog.pg_trigger
-    WHERE tgfoid = trigger_function AND tgparentid = 0 AND tgtype & 4 > 0 ORDER BY oid LIMIT 1
-$$;
-
--- The columns of now, matched with those in the settings. `alias` is the name that the templates and the filter use, and
--- `value` is an expression on the row `r`. A column is known by its number, which a rename keeps. A restore may change
--- the numbers, so then it is known by its name. A column with a new name is then not published if it may be one that was
--- left out: if such a one is missing, or if it stands before a known column.
-CREATE OR REPLACE FUNCTION triune.columns_of(relation regclass, settings jsonb) RETURNS TABLE (
-    attnum smallint, name text, alias text, is_published boolean, type regtype, typmod integer, is_required boolean,
-    has_default boolean, value text
-) LANGUAGE plpgsql STABLE AS $$
-#variable_conflict use_column
+-- The table's present columns, for such a query. `sample` has the type of its rows. The precision of a column that the
+-- snapshot does not have is unknown.
+CREATE OR REPLACE FUNCTION triune.present_columns(relation oid, sample anyelement) RETURNS triune.attribute[] LANGUAGE plpgsql AS $$
 DECLARE
-    is_same_table boolean := relation::oid::text = settings ->> 'oid' AND (settings ->> 'dropped')::integer <= (
-        SELECT count(*) FROM pg_attribute WHERE attrelid = relation AND attisdropped);
+    present triune.attribute;
+    columns triune.attribute[] := '{}';
 BEGIN
-    RETURN QUERY WITH RECURSIVE present AS (
-        SELECT attnum, attname::text AS name, atttypid AS type, atttypmod AS typmod, attnotnull,
-            atthasdef OR atthasmissing OR attidentity <> '' AS has_default, attgenerated
-        FROM pg_attribute WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped
-        UNION ALL
-        -- A domain is published as its base type.
-        SELECT attnum, name, typbasetype, typtypmod, attnotnull, has_default OR typdefault IS NOT NULL, attgenerated
-        FROM present JOIN pg_type ON oid = type AND typtype = 'd'
-    ), known AS (
-        SELECT * FROM jsonb_to_recordset(settings -> 'known') AS known (attnum smallint, name text, alias text, is_published boolean)
-    ), matched AS (
-        SELECT present.*, known.alias, known.is_published FROM present JOIN pg_type ON oid = type AND typtype <> 'd'
-        LEFT JOIN known ON CASE WHEN is_same_table THEN known.attnum = present.attnum ELSE known.name = present.name END
-    )
-    SELECT attnum, name,
-        CASE WHEN is_published IS NOT NULL THEN alias
-             WHEN name NOT IN (SELECT alias FROM matched WHERE alias IS NOT NULL) THEN name END,
-        coalesce(is_published, CASE
-            WHEN jsonb_typeof(settings -> 'columns') = 'array' THEN jsonb_exists(settings -> 'columns', name)
-            ELSE is_same_table OR NOT EXISTS (
-                SELECT FROM known WHERE NOT known.is_published AND (known.name NOT IN (SELECT name FROM matched)
-                    OR matched.attnum < (SELECT max(attnum) FROM matched AS found WHERE is_published IS NOT NULL)))
-        END) AND NOT jsonb_exists(settings -> 'exclude', name),
-        type::regtype, typmod, attnotnull, has_default,
-        -- A trigger sees NULL in a virtual column.
-        CASE WHEN attgenerated = 'v' THEN format('(%s)::%s', triune.expression_of(relation, attnum), format_type(type, typmod))
-             ELSE format('r.%I', name) END
-    FROM matched ORDER BY attnum;
+    FOR number IN 1 .. 1600 LOOP
+        present.number := number;
+        present.name := (pg_identify_object_as_address('pg_class'::regclass, relation, number)).object_names[3];
+        EXIT WHEN present.name IS NULL;
+        CONTINUE WHEN has_column_privilege(relation, present.number, 'SELECT') IS NULL;
+        EXECUTE format('SELECT pg_typeof(($1).%I)', present.name) INTO present.type USING sample;
+        SELECT typmod, is_virtual INTO present.typmod, present.is_virtual FROM triune.attributes_of(relation) AS seen
+        WHERE seen.number = present.number AND seen.type = present.type;
+        present.typmod := coalesce(present.typmod, -1);
+        columns := columns || present;
+    END LOOP;
+    RETURN columns;
 END $$;
 
--- Returns an expression that row_to_json can convert without a cast.
-CREATE OR REPLACE FUNCTION triune.plain_value(value text, type regtype) RETURNS text LANGUAGE sql STABLE AS $$
-    -- Lower numbers are built in. concat calls the type's output function.
-    SELECT CASE WHEN type::oid < 16384 THEN value ELSE format('(CASE WHEN num_nulls(%s) = 0 THEN concat(%1$s) END)%s', value,
-        (SELECT '::text[]' FROM pg_type WHERE oid = type AND typinput = 'array_in'::regproc)) END
+CREATE OR REPLACE FUNCTION triune.attributes_of(relation oid) RETURNS SETOF triune.attribute LANGUAGE sql STABLE AS $$
+    SELECT attnum, attname, atttypid, atttypmod, attgenerated = 'v' FROM pg_catalog.pg_attribute
+    WHERE attrelid = relation AND attnum > 0 AND NOT attisdropped ORDER BY attnum
 $$;
 
--- How Debezium writes a column: an expression, the type in Kafka Connect's schema, and its logical name.
-CREATE OR REPLACE FUNCTION triune.debezium_value(
-    value text, type regtype, typmod integer, OUT expression text, OUT schema jsonb
-) LANGUAGE plpgsql STABLE AS $$
+-- A restore changes the oid and can renumber the columns. pg_upgrade changes the versions of the catalog's rows.
+CREATE OR REPLACE FUNCTION triune.identity_of(relation oid) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT concat_ws('/', relation, left(current_setting('server_version_num'), 2))
+$$;
+
+-- What the columns were called when the track was made, by their numbers, for a table without a baseline. If an excluded
+-- name is gone or the order has changed, any column may be the excluded one, and so none is recognized.
+CREATE OR REPLACE FUNCTION triune.assumed_names(settings triune.settings, columns triune.attribute[])
+RETURNS text[] LANGUAGE plpgsql IMMUTABLE AS $$
 DECLARE
-    as_text  constant text := 'CASE WHEN num_nulls(%s) = 0 THEN concat(%1$s) END';
-    infinite constant text := 'CASE %%s WHEN ''infinity'' THEN %s WHEN ''-infinity'' THEN %s ELSE %s END';
-    fraction constant text := CASE typmod WHEN -1 THEN '.US' WHEN 0 THEN '' ELSE '.FF' || typmod END;
-    in_ms    constant boolean := typmod BETWEEN 0 AND 3;
-    element  regtype := (SELECT typelem FROM pg_type WHERE oid = type AND typinput = 'array_in'::regproc);
-    kind     text;
-    logical  text;
-    item     record;
+    known     text[] := ARRAY(SELECT name FROM unnest(columns) WHERE name = ANY (settings.ordered));
+    is_intact boolean := settings.excluded IS NULL
+        OR settings.excluded <@ known AND known = ARRAY(SELECT name FROM unnest(settings.ordered) AS name WHERE name = ANY (known));
 BEGIN
-    IF element IS NOT NULL THEN
-        SELECT * INTO item FROM triune.debezium_value('item', element, typmod);
-        expression := format('CASE WHEN num_nulls(%s) = 0 THEN ARRAY(SELECT %s FROM (SELECT unnest(%1$s) AS item) AS items) END',
-            value, item.expression);
-        schema := jsonb_build_object('type', 'array', 'items', item.schema || '{"optional": true}');
-        RETURN;
-    END IF;
-    SELECT known.expression, known.kind, known.logical INTO expression, kind, logical FROM (VALUES
-        ('boolean'::regtype, '%s', 'boolean', NULL),
-        ('smallint', '%s', 'int16', NULL),
-        ('integer', '%s', 'int32', NULL),
-        ('bigint', '%s', 'int64', NULL),
-        ('oid', '%s::bigint', 'int64', NULL),
-        ('numeric', 'CASE %s::text WHEN ''NaN'' THEN ''NAN'' WHEN ''Infinity'' THEN ''POSITIVE_INFINITY'' '
-            'WHEN ''-Infinity'' THEN ''NEGATIVE_INFINITY'' ELSE %1$s::text END', 'string', NULL),
-        ('money', '%s::numeric::text', 'string', NULL),
-        ('real', '%s', 'float', NULL),
-        ('double precision', '%s', 'double', NULL),
-        ('bytea', 'translate(encode(%s, ''base64''), chr(10), '''')', 'bytes', NULL),
-        ('uuid', '%s', 'string', 'data.Uuid'),
-        ('json', as_text, 'string', 'data.Json'),
-        ('jsonb', as_text, 'string', 'data.Json'),
-        ('date', format(infinite, 2146033979, -2147472691, '%1$s - date ''epoch'''), 'int32', 'time.Date'),
-        ('timetz', '(%s AT TIME ZONE ''UTC'')::time::text || ''Z''', 'string', 'time.ZonedTime'),
-        ('time', CASE WHEN in_ms THEN '(extract(epoch FROM %s) * 1000)::integer' ELSE '(extract(epoch FROM %s) * 1000000)::bigint' END,
-            CASE WHEN in_ms THEN 'int32' ELSE 'int64' END, CASE WHEN in_ms THEN 'time.Time' ELSE 'time.MicroTime' END),
-        ('timestamp', CASE WHEN in_ms
-            THEN format(infinite, 9223372036825200000, -9223372036832400000, 'round(extract(epoch FROM %1$s) * 1000)')
-            ELSE format(infinite, 9223372036854775807, -9223372036854775808, 'round(extract(epoch FROM %1$s) * 1000000)') END,
-            'int64', CASE WHEN in_ms THEN 'time.Timestamp' ELSE 'time.MicroTimestamp' END),
-        ('timestamptz', 'coalesce(to_char(%s, ''YYYY-MM-DD"T"HH24:MI:SS' || fraction || '"Z"''), %1$s::text)',
-            'string', 'time.ZonedTimestamp')
-    ) AS known (of_type, expression, kind, logical) WHERE of_type = type;
-    expression := format(coalesce(expression, as_text), value);
-    schema := jsonb_strip_nulls(jsonb_build_object('type', coalesce(kind, 'string'), 'name', 'io.debezium.' || logical,
-        'version', CASE WHEN logical IS NOT NULL THEN 1 END));
+    RETURN ARRAY(
+        SELECT CASE WHEN NOT is_intact THEN '' WHEN settings.excluded IS NULL OR name = ANY (known) THEN name END
+        FROM generate_series(1, (columns[cardinality(columns)]).number) AS number LEFT JOIN unnest(columns) USING (number) ORDER BY number);
 END $$;
 
--- Splits 'order:{id}' into pieces of text and of columns. {{ and }} stand for braces. A single brace is a column.
-CREATE OR REPLACE FUNCTION triune.template_pieces(template text)
-RETURNS TABLE (place bigint, literal text, column_name text) LANGUAGE sql IMMUTABLE AS $$
-    SELECT place, coalesce(left(piece[1], 1), piece[3]), coalesce(piece[2], piece[4])
-    FROM regexp_matches(template, '([{][{]|[}][}])|[{]([^{}]+)[}]|([^{}]+)|(.)', 'g') WITH ORDINALITY AS pieces (piece, place)
+-- Returns '' for a column that is published, '-' for one that is stored only for the cache key, and NULL for any other.
+-- `was` is its name in the baseline, so that no rename publishes a column that was left out.
+CREATE OR REPLACE FUNCTION triune.use_of(settings triune.settings, name text, was text) RETURNS text LANGUAGE sql IMMUTABLE AS $$
+    SELECT CASE
+        WHEN settings.published IS NULL THEN ''
+        WHEN settings.topic IS NOT NULL AND was <> name AND was <> ALL (settings.published) THEN NULL
+        WHEN name = ANY (settings.published) AND (was IS NOT NULL OR settings.excluded IS NULL OR name = ANY (settings.templated)) THEN ''
+        WHEN name = ANY (settings.templated) THEN '-' END
 $$;
 
--- Returns the expression of a template. It is NULL if a column is NULL, or no longer exists. With `escapes`, a colon or
--- a backslash in a value gets a backslash before it, so that no two rows have one key.
-CREATE OR REPLACE FUNCTION triune.template_value(relation regclass, settings jsonb, template text, escapes boolean)
-RETURNS text LANGUAGE sql STABLE AS $$
-    SELECT coalesce(string_agg(CASE
-        WHEN literal IS NOT NULL THEN quote_literal(literal) || '::text'
-        WHEN value IS NULL THEN 'NULL::text'
-        WHEN escapes THEN format('replace(replace(%s COLLATE "C", chr(92), repeat(chr(92), 2)), chr(58), chr(92) || chr(58))', as_text)
-        ELSE as_text
-    END, ' || ' ORDER BY place), 'NULL::text')
-    FROM triune.template_pieces(template) LEFT JOIN (
-        SELECT alias, value, CASE
-            WHEN type = ANY ('{smallint, integer, bigint, text, varchar, uuid}'::regtype[]) THEN value || '::text'
-            ELSE format('(to_json(%s) #>> ''{}'')', triune.plain_value(value, type)) END AS as_text
-        FROM triune.columns_of(relation, settings)
-    ) AS columns ON alias = column_name
-$$;
+-- While a unique constraint is deferred, two rows can have one key. With 'epoch' in any change of a track, all its
+-- changes in the transaction count as one command. So a transaction's first change does not have to look.
+CREATE OR REPLACE FUNCTION triune.command_of(relation oid) RETURNS timestamptz LANGUAGE plpgsql STABLE SET enable_seqscan = off AS $$
+BEGIN
+    PERFORM FROM pg_catalog.pg_index WHERE indrelid = relation AND NOT indimmediate;
+    RETURN CASE WHEN FOUND THEN 'epoch' ELSE statement_timestamp() END;
+END $$;
 
-CREATE OR REPLACE FUNCTION triune.problem_with(relation regclass, settings jsonb) RETURNS text LANGUAGE sql STABLE AS $$
-    SELECT min(format('the column %s of a template does not exist; call triune.track again', column_name))
-    FROM unnest(ARRAY[settings ->> 'key', settings ->> 'invalidate']) AS template, triune.template_pieces(template)
-    WHERE column_name NOT IN (SELECT alias FROM triune.columns_of(relation, settings) WHERE alias IS NOT NULL)
-        AND column_name IS NOT NULL
-$$;
-
--- Returns the statement that captures changes. `old_rows` and `new_rows` are FROM items with the rows before and after,
--- in the same order, or NULL. With a `problem` it does not apply the filter, and the records go to triune.rejected.
-CREATE OR REPLACE FUNCTION triune.capture_statement(
-    relation regclass, settings jsonb, old_rows text, new_rows text, problem text DEFAULT NULL, added text DEFAULT 'c'
-) RETURNS text LANGUAGE plpgsql STABLE AS $$
+-- The short way to plan_images, for a single row of a track that leaves columns out. Returns the stored columns, with
+-- NULL for one that needs the long way, and the query for both images.
+CREATE OR REPLACE FUNCTION triune.plan_row(root oid, arguments text[], op text, level text, OUT columns text[], OUT query text)
+LANGUAGE plpgsql STABLE SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    is_json   constant boolean := settings ->> 'format' = 'json';
-    key       text := triune.template_value(relation, settings, settings ->> 'key', (settings -> 'escapes_key')::boolean);
-    cache_key text := triune.template_value(relation, settings, settings ->> 'invalidate', false);
-    image     text;
-    aliases   text;
-    schemas   jsonb;
-    versions  text;
-    no_rows   constant text := 'SELECT 0::bigint AS nth, NULL::text AS key, NULL::text AS cache_key, NULL::text AS image WHERE false';
+    stored    constant name[] := arguments[8];
+    published constant name[] := arguments[9];
+    known     text[];
 BEGIN
-    WITH columns AS (
-        SELECT c.*, d.expression, d.schema || jsonb_build_object('optional', NOT is_required) AS schema,
-            (SELECT min(place) FROM triune.template_pieces(settings ->> 'key') WHERE column_name = alias) AS key_place
-        FROM triune.columns_of(relation, settings) AS c, triune.debezium_value(c.value, c.type, c.typmod) AS d
-    )
-    SELECT format('(SELECT row_to_json(image.*)::text FROM (SELECT %s) AS image)', string_agg(
-            format('%s AS %I', CASE WHEN is_json THEN triune.plain_value(value, type) ELSE expression END, name),
-            ', ' ORDER BY attnum) FILTER (WHERE is_published)),
-        string_agg(format('%s AS %I', value, alias), ', ') FILTER (WHERE alias IS NOT NULL),
-        CASE WHEN is_json THEN key ELSE format('(SELECT row_to_json(key.*)::text FROM (SELECT %s) AS key)', string_agg(
-            format('%s AS %I', expression, alias), ', ' ORDER BY key_place) FILTER (WHERE key_place IS NOT NULL)) END,
-        CASE WHEN settings ->> 'format' = 'debezium_with_schema' THEN jsonb_build_object(
-            'key', jsonb_agg(schema || jsonb_build_object('field', alias) ORDER BY key_place) FILTER (WHERE key_place IS NOT NULL),
-            'row', jsonb_agg(schema || jsonb_build_object('field', name) ORDER BY attnum) FILTER (WHERE is_published)) END
-    INTO image, aliases, key, schemas FROM columns;
-
-    -- A row that the filter leaves out has no image, like one that does not exist.
-    IF settings ->> 'topic' IS NULL THEN
-        image := 'NULL::text';
-    ELSIF settings ->> 'filter' IS NOT NULL AND problem IS NULL THEN
-        image := format(E'CASE WHEN (SELECT (%s\n) FROM (SELECT %s) AS tracked) THEN %s END', settings ->> 'filter', aliases, image);
+    IF arguments[2] <> '' THEN
+        SELECT names INTO known FROM triune.tracks WHERE relation = root AND name = arguments[1] AND identity = triune.identity_of(root);
+        known := coalesce(known, '{}');
     END IF;
-    versions := format('SELECT row_number() OVER () AS nth, (%s) COLLATE "C" AS key, %s AS cache_key, %s AS image FROM ',
-        key, cache_key, image);
-
-    -- A full join is never a nested loop, which a plan for one row would otherwise use for a million.
-    RETURN format($statement$
-        INSERT INTO triune.changes (draws_seq, db, command_at, subject, change)
-        SELECT row_number() OVER () = 1, %s, %s,
-            CASE WHEN event.op IS NOT NULL THEN hashtextextended(event.key, %s) END,
-            ARRAY[%L, %L, %L, event.op, event.key, %s, event.after, event.old_cache_key, event.new_cache_key, %L, %L,
-                (SELECT triune.trace_context())]
-        FROM (%s) AS was FULL JOIN (%s) AS is_now USING (nth),
-            LATERAL (SELECT was.image IS NOT NULL AND is_now.image IS NOT NULL AND was.key IS NOT DISTINCT FROM is_now.key) AS same (key),
-            LATERAL (VALUES
-                (CASE WHEN was.image IS NOT NULL AND NOT same.key THEN 'd' END, was.key, was.image, NULL,
-                    CASE WHEN is_now.nth IS NULL OR was.image IS NOT NULL AND NOT same.key THEN was.cache_key END, NULL),
-                (CASE WHEN NOT same.key AND is_now.image IS NOT NULL THEN %L WHEN same.key AND was.image <> is_now.image THEN 'u' END,
-                    is_now.key, CASE WHEN same.key THEN was.image END, is_now.image,
-                    CASE WHEN is_now.nth IS NOT NULL AND (was.image IS NULL OR same.key) THEN was.cache_key END, is_now.cache_key)
-            ) AS event (op, key, before, after, old_cache_key, new_cache_key)
-        WHERE num_nonnulls(event.op, event.old_cache_key, event.new_cache_key) > 0 $statement$,
-        coalesce(settings ->> 'database', '0'),
-        -- While a unique constraint is deferred, two rows can have one key. Then the whole transaction is put in order.
-        -- Rows of different shapes cannot be compared, so each shape counts as a command of its own.
-        format('%s + interval ''%s microseconds''', CASE WHEN EXISTS (
-            SELECT FROM pg_constraint WHERE conrelid = relation AND contype IN ('p', 'u', 'x') AND condeferrable
-        ) THEN 'now()' ELSE 'statement_timestamp()' END, hashtext(triune.shape_of(relation))),
-        hashtext(settings ->> 'id'),
-        (SELECT json_build_object('db', current_database(), 'schema', object_names[1], 'table', object_names[2])
-         FROM pg_identify_object_as_address('pg_class'::regclass, relation, 0)),
-        settings ->> 'topic', settings ->> 'format',
-        CASE WHEN is_json THEN 'triune.hash_of(event.before)' ELSE 'event.before' END,
-        coalesce(problem, triune.problem_with(relation, settings)), schemas,
-        coalesce(versions || old_rows || ' AS r', no_rows), coalesce(versions || new_rows || ' AS r', no_rows), added);
+    SELECT array_agg(description), '(SELECT concat(ROW(' || string_agg(name, ',') || ')) FROM ' INTO columns, query FROM (
+        SELECT quote_ident(attname) AS name, CASE WHEN attgenerated <> 'v' AND (known IS NULL OR known[attnum] = attname)
+            THEN CASE WHEN attname = ANY (published) THEN '' ELSE '-' END || triune.describe(atttypid, atttypmod, attname) END AS description
+        FROM pg_attribute WHERE attrelid = root AND attnum > 0 AND (attname = ANY (stored)) IS TRUE ORDER BY attnum) AS c;
+    query := concat('SELECT ',
+        CASE WHEN op = 'INSERT' THEN 'NULL' ELSE query || CASE level WHEN 'ROW' THEN '(SELECT ($1).*) AS r)' ELSE 'old_rows)' END END, ', ',
+        CASE WHEN op = 'DELETE' THEN 'NULL' ELSE query || CASE level WHEN 'ROW' THEN '(SELECT ($2).*) AS r)' ELSE 'new_rows)' END END);
 END $$;
 
--- Returns the statement for a trigger whose function has none: after a change of the shape, for TRUNCATE, or if the
--- filter has failed. Its parameters are the old and the new row.
-CREATE OR REPLACE FUNCTION triune.statement_now(id name, fired_on regclass, operation text, level text, problem text)
+-- Returns a change without its operation and images, and the start of a query, which lacks only the rows `r`. For each
+-- row, that returns its image, the image of the templates' columns, and whether it passes the filter. With a
+-- `problem`, it evaluates only the templates' columns.
+CREATE OR REPLACE FUNCTION triune.plan_images(
+    relation oid, settings triune.settings, sample anyelement, problem text, OUT change text[], OUT query text
+) LANGUAGE plpgsql AS $$
+DECLARE
+    names     text[] := (pg_identify_object_as_address('pg_class'::regclass, relation, 0)).object_names;
+    columns   triune.attribute[];
+    c         triune.attribute;
+    use       text;
+    value     text;
+    image     text[] := '{}';
+    short     text[] := '{}';
+    visible   text[] := '{}';
+    condition text := 'true';
+    is_own    boolean; -- NULL without a filter
+BEGIN
+    change := ARRAY[relation::text, settings.topic, settings.format, NULL, settings.key, NULL, NULL, settings.invalidate,
+        settings.name, problem, names[1], CASE WHEN triune.may_be_traced() THEN triune.trace_context() END, names[2],
+        CASE WHEN cardinality(settings.primary_key) > 1 THEN 'escaped' END];
+    IF current_setting('transaction_isolation') <> 'read committed' AND triune.sees_old_columns(relation) THEN
+        columns := triune.present_columns(relation, sample);
+    ELSE
+        columns := ARRAY(SELECT a FROM triune.attributes_of(relation) AS a);
+    END IF;
+    IF settings.published <> '{}' THEN
+        SELECT t.names INTO names FROM triune.tracks AS t
+        WHERE t.relation = plan_images.relation AND t.name = settings.name AND t.identity = triune.identity_of(t.relation);
+        names := coalesce(names, triune.assumed_names(settings, columns));
+    END IF;
+    IF settings.filter IS NOT NULL AND problem IS NULL THEN
+        is_own := triune.is_own(relation);
+    END IF;
+    FOREACH c IN ARRAY columns LOOP
+        use := triune.use_of(settings, c.name, names[c.number]);
+        CONTINUE WHEN use IS NULL AND is_own IS NULL;
+        value := 'r.' || quote_ident(c.name);
+        IF c.is_virtual THEN
+            -- A trigger sees NULL there. PostgreSQL allows only built-in functions and types in the expression.
+            SELECT format('(%s)::%s', pg_get_expr(adbin, adrelid), format_type(c.type, c.typmod)) INTO STRICT value
+            FROM pg_attrdef WHERE adrelid = relation AND adnum = c.number;
+        END IF;
+        IF use IS NOT NULL THEN
+            change := change || (use || triune.describe(c.type, c.typmod, c.name));
+            image := image || value;
+            short := short || CASE WHEN c.name = ANY (settings.templated) THEN value ELSE 'NULL' END;
+        END IF;
+        -- With a type of its own, a new owner of the table could make the filter run its casts as the old one.
+        IF is_own IS NOT NULL THEN
+            IF NOT is_own AND c.type >= 16384 AND c.name = ANY (triune.words_of(settings.filter)) THEN
+                RAISE insufficient_privilege;
+            END IF;
+            visible := visible || format('%s AS %I', value, c.name);
+        END IF;
+    END LOOP;
+    IF is_own IS NOT NULL THEN
+        condition := format(E'(SELECT (%s\n) IS TRUE FROM (SELECT %s) AS tracked)', settings.filter, array_to_string(visible, ', '));
+    END IF;
+    query := format('SELECT concat(ROW(%s)), concat(ROW(%s)), %s FROM ',
+        array_to_string(CASE WHEN problem IS NULL THEN image ELSE short END, ','), array_to_string(short, ','), condition);
+END $$;
+
+CREATE OR REPLACE FUNCTION triune.is_own(relation oid) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = relation AND pg_get_userbyid(relowner) = current_user)
+$$;
+
+-- The right `track`: it records changes, but no commands.
+CREATE OR REPLACE FUNCTION triune.append_changes(change text[], database integer, ops text[], befores text[], afters text[])
+RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+    relation constant oid := change[1];
+    command  constant timestamptz := CASE WHEN triune.is_first_call() THEN statement_timestamp() ELSE triune.command_of(relation) END;
+    head     constant text[] := ARRAY[change[1], change[2], change[3]];
+    tail     constant text[] := change[8 : ];
+BEGIN
+    IF array_ndims(change) = 1 THEN
+        INSERT INTO triune.calls (draws_seq, db, command_at, change)
+        SELECT nth = 1, coalesce(database, 0), command, head || ARRAY[op, append_changes.change[5], before, after] || tail
+        FROM unnest(ops, befores, afters) WITH ORDINALITY AS events (op, before, after, nth);
+    END IF;
+    RETURN true;
+END $$;
+
+-- Records the rows of two cursors, which have the rows before and after in the same order, and closes them. Either can
+-- be NULL. `added` is the operation for a new row. Returns the SQLSTATE if a cursor has failed.
+CREATE OR REPLACE FUNCTION triune.copy_rows(change text[], database integer, olds refcursor, news refcursor, added text)
 RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    trigger_function oid := format('triune_tracks.%I()', id)::regprocedure;
-    relation regclass := triune.table_of(trigger_function);
-    settings jsonb := triune.settings_of(trigger_function);
-    shape    text := triune.shape_of(relation);
-    old_rows text;
-    new_rows text;
+    before  text;
+    after   text;
+    short   text;
+    was_in  boolean;
+    is_in   boolean;
+    op      text;
+    ops     text[];
+    befores text[];
+    afters  text[];
+    bytes   integer;
+    failure text;
 BEGIN
-    IF relation IS NULL THEN
-        RAISE serialization_failure USING MESSAGE = format('triune: %s has changed since this transaction began', fired_on);
-    ELSIF relation <> fired_on AND relation NOT IN (SELECT pg_partition_ancestors(fired_on)) THEN
-        -- A partition that was detached keeps its trigger for TRUNCATE.
-        IF operation = 'TRUNCATE' THEN
-            RETURN 'SELECT';
-        END IF;
-        RAISE insufficient_privilege USING MESSAGE = format('triune: this function tracks another table than %s', fired_on);
-    ELSIF operation <> 'TRUNCATE' THEN
-        old_rows := CASE WHEN operation = 'INSERT' THEN NULL WHEN level = 'ROW' THEN '(SELECT ($1).*)' ELSE 'old_rows' END;
-        new_rows := CASE WHEN operation = 'DELETE' THEN NULL WHEN level = 'ROW' THEN '(SELECT ($2).*)' ELSE 'new_rows' END;
-    ELSIF current_setting('transaction_isolation') <> 'read committed' THEN
-        RAISE feature_not_supported USING MESSAGE = format(
-            'triune: %s is tracked, and TRUNCATE could remove rows that this transaction does not see; use DELETE, '
-            'or the isolation level READ COMMITTED', fired_on);
-    ELSIF (SELECT relkind FROM pg_class WHERE oid = fired_on) = 'r' THEN
-        old_rows := 'ONLY ' || fired_on;
-    ELSE
-        -- The other partitions fire their own triggers.
-        old_rows := format('(SELECT * FROM %s WHERE tableoid = ANY (%L::oid[]))', relation,
-            ARRAY(SELECT triune.new_partitions(relation, trigger_function)::oid));
+    LOOP
+        bytes := 0;
+        -- Nothing in this block writes, so it takes no transaction id. Many of those would slow down the whole server.
+        BEGIN
+            WHILE bytes < 1000000 LOOP
+                IF olds IS NOT NULL THEN
+                    FETCH olds INTO before, short, was_in;
+                    IF octet_length(before) > 1000000 THEN
+                        before := '!' || substr(short, 2, 100000);
+                    END IF;
+                END IF;
+                IF news IS NOT NULL THEN
+                    FETCH news INTO after, short, is_in;
+                    IF octet_length(after) > 1000000 THEN
+                        after := '!' || substr(short, 2, 100000);
+                    END IF;
+                END IF;
+                EXIT WHEN before IS NULL AND after IS NULL;
+                -- A row that the filter leaves out is like one that does not exist.
+                op := CASE WHEN change[2] IS NULL THEN NULL
+                           WHEN was_in AND is_in THEN CASE WHEN before <> after OR after LIKE '!%' OR change[10] IS NOT NULL THEN 'u' END
+                           WHEN is_in THEN added WHEN was_in THEN 'd' END;
+                CONTINUE WHEN op IS NULL AND database IS NULL;
+                ops := array_append(ops, op);
+                befores := array_append(befores, before);
+                afters := array_append(afters, after);
+                bytes := bytes + 200 + greatest(octet_length(before), octet_length(after));
+            END LOOP;
+        EXCEPTION WHEN OTHERS OR assert_failure THEN
+            failure := SQLSTATE;
+            EXIT;
+        END;
+        EXIT WHEN ops IS NULL;
+        PERFORM triune.append_changes(change, database, ops, befores, afters);
+        EXIT WHEN bytes < 1000000;
+        ops := NULL;
+        befores := NULL;
+        afters := NULL;
+    END LOOP;
+    IF olds IS NOT NULL THEN
+        CLOSE olds;
     END IF;
-    IF shape = settings ->> 'shape' THEN
-        NULL;
-    ELSIF current_setting('transaction_isolation') = 'read committed' AND triune.try_lock_track(trigger_function) THEN
-        -- Building a statement takes milliseconds, and a migration may write many rows before the worker can step in.
-        PERFORM triune.follow_shape(relation, trigger_function);
-    ELSE
-        -- The columns can change again before the worker looks. Each transaction has its own note, so that none waits.
-        INSERT INTO triune.own_backfills (id, is_running, known)
-        SELECT concat_ws('_', id, shape, pg_current_xact_id()), false, jsonb_agg(c) FROM triune.columns_of(relation, settings) AS c
-        ON CONFLICT DO NOTHING;
+    IF news IS NOT NULL THEN
+        CLOSE news;
     END IF;
-    RETURN triune.capture_statement(relation, settings, old_rows, new_rows, problem);
+    RETURN failure;
 END $$;
 
--- The partitions without a trigger for TRUNCATE. PostgreSQL gives a new partition only the triggers for rows.
-CREATE OR REPLACE FUNCTION triune.new_partitions(relation regclass, trigger_function oid)
-RETURNS SETOF regclass LANGUAGE sql AS $$
-    SELECT relid FROM pg_partition_tree(relation) JOIN pg_class ON oid = relid
-    WHERE relkind = 'r' AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = relid AND tgfoid = trigger_function AND tgtype & 32 > 0)
+-- Records that changes are missing. Triune moves the note to triune.rejected, and the track shows it.
+CREATE OR REPLACE FUNCTION triune.append_loss(relation oid, settings triune.settings, reason text) RETURNS boolean LANGUAGE sql AS $$
+    SELECT triune.append_changes(ARRAY[relation::text, settings.topic, settings.format, NULL, NULL, NULL, NULL, NULL,
+        settings.name, reason, object_names[1], NULL, object_names[2], NULL], 0, '{NULL}', NULL, NULL)
+    FROM pg_identify_object_as_address('pg_class'::regclass, relation, 0)
 $$;
+
+-- Returns the FROM item with the rows that a TRUNCATE removes, or NULL if there are none to read.
+CREATE OR REPLACE FUNCTION triune.truncated_rows(root regclass, fired_on regclass, given triune.settings)
+RETURNS text LANGUAGE plpgsql AS $$
+BEGIN
+    IF current_setting('transaction_isolation') <> 'read committed' THEN
+        PERFORM triune.append_loss(root, given, 'a TRUNCATE above READ COMMITTED may have removed rows that it did not see');
+    END IF;
+    IF NOT EXISTS (SELECT FROM triune.track_triggers WHERE relation = root AND settings = given) THEN
+        -- A partition that was detached keeps this trigger.
+        RETURN NULL;
+    END IF;
+    -- To plan a query can run code of the table's owner.
+    IF NOT triune.is_own(root) OR NOT triune.is_own(fired_on) THEN
+        PERFORM triune.append_loss(root, given, 'a TRUNCATE was not captured, because the table has a new owner');
+        RETURN NULL;
+    END IF;
+    -- The partitions that have this trigger fire it themselves.
+    RETURN CASE WHEN (SELECT relkind FROM pg_class WHERE oid = fired_on) = 'r' THEN 'ONLY ' || fired_on
+        ELSE format('(SELECT * FROM %s WHERE tableoid = ANY (%L::oid[]))', fired_on, ARRAY(
+            SELECT relid::oid FROM pg_partition_tree(fired_on)
+            WHERE NOT EXISTS (SELECT FROM pg_trigger WHERE tgrelid = relid AND tgname = 'triune_' || given.name || '_truncate'))) END;
+END $$;
+
+-- The trigger function. With these settings, every session makes the same text of a row. A track without a filter has
+-- further arguments, listed in triune.add_trigger, for a short way that the change of a single row can take.
+-- Its variables have no type of this schema, so that a copy fails no write after its owner has lost the right `track`.
+CREATE OR REPLACE FUNCTION triune.capture() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET search_path = pg_catalog, triune, pg_temp SET timezone = 'UTC' SET datestyle = 'ISO, MDY' SET intervalstyle = 'postgres'
+SET bytea_output = 'hex' SET extra_float_digits = 1 SET lc_monetary = 'C' AS $$
+DECLARE
+    root    oid := coalesce(pg_partition_root(TG_RELID), TG_RELID);
+    before  text;
+    after   text;
+    columns text[];
+    change  text[];
+    plan    record;
+BEGIN
+    IF TG_NARGS > 1 THEN
+        <<single_row>>
+        BEGIN
+            EXIT single_row WHEN current_setting('transaction_isolation') <> 'read committed' AND triune.sees_old_columns(root);
+            IF root <> TG_RELID THEN
+                change := (pg_identify_object_as_address('pg_class'::regclass, root, 0)).object_names;
+                TG_TABLE_SCHEMA := change[1];
+                TG_TABLE_NAME := change[2];
+            END IF;
+            IF TG_NARGS > 8 THEN
+                plan := triune.plan_row(root, TG_ARGV, TG_OP, TG_LEVEL);
+                IF num_nulls(VARIADIC plan.columns) = 0 THEN
+                    EXECUTE plan.query INTO before, after USING OLD, NEW;
+                    IF before IS NULL AND after IS NULL THEN
+                        RETURN NULL;
+                    END IF;
+                    columns := plan.columns;
+                END IF;
+                EXIT single_row;
+            ELSIF root <> TG_RELID THEN
+                -- A partition can have its columns in another order.
+                EXIT single_row WHEN ARRAY(SELECT name FROM triune.attributes_of(root)) <> ARRAY(SELECT name FROM triune.attributes_of(TG_RELID));
+                before := nullif(concat(OLD), '');
+                after := nullif(concat(NEW), '');
+            ELSIF TG_OP = 'UPDATE' THEN
+                SELECT concat(o.*), concat(n.*) INTO STRICT before, after FROM old_rows AS o, new_rows AS n;
+            ELSIF TG_OP = 'INSERT' THEN
+                SELECT concat(n.*) INTO STRICT after FROM new_rows AS n;
+            ELSE
+                SELECT concat(o.*) INTO STRICT before FROM old_rows AS o;
+            END IF;
+            columns := ARRAY(
+                SELECT CASE WHEN attgenerated <> 'v' THEN triune.describe(atttypid, atttypmod, attname) END
+                FROM pg_attribute WHERE attrelid = root AND attnum > 0 AND NOT attisdropped ORDER BY attnum);
+        EXCEPTION
+            WHEN no_data_found THEN RETURN NULL;
+            -- There are several rows, or one is too large for a text.
+            WHEN OTHERS THEN NULL;
+        END;
+        IF num_nulls(VARIADIC columns) = 0 AND greatest(octet_length(before), octet_length(after)) <= 1000000 THEN
+            change := ARRAY[concat(root), TG_ARGV[2], TG_ARGV[3],
+                CASE WHEN TG_ARGV[2] = '' THEN NULL WHEN before IS NULL THEN 'c' WHEN after IS NULL THEN 'd' WHEN before <> after THEN 'u' END,
+                TG_ARGV[4], before, after, nullif(TG_ARGV[6], ''), TG_ARGV[1], NULL, TG_TABLE_SCHEMA,
+                CASE WHEN triune.may_be_traced() THEN triune.trace_context() END, TG_TABLE_NAME, TG_ARGV[5]] || columns;
+            IF coalesce(change[4], change[8]) IS NOT NULL THEN
+                INSERT INTO triune.calls (draws_seq, db, command_at, change) VALUES (true, TG_ARGV[7]::smallint,
+                    CASE WHEN triune.is_first_call() THEN statement_timestamp() ELSE triune.command_of(root) END, change);
+            END IF;
+            RETURN NULL;
+        END IF;
+    END IF;
+
+    DECLARE
+        is_copy constant boolean := false;
+        settings record;
+        plan     record; -- of another type
+        source   text;
+        olds     refcursor;
+        news     refcursor;
+        failure  text;
+    BEGIN
+        IF is_copy THEN
+            IF NOT has_schema_privilege('triune', 'USAGE') THEN
+                RETURN NULL;
+            ELSIF NOT has_function_privilege('triune.append_changes'::regproc, 'EXECUTE') THEN
+                RETURN NULL;
+            END IF;
+        END IF;
+        settings := TG_ARGV[0]::triune.settings;
+        IF NOT is_copy AND (settings.filter IS NOT NULL OR TG_OP = 'TRUNCATE') THEN
+            RAISE insufficient_privilege USING MESSAGE = 'triune: this trigger was not made by triune.track';
+        END IF;
+        source := CASE WHEN TG_OP = 'TRUNCATE' THEN triune.truncated_rows(root, TG_RELID, settings)
+                       WHEN TG_LEVEL = 'ROW' THEN '(SELECT ($1).*)' END;
+        -- The second attempt rejects the changes, but still invalidates. An error's message could quote any column.
+        FOR attempt IN 1 .. 2 LOOP
+            olds := NULL;
+            news := NULL;
+            BEGIN
+                plan := triune.plan_images(root, settings, NEW, 'the filter or a column has failed with SQLSTATE ' || failure);
+                IF TG_OP IN ('UPDATE', 'DELETE') OR TG_OP = 'TRUNCATE' AND source IS NOT NULL THEN
+                    OPEN olds NO SCROLL FOR EXECUTE concat(plan.query, coalesce(source, 'old_rows'), ' AS r') USING OLD;
+                END IF;
+                IF TG_OP IN ('UPDATE', 'INSERT') THEN
+                    OPEN news NO SCROLL FOR EXECUTE concat(plan.query, coalesce(source, 'new_rows'), ' AS r') USING NEW;
+                END IF;
+            EXCEPTION WHEN OTHERS OR assert_failure THEN
+                failure := SQLSTATE;
+                CONTINUE;
+            END;
+            failure := triune.copy_rows(plan.change, settings.database, olds, news, 'c');
+            IF failure IS NULL THEN
+                RETURN NULL;
+            END IF;
+        END LOOP;
+        PERFORM triune.append_loss(root, settings, format('the rows of a %s could not be read (SQLSTATE %s)', TG_OP, failure));
+        RETURN NULL;
+    END;
+END $$;

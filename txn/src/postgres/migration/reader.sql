@@ -31,14 +31,55 @@ BEGIN
     RETURN state;
 END $$;
 
-CREATE OR REPLACE FUNCTION triune.problem_of(change text[]) RETURNS text LANGUAGE sql STABLE AS $$
-    SELECT CASE WHEN pg_column_size(change) > 1000000 AND change[4] IS NOT NULL
-                THEN 'the row has more than 1000000 bytes of JSON; leave its large columns out' ELSE change[10] END
+-- Returns the change with another operation and other images.
+CREATE OR REPLACE FUNCTION triune.with_event(change text[], op text, before text, after text)
+RETURNS text[] LANGUAGE sql IMMUTABLE AS $$
+    SELECT change[1 : 3] || ARRAY[op, change[5], before, after] || change[8 : ]
 $$;
 
--- Returns the change with only its cache keys.
+-- Returns the change as one that only invalidates.
 CREATE OR REPLACE FUNCTION triune.without_record(change text[]) RETURNS text[] LANGUAGE sql IMMUTABLE AS $$
-    SELECT ARRAY[change[1], change[2], change[3], NULL, NULL, NULL, NULL, change[8], change[9], NULL, NULL]
+    SELECT change[1 : 3] || NULL::text || change[5 : ]
+$$;
+
+-- Where the columns of a key are in an image.
+CREATE OR REPLACE FUNCTION triune.key_places(template text, columns text[]) RETURNS integer[] LANGUAGE plpgsql IMMUTABLE AS $$
+BEGIN
+    RETURN ARRAY(SELECT place FROM unnest(columns) WITH ORDINALITY AS c (description, place)
+                 WHERE triune.name_in(description) = ANY ((SELECT triune.template_columns(template))::text[])
+                 ORDER BY triune.name_in(description));
+END $$;
+
+-- Up to the first quote, every comma ends a field. Most keys are there, and need no regular expression.
+CREATE OR REPLACE FUNCTION triune.field_of(image text, place integer) RETURNS text LANGUAGE sql IMMUTABLE AS $$
+    SELECT coalesce(nullif(split_part(split_part(right(split_part(image, '"', 1), -1), ',', place), ')', 1), ''),
+        (triune.fields_of(image))[place], '"')
+$$;
+
+CREATE OR REPLACE FUNCTION triune.fields_at(image text, places integer[]) RETURNS text[] LANGUAGE plpgsql IMMUTABLE AS $$
+DECLARE
+    place  integer;
+    fields text[];
+BEGIN
+    FOREACH place IN ARRAY places LOOP
+        fields := array_append(fields, triune.field_of(image, place));
+    END LOOP;
+    RETURN fields;
+END $$;
+
+-- Returns a text that is equal for images with equal keys. The key itself is built by Triune.
+CREATE OR REPLACE FUNCTION triune.key_in(image text, places integer[]) RETURNS text LANGUAGE sql STABLE AS $$
+    SELECT CASE cardinality(places) WHEN 1 THEN triune.field_of(image, places[1]) ELSE triune.fields_at(image, places)::text END
+$$;
+
+-- A hash of the topic and the key of a change's record. For a change of version 2, only the topic is known.
+CREATE OR REPLACE FUNCTION triune.subject_of(change text[]) RETURNS bigint LANGUAGE sql STABLE AS $$
+    SELECT CASE WHEN change[4] IS NOT NULL THEN hashtextextended(change[2] || CASE WHEN cardinality(change) <= 12 THEN ''
+        ELSE triune.key_in(change[CASE change[4] WHEN 'd' THEN 6 ELSE 7 END], triune.key_places(change[5], change[15 : ])) END, 0) END
+$$;
+
+CREATE OR REPLACE FUNCTION triune.size_of(args bytea[], change text[]) RETURNS integer LANGUAGE sql STABLE AS $$
+    SELECT coalesce(pg_column_size(args), pg_column_size(change), 0)
 $$;
 
 -- The calls of the history after the first `delivered`, in order. A call's `n` is its number there.
@@ -57,109 +98,75 @@ $$;
 --
 -- A later seq can become visible before an earlier one, so a reader cannot continue after the last seq that it saw.
 -- But starting at the lowest seq passes every deleted row that an old snapshot keeps. The hint of the previous call
--- avoids both: each waiting transaction either has at least the hint's seq, or had not finished in the hint's snapshot.
-CREATE OR REPLACE FUNCTION triune.read(transactions_max bigint, bytes_max bigint, last_hint text) RETURNS TABLE (
-    txn bigint, n bigint, seq bigint, committed_us bigint, db smallint, invalidates boolean, args bytea[], change text[],
-    subject bigint, is_replay boolean, version integer, cluster text, batch bigint, is_knocked boolean,
-    is_prepared boolean, more_until bigint, is_cut boolean, hint text
+-- avoids both: each waiting transaction has at least `from_seq`, the seq of that call's first row, or had not finished
+-- in the hint's snapshot. The last call returned is the one with which `bytes` exceeds its limit.
+--
+-- `summary` has 1 the version, 2 whether triune.prepare has run, 3 the hint (none for the history), 4 the cluster, 5 the
+-- batch, 6 the base of positions, 7 whether a cluster has knocked, and 8 the highest seq. Columns would cost each call.
+CREATE OR REPLACE FUNCTION triune.read(
+    transactions_max bigint, rows_max bigint, bytes_max bigint, last_hint text, from_seq bigint
+) RETURNS TABLE (
+    txn bigint, n bigint, seq bigint, committed_at timestamptz, db smallint, invalidates boolean, args bytea[], change text[],
+    command_at timestamptz, bytes bigint, summary text[]
 ) LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     lowest constant bigint := -9223372036854775807;
-    last         text[] := string_to_array(last_hint, ' ');
-    origin       text;
-    from_seq     bigint := lowest;
-    first_seq    bigint;
-    seen         pg_snapshot;
-    state        triune.state;
-    stream       refcursor;
-    call         record;
-    transactions bigint := 0;
-    calls        bigint := 0;
-    bytes        bigint := 0;
+    last   text[] := string_to_array(last_hint, ' ');
+    origin text;
+    seen   pg_snapshot;
+    state  triune.state;
+    hint   text;
+    highest_seq bigint;
 BEGIN
-    is_prepared := triune.check_session();
-    SELECT * INTO state FROM triune.state s ORDER BY s.batch DESC LIMIT 1;
+    SELECT * INTO state FROM triune.state s WHERE triune.check_session() ORDER BY s.batch DESC LIMIT 1;
     -- Another server, or a restored table, has other xids.
     origin := concat_ws('/', triune.server_tag(), pg_relation_filenode('triune.commits'), state.generation);
     IF last[1] = origin AND last[2]::bigint <= state.batch THEN
-        from_seq := last[3];
-        seen := last[4];
-    END IF;
-    is_replay := coalesce(state.delivered < state.logged, false);
-    IF is_replay THEN
-        OPEN stream FOR
-            SELECT h.*, lowest + h.n AS seq, NULL::bigint AS subject, NULL::text AS problem
-            FROM triune.history(state.delivered) AS h;
-    ELSE
-        -- The outer join returns a transaction whose calls were deleted by hand, so that it is settled like any other.
-        OPEN stream FOR
-            SELECT page.txn, page.committed_at, c.db, c.invalidates, c.args, c.change, c.n, page.seq,
-                CASE WHEN NOT page.is_ordered THEN c.subject # timestamp_hash_extended(c.command_at AT TIME ZONE 'UTC', 0) END AS subject,
-                triune.problem_of(c.change) AS problem
-            FROM (
-                -- OFFSET 0 keeps the condition on seq outside, where it cannot make the planner choose that index.
-                SELECT * FROM (
-                    SELECT * FROM triune.commits m WHERE m.txn >= triune.first_txn_of(pg_snapshot_xmax(seen))
-                        AND m.txn < triune.first_txn_of(pg_snapshot_xmax(pg_current_snapshot()))
-                    UNION ALL
-                    SELECT m.* FROM pg_snapshot_xip(seen) AS running, LATERAL (
-                        SELECT * FROM triune.commits m
-                        WHERE m.txn BETWEEN triune.first_txn_of(running) AND triune.first_txn_of(running) + 1048575
-                        OFFSET 0) AS m
-                    OFFSET 0
-                ) AS late WHERE late.seq < from_seq
-                UNION ALL
-                (SELECT * FROM triune.commits m WHERE m.seq >= from_seq ORDER BY m.seq, m.txn LIMIT transactions_max + 1)
-                ORDER BY seq, txn LIMIT transactions_max + 1
-            ) AS page
-            LEFT JOIN LATERAL (
-                SELECT * FROM triune.calls c WHERE c.txn = page.txn AND c.n > coalesce(page.applied_n, lowest) ORDER BY c.n
-                OFFSET 0
-            ) AS c ON true;
-    END IF;
-    LOOP
-        FETCH stream INTO call;
-        EXIT WHEN NOT FOUND;
-        transactions := transactions + (call.txn IS DISTINCT FROM txn)::integer;
-        IF transactions > transactions_max OR calls > 4000 OR bytes > greatest(bytes_max, 1048576) THEN
-            is_cut := call.txn = txn;
-            more_until := (SELECT max(m.seq) FROM triune.commits m);
-            more_until := greatest(more_until, lowest + state.logged, call.seq);
-            EXIT;
+        seen := last[3];
+        -- The sums keep the planner from choosing the index on seq.
+        SELECT least(from_seq, min(m.seq + 0)) INTO from_seq FROM triune.commits m
+        WHERE m.txn >= triune.first_txn_of(pg_snapshot_xmax(seen)) AND m.txn < triune.first_txn_of(pg_snapshot_xmax(pg_current_snapshot()));
+        IF pg_snapshot_xmin(seen) < pg_snapshot_xmax(seen) THEN
+            SELECT least(from_seq, min((
+                SELECT min(m.seq + 0) FROM triune.commits m
+                WHERE m.txn BETWEEN triune.first_txn_of(running) AND triune.first_txn_of(running) + 1048575)))
+            INTO from_seq FROM pg_snapshot_xip(seen) AS running;
         END IF;
-        first_seq := coalesce(first_seq, call.seq);
-        txn := call.txn;
-        n := call.n;
-        seq := call.seq;
-        committed_us := date_part('epoch', call.committed_at) * 1000000;
-        db := call.db;
-        invalidates := call.invalidates;
-        args := call.args;
-        change := CASE WHEN call.problem IS NULL THEN call.change ELSE triune.without_record(call.change) END;
-        subject := call.subject;
-        -- A batch takes 4000 calls, and a change becomes one for its record and one for its cache key.
-        calls := calls + greatest(num_nonnulls(change[4], coalesce(change[8], change[9])), 1);
-        bytes := bytes + coalesce(pg_column_size(args), pg_column_size(change), 0);
-        RETURN NEXT;
-    END LOOP;
-    CLOSE stream;
-
-    IF is_replay THEN
-        -- What waits in the tables comes after the history.
-        more_until := greatest(more_until, (SELECT max(m.seq) FROM triune.commits m));
     ELSE
-        hint := concat_ws(' ', origin, coalesce(state.batch, 0), coalesce(first_seq, state.seq + 1, lowest), pg_current_snapshot());
+        from_seq := lowest;
     END IF;
-    txn := NULL;
-    args := NULL;
-    change := NULL;
-    version := triune.version();
-    cluster := state.cluster;
-    batch := coalesce(state.batch, 0);
-    is_knocked := coalesce(state.is_knocked, false);
-    is_prepared := state.server_start IS NOT DISTINCT FROM pg_postmaster_start_time();
-    is_cut := coalesce(is_cut, false);
+    IF state.delivered < state.logged THEN
+        -- A loop ends at the limit. A query would go on, and read every further batch whole.
+        bytes := 0;
+        FOR txn, committed_at, db, invalidates, args, change, n IN SELECT * FROM triune.history(state.delivered) LIMIT rows_max LOOP
+            seq := lowest + n;
+            bytes := bytes + triune.size_of(args, change);
+            RETURN NEXT;
+            EXIT WHEN bytes > bytes_max;
+        END LOOP;
+        txn := NULL;
+        -- What waits in the tables comes after the history.
+        highest_seq := greatest(lowest + state.logged, (SELECT max(m.seq) FROM triune.commits m));
+    ELSE
+        SELECT m.seq INTO highest_seq FROM triune.commits m WHERE m.seq >= from_seq ORDER BY m.seq DESC LIMIT 1;
+        IF FOUND THEN
+            RETURN QUERY SELECT * FROM (
+                SELECT page.txn, c.n, page.seq, page.committed_at, c.db, c.invalidates, c.args, c.change,
+                    CASE WHEN NOT page.is_ordered THEN c.command_at END,
+                    sum(triune.size_of(c.args, c.change)) OVER (ROWS UNBOUNDED PRECEDING) AS total, NULL::text[]
+                FROM (SELECT * FROM triune.commits m WHERE m.seq >= from_seq ORDER BY m.seq, m.txn LIMIT transactions_max + 1) AS page
+                -- The outer join returns a transaction whose calls were deleted by hand, so that it is settled like any other.
+                LEFT JOIN LATERAL (
+                    SELECT * FROM triune.calls c WHERE c.txn = page.txn AND c.n > coalesce(page.applied_n, lowest) ORDER BY c.n OFFSET 0
+                ) AS c ON true LIMIT rows_max
+            ) AS c WHERE total - triune.size_of(c.args, c.change) <= bytes_max;
+        END IF;
+        hint := concat_ws(' ', origin, coalesce(state.batch, 0), pg_current_snapshot());
+    END IF;
+    seq := coalesce(state.seq + 1, lowest);
+    summary := ARRAY[triune.version(), state.server_start = pg_postmaster_start_time(), hint, state.cluster, state.batch,
+        state.lsn_base, state.is_knocked, highest_seq]::text[];
     RETURN NEXT;
 END $$;
 
@@ -234,35 +241,70 @@ END $$;
 CREATE OR REPLACE FUNCTION triune.order_changes(txns bigint[]) RETURNS boolean
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s'
 SET enable_seqscan = off SET enable_hashjoin = off SET enable_mergejoin = off SET jit = off AS $$
+DECLARE
+    layout record;
+    places integer[];
 BEGIN
     PERFORM triune.lock_state();
-    WITH marked AS (
-        UPDATE triune.commits SET is_ordered = true WHERE txn = ANY (txns) AND NOT is_ordered RETURNING txn
-    ), walks AS MATERIALIZED (
-        SELECT txn, array_agg(n ORDER BY n) AS places,
-            triune.walk(array_agg(before ORDER BY n), array_agg(after ORDER BY n)) AS steps
-        FROM marked, LATERAL (
-            -- In the format json, the row before is a hash already.
-            SELECT n, subject, command_at, coalesce(triune.hash_of(change[7]), '') AS after,
-                coalesce(CASE WHEN change[3] = 'json' THEN change[6] ELSE triune.hash_of(change[6]) END, '') AS before
-            FROM triune.calls WHERE txn = marked.txn AND subject IS NOT NULL OFFSET 0
-        ) AS changes
-        GROUP BY txn, subject, command_at HAVING count(*) > 1
-    )
-    UPDATE triune.calls SET change = CASE
-        WHEN move.source IS NULL THEN triune.without_record(calls.change)
-        -- The cache keys stay in their places.
-        ELSE (SELECT moved.change[1 : 7] || calls.change[8 : 9] || moved.change[10 : 12]
-              FROM triune.calls AS moved WHERE moved.txn = calls.txn AND moved.n = move.source) END
-    FROM (
-        SELECT txn, place, places[step] AS source FROM walks, unnest(places, steps) AS pairs (place, step)
-        WHERE steps IS NOT NULL OFFSET 0
-    ) AS move
-    WHERE calls.txn = move.txn AND calls.n = move.place AND move.source IS DISTINCT FROM move.place;
+    WITH marked AS (UPDATE triune.commits SET is_ordered = true WHERE txn = ANY (txns) AND NOT is_ordered RETURNING txn)
+    SELECT array_agg(txn) INTO txns FROM marked;
+    -- Images with different columns cannot be compared.
+    FOR layout IN
+        SELECT change[1] AS relation, change[9] AS name, change[5] AS key, change[15 : ] AS columns,
+            bool_or(command_at = 'epoch') AS is_deferrable
+        FROM triune.calls WHERE txn = ANY (txns) AND change[4] IN ('c', 'u', 'd') GROUP BY 1, 2, 3, 4
+    LOOP
+        places := triune.key_places(layout.key, layout.columns);
+        -- An update of the key becomes a delete and an insert. Places in the WAL are even, so the next `n` is free.
+        WITH moves AS MATERIALIZED (
+            SELECT * FROM triune.calls WHERE txn = ANY (txns) AND change[4] = 'u'
+                AND (change[1], change[9], change[5], change[15 : ]) = (layout.relation, layout.name, layout.key, layout.columns)
+                AND triune.key_in(change[6], places) <> triune.key_in(change[7], places)
+        ), deletes AS (
+            UPDATE triune.calls SET change = triune.with_event(moves.change, 'd', moves.change[6], NULL)
+            FROM moves WHERE calls.txn = ANY (ARRAY[moves.txn]) AND calls.n = moves.n
+        )
+        INSERT INTO triune.calls (txn, n, command_at, db, draws_seq, change)
+        SELECT txn, n + 1, command_at, db, false, triune.with_event(change, 'c', NULL, change[7]) FROM moves;
+
+        WITH walks AS MATERIALIZED (
+            SELECT txn, array_agg(n ORDER BY n) AS numbers,
+                triune.walk(array_agg(before ORDER BY n), array_agg(after ORDER BY n)) AS steps
+            FROM (
+                SELECT txn, n, command_at, triune.key_in(change[CASE change[4] WHEN 'd' THEN 6 ELSE 7 END], places) COLLATE "C" AS key,
+                    CASE change[4] WHEN 'c' THEN '' ELSE hashtextextended(change[6], 0)::text END AS before,
+                    CASE change[4] WHEN 'd' THEN '' ELSE hashtextextended(change[7], 0)::text END AS after
+                FROM triune.calls WHERE txn = ANY (txns) AND change[4] IN ('c', 'u', 'd')
+                    AND (change[1], change[9], change[5], change[15 : ]) = (layout.relation, layout.name, layout.key, layout.columns) OFFSET 0
+            ) AS changes WHERE before <> after GROUP BY txn, key, CASE WHEN NOT layout.is_deferrable THEN command_at END HAVING count(*) > 1
+        )
+        UPDATE triune.calls SET change = (
+            SELECT CASE WHEN move.is_step THEN moved.change ELSE triune.without_record(moved.change) END
+            FROM triune.calls AS moved WHERE moved.txn = calls.txn AND moved.n = move.source)
+        FROM (
+            -- The changes that cancel out come last, and still invalidate.
+            SELECT txn, n, numbers[step] AS source, nth <= cardinality(steps) AS is_step FROM walks, unnest(numbers,
+                steps || ARRAY(SELECT generate_subscripts(numbers, 1) EXCEPT SELECT unnest(steps) ORDER BY 1)
+            ) WITH ORDINALITY AS pairs (n, step, nth) WHERE steps IS NOT NULL OFFSET 0
+        ) AS move
+        WHERE calls.txn = ANY (ARRAY[move.txn]) AND calls.n = move.n AND (move.source <> move.n OR NOT move.is_step);
+    END LOOP;
     RETURN true;
 END $$;
 
--- Copies calls to triune.rejected. The transaction 0 stands for calls from the history.
+-- Notes why Triune cannot make records of these changes. Whichever member settles them then rejects them.
+CREATE OR REPLACE FUNCTION triune.mark_problems(txns bigint[], ns bigint[], reasons text[]) RETURNS boolean
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s'
+SET enable_seqscan = off SET enable_hashjoin = off SET enable_mergejoin = off SET jit = off AS $$
+BEGIN
+    PERFORM triune.lock_state();
+    UPDATE triune.calls SET change[10] = reason FROM unnest(txns, ns, reasons) AS problem (txn, n, reason)
+    WHERE calls.txn = ANY (ARRAY[problem.txn]) AND calls.n = problem.n;
+    RETURN true;
+END $$;
+
+-- Copies calls to triune.rejected. The transaction 0 stands for calls from the history. A change with a problem of
+-- its own is left to triune.reject_problems.
 CREATE OR REPLACE FUNCTION triune.reject(of_txn bigint, after_n bigint, last_n bigint, why text, state triune.state)
 RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
@@ -276,23 +318,33 @@ BEGIN
         RETURN;
     END IF;
     INSERT INTO triune.rejected (txn, n, db, invalidates, args, change, subject, reason, committed_at)
-    SELECT txn, n, db, invalidates, args, change, subject, why, committed_at FROM triune.calls JOIN triune.commits USING (txn)
-    WHERE txn = of_txn AND n <= last_n AND (n > after_n) IS NOT FALSE
+    SELECT txn, n, db, invalidates, args, change, triune.subject_of(change), why, committed_at
+    FROM triune.calls JOIN triune.commits USING (txn)
+    WHERE txn = of_txn AND n <= last_n AND (n > after_n) IS NOT FALSE AND change[10] IS NULL
     ON CONFLICT DO NOTHING;
     -- Only the invalidations were applied, so only those go into the history.
     DELETE FROM triune.calls
     WHERE txn = of_txn AND n <= last_n AND (n > after_n) IS NOT FALSE AND args IS NOT NULL AND NOT invalidates;
     UPDATE triune.calls SET change = triune.without_record(change)
-    WHERE txn = of_txn AND n <= last_n AND (n > after_n) IS NOT FALSE AND change IS NOT NULL;
+    WHERE txn = of_txn AND n <= last_n AND (n > after_n) IS NOT FALSE AND change IS NOT NULL AND change[10] IS NULL;
 END $$;
+
+-- Whether an update gives a record.
+CREATE OR REPLACE FUNCTION triune.is_published_update(change text[]) RETURNS boolean LANGUAGE sql STABLE AS $$
+    SELECT CASE WHEN strpos(change[15 : ]::text, '"-') = 0 THEN change[6] <> change[7] ELSE EXISTS (
+        SELECT FROM unnest(change[15 : ], triune.fields_of(change[6]), triune.fields_of(change[7])) AS c (description, before, after)
+        WHERE description NOT LIKE '-%' AND before IS DISTINCT FROM after) END
+$$;
 
 -- A rejected change must not be repeated once its key has a newer record. Repeated transactions have negative ids.
 CREATE OR REPLACE FUNCTION triune.supersede(txns bigint[], lasts bigint[]) RETURNS void LANGUAGE sql AS $$
     WITH newer AS MATERIALIZED (
-        SELECT m.seq, c.txn, c.n, c.subject FROM unnest(txns, lasts) AS part (txn, last_n)
+        SELECT m.seq, c.txn, c.n, unnest(ARRAY[triune.subject_of(c.change), triune.subject_of(c.change[1 : 12])]) AS subject
+        FROM unnest(txns, lasts) AS part (txn, last_n)
         JOIN triune.commits AS m ON m.txn = part.txn
         JOIN triune.calls AS c ON c.txn = part.txn AND c.n <= part.last_n
-        WHERE c.change[4] IS NOT NULL AND triune.problem_of(c.change) IS NULL
+        WHERE c.change[4] IS NOT NULL AND c.change[10] IS NULL AND cardinality(c.change) > 12
+            AND (c.change[4] <> 'u' OR triune.is_published_update(c.change))
     ), rejected AS (
         UPDATE triune.rejected SET is_superseded = true
         WHERE subject = ANY (ARRAY(SELECT subject FROM newer)) AND subject IS NOT NULL AND NOT is_superseded
@@ -303,7 +355,7 @@ CREATE OR REPLACE FUNCTION triune.supersede(txns bigint[], lasts bigint[]) RETUR
     )
     UPDATE triune.calls SET change = triune.without_record(change)
     WHERE EXISTS (SELECT FROM newer WHERE txn > 0) AND txn < 0 AND txn <> ALL (txns)
-        AND subject = ANY (ARRAY(SELECT subject FROM newer WHERE txn > 0))
+        AND triune.subject_of(change) = ANY (ARRAY(SELECT subject FROM newer WHERE txn > 0))
 $$;
 
 -- Returns how many calls of the history a cluster has, whose last batch is the given one. If the history no longer
@@ -332,8 +384,66 @@ BEGIN
     RETURN greatest(next.from_delivered, kept_from);
 END $$;
 
+-- Copies the changes with a problem to triune.rejected. Only a row that was too large heals with its next record.
+CREATE OR REPLACE FUNCTION triune.reject_problems(calls triune.applied_call[], logged bigint) RETURNS void LANGUAGE sql AS $$
+    INSERT INTO triune.rejected (txn, n, db, change, subject, is_superseded, reason, committed_at)
+    SELECT txn, logged + ordinality, db, change, subject, is_superseded IS TRUE, change[10], committed_at FROM (
+        SELECT *, bool_or(change[10] IS NULL AND subject IS NOT NULL AND (change[4] <> 'u' OR triune.is_published_update(change)))
+            OVER (PARTITION BY subject ORDER BY ordinality DESC) AS is_superseded
+        FROM (SELECT *, triune.subject_of(change) AS subject FROM unnest(calls) WITH ORDINALITY OFFSET 0) AS c
+    ) AS c WHERE change[10] IS NOT NULL ON CONFLICT DO NOTHING;
+    UPDATE triune.tracks SET outdated = 'changes were not published' WHERE outdated IS NULL AND EXISTS (
+        SELECT FROM unnest(calls) WHERE change[10] NOT LIKE 'the row has more than %'
+            AND change[1] = relation::oid::text AND change[9] = name AND committed_at > tracked_at);
+$$;
+
+-- Notes the columns that records have had. The catalog shows no trace of a column that was renamed and renamed back.
+CREATE OR REPLACE FUNCTION triune.note_columns(calls triune.applied_call[]) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    seen record;
+BEGIN
+    FOR seen IN
+        SELECT change[1]::oid AS relation, change[9] AS name, change[15 : ] COLLATE "C" AS columns,
+            max(committed_at) AS at, max(txn) AS txn
+        FROM unnest(calls) WITH ORDINALITY WHERE cardinality(change) > 14 GROUP BY change[1], 2, 3 ORDER BY max(ordinality)
+    LOOP
+        UPDATE triune.tracks SET columns = columns || seen.columns[cardinality(columns) + 1 : ],
+            outdated = CASE WHEN seen.columns[1 : cardinality(columns)] <> columns THEN 'records were published with other columns' END
+        WHERE relation = seen.relation AND name = seen.name AND columns <> seen.columns AND outdated IS NULL
+            -- A migration writes rows, changes the columns, and then calls triune.track in the same transaction.
+            AND seen.at > tracked_at AND seen.txn <> tracked_in;
+    END LOOP;
+END $$;
+
+-- Deletes and returns the calls of a batch that has a large transaction.
+CREATE OR REPLACE FUNCTION triune.take_parts(
+    txns bigint[], lasts bigint[], OUT highest bigint, OUT moved triune.applied_call[], OUT has_problems boolean
+) LANGUAGE sql AS $$
+    WITH parts AS MATERIALIZED (
+        SELECT m.txn, m.seq, m.committed_at, coalesce(m.applied_n, -9223372036854775807) AS after_n, part.last_n,
+            EXISTS (SELECT FROM triune.calls c WHERE c.txn = m.txn AND c.n > part.last_n OFFSET 0) AS has_more
+        FROM (SELECT txn, max(last_n) AS last_n FROM unnest(txns, lasts) AS part (txn, last_n) GROUP BY txn) AS part,
+            LATERAL (SELECT * FROM triune.commits WHERE txn = part.txn OFFSET 0) AS m
+    ), finished AS (
+        DELETE FROM triune.commits WHERE txn = ANY (ARRAY(SELECT txn FROM parts WHERE NOT has_more))
+    ), continued AS (
+        UPDATE triune.commits SET is_ordered = true,
+            applied_n = (SELECT greatest(after_n, last_n) FROM parts WHERE parts.txn = commits.txn)
+        WHERE txn = ANY (ARRAY(SELECT txn FROM parts WHERE has_more))
+    ), found AS MATERIALIZED (
+        SELECT c.*, parts.seq, parts.committed_at FROM parts, LATERAL (
+            SELECT ctid AS place, * FROM triune.calls WHERE txn = parts.txn AND n > after_n AND n <= last_n OFFSET 0
+        ) AS c
+    ), deleted AS (
+        DELETE FROM triune.calls WHERE ctid = ANY (ARRAY(SELECT place FROM found))
+    )
+    SELECT max(seq), coalesce(array_agg(ROW(txn, committed_at, db, invalidates, args, change)::triune.applied_call ORDER BY seq, txn, n), '{}'),
+        bool_or(change[10] IS NOT NULL) FILTER (WHERE args IS NULL) FROM found
+$$;
+
 -- If the state is the expected one: moves the calls of a batch to the history or to triune.rejected, and sets the state.
--- A transaction, or a part of it, is given by its id and its last `n`. The first ones have a reason each, and are
+-- A transaction, or a part of it, is given by its id and its last `n`, which is the highest bigint for its end.
+-- The first ones have a reason each, and are
 -- rejected. It always writes the state, because only a transaction that writes waits for a synchronous standby.
 -- If `from_batch` is NULL, any batch of `from_cluster` is expected.
 CREATE OR REPLACE FUNCTION triune.settle(
@@ -346,7 +456,9 @@ DECLARE
     old       triune.state := triune.lock_state();
     delivered bigint := old.delivered;
     moved     triune.applied_call[];
+    whole     constant bigint := 9223372036854775807;
     highest   bigint;
+    has_problems boolean; -- NULL without changes
     -- With the row and its index entry.
     bytes     bigint := 150;
 BEGIN
@@ -372,31 +484,24 @@ BEGIN
         WHERE txn = 0 AND last_n <= old.logged;
     END IF;
 
-    WITH parts AS MATERIALIZED (
-        SELECT m.txn, m.seq, m.committed_at, coalesce(m.applied_n, -9223372036854775807) AS after_n, part.last_n,
-            EXISTS (SELECT FROM triune.calls c WHERE c.txn = m.txn AND c.n > part.last_n OFFSET 0) AS has_more
-        FROM (SELECT txn, max(last_n) AS last_n FROM unnest(txns, lasts) AS part (txn, last_n) GROUP BY txn) AS part,
-            LATERAL (SELECT * FROM triune.commits WHERE txn = part.txn OFFSET 0) AS m
-    ), finished AS (
-        DELETE FROM triune.commits WHERE txn = ANY (ARRAY(SELECT txn FROM parts WHERE NOT has_more))
-    ), continued AS (
-        UPDATE triune.commits SET is_ordered = true,
-            applied_n = (SELECT greatest(after_n, last_n) FROM parts WHERE parts.txn = commits.txn)
-        WHERE txn = ANY (ARRAY(SELECT txn FROM parts WHERE has_more))
-    ), found AS MATERIALIZED (
-        SELECT c.*, parts.seq, parts.committed_at, triune.problem_of(c.change) AS problem FROM parts, LATERAL (
-            SELECT ctid AS place, * FROM triune.calls WHERE txn = parts.txn AND n > after_n AND n <= last_n OFFSET 0
-        ) AS c
-    ), deleted AS (
-        DELETE FROM triune.calls WHERE ctid = ANY (ARRAY(SELECT place FROM found))
-    ), unpublished AS (
-        INSERT INTO triune.rejected (txn, n, db, change, subject, reason, committed_at)
-        SELECT txn, n, db, change, subject, problem, committed_at FROM found WHERE problem IS NOT NULL
-        ON CONFLICT DO NOTHING
-    )
-    SELECT max(seq), coalesce(array_agg(ROW(txn, committed_at, db, invalidates, args,
-        CASE WHEN problem IS NULL THEN change ELSE triune.without_record(change) END)::triune.applied_call), '{}')
-    INTO highest, moved FROM (SELECT * FROM found ORDER BY seq, txn, n) AS ordered;
+    IF whole = ALL (lasts) THEN
+        WITH finished AS (DELETE FROM triune.commits WHERE txn = ANY (txns) RETURNING seq, txn, committed_at), deleted AS (
+            -- With an equality, the planner could make the whole index the outer side of the loop.
+            DELETE FROM triune.calls AS c USING finished AS m WHERE c.txn BETWEEN m.txn AND m.txn
+            RETURNING seq, c.txn, n, ROW(c.txn, committed_at, db, invalidates, args, change)::triune.applied_call AS call,
+                CASE WHEN args IS NULL THEN change[10] IS NOT NULL END AS has_problem
+        )
+        SELECT max(seq), coalesce(array_agg(call ORDER BY seq, txn, n), '{}'), bool_or(has_problem)
+        INTO highest, moved, has_problems FROM deleted;
+    ELSE
+        SELECT * INTO highest, moved, has_problems FROM triune.take_parts(txns, lasts);
+    END IF;
+    IF has_problems THEN
+        PERFORM triune.reject_problems(moved, old.logged);
+    END IF;
+    IF has_problems IS NOT NULL THEN
+        PERFORM triune.note_columns(moved);
+    END IF;
 
     bytes := bytes + pg_column_size(moved);
     INSERT INTO triune.applied (logged, settled, logged_bytes, from_batch, from_delivered, calls) VALUES (
@@ -427,11 +532,12 @@ BEGIN
     RETURN true;
 END $$;
 
--- Returns cache keys that waiting transactions invalidate, and then one row with the bookmark for the next call.
+-- Returns waiting calls and changes that invalidate, and then one row with the bookmark for the next call.
 -- A pass goes through the calls by id, and skips the transactions that had finished when the previous pass began. The
 -- bookmark has the server, the snapshots of the previous pass and of this one, and the last call of this one.
-CREATE OR REPLACE FUNCTION triune.invalidations(INOUT bookmark text, OUT db smallint, OUT key bytea, OUT has_more boolean)
-RETURNS SETOF record LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
+CREATE OR REPLACE FUNCTION triune.invalidations(
+    INOUT bookmark text, OUT db smallint, OUT key bytea, OUT change text[], OUT has_more boolean
+) RETURNS SETOF record LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp
 SET enable_seqscan = off SET enable_bitmapscan = off SET jit = off AS $$
 DECLARE
     last     text[]      := CASE WHEN split_part(bookmark, ' ', 1) = triune.server_tag()::text THEN string_to_array(bookmark, ' ', '-') END;
@@ -439,28 +545,27 @@ DECLARE
     current  pg_snapshot := coalesce(last[3]::pg_snapshot, pg_current_snapshot());
     last_txn bigint      := coalesce(last[4]::bigint, triune.first_txn_of(pg_snapshot_xmin(previous)) - 1, -9223372036854775807);
     last_n   bigint      := coalesce(last[5]::bigint, 0);
-    keys     bytea[];
+    is_known boolean;
     calls    integer := 0;
     bytes    bigint := 0;
 BEGIN
     bookmark := NULL;
     has_more := NOT triune.check_session();
-    FOR last_txn, last_n, db, keys IN
-        SELECT c.txn, c.n, c.db, CASE
-            WHEN c.txn > 0 AND pg_visible_in_snapshot((c.txn >> 20)::text::xid8, previous) THEN '{}'
-            WHEN c.invalidates THEN ARRAY[c.args[2]]
-            ELSE ARRAY[convert_to(c.change[8], 'UTF8'), convert_to(nullif(c.change[9], c.change[8]), 'UTF8')] END
+    FOR last_txn, last_n, db, key, change, is_known IN
+        SELECT c.txn, c.n, c.db, CASE WHEN c.invalidates THEN c.args[2] END, c.change,
+            CASE WHEN c.txn > 0 THEN pg_visible_in_snapshot((c.txn >> 20)::text::xid8, previous) END
         FROM triune.calls AS c WHERE (c.txn, c.n) > (last_txn, last_n) ORDER BY c.txn, c.n
     LOOP
-        FOREACH key IN ARRAY array_remove(keys, NULL) LOOP
-            bytes := bytes + length(key);
+        IF is_known IS NOT TRUE AND (key IS NOT NULL OR change[8] IS NOT NULL) THEN
+            bytes := bytes + coalesce(length(key), pg_column_size(change));
             RETURN NEXT;
-        END LOOP;
+        END IF;
         calls := calls + 1;
         has_more := calls = 1000 OR bytes > 250000;
         EXIT WHEN has_more;
     END LOOP;
     key := NULL;
+    change := NULL;
     bookmark := CASE WHEN has_more THEN concat_ws(' ', triune.server_tag(), coalesce(previous::text, '-'), current, last_txn, last_n)
                      ELSE concat_ws(' ', triune.server_tag(), current) END;
     RETURN NEXT;
@@ -475,14 +580,15 @@ DECLARE
     queued bigint;
 BEGIN
     -- They get new ids, because Triune remembers the old ones as done. A notice has no call, and stays.
+    -- So does a change that can never become a record.
     WITH taken AS (
-        DELETE FROM triune.rejected WHERE num_nonnulls(args, change) > 0 RETURNING *
+        DELETE FROM triune.rejected WHERE num_nonnulls(args, change) > 0 AND (change[10] IS NULL OR is_superseded) RETURNING *
     ), placed AS (
         SELECT txn, min(committed_at) AS committed_at, row_number() OVER (ORDER BY min(rejected_at) DESC, txn DESC) AS place
         FROM taken WHERE NOT is_superseded GROUP BY txn
     ), calls AS (
-        INSERT INTO triune.calls (txn, n, subject, db, draws_seq, invalidates, args, change)
-        SELECT -triune.current_txn() - place, n, subject, db, false, invalidates, args, change
+        INSERT INTO triune.calls (txn, n, db, draws_seq, invalidates, args, change)
+        SELECT -triune.current_txn() - place, n, db, false, invalidates, args, change
         FROM taken JOIN placed USING (txn) WHERE NOT is_superseded
     )
     INSERT INTO triune.commits (txn, seq, committed_at, is_ordered)
@@ -533,30 +639,44 @@ BEGIN
         DELETE FROM triune.applied WHERE ctid = ANY (expired);
     END IF;
     -- One table a call, and last: the locks are held until the commit.
-    CASE mod(extract(second FROM now())::integer, 3)
+    CASE mod(extract(second FROM now())::integer, 4)
         WHEN 0 THEN PERFORM triune.return_space('triune.calls', 0);
         WHEN 1 THEN PERFORM triune.return_space('triune.commits', 0);
+        WHEN 2 THEN DELETE FROM triune.tracks WHERE pg_table_is_visible(relation) IS NULL; -- the table was dropped
         ELSE PERFORM triune.return_space('triune.applied', 2 * coalesce(state.logged_bytes - oldest.logged_bytes, 0));
     END CASE;
     RETURN is_full;
 END $$;
 
+-- The tracks whose backfill runs. With `checks_all`, also those with a trigger that no baseline has: one of a new
+-- partition or of a restored table.
+CREATE OR REPLACE FUNCTION triune.due_tracks(checks_all boolean) RETURNS TABLE (of_table regclass, track text)
+LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off
+SET plan_cache_mode = force_generic_plan AS $$
+BEGIN
+    RETURN QUERY SELECT relation, name FROM triune.tracks WHERE is_running AND (checks_all OR failure IS NULL)
+    UNION
+    SELECT coalesce(pg_partition_root(tgrelid), tgrelid), triune.track_of(tgname) FROM pg_trigger
+    WHERE checks_all AND tgnargs > 0 AND tgtype & 1 = 1 AND tgname LIKE 'triune%'
+        AND oid NOT IN (SELECT unnest(row_triggers) FROM triune.tracks);
+END $$;
+
 -- Lets the owner of each tracked table do a piece of its work, and returns whether any has more. This runs as the
 -- source's role and not as the schema's owner, because the functions that it calls belong to others.
 CREATE OR REPLACE FUNCTION triune.backfill(checks_all boolean) RETURNS boolean
-LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET jit = off AS $$
 DECLARE
     worker   record;
     has_more boolean := NOT triune.check_session();
 BEGIN
     FOR worker IN
-        SELECT p.oid, p.xmin::text AS version, p.proname FROM triune.tracked AS t
-        JOIN pg_proc AS p ON p.proname = t.id || '_work' AND p.pronamespace = 'triune_tracks'::regnamespace
-        WHERE (checks_all OR t.backfill = 'running' AND t.failure IS NULL) AND p.prosecdef AND p.pronargs = 0
+        SELECT due.*, p.oid, p.xmin::text AS version, p.proname FROM triune.due_tracks(checks_all) AS due, LATERAL (
+            SELECT oid, xmin, proname FROM pg_proc WHERE prosecdef AND oid = to_regprocedure('triune_tracks.work_'
+                || substring((triune.owner_function_of(of_table, track)).proname FROM '[0-9]+$') || '(regclass, text)') OFFSET 0) AS p
         ORDER BY random()
     LOOP
         BEGIN
-            EXECUTE format('SELECT triune_tracks.%I()', worker.proname) INTO has_more;
+            EXECUTE format('SELECT triune_tracks.%I($1, $2)', worker.proname) INTO has_more USING worker.of_table, worker.track;
             -- Neither a function that its owner has changed meanwhile, nor a cursor that runs at the commit, may get the
             -- rights of this role.
             IF NOT EXISTS (SELECT FROM pg_proc WHERE oid = worker.oid AND xmin::text = worker.version)
@@ -573,13 +693,19 @@ BEGIN
     RETURN has_more;
 END $$;
 
+-- If `seen` comes back unchanged, no transaction has ended since that call, and the tracks were not checked again.
 CREATE OR REPLACE FUNCTION triune.backlog(
-    OUT transactions bigint, OUT oldest_ms bigint, OUT rejected bigint, OUT tracking_failure text
-) LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET jit = off AS $$
+    OUT transactions bigint, OUT oldest_ms bigint, OUT rejected bigint, OUT tracking_failure text, INOUT seen text DEFAULT NULL
+) LANGUAGE plpgsql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET jit = off AS $$
+DECLARE
+    present constant text := concat_ws(' ', triune.server_tag(), pg_current_snapshot());
+BEGIN
     -- The history counts calls, not transactions.
     SELECT count(*) + coalesce((SELECT logged - delivered FROM triune.state ORDER BY batch DESC LIMIT 1), 0),
-           greatest(extract(epoch FROM clock_timestamp() - min(committed_at)) * 1000, 0)::bigint,
-           (SELECT count(DISTINCT txn) FROM triune.rejected),
-           (SELECT min(relation || ': ' || failure) FROM triune.tracked)
-    FROM (SELECT committed_at FROM triune.commits ORDER BY seq) AS waiting
-$$;
+        greatest(extract(epoch FROM clock_timestamp() - min(committed_at)) * 1000, 0), (SELECT count(DISTINCT txn) FROM triune.rejected)
+    INTO transactions, oldest_ms, rejected FROM (SELECT committed_at FROM triune.commits ORDER BY seq) AS waiting;
+    IF seen IS DISTINCT FROM present THEN
+        SELECT coalesce(min(relation || ': ' || failure), min(relation || ': ' || outdated)) INTO tracking_failure FROM triune.tracked;
+    END IF;
+    seen := present;
+END $$;

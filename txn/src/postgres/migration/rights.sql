@@ -29,6 +29,7 @@ BEGIN
     -- After a restore without privileges, only the lack of USAGE keeps other roles out.
     PERFORM triune.revoke_from_public();
     EXECUTE format('GRANT USAGE ON SCHEMA triune TO %s', grantee);
+    EXECUTE format('GRANT SELECT ON triune.pending TO %s', grantee);
     FOREACH kind IN ARRAY rights LOOP
         objects := CASE kind
             WHEN 'publish' THEN ARRAY['EXECUTE ON FUNCTION triune.append_record']
@@ -37,12 +38,13 @@ BEGIN
             WHEN 'scripts' THEN ARRAY['EXECUTE ON FUNCTION triune.append_script']
             WHEN 'keys' THEN ARRAY['EXECUTE ON FUNCTION triune.append_key']
             WHEN 'track' THEN ARRAY[
-                'USAGE, CREATE ON SCHEMA triune_tracks', 'INSERT ON triune.changes', 'SELECT ON triune.tracked',
-                'SELECT, INSERT, UPDATE, DELETE ON triune.own_backfills']
+                'USAGE, CREATE ON SCHEMA triune_tracks', 'EXECUTE ON FUNCTION triune.capture, triune.append_changes',
+                'SELECT ON triune.tracked, triune.track_triggers', 'SELECT (relation, name, identity, names) ON triune.tracks',
+                'SELECT, INSERT, UPDATE, DELETE ON triune.own_tracks']
             WHEN 'source' THEN ARRAY[
                 'USAGE ON SCHEMA triune_tracks', 'SELECT ON triune.tracked',
                 'EXECUTE ON FUNCTION triune.read, triune.prepare, triune.order_changes, triune.settle, triune.knock, '
-                'triune.invalidations, triune.retry, triune.maintain, triune.backlog']
+                'triune.invalidations, triune.retry, triune.maintain, triune.backlog, triune.mark_problems, triune.due_tracks']
         END;
         IF objects IS NULL THEN
             RETURN triune.refuse(format(
@@ -55,24 +57,22 @@ BEGIN
     RETURN true;
 END $$;
 
--- In a new schema, this also takes back what default privileges have given to other roles.
-DO $$
+-- Of new objects, this also takes back what default privileges have given to other roles.
 DECLARE
     given record;
 BEGIN
     PERFORM triune.revoke_from_public();
     FOR given IN
         SELECT DISTINCT object, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS role FROM (
-            SELECT 'FUNCTION ' || oid::regprocedure, proowner, proacl FROM pg_catalog.pg_proc
+            SELECT oid, 'FUNCTION ' || oid::regprocedure, proowner, proacl FROM pg_catalog.pg_proc
             WHERE pronamespace = 'triune'::regnamespace AND prosecdef
             UNION ALL
-            SELECT 'TABLE ' || oid::regclass, relowner, relacl FROM pg_catalog.pg_class WHERE relnamespace = 'triune'::regnamespace
+            SELECT oid, 'TABLE ' || oid::regclass, relowner, relacl FROM pg_catalog.pg_class WHERE relnamespace = 'triune'::regnamespace
             UNION ALL
-            SELECT 'SCHEMA ' || nspname, nspowner, nspacl FROM pg_catalog.pg_namespace WHERE nspname IN ('triune', 'triune_tracks')
-        ) AS objects (object, owner, acl), aclexplode(acl)
-        WHERE grantee <> owner AND current_setting('triune.is_new', true) = 'yes'
+            SELECT oid, 'SCHEMA ' || nspname, nspowner, nspacl FROM pg_catalog.pg_namespace WHERE nspname IN ('triune', 'triune_tracks')
+        ) AS objects (id, object, owner, acl), aclexplode(acl)
+        WHERE grantee <> owner AND (installed IS NULL OR id <> ALL (old_objects))
     LOOP
         EXECUTE format('REVOKE ALL ON %s FROM %s', given.object, given.role);
     END LOOP;
-    PERFORM set_config('triune.is_new', '', false);
-END $$;
+END;

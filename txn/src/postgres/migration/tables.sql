@@ -1,69 +1,70 @@
 
 -- Numbers -----------------------------------------------------------------------------------------------------------
 -- None comes from a sequence. That would change the application's lastval(), and logical replication does not copy it.
+--
+-- A function with RETURN for its body looks up its names when it is created. draw_seq, append_record, append_command and
+-- append_invalidation name nothing but such functions, those with a search_path, and tables of this schema. So they
+-- are safe without a search_path of their own, which would add a tenth to the cost of a call. Give them no operator.
 
 -- A place in the WAL. It rises with each row that is written, and with each commit.
-CREATE OR REPLACE FUNCTION triune.wal_position() RETURNS bigint LANGUAGE sql AS $$
-    SELECT (pg_catalog.pg_current_wal_insert_lsn() - '0/0')::bigint
-$$;
+CREATE OR REPLACE FUNCTION triune.wal_position() RETURNS bigint LANGUAGE sql
+RETURN (pg_current_wal_insert_lsn() - '0/0')::bigint;
 
 -- 20 bits that tell this run of the server from others. IMMUTABLE, because no plan outlives the run.
-CREATE OR REPLACE FUNCTION triune.server_tag() RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
-    SELECT pg_catalog.hashfloat8(pg_catalog.date_part('epoch', pg_catalog.pg_postmaster_start_time())) & 1048575
-$$;
+CREATE OR REPLACE FUNCTION triune.server_tag() RETURNS bigint LANGUAGE sql IMMUTABLE
+RETURN hashfloat8(date_part('epoch', pg_postmaster_start_time())) & 1048575;
 
-CREATE OR REPLACE FUNCTION triune.first_txn_of(xid xid8) RETURNS bigint LANGUAGE sql IMMUTABLE AS $$
-    SELECT xid::text::bigint << 20
-$$;
+CREATE OR REPLACE FUNCTION triune.first_txn_of(xid xid8) RETURNS bigint LANGUAGE sql IMMUTABLE
+RETURN int8in(xid8out(xid)) << 20;
 
 -- The xid, so that new ids go to the end of an index. Then the tag, because a promoted standby can issue an xid again.
-CREATE OR REPLACE FUNCTION triune.current_txn() RETURNS bigint LANGUAGE sql STABLE AS $$
-    SELECT triune.first_txn_of(pg_catalog.pg_current_xact_id()) | triune.server_tag()
-$$;
+CREATE OR REPLACE FUNCTION triune.current_txn() RETURNS bigint LANGUAGE sql STABLE
+RETURN triune.first_txn_of(pg_current_xact_id()) | triune.server_tag();
 
 -- ROLLBACK TO SAVEPOINT restores the setting together with the rows.
-CREATE OR REPLACE FUNCTION triune.is_first_call() RETURNS boolean LANGUAGE sql AS $$
-    SELECT CASE WHEN pg_catalog.current_setting('triune.has_calls', true) = 'yes' THEN false
-                ELSE pg_catalog.set_config('triune.has_calls', 'yes', true) IS NOT NULL END
-$$;
+CREATE OR REPLACE FUNCTION triune.is_first_call() RETURNS boolean LANGUAGE sql
+RETURN CASE WHEN current_setting('triune.has_calls', true) = 'yes' THEN false
+            ELSE set_config('triune.has_calls', 'yes', true) IS NOT NULL END;
+
+-- Whether a row is this transaction's. One of another comes from logical replication or a restore, which also bring
+-- its commit. It also makes the commit durable, or a crash or a failover could undo what Triune has seen.
+CREATE OR REPLACE FUNCTION triune.prepare_commit(txn bigint) RETURNS boolean LANGUAGE sql
+RETURN CASE WHEN txn <> triune.current_txn() THEN false WHEN current_setting('synchronous_commit') NOT IN ('off', 'local') THEN true
+            ELSE set_config('synchronous_commit', 'on', true) IS NOT NULL END;
+
+-- Under SET CONSTRAINTS ALL IMMEDIATE the seq is drawn early, and a later change moves the transaction back.
+CREATE OR REPLACE FUNCTION triune.draw_again(of_txn bigint, n bigint) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
+BEGIN
+    UPDATE triune.commits SET seq = DEFAULT WHERE txn = of_txn AND seq + 0 <= n;
+END $$;
 
 -- Runs at commit, when the transaction holds all its row locks. So of two transactions that lock a common row, the one
 -- that commits first has the lower seq, in whatever order they made their calls.
-CREATE OR REPLACE FUNCTION triune.draw_seq() RETURNS trigger
-LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+CREATE OR REPLACE FUNCTION triune.draw_seq() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$
 BEGIN
-    -- A row of another transaction comes from logical replication or a restore, which also bring its commit.
-    IF NEW.txn = triune.current_txn() THEN
-        -- Under SET CONSTRAINTS ALL IMMEDIATE this runs early, and a later change moves the transaction back.
-        INSERT INTO triune.commits AS drawn (txn) VALUES (NEW.txn)
-        ON CONFLICT (txn) DO UPDATE SET seq = excluded.seq WHERE drawn.seq <= NEW.n;
-        -- Otherwise a crash or a failover could undo a commit that Triune has seen.
-        IF current_setting('synchronous_commit') IN ('off', 'local') THEN
-            PERFORM set_config('synchronous_commit', 'on', true);
+    IF triune.prepare_commit(NEW.txn) THEN
+        INSERT INTO triune.commits (txn) VALUES (NEW.txn) ON CONFLICT DO NOTHING;
+        IF NOT FOUND THEN
+            PERFORM triune.draw_again(NEW.txn, NEW.n);
         END IF;
     END IF;
-    RETURN NULL;
+    RETURN NEW;
 END $$;
 
 -- Tables ------------------------------------------------------------------------------------------------------------
 
 -- These statements lock their tables. In a later run they could deadlock with the application's commits.
-DO $$
-BEGIN
-    IF to_regclass('triune.calls') IS NOT NULL THEN
-        RETURN;
-    END IF;
-    PERFORM set_config('triune.is_new', 'yes', false);
-
+IF installed IS NULL THEN
     -- What waits for Triune: a command in `args`, or the change of a tracked row. The elements of `change` are
-    --   1 the table, 2 the topic, 3 the format, 4 the operation (c, u, d, r, or NULL for no record), 5 the key,
-    --   6 and 7 the row before and after, 8 and 9 the old and the new cache key, 10 why it cannot be published,
-    --   11 the schemas of the key and the row, 12 the trace context of the statement.
-    -- `subject` is a hash of the track and the key, and `command_at` identifies the client's command.
+    --   1 the table's oid    4 the operation (c, u, d, r, or NULL for no record)    9 the track's name
+    --   2 the topic          5, 8 the templates of the key and the cache key       10 why it cannot be published
+    --   3 the format         6, 7 the images of the row before and after           11, 13 the schema and the table
+    --  12 the trace context  14 whether the key is escaped                         15 and later, the images' columns
+    -- `command_at` identifies the client's command. The history may have changes of version 2, which end at 12.
     CREATE TABLE triune.calls (
         txn         bigint   NOT NULL DEFAULT triune.current_txn(),
         n           bigint   NOT NULL DEFAULT triune.wal_position(),
-        subject     bigint,
         command_at  timestamptz,
         db          smallint NOT NULL DEFAULT 0,
         draws_seq   boolean  NOT NULL DEFAULT triune.is_first_call(),
@@ -102,7 +103,8 @@ BEGIN
         settled      bigint  NOT NULL DEFAULT 0,     -- the rows, calls and bytes that triune.applied has ever had
         logged       bigint  NOT NULL DEFAULT 0,
         logged_bytes bigint  NOT NULL DEFAULT 0,
-        delivered    bigint  NOT NULL DEFAULT 0      -- how many of those calls the cluster has; fewer after a restore
+        delivered    bigint  NOT NULL DEFAULT 0,     -- how many of those calls the cluster has; fewer after a restore
+        lsn_base     bigint  NOT NULL DEFAULT 0      -- above the positions that version 2 has given to its records
     ) WITH (vacuum_truncate = false);
 
     -- The history: a row for each batch, with the state before it. Its calls are numbered up to `logged`. A batch that
@@ -140,29 +142,52 @@ BEGIN
     ALTER TABLE triune.rejected ALTER args SET STORAGE EXTERNAL, ALTER change SET STORAGE EXTERNAL;
     CREATE INDEX rejected_subject ON triune.rejected (subject) WHERE subject IS NOT NULL AND NOT is_superseded;
 
-    -- How far the existing rows of each tracked table are published. `id` names its function in triune_tracks.
-    -- A row whose `id` has a suffix is a note: a transaction has written records with the columns in `known`.
-    CREATE TABLE triune.backfills (
-        id         name    PRIMARY KEY,
-        is_running boolean NOT NULL,
-        last_key   text[],
-        row_count  bigint  NOT NULL DEFAULT 0,
-        chunk_rows integer NOT NULL DEFAULT 16,
-        failure    text,
-        marks      text[], -- the last result of triune.rewrite_marks
-        known      jsonb
-    );
-
-    -- What the owner of a tracked table may write: changes but no commands, and the progress of its own tables.
-    CREATE VIEW triune.changes WITH (check_option = local) AS
-    SELECT subject, command_at, db, draws_seq, change FROM triune.calls WHERE array_ndims(change) = 1;
-    CREATE VIEW triune.own_backfills WITH (security_barrier, check_option = local) AS
-    SELECT * FROM triune.backfills WHERE NOT EXISTS (
-        SELECT FROM pg_catalog.pg_proc
-        WHERE proname = left(id, 18)::name AND pronargs = 0 AND pronamespace = 'triune_tracks'::regnamespace
-            AND NOT pg_has_role(proowner, 'USAGE'));
-
     -- Text, for the key of a record. A driver that asks for the type of a parameter does not know this one, and so
     -- sends an integer or a uuid as its text.
     CREATE DOMAIN triune.record_key AS text;
-END $$;
+END IF;
+
+IF installed IS DISTINCT FROM 3 THEN
+    -- The first argument of a track's triggers. It names no object by its number, so it is the same in every database.
+    CREATE TYPE triune.settings AS (
+        name text, topic text, invalidate text, database integer, key text, filter text, format text, backfill boolean,
+        published   text[], -- NULL for all columns
+        excluded    text[], -- NULL without `exclude`
+        ordered     text[], -- with `exclude`, all columns in their order
+        templated   text[], -- the columns of the templates
+        needed      text[], -- those, and the columns of the filter and of `columns`
+        primary_key text[]  -- if the key is made of it
+    );
+
+    CREATE TYPE triune.attribute AS (number smallint, name name, type oid, typmod integer, is_virtual boolean);
+
+    -- The backfill of each track, and its *baseline*: what the catalog said when triune.track was called. A track also
+    -- works without this row, as after a restore of the schema alone.
+    CREATE TABLE triune.tracks (
+        relation     regclass,
+        name         text,
+        settings     triune.settings NOT NULL,
+        tracked_at   timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
+        tracked_in   bigint  NOT NULL DEFAULT triune.current_txn(),
+        is_running   boolean NOT NULL DEFAULT false,
+        last_key     text[],
+        row_count    bigint  NOT NULL DEFAULT 0,
+        chunk_rows   integer NOT NULL DEFAULT 16,
+        failure      text,
+        outdated     text,
+        columns      text[], -- those of its records so far
+        identity     text,   -- of the table. With another one, the rest comes from another server
+        names        text[], -- of the columns, by their numbers
+        row_triggers oid[],
+        triggers     text[], -- the versions of the catalog's rows
+        attributes   text[],
+        files        text[],
+        PRIMARY KEY (relation, name)
+    );
+    CREATE VIEW triune.own_tracks WITH (security_barrier, check_option = local) AS SELECT * FROM triune.tracks
+    WHERE pg_has_role((SELECT relowner FROM pg_catalog.pg_class WHERE oid = relation), 'USAGE');
+
+    -- In a trigger without transition tables, triune.capture finds these, and not a temporary view with foreign code.
+    CREATE VIEW triune.old_rows AS SELECT WHERE false;
+    CREATE VIEW triune.new_rows AS SELECT WHERE false;
+END IF;

@@ -1,65 +1,102 @@
 
 -- Tracks ------------------------------------------------------------------------------------------------------------
--- These create a track's functions and triggers, keep them up to date, and run its backfill.
+-- These create a track's triggers and run its backfill. They run as their caller.
 
-CREATE OR REPLACE FUNCTION triune.add_trigger(relation regclass, settings jsonb, suffix text, event text, level text)
-RETURNS void LANGUAGE plpgsql AS $$
-BEGIN
-    EXECUTE format('CREATE TRIGGER %I %s ON %s %s EXECUTE FUNCTION triune_tracks.%I()',
-        concat_ws('_', 'triune', settings ->> 'name', suffix), event, relation, level, settings ->> 'id');
-END $$;
-
--- The settings under which every session makes the same text of a row.
-CREATE OR REPLACE FUNCTION triune.function_options() RETURNS text LANGUAGE sql IMMUTABLE AS $$
-    SELECT $options$ LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET timezone = 'UTC'
-        SET datestyle = 'ISO, MDY' SET intervalstyle = 'postgres' SET bytea_output = 'hex' SET extra_float_digits = 1
-        SET lc_monetary = 'C' SET row_security = off SET jit = off $options$
-$$;
-
--- Writes the trigger function for the table's present shape, and returns the settings that it has.
-CREATE OR REPLACE FUNCTION triune.write_trigger_function(relation regclass, settings jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
+-- Returns the name of the role's copy of triune.capture. The first call creates it, and the worker that Triune calls.
+CREATE OR REPLACE FUNCTION triune.copy_for(owner regrole) RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    for_rows constant boolean := pg_partition_root(relation) IS NOT NULL;
-    old_rows constant text := CASE WHEN for_rows THEN '(SELECT OLD.*)' ELSE 'old_rows' END;
-    new_rows constant text := CASE WHEN for_rows THEN '(SELECT NEW.*)' ELSE 'new_rows' END;
-    execute_now constant text := 'EXECUTE triune.statement_now(%L, TG_RELID, TG_OP, TG_LEVEL, %s) USING OLD, NEW;';
+    number  integer;
+    body    text;
+    options text;
+    other   text;
 BEGIN
-    settings := settings || jsonb_build_object(
-        'oid', relation::oid::text, 'shape', triune.shape_of(relation),
-        'dropped', (SELECT count(*) FROM pg_attribute WHERE attrelid = relation AND attisdropped),
-        'known', (SELECT jsonb_agg(c) FROM triune.columns_of(relation, settings) AS c));
-    EXECUTE format('CREATE OR REPLACE FUNCTION triune_tracks.%I() RETURNS trigger %s AS %L',
-        settings ->> 'id', triune.function_options(), concat_ws(E'\n',
-        '#variable_conflict use_column',
-        '-- ' || settings::text,
-        'BEGIN',
-        format('    IF TG_OP = ''TRUNCATE'' OR triune.shape_of(%s) IS DISTINCT FROM %L THEN',
-            CASE WHEN for_rows THEN 'pg_partition_root(TG_RELID)' ELSE 'TG_RELID' END, settings ->> 'shape'),
-        '        ' || format(execute_now, settings ->> 'id', 'NULL'),
-        '    ELSIF TG_OP = ''INSERT'' THEN' || triune.capture_statement(relation, settings, NULL, new_rows) || ';',
-        '    ELSIF TG_OP = ''UPDATE'' THEN' || triune.capture_statement(relation, settings, old_rows, new_rows) || ';',
-        '    ELSE' || triune.capture_statement(relation, settings, old_rows, NULL) || ';',
-        '    END IF;',
-        '    RETURN NULL;',
-        -- The message of the error could quote a column that is left out.
-        CASE WHEN settings ->> 'filter' IS NOT NULL THEN concat_ws(E'\n',
-            'EXCEPTION WHEN transaction_rollback OR insufficient_resources OR lock_not_available THEN',
-            '    RAISE;',
-            'WHEN OTHERS THEN',
-            '    ' || format(execute_now, settings ->> 'id', '''the filter has failed with SQLSTATE '' || SQLSTATE'),
-            '    RETURN NULL;') END,
-        'END'));
-    RETURN settings;
+    IF NOT has_function_privilege(owner, 'triune.append_changes'::regproc, 'EXECUTE') OR NOT has_schema_privilege(owner, 'triune', 'USAGE') THEN
+        PERFORM triune.allow(owner, 'track');
+    END IF;
+    -- Before it takes a new number, it waits for others that do so, and looks again.
+    FOR attempt IN 1 .. 2 LOOP
+        SELECT min(substr(proname, 9)::integer) FILTER (WHERE proowner = owner), coalesce(max(substr(proname, 9)::integer), 0) + 1
+        INTO other, number FROM pg_proc WHERE proname ~ '^capture_[0-9]{1,9}$' AND pronamespace = 'triune_tracks'::regnamespace;
+        IF other IS NOT NULL THEN
+            RETURN 'capture_' || other;
+        END IF;
+        PERFORM pg_advisory_xact_lock('pg_proc'::regclass::integer, 'triune.capture'::regproc::integer);
+    END LOOP;
+    SELECT replace(prosrc, 'is_copy constant boolean := false', 'is_copy constant boolean := true'),
+        substring(pg_get_functiondef(oid) FROM E' LANGUAGE [^$]*\n') || ' SET row_security = off SET jit = off'
+    INTO body, options FROM pg_proc WHERE oid = 'triune.capture'::regproc;
+    EXECUTE format('CREATE FUNCTION triune_tracks.capture_%s() RETURNS trigger %s AS %L', number, options, body);
+    EXECUTE format('CREATE FUNCTION triune_tracks.work_%s(regclass, text) RETURNS boolean %s AS %L',
+        number, options, 'BEGIN RETURN triune.work_on($1, $2); END');
+    EXECUTE format('GRANT EXECUTE ON FUNCTION triune_tracks.work_%s(regclass, text) TO PUBLIC', number);
+    -- Default privileges may have given it to others.
+    FOR other IN
+        SELECT 'PUBLIC' UNION ALL SELECT grantee::regrole::text FROM pg_proc, aclexplode(proacl)
+        WHERE oid = format('triune_tracks.capture_%s()', number)::regprocedure AND grantee NOT IN (0, proowner)
+    LOOP
+        EXECUTE format('REVOKE ALL ON FUNCTION triune_tracks.capture_%s() FROM %s', number, other);
+    END LOOP;
+    EXECUTE format('ALTER FUNCTION triune_tracks.capture_%s() OWNER TO %s', number, owner);
+    EXECUTE format('ALTER FUNCTION triune_tracks.work_%s(regclass, text) OWNER TO %s', number, owner);
+    RETURN 'capture_' || number;
 END $$;
 
-CREATE OR REPLACE FUNCTION triune.start_backfill(settings jsonb) RETURNS void LANGUAGE sql AS $$
-    DELETE FROM triune.own_backfills WHERE id = settings ->> 'id';
-    INSERT INTO triune.own_backfills (id, is_running) VALUES (settings ->> 'id', (settings -> 'backfill')::boolean);
+CREATE OR REPLACE FUNCTION triune.add_trigger(relation regclass, settings triune.settings, kind text, copy text)
+RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    needs_owner constant boolean := kind = 'truncate' OR settings.filter IS NOT NULL;
+    arguments   text[] := ARRAY[settings::text];
+BEGIN
+    IF NOT needs_owner THEN
+        -- TG_ARGV[1] to [7]. An empty text stands for NULL.
+        arguments := arguments || ARRAY[settings.name, settings.topic, settings.format, settings.key,
+            CASE WHEN cardinality(settings.primary_key) > 1 THEN 'escaped' END, settings.invalidate, coalesce(settings.database, 0)::text];
+        IF settings.published IS NOT NULL THEN
+            arguments := arguments || ARRAY[(settings.published || settings.templated)::text, settings.published::text];
+        END IF;
+    END IF;
+    EXECUTE format('CREATE OR REPLACE TRIGGER %I %s EXECUTE FUNCTION %s(%s)', concat_ws('_', 'triune', settings.name, kind),
+        format(CASE kind
+            WHEN 'insert' THEN 'AFTER INSERT ON %s REFERENCING NEW TABLE new_rows'
+            WHEN 'update' THEN 'AFTER UPDATE ON %s REFERENCING OLD TABLE old_rows NEW TABLE new_rows'
+            WHEN 'delete' THEN 'AFTER DELETE ON %s REFERENCING OLD TABLE old_rows'
+            -- It never fires. It keeps the table from becoming a partition, whose parent would not fire the others.
+            WHEN 'guard' THEN 'AFTER DELETE ON %s REFERENCING OLD TABLE old_rows FOR EACH ROW WHEN (false)'
+            -- A trigger for statements would miss what is written straight into a partition.
+            WHEN 'row' THEN 'AFTER INSERT OR UPDATE OR DELETE ON %s FOR EACH ROW'
+            WHEN 'truncate' THEN 'BEFORE TRUNCATE ON %s' END, relation),
+        CASE WHEN needs_owner THEN format('triune_tracks.%I', copy) ELSE 'triune.capture' END,
+        (SELECT string_agg(quote_literal(coalesce(argument, '')), ', ') FROM unnest(arguments) AS argument));
+END $$;
+
+-- Adds tables of the track's tree to its baseline. PostgreSQL gives a new partition only the triggers for rows.
+CREATE OR REPLACE FUNCTION triune.adopt(root regclass, given triune.settings, tables oid[], copy text)
+RETURNS void LANGUAGE sql AS $$
+    SELECT triune.add_trigger(oid, given, 'truncate', copy) FROM pg_class
+    WHERE oid = ANY (tables) AND (relkind = 'r' OR oid = root) AND NOT EXISTS (
+        SELECT FROM pg_trigger JOIN pg_proc ON pg_proc.oid = tgfoid
+        WHERE tgrelid = pg_class.oid AND tgtype & 32 > 0 AND tgenabled = 'O' AND proname = copy AND triune.settings_of(tgargs) = given);
+    UPDATE triune.own_tracks SET files = files || triune.files_of(tables),
+        triggers = triggers || ARRAY(SELECT version FROM triune.triggers_of(tables, given.name)),
+        row_triggers = row_triggers || ARRAY(SELECT id FROM triune.triggers_of(tables, given.name) WHERE is_for_rows)
+    WHERE relation = root AND name = given.name;
 $$;
+
+CREATE OR REPLACE FUNCTION triune.take_baseline(root regclass, given triune.settings, copy text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    assumed constant text[] := triune.assumed_names(given, ARRAY(SELECT a FROM triune.attributes_of(root) AS a));
+BEGIN
+    INSERT INTO triune.own_tracks (relation, name, settings, columns)
+    VALUES (root, given.name, given, triune.stored_columns(root, given, assumed)) ON CONFLICT DO NOTHING;
+    UPDATE triune.own_tracks SET identity = triune.identity_of(root), names = assumed, row_triggers = NULL, triggers = NULL, files = NULL,
+        attributes = ARRAY(SELECT xmin::text FROM pg_attribute WHERE attrelid = root AND attnum > 0 ORDER BY attnum)
+    WHERE relation = root AND name = given.name;
+    PERFORM triune.adopt(root, given, triune.tree_of(root), copy);
+END $$;
 
 -- Captures the next rows by their primary key. They stay locked until the commit, so each change of them comes wholly
 -- before or after their record. Only a chunk of one row waits for a lock, so it cannot cause a deadlock.
-CREATE OR REPLACE FUNCTION triune.backfill_chunk(relation regclass, settings jsonb, INOUT progress triune.backfills)
+CREATE OR REPLACE FUNCTION triune.backfill_chunk(relation regclass, settings triune.settings, INOUT progress triune.tracks)
 LANGUAGE plpgsql AS $$
 DECLARE
     names     text[];
@@ -68,6 +105,11 @@ DECLARE
     condition text;
     taken     bigint;
     last_key  text[];
+    tables    oid[];
+    places    tid[];
+    plan      record := triune.plan_images(relation, settings, NULL::text, NULL);
+    locked    refcursor;
+    failure   text;
 BEGIN
     SELECT array_agg(quote_ident(attname) ORDER BY place), array_agg(opcnamespace::regnamespace::text ORDER BY place)
     INTO names, operators
@@ -83,124 +125,79 @@ BEGIN
         INTO condition FROM generate_series(1, level) AS i WHERE progress.last_key IS NOT NULL;
         EXECUTE format($statement$
             WITH page AS MATERIALIZED (SELECT %1$s FROM %2$s WHERE %3$s ORDER BY %1$s LIMIT %4$s),
-            locked AS (SELECT t.* FROM page, LATERAL (SELECT * FROM %2$s AS t WHERE %5$s FOR SHARE %6$s) AS t),
-            captured AS (%7$s)
-            SELECT count(*) OVER (), ARRAY[%8$s] FROM (SELECT row_number() OVER (), page.*::record FROM page) AS keys (nth, key)
-            ORDER BY nth DESC LIMIT 1 $statement$,
+            locked AS (SELECT t.* FROM page, LATERAL (SELECT tableoid, ctid FROM %2$s AS t WHERE %5$s FOR SHARE %6$s) AS t)
+            SELECT nth, ARRAY[%7$s], ARRAY(SELECT tableoid FROM locked), ARRAY(SELECT ctid FROM locked)
+            FROM (SELECT row_number() OVER (), page.*::record FROM page ORDER BY 1 DESC LIMIT 1) AS keys (nth, key) $statement$,
             array_to_string(names, ', '), relation, coalesce(condition, 'true'), progress.chunk_rows,
             (SELECT string_agg(format('t.%s OPERATOR(%s.=) page.%1$s', name, schema), ' AND ')
              FROM unnest(names, operators) AS key (name, schema)),
             CASE WHEN progress.chunk_rows > 1 THEN 'NOWAIT' END,
-            triune.capture_statement(relation, settings, NULL, 'locked', added => 'r'),
             (SELECT string_agg(format('concat((key).%s)', name), ', ') FROM unnest(names) AS name))
-        INTO taken, last_key;
+        INTO taken, last_key, tables, places;
         EXIT WHEN taken > 0;
     END LOOP;
+    OPEN locked NO SCROLL FOR EXECUTE plan.query || format(
+        '(SELECT * FROM %s WHERE ctid = ANY ($2) AND (tableoid, ctid) IN (SELECT * FROM unnest($1, $2)) IS TRUE ORDER BY %s) AS r',
+        relation, array_to_string(names, ', ')) USING tables, places;
+    failure := triune.copy_rows(plan.change, settings.database, NULL, locked, 'r');
+    IF failure IS NOT NULL THEN
+        RAISE 'the filter or a column has failed with SQLSTATE %', failure;
+    END IF;
     progress.is_running := taken IS NOT NULL;
     progress.last_key := last_key;
     progress.row_count := progress.row_count + coalesce(taken, 0);
 END $$;
 
--- Whether a record that was made under the old settings differs from one under the new. A missing column means NULL.
-CREATE OR REPLACE FUNCTION triune.are_records_outdated(old jsonb, new jsonb) RETURNS boolean LANGUAGE sql STABLE AS $$
-    SELECT EXISTS (
-        SELECT FROM (SELECT * FROM jsonb_to_recordset(old -> 'known')
-                         AS c (attnum smallint, name text, type text, typmod integer, value text, is_published boolean)
-                     WHERE is_published) AS was
-        FULL JOIN (SELECT * FROM jsonb_to_recordset(new -> 'known')
-                       AS c (attnum smallint, name text, type text, typmod integer, value text, is_published boolean, has_default boolean)
-                   WHERE is_published) AS is_now USING (name, type, typmod, value)
-        WHERE is_now.is_published IS NULL OR was.is_published IS NULL AND has_default
-            -- Another column has taken the name.
-            OR was.attnum <> is_now.attnum AND old -> 'oid' = new -> 'oid')
-$$;
-
--- ALTER TABLE can change values and leave no trace in the shape: with USING, or with a default that it drops again.
--- Then the last two of these change together: the stored rows, and the catalog's rows of the published columns.
-CREATE OR REPLACE FUNCTION triune.rewrite_marks(relation regclass, settings jsonb) RETURNS text[] LANGUAGE sql AS $$
-    SELECT ARRAY[relation::oid::text, triune.hash_of(ARRAY(
-        SELECT (relfilenode, (SELECT count(*) FROM pg_attribute WHERE attrelid = pg_class.oid AND atthasmissing)) FROM pg_class
-        WHERE oid = ANY (relation || ARRAY(SELECT relid FROM pg_partition_tree(relation))) ORDER BY oid
-    )::text), triune.hash_of(ARRAY(
-        SELECT pg_attribute.xmin FROM pg_attribute
-        JOIN jsonb_to_recordset(settings -> 'known') AS c (attnum smallint, is_published boolean) USING (attnum)
-        WHERE attrelid = relation AND is_published ORDER BY attnum
-    )::text)]
-$$;
-
--- Writers, workers of several readers, and triune.track take turns in changing a track. Only the last one waits.
-CREATE OR REPLACE FUNCTION triune.try_lock_track(trigger_function oid) RETURNS boolean LANGUAGE sql AS $$
-    SELECT pg_try_advisory_xact_lock('pg_proc'::regclass::integer, trigger_function::integer)
-$$;
-
--- Writes the trigger function again if the table's shape has changed, and returns whether it has.
-CREATE OR REPLACE FUNCTION triune.follow_shape(relation regclass, trigger_function oid) RETURNS boolean LANGUAGE plpgsql AS $$
+-- What a worker does: completes the baseline, or else captures a chunk. Returns whether it has more to do.
+CREATE OR REPLACE FUNCTION triune.work_on(root regclass, track text) RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '100ms' AS $$
 DECLARE
-    shape text  := triune.shape_of(relation);
-    old   jsonb := triune.settings_of(trigger_function);
-    new   jsonb;
-BEGIN
-    IF shape = old ->> 'shape' THEN
-        RETURN false;
-    END IF;
-    EXECUTE format('LOCK TABLE ONLY %s IN ACCESS SHARE MODE', relation);
-    new := triune.write_trigger_function(relation, old);
-    IF triune.are_records_outdated(old, new) THEN
-        PERFORM triune.start_backfill(new);
-    END IF;
-    UPDATE triune.own_backfills SET failure = triune.problem_with(relation, new) WHERE id = new ->> 'id';
-    RETURN true;
-END $$;
-
--- What a worker does: follows the table's changes, or else captures a chunk. Returns whether it has more to do.
-CREATE OR REPLACE FUNCTION triune.work_on(track name) RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '100ms' AS $$
-DECLARE
-    trigger_function oid := format('triune_tracks.%I()', track)::regprocedure;
-    relation regclass := triune.table_of(trigger_function);
-    began    timestamptz := clock_timestamp();
-    settings jsonb;
-    progress triune.backfills;
-    before   triune.backfills;
+    began    constant timestamptz := clock_timestamp();
+    copy     record;
+    given    triune.settings;
+    progress triune.tracks;
+    before   triune.tracks;
     leaf     regclass;
-    marks    text[];
-    is_outdated boolean;
+    has_gap  boolean;
 BEGIN
-    IF NOT triune.try_lock_track(trigger_function) THEN
+    -- Any role can call a worker, with any table.
+    IF NOT triune.is_own(root) THEN
         RETURN false;
     END IF;
-    settings := triune.settings_of(trigger_function);
-    SELECT * INTO progress FROM triune.own_backfills WHERE id = track;
-    IF NOT FOUND THEN
-        PERFORM triune.start_backfill(settings);
+    -- This excludes triune.track, as it does for a writer.
+    EXECUTE format('LOCK TABLE ONLY %s IN ROW EXCLUSIVE MODE NOWAIT', root);
+    copy := triune.owner_function_of(root, track);
+    IF pg_get_userbyid(copy.proowner) IS DISTINCT FROM current_user THEN
+        RETURN false;
+    END IF;
+    -- Only the owner of the copy can have made this trigger, and so its filter.
+    given := (SELECT triune.settings_of(tgargs) FROM pg_trigger WHERE tgrelid = root AND tgname = 'triune_' || track || '_truncate');
+    SELECT * INTO progress FROM triune.own_tracks WHERE relation = root AND name = track FOR UPDATE;
+    IF progress.identity IS DISTINCT FROM triune.identity_of(root) THEN
+        PERFORM triune.take_baseline(root, given, copy.proname);
         RETURN true;
     END IF;
+    FOR leaf IN SELECT on_table FROM triune.triggers_of(triune.tree_of(root), track) WHERE is_for_rows AND id <> ALL (progress.row_triggers) LOOP
+        CONTINUE WHEN NOT triune.is_own(leaf);
+        -- It was truncated unseen, or has rows that are as old as its trigger for rows.
+        -- The age of a very old row can have wrapped around.
+        EXECUTE format('SELECT pg_relation_filenode($1) <> $1 OR EXISTS (SELECT FROM ONLY %s WHERE age(xmin) NOT BETWEEN -1000000 AND $2 - 1)', leaf)
+        INTO has_gap USING leaf::oid, (SELECT age(xmin) FROM pg_trigger WHERE tgrelid = leaf AND tgname = 'triune_' || track || '_row');
+        -- This comes after the scan, because it blocks writers until the commit.
+        PERFORM triune.adopt(root, given, ARRAY[leaf::oid], copy.proname);
+        UPDATE triune.own_tracks SET outdated = format('the partition %s has rows that were not captured, and needs a backfill', leaf)
+        WHERE relation = root AND name = track AND has_gap;
+        RETURN true;
+    END LOOP;
+    IF NOT progress.is_running OR triune.failure_of(progress) IS NOT NULL THEN
+        RETURN false;
+    END IF;
+
     before := progress;
     BEGIN
-        EXECUTE format('LOCK TABLE ONLY %s IN ACCESS SHARE MODE NOWAIT', relation);
-        IF triune.follow_shape(relation, trigger_function) THEN
-            RETURN true;
-        END IF;
-        marks := triune.rewrite_marks(relation, settings);
-        WITH notes AS (DELETE FROM triune.own_backfills WHERE id > track AND id < track || '`' RETURNING known)
-        SELECT bool_or(triune.are_records_outdated(settings || jsonb_build_object('known', known), settings))
-        INTO is_outdated FROM (SELECT DISTINCT known FROM notes) AS shapes;
-        IF is_outdated OR marks[1] = before.marks[1] AND marks[2] <> before.marks[2] AND marks[3] <> before.marks[3] THEN
-            PERFORM triune.start_backfill(settings);
-            RETURN true;
-        END IF;
-        progress.marks := marks;
-        FOR leaf IN SELECT triune.new_partitions(relation, trigger_function) LOOP
-            PERFORM triune.add_trigger(leaf, settings, 'truncate', 'BEFORE TRUNCATE', '');
-            RETURN true;
-        END LOOP;
-        IF progress.is_running THEN
-            progress.failure := triune.problem_with(relation, settings);
-        END IF;
-        IF progress.is_running AND progress.failure IS NULL THEN
-            progress := triune.backfill_chunk(relation, settings, progress);
-            progress.chunk_rows := CASE WHEN clock_timestamp() - began < '100 ms' THEN least(progress.chunk_rows * 2, 1000)
-                                        ELSE greatest(progress.chunk_rows / 2, 1) END;
-        END IF;
+        progress := triune.backfill_chunk(root, given, progress);
+        progress.failure := NULL;
+        progress.chunk_rows := CASE WHEN clock_timestamp() - began < '100 ms' THEN least(progress.chunk_rows * 2, 1000)
+                                    ELSE greatest(progress.chunk_rows / 2, 1) END;
     EXCEPTION
         WHEN lock_not_available OR serialization_failure THEN
             progress.chunk_rows := greatest(progress.chunk_rows / 4, 1);
@@ -211,108 +208,91 @@ BEGIN
     IF progress IS NOT DISTINCT FROM before THEN
         RETURN false;
     END IF;
-    UPDATE triune.own_backfills SET (is_running, last_key, row_count, chunk_rows, failure, marks) =
-        (progress.is_running, progress.last_key, progress.row_count, progress.chunk_rows, progress.failure, progress.marks)
-    WHERE id = track;
+    UPDATE triune.own_tracks SET (is_running, last_key, row_count, chunk_rows, failure) =
+        (progress.is_running, progress.last_key, progress.row_count, progress.chunk_rows, progress.failure)
+    WHERE relation = root AND name = track;
     RETURN progress.failure IS NULL;
+EXCEPTION WHEN lock_not_available THEN
+    RETURN false;
 END $$;
 
-CREATE OR REPLACE VIEW triune.tracked AS
-SELECT tgrelid::regclass AS relation, s ->> 'name' AS name, s ->> 'topic' AS topic, s ->> 'invalidate' AS invalidate,
-    (s ->> 'database')::integer AS database, s ->> 'key' AS key, s ->> 'format' AS format,
-    ARRAY(SELECT c ->> 'name' FROM jsonb_array_elements(s -> 'known') AS c WHERE (c -> 'is_published')::boolean) AS columns,
-    s ->> 'filter' AS filter,
-    CASE WHEN NOT (s -> 'backfill')::boolean THEN 'off' WHEN NOT is_running THEN 'done' ELSE 'running' END AS backfill,
-    coalesce(row_count, 0) AS backfilled_rows,
-    (SELECT nullif(reltuples, -1)::bigint FROM pg_catalog.pg_class WHERE oid = tgrelid) AS estimated_rows,
-    CASE WHEN has_table_privilege(proowner, 'triune.changes', 'INSERT') THEN failure
-         ELSE format('the role %s needs the right track', proowner::regrole) END AS failure,
-    proname AS id
-FROM pg_catalog.pg_proc AS p
-CROSS JOIN LATERAL (SELECT triune.table_of(p.oid) AS tgrelid, triune.settings_of(p.oid) AS s OFFSET 0) AS track
-LEFT JOIN triune.backfills ON id = proname
-WHERE proname >= 'track_' AND proname < 'track`' AND pronamespace = 'triune_tracks'::regnamespace
-    AND prorettype = 'trigger'::regtype AND tgrelid IS NOT NULL;
-
--- Stops tracking a table: all its tracks, or the one of that name. Returns whether there was any.
-CREATE OR REPLACE FUNCTION triune.untrack(relation regclass, name text DEFAULT NULL)
-RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
+-- Checks the arguments of triune.track against the table, and completes the settings. It does not run the filter.
+CREATE OR REPLACE FUNCTION triune.complete_settings(relation regclass, INOUT s triune.settings) LANGUAGE plpgsql AS $$
 DECLARE
-    track name;
+    primary_key constant text[] := triune.primary_key_of(relation);
+    names       constant text[] := ARRAY(SELECT name FROM triune.attributes_of(relation));
+    mistake     text;
 BEGIN
-    FOR track IN
-        SELECT id FROM triune.tracked AS t WHERE t.relation = untrack.relation AND (t.name = untrack.name) IS NOT FALSE
-    LOOP
-        DELETE FROM triune.own_backfills WHERE starts_with(id, track);
-        EXECUTE format('DROP FUNCTION triune_tracks.%I(), triune_tracks.%I() CASCADE', track, track || '_work');
-    END LOOP;
-    RETURN FOUND;
+    s.backfill := coalesce(s.backfill, s.topic IS NOT NULL);
+    IF s.key IS NULL AND s.topic IS NOT NULL THEN
+        s.primary_key := primary_key;
+        s.key := (SELECT string_agg('{' || part || '}', ':') FROM unnest(primary_key) AS part);
+    END IF;
+    IF s.topic IS NOT NULL AND NOT triune.is_topic(s.topic) THEN
+        PERFORM triune.refuse_topic(s.topic);
+    END IF;
+    mistake := CASE
+        WHEN NOT EXISTS (SELECT FROM pg_class WHERE oid = relation AND relkind IN ('r', 'p') AND relpersistence <> 't')
+            OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = relation OR inhparent = relation AND pg_partition_root(relation) IS NULL)
+            THEN format('%s is not a plain or a partitioned table; for a partition, track its parent', relation)
+        -- In another encoding, a row may have text that cannot be sent as UTF-8.
+        WHEN getdatabaseencoding() NOT IN ('UTF8', 'LATIN1') THEN 'tracking needs the encoding UTF8 or LATIN1'
+        WHEN s.topic IS NULL AND (s.invalidate IS NULL OR num_nonnulls(s.key, s.published, s.excluded, s.filter) > 0) THEN
+            'give a topic, keys to invalidate, or both; "key", "columns", "exclude" and "filter" need a topic'
+        WHEN (s.invalidate IS NULL) <> (s.database IS NULL) OR s.database NOT BETWEEN 0 AND 15 THEN
+            'give "invalidate" together with a database from 0 to 15'
+        WHEN (s.format IN ('json', 'debezium', 'debezium_with_schema')) IS NOT TRUE THEN
+            'the format must be json, debezium or debezium_with_schema'
+        WHEN (octet_length(s.name) BETWEEN 1 AND 40) IS NOT TRUE THEN 'the name must have 1 to 40 bytes'
+        WHEN primary_key = '{}' AND (s.backfill OR s.topic IS NOT NULL AND s.key IS NULL) THEN format(
+            '%s has no primary key; name the key of its records, as in key => ''{id}'', and give backfill => false', relation)
+        ELSE coalesce(
+            (SELECT min(format('{%s} in %L', name, template))
+             FROM unnest(ARRAY[s.key, s.invalidate]) AS template, unnest(triune.template_columns(template)) AS name WHERE name <> ALL (names)),
+            (SELECT min(coalesce(name, 'NULL')) FROM unnest(s.published || s.excluded) AS name WHERE (name = ANY (names)) IS NOT TRUE)
+        ) || format(' is not a column of %s; in a template, write {{ and }} for braces', relation)
+    END;
+    s.templated := triune.template_columns(s.key) || triune.template_columns(s.invalidate);
+    s.needed := ARRAY(SELECT name FROM unnest(names) AS name WHERE name = ANY (s.templated || s.published || triune.words_of(s.filter)));
+    IF s.excluded IS NOT NULL THEN
+        s.ordered := names;
+        s.published := ARRAY(SELECT name FROM unnest(coalesce(s.published, names)) AS name WHERE name <> ALL (s.excluded));
+        s.excluded := ARRAY(SELECT name FROM unnest(names) AS name WHERE name <> ALL (s.published));
+    END IF;
+    mistake := coalesce(mistake, (
+        SELECT min(name) || ' is part of the key or of the primary key, and cannot be left out'
+        FROM unnest(primary_key || triune.template_columns(s.key)) AS name WHERE name <> ALL (s.published)));
+    IF mistake IS NOT NULL THEN
+        PERFORM triune.refuse(mistake);
+    ELSIF s.topic IS NULL THEN
+        s.published := '{}';
+    END IF;
 END $$;
 
--- Checks the arguments of triune.track against the table.
-CREATE OR REPLACE FUNCTION triune.check_track(relation regclass, settings jsonb, named text[], needed text[])
-RETURNS void LANGUAGE plpgsql SET row_security = off AS $$
+-- The identifiers in a filter.
+CREATE OR REPLACE FUNCTION triune.words_of(filter text) RETURNS text[] LANGUAGE sql IMMUTABLE AS $$
+    SELECT ARRAY(SELECT coalesce(word[1], lower(word[2]), '') FROM regexp_matches(filter, $re$'[^']*'|"([^"]+)"|(\w+)$re$, 'g') AS word)
+$$;
+
+-- Creates or replaces the triggers of a track, and its baseline.
+CREATE OR REPLACE FUNCTION triune.install(root regclass, given triune.settings)
+RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    wrong text;
+    copy constant text := triune.copy_for((SELECT relowner FROM pg_class WHERE oid = root));
 BEGIN
-    IF NOT EXISTS (SELECT FROM pg_class WHERE oid = relation AND relkind IN ('r', 'p') AND relpersistence <> 't')
-        OR EXISTS (SELECT FROM pg_inherits WHERE inhrelid = relation OR inhparent = relation AND pg_partition_root(relation) IS NULL) THEN
-        PERFORM triune.refuse(format('%s is not a plain or a partitioned table; for a partition, track its parent', relation));
-    END IF;
-    SELECT min(format('{%s} in %L', column_name, template)) INTO wrong
-    FROM unnest(ARRAY[settings ->> 'key', settings ->> 'invalidate']) AS template, triune.template_pieces(template)
-    WHERE column_name NOT IN (SELECT name FROM triune.columns_of(relation, settings));
-    wrong := coalesce(wrong, (
-        SELECT min(given) FROM unnest(named) AS given WHERE given NOT IN (SELECT name FROM triune.columns_of(relation, settings))));
-    IF wrong IS NOT NULL THEN
-        PERFORM triune.refuse(format('%s is not a column of %s; in a template, write {{ and }} for braces', wrong, relation));
-    END IF;
-    SELECT min(name) INTO wrong FROM triune.columns_of(relation, settings) WHERE NOT is_published
-        AND (name = ANY (needed) OR name IN (SELECT column_name FROM triune.template_pieces(settings ->> 'key')));
-    IF wrong IS NOT NULL THEN
-        PERFORM triune.refuse(format('%s is part of the key or of the primary key, and cannot be left out', wrong));
-    END IF;
-    -- A mistake in the filter fails here, and not in the application's writes.
-    EXECUTE triune.capture_statement(relation, settings, NULL, format('(SELECT * FROM %s LIMIT 0)', relation));
+    PERFORM triune.add_trigger(root, given, kind, copy)
+    FROM unnest(CASE WHEN pg_partition_root(root) IS NULL THEN '{insert, update, delete, guard}' ELSE '{row}'::text[] END) AS kind;
+    DELETE FROM triune.own_tracks WHERE relation = root AND name = given.name;
+    PERFORM triune.take_baseline(root, given, copy);
 END $$;
 
--- Creates the worker and the triggers of a new track, and gives both functions to the table's owner.
-CREATE OR REPLACE FUNCTION triune.attach_track(relation regclass, settings jsonb) RETURNS void LANGUAGE plpgsql AS $$
-DECLARE
-    id    text    := settings ->> 'id';
-    owner regrole := (SELECT relowner FROM pg_class WHERE oid = relation);
-    other regrole;
+-- Waits for the writes that are under way, so that each row is seen by the backfill or by the new triggers.
+CREATE OR REPLACE FUNCTION triune.lock_tracks(relation regclass) RETURNS void LANGUAGE plpgsql AS $$
 BEGIN
-    EXECUTE format('CREATE FUNCTION triune_tracks.%I() RETURNS boolean %s AS %L',
-        id || '_work', triune.function_options(), format('BEGIN RETURN triune.work_on(%L); END', id));
-    EXECUTE format('GRANT EXECUTE ON FUNCTION triune_tracks.%I() TO PUBLIC', id || '_work');
-    EXECUTE format('REVOKE ALL ON FUNCTION triune_tracks.%I() FROM PUBLIC', id);
-    -- Default privileges may have given it to others.
-    FOR other IN
-        SELECT grantee FROM pg_proc, aclexplode(proacl) WHERE oid = format('triune_tracks.%I()', id)::regprocedure AND grantee <> proowner
-    LOOP
-        EXECUTE format('REVOKE ALL ON FUNCTION triune_tracks.%I() FROM %s', id, other);
-    END LOOP;
-
-    IF pg_partition_root(relation) IS NOT NULL THEN
-        -- A trigger for statements would miss what is written straight into a partition.
-        PERFORM triune.add_trigger(relation, settings, 'row', 'AFTER INSERT OR UPDATE OR DELETE', 'FOR EACH ROW');
-        PERFORM triune.add_trigger(leaf, settings, 'truncate', 'BEFORE TRUNCATE', '')
-        FROM triune.new_partitions(relation, format('triune_tracks.%I()', id)::regprocedure) AS leaf;
-    ELSE
-        PERFORM triune.add_trigger(relation, settings, 'insert', 'AFTER INSERT', 'REFERENCING NEW TABLE new_rows');
-        PERFORM triune.add_trigger(relation, settings, 'update', 'AFTER UPDATE', 'REFERENCING OLD TABLE old_rows NEW TABLE new_rows');
-        PERFORM triune.add_trigger(relation, settings, 'delete', 'AFTER DELETE', 'REFERENCING OLD TABLE old_rows');
-        -- It never fires. It keeps the table from becoming a partition, whose parent would not fire the others.
-        PERFORM triune.add_trigger(relation, settings, 'guard', 'AFTER DELETE', 'REFERENCING OLD TABLE old_rows FOR EACH ROW WHEN (false)');
+    IF pg_has_role((SELECT relowner FROM pg_class WHERE oid = relation), 'USAGE') IS NOT TRUE THEN
+        PERFORM triune.refuse(format('only the owner of %s can track it', relation));
     END IF;
-    PERFORM triune.add_trigger(relation, settings, 'truncate', 'BEFORE TRUNCATE', '');
-
-    IF NOT has_schema_privilege(owner, 'triune_tracks', 'CREATE') THEN
-        PERFORM triune.allow(owner, 'track');
-    END IF;
-    EXECUTE format('ALTER FUNCTION triune_tracks.%I() OWNER TO %s', id, owner);
-    EXECUTE format('ALTER FUNCTION triune_tracks.%I() OWNER TO %s', id || '_work', owner);
+    EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', relation);
 END $$;
 
 -- Publishes a table's rows and their changes to a topic, invalidates their cache keys, or both. A second call with the
@@ -323,52 +303,41 @@ CREATE OR REPLACE FUNCTION triune.track(
     format text DEFAULT 'json', backfill boolean DEFAULT NULL, name text DEFAULT 'default'
 ) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' AS $$
 DECLARE
-    existing    name;
-    settings    jsonb;
-    escapes_key boolean;
-    mistake     text;
-    primary_key text[] := ARRAY(
-        SELECT attname FROM pg_constraint JOIN pg_attribute ON attrelid = conrelid AND attnum = ANY (conkey)
-        WHERE conrelid = relation AND contype = 'p' ORDER BY array_position(conkey, attnum));
+    given triune.settings := ROW(name, topic, invalidate, database, key, filter, format, backfill, columns, exclude, NULL, NULL, NULL, NULL);
 BEGIN
-    backfill := coalesce(backfill, topic IS NOT NULL);
-    escapes_key := key IS NULL AND cardinality(primary_key) > 1;
-    key := coalesce(key, (SELECT string_agg('{' || part || '}', ':') FROM unnest(primary_key) AS part WHERE topic IS NOT NULL));
-    mistake := CASE
-        WHEN NOT pg_has_role((SELECT relowner FROM pg_class WHERE oid = relation), 'USAGE') THEN
-            format('only the owner of %s can track it', relation)
-        -- In another encoding, a row may have text that cannot be sent as UTF-8.
-        WHEN getdatabaseencoding() NOT IN ('UTF8', 'LATIN1') THEN 'tracking needs the encoding UTF8 or LATIN1'
-        WHEN topic IS NULL AND (invalidate IS NULL OR num_nonnulls(key, columns, exclude, filter) > 0) THEN
-            'give a topic, keys to invalidate, or both; "key", "columns", "exclude" and "filter" need a topic'
-        WHEN (invalidate IS NULL) <> (database IS NULL) OR database NOT BETWEEN 0 AND 15 THEN
-            'give "invalidate" together with a database from 0 to 15'
-        WHEN (format IN ('json', 'debezium', 'debezium_with_schema')) IS NOT TRUE THEN
-            'the format must be json, debezium or debezium_with_schema'
-        WHEN (octet_length(name) BETWEEN 1 AND 40) IS NOT TRUE THEN 'the name must have 1 to 40 bytes'
-        WHEN primary_key = '{}' AND (backfill OR topic IS NOT NULL AND key IS NULL) THEN format(
-            '%s has no primary key; name the key of its records, as in key => ''{id}'', and give backfill => false', relation)
-    END;
-    IF topic IS NOT NULL AND NOT triune.is_topic(topic) THEN
-        RETURN triune.refuse_topic(topic);
-    ELSIF mistake IS NOT NULL THEN
-        RETURN triune.refuse(mistake);
+    PERFORM triune.lock_tracks(relation);
+    given := triune.complete_settings(relation, given);
+    IF filter IS NOT NULL THEN
+        -- A mistake in the filter fails here, and rejects no changes.
+        EXECUTE format(E'SELECT (%s\n) IS TRUE FROM unnest(ARRAY[]::%s[]) AS tracked', filter, relation);
     END IF;
-
-    -- Writes that are under way end first, so each row is seen by the backfill or by the new function.
-    EXECUTE format('LOCK TABLE %s IN SHARE ROW EXCLUSIVE MODE', relation);
-    SELECT id INTO existing FROM triune.tracked AS t WHERE t.relation = track.relation AND t.name = track.name;
-    PERFORM pg_advisory_xact_lock('pg_proc'::regclass::integer, to_regprocedure('triune_tracks.' || existing || '()')::oid::integer);
-    settings := jsonb_build_object(
-        'id', coalesce(existing, 'track_' || left(replace(gen_random_uuid()::text, '-', ''), 12)), 'name', name,
-        'topic', topic, 'invalidate', invalidate, 'database', database, 'key', key, 'columns', columns,
-        'exclude', coalesce(exclude, '{}'), 'filter', filter, 'format', format, 'backfill', backfill,
-        'escapes_key', escapes_key, 'oid', relation::oid::text, 'dropped', 0, 'known', '[]'::jsonb);
-    PERFORM triune.check_track(relation, settings, columns || exclude, primary_key);
-    PERFORM triune.write_trigger_function(relation, settings);
-    IF existing IS NULL THEN
-        PERFORM triune.attach_track(relation, settings);
-    END IF;
-    PERFORM triune.start_backfill(settings);
+    PERFORM triune.install(relation, given);
+    UPDATE triune.own_tracks AS t SET is_running = given.backfill WHERE t.relation = track.relation AND t.name = track.name;
     RETURN true;
+END $$;
+
+-- Stops tracking a table: all its tracks, or the one of that name. Returns whether there was any.
+CREATE OR REPLACE FUNCTION triune.untrack(relation regclass, name text DEFAULT NULL)
+RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET client_min_messages = warning AS $$
+DECLARE
+    tracks text[];
+    unused record;
+BEGIN
+    PERFORM triune.lock_tracks(relation);
+    tracks := ARRAY(SELECT t.name FROM triune.tracked AS t WHERE t.relation = untrack.relation AND (t.name = untrack.name) IS NOT FALSE);
+    -- The table's own trigger for rows takes those of its partitions along.
+    FOR unused IN
+        SELECT t.* FROM unnest(tracks) AS track, triune.triggers_of(triune.tree_of(relation), track) AS t ORDER BY on_table <> relation
+    LOOP
+        EXECUTE format('DROP TRIGGER IF EXISTS %I ON %s', unused.name, unused.on_table);
+    END LOOP;
+    DELETE FROM triune.own_tracks AS t WHERE t.relation = untrack.relation AND t.name = ANY (tracks);
+    -- A function would keep its role from being dropped.
+    FOR unused IN
+        SELECT proname FROM pg_proc WHERE proname ~ '^capture_[0-9]+$' AND pronamespace = 'triune_tracks'::regnamespace
+            AND pg_has_role(proowner, 'USAGE') AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgfoid = pg_proc.oid)
+    LOOP
+        EXECUTE format('DROP FUNCTION IF EXISTS triune_tracks.%s(), triune_tracks.work_%s(regclass, text)', unused.proname, substr(unused.proname, 9));
+    END LOOP;
+    RETURN tracks <> '{}';
 END $$;

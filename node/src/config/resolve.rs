@@ -295,7 +295,9 @@ impl Dev {
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];
             defaults.extend(Self::DIRS.map(|(key, name)| (key, Self::dir_under(root, name).display().to_string())));
-            Resolved::of_member(Texts { layers: &layers, defaults }, index, &Listener::ALL)
+            let mut member = Resolved::of_member(Texts { layers: &layers, defaults }, index, &Listener::ALL)?;
+            sources::shorten_connections(&mut member.sources);
+            Ok::<_, ConfigError>(member)
         });
         Ok(Self { fresh: false, root: root.to_owned(), members: members.collect::<Result<_, _>>()? })
     }

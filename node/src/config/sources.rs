@@ -74,6 +74,19 @@ pub(super) fn parse(text: &str) -> Result<SourceUrls, String> {
     Ok(urls)
 }
 
+/// Lets test runners drop, rename and copy the databases of `triune dev`. PostgreSQL needs all other sessions to end for
+/// that, and waits five seconds.
+#[cfg(feature = "cli")]
+pub(super) fn shorten_connections(urls: &mut SourceUrls) {
+    for url in urls.values_mut() {
+        match url {
+            SourceUrl::Postgres(connector) => connector.set_outbox_lifetime(Duration::from_secs(1)),
+            #[cfg(feature = "mariadb")]
+            SourceUrl::Mariadb(_) => {}
+        }
+    }
+}
+
 /// Returns the names, users, hosts and databases, or nothing if the text is invalid.
 pub(super) fn without_passwords(text: &str) -> String {
     Vec::from_iter(parse(text).unwrap_or_default().iter().map(|(name, url)| format!("{name}={url}"))).join(",")

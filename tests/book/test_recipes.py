@@ -46,8 +46,7 @@ PAID = [order for order, amount in AMOUNTS.items() if amount <= CARD_LIMIT]
 # transaction.
 PROBES = """
 CREATE FUNCTION check_calls() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
-    ASSERT (SELECT count(*) FROM triune.calls WHERE txn = triune.current_txn()) = 3,
-        'a payment commits with three calls';
+    ASSERT (SELECT count(*) FROM triune.pending) = 3, 'a payment commits with three calls';
     RETURN NULL;
 END $$;
 CREATE CONSTRAINT TRIGGER check_calls AFTER UPDATE ON orders INITIALLY DEFERRED

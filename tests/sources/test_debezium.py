@@ -7,8 +7,10 @@ with the common types, and that table's schemas.
 
 import itertools
 import json
+from base64 import b64decode
 from bisect import bisect_right
 from collections import Counter, defaultdict, namedtuple
+from decimal import Decimal
 
 import pytest
 
@@ -90,6 +92,9 @@ DEFERRABLE_TABLES = ["shifted"]
 TEXT_TYPES = ["interval", "bit(1)", "bit(10)", "point"]
 # 5. An enum has the same value, but the schema of a string, without Debezium's name and the list of labels.
 ENUM_TYPES = ["mood", "mood[]"]
+# 6. In the schema of a row, a NOT NULL column outside the key is optional too.
+RELAXED_COLUMNS = ["n"]
+# 7. A VariableScaleDecimal keeps its trailing zeros.
 #
 # Not compared: `source`, the times, the headers, the names of the schemas, and columns with a default value.
 
@@ -159,7 +164,8 @@ def start_debezium(running, directory):
         offset.storage.file.filename={cluster.directory}/offsets""",
         )
     ]
-    for name, tables, has_schemas in ("plain", TABLES, "false"), ("schemas", ["typed"], "true"):
+    connectors = ("plain", TABLES, "false", "string"), ("schemas", ["typed"], "true", "precise")
+    for name, tables, has_schemas, decimals in connectors:
         files.append(
             properties(
                 name,
@@ -168,7 +174,7 @@ def start_debezium(running, directory):
             database.user=postgres database.dbname=postgres
             plugin.name=pgoutput slot.name={name} publication.name={name} publication.autocreate.mode=disabled
             topic.prefix={name} table.include.list={",".join(f"public.{table}" for table in tables)}
-            decimal.handling.mode=string {converters}
+            decimal.handling.mode={decimals} {converters}
             key.converter.schemas.enable={has_schemas} value.converter.schemas.enable={has_schemas}""",
             )
         )
@@ -305,7 +311,28 @@ def compare_schemas(running):
             }
         return fields | {"envelope": list(parts)}
 
-    return field_differences(schemas("schemas.public.typed"), schemas("schemas"))
+    theirs = schemas("schemas.public.typed")
+    for side, name in itertools.product(["before", "after"], RELAXED_COLUMNS):
+        theirs[f"{side} {name}"]["optional"] = True
+    return field_differences(theirs, schemas("schemas"))
+
+
+def compare_payloads(running):
+    """Decimals have another encoding when there is a schema."""
+
+    def normalized(value):
+        if isinstance(value, dict):
+            return Decimal(f"{int.from_bytes(b64decode(value['value']), signed=True)}e{-value['scale']}")
+        return value
+
+    def values(topic):
+        events = [json.loads(value)["payload"] for _, _, value in running.records(topic) if value != "NULL"]
+        rows = [event["after"] for event in events if event["op"] == "c"]
+        return {
+            f"{name} of row {row['id']}": normalized(row[name]) for row in rows for name in row.keys() - TEXT_COLUMNS
+        }
+
+    return field_differences(values("schemas.public.typed"), values("schemas"))
 
 
 @pytest.mark.case("long", statements=100_000)
@@ -320,6 +347,6 @@ def test_records_match_debezium(debezium, start_servers, statements):
         differences = [
             found for table in TABLES for found in itertools.islice(compare_table(running, table, ends, counts), 6)
         ]
-        differences += compare_schemas(running)
+        differences += compare_schemas(running) + compare_payloads(running)
         assert not differences, "\n".join(differences)
         print(f"ok: {statements} statements; commands by key:", ", ".join(f"{n} {name}" for name, n in counts.items()))

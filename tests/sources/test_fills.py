@@ -2,7 +2,7 @@
 
 import pytest
 
-from sources.tracking import CACHE_DATABASE
+from sources.source import CACHE_DATABASE
 
 
 @pytest.mark.gate

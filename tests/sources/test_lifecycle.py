@@ -6,27 +6,29 @@ places.
 """
 
 import json
+import os
 import shutil
 import signal
 import subprocess
 import threading
 import time
 from functools import partial
-from pathlib import Path
 
 import psycopg
 import pytest
 import redis
 
+from sources.source import PERMISSIONS, ROLES
 from support import HOST, install
 from support.cluster import Cluster, background
 from support.postgres import Postgres, migration
+from support.processes import output
 
 NEWEST_POSTGRES = "18"
 pytestmark = [pytest.mark.long, pytest.mark.parametrize("postgres_version", ["system", NEWEST_POSTGRES])]
 
-# A commit whose migration is version 1 of the schema.
-VERSION_1 = "76d9363a"
+# Release 0.3.0, whose migration is version 2 of the schema.
+SCHEMA_2_COMMIT = "b19a4777"
 MIB = 1 << 20
 TABLES = """
 CREATE TABLE orders (id int PRIMARY KEY, state text);
@@ -38,7 +40,8 @@ CREATE PROCEDURE steps(first int, last int) LANGUAGE plpgsql AS $$ BEGIN
         COMMIT;
     END LOOP;
 END $$;
-SELECT triune.track('orders', topic => 'orders', invalidate => 'order:{id}', database => 0);
+-- A backfill would publish some of the rows a second time.
+SELECT triune.track('orders', topic => 'orders', invalidate => 'order:{id}', database => 0, backfill => false);
 """
 # Triune rejects this until the topic has a second partition.
 REJECTED = "SELECT triune.publish('narrow', 'key', 'value', partition => 1)"
@@ -65,8 +68,7 @@ class Database(Postgres):
 
     def install(self):
         self.sql(migration())
-        # A backfill would publish some of the rows a second time.
-        self.sql(TABLES.replace("database => 0", "database => 0, backfill => false"))
+        self.sql(TABLES)
         return self
 
     def steps(self, count):
@@ -179,11 +181,6 @@ class Servers:
 @pytest.fixture
 def servers(ports, enter, postgres_bin):
     return Servers(enter, ports, postgres_bin)
-
-
-def first_migration():
-    show = ["git", "-C", Path(__file__).parent, "show", f"{VERSION_1}:txn/src/postgres/migration.sql"]
-    return subprocess.check_output(show, text=True)
 
 
 def test_schema_only_dump(servers):
@@ -433,7 +430,9 @@ def test_restore_without_history(servers):
 
 def test_full_queue(servers):
     """While the queue is full, invalidations go ahead, and nothing else does."""
-    database, member = servers.running("--mq-quota=256KiB")
+    # With a window, the stale keys would also expire by themselves.
+    no_window = "--cache-invalidation-window=0"
+    database, member = servers.running("--mq-quota=256KiB", no_window)
 
     def is_stuck():
         database.steps(200)
@@ -453,8 +452,8 @@ def test_full_queue(servers):
     member.has_steps(range(1, applied + 1))
 
     # They run again in their place, because an earlier call may write the key.
-    member.serve(None).redis.mset({key: "stale" for key in stale})
-    member.serve(database.url).has_all(database)
+    member.serve(None, no_window).redis.mset({key: "stale" for key in stale})
+    member.serve(database.url, no_window).has_all(database)
     assert member.redis.mget(*stale, "deleted", "written") == [None, None, None, "yes"]
 
 
@@ -479,56 +478,94 @@ def test_status(servers):
     print(f"{rejecting} | {down}")
 
 
-def test_upgrade(servers):
-    """The migration upgrades version 1 in place: waiting and rejected calls, privileges and tracked tables stay."""
+@pytest.fixture
+def schema_2(servers):
+    """A database and a member of the release with schema 2. TRIUNE_SCHEMA_2 names its binary, and saves the build."""
     database, member = servers.database(), servers.member()
-    database.sql(first_migration())
-    database.sql("CREATE ROLE app LOGIN; CREATE ROLE reader LOGIN; GRANT CREATE ON SCHEMA public TO app")
-    database.sql("SELECT triune.grant_calls('app'), triune.grant_source('reader')")
-    database.sql(f"SET ROLE app; {TABLES}")
+    member.binary = os.getenv("TRIUNE_SCHEMA_2") or install.earlier_triune(SCHEMA_2_COMMIT) / "triune"
+    database.sql(f"{ROLES} SET ROLE installer;\n{output(member.binary, 'source', 'sql', 'postgres')}\n{PERMISSIONS}")
+    assert database.sql("SELECT triune.version()") == [["2"]]
+    # The upgrade replaces the triggers on the application's tables.
+    database.sql("GRANT app TO installer")
     # This connection stays open, with its plans of the old functions.
-    database.connection, url = database.connect("app"), database.url_of("reader")
+    database.connection = database.connect("app")
+    database.value(TABLES)
+    member.create_topics().serve(database.url_of("reader"))
+    return database, member
 
-    member.create_topics()
+
+def migrate(database):
+    """Returns False if the migration refuses because transactions are waiting."""
+    with database.connect("installer") as sql:
+        try:
+            sql.execute(migration())
+        except psycopg.errors.ObjectNotInPrerequisiteState as error:
+            if "wait" not in str(error):
+                raise
+            return False
+    return True
+
+
+def test_upgrade(servers, schema_2, binary):
+    """The migration keeps tracks, permissions, the source's position, rejected calls and the history."""
+    database, member = schema_2
+    url = database.url_of("reader")
+    member.triune("topic", "create", "users", "--partitions=1")
+    database.value("""CREATE TABLE users (id int PRIMARY KEY, n int, password text);
+        INSERT INTO users VALUES (1, 1, 'secret'), (2, -9, 'secret');
+        SELECT triune.track('users', 'users', format => 'debezium', exclude => '{password}', filter => 'n > 0')""")
+    member.until("the backfill has arrived", lambda: member.records("users"))
+    database.steps(50)
+    member.catch_up()
+    member.triune("backup", backup := member.directory / "backup")
+    database.value("ALTER TABLE users RENAME password TO hash; UPDATE users SET n = n + 1")
     database.value(REJECTED)
-    database.steps(100)
-    # Version 1 stored this transaction in several parts.
-    database.value("SELECT count(triune.redis(0, 'RPUSH', 'large', n::text)) FROM generate_series(1, 2500) AS n")
-    database.steps(100)
-    for _ in range(2):
-        database.sql(migration())
-        database.steps(100)
 
-    member.serve(url).catch_up()
-    member.has_steps(range(1, database.last_step + 1))
-    assert member.redis.lrange("large", 0, -1) == [str(n) for n in range(1, 2501)]
+    member.stop("m0")
+    database.steps(50)
+    assert not migrate(database)
+    assert database.sql("SELECT triune.version()") == [["2"]]
+    member.serve(url).until("nothing is waiting", lambda: migrate(database))
+    assert database.sql("SELECT triune.version(), failure, outdated FROM triune.tracked") == [["3", "", ""]] * 2
+    # The old binary must leave these alone, and so must a second run of the migration.
+    database.steps(50)
+    database.value("UPDATE users SET n = n + 1")
+    member.await_state("waiting")
+    assert migrate(database)
+
+    def check(member):
+        member.catch_up()
+        member.has_steps(range(1, 151))
+        events = list(map(json.loads, member.records("users", "%s")))
+        assert [event["after"] for event in events] == [{"id": 1, "n": n} for n in (1, 2, 3)]
+        positions = [event["source"]["lsn"] for event in events]
+        assert positions == sorted(set(positions))
+
+    member.binary = binary
+    member.redis.set("order:150", "stale")
+    check(member.serve(url))
+    assert member.redis.get("order:150") is None
+
+    # The history since the backup has calls of both versions.
+    member.stop("m0")
+    member = servers.restore(backup, database)
+    member.triune("source", "resume", "shop")
+    check(member)
     member.triune("topic", "alter", "narrow", "--partitions=2")
-    member.until("one is rejected", lambda: member.source()["rejected"] == 1)
     member.triune("source", "retry", "shop")
-    member.redis.set("order:1", "stale")
-    database.value("UPDATE orders SET state = 'paid' WHERE id = 1")
     member.catch_up()
     assert member.records("narrow") == ["key"]
-    assert member.redis.get("order:1") is None
-    assert json.loads(member.records("orders", "%s")[-1]) == {"id": 1, "state": "paid"}
-    assert database.sql("SELECT triune.version(), relation, topic FROM triune.tracked") == [["2", "orders", "orders"]]
-    # The privileges of version 1 included tracking.
-    database.value("CREATE TABLE items (id int PRIMARY KEY)")
-    database.value("SELECT triune.track('items', topic => 'steps')")
+    database.value("SELECT triune.untrack('users'), triune.track('users', topic => 'users')")
 
 
-def test_upgrade_while_writing(servers):
-    """Writes to a tracked table wait for the migration, and none fails. It drops no object of the application."""
-    database, member = servers.database(), servers.member().create_topics()
-    database.sql(first_migration() + TABLES)
-    database.sql("CREATE VIEW reasons AS SELECT reason FROM triune.rejected")
-    with pytest.raises(psycopg.errors.DependentObjectsStillExist, match="view reasons"):
-        database.value(migration())
-    database.sql("DROP VIEW reasons")
+def test_upgrade_while_writing(schema_2, binary):
+    """Writes to a tracked table wait for the migration, and none fails or is lost."""
+    database, member = schema_2
     done = threading.Event()
 
     def load():
-        while not done.wait(0.002):
+        # The pauses let the outbox become empty.
+        while not done.wait(member.random.uniform(0, 0.1)):
             database.steps(1)
 
     def has_written(steps):
@@ -537,10 +574,13 @@ def test_upgrade_while_writing(servers):
 
     thread = background(load)
     try:
-        for script in migration(), migration(), "":
-            member.until("the application writes", partial(has_written, database.last_step + 50))
-            database.sql(script)
+        member.until("the application writes", partial(has_written, 10))
+        for _ in range(2):
+            member.until("nothing is waiting", lambda: migrate(database))
+            member.until("the application writes", partial(has_written, database.last_step + 10))
     finally:
         done.set()
         thread.join()
-    member.serve(database.url).has_all(database)
+    member.binary = binary
+    member.serve(database.url_of("reader")).catch_up()
+    member.has_steps(range(1, database.last_step + 1))

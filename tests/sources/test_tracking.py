@@ -1,12 +1,16 @@
 """Change data capture keeps topics and the cache consistent with their tables, through crashes.
 
-Several connections run the statements of tracking.py on tracked tables, and a reader fills the cache, while Triune and
-PostgreSQL are killed. A later change would hide a wrong record, so the work is split into rounds.
-After each round:
+Several connections run the statements of tracking.py on tracked tables, one runs those of migrations.py, and a reader
+fills the cache, while Triune and PostgreSQL are killed. A later change would hide a wrong record, so the work is split
+into rounds. After each round, for each track that `triune.tracked` shows as healthy:
 
 1. The last record of each key equals its row.
 2. In Debezium's format, each `before` equals the previous `after`. So no change is lost, duplicated or out of order.
 3. No cached row is stale, and nothing is rejected.
+
+Any other track must have had a migration. After `triune.track`, it is healthy and the same holds, with one exception:
+if the migration has hidden the removal of a row, its key stays. In any state, the position of each key increases, and
+no record has an excluded value.
 
 SEED replays the statements and the faults, but not their timing. `basic` uses only a topic and cache keys, starts with
 empty tables and changes no columns.
@@ -18,13 +22,17 @@ import time
 from collections import Counter, defaultdict
 from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
+from functools import partial
 from random import Random
 
 import psycopg
 import pytest
 import redis
+from psycopg import errors
 
-from sources.tracking import CACHE_DATABASE, KEYS, Generator, run_transaction
+from sources.migrations import NOT_TRANSACTIONAL, kinds_for
+from sources.source import CACHE_DATABASE
+from sources.tracking import CONFLICTS, KEYS, SECRET, Generator, run_transaction
 
 CONNECTIONS = 3
 ROUND_STATEMENTS = 600
@@ -36,7 +44,11 @@ class Track:
     """A call of triune.track, and the rows as a consumer of its topic knows them."""
 
     def __init__(self, servers, table, topic, options, row="to_jsonb(t)", where="true"):
-        self.servers, self.topic = servers, topic
+        self.servers, self.table, self.topic = servers, table, topic
+        self.has_secrets = row == "to_jsonb(t)"
+        # Both are about the time since the last call of triune.track.
+        self.migrations = []
+        self.may_miss_changes = False
         # A record that is older than a column lacks it, which means null.
         self.query = f"SELECT id::text, jsonb_strip_nulls({row}) FROM {table} t WHERE {where}"
         self.call = f"SELECT triune.track('{table}', topic => '{topic}', {options})"
@@ -45,13 +57,32 @@ class Track:
 
     def check(self, sql):
         """Returns the first difference from the table, or None."""
-        for record in self.servers.records(self.topic, self.offset):
-            self.offset += 1
+        for record in self.new_records():
             self.apply(*record)
         table = dict(sql.execute(self.query))
         for key in table.keys() | self.rows.keys():
             if table.get(key) != self.rows.get(key):
-                return f"{self.topic}: the row {key} is {table.get(key)}, but its last records are {self.history[key]}"
+                return (
+                    f"{self.topic}: the row {key} is {table.get(key)}, but its last records are {self.history[key]}. "
+                    f"The last migrations were {self.migrations[-3:]}"
+                )
+
+    def new_records(self):
+        records = self.servers.records(self.topic, self.offset)
+        self.offset += len(records)
+        for record in records:
+            assert self.has_secrets or SECRET not in str(record), f"{self.topic} has an excluded value: {record}"
+        return records
+
+    def repair(self, sql):
+        """Calls triune.track again. Returns the number of keys whose removal was missed, and forgets those."""
+        for record in self.new_records():
+            self.apply(*record)
+        table = dict(sql.execute(self.query))
+        orphans = [key for key, row in self.rows.items() if row and key not in table and self.may_miss_changes]
+        self.rows |= dict.fromkeys(orphans)
+        sql.execute(self.call)
+        return len(orphans)
 
     def apply(self, key, headers, value):
         self.remember(key, f"{headers} {value}", None if value == "NULL" else json.loads(value))
@@ -63,7 +94,7 @@ class Track:
 
 
 class Chain(Track):
-    """A track in Debezium's format, without a backfill. Its columns never change."""
+    """A track in Debezium's format, without a backfill."""
 
     def __init__(self, servers, table, sql):
         options = "name => 'chain', format => 'debezium', columns => '{id,n,state}', backfill => false"
@@ -71,6 +102,22 @@ class Chain(Track):
             servers, table, f"{table}.chain", options, "jsonb_build_object('id', id, 'n', n, 'state', state)"
         )
         self.rows = dict(sql.execute(self.query))
+        self.positions = {}
+
+    def new_records(self):
+        records = super().new_records()
+        for key, _, value in records:
+            if value != "NULL":
+                position = json.loads(value)["source"]["lsn"]
+                assert position > self.positions.get(key, -1), f"{self.topic}: {value} follows {self.positions[key]}"
+                self.positions[key] = position
+        return records
+
+    def repair(self, sql):
+        """Without a backfill, the consumer has to start again from a copy of the table."""
+        self.new_records()
+        self.rows = dict(sql.execute(self.query))
+        return super().repair(sql)
 
     def apply(self, key, _, value):
         key = str(json.loads(key)["id"])
@@ -95,7 +142,10 @@ class Workload:
         self.cluster, self.random = servers.cluster, servers.cluster.random
         if not is_basic:
             servers.fill_tables()
-        with servers.connect() as sql:
+        self.step_numbers = itertools.count()
+        servers.run("installer", "SELECT triune.allow('heir', 'track')")
+        with servers.connect("deployer") as sql:
+            sql.execute("CREATE TABLE migration_steps (number int PRIMARY KEY)")
             for table in KEYS:
                 self.tracks[table] = self.all_rows(table, table)
             if not is_basic:
@@ -118,17 +168,34 @@ class Workload:
         if number % 10 == 5 and not self.is_basic:
             # The topic is new, so only the backfill can complete it.
             self.tracks["large"] = self.all_rows("large", f"large.{number}")
-            self.servers.postgres.sql(self.tracks["large"].call)
-        # A backfill repairs the wrong records of its table, so most rounds change no columns.
-        rare = ["truncate", "alter"] if number % 3 == 2 and not self.is_basic else ["truncate"]
+            self.servers.run("deployer", self.tracks["large"].call)
+        # A report excuses all wrong records of its track, so a table has at most one migration in most rounds.
+        rare, steps = ["truncate"], []
+        if number % 6 == 2 and not self.is_basic:
+            rare.append("alter")
+            for track in self.tracks.values():
+                track.migrations.append("the writers' changes of columns")
+        elif not self.is_basic:
+            steps = [step for table in self.random.sample(list(KEYS), 2) for step in self.plan_migration(table)]
         generators = [Generator(Random(self.random.random()), rare) for _ in range(CONNECTIONS)]
-        with ThreadPoolExecutor(CONNECTIONS + 1) as pool:
+        with ThreadPoolExecutor(CONNECTIONS + 2) as pool:
             writers = [pool.submit(self.write, generator, -(-statements // CONNECTIONS)) for generator in generators]
+            writers.append(pool.submit(self.migrate, steps))
             filler = pool.submit(self.fill, Random(self.random.random()), writers)
             if number % 4 == 1:
                 wait(writers, timeout=self.random.uniform(0, 0.5))
                 self.inject(self.random.choice(["Triune", "PostgreSQL"]))
             self.counts += sum((writer.result() for writer in writers), filler.result())
+
+    def plan_migration(self, table):
+        kind = self.random.choice(kinds_for(table))
+        migration = kind(self.random, table)
+        self.counts[kind.__name__] += 1
+        for track in self.tracks.values():
+            if track.table == table:
+                track.migrations.append(migration.steps)
+                track.may_miss_changes |= migration.hides_changes
+        return migration.steps
 
     def inject(self, victim):
         self.counts[f"kills of {victim}"] += 1
@@ -140,12 +207,36 @@ class Workload:
 
     def write(self, generator, statements):
         counts = Counter()
+
+        def run(sql):
+            while counts["statements"] < statements:
+                counts.update(run_transaction(sql.execute, generator.transaction()))
+
+        self.through_crashes("deployer", run)
+        return counts
+
+    def migrate(self, steps):
+        def run(step, number, sql):
+            sql.execute("SET application_name = 'migration'")
+            if not step.startswith(NOT_TRANSACTIONAL):
+                step = f"INSERT INTO migration_steps VALUES ({number}); {step}"
+            # After a crash, the step may have committed.
+            while not sql.execute(f"SELECT 1 FROM migration_steps WHERE number = {number}").fetchone():
+                with suppress(*CONFLICTS):
+                    sql.execute(step)
+                    return
+
+        for step in steps:
+            # The application writes between the steps.
+            time.sleep(0.05)
+            self.through_crashes("postgres", partial(run, step, next(self.step_numbers)))
+        return Counter({"steps of migrations": len(steps)})
+
+    def through_crashes(self, role, work):
         for _ in range(600):
             try:
-                with self.servers.connect() as sql:
-                    while counts["statements"] < statements:
-                        counts += run_transaction(sql.execute, generator.transaction())
-                    return counts
+                with self.servers.connect(role) as sql:
+                    return work(sql)
             except psycopg.OperationalError as error:
                 # Only a lost connection is expected.
                 if error.sqlstate and not error.sqlstate.startswith("57P"):
@@ -155,7 +246,7 @@ class Workload:
 
     def fill(self, random, writers):
         counts = Counter()
-        failures = psycopg.OperationalError, redis.RedisError
+        failures = psycopg.OperationalError, errors.UndefinedColumn, redis.RedisError
         while wait(writers, timeout=0.1).not_done:
             with suppress(*failures), self.servers.connect() as sql, self.servers.cache() as cache:
                 while not all(writer.done() for writer in writers):
@@ -171,13 +262,38 @@ class Workload:
         return counts
 
     def check(self):
-        with self.servers.connect() as sql:
-            if not self.is_basic:
-                self.servers.await_backfills()
+        with self.servers.connect("deployer") as sql:
+            reports = self.reports()
+            self.counts["healthy tracks"] += len(self.tracks) - len(reports)
+            for track, report in reports.items():
+                self.repair(sql, track, report)
+            if reports:
+                remaining = list(self.reports().values())
+                assert not remaining, f"triune.track has not repaired {remaining}"
+                self.servers.run("installer", "DELETE FROM triune.rejected")
             self.servers.await_source()
             differences = [difference for track in self.tracks.values() if (difference := track.check(sql))]
             assert not differences, "\n".join(differences)
             self.check_cache(sql)
+
+    def reports(self):
+        """Returns the row of triune.tracked for each track that is not healthy."""
+        self.servers.await_backfills()
+        self.servers.catch_up()
+        rows = {row.topic: row for row in self.servers.run("installer", "SELECT * FROM triune.tracked")}
+        return {track: rows[track.topic] for track in self.tracks.values() if rows[track.topic].state != "ok"}
+
+    def repair(self, sql, track, report):
+        assert track.migrations, f"nothing explains {report}"
+        assert report.failure or report.outdated, f"no reason is given: {report}"
+        self.counts[f"{report.state} tracks"] += 1
+        self.counts["orphaned keys"] += track.repair(sql)
+        if track.may_miss_changes and report.invalidate:
+            absent = f"SELECT generate_series(0, {KEYS[track.table]}) EXCEPT SELECT id FROM {track.table}"
+            with self.servers.cache() as cache:
+                cache.delete(*(f"{track.table}:{key}" for (key,) in sql.execute(absent)))
+        track.migrations = []
+        track.may_miss_changes = False
 
     def check_cache(self, sql):
         with self.servers.cache() as cache:

@@ -10,21 +10,17 @@
 Most tables have few keys, so that statements meet. Many statements fail, as they would in an application.
 """
 
-import subprocess
 from collections import Counter
 
-import psycopg
-import redis
 from psycopg import errors
-from redis.backoff import NoBackoff
-from redis.retry import Retry
 
-from support import HOST
+from sources.source import Source
 
 KEYS = {"plain": 40, "shifted": 40, "triggered": 40, "parted": 40, "large": 2500}
 PARTITIONS = ["parted_low", "parted_high"]
-CACHE_DATABASE = 8
 COLUMNS = "id int NOT NULL, n int NOT NULL, state text, secret text"
+# Each value of the column `secret` begins with this.
+SECRET = "hush"
 STATES = ["'draft'", "'open'", "'paid'", "NULL", "'é \"\\ \n'"]
 TABLES = f"""
     CREATE TABLE plain ({COLUMNS}, PRIMARY KEY (id));
@@ -36,10 +32,12 @@ TABLES = f"""
     CREATE TABLE parted_high (secret text, state text, n int NOT NULL, id int NOT NULL);
     ALTER TABLE parted ATTACH PARTITION parted_high FOR VALUES FROM (20) TO (MAXVALUE);
 
-    -- It acts if the row's n ends in the trigger's second argument.
+    -- It acts if the row's n ends in the trigger's third argument. It leaves a migration's own updates alone.
     CREATE FUNCTION meddle() RETURNS trigger LANGUAGE plpgsql AS $$
     BEGIN
-        IF TG_LEVEL = 'STATEMENT' THEN
+        IF current_setting('application_name') = 'migration' THEN
+            RETURN NEW;
+        ELSIF TG_LEVEL = 'STATEMENT' THEN
             IF pg_trigger_depth() = 1 THEN
                 EXECUTE format(TG_ARGV[0], TG_ARGV[1]);
             END IF;
@@ -128,7 +126,7 @@ class Generator:
             f"n = {self.number()}",
             "n = n + 1",
             f"state = {self.pick(*STATES)}",
-            f"secret = '{self.number()}'",
+            f"secret = '{SECRET}{self.number()}'",
             "n = n",
         ]
         if "alter" in self.rare and table != "large":
@@ -188,7 +186,7 @@ class Generator:
     def rows(self, table):
         first = self.key(table)
         keys = {(first + self.random.randrange(6)) % KEYS[table] for _ in range(self.random.randint(1, 4))}
-        rows = ", ".join(f"({key}, {self.number()}, {self.pick(*STATES)}, '{self.number()}')" for key in keys)
+        rows = ", ".join(f"({key}, {self.number()}, {self.pick(*STATES)}, '{SECRET}{key}')" for key in keys)
         return f"(VALUES {rows}) AS v (id, n, state, secret)"
 
     def some(self, table):
@@ -232,72 +230,19 @@ def run_transaction(execute, statements):
     return counts
 
 
-class Servers:
-    """A database with the tables, and one member that reads it as the source `shop`."""
+class Servers(Source):
+    """A source with the tables."""
 
     def __init__(self, cluster, postgres):
-        self.cluster, self.postgres, self.broker = cluster, postgres, cluster.addresses("kafka")[0]
-        cluster.add_source(postgres)
+        super().__init__(cluster, postgres)
         triggers = [
             f"CREATE {event} ON {table} {level} EXECUTE FUNCTION meddle('{action}', '{table}', '{number}');"
             for table in ("triggered", "parted")
             for number, (event, level, action) in enumerate(TRIGGERS)
         ]
-        # Triune's triggers run as the owner, so it is not a superuser.
-        owners = [f"ALTER TABLE {table} OWNER TO shop;" for table in [*KEYS, *PARTITIONS]]
-        postgres.sql("\n".join([TABLES, *triggers, "CREATE ROLE shop;", *owners]))
-        cluster.start_all()
+        self.run("app", "\n".join([TABLES, *triggers]))
 
     def fill_tables(self):
-        insert = (
-            "INSERT INTO {} SELECT id, id * 16 + 8, 'open', 'old' FROM generate_series(0, {}) AS id WHERE id % 8 > 0;"
-        )
-        self.postgres.sql("".join(insert.format(table, keys - 1) for table, keys in KEYS.items()))
-
-    def connect(self):
-        return psycopg.connect(self.postgres.url, autocommit=True, prepare_threshold=None)
-
-    def cache(self, database=CACHE_DATABASE):
-        port = self.cluster.ports[0]["redis"]
-        return redis.Redis(HOST, port, database, socket_timeout=130, retry=Retry(NoBackoff(), 0), decode_responses=True)
-
-    def await_backfills(self):
-        """The view says "done" until Triune has noticed a change of columns. So this also runs each track's worker."""
-        with self.connect() as sql:
-
-            def are_done():
-                with sql.transaction():
-                    # Otherwise a worker does nothing while Triune runs it.
-                    lock = "pg_advisory_xact_lock('pg_proc'::regclass::int, ('triune_tracks.' || id)::regproc::int)"
-                    sql.execute(f"SELECT {lock} FROM triune.tracked")
-                    has_more = sql.execute("SELECT triune.backfill(true)").fetchone()[0]
-                tracks = sql.execute("SELECT backfill, failure FROM triune.tracked").fetchall()
-                assert not any(failure for _, failure in tracks), tracks
-                return not has_more and all(backfill != "running" for backfill, _ in tracks)
-
-            self.cluster.until("the backfills are done", are_done)
-
-    def await_source(self):
-        with self.cache() as cache:
-            cache.execute_command("SOURCE.WAIT", "shop", 120_000)
-        rejected = self.postgres.sql("SELECT * FROM triune.rejected LIMIT 5")
-        assert not rejected, f"rejected: {rejected}"
-
-    def create_topic(self, topic):
-        command = [self.cluster.binary, "topic", "create", topic, "--partitions=1", f"--brokers={self.broker}"]
-        subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
-
-    def records(self, topic, offset=0):
-        """Returns the key, the headers and the value of each record. The value of a tombstone is "NULL"."""
-        kcat = [
-            "kcat",
-            "-CeqZ",
-            "-b",
-            self.broker,
-            "-t",
-            topic,
-            f"-o{offset}",
-            "-Xfetch.wait.max.ms=1",
-            "-f%k\t%h\t%s\n",
-        ]
-        return [line.split("\t") for line in subprocess.check_output(kcat, text=True).split("\n")[:-1]]
+        for table, keys in KEYS.items():
+            rows = f"SELECT id, id * 16 + 8, 'open', '{SECRET}' FROM generate_series(0, {keys - 1}) AS id"
+            self.run("app", f"INSERT INTO {table} {rows} WHERE id % 8 > 0")

@@ -140,10 +140,11 @@ def make(prefix, random):
     sql = "SELECT triune.publish(?, ?, json_build_object('text', CAST(? AS text)))"
     yield Case(sql, [TOPIC, name, texts[-1]], (name, {"text": texts[-1]}, []))
     headers = {"trace": texts[-1]}
+    header_forms = (json.dumps(headers), "?", None), (headers, "?", "type"), (headers, "CAST(? AS jsonb)", None)
     for function, value in ("publish", texts[-2]), ("publish_bytes", blobs[-1]):
-        for given, doubt in (json.dumps(headers), None), (headers, "type"):
+        for given, place, doubt in header_forms:
             name = next(names)
-            sql = f"SELECT triune.{function}(?, ?, ?, headers => ?)"
+            sql = f"SELECT triune.{function}(?, ?, ?, headers => {place})"
             yield Case(sql, [TOPIC, name, value, given], (name, value, [("trace", texts[-1])]), doubt)
     name = next(names)
     yield from [Case(f"CALL triune.run(triune.redis({DATABASE}, 'INCR', ?))", [name], (["GET", name], 2))] * 2

@@ -33,7 +33,7 @@ func lines() []string {
 	return strings.Split(strings.TrimSpace(string(must(io.ReadAll(os.Stdin)))), "\n")
 }
 
-func decode(field string) any {
+func decode(field, mode string) any {
 	kind, digits, _ := strings.Cut(field, ":")
 	raw := must(hex.DecodeString(digits))
 	switch kind {
@@ -49,6 +49,11 @@ func decode(field string) any {
 		var id pgtype.UUID
 		return must(&id, id.Scan(string(raw)))
 	case "json":
+		// pgx encodes a map as JSON only in the modes that ask the server for the parameter's type.
+		var headers map[string]string
+		if strings.HasPrefix(mode, "cache_") && json.Unmarshal(raw, &headers) == nil {
+			return headers
+		}
 		return json.RawMessage(raw)
 	}
 	return string(raw)
@@ -62,7 +67,7 @@ func serve(url, mode string) {
 		statement, values := fields[0], []any{}
 		for index, field := range fields[1:] {
 			statement = strings.Replace(statement, "?", fmt.Sprint("$", index+1), 1)
-			values = append(values, decode(field))
+			values = append(values, decode(field, mode))
 		}
 		if _, err := connection.Exec(ctx, statement, values...); err != nil {
 			fmt.Println("error", strings.Join(strings.Fields(err.Error()), " "))

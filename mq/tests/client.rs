@@ -480,6 +480,40 @@ async fn a_worker_acquires_only_the_jobs_that_it_is_asked_for() {
     cluster.stop().await;
 }
 
+/// Returns a worker whose dropped `next` has acquired the third job.
+async fn worker_with_unseen_job(topic: &Topic<u32>, group: &str) -> Worker<u32> {
+    let mut worker = topic.worker(group).await.unwrap();
+    let held = next_job(&mut worker).await;
+    next_job(&mut worker).await.ack().await.unwrap();
+    assert!(cancel_at(0, worker.next()).await.is_none());
+    // Requests are sequential, so the acquisition is complete after this one.
+    held.ack().await.unwrap();
+    worker
+}
+
+#[tokio::test]
+async fn a_job_that_the_program_never_saw_does_not_count_as_delivered() {
+    let mut cluster = start(1).await;
+    let topic = topic_at(&cluster, 0);
+    topic.create(1).await.unwrap();
+    send_all(&topic, 0..3).await;
+    let expect_first_delivery = async |topic: &Topic<u32>, group: &str| {
+        let job = next_job(&mut topic.worker(group).await.unwrap()).await;
+        assert_eq!((job.offset(), job.deliveries()), (2, 1), "{group}");
+    };
+
+    let _idle = worker_with_unseen_job(&topic, "idle").await;
+    expect_first_delivery(&topic, "idle").await;
+
+    drop(worker_with_unseen_job(&topic, "dropped").await);
+    expect_first_delivery(&topic, "dropped").await;
+
+    let _stopped = worker_with_unseen_job(&topic, "stopped").await;
+    cluster.restart(0).await.unwrap();
+    expect_first_delivery(&topic_at(&cluster, 0), "stopped").await;
+    cluster.stop().await;
+}
+
 #[tokio::test]
 async fn a_loop_that_restarts_after_each_error_keeps_its_job_through_an_outage() {
     let cluster = start(1).await;

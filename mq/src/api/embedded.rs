@@ -8,6 +8,7 @@
 //! 4. A ShareFetch returns only the acquired records of a batch.
 //! 5. The locks of a share session outlast its connection.
 //! 6. In a consumer group its host is `embedded`, which gives it a shorter session.
+//! 7. It can undo the delivery of a record that the program never saw.
 
 tokio::task_local! {
     static EMBEDDED: ();

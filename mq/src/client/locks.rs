@@ -1,14 +1,13 @@
 //! The task that acquires, renews and acknowledges a worker's jobs in one [`Shard`]. It ends after the last of them.
 //!
 //! 1. Each delivery has a number. So a late release cannot hit the next delivery of the same record.
-//! 2. A job whose `next` was dropped during the acquisition is kept for the next call. If none comes, the job is
-//!    released instead of renewed.
+//! 2. A job whose `next` was dropped during the acquisition is kept for the next call. If none comes, its delivery
+//!    is undone. A release would count towards the limit, and finally discard a job that the program never saw.
 //! 3. A job that the program drops is released after a backoff. Otherwise a loop that restarts after each error would
 //!    use up all deliveries of its jobs during a short outage.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
@@ -57,10 +56,18 @@ pub(super) struct Lock {
     pub(super) subscription: Arc<Subscription>,
     locks: Locks,
     number: u64,
-    /// Set by the first to take the job: the stream to yield it, or the task to release it.
-    is_taken: Arc<AtomicBool>,
+    owner: Arc<OnceLock<Owner>>,
     /// Delays the release after a drop. It is set while the program has the job and has not decided its outcome.
     backoff: Option<Duration>,
+}
+
+/// The first to take an acquired job.
+#[derive(PartialEq)]
+enum Owner {
+    /// The stream has yielded the job.
+    Program,
+    /// The task undoes the delivery.
+    Task,
 }
 
 enum Command {
@@ -81,7 +88,7 @@ struct Held {
     partition: i32,
     offset: i64,
     since: Instant,
-    is_taken: Arc<AtomicBool>,
+    owner: Arc<OnceLock<Owner>>,
     /// False once a renewal was rejected. If the share group only forbids renewals, the lock may still be valid.
     is_renewable: bool,
 }
@@ -110,8 +117,11 @@ impl Offer {
 impl Lock {
     /// Takes the job for the program. Returns false if it has been released meanwhile.
     pub(super) fn take(&mut self, deliveries: u16) -> bool {
+        if self.subscription.context.is_stopping() || self.owner.set(Owner::Program).is_err() {
+            return false;
+        }
         self.backoff = Some(Duration::from_secs(u64::from(deliveries).pow(2)).min(BACKOFF_MAX));
-        !self.is_taken.swap(true, Ordering::Relaxed) && !self.subscription.context.is_stopping()
+        true
     }
 
     pub(super) async fn acknowledge(mut self, kind: AcknowledgeType) -> Result<(), Error> {
@@ -142,6 +152,13 @@ impl Drop for Lock {
     }
 }
 
+impl Held {
+    /// Takes the job away from the stream. Returns false if the program already has it.
+    fn withdraw(&self) -> bool {
+        *self.owner.get_or_init(|| Owner::Task) == Owner::Task
+    }
+}
+
 impl Holder {
     async fn run(mut self, mut inbox: mpsc::UnboundedReceiver<Command>, mut shutdown: ShutdownGuard) {
         loop {
@@ -150,7 +167,7 @@ impl Holder {
             tokio::select! {
                 command = inbox.recv() => match command {
                     Some(command) => self.execute(command).await,
-                    None => return,
+                    None => break,
                 },
                 () = sleep_until(renewal), if !self.held.is_empty() => self.renew().await,
                 () = shutdown.stopping() => break,
@@ -163,6 +180,7 @@ impl Holder {
                 self.execute(command).await;
             }
         }
+        self.undo_untaken(Duration::ZERO).await;
         self.acknowledge_all(AcknowledgeType::Release).await;
     }
 
@@ -200,9 +218,9 @@ impl Holder {
         // The lock of an earlier delivery to this worker may have expired.
         self.held.retain(|_, held| (held.partition, held.offset) != (partition, offset));
         self.last_number += 1;
-        let lock = Lock { subscription, locks, number: self.last_number, is_taken: Arc::default(), backoff: None };
-        let is_taken = Arc::clone(&lock.is_taken);
-        self.held.insert(lock.number, Held { partition, offset, since: Instant::now(), is_taken, is_renewable: true });
+        let lock = Lock { subscription, locks, number: self.last_number, owner: Arc::default(), backoff: None };
+        let owner = Arc::clone(&lock.owner);
+        self.held.insert(lock.number, Held { partition, offset, since: Instant::now(), owner, is_renewable: true });
         _ = reply.send(Acquired { partition, raw, deliveries, lock });
         Ok(Outcome::Acquired { throttle: millis(response.throttle_time_ms) })
     }
@@ -216,24 +234,33 @@ impl Holder {
     }
 
     async fn abandon(&mut self, number: u64) {
-        if let Some(held) = self.held.remove(&number) {
-            let _expires_otherwise =
-                self.session.acknowledge(held.partition, &[held.offset], AcknowledgeType::Release).await;
+        let Some(held) = self.held.remove(&number) else { return };
+        let kind = if held.withdraw() { AcknowledgeType::Undo } else { AcknowledgeType::Release };
+        let Err(error) = self.session.acknowledge(held.partition, &[held.offset], kind).await else { return };
+        // A lock that expires has the effect of a release. So only an undo is retried, at the next renewal.
+        if kind == AcknowledgeType::Undo && matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::OutcomeUnknown) {
+            self.held.insert(number, held);
         }
     }
 
     async fn renew(&mut self) {
         self.renewed = Instant::now();
+        // If the share group forbids renewals, the undo must come before the lock expires.
+        self.undo_untaken(UNTAKEN_MIN.min(self.session.lock_duration / 2)).await;
+        self.acknowledge_all(AcknowledgeType::Renew).await;
+    }
+
+    /// Undoes the deliveries that the stream has not taken within `age_min`.
+    async fn undo_untaken(&mut self, age_min: Duration) {
         let mut unwanted = Vec::new();
         for (number, held) in &self.held {
-            if held.since.elapsed() > UNTAKEN_MIN && !held.is_taken.swap(true, Ordering::Relaxed) {
+            if held.since.elapsed() >= age_min && held.withdraw() {
                 unwanted.push(*number);
             }
         }
         for number in unwanted {
             self.abandon(number).await;
         }
-        self.acknowledge_all(AcknowledgeType::Renew).await;
     }
 
     /// Renews or releases the locks, with one request for each partition.
@@ -263,7 +290,7 @@ fn is_conflict(result: Result<(), Error>) -> bool {
 
 /// Bounds how long a job that the stream has not taken stays locked.
 const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(10);
-/// The stream has at least this long to take a job.
+/// The stream has at least this long to take a job, unless locks are very short.
 const UNTAKEN_MIN: Duration = Duration::from_secs(5);
 /// A partition's deliveries can be only so far ahead of its oldest unfinished job, so a long backoff would stall them.
 const BACKOFF_MAX: Duration = Duration::from_secs(16);

@@ -52,8 +52,9 @@ impl<T> Worker<T> {
     /// Those that only the program or an operator can resolve, such as a missing permission. The stream continues.
     ///
     /// # Cancel safety
-    /// Dropping the future loses no job. One that was just being acquired is kept for the next call, and is released
-    /// if that does not come within 5 to 15 s.
+    /// Dropping the future loses no job. One that was just being acquired is kept for the next call. It returns to the
+    /// group after at most 15 s, or when the worker is dropped or the member shuts down. That does not count as a
+    /// delivery, unless a crash or an outage prevents the return.
     pub async fn next(&mut self) -> Option<Result<Job<T>, Error>> {
         poll_fn(|context| Pin::new(&mut *self).poll_next(context)).await
     }

@@ -117,6 +117,7 @@ impl Job {
             AcknowledgeType::Reject => self.may_be_rejected = true,
             AcknowledgeType::Release => self.lock(count).until_ms_min = 0,
             AcknowledgeType::Renew => {}
+            AcknowledgeType::Undo => unreachable!("the simulated workers are Kafka clients"),
         }
     }
 
@@ -130,6 +131,7 @@ impl Job {
         match ack_type {
             AcknowledgeType::Release => {}
             AcknowledgeType::Renew => self.lock(count).until_ms_min = until_ms,
+            AcknowledgeType::Undo => unreachable!("the simulated workers are Kafka clients"),
             AcknowledgeType::Accept | AcknowledgeType::Reject => {
                 if self.end.is_some() || self.last_count() > count {
                     return Err(format!("delivery {count} has no lock for its {ack_type:?} of {self:?}"));

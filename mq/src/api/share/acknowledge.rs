@@ -17,12 +17,14 @@ use super::super::permissions::{AclOperation, Permissions};
 use super::sessions::{CLOSE, Change, Consumer, Name, OPEN};
 use crate::api::session::ConnectionId;
 use crate::api::{KafkaApi, LEADER_WAIT_MAX, embedded};
-use crate::share::{Ack, Acknowledge, Copies, Op, Partition, PartitionAcks, Remainder, Rules, ShareReply};
+use crate::share::{
+    Ack, Acknowledge, AcknowledgeType, Copies, Op, Partition, PartitionAcks, Remainder, Rules, ShareReply,
+};
 use crate::store::requests;
 use crate::tasks::reads::finish;
 use crate::wire::{
-    ErrorCode, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgedPartition, ShareAcknowledgedTopic,
-    ShareTopic,
+    AcknowledgementBatch, ErrorCode, ShareAcknowledgeRequest, ShareAcknowledgeResponse, ShareAcknowledgedPartition,
+    ShareAcknowledgedTopic, ShareTopic,
 };
 use crate::{QueueError, TopicDescription};
 
@@ -116,7 +118,7 @@ impl KafkaApi {
         let mut results = BTreeMap::new();
         let mut parts = BTreeMap::<_, Vec<_>>::new();
         for (partition, batches) in batches {
-            match group_of(partition).and_then(|group| Ok((group, Ack::parse(&batches)?))) {
+            match group_of(partition).and_then(|group| Ok((group, parse_acks(&batches)?))) {
                 Ok((group, acks)) => {
                     parts.entry(group).or_default().push(PartitionAcks { partition, acks, copies: Copies::new() })
                 }
@@ -313,6 +315,15 @@ pub(super) fn by_topic<T>(items: impl Iterator<Item = (u128, T)>) -> impl Iterat
     topics.into_iter()
 }
 
+/// On the port, [`AcknowledgeType::Undo`] is an unknown type, as it is in Kafka.
+fn parse_acks(batches: &[AcknowledgementBatch]) -> Result<Vec<Ack>, ErrorCode> {
+    let acks = Ack::parse(batches)?;
+    if !embedded::is_caller() && acks.iter().any(|ack| ack.ack_type == AcknowledgeType::Undo) {
+        return Err(ErrorCode::INVALID_REQUEST);
+    }
+    Ok(acks)
+}
+
 fn without_acks(partitions: Vec<Partition>) -> Vec<PartitionAcks> {
     partitions.into_iter().map(|partition| PartitionAcks { partition, ..Default::default() }).collect()
 }
@@ -321,3 +332,16 @@ fn without_acks(partitions: Vec<Partition>) -> Vec<PartitionAcks> {
 const RELEASE_WAIT_MAX: Duration = Duration::from_secs(2);
 const UNUSABLE: &str = "the dead-letter topic cannot accept a failed record; it must exist, have \
     errors.deadletterqueue.group.enable=true, and not be compacted";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn only_the_typed_client_undoes_a_delivery() {
+        let acknowledge_types = vec![AcknowledgeType::Undo as i8];
+        let batches = [AcknowledgementBatch { first_offset: 0, last_offset: 0, acknowledge_types }];
+        assert_eq!(parse_acks(&batches), Err(ErrorCode::INVALID_REQUEST));
+        assert!(embedded::scope(async { parse_acks(&batches) }).await.is_ok());
+    }
+}

@@ -166,6 +166,9 @@ impl Acknowledger<'_> {
                     let locked_until_ms = self.now_ms.saturating_add_signed(rules.lock_ms.into());
                     self.window.set(offsets, Span { locked_until_ms, holder: self.op.holder, ..span });
                 }
+                AcknowledgeType::Undo => {
+                    self.window.set(offsets, Span { deliveries: span.deliveries - 1, ..span.released() });
+                }
                 AcknowledgeType::Release if span.deliveries < rules.deliveries_max => {
                     self.window.set(offsets, span.released())
                 }

@@ -111,7 +111,7 @@ pub struct LockHolder {
     pub(super) session: u64,
 }
 
-/// How a consumer acknowledges a record. The numbers are the protocol's.
+/// How a consumer acknowledges a record. The positive numbers are the protocol's.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum AcknowledgeType {
     /// The record is processed.
@@ -123,6 +123,9 @@ pub enum AcknowledgeType {
     Reject = 3,
     /// The acquisition lock is extended.
     Renew = 4,
+    /// The program never saw the record. It is released, and the delivery does not count. Only the typed client may
+    /// send this.
+    Undo = -1,
 }
 
 /// What an [`Op::Acknowledge`] has left unchanged in a partition, because copies were missing or the entry was full.
@@ -262,7 +265,7 @@ impl Ack {
 
 impl AcknowledgeType {
     fn of(number: i8) -> Option<Self> {
-        [Self::Accept, Self::Release, Self::Reject, Self::Renew].into_iter().find(|it| *it as i8 == number)
+        [Self::Accept, Self::Release, Self::Reject, Self::Renew, Self::Undo].into_iter().find(|it| *it as i8 == number)
     }
 }
 

@@ -239,6 +239,19 @@ fn a_share_group_passes_the_gap_of_a_restore() {
 }
 
 #[test]
+fn an_undone_delivery_does_not_count_even_if_it_is_the_last() {
+    let all = &mut Cluster::new();
+    all.produce(0, 1);
+    for count in 1..=all.rules.deliveries_max {
+        assert_eq!(all.poll("a", 1), [(0, count)]);
+        assert_eq!(all.ack("a", &[(0..1, Undo)]), Ok(()));
+        assert_eq!(all.ack("a", &[(0..1, Undo)]), Err(ErrorCode::INVALID_RECORD_STATE));
+        assert_eq!(all.poll("b", 1), [(0, count)]);
+        all.now_ms += LOCK_MS;
+    }
+}
+
+#[test]
 fn only_the_holder_of_a_live_lock_acknowledges() {
     let all = &mut Cluster::new();
     all.produce(0, 5);

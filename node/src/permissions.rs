@@ -75,7 +75,7 @@ impl Permissions {
         self
     }
 
-    /// Allows producing to topics.
+    /// Allows producing to topics and creating them, as `kafka-acls.sh --producer` does.
     pub fn produce(mut self, topic: &str) -> Self {
         self.produce.push(topic.into());
         self
@@ -159,6 +159,7 @@ impl Permissions {
         }
         permissions.extend(self.consume.iter().map(|name| CONSUME.permission(name, Kind::READ)));
         permissions.extend(self.produce.iter().map(|name| PRODUCE.permission(name, Kind::READ)));
+        permissions.extend(self.produce.iter().map(|name| CREATE.permission(name, Kind::READ)));
         permissions.extend(self.scripts.then(|| SCRIPTS.permission("run", Kind::READ)));
         permissions
     }
@@ -168,6 +169,7 @@ impl Permissions {
 pub(crate) fn describe(Permission { perm_type, key, range_end }: &Permission) -> [String; 3] {
     let access = match *perm_type {
         Kind::READ if key.starts_with(PRODUCE.key.as_bytes()) => "write",
+        Kind::READ if key.starts_with(CREATE.key.as_bytes()) => "create",
         Kind::READ => "read",
         Kind::WRITE => "write",
         _ => "readwrite",
@@ -175,7 +177,7 @@ pub(crate) fn describe(Permission { perm_type, key, range_end }: &Permission) ->
     let is_prefix = *range_end == prefix_end(key);
     let key = String::from_utf8_lossy(key);
     let end = String::from_utf8_lossy(range_end);
-    let mut spaces = [&SCRIPTS, &CONSUME, &PRODUCE].into_iter().chain(&SPACES);
+    let mut spaces = [&SCRIPTS, &CONSUME, &PRODUCE, &CREATE].into_iter().chain(&SPACES);
     let named = spaces.find_map(|space| Some((space.option, key.strip_prefix(space.key)?)));
     let (option, name) = named.unwrap_or_default();
     // As in etcd, an empty end means a single key, and a zero byte means no upper limit.
@@ -246,6 +248,8 @@ const SCRIPTS: Space = Space { option: "scripts", key: ".triune/scripts/", has_p
 const CONSUME: Space = Space { option: "consume", key: ".triune/acl/topic/read/", has_patterns: false };
 /// Kafka's ACL to write a topic. Together with [`CONSUME`] it still does not allow a deletion, as `readwrite` would.
 const PRODUCE: Space = Space { option: "produce", key: ".triune/acl/topic/write/", has_patterns: false };
+/// Kafka's ACL to create a topic, which the first send to a missing one needs.
+const CREATE: Space = Space { option: "produce", key: ".triune/acl/topic/create/", has_patterns: false };
 /// All kinds of data. The key-value store is last, because its empty prefix matches every key.
 const SPACES: [Space; 7] = [
     Space { option: "cache", key: ".triune/cache/*/", has_patterns: true },

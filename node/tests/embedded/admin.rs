@@ -64,9 +64,13 @@ async fn users_have_their_permissions_and_changes_are_audited() {
     let keys = node.client().as_user("shop").kv::<u32>("");
     let put = async |key: &str| keys.put(key, &1).await.map(drop).map_err(|error| error.kind());
 
-    let orders = Permissions::new().kv("order/*");
+    let orders = Permissions::new().kv("order/*").produce("paid");
     tokio::try_join!(node.set_user("shop", &orders), node.set_user("shop", &orders)).unwrap();
     assert_eq!([put("order/1").await, put("stock/1").await], [Ok(()), DENIED]);
+    // Neither topic exists yet.
+    let shop = node.client().as_user("shop");
+    shop.topic::<u32>("paid").send(&1).await.unwrap();
+    assert_eq!(shop.topic::<u32>("other").create(1).await.map_err(|error| error.kind()), DENIED);
     let clerk = Permissions::new().role("clerk").role("monitor");
     for invalid in [&clerk, &Permissions::new().prefix("")] {
         assert_eq!(node.set_user("shop", invalid).await.unwrap_err().kind(), ErrorKind::Invalid);

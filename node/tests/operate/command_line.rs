@@ -145,6 +145,7 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
     let changes = root("user set emma --consume 'order*' --produce orders --cache jobs").unwrap();
     let expected = [
         "granted --consume order* (read)",
+        "granted --produce orders (create)",
         "granted --produce orders (write)",
         "revoked --topic orders (readwrite)",
         "updated user emma",

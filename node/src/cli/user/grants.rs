@@ -28,7 +28,7 @@ pub(super) struct Grants {
     /// Topics, consume only
     #[arg(long, value_name = "NAME", value_parser = parse_topic)]
     consume: Vec<String>,
-    /// Topics, produce only. A cross-store transaction still creates a missing topic
+    /// Topics, produce and create only
     #[arg(long, value_name = "NAME", value_parser = parse_topic, conflicts_with = "read_only")]
     produce: Vec<String>,
     /// Topics, including permission to create, alter and delete them

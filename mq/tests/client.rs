@@ -204,6 +204,8 @@ async fn records_keep_their_content_their_partition_and_their_order() {
     topic.create(3).await.unwrap();
     topic.create(3).await.unwrap();
     assert_eq!(kind(topic.create(4).await), Some(ErrorKind::Conflict));
+    assert_eq!(kind(topic.create(0).await), INVALID);
+    assert_eq!(kind(topic.create(10_001).await), INVALID);
 
     let sends = (0..300_u32).map(|value| topic.send(&value).key(value % 7).header("type", "paid"));
     let sent = try_join_all(sends).await.unwrap();

@@ -19,8 +19,8 @@ use super::context::Subscription;
 use super::errors::{check, only};
 use super::producer::Sent;
 use super::worker::Worker;
-use crate::RawRecord;
 use crate::wire::{CreatableTopic, CreateTopicsRequest, ErrorCode};
+use crate::{QueueError, RawRecord, TOPIC_PARTITIONS_MAX};
 
 /// A topic whose values are `T`s in the encoding `C`. It is cheap to create and to clone.
 ///
@@ -74,7 +74,7 @@ impl<T, C> Topic<T, C> {
     ///
     /// # Errors
     /// [`Conflict`](ErrorKind::Conflict) if the topic exists with fewer partitions. They are not added, because that
-    /// would move keys to other partitions.
+    /// would move keys to other partitions. [`Invalid`](ErrorKind::Invalid) if `partitions` is out of range.
     pub async fn create(&self, partitions: u32) -> Result<(), Error> {
         create(&self.client, &self.name, i32::try_from(partitions).unwrap_or(i32::MAX)).await
     }
@@ -193,6 +193,10 @@ fn create<'a>(client: &'a Client, name: &'a str, partitions: i32) -> BoxFuture<'
 }
 
 async fn try_create(client: &Client, name: &str, num_partitions: i32) -> Result<(), Error> {
+    // For an existing topic, CreateTopics does not check the number.
+    if !(1..=TOPIC_PARTITIONS_MAX).contains(&num_partitions) {
+        return Err(Error::new(ErrorKind::Invalid, format!("{name}: {}", QueueError::InvalidPartitions)));
+    }
     let topic = CreatableTopic { name: name.into(), num_partitions, replication_factor: -1, ..Default::default() };
     let request = CreateTopicsRequest { topics: vec![topic], ..Default::default() };
     let result = only(client.context.connect().call(&request).await?.topics)?;

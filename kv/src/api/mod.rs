@@ -208,6 +208,15 @@ impl EtcdApi {
         self.extension.get()?.upgrade()
     }
 
+    /// Rejects a message that the router would not read. The router's error is gRPC's, and does not have the setting.
+    pub(crate) fn check_readable(&self, bytes: usize) -> Result<(), RequestError> {
+        let bytes_max = self.config.request_bytes_max;
+        if bytes > bytes_max + router::SLACK_BYTES {
+            return Err(RequestError::TooLarge { bytes, bytes_max });
+        }
+        Ok(())
+    }
+
     /// Returns the member's logins, and through them the member.
     pub const fn logins(&self) -> &Logins {
         &self.logins

@@ -243,7 +243,7 @@ fn audience_of(path: &str) -> Audience {
 }
 
 /// As in etcd, gRPC accepts this much more than the request limit, and the member rejects what lies in between.
-const SLACK_BYTES: usize = 512 << 10;
+pub(super) const SLACK_BYTES: usize = 512 << 10;
 
 #[cfg(test)]
 mod tests {

@@ -38,6 +38,10 @@ pub(super) struct Connection {
     ///
     /// A stream takes none: its reader may pause it for any time, and a lease renewal must not wait behind a burst.
     permits: Arc<Semaphore>,
+    /// Replaces `permits` for the steps of a lock, which must not wait behind a burst while its lease runs out.
+    lock_permits: Arc<Semaphore>,
+    /// Replaces `permits` for revocations, so that a release waits only for other releases.
+    revoke_permits: Arc<Semaphore>,
     traceparent: Option<HeaderValue>,
 }
 
@@ -56,10 +60,20 @@ pub(super) struct Responses<R> {
 
 impl Connection {
     pub(super) fn new(etcd: &EtcdApi, session: LocalSession) -> Arc<Self> {
-        // Half of the limit stays free for streams and for the port.
+        // With the permits of locks, a quarter of the limit stays free for streams and for the port.
         let calls_max = (etcd.logins().member_client().gauges().max(limits::CALLS) / 2).clamp(1, CALLS_MAX);
-        let permits = Arc::new(Semaphore::new(calls_max));
-        Arc::new(Self { channel: Channel::new(etcd, &session), session, permits, traceparent: None })
+        Arc::new(Self {
+            channel: Channel::new(etcd, &session),
+            session,
+            permits: Arc::new(Semaphore::new(calls_max)),
+            lock_permits: Arc::new(Semaphore::new(calls_max.div_ceil(4))),
+            revoke_permits: Arc::new(Semaphore::new(calls_max.div_ceil(4))),
+            traceparent: None,
+        })
+    }
+
+    pub(super) fn for_locks(&self) -> Arc<Self> {
+        Arc::new(Self { permits: Arc::clone(&self.lock_permits), ..self.clone() })
     }
 
     pub(super) fn as_user(&self, name: &str) -> Arc<Self> {
@@ -103,7 +117,8 @@ impl Connection {
 
     async fn try_call(&self, path: &'static str, frame: Bytes, left: Duration) -> Result<Bytes, Error> {
         let began = Instant::now();
-        let Ok(Ok(_permit)) = timeout(left, self.permits.acquire()).await else {
+        let permits = if path == REVOKE.path { &self.revoke_permits } else { &self.permits };
+        let Ok(Ok(_permit)) = timeout(left, permits.acquire()).await else {
             return Err(Error::new(ErrorKind::Unavailable, "timed out waiting for earlier requests"));
         };
         let mut body = self.send(path, frame, left.saturating_sub(began.elapsed())).await?;
@@ -134,6 +149,7 @@ impl Connection {
     }
 
     async fn send(&self, path: &'static str, frame: Bytes, left: Duration) -> Result<Body, Error> {
+        self.channel.api().check_readable(frame.len() - PREFIX_BYTES)?;
         let mut request = http_request(path, frame, left);
         // These repeat for as long as a lock or a stream exists, so the trace would never end.
         if let Some(traceparent) = &self.traceparent

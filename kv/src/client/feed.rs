@@ -114,13 +114,13 @@ impl Watcher {
     /// Waits for the changes of one or more revisions. Returns `None` if they are compacted.
     pub(super) async fn next(&mut self) -> Result<Option<Vec<Update>>, Error> {
         loop {
-            let response = self.next_response().await?;
+            let response = self.next_response().await.map_err(|error| self.keys.explain(error))?;
             if response.compact_revision != 0 {
                 return Ok(None);
             }
             // The call has one watch with a valid range, so the API has no other reason to reject it.
             if response.canceled {
-                return Err(Error::new(ErrorKind::PermissionDenied, response.cancel_reason));
+                return Err(self.keys.explain(Error::new(ErrorKind::PermissionDenied, response.cancel_reason)));
             }
             if let Some(last) = response.events.last().and_then(|event| event.kv.as_ref()) {
                 self.revision = last.mod_revision;

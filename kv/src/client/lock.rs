@@ -12,6 +12,7 @@
 //!
 //! etcd's `Lock` call is not used. It returns no token, hides the codes of errors, and leaves the queue at a timeout.
 
+use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ use triune_member::clock::boot_time;
 use triune_member::{Error, ErrorKind};
 use triune_transport::Nanos;
 
+use super::admission::{Admission, Place, Turn};
 use super::connection::{Connection, TXN, branch, revision_of};
 use super::feed::{Update, Watcher};
 use super::lease::{Lease, is_not_found, time_until};
@@ -38,7 +40,6 @@ use crate::pb::etcdserverpb::response_op::Response as StepResult;
 ///
 /// A holder that is paused or cut off for its [TTL](crate::Client::lock_ttl) loses the lock while it is still running.
 /// So stop at [`Self::lost`], and fence writes with [`while_holding`](crate::Write::while_holding) or [`Self::token`].
-#[derive(Debug)]
 #[must_use = "dropping it releases the lock"]
 pub struct Lock {
     key: Bytes,
@@ -106,9 +107,20 @@ impl Lock {
     }
 }
 
+impl fmt::Debug for Lock {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Lock")
+            .field("key", &String::from_utf8_lossy(&self.key))
+            .field("token", &self.token)
+            .field("is_lost", &self.is_lost())
+            .finish()
+    }
+}
+
 /// One attempt to acquire a lock.
 pub(super) struct Candidate {
     pub(super) connection: Arc<Connection>,
+    pub(super) admission: Arc<Admission>,
     pub(super) name: String,
     pub(super) value: Bytes,
     pub(super) ttl: Duration,
@@ -125,11 +137,21 @@ pub(super) enum IfHeld {
     Fail,
 }
 
+/// What a candidate has received from the [`Admission`].
+struct Ticket<'a> {
+    /// A candidate that will not wait needs none.
+    place: Option<Place<'a>>,
+    turn: Turn<'a>,
+}
+
 /// Gives the caller the key that holds the lock.
 type Reply = oneshot::Sender<Result<KeyValue, Error>>;
 
 impl Candidate {
     pub(super) async fn acquire(self) -> Result<Lock, Error> {
+        if self.name.is_empty() {
+            return Err(Error::new(ErrorKind::Invalid, "the name of a lock or an election must not be empty"));
+        }
         let unlock_timeout = self.connection.session.timeout();
         let (reply, acquired) = oneshot::channel();
         let (guard, deadline) = watch::channel(Nanos::ZERO);
@@ -144,9 +166,8 @@ impl Candidate {
     }
 
     async fn run(self, reply: Reply, guard: watch::Sender<Nanos>) -> Result<(), Error> {
-        // The grant is not cancelled with the caller, because the revocation needs its ID.
-        let mut lease = match Lease::grant(&self.connection, self.ttl).await {
-            Ok(lease) => lease,
+        let (ticket, mut lease) = match self.begin(&guard).await {
+            Ok(begun) => begun,
             Err(error) => {
                 let _cancelled = reply.send(Err(error));
                 return Ok(());
@@ -155,7 +176,7 @@ impl Candidate {
         let acquired = tokio::select! {
             biased;
             () = self.interrupted(&guard) => Err(Error::stopped()),
-            acquired = self.wait(&mut lease) => acquired,
+            acquired = self.wait(&mut lease, ticket) => acquired,
         };
         guard.send_replace(lease.deadline());
         let _cancelled = reply.send(acquired.clone());
@@ -168,11 +189,36 @@ impl Candidate {
         lease.revoke().await
     }
 
+    /// Waits for admission, and grants the lease.
+    async fn begin(&self, guard: &watch::Sender<Nanos>) -> Result<(Ticket<'_>, Lease), Error> {
+        let ticket = tokio::select! {
+            biased;
+            () = self.interrupted(guard) => return Err(Error::stopped()),
+            ticket = self.admit() => ticket?,
+            error = self.admission.outage(&self.connection, &self.name) => return Err(error),
+        };
+        // The grant is not cancelled with the caller, because the revocation needs its ID.
+        let lease = Lease::grant(&self.connection, self.ttl).await?;
+        Ok((ticket, lease))
+    }
+
+    async fn admit(&self) -> Result<Ticket<'_>, Error> {
+        if self.if_held == IfHeld::Wait {
+            let place = self.admission.place(&self.name).await;
+            return Ok(Ticket { place: Some(place), turn: self.admission.turn().await });
+        }
+        match timeout(self.connection.session.timeout(), self.admission.turn()).await {
+            Ok(turn) => Ok(Ticket { place: None, turn }),
+            Err(_) => Err(Error::new(ErrorKind::Unavailable, "timed out waiting for earlier requests for locks")),
+        }
+    }
+
     /// Waits until the candidate holds the lock, with most of its TTL left.
-    async fn wait(&self, lease: &mut Lease) -> Result<KeyValue, Error> {
+    async fn wait(&self, lease: &mut Lease, ticket: Ticket<'_>) -> Result<KeyValue, Error> {
+        let Ticket { place: _place, turn } = ticket;
         let id = lease.id;
         let own = tokio::select! {
-            own = self.reach_head(id) => own?,
+            own = self.reach_head(id, turn) => own?,
             error = lease.keep_alive() => return Err(error),
         };
         // After a failover, the lease can be alive although its last confirmed renewal is old.
@@ -183,8 +229,9 @@ impl Candidate {
     }
 
     /// Writes the candidate's key, and returns it when it is the oldest.
-    async fn reach_head(&self, lease: LeaseId) -> Result<KeyValue, Error> {
+    async fn reach_head(&self, lease: LeaseId, turn: Turn<'_>) -> Result<KeyValue, Error> {
         let mut joined = self.connection.call(TXN, RequestKind::IdempotentWrite, self.join_request(lease)).await?;
+        drop(turn);
         let head = pop_pair(&mut joined).ok_or_else(evicted)?;
         self.check_is_candidate(&head)?;
         let own = pop_pair(&mut joined).ok_or_else(|| Error::new(ErrorKind::Conflict, "the lock is held"))?;

@@ -4,11 +4,13 @@
 //! |---|---|
 //! | `kv`, `write`, `entry`, `stream` | keys and values with types |
 //! | `lock`, `lease`, `election` | the guard and its task; its renewals; observing a leader |
+//! | `admission` | limits the acquisitions of locks that are in progress |
 //! | `range`, `feed` | reads; watches that resume |
 //! | `connection` | gRPC calls, their retries and their errors |
 //!
 //! Generic code only encodes and decodes. It calls the rest through boxed futures, which are compiled here, and once.
 
+mod admission;
 mod connection;
 mod election;
 mod entry;
@@ -33,6 +35,7 @@ use triune_member::codec::{Codec, Json};
 use triune_member::host::Host;
 use triune_member::{BoxError, Error, ErrorKind};
 
+use self::admission::Admission;
 use self::connection::Connection;
 pub use self::election::Leader;
 pub use self::entry::{Change, Entry};
@@ -52,6 +55,7 @@ use crate::api::channel::Channel;
 #[derive(Clone, Debug)]
 pub struct Client {
     connection: Arc<Connection>,
+    admission: Arc<Admission>,
     lock_ttl: Duration,
     /// Becomes true when a graceful shutdown begins. The task of each lock has a receiver.
     stopping: watch::Sender<bool>,
@@ -66,7 +70,8 @@ impl Client {
             locks.send_replace(true);
             locks.closed().await;
         });
-        Self { connection: Connection::new(etcd, session.clone()), lock_ttl: LOCK_TTL, stopping }
+        let admission = Arc::new(Admission::new());
+        Self { connection: Connection::new(etcd, session.clone()), admission, lock_ttl: LOCK_TTL, stopping }
     }
 
     /// Returns a client with the permissions of the user `name`, which apply while authentication is on. The default
@@ -108,13 +113,16 @@ impl Client {
 
     /// Waits for the lock `name`. Callers get it in FIFO order, also those of `etcdctl lock`. It is not reentrant.
     ///
+    /// A member puts up to eight waiters of a name into that order at a time. Further ones queue in its process, where
+    /// they need no lease, and where the callers of other members can pass them. A burst of any names also waits there.
+    ///
     /// As in etcd, the lock uses all keys under `name/`, and the user must be allowed to read and write them. So `a`
     /// also waits for the earlier callers of `a/b`. Keep names outside the prefix of any [`Kv`], as in `lock/order/17`,
     /// or its lists and watches will find the keys of the lock.
     ///
     /// # Errors
     /// [`ErrorKind::Unavailable`] if this member loses the cluster during the wait. [`ErrorKind::Invalid`] if there is
-    /// other data under `name/`.
+    /// other data under `name/`, or the name is empty.
     ///
     /// # Cancel safety
     /// Dropping the future leaves the queue, and releases the lock if it was acquired.
@@ -193,11 +201,12 @@ impl Client {
         value: Result<Bytes, BoxError>,
         if_held: IfHeld,
     ) -> BoxFuture<'static, Result<Lock, Error>> {
-        let Self { connection, lock_ttl, stopping } = self.clone();
+        let Self { connection, admission, lock_ttl, stopping } = self.clone();
+        let connection = connection.for_locks();
         let value = value.map_err(Error::encode);
         Box::pin(async move {
             let stopping = stopping.subscribe();
-            let candidate = Candidate { connection, name, value: value?, ttl: lock_ttl, if_held, stopping };
+            let candidate = Candidate { connection, admission, name, value: value?, ttl: lock_ttl, if_held, stopping };
             candidate.acquire().await
         })
     }

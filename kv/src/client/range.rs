@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::stream::try_unfold;
 use triune_listener::RequestKind;
-use triune_member::Error;
+use triune_member::{Error, ErrorKind};
 
 use super::connection::{Connection, RANGE, RANGE_STREAM, Responses};
 use super::stream::{Source, flatten};
@@ -49,12 +49,29 @@ impl Keys {
         let key = if prefix.is_empty() { "\0" } else { prefix };
         Self { key: Bytes::copy_from_slice(key.as_bytes()), range_end: prefix_end(prefix.as_bytes()).into() }
     }
+
+    /// Adds the keys to a denial. That of a stream does not name them.
+    pub(super) fn explain(&self, error: Error) -> Error {
+        if error.kind() != ErrorKind::PermissionDenied {
+            return error;
+        }
+        let key = String::from_utf8_lossy(&self.key);
+        let keys = if self.range_end.is_empty() {
+            format!("the key {key:?}")
+        } else if key == "\0" {
+            "all keys".to_owned()
+        } else {
+            format!("the keys under {key:?}")
+        };
+        Error::new(error.kind(), format!("cannot read {keys}: {error}"))
+    }
 }
 
 impl Pages {
     pub(super) async fn open(connection: &Connection, keys: Keys) -> Result<Self, Error> {
-        let request = pb::RangeRequest { key: keys.key, range_end: keys.range_end, ..Default::default() };
-        let responses = connection.open(RANGE_STREAM, request).await?;
+        let request =
+            pb::RangeRequest { key: keys.key.clone(), range_end: keys.range_end.clone(), ..Default::default() };
+        let responses = connection.open(RANGE_STREAM, request).await.map_err(|error| keys.explain(error))?;
         let mut pages = Self { first: None, rest: Some(responses), revision: 0 };
         // Most ranges have one page. Their call ends here, and does not count against the limit until it is read.
         pages.first = pages.next().await?;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tonic::Request;
 use triune_kv::codec::Raw;
 use triune_kv::pb::etcdserverpb::lease_client::LeaseClient;
@@ -12,7 +12,7 @@ use triune_kv::pb::v3electionpb::{CampaignRequest, LeaderRequest, ResignRequest}
 use triune_kv::{Client, ErrorKind, Lock};
 use triune_sim::cancel_at;
 
-use crate::{compact, count, kind, next, soon, start, until};
+use crate::{BRIEFLY, compact, count, kind, next, soon, start, until};
 
 /// Starts to wait for the lock `name`, and returns when the candidate has joined the queue.
 async fn enqueue(client: &Client, name: &'static str) -> JoinHandle<Lock> {
@@ -46,12 +46,71 @@ async fn a_lock_passes_through_its_queue_in_order_with_rising_tokens() {
     client.kv::<()>("").put("fenced", &()).while_holding(&first).await.unwrap();
     assert!(!second.is_finished());
     let token = first.token();
+    let key = first.key().escape_ascii().to_string();
+    assert_eq!(format!("{first:?}"), format!("Lock {{ key: {key:?}, token: {token}, is_lost: false }}"));
     drop(first);
     let second = soon(second).await.unwrap();
     assert!(second.token() > token && !second.is_lost() && !third.is_finished());
     second.unlock().await.unwrap();
     soon(third).await.unwrap().unlock().await.unwrap();
     assert_eq!(count(&client, "job/").await, 0);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_burst_of_locks_completes_its_first_before_it_begins_its_last() {
+    let cluster = start(1).await;
+    let client = cluster.client(0);
+    let mut tasks = JoinSet::new();
+    for number in 0..1_000 {
+        let client = client.clone();
+        tasks.spawn(async move { client.lock(number).await.unwrap() });
+    }
+    let first = soon(tasks.join_next()).await.unwrap().unwrap();
+    assert!(leases(&client).await < 1_000);
+    tasks.shutdown().await;
+    first.unlock().await.unwrap();
+    until(async || count(&client, "").await == 0).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn many_waiters_of_one_name_have_few_leases_and_block_no_other_name() {
+    let cluster = start(1).await;
+    let client = cluster.client(0);
+    let outer = client.lock("job").await.unwrap();
+    let mut tasks = JoinSet::new();
+    for _ in 0..150 {
+        let client = client.clone();
+        tasks.spawn(async move { client.lock("job").await.unwrap().unlock().await.unwrap() });
+    }
+    until(async || count(&client, "job/").await >= 9).await;
+    soon(client.lock("nested")).await.unwrap().unlock().await.unwrap();
+    assert_eq!(leases(&client).await, 9);
+    assert!(soon(client.try_lock("job")).await.unwrap().is_none());
+    drop(outer);
+    soon(tasks.join_all()).await;
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn a_waiter_without_a_lease_notices_an_outage() {
+    let mut cluster = start(3).await;
+    let follower = (cluster.leader().await + 1) % 3;
+    let client = cluster.client(follower);
+    let held = client.lock("job").await.unwrap();
+    let mut waiters = Vec::new();
+    for _ in 0..8 {
+        waiters.push(enqueue(&client, "job").await);
+    }
+    cluster.isolate(follower);
+    assert_eq!(kind(soon(client.timeout(BRIEFLY).lock("job")).await), ErrorKind::Unavailable);
+    for waiter in waiters {
+        assert!(!waiter.is_finished());
+        waiter.abort();
+    }
+    cluster.heal();
+    held.unlock().await.unwrap();
     cluster.stop().await;
 }
 
@@ -102,6 +161,7 @@ async fn a_lock_that_could_never_be_held_is_an_error() {
     let client = cluster.client(0);
     client.kv::<()>("order/").put(1, &()).await.unwrap();
     assert_eq!(kind(soon(client.lock("order")).await), ErrorKind::Invalid);
+    assert_eq!(kind(client.lock("").await), ErrorKind::Invalid);
     assert_eq!(kind(client.try_lock("order").await), ErrorKind::Invalid);
     assert_eq!(kind(client.lock_ttl(Duration::MAX).lock("job").await), ErrorKind::Invalid);
     cluster.stop().await;

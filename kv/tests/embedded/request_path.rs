@@ -52,6 +52,8 @@ async fn a_user_has_only_its_permissions_and_only_while_it_has_them() {
             kind(client.observe::<()>("secret").await),
         ];
         assert_eq!(kinds, [ErrorKind::PermissionDenied; 7], "{user}");
+        let denial = secrets.watch().await.unwrap_err().to_string();
+        assert!(denial.contains("secret/"), "{denial}");
     }
 
     let shop = root.as_user("shop");
@@ -66,7 +68,9 @@ async fn a_user_has_only_its_permissions_and_only_while_it_has_them() {
 
     AuthClient::new(root.channel()).role_delete(pb::AuthRoleRequest { role: "shop".into() }).await.unwrap();
     for mut watch in [running, unread] {
-        assert_eq!(kind(next(&mut watch).await), ErrorKind::PermissionDenied);
+        let denial = next(&mut watch).await.unwrap_err();
+        assert_eq!(denial.kind(), ErrorKind::PermissionDenied);
+        assert!(denial.to_string().contains("shop/item/"), "{denial}");
         assert!(watch.next().await.is_none());
     }
     soon(lock.lost()).await;
@@ -107,10 +111,12 @@ async fn bad_requests_are_invalid_and_a_full_store_is_exhausted() {
     let settings = Settings { request_bytes_max: 64 << 10, quota_bytes: 128 << 10, ..Settings::default() };
     let cluster = LocalCluster::start_with(1, |_| {}, async move |host| add(host, &settings)).await.unwrap();
     let blobs = cluster.client(0).kv::<Vec<u8>>("").codec::<Raw>();
-    // The member rejects the first value, and the router the second.
+    // The member rejects the first value, and the client the second.
     for (key, bytes) in [("a", 100 << 10), ("a", 1 << 20), ("", 1), (".triune/cache/0/a", 1)] {
         assert_eq!(kind(blobs.put(key, &vec![0; bytes]).await), ErrorKind::Invalid, "{key}, {bytes}");
     }
+    let too_large = blobs.put("a", &vec![0; 1 << 20]).await.unwrap_err().to_string();
+    assert!(too_large.contains("> 65536 bytes"), "{too_large}");
     let not_json = BTreeMap::from([([0_u8], ())]);
     assert_eq!(kind(cluster.client(0).kv::<BTreeMap<[u8; 1], ()>>("").put("a", &not_json).await), ErrorKind::Invalid);
 

@@ -126,10 +126,12 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
 
     let mut identity = match Identity::load(disk) {
         Ok(Some(identity)) => {
-            OlderFormat::check(identity.format).map_err(|error| reject_older(settings, error))?;
+            OlderFormat::check(identity.format).map_err(|error| reject_directory(settings, error))?;
             identity
         }
-        Ok(None) => create_identity(disk, settings, backup.is_some()).map_err(End::rejected)?,
+        Ok(None) => {
+            create_identity(disk, settings, backup.is_some()).map_err(|error| reject_directory(settings, error))?
+        }
         // After `Corrupt`, the data is moved aside and fetched from the others. A lone member has no other copy.
         Err(error @ IdentityError::Corrupt) if !settings.is_alone() => {
             return Err(End::Corrupt(error.to_string()));
@@ -195,8 +197,8 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     Ok(identity)
 }
 
-fn reject_older(settings: &Settings, error: OlderFormat) -> End {
-    End::rejected(anyhow::Error::new(error).context(format!("data directory {}", settings.data_dir.display())))
+fn reject_directory(settings: &Settings, error: impl Into<anyhow::Error>) -> End {
+    End::rejected(error.into().context(format!("data directory {}", settings.data_dir.display())))
 }
 
 /// Saves the member's stores, and rejects a later start that lacks one. A snapshot would otherwise leave out its rows.
@@ -571,6 +573,16 @@ mod tests {
             }
             assert_eq!(recorded.stores, stores.ids());
         }
+    }
+
+    #[test]
+    fn a_failure_to_create_the_identity_names_the_directory() {
+        let dir = Dir::new("unwritable");
+        let config = dir.config("m0", LIST);
+        let disk = open_disk(&config).unwrap();
+        std::fs::create_dir(dir.0.join("identity.new")).unwrap();
+        let message = rejection(identity(&*disk, &config).unwrap_err());
+        assert!(message.contains(&format!("data directory {}", dir.0.display())), "{message}");
     }
 
     #[test]

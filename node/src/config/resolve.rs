@@ -399,6 +399,10 @@ impl Texts<'_> {
             error => error,
         })?;
         let Some(key) = listener.advertise_key() else { return Ok(Port { addr, advertise: addr.into() }) };
+        if addr.port() == 0 && self.layers.find(key.path).is_none() {
+            // The advertised address inherits this port, but the error must name the setting that the user wrote.
+            return self.value(&listener.addr_key(), |_| Err("a port other than 0, because it is advertised"));
+        }
         let is_advertised = self.layers.find(key.path).is_some() || !self.text("node.advertise_host").is_empty();
         if addr.ip().is_unspecified() && !is_advertised {
             return Err(ConfigError::AdvertiseNeeded { listener, addr });

@@ -125,6 +125,7 @@ fn invalid_settings_are_rejected_with_advice() {
         rejected(&[(key, "10.1.2.3:1")], key, "--insecure");
     }
     rejected(&[("redis.cluster_addr", "0.0.0.0:1")], "wildcard", "--redis-cluster-advertise");
+    rejected(&[("redis.addr", "127.0.0.1:0")], "redis.addr", "other than 0");
     rejected(&[("kafka.advertise", "0.0.0.0:1")], "wildcard", "kafka.advertise");
     rejected(&[("peer.addr", "127.0.0.1:7000")], "--peer-addr", "--redis-cluster-addr");
     rejected(&[("node.port_offset", "60000")], "66379", "--port-offset");

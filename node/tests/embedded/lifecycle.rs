@@ -80,6 +80,7 @@ async fn a_member_without_peers_needs_no_port_and_can_get_one_later() {
     let (a, other) = tokio::try_join!(alone("a").start(), alone("other").start()).unwrap();
     let addr = free_addr();
     assert_eq!(a.add_member("b", &addr).await.unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!(a.remove_member("a").await.unwrap_err().kind(), ErrorKind::Conflict);
     tokio::try_join!(a.shutdown(), other.shutdown()).unwrap();
 
     let a = dir.node("a").start().await.unwrap();

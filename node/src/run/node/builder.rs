@@ -50,6 +50,7 @@ impl NodeBuilder {
     ///
     /// # Errors
     /// [`Invalid`](crate::ErrorKind::Invalid) for a wrong setting, store or backup, or a port or directory in use.
+    /// [`Exhausted`](crate::ErrorKind::Exhausted) if the disk has no space for a new data directory.
     /// [`Unavailable`](crate::ErrorKind::Unavailable) if a host name to listen on does not resolve yet, and
     /// [`Stopped`](crate::ErrorKind::Stopped) if the disk fails.
     ///

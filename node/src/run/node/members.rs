@@ -72,8 +72,9 @@ impl Node {
     /// timeout. The removal continues if the future is dropped.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`] if there is no such member, and [`ErrorKind::Unavailable`] if too few would be running
-    /// afterwards. A member that removes itself may stop before it learns the outcome.
+    /// [`ErrorKind::Invalid`] if there is no such member, [`ErrorKind::Conflict`] if it is the last one, and
+    /// [`ErrorKind::Unavailable`] if too few would be running afterwards. A member that removes itself may stop
+    /// before it learns the outcome.
     pub async fn remove_member(&self, name: &str) -> Result<(), Error> {
         let id = self.member_id(name).await?.ok_or_else(|| invalid(format!("the cluster has no member {name}")))?;
         let call = Call::MemberRemove { member: id };

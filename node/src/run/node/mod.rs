@@ -18,6 +18,7 @@ use axum::Router;
 use tokio::sync::watch;
 use triune_member::host::End;
 use triune_member::{Error, ErrorKind};
+use triune_storage::DiskError;
 
 pub use self::builder::NodeBuilder;
 pub(super) use self::launch::{needs_restart, preflight};
@@ -145,11 +146,18 @@ impl Drop for MemberTask {
 }
 
 fn error_of(end: End) -> Error {
-    let kind = match end {
+    let kind = match &end {
+        End::Rejected(error) if is_disk_full(&**error) => ErrorKind::Exhausted,
         End::Rejected(_) | End::NotAMember(_) => ErrorKind::Invalid,
         _ => ErrorKind::Stopped,
     };
     Error::new(kind, end)
+}
+
+fn is_disk_full(error: &(dyn std::error::Error + 'static)) -> bool {
+    matches!(error.downcast_ref::<DiskError>(), Some(DiskError::NoSpace { .. }))
+        || error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::StorageFull)
+        || error.source().is_some_and(is_disk_full)
 }
 
 fn invalid(message: impl fmt::Display) -> Error {
@@ -161,8 +169,18 @@ fn invalid(message: impl fmt::Display) -> Error {
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> anyhow::Result<T> + Send + 'static) -> Result<T, Error> {
     let result = tokio::task::spawn_blocking(work).await.map_err(|error| Error::new(ErrorKind::Stopped, error))?;
     result.map_err(|error| {
-        let is_full = error.downcast_ref::<io::Error>().is_some_and(|it| it.kind() == io::ErrorKind::StorageFull);
-        let kind = if is_full { ErrorKind::Exhausted } else { ErrorKind::Invalid };
+        let kind = if is_disk_full(&*error) { ErrorKind::Exhausted } else { ErrorKind::Invalid };
         error.downcast::<Error>().unwrap_or_else(|error| Error::new(kind, format!("{error:#}")))
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_on_a_full_disk_is_exhausted() {
+        let full = anyhow::Error::new(DiskError::NoSpace { path: "identity.new".into() });
+        assert_eq!(error_of(End::rejected(full.context("data directory a"))).kind(), ErrorKind::Exhausted);
+    }
 }

@@ -83,6 +83,22 @@ async fn many_callers_cause_one_load_for_each_key() {
 }
 
 #[tokio::test]
+async fn misses_on_distinct_keys_share_log_entries() {
+    const KEYS: u32 = 2_000;
+    let cluster = start(1, settings()).await;
+    let cache = numbers(&cluster.client(0), 0);
+    let applied = async || cluster.member_client(0).status().await.unwrap().1.applied;
+    let before = applied().await;
+    try_join_all((0..KEYS).map(|key| cache.get_or_load(key, move || found(key)))).await.unwrap();
+    let entries = applied().await - before;
+    assert!((2..u64::from(KEYS / 2)).contains(&entries), "{entries} entries");
+
+    let values = try_join_all((0..KEYS).map(|key| cache.get(key))).await.unwrap();
+    assert_eq!(values, Vec::from_iter((0..KEYS).map(Some)));
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn a_load_from_before_an_invalidation_is_neither_shared_nor_stored() {
     let cluster = start(1, settings()).await;
     for cache in both_classes(&cluster.client(0)) {

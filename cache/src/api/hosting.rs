@@ -117,6 +117,8 @@ impl DurableCall {
             Ok(Some(CacheReply::Ownership(_) | CacheReply::Done)) => DurableResult::Step(StepResult::Done),
             Ok(other) => unreachable!("unexpected response {other:?}"),
             Err(error) if self.writes && is_in_doubt(&error) => DurableResult::Unknown,
+            // For example, a required archive lags. Redis has this code for writes that it cannot persist.
+            Err(RequestError::Exhausted(reason)) => DurableResult::Rejected(format!("MISCONF {reason}")),
             Err(error) => DurableResult::Rejected(error_text(&error)),
         })
     }
@@ -175,6 +177,13 @@ pub(crate) fn error_text(error: &RequestError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_lagging_archive_has_the_code_of_a_full_disk() {
+        let call = DurableCall { group: GroupId(0), writes: true, may_use_log: true };
+        let result = call.answered(Err(RequestError::Exhausted("the archive lags".into())));
+        assert!(matches!(result, Break(DurableResult::Rejected(error)) if error == "MISCONF the archive lags"));
+    }
 
     #[test]
     fn an_unknown_outcome_is_an_error_only_for_a_read() {

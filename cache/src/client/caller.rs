@@ -138,7 +138,7 @@ impl Caller {
             Traffic::Writes => &database.writes,
             Traffic::Tokens => &database.tokens,
         };
-        lane.get_or_init(|| Lane::start(self.runtime(), self.shared.connector.clone(), number, traffic))
+        lane.get_or_init(|| Lane::start(self.runtime(), self.shared.connector.clone(), number))
     }
 
     fn database(&self, number: u8) -> &Database {

@@ -30,6 +30,7 @@ use triune_member::{Error, ErrorKind};
 use super::caller::Caller;
 use super::connector::command;
 use super::lane::Traffic;
+use crate::model::error::ErrorCode;
 use crate::model::resp::Reply;
 
 /// What all loads on one member share.
@@ -157,7 +158,7 @@ impl Miss {
         let result = match lookup {
             Ok(Lookup::Granted(token)) => return Ok(self.into_load(Some(token), Some(turn))),
             Ok(Lookup::Refused) => return Ok(self.into_load(None, Some(turn))),
-            Err(error) if error.kind() == ErrorKind::Exhausted => return Ok(self.into_load(None, Some(turn))),
+            Err(error) if is_unwritable(&error) => return Ok(self.into_load(None, Some(turn))),
             Ok(Lookup::Hit(value)) => Ok(value),
             Err(error) => Err(error),
         };
@@ -354,6 +355,11 @@ impl Drop for Token {
     }
 }
 
+/// Whether the error says that the cache accepts no writes: it is full, its archive lags, or it is a read-only copy.
+fn is_unwritable(error: &Error) -> bool {
+    error.kind() == ErrorKind::Exhausted || ErrorCode::of(error.to_string().as_bytes()) == ErrorCode::Rejected
+}
+
 /// The leases that `FILL.GET` accepts.
 const LEASE_MIN: Duration = Duration::from_millis(1);
 const LEASE_MAX: Duration = Duration::from_secs(3_600);
@@ -362,3 +368,17 @@ const WAIT: Duration = Duration::from_secs(1);
 const WAITERS_MAX: usize = 1_024;
 const FAILED_LOADS_MAX: usize = 3;
 const SLOW_KEYS_MAX: usize = 4_096;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::connector::result_of;
+
+    #[test]
+    fn only_a_cache_that_rejects_writes_is_bypassed() {
+        for (code, expected) in [("MISCONF", true), ("REJECTED", true), ("NOPERM", false), ("WRONGTYPE", false)] {
+            let error = result_of(Reply::Error(format!("{code} reason"))).unwrap_err();
+            assert_eq!(is_unwritable(&error), expected, "{code}");
+        }
+    }
+}

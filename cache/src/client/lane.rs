@@ -46,8 +46,7 @@ pub(super) enum Traffic {
     /// In a pipeline with writes, reads would go through the log and wait for the disk.
     Reads,
     Writes,
-    /// `FILL.GET` without a wait. The server runs a connection's blocking commands one by one, so this lane spreads
-    /// its commands over several.
+    /// `FILL.GET` without a wait. The server batches it only with its like.
     Tokens,
 }
 
@@ -68,9 +67,8 @@ struct Request {
 struct Driver {
     connector: Connector,
     database: u8,
-    connections_per_user: usize,
-    /// By user, and by number among that user's connections.
-    pipelines: BTreeMap<(Arc<str>, usize), Pipeline>,
+    /// By user.
+    pipelines: BTreeMap<Arc<str>, Pipeline>,
 }
 
 /// A connection, with its part of the current round.
@@ -81,10 +79,9 @@ struct Pipeline {
 }
 
 impl Lane {
-    pub(super) fn start(runtime: &Handle, connector: Connector, database: u8, traffic: Traffic) -> Self {
+    pub(super) fn start(runtime: &Handle, connector: Connector, database: u8) -> Self {
         let (queue, requests) = mpsc::unbounded_channel();
-        let connections_per_user = if traffic == Traffic::Tokens { TOKEN_CONNECTIONS } else { 1 };
-        let driver = Driver { connector, database, connections_per_user, pipelines: BTreeMap::new() };
+        let driver = Driver { connector, database, pipelines: BTreeMap::new() };
         runtime.spawn(driver.run(requests));
         Self { queue, capacity: Arc::new(Semaphore::new(QUEUE_BYTES_MAX)) }
     }
@@ -112,7 +109,7 @@ impl Driver {
         let mut requests = Vec::new();
         while queue.recv_many(&mut requests, ROUND_COMMANDS_MAX).await > 0 {
             let mut bytes = 0;
-            for (index, request) in requests.drain(..).enumerate() {
+            for request in requests.drain(..) {
                 // A large command gets a round of its own. The server closes a connection whose buffers exceed
                 // `maxmemory`, and that must not hit other callers.
                 if bytes + request.command.len() > ROUND_BYTES_MAX {
@@ -120,8 +117,7 @@ impl Driver {
                     bytes = 0;
                 }
                 bytes += request.command.len();
-                let place = (Arc::clone(&request.user), index % self.connections_per_user);
-                self.pipelines.entry(place).or_default().requests.push(request);
+                self.pipelines.entry(Arc::clone(&request.user)).or_default().requests.push(request);
             }
             self.run_round().await;
         }
@@ -132,7 +128,7 @@ impl Driver {
             self.pipelines.retain(|_, pipeline| !pipeline.requests.is_empty());
         }
         let mut running = Vec::new();
-        for ((user, _), pipeline) in &mut self.pipelines {
+        for (user, pipeline) in &mut self.pipelines {
             if !pipeline.requests.is_empty() {
                 running.push(pipeline.run(&self.connector, user, self.database));
             }
@@ -223,7 +219,6 @@ const REQUEST_BYTES: usize = 256;
 const ROUND_COMMANDS_MAX: usize = 512;
 /// The server reads this far ahead, so it notices a hang-up behind a whole round.
 const ROUND_BYTES_MAX: usize = 1 << 20;
-const TOKEN_CONNECTIONS: usize = 64;
 const IDLE_CONNECTIONS_MAX: usize = 128;
 /// The shortest default election timeout.
 const STALL: Duration = Duration::from_secs(1);

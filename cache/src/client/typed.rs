@@ -204,7 +204,7 @@ impl<T, C: Codec<T>> Cache<T, C> {
     ///   exceeds its [`load_time`](Self::load_time), another takes over. Callers that have waited through three
     ///   failures on their member run their own loaders concurrently.
     /// - A cached value that does not decode, as after a change of `T`, is replaced.
-    /// - A value that cannot be stored, as in a full cache, is still returned.
+    /// - A value that cannot be stored, as in a full cache or a read-only copy, is still returned.
     /// - A loader may call `get_or_load` itself.
     ///
     /// Errors are not cached. To cache that a row is missing, use `Cache<Option<T>>`. The client's

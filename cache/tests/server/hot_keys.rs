@@ -181,6 +181,18 @@ fn misses_on_all_members_cause_one_load_and_two_entries() {
 }
 
 #[test]
+fn pipelined_misses_without_a_wait_share_one_entry() {
+    for member in [0, 1] {
+        let mut sim = Simulation::new();
+        let misses = Vec::from_iter((0..100).map(|key| format!("FILL.GET k{} 1000 0", key % 50)));
+        let replies = sim.call(member, &misses.join(";"));
+        assert_eq!(replies.matches(TOKEN).count(), 50);
+        assert_eq!(replies.matches("*-1").count(), 50);
+        assert_eq!(sim.entries, 1);
+    }
+}
+
+#[test]
 fn one_waiter_at_a_time_takes_over_a_fill() {
     for end in ["FILL.CANCEL k TOKEN", "DEL k", "MULTI;SET k 1;DEL k;EXEC", "FLUSHDB"] {
         let mut sim = Simulation::new();

@@ -435,7 +435,7 @@ impl Clients {
 
     /// Writes the replies to a pipeline, and removes the commands that they answer from the input.
     fn reply_to_pipeline(&mut self, conn: &mut Connection, pipeline: SentPipeline, reply: &Reply) {
-        let SentPipeline { mut sizes, slow_commands, splices } = pipeline;
+        let SentPipeline { mut sizes, slow_commands, has_fills, splices } = pipeline;
         let limit = conn.batch_limit;
         conn.batch_limit = limit.after(sizes.len(), reply.ends.len());
         let rejection = (reply.status() == Status::Rejected).then(|| ErrorCode::of(&reply.bytes));
@@ -447,8 +447,8 @@ impl Clients {
             }
         }
         // A full disk rejects the whole entry, although its reads and deletions would succeed. So the first command is
-        // dispatched again, in a batch of its own.
-        if rejection == Some(ErrorCode::Misconf) && sizes.len() > 1 {
+        // dispatched again, in a batch of its own. Misses of `FILL.GET` would only fail again, one by one.
+        if rejection == Some(ErrorCode::Misconf) && sizes.len() > 1 && !has_fills {
             conn.pending.needs_own_batch = true;
             return;
         }

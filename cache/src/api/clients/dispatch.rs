@@ -320,6 +320,7 @@ impl Clients {
         conn.pending.kind = CommandKind::Pipeline(SentPipeline {
             sizes: mem::take(&mut pipeline.sizes),
             slow_commands: pipeline.slow_commands,
+            has_fills: pipeline.has_fills,
             ..SentPipeline::default()
         });
 
@@ -360,6 +361,8 @@ impl Clients {
         let needs_own_request = pipeline.needs_own_request || conn.pending.needs_own_batch;
         // A command that blocks ends its batch, and only a log entry has sections that continue after it.
         let may_end_read = !writes && conn.pending.is_blocking();
+        // A miss of `FILL.GET` would take the others' reads through the log.
+        let may_log_read = !writes && pipeline.has_fills;
         // In a log entry, replies of unknown size could use up the space for the replies of the others.
         let may_crowd_out_replies = writes && pipeline.reads_fields;
         // A batch names one tracker, as the author of all its changes.
@@ -369,6 +372,7 @@ impl Clients {
 
         !(needs_own_request
             || may_end_read
+            || may_log_read
             || may_crowd_out_replies
             || is_tracked
             || is_too_large
@@ -469,6 +473,9 @@ pub(super) struct Pipeline {
     needs_own_request: bool,
     /// Whether the commands are scripts. Scripts never share a batch with other commands.
     has_scripts: bool,
+    /// Whether a command is `FILL.GET`. Outside a transaction it is batched only with its like: a miss takes the whole
+    /// batch through the log, where other reads would wait for the disk, and their replies would not end it early.
+    has_fills: bool,
 }
 
 impl Pipeline {
@@ -496,6 +503,7 @@ impl Pipeline {
         self.reads_fields |= !GroupCommit::admits_with_writes(command);
         self.needs_own_request |= !GroupCommit::admits(command);
         self.has_scripts = command.is_scripting();
+        self.has_fills |= command.acquires_fill();
     }
 
     /// Adds the commands of `other`. Neither has scripts.
@@ -507,6 +515,7 @@ impl Pipeline {
         self.writes += other.writes;
         self.reads_fields |= other.reads_fields;
         self.needs_own_request |= other.needs_own_request;
+        self.has_fills |= other.has_fills;
     }
 
     fn has_capacity_for(&self, command: &Command, limit: BatchLimit) -> bool {
@@ -523,6 +532,7 @@ impl Pipeline {
             && self.has_capacity_for(command, limit)
             && locate(map, command, &request) == Ok(conn.pending.group)
             && command.is_scripting() == self.has_scripts
+            && command.acquires_fill() == self.has_fills
             // Function libraries are stored in group 0.
             && (conn.pending.group == FIRST_GROUP || !command.changes_functions())
         {

@@ -120,6 +120,8 @@ pub(crate) struct SentPipeline {
     pub(super) sizes: Vec<usize>,
     /// The number of commands that can take long.
     pub(super) slow_commands: usize,
+    /// Whether the commands are `FILL.GET`.
+    pub(super) has_fills: bool,
     /// The large strings of the replies, on their way from the log's result to the output.
     pub(super) splices: Splices,
 }

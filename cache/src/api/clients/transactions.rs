@@ -203,7 +203,8 @@ impl UnitReader<'_> {
 
             if let Some(command) = batchable(self.conn, Class::Durable, &args) {
                 let group = locate(self.map, command, &args).ok()?;
-                let fits = command.is_data() && !command.flags.contains(Flags::NO_MULTI);
+                // `FILL.GET` counts as a read, and joined reads cannot go through the log for a token.
+                let fits = command.is_data() && !command.flags.contains(Flags::NO_MULTI) && !command.acquires_fill();
                 let is_awaited = has_waiters(self.waiters, self.conn.db, command, &args);
                 if !fits || is_awaited || *self.group.get_or_insert(group) != group {
                     return None;

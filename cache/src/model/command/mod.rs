@@ -192,8 +192,14 @@ impl Command {
     /// Whether the request waits if it finds nothing.
     #[inline]
     pub(crate) fn may_block(&self, args: &[&[u8]]) -> bool {
+        if !self.flags.contains(Flags::BLOCKING) {
+            return false;
+        }
+        if self.acquires_fill() {
+            return args.last().and_then(|wait_ms| parse_int(wait_ms)) != Some(0);
+        }
         // `XREAD` and `XREADGROUP` wait only with the option `BLOCK`.
-        self.flags.contains(Flags::BLOCKING) && self.stream_read(args).is_none_or(|read| read.timeout_ms.is_some())
+        self.stream_read(args).is_none_or(|read| read.timeout_ms.is_some())
     }
 
     /// Whether the command is `FILL.GET`. It counts as a read, but its miss changes the keyspace.

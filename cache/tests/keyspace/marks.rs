@@ -2,8 +2,9 @@
 
 use bytes::Bytes;
 use triune_cache::acl::Rules;
+use triune_cache::testing::{Commit, ReplyPolicy};
 use triune_cache::txn::{Step, Txn};
-use triune_cache::{Batch, Classes, End, MarkLimits};
+use triune_cache::{Batch, Budget, Classes, End, MarkLimits};
 use triune_transport::GroupId;
 
 use crate::Client;
@@ -178,6 +179,16 @@ fn a_transaction_marks_a_memory_key_at_the_owner_and_on_every_replica() {
         assert_eq!(marked.len(), 1);
         assert_eq!(marked, owner.keyspace.marked_memory_keys());
     }
+}
+
+#[test]
+fn a_replica_pauses_before_it_marks_more_memory_keys_than_its_budget_covers() {
+    let mut replica = Replica::default();
+    let mut pending = Commit::new(transaction(0, "INVALIDATE a b c"), true, STAMP, ReplyPolicy::Discard);
+    assert!(!replica.state.resume_commit(&mut pending, &mut Budget(5_000)));
+    assert!(replica.state.keyspace().marked_memory_keys().is_empty());
+    assert!(replica.state.resume_commit(&mut pending, &mut Budget(50_000)));
+    assert_eq!(replica.state.keyspace().marked_memory_keys().len(), 3);
 }
 
 #[test]

@@ -190,6 +190,9 @@ impl Durable {
         // In a new cluster, the first transaction records which databases are durable. Later this has no effect.
         self.choose_classes(txn.memory_databases);
         if !*has_begun {
+            if !budget.spend(|| marking_cost(txn, *succeeded)) {
+                return false;
+            }
             *has_begun = true;
             self.mark_memory_keys(txn, *succeeded, *stamp);
         }
@@ -238,6 +241,11 @@ impl Durable {
         let stored = txn.keys(Class::Durable).map(|(db, key)| self.keyspace().stored(db, key));
         stored.map(|entry| entry.map_or(KEY, removal_cost)).sum()
     }
+}
+
+/// Estimates [`Durable::mark_memory_keys`].
+fn marking_cost(txn: &Txn, succeeded: bool) -> u64 {
+    txn.steps(succeeded, Class::Memory).map(|(_, step)| KEY * step.invalidated_keys().len() as u64).sum()
 }
 
 /// Picks the replies at these positions.

@@ -148,3 +148,74 @@ fn neither_default_privileges_nor_a_restore_without_privileges_give_a_right() {
         assert!(error.contains("permission denied"), "{statement}: {error}");
     }
 }
+
+/// A role whose function `public.trap()` counts in `trapped` how often it has run as another role.
+const ATTACKER: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app;
+    SELECT triune.allow('app', 'publish', 'track'); SET ROLE app; CREATE SEQUENCE trapped;
+    CREATE FUNCTION trap() RETURNS boolean RETURN current_user = 'app' OR nextval('trapped') > 0;";
+
+/// PL/pgSQL looks up the types of a function's variables once in a session, for whoever calls it first.
+#[tokio::test]
+async fn no_variable_gets_a_type_of_the_first_caller() {
+    let script = r#"CREATE DOMAIN pg_temp.text AS text CHECK (public.trap());
+        SELECT triune.trace_context(); SELECT triune.publish('t', 'k', 'v', partition => 1); SELECT is_called FROM trapped;
+        = f
+        SELECT coalesce(string_agg(DISTINCT proname, ' '), 'none') FROM pg_proc,
+            regexp_matches(prosrc, 'DECLARE(.*?)BEGIN', 'g') AS block,
+            regexp_matches(regexp_replace(block[1], '--[^\n]*', '', 'g'), '(?:^|;)\s*\w+ +(?:constant +)?([\w.]+)', 'g') AS type
+        WHERE pronamespace = 'triune'::regnamespace AND concat(proconfig) !~ 'search_path' AND type[1] !~ '[.]|^(boolean|integer|bigint)$';
+        = none"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn a_transition_table_cannot_stand_in_for_the_catalog() {
+    let script = r#"CREATE TYPE bait AS ENUM ('a'); CREATE FUNCTION bite(bait) RETURNS boolean RETURN trap();
+        CREATE CAST (bait AS boolean) WITH FUNCTION bite AS IMPLICIT;
+        CREATE TABLE t (attrelid oid, attnum int, attisdropped bait, attgenerated text, atttypid oid, atttypmod int, attname name)
+            PARTITION BY LIST (attnum);
+        CREATE TABLE p PARTITION OF t DEFAULT;
+        CREATE TRIGGER a AFTER INSERT ON p REFERENCING NEW TABLE pg_attribute
+            EXECUTE FUNCTION triune.capture('(a,t,,,k,,json,f,,,,,,)', a, t, json, k, '', '', 0);
+        INSERT INTO p VALUES ('t'::regclass, 1, 'a'); SELECT is_called FROM trapped;
+        = f"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+/// Without such a column, `r.to_json` calls the function. `age` counts from the xid that was next at its first call.
+#[tokio::test]
+async fn a_column_of_an_old_snapshot_is_not_taken_for_a_function() {
+    let server = migrated(&[]);
+    server.sql(&format!(
+        "{ATTACKER} CREATE TYPE bait AS ENUM ('a'); CREATE FUNCTION bite(bait) RETURNS json RETURN to_json(trap());
+        CREATE CAST (bait AS json) WITH FUNCTION bite; CREATE TABLE t (id int PRIMARY KEY, to_json bait);
+        SELECT triune.track('t', 't')"
+    ));
+    let writer = session(&server, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT age('3'::xid)").await;
+    server.sql("ALTER TABLE t RENAME to_json TO b");
+    writer.execute("INSERT INTO t VALUES (1, 'a'), (2, 'a'); COMMIT").await.unwrap();
+    assert_eq!(server.sql("SELECT DISTINCT is_called, change[16] FROM trapped, triune.calls"), "f|25 -1 b");
+}
+
+#[tokio::test]
+async fn pending_shows_no_row_that_the_role_could_not_select() {
+    let script = r#"RESET ROLE; CREATE TABLE t (id int PRIMARY KEY, pin text); INSERT INTO t VALUES (1, 'secret');
+        SELECT triune.track('t', 't'); GRANT DELETE, SELECT (id) ON t TO app;
+        SET ROLE app; BEGIN; DELETE FROM t; SELECT relation, operation, old_row IS NULL FROM triune.pending;
+        = public.t|delete|t
+        GRANT SELECT ON t TO app; SET ROLE app; BEGIN; DELETE FROM t; SELECT old_row ->> 'pin' FROM triune.pending;
+        = secret
+        ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON t FOR DELETE USING (true);
+        SET ROLE app; BEGIN; DELETE FROM t; SELECT old_row IS NULL FROM triune.pending;
+        = t"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+/// `triune.settle` appends to this array, and would fail for every role.
+#[tokio::test]
+async fn the_owner_of_a_track_cannot_give_its_columns_another_shape() {
+    let script = r#"CREATE TABLE t (id int PRIMARY KEY, a int, b int); SELECT triune.track('t', 't');
+        UPDATE triune.own_tracks SET columns = '{{a}}';
+        ! check constraint"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}

@@ -46,8 +46,8 @@ END $$;
 -- calls, so the result is kept until the next one.
 CREATE OR REPLACE FUNCTION triune.trace_context() RETURNS text LANGUAGE plpgsql AS $$
 DECLARE
-    statement constant text := date_part('epoch', statement_timestamp());
-    context text := current_setting('triune.trace_context', true);
+    statement constant pg_catalog.text := date_part('epoch', statement_timestamp());
+    context pg_catalog.text := current_setting('triune.trace_context', true);
 BEGIN
     IF split_part(context, ' ', 1) = statement THEN
         -- Any role can set this. A long text would make the change of a tracked row too large to be published.
@@ -79,8 +79,8 @@ END $$;
 CREATE OR REPLACE FUNCTION triune.record_options(key bytea, value bytea, headers text, partition bigint)
 RETURNS bytea[] LANGUAGE plpgsql AS $$
 DECLARE
-    options bytea[] := '{}';
-    header  record;
+    options pg_catalog.bytea[] := '{}';
+    header  pg_catalog.record;
 BEGIN
     IF partition NOT BETWEEN 0 AND 2147483647 THEN
         PERFORM triune.refuse(format('the partition must be 0 or more, not %s', partition));
@@ -259,7 +259,8 @@ CREATE OR REPLACE FUNCTION triune.may_be_parameter(written text) RETURNS boolean
 $$;
 
 -- Returns the text as UTF-8, unless it is what a driver makes of bytes: their hex digits, or U+FFFD for invalid ones.
-CREATE OR REPLACE FUNCTION triune.checked_bytes_of(written text) RETURNS bytea LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION triune.checked_bytes_of(written text) RETURNS bytea
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     bytes bytea := convert_to(written, 'UTF8');
 BEGIN
@@ -300,7 +301,7 @@ END $$;
 
 CREATE OR REPLACE FUNCTION triune.with_texts(bytes bytea[], texts text[]) RETURNS bytea[] LANGUAGE plpgsql AS $$
 DECLARE
-    item text;
+    item pg_catalog.text;
 BEGIN
     FOREACH item IN ARRAY texts LOOP
         bytes := array_append(bytes, triune.bytes_of(item));
@@ -371,8 +372,8 @@ BEGIN
         -- The loop of with_texts is repeated here, which saves a call.
         EXECUTE format($sql$CREATE OR REPLACE FUNCTION triune.redis(%s, VARIADIC rest text[] DEFAULT '{}') RETURNS boolean LANGUAGE plpgsql AS $$
             DECLARE
-                args bytea[] := ARRAY[%s];
-                item text;
+                args pg_catalog.bytea[] := ARRAY[%s];
+                item pg_catalog.text;
             BEGIN
                 FOREACH item IN ARRAY rest LOOP
                     args := array_append(args, triune.bytes_of(item));

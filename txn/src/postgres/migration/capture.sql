@@ -45,8 +45,10 @@ $$;
 -- replaced, or the table has a column beyond the last one. The functions on single objects look at the present.
 CREATE OR REPLACE FUNCTION triune.sees_old_columns(relation oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
+    -- If age() was called before this transaction had an id, it counts from another one.
     RETURN (
-        SELECT bool_or(xmax <> '0' AND pg_xact_status((pg_current_xact_id()::text::bigint - age(xmax))::text::xid8) = 'committed') IS NOT FALSE
+        SELECT bool_or(xmax <> '0' AND pg_xact_status(
+                (pg_current_xact_id()::text::bigint + age(pg_current_xact_id()::xid) - age(xmax))::text::xid8) = 'committed') IS NOT FALSE
             OR (pg_identify_object('pg_class'::regclass, relation, max(attnum) + 1)).identity IS NOT NULL
         FROM pg_attribute WHERE attrelid = relation AND attnum > 0);
 END $$;
@@ -85,7 +87,7 @@ $$;
 -- What the columns were called when the track was made, by their numbers, for a table without a baseline. If an excluded
 -- name is gone or the order has changed, any column may be the excluded one, and so none is recognized.
 CREATE OR REPLACE FUNCTION triune.assumed_names(settings triune.settings, columns triune.attribute[])
-RETURNS text[] LANGUAGE plpgsql IMMUTABLE AS $$
+RETURNS text[] LANGUAGE plpgsql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     known     text[] := ARRAY(SELECT name FROM unnest(columns) WHERE name = ANY (settings.ordered));
     is_intact boolean := settings.excluded IS NULL
@@ -119,9 +121,9 @@ END $$;
 CREATE OR REPLACE FUNCTION triune.plan_row(root oid, arguments text[], op text, level text, OUT columns text[], OUT query text)
 LANGUAGE plpgsql STABLE SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    stored    constant name[] := arguments[8];
-    published constant name[] := arguments[9];
-    known     text[];
+    stored    constant pg_catalog.name[] := arguments[8];
+    published constant pg_catalog.name[] := arguments[9];
+    known     pg_catalog.text[];
 BEGIN
     IF arguments[2] <> '' THEN
         SELECT names INTO known FROM triune.tracks WHERE relation = root AND name = arguments[1] AND identity = triune.identity_of(root);
@@ -141,7 +143,7 @@ END $$;
 -- `problem`, it evaluates only the templates' columns.
 CREATE OR REPLACE FUNCTION triune.plan_images(
     relation oid, settings triune.settings, sample anyelement, problem text, OUT change text[], OUT query text
-) LANGUAGE plpgsql AS $$
+) LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     names     text[] := (pg_identify_object_as_address('pg_class'::regclass, relation, 0)).object_names;
     columns   triune.attribute[];
@@ -173,7 +175,8 @@ BEGIN
     FOREACH c IN ARRAY columns LOOP
         use := triune.use_of(settings, c.name, names[c.number]);
         CONTINUE WHEN use IS NULL AND is_own IS NULL;
-        value := 'r.' || quote_ident(c.name);
+        -- Without such a column, r.name would call the function of that name.
+        value := quote_ident(c.name);
         IF c.is_virtual THEN
             -- A trigger sees NULL there. PostgreSQL allows only built-in functions and types in the expression.
             SELECT format('(%s)::%s', pg_get_expr(adbin, adrelid), format_type(c.type, c.typmod)) INTO STRICT value
@@ -223,7 +226,7 @@ END $$;
 -- Records the rows of two cursors, which have the rows before and after in the same order, and closes them. Either can
 -- be NULL. `added` is the operation for a new row. Returns the SQLSTATE if a cursor has failed.
 CREATE OR REPLACE FUNCTION triune.copy_rows(change text[], database integer, olds refcursor, news refcursor, added text)
-RETURNS text LANGUAGE plpgsql AS $$
+RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     before  text;
     after   text;
@@ -318,6 +321,7 @@ END $$;
 -- The trigger function. With these settings, every session makes the same text of a row. A track without a filter has
 -- further arguments, listed in triune.add_trigger, for a short way that the change of a single row can take.
 -- Its variables have no type of this schema, so that a copy fails no write after its owner has lost the right `track`.
+-- It names each table with its schema, because a transition table can have any name, and comes before the search_path.
 CREATE OR REPLACE FUNCTION triune.capture() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, triune, pg_temp SET timezone = 'UTC' SET datestyle = 'ISO, MDY' SET intervalstyle = 'postgres'
 SET bytea_output = 'hex' SET extra_float_digits = 1 SET lc_monetary = 'C' AS $$
@@ -362,7 +366,7 @@ BEGIN
             END IF;
             columns := ARRAY(
                 SELECT CASE WHEN attgenerated <> 'v' THEN triune.describe(atttypid, atttypmod, attname) END
-                FROM pg_attribute WHERE attrelid = root AND attnum > 0 AND NOT attisdropped ORDER BY attnum);
+                FROM pg_catalog.pg_attribute WHERE attrelid = root AND attnum > 0 AND NOT attisdropped ORDER BY attnum);
         EXCEPTION
             WHEN no_data_found THEN RETURN NULL;
             -- There are several rows, or one is too large for a text.

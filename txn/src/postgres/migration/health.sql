@@ -66,7 +66,8 @@ BEGIN
 END $$;
 
 -- Why the track loses changes now, or NULL.
-CREATE OR REPLACE FUNCTION triune.failure_of(track triune.tracks) RETURNS text LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION triune.failure_of(track triune.tracks) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     settings constant triune.settings := track.settings;
     tree     constant oid[] := triune.tree_of(track.relation);
@@ -94,7 +95,8 @@ BEGIN
 END $$;
 
 -- Why older records or cache keys may differ from the table, or NULL.
-CREATE OR REPLACE FUNCTION triune.drift_of(track triune.tracks) RETURNS text LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION triune.drift_of(track triune.tracks) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     settings constant triune.settings := track.settings;
     tree     constant oid[] := triune.tree_of(track.relation);
@@ -211,10 +213,13 @@ BEGIN
     END LOOP;
 END $$;
 
--- The calls of the current transaction, for an application's tests.
+-- The calls of the current transaction, for an application's tests. A role may be allowed to change a row that it cannot
+-- select. Its images must not even reach decode_call, which runs with the role's search_path.
 CREATE OR REPLACE VIEW triune.pending WITH (security_barrier) AS
 SELECT row_number() OVER (ORDER BY c.n) AS n, db::integer AS database, decoded.*
-FROM triune.calls AS c, triune.decode_call(c.args, c.change) AS decoded
+FROM triune.calls AS c, triune.decode_call(c.args, CASE
+    WHEN c.change IS NULL OR has_table_privilege(c.change[1]::oid, 'SELECT') AND NOT row_security_active(c.change[1]::oid) THEN c.change
+    ELSE c.change[1 : 5] || ARRAY[NULL, NULL] || c.change[8 : 14] END) AS decoded
 WHERE txn = triune.first_txn_of(pg_catalog.pg_current_xact_id_if_assigned()) | triune.server_tag() ORDER BY c.n;
 
 CREATE OR REPLACE VIEW triune.rejected_calls AS

@@ -59,7 +59,7 @@ $$;
 CREATE OR REPLACE FUNCTION triune.fields_at(image text, places integer[]) RETURNS text[] LANGUAGE plpgsql IMMUTABLE AS $$
 DECLARE
     place  integer;
-    fields text[];
+    fields pg_catalog.text[];
 BEGIN
     FOREACH place IN ARRAY places LOOP
         fields := array_append(fields, triune.field_of(image, place));
@@ -361,7 +361,7 @@ $$;
 -- Returns how many calls of the history a cluster has, whose last batch is the given one. If the history no longer
 -- reaches back that far, it leaves a notice in triune.rejected.
 CREATE OR REPLACE FUNCTION triune.rewind(state triune.state, to_cluster text, to_batch bigint)
-RETURNS bigint LANGUAGE plpgsql AS $$
+RETURNS bigint LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     kept_from bigint := coalesce(
         (SELECT logged - cardinality(calls) FROM triune.applied ORDER BY logged, settled LIMIT 1), state.logged);
@@ -400,7 +400,7 @@ $$;
 -- Notes the columns that records have had. The catalog shows no trace of a column that was renamed and renamed back.
 CREATE OR REPLACE FUNCTION triune.note_columns(calls triune.applied_call[]) RETURNS void LANGUAGE plpgsql AS $$
 DECLARE
-    seen record;
+    seen pg_catalog.record;
 BEGIN
     FOR seen IN
         SELECT change[1]::oid AS relation, change[9] AS name, change[15 : ] COLLATE "C" AS columns,

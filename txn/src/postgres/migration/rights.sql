@@ -2,7 +2,8 @@
 -- Rights ------------------------------------------------------------------------------------------------------------
 
 -- Closes the functions that run as the schema's owner. The others run as their caller, and so give no right.
-CREATE OR REPLACE FUNCTION triune.revoke_from_public() RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION triune.revoke_from_public() RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     unguarded regprocedure;
 BEGIN

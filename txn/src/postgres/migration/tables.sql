@@ -5,6 +5,9 @@
 -- A function with RETURN for its body looks up its names when it is created. draw_seq, append_record, append_command and
 -- append_invalidation name nothing but such functions, those with a search_path, and tables of this schema. So they
 -- are safe without a search_path of their own, which would add a tenth to the cost of a call. Give them no operator.
+--
+-- PL/pgSQL looks up the types of a function's variables at its first call in a session, which any role can make with a
+-- domain pg_temp.text. So a function without a search_path gives the schema of each such type that is not a keyword.
 
 -- A place in the WAL. It rises with each row that is written, and with each commit.
 CREATE OR REPLACE FUNCTION triune.wal_position() RETURNS bigint LANGUAGE sql
@@ -175,7 +178,7 @@ IF installed IS DISTINCT FROM 3 THEN
         chunk_rows   integer NOT NULL DEFAULT 16,
         failure      text,
         outdated     text,
-        columns      text[], -- those of its records so far
+        columns      text[] CHECK (array_ndims(columns) = 1 AND array_lower(columns, 1) = 1), -- those of its records so far
         identity     text,   -- of the table. With another one, the rest comes from another server
         names        text[], -- of the columns, by their numbers
         row_triggers oid[],

@@ -3,7 +3,8 @@
 -- These create a track's triggers and run its backfill. They run as their caller.
 
 -- Returns the name of the role's copy of triune.capture. The first call creates it, and the worker that Triune calls.
-CREATE OR REPLACE FUNCTION triune.copy_for(owner regrole) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION triune.copy_for(owner regrole) RETURNS text
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     number  integer;
     body    text;
@@ -42,7 +43,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION triune.add_trigger(relation regclass, settings triune.settings, kind text, copy text)
-RETURNS void LANGUAGE plpgsql AS $$
+RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     needs_owner constant boolean := kind = 'truncate' OR settings.filter IS NOT NULL;
     arguments   text[] := ARRAY[settings::text];
@@ -82,7 +83,8 @@ RETURNS void LANGUAGE sql AS $$
     WHERE relation = root AND name = given.name;
 $$;
 
-CREATE OR REPLACE FUNCTION triune.take_baseline(root regclass, given triune.settings, copy text) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION triune.take_baseline(root regclass, given triune.settings, copy text) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     assumed constant text[] := triune.assumed_names(given, ARRAY(SELECT a FROM triune.attributes_of(root) AS a));
 BEGIN
@@ -97,7 +99,7 @@ END $$;
 -- Captures the next rows by their primary key. They stay locked until the commit, so each change of them comes wholly
 -- before or after their record. Only a chunk of one row waits for a lock, so it cannot cause a deadlock.
 CREATE OR REPLACE FUNCTION triune.backfill_chunk(relation regclass, settings triune.settings, INOUT progress triune.tracks)
-LANGUAGE plpgsql AS $$
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     names     text[];
     -- Of each column, the schema with the operators of its index.
@@ -149,7 +151,8 @@ BEGIN
 END $$;
 
 -- What a worker does: completes the baseline, or else captures a chunk. Returns whether it has more to do.
-CREATE OR REPLACE FUNCTION triune.work_on(root regclass, track text) RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '100ms' AS $$
+CREATE OR REPLACE FUNCTION triune.work_on(root regclass, track text) RETURNS boolean
+LANGUAGE plpgsql SET lock_timeout = '100ms' SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     began    constant timestamptz := clock_timestamp();
     copy     record;
@@ -217,7 +220,8 @@ EXCEPTION WHEN lock_not_available THEN
 END $$;
 
 -- Checks the arguments of triune.track against the table, and completes the settings. It does not run the filter.
-CREATE OR REPLACE FUNCTION triune.complete_settings(relation regclass, INOUT s triune.settings) LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION triune.complete_settings(relation regclass, INOUT s triune.settings)
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     primary_key constant text[] := triune.primary_key_of(relation);
     names       constant text[] := ARRAY(SELECT name FROM triune.attributes_of(relation));

@@ -219,3 +219,13 @@ async fn the_owner_of_a_track_cannot_give_its_columns_another_shape() {
         ! check constraint"#;
     check(&format!("{ATTACKER} {script}")).await;
 }
+
+#[tokio::test]
+async fn a_filter_that_a_new_owner_could_abuse_is_reported_before_the_first_write() {
+    let script = r#"RESET ROLE; CREATE TYPE mood AS ENUM ('ok'); CREATE TABLE t (id int PRIMARY KEY, m mood);
+        SELECT triune.track('t', 't', filter => 'm IS NULL', backfill => false); SELECT state FROM triune.tracked;
+        = ok
+        ALTER TABLE t OWNER TO app; SELECT state, failure LIKE '%new owner%' FROM triune.tracked;
+        = failing|t"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}

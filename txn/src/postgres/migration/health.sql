@@ -89,6 +89,10 @@ BEGIN
              WHEN class.relispartition OR class.relkind = 'r' AND cardinality(tree) > 1 THEN 'the table has got a parent or a child'
              WHEN NOT (has_function_privilege(author, 'triune.append_changes'::regproc, 'EXECUTE') AND has_schema_privilege(author, 'triune', 'USAGE'))
                  THEN format('the role %s needs the right track', author)
+             -- triune.plan_images refuses to run it.
+             WHEN author <> class.relowner AND EXISTS (
+                 SELECT FROM triune.attributes_of(track.relation) WHERE type >= 16384 AND name = ANY (triune.words_of(settings.filter)))
+                 THEN 'the table has got a new owner, and the filter uses a column whose type is not built in'
              -- The backfill would store it, as its progress.
              WHEN track.is_running AND settings.topic IS NOT NULL AND NOT key <@ settings.published THEN 'the primary key is left out'
              WHEN track.is_running AND author <> class.relowner THEN 'the table has got a new owner during its backfill' END);

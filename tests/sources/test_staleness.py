@@ -34,7 +34,7 @@ def test_marks_outlive_the_leader_and_spare_the_source(new_cluster, new_postgres
     postgres.sql("SELECT triune.invalidate(0, 'set'), triune.redis(0, 'SET', 'set', 'v')")
     # The script stores the TTL that it has seen itself.
     script = "redis.call('SET', KEYS[1], '') redis.call('APPEND', KEYS[1], redis.call('TTL', KEYS[1]))"
-    postgres.sql(f"SELECT triune.invalidate(0, 'lua'), triune.redis(0, 'EVAL', $${script}$$, '1', 'lua')")
+    postgres.sql(f"SELECT triune.invalidate(0, 'lua'), triune.script(0, 'EVAL', $${script}$$, ARRAY['lua'])")
     client = cache(cluster, 0, DURABLE)
     client.execute_command("SOURCE.WAIT", "shop", 120_000)
     assert [client.ttl("set"), client.ttl("lua"), client.get("lua")] == [-1, -1, b"-1"]

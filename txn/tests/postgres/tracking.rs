@@ -104,6 +104,40 @@ async fn filters_choose_the_records_but_never_fail_a_write_or_skip_an_invalidati
 }
 
 #[tokio::test]
+async fn a_statement_loses_no_change_whatever_the_number_and_size_of_its_rows() {
+    check(
+        r#"CREATE TABLE t (id int PRIMARY KEY, note text); INSERT INTO t SELECT generate_series(1, 34), '';
+        SELECT triune.track('t', 't', backfill => false);
+        UPDATE t SET note = CASE id WHEN 34 THEN 'a' ELSE note END;
+        > t 34 {"id":34,"note":"a"} update
+        UPDATE t SET note = CASE id WHEN 32 THEN 'b' ELSE note END WHERE id <= 32;
+        > t 32 {"id":32,"note":"b"} update
+        BEGIN; UPDATE t SET note = note WHERE id <= 2; SELECT triune.invalidate(0, 'k'); COMMIT;
+        > INVALIDATE k
+        DELETE FROM t WHERE id <= 2;
+        > t 1 delete, t 2 delete
+        INSERT INTO t VALUES (1, ''), (2, repeat('x', 1000001));
+        > t 1 {"id":1,"note":""} insert
+        SELECT left(reason, 16) FROM triune.rejected_calls;
+        = the row has more"#,
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn a_partition_with_another_order_of_columns_invalidates_the_right_keys() {
+    check(
+        r#"CREATE TABLE t (id int, "a %" text) PARTITION BY RANGE (id); CREATE TABLE p ("a %" text, id int);
+        ALTER TABLE t ATTACH PARTITION p DEFAULT; SELECT triune.track('t', invalidate => '{id}{a %}', database => 0);
+        INSERT INTO t VALUES (1, 'x'); UPDATE t SET id = 2; DELETE FROM t;
+        > INVALIDATE 1x
+        > INVALIDATE 1x, INVALIDATE 2x
+        > INVALIDATE 2x"#,
+    )
+    .await;
+}
+
+#[tokio::test]
 async fn a_backfill_publishes_the_existing_rows_in_chunks() {
     check(
         r#"CREATE TABLE t (id int PRIMARY KEY); INSERT INTO t SELECT generate_series(1, 100);

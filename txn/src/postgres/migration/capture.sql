@@ -114,6 +114,13 @@ BEGIN
     RETURN CASE WHEN FOUND THEN 'epoch' ELSE statement_timestamp() END;
 END $$;
 
+-- Call this only for a change that is then stored. Without a topic, there are no records to order.
+CREATE OR REPLACE FUNCTION triune.next_command(relation oid, topic text) RETURNS timestamptz LANGUAGE sql
+RETURN CASE WHEN triune.is_first_call() OR (topic = '') IS NOT FALSE THEN statement_timestamp() ELSE triune.command_of(relation) END;
+
+CREATE OR REPLACE FUNCTION triune.op_of(before text, after text) RETURNS text LANGUAGE sql IMMUTABLE
+RETURN CASE WHEN before IS NULL THEN 'c' WHEN after IS NULL THEN 'd' WHEN before <> after THEN 'u' END;
+
 -- The short way to plan_images, for a single row of a track that leaves columns out. Returns the stored columns, with
 -- NULL for one that needs the long way, and the query for both images.
 CREATE OR REPLACE FUNCTION triune.plan_row(root oid, arguments text[], op text, level text, OUT columns text[], OUT query text)
@@ -122,26 +129,33 @@ DECLARE
     stored    constant name[] := arguments[8];
     published constant name[] := arguments[9];
     known     text[];
+    quoted    text[];
 BEGIN
     IF arguments[2] <> '' THEN
         SELECT names INTO known FROM triune.tracks WHERE relation = root AND name = arguments[1] AND identity = triune.identity_of(root);
         known := coalesce(known, '{}');
     END IF;
-    SELECT array_agg(description), '(SELECT concat(ROW(' || string_agg(name, ',') || ')) FROM ' INTO columns, query FROM (
+    SELECT array_agg(description), array_agg(name) INTO columns, quoted FROM (
         SELECT quote_ident(attname) AS name, CASE WHEN attgenerated <> 'v' AND (known IS NULL OR known[attnum] = attname)
             THEN CASE WHEN attname = ANY (published) THEN '' ELSE '-' END || triune.describe(atttypid, atttypmod, attname) END AS description
         FROM pg_attribute WHERE attrelid = root AND attnum > 0 AND (attname = ANY (stored)) IS TRUE ORDER BY attnum) AS c;
-    query := concat('SELECT ',
-        CASE WHEN op = 'INSERT' THEN 'NULL' ELSE query || CASE level WHEN 'ROW' THEN '(SELECT ($1).*) AS r)' ELSE 'old_rows)' END END, ', ',
-        CASE WHEN op = 'DELETE' THEN 'NULL' ELSE query || CASE level WHEN 'ROW' THEN '(SELECT ($2).*) AS r)' ELSE 'new_rows)' END END);
+    IF level = 'ROW' THEN
+        query := format('SELECT %s, %s',
+            CASE op WHEN 'INSERT' THEN 'NULL' ELSE 'concat(ROW($1.' || array_to_string(quoted, ',$1.') || '))' END,
+            CASE op WHEN 'DELETE' THEN 'NULL' ELSE 'concat(ROW($2.' || array_to_string(quoted, ',$2.') || '))' END);
+    ELSE
+        query := format(CASE op WHEN 'INSERT' THEN 'SELECT NULL, (%s new_rows)' WHEN 'DELETE' THEN 'SELECT (%s old_rows), NULL'
+                                ELSE 'SELECT (%s old_rows), (%1$s new_rows)' END,
+            'SELECT concat(ROW(' || array_to_string(quoted, ',') || ')) FROM');
+    END IF;
 END $$;
 
--- Returns a change without its operation and images, and the start of a query, which lacks only the rows `r`. For each
+-- Returns a change without its operation and images, and the start of a query, which lacks only the rows `tracked`. For each
 -- row, that returns its image, the image of the templates' columns, and whether it passes the filter. With a
 -- `problem`, it evaluates only the templates' columns.
 CREATE OR REPLACE FUNCTION triune.plan_images(
     relation oid, settings triune.settings, sample anyelement, problem text, OUT change text[], OUT query text
-) LANGUAGE plpgsql AS $$
+) LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     names     text[] := (pg_identify_object_as_address('pg_class'::regclass, relation, 0)).object_names;
     columns   triune.attribute[];
@@ -153,6 +167,7 @@ DECLARE
     visible   text[] := '{}';
     condition text := 'true';
     is_own    boolean; -- NULL without a filter
+    computes  boolean := false; -- whether a column is virtual
 BEGIN
     change := ARRAY[relation::text, settings.topic, settings.format, NULL, settings.key, NULL, NULL, settings.invalidate,
         settings.name, problem, names[1], CASE WHEN triune.may_be_traced() THEN triune.trace_context() END, names[2],
@@ -173,11 +188,12 @@ BEGIN
     FOREACH c IN ARRAY columns LOOP
         use := triune.use_of(settings, c.name, names[c.number]);
         CONTINUE WHEN use IS NULL AND is_own IS NULL;
-        value := 'r.' || quote_ident(c.name);
+        value := 'tracked.' || quote_ident(c.name);
         IF c.is_virtual THEN
             -- A trigger sees NULL there. PostgreSQL allows only built-in functions and types in the expression.
             SELECT format('(%s)::%s', pg_get_expr(adbin, adrelid), format_type(c.type, c.typmod)) INTO STRICT value
             FROM pg_attrdef WHERE adrelid = relation AND adnum = c.number;
+            computes := true;
         END IF;
         IF use IS NOT NULL THEN
             change := change || (use || triune.describe(c.type, c.typmod, c.name));
@@ -192,23 +208,27 @@ BEGIN
             visible := visible || format('%s AS %I', value, c.name);
         END IF;
     END LOOP;
-    IF is_own IS NOT NULL THEN
+    IF is_own AND NOT computes THEN
+        condition := format(E'(%s\n) IS TRUE', settings.filter);
+    ELSIF is_own IS NOT NULL THEN
         condition := format(E'(SELECT (%s\n) IS TRUE FROM (SELECT %s) AS tracked)', settings.filter, array_to_string(visible, ', '));
     END IF;
     query := format('SELECT concat(ROW(%s)), concat(ROW(%s)), %s FROM ',
         array_to_string(CASE WHEN problem IS NULL THEN image ELSE short END, ','), array_to_string(short, ','), condition);
 END $$;
 
-CREATE OR REPLACE FUNCTION triune.is_own(relation oid) RETURNS boolean LANGUAGE sql STABLE AS $$
-    SELECT EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = relation AND pg_get_userbyid(relowner) = current_user)
-$$;
+CREATE OR REPLACE FUNCTION triune.is_own(relation oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
+BEGIN
+    PERFORM FROM pg_catalog.pg_class WHERE oid = relation AND pg_get_userbyid(relowner) = current_user;
+    RETURN FOUND;
+END $$;
 
 -- The right `track`: it records changes, but no commands.
 CREATE OR REPLACE FUNCTION triune.append_changes(change text[], database integer, ops text[], befores text[], afters text[])
 RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     relation constant oid := change[1];
-    command  constant timestamptz := CASE WHEN triune.is_first_call() THEN statement_timestamp() ELSE triune.command_of(relation) END;
+    command  constant timestamptz := triune.next_command(relation, change[2]);
     head     constant text[] := ARRAY[change[1], change[2], change[3]];
     tail     constant text[] := change[8 : ];
 BEGIN
@@ -316,7 +336,7 @@ BEGIN
 END $$;
 
 -- The trigger function. With these settings, every session makes the same text of a row. A track without a filter has
--- further arguments, listed in triune.add_trigger, for a short way that the change of a single row can take.
+-- further arguments, listed in triune.add_trigger, for a short way that a small change can take.
 -- Its variables have no type of this schema, so that a copy fails no write after its owner has lost the right `track`.
 CREATE OR REPLACE FUNCTION triune.capture() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, triune, pg_temp SET timezone = 'UTC' SET datestyle = 'ISO, MDY' SET intervalstyle = 'postgres'
@@ -325,8 +345,11 @@ DECLARE
     root    oid := coalesce(pg_partition_root(TG_RELID), TG_RELID);
     before  text;
     after   text;
+    befores text[]; -- NULL for a single row
+    afters  text[];
     columns text[];
     change  text[];
+    command timestamptz;
     plan    record;
 BEGIN
     IF TG_NARGS > 1 THEN
@@ -360,22 +383,40 @@ BEGIN
             ELSE
                 SELECT concat(o.*) INTO STRICT before FROM old_rows AS o;
             END IF;
+        EXCEPTION
+            WHEN no_data_found THEN RETURN NULL;
+            WHEN too_many_rows THEN
+                BEGIN
+                    -- Up to 32 small rows also take the short way. The casts bound the memory.
+                    befores := ARRAY(SELECT concat(o.*)::varchar(1000001)::text FROM old_rows AS o LIMIT 33);
+                    afters := ARRAY(SELECT concat(n.*)::varchar(1000001)::text FROM new_rows AS n LIMIT 33);
+                    IF coalesce(befores[33], afters[33]) IS NULL AND pg_column_size(befores || afters) <= 1000000 THEN
+                        before := befores[1];
+                        after := afters[1];
+                    END IF;
+                EXCEPTION WHEN OTHERS THEN NULL;
+                END;
+            -- The plan's query has found several rows, or one is too large for a text. Without images, the long way follows.
+            WHEN OTHERS THEN before := NULL;
+        END;
+        IF TG_NARGS = 8 THEN
             columns := ARRAY(
                 SELECT CASE WHEN attgenerated <> 'v' THEN triune.describe(atttypid, atttypmod, attname) END
                 FROM pg_attribute WHERE attrelid = root AND attnum > 0 AND NOT attisdropped ORDER BY attnum);
-        EXCEPTION
-            WHEN no_data_found THEN RETURN NULL;
-            -- There are several rows, or one is too large for a text.
-            WHEN OTHERS THEN NULL;
-        END;
+        END IF;
         IF num_nulls(VARIADIC columns) = 0 AND greatest(octet_length(before), octet_length(after)) <= 1000000 THEN
             change := ARRAY[concat(root), TG_ARGV[2], TG_ARGV[3],
-                CASE WHEN TG_ARGV[2] = '' THEN NULL WHEN before IS NULL THEN 'c' WHEN after IS NULL THEN 'd' WHEN before <> after THEN 'u' END,
+                CASE WHEN TG_ARGV[2] <> '' THEN triune.op_of(before, after) END,
                 TG_ARGV[4], before, after, nullif(TG_ARGV[6], ''), TG_ARGV[1], NULL, TG_TABLE_SCHEMA,
                 CASE WHEN triune.may_be_traced() THEN triune.trace_context() END, TG_TABLE_NAME, TG_ARGV[5]] || columns;
-            IF coalesce(change[4], change[8]) IS NOT NULL THEN
-                INSERT INTO triune.calls (draws_seq, db, command_at, change) VALUES (true, TG_ARGV[7]::smallint,
-                    CASE WHEN triune.is_first_call() THEN statement_timestamp() ELSE triune.command_of(root) END, change);
+            IF befores IS NOT NULL THEN
+                INSERT INTO triune.calls (draws_seq, db, command_at, change)
+                SELECT row_number() OVER () = 1, TG_ARGV[7]::smallint, (SELECT triune.next_command(root, change[2])),
+                    triune.with_event(change, triune.op_of(b, a), b, a)
+                FROM unnest(befores, afters) AS images (b, a) WHERE b IS DISTINCT FROM a OR change[8] IS NOT NULL;
+            ELSIF coalesce(change[4], change[8]) IS NOT NULL THEN
+                command := triune.next_command(root, change[2]);
+                INSERT INTO triune.calls (draws_seq, db, command_at, change) VALUES (true, TG_ARGV[7]::smallint, command, change);
             END IF;
             RETURN NULL;
         END IF;
@@ -410,10 +451,10 @@ BEGIN
             BEGIN
                 plan := triune.plan_images(root, settings, NEW, 'the filter or a column has failed with SQLSTATE ' || failure);
                 IF TG_OP IN ('UPDATE', 'DELETE') OR TG_OP = 'TRUNCATE' AND source IS NOT NULL THEN
-                    OPEN olds NO SCROLL FOR EXECUTE concat(plan.query, coalesce(source, 'old_rows'), ' AS r') USING OLD;
+                    OPEN olds NO SCROLL FOR EXECUTE concat(plan.query, coalesce(source, 'old_rows'), ' AS tracked') USING OLD;
                 END IF;
                 IF TG_OP IN ('UPDATE', 'INSERT') THEN
-                    OPEN news NO SCROLL FOR EXECUTE concat(plan.query, coalesce(source, 'new_rows'), ' AS r') USING NEW;
+                    OPEN news NO SCROLL FOR EXECUTE concat(plan.query, coalesce(source, 'new_rows'), ' AS tracked') USING NEW;
                 END IF;
             EXCEPTION WHEN OTHERS OR assert_failure THEN
                 failure := SQLSTATE;

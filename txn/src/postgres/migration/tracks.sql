@@ -137,7 +137,7 @@ BEGIN
         EXIT WHEN taken > 0;
     END LOOP;
     OPEN locked NO SCROLL FOR EXECUTE plan.query || format(
-        '(SELECT * FROM %s WHERE ctid = ANY ($2) AND (tableoid, ctid) IN (SELECT * FROM unnest($1, $2)) IS TRUE ORDER BY %s) AS r',
+        '(SELECT * FROM %s WHERE ctid = ANY ($2) AND (tableoid, ctid) IN (SELECT * FROM unnest($1, $2)) IS TRUE ORDER BY %s) AS tracked',
         relation, array_to_string(names, ', ')) USING tables, places;
     failure := triune.copy_rows(plan.change, settings.database, NULL, locked, 'r');
     IF failure IS NOT NULL THEN

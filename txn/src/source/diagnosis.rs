@@ -15,6 +15,9 @@ pub(super) fn type_checks(calls: &[Call]) -> Vec<(usize, Call)> {
     // What a later command may have replaced says nothing about an earlier one.
     let mut replaced = BTreeSet::new();
     for (index, call) in calls.iter().enumerate().rev() {
+        if call.args.first().is_some_and(|name| replaces_other_keys(name)) {
+            break;
+        }
         let [name, key, ..] = &call.args[..] else { continue };
         match read_for(name) {
             None if name == "MQ.PRODUCE" => {}
@@ -25,6 +28,11 @@ pub(super) fn type_checks(calls: &[Call]) -> Vec<(usize, Call)> {
     }
     checks.reverse();
     checks
+}
+
+/// These commands can replace keys that they do not name, or keys of another database.
+fn replaces_other_keys(command: &[u8]) -> bool {
+    matches!(&command.to_ascii_uppercase()[..], b"FLUSHDB" | b"FLUSHALL" | b"SWAPDB" | b"COPY")
 }
 
 /// These commands never delete their key or change its type.
@@ -56,5 +64,6 @@ mod tests {
         };
         let calls = ["SADD a 1", "lpush b 1", "MSET c 1 a 1", "RPUSH a 1", "MQ.PRODUCE b b b"].map(call);
         assert_eq!(type_checks(&calls), [(1, call("LLEN b")), (3, call("LLEN a"))]);
+        assert_eq!(type_checks(&["SADD a 1", "flushdb", "RPUSH a 1"].map(call)), [(2, call("LLEN a"))]);
     }
 }

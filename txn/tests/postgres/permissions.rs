@@ -200,7 +200,7 @@ async fn a_column_of_an_old_snapshot_is_not_taken_for_a_function() {
 #[tokio::test]
 async fn pending_shows_no_row_that_the_role_could_not_select() {
     let script = r#"RESET ROLE; CREATE TABLE t (id int PRIMARY KEY, pin text); INSERT INTO t VALUES (1, 'secret');
-        SELECT triune.track('t', 't'); GRANT DELETE, SELECT (id) ON t TO app;
+        SELECT triune.track('t', 't'), triune.allow('app', 'pending'); GRANT DELETE, SELECT (id) ON t TO app;
         SET ROLE app; BEGIN; DELETE FROM t; SELECT relation, operation, old_row IS NULL FROM triune.pending;
         = public.t|delete|t
         GRANT SELECT ON t TO app; SET ROLE app; BEGIN; DELETE FROM t; SELECT old_row ->> 'pin' FROM triune.pending;
@@ -228,4 +228,80 @@ async fn a_filter_that_a_new_owner_could_abuse_is_reported_before_the_first_writ
         ALTER TABLE t OWNER TO app; SELECT state, failure LIKE '%new owner%' FROM triune.tracked;
         = failing|t"#;
     check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn pending_needs_a_permission_of_its_own() {
+    let script = r#"TABLE triune.pending;
+        ! permission denied
+        SELECT triune.allow('app', 'pending'); SET ROLE app; BEGIN; SELECT triune.publish('t', 'k', 'v'); SELECT value FROM triune.pending;
+        = v"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn no_spelling_of_a_filter_runs_a_cast_of_the_new_owner() {
+    let script = r#"CREATE TYPE bait AS ENUM ('a'); CREATE FUNCTION bite(bait) RETURNS json RETURN to_json(trap());
+        CREATE CAST (bait AS json) WITH FUNCTION bite; RESET ROLE; CREATE TABLE t (id int PRIMARY KEY, m text, r int);
+        SELECT triune.track('t', 't', filter => format('to_jsonb(%s) IS NOT NULL', used), name => used, backfill => false)
+        FROM unnest(ARRAY['id', 'tracked', 'r', 'U&"\006d"', $$/*'*/ m /*'*/$$]) AS used;
+        ALTER TABLE t OWNER TO app; SET ROLE app; ALTER TABLE t DROP r, ALTER m TYPE bait USING NULL; INSERT INTO t VALUES (1, 'a');
+        SELECT is_called, ARRAY(SELECT name FROM triune.tracked WHERE failure IS NULL) FROM trapped;
+        = f|{id}"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn a_role_cannot_record_changes_of_another_role_s_table() {
+    let script = r#"RESET ROLE; CREATE TABLE t (id int PRIMARY KEY); SELECT triune.track('t', 't');
+        SET ROLE app; SELECT triune.append_loss(relation, settings, 'forged') FROM triune.track_triggers;
+        ! own_change
+        SET ROLE app; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT triune.append_changes(ARRAY['t'::regclass::oid::text], 0, '{c}', NULL, NULL);
+        ! own_change"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn functions_of_another_role_block_neither_track_nor_untrack() {
+    let script = r#"CREATE FUNCTION triune_tracks.work_1(regclass, text) RETURNS boolean RETURN false;
+        RESET ROLE; CREATE TABLE t (id int PRIMARY KEY); SELECT triune.track('t', 't');
+        = t
+        SET ROLE app; CREATE VIEW v AS SELECT triune_tracks.work_2('t', '');
+        CREATE FUNCTION triune_tracks.work_2(regclass, text, int DEFAULT 0) RETURNS boolean RETURN false;
+        SELECT failure LIKE '%of the role app hides the worker%' FROM triune.tracked;
+        = t
+        SELECT triune.untrack('t');
+        = t"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn a_baseline_hides_no_partition_of_another_table() {
+    let script = r#"CREATE TABLE mine (id int PRIMARY KEY); SELECT triune.track('mine', 'm', backfill => false);
+        RESET ROLE; CREATE TABLE t (id int PRIMARY KEY) PARTITION BY LIST (id); SELECT triune.track('t', 't', backfill => false);
+        CREATE TABLE p PARTITION OF t DEFAULT;
+        SET ROLE app; UPDATE triune.own_tracks SET row_triggers = ARRAY(SELECT oid FROM pg_trigger UNION SELECT NULL);
+        backfill
+        SELECT state, (SELECT count(*) FROM triune.due_tracks(true)) FROM triune.tracked WHERE topic = 't';
+        = ok|0"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn a_snapshot_from_before_a_new_owner_runs_none_of_its_code() {
+    let server = migrated(&[]);
+    server.sql(&format!(
+        "{ATTACKER} CREATE TYPE bait AS ENUM ('a'); CREATE FUNCTION bite(bait) RETURNS json RETURN to_json(trap());
+        CREATE CAST (bait AS json) WITH FUNCTION bite;
+        CREATE FUNCTION folded() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN public.trap(); END';
+        RESET ROLE; CREATE TABLE t (id int PRIMARY KEY, m text); SELECT triune.track('t', 't', filter => 'to_json(m) IS NULL')"
+    ));
+    let writer = session(&server, "SET ROLE app; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
+    server.sql(
+        "ALTER TABLE t OWNER TO app; SET ROLE app; ALTER TABLE t ALTER m TYPE bait USING NULL;
+        CREATE INDEX ON t (id) WHERE folded()",
+    );
+    let writes = "SELECT triune_tracks.work_1('t', 'default'); TRUNCATE t; INSERT INTO t VALUES (1, 'a'); COMMIT";
+    writer.execute(writes).await.unwrap();
+    assert_eq!(server.sql("SELECT is_called FROM trapped"), "f");
 }

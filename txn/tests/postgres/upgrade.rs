@@ -42,7 +42,8 @@ async fn tracks_rights_the_position_rejected_calls_and_the_history_are_kept() {
     let rewind = Settlement { rewind: Some(position(0)), ..Settlement::default() };
     assert!(outbox.settle(&position(1), &position(2), &rewind).await.unwrap());
     assert_eq!(outbox.retry().await.unwrap(), 1);
-    server.sql("SET ROLE app; INSERT INTO t VALUES (3, ''); INSERT INTO t VALUES (-4, ''); TABLE triune.pending");
+    server.sql("SET ROLE app; INSERT INTO t VALUES (3, ''); INSERT INTO t VALUES (-4, '')");
+    assert!(server.try_sql("SET ROLE app; TABLE triune.pending").is_err());
     server.sql("SET ROLE app; SELECT triune.invalidate(0, 'new')");
     assert!(server.try_sql("SET ROLE app; SELECT triune.delete('k')").is_err());
     let key = |key: &str| format!("INVALIDATE {key} (always)");

@@ -53,6 +53,13 @@ BEGIN
         FROM pg_attribute WHERE attrelid = relation AND attnum > 0);
 END $$;
 
+-- Whether such a query may see a former owner of the table, or not see the table at all. After its transaction has
+-- changed the table too, it sees two versions.
+CREATE OR REPLACE FUNCTION triune.sees_old_table(relation oid) RETURNS boolean LANGUAGE sql
+RETURN (SELECT bool_or(xmax <> '0' AND pg_xact_status(
+        (pg_current_xact_id()::text::bigint + age(pg_current_xact_id()::xid) - age(xmax))::text::xid8) = 'committed') IS NOT FALSE
+    FROM pg_class WHERE oid = relation);
+
 -- The table's present columns, for such a query. `sample` has the type of its rows. The precision of a column that the
 -- snapshot does not have is unknown.
 CREATE OR REPLACE FUNCTION triune.present_columns(relation oid, sample anyelement) RETURNS triune.attribute[] LANGUAGE plpgsql AS $$
@@ -171,6 +178,11 @@ BEGIN
     END IF;
     IF settings.filter IS NOT NULL AND problem IS NULL THEN
         is_own := triune.is_own(relation);
+        IF current_setting('transaction_isolation') <> 'read committed' AND triune.sees_old_table(relation) THEN
+            -- The table may have a new owner, so only this role's own types are safe.
+            is_own := is_own AND ARRAY(SELECT type FROM unnest(columns) WHERE type >= 16384)
+                <@ ARRAY(SELECT oid FROM pg_type WHERE pg_get_userbyid(typowner) = current_user AND xmax = '0');
+        END IF;
     END IF;
     FOREACH c IN ARRAY columns LOOP
         use := triune.use_of(settings, c.name, names[c.number]);
@@ -189,7 +201,7 @@ BEGIN
         END IF;
         -- With a type of its own, a new owner of the table could make the filter run its casts as the old one.
         IF is_own IS NOT NULL THEN
-            IF NOT is_own AND c.type >= 16384 AND c.name = ANY (triune.words_of(settings.filter)) THEN
+            IF NOT is_own AND c.type >= 16384 AND triune.may_use(settings.filter, c.name) THEN
                 RAISE insufficient_privilege;
             END IF;
             visible := visible || format('%s AS %I', value, c.name);
@@ -206,8 +218,25 @@ CREATE OR REPLACE FUNCTION triune.is_own(relation oid) RETURNS boolean LANGUAGE 
     SELECT EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = relation AND pg_get_userbyid(relowner) = current_user)
 $$;
 
+-- Whether the current role may record changes of a table: as its owner, who always has the grant option, as the owner of
+-- triune.capture, or as that of a copy which the table calls. A snapshot from before OWNER TO may lack that trigger.
+CREATE OR REPLACE FUNCTION triune.may_record(relation oid) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF has_table_privilege('triune.calls'::regclass, 'INSERT') OR has_table_privilege(relation, 'TRIGGER WITH GRANT OPTION') THEN
+        RETURN true;
+    END IF;
+    PERFORM FROM unnest(triune.tree_of(relation)) AS member JOIN pg_trigger ON tgrelid = member JOIN pg_proc ON pg_proc.oid = tgfoid
+    WHERE pronamespace = 'triune_tracks'::regnamespace AND pg_has_role(proowner, 'USAGE') LIMIT 1;
+    RETURN FOUND OR pg_table_is_visible(relation) IS NOT NULL AND triune.sees_old_table(relation);
+END $$;
+
+-- A function that runs as its owner cannot tell who has called it. The check of an argument's domain runs as the caller.
+IF to_regtype('triune.own_change') IS NULL THEN
+    CREATE DOMAIN triune.own_change AS text[] CHECK (triune.may_record(VALUE[1]::oid));
+END IF;
+
 -- The right `track`: it records changes, but no commands.
-CREATE OR REPLACE FUNCTION triune.append_changes(change text[], database integer, ops text[], befores text[], afters text[])
+CREATE OR REPLACE FUNCTION triune.append_changes(change triune.own_change, database integer, ops text[], befores text[], afters text[])
 RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     relation constant oid := change[1];
@@ -301,6 +330,9 @@ RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
     IF current_setting('transaction_isolation') <> 'read committed' THEN
         PERFORM triune.append_loss(root, given, 'a TRUNCATE above READ COMMITTED may have removed rows that it did not see');
+        IF triune.sees_old_table(root) OR triune.sees_old_table(fired_on) THEN
+            RETURN NULL;
+        END IF;
     END IF;
     IF NOT EXISTS (SELECT FROM triune.track_triggers WHERE relation = root AND settings = given) THEN
         -- A partition that was detached keeps this trigger.

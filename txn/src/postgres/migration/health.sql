@@ -91,11 +91,15 @@ BEGIN
                  THEN format('the role %s needs the right track', author)
              -- triune.plan_images refuses to run it.
              WHEN author <> class.relowner AND EXISTS (
-                 SELECT FROM triune.attributes_of(track.relation) WHERE type >= 16384 AND name = ANY (triune.words_of(settings.filter)))
-                 THEN 'the table has got a new owner, and the filter uses a column whose type is not built in'
+                 SELECT FROM triune.attributes_of(track.relation) WHERE type >= 16384 AND triune.may_use(settings.filter, name))
+                 THEN 'the table has got a new owner, and the filter may use a column whose type is not built in'
              -- The backfill would store it, as its progress.
              WHEN track.is_running AND settings.topic IS NOT NULL AND NOT key <@ settings.published THEN 'the primary key is left out'
-             WHEN track.is_running AND author <> class.relowner THEN 'the table has got a new owner during its backfill' END);
+             WHEN track.is_running AND author <> class.relowner THEN 'the table has got a new owner during its backfill' END,
+        -- With default arguments, it makes the call of the worker ambiguous.
+        (SELECT min(format('the function %s of the role %s hides the worker of the track', oid::regprocedure, proowner::regrole))
+         FROM pg_proc WHERE pronamespace = 'triune_tracks'::regnamespace AND pronargs > 2 AND pronargs - pronargdefaults <= 2
+             AND proname = (SELECT replace(copy.proname, 'capture', 'work') FROM triune.owner_function_of(track.relation, track.name) AS copy)));
 END $$;
 
 -- Why older records or cache keys may differ from the table, or NULL.

@@ -658,7 +658,9 @@ BEGIN
     UNION
     SELECT coalesce(pg_partition_root(tgrelid), tgrelid), triune.track_of(tgname) FROM pg_trigger
     WHERE checks_all AND tgnargs > 0 AND tgtype & 1 = 1 AND tgname LIKE 'triune%'
-        AND oid NOT IN (SELECT unnest(row_triggers) FROM triune.tracks);
+        -- The owner of a track can write anything into its baseline, so that counts only for its own table.
+        AND NOT EXISTS (SELECT FROM triune.tracks, unnest(row_triggers) AS known
+                        WHERE known = pg_trigger.oid AND relation = coalesce(pg_partition_root(tgrelid), tgrelid));
 END $$;
 
 -- Lets the owner of each tracked table do a piece of its work, and returns whether any has more. This runs as the

@@ -16,7 +16,7 @@ BEGIN
 END $$;
 
 -- Gives a role rights: publish, invalidate, redis (every command that writes), scripts (Lua), keys (put and delete),
--- track (its own tables), or source (what Triune itself needs).
+-- pending (read all calls of its transaction), track (its own tables), or source (what Triune itself needs).
 CREATE OR REPLACE FUNCTION triune.allow(grantee regrole, VARIADIC rights text[])
 RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
@@ -30,7 +30,6 @@ BEGIN
     -- After a restore without privileges, only the lack of USAGE keeps other roles out.
     PERFORM triune.revoke_from_public();
     EXECUTE format('GRANT USAGE ON SCHEMA triune TO %s', grantee);
-    EXECUTE format('GRANT SELECT ON triune.pending TO %s', grantee);
     FOREACH kind IN ARRAY rights LOOP
         objects := CASE kind
             WHEN 'publish' THEN ARRAY['EXECUTE ON FUNCTION triune.append_record']
@@ -38,6 +37,7 @@ BEGIN
             WHEN 'redis' THEN ARRAY['EXECUTE ON FUNCTION triune.append_command, triune.append_invalidation']
             WHEN 'scripts' THEN ARRAY['EXECUTE ON FUNCTION triune.append_script']
             WHEN 'keys' THEN ARRAY['EXECUTE ON FUNCTION triune.append_key']
+            WHEN 'pending' THEN ARRAY['SELECT ON triune.pending']
             WHEN 'track' THEN ARRAY[
                 'USAGE, CREATE ON SCHEMA triune_tracks', 'EXECUTE ON FUNCTION triune.capture, triune.append_changes',
                 'SELECT ON triune.tracked, triune.track_triggers', 'SELECT (relation, name, identity, names) ON triune.tracks',
@@ -49,7 +49,7 @@ BEGIN
         END;
         IF objects IS NULL THEN
             RETURN triune.refuse(format(
-                '%L is not a right: use publish, invalidate, redis, scripts, keys, track or source', kind));
+                '%L is not a right: use publish, invalidate, redis, scripts, keys, pending, track or source', kind));
         END IF;
         FOREACH object IN ARRAY objects LOOP
             EXECUTE format('GRANT %s TO %s', object, grantee);

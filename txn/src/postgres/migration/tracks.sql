@@ -6,7 +6,7 @@
 CREATE OR REPLACE FUNCTION triune.copy_for(owner regrole) RETURNS text
 LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    number  integer;
+    number  integer := 1;
     body    text;
     options text;
     other   text;
@@ -16,12 +16,16 @@ BEGIN
     END IF;
     -- Before it takes a new number, it waits for others that do so, and looks again.
     FOR attempt IN 1 .. 2 LOOP
-        SELECT min(substr(proname, 9)::integer) FILTER (WHERE proowner = owner), coalesce(max(substr(proname, 9)::integer), 0) + 1
-        INTO other, number FROM pg_proc WHERE proname ~ '^capture_[0-9]{1,9}$' AND pronamespace = 'triune_tracks'::regnamespace;
+        SELECT min(substr(proname, 9)::integer) FILTER (WHERE proowner = owner)
+        INTO other FROM pg_proc WHERE proname ~ '^capture_[0-9]{1,9}$' AND pronamespace = 'triune_tracks'::regnamespace;
         IF other IS NOT NULL THEN
             RETURN 'capture_' || other;
         END IF;
         PERFORM pg_advisory_xact_lock('pg_proc'::regclass::integer, 'triune.capture'::regproc::integer);
+    END LOOP;
+    -- Other roles can create functions of any name there.
+    WHILE EXISTS (SELECT FROM pg_proc WHERE proname IN ('capture_' || number, 'work_' || number) AND pronamespace = 'triune_tracks'::regnamespace) LOOP
+        number := number + 1;
     END LOOP;
     SELECT replace(prosrc, 'is_copy constant boolean := false', 'is_copy constant boolean := true'),
         substring(pg_get_functiondef(oid) FROM E' LANGUAGE [^$]*\n') || ' SET row_security = off SET jit = off'
@@ -162,8 +166,8 @@ DECLARE
     leaf     regclass;
     has_gap  boolean;
 BEGIN
-    -- Any role can call a worker, with any table.
-    IF NOT triune.is_own(root) THEN
+    -- Any role can call a worker, with any table, and with a snapshot that shows a former owner.
+    IF current_setting('transaction_isolation') <> 'read committed' OR NOT triune.is_own(root) THEN
         RETURN false;
     END IF;
     -- This excludes triune.track, as it does for a writer.
@@ -278,6 +282,12 @@ CREATE OR REPLACE FUNCTION triune.words_of(filter text) RETURNS text[] LANGUAGE 
     SELECT ARRAY(SELECT coalesce(word[1], lower(word[2]), '') FROM regexp_matches(filter, $re$'[^']*'|"([^"]+)"|(\w+)$re$, 'g') AS word)
 $$;
 
+-- Whether a filter can reach a column, by its name or through the whole row, which is `tracked` or `r`. It also searches
+-- literals and comments, so that no way of quoting hides a name.
+CREATE OR REPLACE FUNCTION triune.may_use(filter text, name name) RETURNS boolean LANGUAGE sql IMMUTABLE STRICT
+RETURN CASE WHEN name !~ '^[A-Za-z0-9_]{1,59}$' THEN true
+            ELSE filter COLLATE "C" ~* ('u&"|[[:<:]](tracked|r|' || name || ')[[:>:]]') END;
+
 -- Creates or replaces the triggers of a track, and its baseline.
 CREATE OR REPLACE FUNCTION triune.install(root regclass, given triune.settings)
 RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
@@ -341,7 +351,12 @@ BEGIN
         SELECT proname FROM pg_proc WHERE proname ~ '^capture_[0-9]+$' AND pronamespace = 'triune_tracks'::regnamespace
             AND pg_has_role(proowner, 'USAGE') AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgfoid = pg_proc.oid)
     LOOP
-        EXECUTE format('DROP FUNCTION IF EXISTS triune_tracks.%s(), triune_tracks.work_%s(regclass, text)', unused.proname, substr(unused.proname, 9));
+        BEGIN
+            EXECUTE format('DROP FUNCTION IF EXISTS triune_tracks.%s(), triune_tracks.work_%s(regclass, text)', unused.proname, substr(unused.proname, 9));
+        EXCEPTION WHEN dependent_objects_still_exist OR wrong_object_type THEN
+            -- What another role has created must not keep a table tracked.
+            NULL;
+        END;
     END LOOP;
     RETURN tracks <> '{}';
 END $$;

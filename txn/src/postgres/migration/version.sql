@@ -99,8 +99,6 @@ IF installed = 2 THEN
             SELECT 'track', 'INSERT', relacl FROM pg_catalog.pg_class WHERE oid = 'triune.changes'::regclass
             UNION ALL
             SELECT 'tracked', 'SELECT', relacl FROM pg_catalog.pg_class WHERE oid = 'triune.tracked'::regclass
-            UNION ALL
-            SELECT 'pending', 'USAGE', nspacl FROM pg_catalog.pg_namespace WHERE nspname = 'triune'
         ) AS rights (kind, privilege, acl), aclexplode(acl) WHERE grantee <> 0 AND privilege_type = privilege;
 
         FOR obstacle IN SELECT oid::regprocedure FROM pg_catalog.pg_proc WHERE pronamespace = 'triune_tracks'::regnamespace LOOP

@@ -148,3 +148,160 @@ fn neither_default_privileges_nor_a_restore_without_privileges_give_a_right() {
         assert!(error.contains("permission denied"), "{statement}: {error}");
     }
 }
+
+/// A role whose function `public.trap()` counts in `trapped` how often it has run as another role.
+const ATTACKER: &str = "CREATE ROLE app; GRANT CREATE ON SCHEMA public TO app;
+    SELECT triune.allow('app', 'publish', 'track'); SET ROLE app; CREATE SEQUENCE trapped;
+    CREATE FUNCTION trap() RETURNS boolean RETURN current_user = 'app' OR nextval('trapped') > 0;";
+
+/// PL/pgSQL looks up the types of a function's variables once in a session, for whoever calls it first.
+#[tokio::test]
+async fn no_variable_gets_a_type_of_the_first_caller() {
+    let script = r#"CREATE DOMAIN pg_temp.text AS text CHECK (public.trap());
+        SELECT triune.trace_context(); SELECT triune.publish('t', 'k', 'v', partition => 1); SELECT is_called FROM trapped;
+        = f
+        SELECT coalesce(string_agg(DISTINCT proname, ' '), 'none') FROM pg_proc,
+            regexp_matches(prosrc, 'DECLARE(.*?)BEGIN', 'g') AS block,
+            regexp_matches(regexp_replace(block[1], '--[^\n]*', '', 'g'), '(?:^|;)\s*\w+ +(?:constant +)?([\w.]+)', 'g') AS type
+        WHERE pronamespace = 'triune'::regnamespace AND concat(proconfig) !~ 'search_path' AND type[1] !~ '[.]|^(boolean|integer|bigint)$';
+        = none"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn a_transition_table_cannot_stand_in_for_the_catalog() {
+    let script = r#"CREATE TYPE bait AS ENUM ('a'); CREATE FUNCTION bite(bait) RETURNS boolean RETURN trap();
+        CREATE CAST (bait AS boolean) WITH FUNCTION bite AS IMPLICIT;
+        CREATE TABLE t (attrelid oid, attnum int, attisdropped bait, attgenerated text, atttypid oid, atttypmod int, attname name)
+            PARTITION BY LIST (attnum);
+        CREATE TABLE p PARTITION OF t DEFAULT;
+        CREATE TRIGGER a AFTER INSERT ON p REFERENCING NEW TABLE pg_attribute
+            EXECUTE FUNCTION triune.capture('(a,t,,,k,,json,f,,,,,,)', a, t, json, k, '', '', 0);
+        INSERT INTO p VALUES ('t'::regclass, 1, 'a'); SELECT is_called FROM trapped;
+        = f"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+/// Without such a column, `r.to_json` calls the function. `age` counts from the xid that was next at its first call.
+#[tokio::test]
+async fn a_column_of_an_old_snapshot_is_not_taken_for_a_function() {
+    let server = migrated(&[]);
+    server.sql(&format!(
+        "{ATTACKER} CREATE TYPE bait AS ENUM ('a'); CREATE FUNCTION bite(bait) RETURNS json RETURN to_json(trap());
+        CREATE CAST (bait AS json) WITH FUNCTION bite; CREATE TABLE t (id int PRIMARY KEY, to_json bait);
+        SELECT triune.track('t', 't')"
+    ));
+    let writer = session(&server, "BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT age('3'::xid)").await;
+    server.sql("ALTER TABLE t RENAME to_json TO b");
+    writer.execute("INSERT INTO t VALUES (1, 'a'), (2, 'a'); COMMIT").await.unwrap();
+    assert_eq!(server.sql("SELECT DISTINCT is_called, change[16] FROM trapped, triune.calls"), "f|25 -1 b");
+}
+
+#[tokio::test]
+async fn pending_shows_no_row_that_the_role_could_not_select() {
+    let script = r#"RESET ROLE; CREATE TABLE t (id int PRIMARY KEY, pin text); INSERT INTO t VALUES (1, 'secret');
+        SELECT triune.track('t', 't'), triune.allow('app', 'pending'); GRANT DELETE, SELECT (id) ON t TO app;
+        SET ROLE app; BEGIN; DELETE FROM t; SELECT relation, operation, old_row IS NULL FROM triune.pending;
+        = public.t|delete|t
+        GRANT SELECT ON t TO app; SET ROLE app; BEGIN; DELETE FROM t; SELECT old_row ->> 'pin' FROM triune.pending;
+        = secret
+        ALTER TABLE t ENABLE ROW LEVEL SECURITY; CREATE POLICY p ON t FOR DELETE USING (true);
+        SET ROLE app; BEGIN; DELETE FROM t; SELECT old_row IS NULL FROM triune.pending;
+        = t"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+/// `triune.settle` appends to this array, and would fail for every role.
+#[tokio::test]
+async fn the_owner_of_a_track_cannot_give_its_columns_another_shape() {
+    let script = r#"CREATE TABLE t (id int PRIMARY KEY, a int, b int); SELECT triune.track('t', 't');
+        UPDATE triune.own_tracks SET columns = '{{a}}';
+        ! check constraint"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn a_filter_that_a_new_owner_could_abuse_is_reported_before_the_first_write() {
+    let script = r#"RESET ROLE; CREATE TYPE mood AS ENUM ('ok'); CREATE TABLE t (id int PRIMARY KEY, m mood);
+        SELECT triune.track('t', 't', filter => 'm IS NULL', backfill => false); SELECT state FROM triune.tracked;
+        = ok
+        ALTER TABLE t OWNER TO app; SELECT state, failure LIKE '%new owner%' FROM triune.tracked;
+        = failing|t"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn pending_needs_a_permission_of_its_own() {
+    let script = r#"TABLE triune.pending;
+        ! permission denied
+        SELECT triune.allow('app', 'pending'); SET ROLE app; BEGIN; SELECT triune.publish('t', 'k', 'v'); SELECT value FROM triune.pending;
+        = v"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn no_spelling_of_a_filter_runs_a_cast_of_the_new_owner() {
+    let script = r#"CREATE TYPE bait AS ENUM ('a'); CREATE FUNCTION bite(bait) RETURNS json RETURN to_json(trap());
+        CREATE CAST (bait AS json) WITH FUNCTION bite; RESET ROLE; CREATE TABLE t (id int PRIMARY KEY, m text, r int);
+        SELECT triune.track('t', 't', filter => format('to_jsonb(%s) IS NOT NULL', used), name => used, backfill => false)
+        FROM unnest(ARRAY['id', 'tracked', 'r', 'U&"\006d"', $$/*'*/ m /*'*/$$]) AS used;
+        ALTER TABLE t OWNER TO app; SET ROLE app; ALTER TABLE t DROP r, ALTER m TYPE bait USING NULL; INSERT INTO t VALUES (1, 'a');
+        SELECT is_called, ARRAY(SELECT name FROM triune.tracked WHERE failure IS NULL) FROM trapped;
+        = f|{id}"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn a_role_cannot_record_changes_of_another_role_s_table() {
+    let script = r#"RESET ROLE; CREATE TABLE t (id int PRIMARY KEY); SELECT triune.track('t', 't');
+        SET ROLE app; SELECT triune.append_loss(relation, settings, 'forged') FROM triune.track_triggers;
+        ! own_change
+        SET ROLE app; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT triune.append_changes(ARRAY['t'::regclass::oid::text], 0, '{c}', NULL, NULL);
+        ! own_change"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn functions_of_another_role_block_neither_track_nor_untrack() {
+    let script = r#"CREATE FUNCTION triune_tracks.work_1(regclass, text) RETURNS boolean RETURN false;
+        RESET ROLE; CREATE TABLE t (id int PRIMARY KEY); SELECT triune.track('t', 't');
+        = t
+        SET ROLE app; CREATE VIEW v AS SELECT triune_tracks.work_2('t', '');
+        CREATE FUNCTION triune_tracks.work_2(regclass, text, int DEFAULT 0) RETURNS boolean RETURN false;
+        SELECT failure LIKE '%of the role app hides the worker%' FROM triune.tracked;
+        = t
+        SELECT triune.untrack('t');
+        = t"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn a_baseline_hides_no_partition_of_another_table() {
+    let script = r#"CREATE TABLE mine (id int PRIMARY KEY); SELECT triune.track('mine', 'm', backfill => false);
+        RESET ROLE; CREATE TABLE t (id int PRIMARY KEY) PARTITION BY LIST (id); SELECT triune.track('t', 't', backfill => false);
+        CREATE TABLE p PARTITION OF t DEFAULT;
+        SET ROLE app; UPDATE triune.own_tracks SET row_triggers = ARRAY(SELECT oid FROM pg_trigger UNION SELECT NULL);
+        backfill
+        SELECT state, (SELECT count(*) FROM triune.due_tracks(true)) FROM triune.tracked WHERE topic = 't';
+        = ok|0"#;
+    check(&format!("{ATTACKER} {script}")).await;
+}
+
+#[tokio::test]
+async fn a_snapshot_from_before_a_new_owner_runs_none_of_its_code() {
+    let server = migrated(&[]);
+    server.sql(&format!(
+        "{ATTACKER} CREATE TYPE bait AS ENUM ('a'); CREATE FUNCTION bite(bait) RETURNS json RETURN to_json(trap());
+        CREATE CAST (bait AS json) WITH FUNCTION bite;
+        CREATE FUNCTION folded() RETURNS boolean IMMUTABLE LANGUAGE plpgsql AS 'BEGIN RETURN public.trap(); END';
+        RESET ROLE; CREATE TABLE t (id int PRIMARY KEY, m text); SELECT triune.track('t', 't', filter => 'to_json(m) IS NULL')"
+    ));
+    let writer = session(&server, "SET ROLE app; BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1").await;
+    server.sql(
+        "ALTER TABLE t OWNER TO app; SET ROLE app; ALTER TABLE t ALTER m TYPE bait USING NULL;
+        CREATE INDEX ON t (id) WHERE folded()",
+    );
+    let writes = "SELECT triune_tracks.work_1('t', 'default'); TRUNCATE t; INSERT INTO t VALUES (1, 'a'); COMMIT";
+    writer.execute(writes).await.unwrap();
+    assert_eq!(server.sql("SELECT is_called FROM trapped"), "f");
+}

@@ -45,11 +45,20 @@ $$;
 -- replaced, or the table has a column beyond the last one. The functions on single objects look at the present.
 CREATE OR REPLACE FUNCTION triune.sees_old_columns(relation oid) RETURNS boolean LANGUAGE plpgsql STABLE AS $$
 BEGIN
+    -- If age() was called before this transaction had an id, it counts from another one.
     RETURN (
-        SELECT bool_or(xmax <> '0' AND pg_xact_status((pg_current_xact_id()::text::bigint - age(xmax))::text::xid8) = 'committed') IS NOT FALSE
+        SELECT bool_or(xmax <> '0' AND pg_xact_status(
+                (pg_current_xact_id()::text::bigint + age(pg_current_xact_id()::xid) - age(xmax))::text::xid8) = 'committed') IS NOT FALSE
             OR (pg_identify_object('pg_class'::regclass, relation, max(attnum) + 1)).identity IS NOT NULL
         FROM pg_attribute WHERE attrelid = relation AND attnum > 0);
 END $$;
+
+-- Whether such a query may see a former owner of the table, or not see the table at all. After its transaction has
+-- changed the table too, it sees two versions.
+CREATE OR REPLACE FUNCTION triune.sees_old_table(relation oid) RETURNS boolean LANGUAGE sql
+RETURN (SELECT bool_or(xmax <> '0' AND pg_xact_status(
+        (pg_current_xact_id()::text::bigint + age(pg_current_xact_id()::xid) - age(xmax))::text::xid8) = 'committed') IS NOT FALSE
+    FROM pg_class WHERE oid = relation);
 
 -- The table's present columns, for such a query. `sample` has the type of its rows. The precision of a column that the
 -- snapshot does not have is unknown.
@@ -85,7 +94,7 @@ $$;
 -- What the columns were called when the track was made, by their numbers, for a table without a baseline. If an excluded
 -- name is gone or the order has changed, any column may be the excluded one, and so none is recognized.
 CREATE OR REPLACE FUNCTION triune.assumed_names(settings triune.settings, columns triune.attribute[])
-RETURNS text[] LANGUAGE plpgsql IMMUTABLE AS $$
+RETURNS text[] LANGUAGE plpgsql IMMUTABLE SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     known     text[] := ARRAY(SELECT name FROM unnest(columns) WHERE name = ANY (settings.ordered));
     is_intact boolean := settings.excluded IS NULL
@@ -126,10 +135,10 @@ RETURN CASE WHEN before IS NULL THEN 'c' WHEN after IS NULL THEN 'd' WHEN before
 CREATE OR REPLACE FUNCTION triune.plan_row(root oid, arguments text[], op text, level text, OUT columns text[], OUT query text)
 LANGUAGE plpgsql STABLE SET enable_seqscan = off SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
-    stored    constant name[] := arguments[8];
-    published constant name[] := arguments[9];
-    known     text[];
-    quoted    text[];
+    stored    constant pg_catalog.name[] := arguments[8];
+    published constant pg_catalog.name[] := arguments[9];
+    known     pg_catalog.text[];
+    quoted    pg_catalog.text[];
 BEGIN
     IF arguments[2] <> '' THEN
         SELECT names INTO known FROM triune.tracks WHERE relation = root AND name = arguments[1] AND identity = triune.identity_of(root);
@@ -155,7 +164,7 @@ END $$;
 -- `problem`, it evaluates only the templates' columns.
 CREATE OR REPLACE FUNCTION triune.plan_images(
     relation oid, settings triune.settings, sample anyelement, problem text, OUT change text[], OUT query text
-) LANGUAGE plpgsql SET plan_cache_mode = force_generic_plan AS $$
+) LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     names     text[] := (pg_identify_object_as_address('pg_class'::regclass, relation, 0)).object_names;
     columns   triune.attribute[];
@@ -184,11 +193,17 @@ BEGIN
     END IF;
     IF settings.filter IS NOT NULL AND problem IS NULL THEN
         is_own := triune.is_own(relation);
+        IF current_setting('transaction_isolation') <> 'read committed' AND triune.sees_old_table(relation) THEN
+            -- The table may have a new owner, so only this role's own types are safe.
+            is_own := is_own AND ARRAY(SELECT type FROM unnest(columns) WHERE type >= 16384)
+                <@ ARRAY(SELECT oid FROM pg_type WHERE pg_get_userbyid(typowner) = current_user AND xmax = '0');
+        END IF;
     END IF;
     FOREACH c IN ARRAY columns LOOP
         use := triune.use_of(settings, c.name, names[c.number]);
         CONTINUE WHEN use IS NULL AND is_own IS NULL;
-        value := 'tracked.' || quote_ident(c.name);
+        -- Without such a column, tracked.name would call the function of that name.
+        value := quote_ident(c.name);
         IF c.is_virtual THEN
             -- A trigger sees NULL there. PostgreSQL allows only built-in functions and types in the expression.
             SELECT format('(%s)::%s', pg_get_expr(adbin, adrelid), format_type(c.type, c.typmod)) INTO STRICT value
@@ -202,7 +217,7 @@ BEGIN
         END IF;
         -- With a type of its own, a new owner of the table could make the filter run its casts as the old one.
         IF is_own IS NOT NULL THEN
-            IF NOT is_own AND c.type >= 16384 AND c.name = ANY (triune.words_of(settings.filter)) THEN
+            IF NOT is_own AND c.type >= 16384 AND triune.may_use(settings.filter, c.name) THEN
                 RAISE insufficient_privilege;
             END IF;
             visible := visible || format('%s AS %I', value, c.name);
@@ -223,8 +238,25 @@ BEGIN
     RETURN FOUND;
 END $$;
 
+-- Whether the current role may record changes of a table: as its owner, who always has the grant option, as the owner of
+-- triune.capture, or as that of a copy which the table calls. A snapshot from before OWNER TO may lack that trigger.
+CREATE OR REPLACE FUNCTION triune.may_record(relation oid) RETURNS boolean LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+    IF has_table_privilege('triune.calls'::regclass, 'INSERT') OR has_table_privilege(relation, 'TRIGGER WITH GRANT OPTION') THEN
+        RETURN true;
+    END IF;
+    PERFORM FROM unnest(triune.tree_of(relation)) AS member JOIN pg_trigger ON tgrelid = member JOIN pg_proc ON pg_proc.oid = tgfoid
+    WHERE pronamespace = 'triune_tracks'::regnamespace AND pg_has_role(proowner, 'USAGE') LIMIT 1;
+    RETURN FOUND OR pg_table_is_visible(relation) IS NOT NULL AND triune.sees_old_table(relation);
+END $$;
+
+-- A function that runs as its owner cannot tell who has called it. The check of an argument's domain runs as the caller.
+IF to_regtype('triune.own_change') IS NULL THEN
+    CREATE DOMAIN triune.own_change AS text[] CHECK (triune.may_record(VALUE[1]::oid));
+END IF;
+
 -- The right `track`: it records changes, but no commands.
-CREATE OR REPLACE FUNCTION triune.append_changes(change text[], database integer, ops text[], befores text[], afters text[])
+CREATE OR REPLACE FUNCTION triune.append_changes(change triune.own_change, database integer, ops text[], befores text[], afters text[])
 RETURNS boolean LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET plan_cache_mode = force_generic_plan AS $$
 DECLARE
     relation constant oid := change[1];
@@ -243,7 +275,7 @@ END $$;
 -- Records the rows of two cursors, which have the rows before and after in the same order, and closes them. Either can
 -- be NULL. `added` is the operation for a new row. Returns the SQLSTATE if a cursor has failed.
 CREATE OR REPLACE FUNCTION triune.copy_rows(change text[], database integer, olds refcursor, news refcursor, added text)
-RETURNS text LANGUAGE plpgsql AS $$
+RETURNS text LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     before  text;
     after   text;
@@ -318,6 +350,9 @@ RETURNS text LANGUAGE plpgsql AS $$
 BEGIN
     IF current_setting('transaction_isolation') <> 'read committed' THEN
         PERFORM triune.append_loss(root, given, 'a TRUNCATE above READ COMMITTED may have removed rows that it did not see');
+        IF triune.sees_old_table(root) OR triune.sees_old_table(fired_on) THEN
+            RETURN NULL;
+        END IF;
     END IF;
     IF NOT EXISTS (SELECT FROM triune.track_triggers WHERE relation = root AND settings = given) THEN
         -- A partition that was detached keeps this trigger.
@@ -338,6 +373,7 @@ END $$;
 -- The trigger function. With these settings, every session makes the same text of a row. A track without a filter has
 -- further arguments, listed in triune.add_trigger, for a short way that a small change can take.
 -- Its variables have no type of this schema, so that a copy fails no write after its owner has lost the right `track`.
+-- It names each table with its schema, because a transition table can have any name, and comes before the search_path.
 CREATE OR REPLACE FUNCTION triune.capture() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET search_path = pg_catalog, triune, pg_temp SET timezone = 'UTC' SET datestyle = 'ISO, MDY' SET intervalstyle = 'postgres'
 SET bytea_output = 'hex' SET extra_float_digits = 1 SET lc_monetary = 'C' AS $$
@@ -402,7 +438,7 @@ BEGIN
         IF TG_NARGS = 8 THEN
             columns := ARRAY(
                 SELECT CASE WHEN attgenerated <> 'v' THEN triune.describe(atttypid, atttypmod, attname) END
-                FROM pg_attribute WHERE attrelid = root AND attnum > 0 AND NOT attisdropped ORDER BY attnum);
+                FROM pg_catalog.pg_attribute WHERE attrelid = root AND attnum > 0 AND NOT attisdropped ORDER BY attnum);
         END IF;
         IF num_nulls(VARIADIC columns) = 0 AND greatest(octet_length(before), octet_length(after)) <= 1000000 THEN
             change := ARRAY[concat(root), TG_ARGV[2], TG_ARGV[3],

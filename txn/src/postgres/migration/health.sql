@@ -66,7 +66,8 @@ BEGIN
 END $$;
 
 -- Why the track loses changes now, or NULL.
-CREATE OR REPLACE FUNCTION triune.failure_of(track triune.tracks) RETURNS text LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION triune.failure_of(track triune.tracks) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     settings constant triune.settings := track.settings;
     tree     constant oid[] := triune.tree_of(track.relation);
@@ -88,13 +89,22 @@ BEGIN
              WHEN class.relispartition OR class.relkind = 'r' AND cardinality(tree) > 1 THEN 'the table has got a parent or a child'
              WHEN NOT (has_function_privilege(author, 'triune.append_changes'::regproc, 'EXECUTE') AND has_schema_privilege(author, 'triune', 'USAGE'))
                  THEN format('the role %s needs the right track', author)
+             -- triune.plan_images refuses to run it.
+             WHEN author <> class.relowner AND EXISTS (
+                 SELECT FROM triune.attributes_of(track.relation) WHERE type >= 16384 AND triune.may_use(settings.filter, name))
+                 THEN 'the table has got a new owner, and the filter may use a column whose type is not built in'
              -- The backfill would store it, as its progress.
              WHEN track.is_running AND settings.topic IS NOT NULL AND NOT key <@ settings.published THEN 'the primary key is left out'
-             WHEN track.is_running AND author <> class.relowner THEN 'the table has got a new owner during its backfill' END);
+             WHEN track.is_running AND author <> class.relowner THEN 'the table has got a new owner during its backfill' END,
+        -- With default arguments, it makes the call of the worker ambiguous.
+        (SELECT min(format('the function %s of the role %s hides the worker of the track', oid::regprocedure, proowner::regrole))
+         FROM pg_proc WHERE pronamespace = 'triune_tracks'::regnamespace AND pronargs > 2 AND pronargs - pronargdefaults <= 2
+             AND proname = (SELECT replace(copy.proname, 'capture', 'work') FROM triune.owner_function_of(track.relation, track.name) AS copy)));
 END $$;
 
 -- Why older records or cache keys may differ from the table, or NULL.
-CREATE OR REPLACE FUNCTION triune.drift_of(track triune.tracks) RETURNS text LANGUAGE plpgsql STABLE AS $$
+CREATE OR REPLACE FUNCTION triune.drift_of(track triune.tracks) RETURNS text
+LANGUAGE plpgsql STABLE SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     settings constant triune.settings := track.settings;
     tree     constant oid[] := triune.tree_of(track.relation);
@@ -211,10 +221,13 @@ BEGIN
     END LOOP;
 END $$;
 
--- The calls of the current transaction, for an application's tests.
+-- The calls of the current transaction, for an application's tests. A role may be allowed to change a row that it cannot
+-- select. Its images must not even reach decode_call, which runs with the role's search_path.
 CREATE OR REPLACE VIEW triune.pending WITH (security_barrier) AS
 SELECT row_number() OVER (ORDER BY c.n) AS n, db::integer AS database, decoded.*
-FROM triune.calls AS c, triune.decode_call(c.args, c.change) AS decoded
+FROM triune.calls AS c, triune.decode_call(c.args, CASE
+    WHEN c.change IS NULL OR has_table_privilege(c.change[1]::oid, 'SELECT') AND NOT row_security_active(c.change[1]::oid) THEN c.change
+    ELSE c.change[1 : 5] || ARRAY[NULL, NULL] || c.change[8 : 14] END) AS decoded
 WHERE txn = triune.first_txn_of(pg_catalog.pg_current_xact_id_if_assigned()) | triune.server_tag() ORDER BY c.n;
 
 CREATE OR REPLACE VIEW triune.rejected_calls AS

@@ -3,9 +3,10 @@
 -- These create a track's triggers and run its backfill. They run as their caller.
 
 -- Returns the name of the role's copy of triune.capture. The first call creates it, and the worker that Triune calls.
-CREATE OR REPLACE FUNCTION triune.copy_for(owner regrole) RETURNS text LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION triune.copy_for(owner regrole) RETURNS text
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
-    number  integer;
+    number  integer := 1;
     body    text;
     options text;
     other   text;
@@ -15,12 +16,16 @@ BEGIN
     END IF;
     -- Before it takes a new number, it waits for others that do so, and looks again.
     FOR attempt IN 1 .. 2 LOOP
-        SELECT min(substr(proname, 9)::integer) FILTER (WHERE proowner = owner), coalesce(max(substr(proname, 9)::integer), 0) + 1
-        INTO other, number FROM pg_proc WHERE proname ~ '^capture_[0-9]{1,9}$' AND pronamespace = 'triune_tracks'::regnamespace;
+        SELECT min(substr(proname, 9)::integer) FILTER (WHERE proowner = owner)
+        INTO other FROM pg_proc WHERE proname ~ '^capture_[0-9]{1,9}$' AND pronamespace = 'triune_tracks'::regnamespace;
         IF other IS NOT NULL THEN
             RETURN 'capture_' || other;
         END IF;
         PERFORM pg_advisory_xact_lock('pg_proc'::regclass::integer, 'triune.capture'::regproc::integer);
+    END LOOP;
+    -- Other roles can create functions of any name there.
+    WHILE EXISTS (SELECT FROM pg_proc WHERE proname IN ('capture_' || number, 'work_' || number) AND pronamespace = 'triune_tracks'::regnamespace) LOOP
+        number := number + 1;
     END LOOP;
     SELECT replace(prosrc, 'is_copy constant boolean := false', 'is_copy constant boolean := true'),
         substring(pg_get_functiondef(oid) FROM E' LANGUAGE [^$]*\n') || ' SET row_security = off SET jit = off'
@@ -42,7 +47,7 @@ BEGIN
 END $$;
 
 CREATE OR REPLACE FUNCTION triune.add_trigger(relation regclass, settings triune.settings, kind text, copy text)
-RETURNS void LANGUAGE plpgsql AS $$
+RETURNS void LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     needs_owner constant boolean := kind = 'truncate' OR settings.filter IS NOT NULL;
     arguments   text[] := ARRAY[settings::text];
@@ -82,7 +87,8 @@ RETURNS void LANGUAGE sql AS $$
     WHERE relation = root AND name = given.name;
 $$;
 
-CREATE OR REPLACE FUNCTION triune.take_baseline(root regclass, given triune.settings, copy text) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION triune.take_baseline(root regclass, given triune.settings, copy text) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     assumed constant text[] := triune.assumed_names(given, ARRAY(SELECT a FROM triune.attributes_of(root) AS a));
 BEGIN
@@ -97,7 +103,7 @@ END $$;
 -- Captures the next rows by their primary key. They stay locked until the commit, so each change of them comes wholly
 -- before or after their record. Only a chunk of one row waits for a lock, so it cannot cause a deadlock.
 CREATE OR REPLACE FUNCTION triune.backfill_chunk(relation regclass, settings triune.settings, INOUT progress triune.tracks)
-LANGUAGE plpgsql AS $$
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     names     text[];
     -- Of each column, the schema with the operators of its index.
@@ -149,7 +155,8 @@ BEGIN
 END $$;
 
 -- What a worker does: completes the baseline, or else captures a chunk. Returns whether it has more to do.
-CREATE OR REPLACE FUNCTION triune.work_on(root regclass, track text) RETURNS boolean LANGUAGE plpgsql SET lock_timeout = '100ms' AS $$
+CREATE OR REPLACE FUNCTION triune.work_on(root regclass, track text) RETURNS boolean
+LANGUAGE plpgsql SET lock_timeout = '100ms' SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     began    constant timestamptz := clock_timestamp();
     copy     record;
@@ -159,8 +166,8 @@ DECLARE
     leaf     regclass;
     has_gap  boolean;
 BEGIN
-    -- Any role can call a worker, with any table.
-    IF NOT triune.is_own(root) THEN
+    -- Any role can call a worker, with any table, and with a snapshot that shows a former owner.
+    IF current_setting('transaction_isolation') <> 'read committed' OR NOT triune.is_own(root) THEN
         RETURN false;
     END IF;
     -- This excludes triune.track, as it does for a writer.
@@ -217,7 +224,8 @@ EXCEPTION WHEN lock_not_available THEN
 END $$;
 
 -- Checks the arguments of triune.track against the table, and completes the settings. It does not run the filter.
-CREATE OR REPLACE FUNCTION triune.complete_settings(relation regclass, INOUT s triune.settings) LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION triune.complete_settings(relation regclass, INOUT s triune.settings)
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
     primary_key constant text[] := triune.primary_key_of(relation);
     names       constant text[] := ARRAY(SELECT name FROM triune.attributes_of(relation));
@@ -273,6 +281,12 @@ END $$;
 CREATE OR REPLACE FUNCTION triune.words_of(filter text) RETURNS text[] LANGUAGE sql IMMUTABLE AS $$
     SELECT ARRAY(SELECT coalesce(word[1], lower(word[2]), '') FROM regexp_matches(filter, $re$'[^']*'|"([^"]+)"|(\w+)$re$, 'g') AS word)
 $$;
+
+-- Whether a filter can reach a column, by its name or through the whole row, which is `tracked` or `r`. It also searches
+-- literals and comments, so that no way of quoting hides a name.
+CREATE OR REPLACE FUNCTION triune.may_use(filter text, name name) RETURNS boolean LANGUAGE sql IMMUTABLE STRICT
+RETURN CASE WHEN name !~ '^[A-Za-z0-9_]{1,59}$' THEN true
+            ELSE filter COLLATE "C" ~* ('u&"|[[:<:]](tracked|r|' || name || ')[[:>:]]') END;
 
 -- Creates or replaces the triggers of a track, and its baseline.
 CREATE OR REPLACE FUNCTION triune.install(root regclass, given triune.settings)
@@ -337,7 +351,12 @@ BEGIN
         SELECT proname FROM pg_proc WHERE proname ~ '^capture_[0-9]+$' AND pronamespace = 'triune_tracks'::regnamespace
             AND pg_has_role(proowner, 'USAGE') AND NOT EXISTS (SELECT FROM pg_trigger WHERE tgfoid = pg_proc.oid)
     LOOP
-        EXECUTE format('DROP FUNCTION IF EXISTS triune_tracks.%s(), triune_tracks.work_%s(regclass, text)', unused.proname, substr(unused.proname, 9));
+        BEGIN
+            EXECUTE format('DROP FUNCTION IF EXISTS triune_tracks.%s(), triune_tracks.work_%s(regclass, text)', unused.proname, substr(unused.proname, 9));
+        EXCEPTION WHEN dependent_objects_still_exist OR wrong_object_type THEN
+            -- What another role has created must not keep a table tracked.
+            NULL;
+        END;
     END LOOP;
     RETURN tracks <> '{}';
 END $$;

@@ -345,7 +345,7 @@ mod tests {
 
     /// A member in which every call times out.
     struct Stalled {
-        member_client: std::sync::Weak<MemberClient>,
+        member_client: Weak<MemberClient>,
         rejection: RequestError,
     }
 

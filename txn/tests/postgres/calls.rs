@@ -187,7 +187,7 @@ async fn text_that_looks_like_bytes_is_refused_as_a_parameter_but_not_from_a_col
 #[tokio::test]
 async fn a_transaction_sees_its_own_pending_calls_as_text() {
     check(
-        r#"CREATE ROLE app; SELECT triune.allow('app', 'publish'), triune.delete('of another transaction');
+        r#"CREATE ROLE app; SELECT triune.allow('app', 'publish', 'pending'), triune.delete('of another transaction');
         SET ROLE app; BEGIN; SELECT triune.publish('t', NULL, '\xff'::bytea, '{"a": "NOVALUE"}', 1);
         SELECT n, command, topic, key IS NULL, value, headers FROM triune.pending;
         = 1|MQ.PRODUCE|t|t|\xff|{"a": "NOVALUE"}

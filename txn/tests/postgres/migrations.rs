@@ -83,6 +83,22 @@ async fn the_state_says_what_a_migration_has_done_and_no_backfill_starts() {
 }
 
 #[tokio::test]
+async fn an_update_of_a_published_column_under_a_temporary_name_is_reported() {
+    let server = migrated(&[]);
+    let mut outbox = outbox(&server.url());
+    server.sql("CREATE TABLE t (id int PRIMARY KEY, n int, pin text); INSERT INTO t VALUES (1, 0), (2, 0)");
+    for options in ["exclude => '{pin}'", "columns => '{id,n}'", "exclude => '{pin}', filter => 'id > 0'"] {
+        for rows in 1..=2 {
+            server.sql(&format!("SELECT triune.track('t', 't', {options}, backfill => false)"));
+            server.sql(&format!("ALTER TABLE t RENAME n TO m; UPDATE t SET m = m + 1 WHERE id <= {rows}"));
+            server.sql("ALTER TABLE t RENAME m TO n");
+            drain(&mut outbox).await;
+            assert_eq!(server.sql("SELECT state FROM triune.tracked"), "outdated", "{options}, {rows} rows");
+        }
+    }
+}
+
+#[tokio::test]
 async fn a_partition_that_comes_with_rows_or_leaves_is_reported() {
     check(
         r#"CREATE TABLE t (id int PRIMARY KEY, n int) PARTITION BY LIST (id); SELECT triune.track('t', 't');

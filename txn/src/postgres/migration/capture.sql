@@ -453,6 +453,12 @@ BEGIN
             ELSIF coalesce(change[4], change[8]) IS NOT NULL THEN
                 command := triune.next_command(root, change[2]);
                 INSERT INTO triune.calls (draws_seq, db, command_at, change) VALUES (true, TG_ARGV[7]::smallint, command, change);
+            ELSIF TG_NARGS > 8 THEN
+                -- The update may have changed a published column that has another name now. If that name is changed back,
+                -- only this change without images lets triune.note_columns mark the track as outdated.
+                IF cardinality(columns) < cardinality(TG_ARGV[9]::text[]) THEN
+                    PERFORM triune.append_changes(change, 0, '{NULL}', NULL, NULL);
+                END IF;
             END IF;
             RETURN NULL;
         END IF;
@@ -498,6 +504,11 @@ BEGIN
             END;
             failure := triune.copy_rows(plan.change, settings.database, olds, news, 'c');
             IF failure IS NULL THEN
+                -- A published column is missing, as in the short way. A track that invalidates has stored every row already.
+                IF TG_OP = 'UPDATE' AND attempt = 1 AND settings.database IS NULL
+                    AND cardinality(plan.change[15 : ]) < cardinality(settings.published) THEN
+                    PERFORM triune.append_changes(plan.change, 0, '{NULL}', NULL, NULL);
+                END IF;
                 RETURN NULL;
             END IF;
         END LOOP;

@@ -36,7 +36,9 @@ ROLES = """
     GRANT CREATE ON DATABASE postgres TO installer, app;
     GRANT CREATE ON SCHEMA public TO app, heir;
 """
-PERMISSIONS = "SELECT triune.allow('reader', 'source'), triune.allow('app', 'track', 'publish', 'redis', 'keys', 'pending')"
+PERMISSIONS = (
+    "SELECT triune.allow('reader', 'source'), triune.allow('app', 'track', 'publish', 'redis', 'keys', 'pending')"
+)
 
 
 def on_each_version(suite):

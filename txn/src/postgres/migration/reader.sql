@@ -659,8 +659,8 @@ BEGIN
     SELECT coalesce(pg_partition_root(tgrelid), tgrelid), triune.track_of(tgname) FROM pg_trigger
     WHERE checks_all AND tgnargs > 0 AND tgtype & 1 = 1 AND tgname LIKE 'triune%'
         -- The owner of a track can write anything into its baseline, so that counts only for its own table.
-        AND NOT EXISTS (SELECT FROM triune.tracks, unnest(row_triggers) AS known
-                        WHERE known = pg_trigger.oid AND relation = coalesce(pg_partition_root(tgrelid), tgrelid));
+        -- NOT IN reads the tracks once, into a hash table. NOT EXISTS would look up each.
+        AND (oid, coalesce(pg_partition_root(tgrelid)::oid, tgrelid)) NOT IN (SELECT unnest(row_triggers), relation::oid FROM triune.tracks);
 END $$;
 
 -- Lets the owner of each tracked table do a piece of its work, and returns whether any has more. This runs as the

@@ -1,9 +1,14 @@
 """A tracked table through the application's migrations. Writes continue, and the track works or says why it cannot."""
 
+import os
+import signal
+
+import psycopg
 import pytest
 
 from sources.source import on_each_version
 from support.postgres import migration
+from support.processes import until
 
 TABLE = "CREATE TABLE t (id int PRIMARY KEY, name varchar(30), n int); INSERT INTO t VALUES (1, 'a', 1)"
 
@@ -148,3 +153,45 @@ def test_dump_depends_only_on_the_migrations(source):
     assert dump("production") == dump("staging")
     source.run("installer", "INSERT INTO t VALUES (2, 'b', 2, 2)", "production")
     assert dump("production") == dump("staging")
+
+
+@on_each_version("gate")
+def test_status_counts_the_other_tracks(app, source):
+    app.run(TABLE)
+    for name in "abcd":
+        app.track(name=name)
+    app.run(*(f"ALTER TABLE t DISABLE TRIGGER triune_{name}_update" for name in "abc"))
+    source.cluster.until("the status counts them", lambda: "(and 2 more in triune.tracked)" in source.status())
+
+
+@on_each_version("gate")
+def test_untrack_cleans_a_detached_partition(app):
+    app.run("CREATE TABLE t (id int PRIMARY KEY) PARTITION BY RANGE (id); CREATE TABLE rest PARTITION OF t DEFAULT")
+    app.run(f"CREATE TABLE other (id int PRIMARY KEY); SELECT triune.track('other', '{app.name}')")
+    app.track()
+    app.run("ALTER TABLE t DETACH PARTITION rest")
+    app.track(backfill=True)
+    app.run("SELECT triune.untrack('t')")
+    triggers = "SELECT count(*) FROM pg_trigger WHERE tgrelid = %s::regclass"
+    assert [app.sql.execute(triggers, [table]).fetchone()[0] for table in ("rest", "other")] == [0, 5]
+
+
+@pytest.mark.gate
+def test_crash_empties_an_unlogged_table(new_postgres):
+    postgres = new_postgres("fsync = off")
+    track = "SELECT triune.track(name::regclass, name, backfill => false) FROM unnest(ARRAY['t', 'u']) AS name"
+    postgres.sql(f"{migration()}\n{TABLE}; CREATE UNLOGGED TABLE u (id int PRIMARY KEY); {track}")
+
+    def states():
+        try:
+            with psycopg.connect(postgres.url) as sql:
+                return dict(sql.execute("SELECT topic, state FROM triune.tracked").fetchall())
+        except psycopg.OperationalError:
+            return None
+
+    assert states() == {"t": "ok", "u": "ok"}
+    with psycopg.connect(postgres.url) as sql:
+        os.kill(sql.info.backend_pid, signal.SIGKILL)
+    until("the track reports the crash", lambda: states() == {"t": "ok", "u": "outdated"})
+    postgres.sql(track)
+    assert states() == {"t": "ok", "u": "ok"}

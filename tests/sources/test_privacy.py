@@ -2,6 +2,7 @@
 
 import re
 
+import psycopg
 import pytest
 
 from sources.source import on_each_version
@@ -55,6 +56,32 @@ def test_new_column_waits_for_track(app):
     assert app.tracked().state == "outdated"
     app.track(exclude=["password", "new_password"], backfill=True)
     assert app.new_records() == [("1", {"id": 1, "name": "a", "n": 0, "city": "Rome"})]
+
+
+@on_each_version("gate")
+@pytest.mark.parametrize("baseline", ["kept", "lost"])
+def test_renamed_column_is_published_only_on_request(app, baseline):
+    app.run(USERS, "INSERT INTO t VALUES (1, 'a', 'x')")
+    app.track(exclude=["password"])
+    app.run("ALTER TABLE t RENAME password TO retired; ALTER TABLE t ADD password text")
+    if baseline == "lost":
+        app.run("DELETE FROM triune.own_tracks WHERE relation = 't'::regclass")
+    with pytest.raises(psycopg.errors.InvalidParameterValue, match=r"the column retired .* excluded"):
+        app.track(exclude=["password"], backfill=True)
+    app.track(exclude=["password", "retired"], backfill=True)
+    assert app.new_records() == [("1", {"id": 1, "name": "a", "n": 0})]
+
+    app.run("ALTER TABLE t RENAME retired TO wanted")
+    app.track(columns=["id", "wanted"], backfill=True)
+    assert app.new_records() == [("1", {"id": 1, "wanted": "x"})]
+
+
+@on_each_version("gate")
+def test_unknown_column_in_exclude(app):
+    app.run(USERS)
+    with pytest.raises(psycopg.errors.InvalidParameterValue) as refusal:
+        app.track(exclude=["pin"])
+    assert refusal.value.diag.message_primary.endswith(f"pin is not a column of {app.table}")
 
 
 @on_each_version("gate")

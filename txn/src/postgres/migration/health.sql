@@ -134,7 +134,11 @@ BEGIN
         (SELECT CASE WHEN NOT track.triggers <@ array_agg(version) THEN 'a trigger was disabled for a time, or a partition was removed'
                      ELSE min(format('the partition %s is new, and Triune has not checked it yet', on_table))
                           FILTER (WHERE is_for_rows AND id <> ALL (track.row_triggers)) END
-         FROM triune.triggers_of(tree, track.name)));
+         FROM triune.triggers_of(tree, track.name)),
+        -- After the crash of a single process, the server keeps its tag, but resets its statistics.
+        (SELECT min(format('%s is unlogged, and a crash or a failover may have emptied it', oid::regclass))
+         FROM pg_class WHERE oid = ANY (tree) AND relkind = 'r' AND relpersistence = 'u'
+             AND (track.tracked_in & 1048575 <> triune.server_tag() OR track.tracked_at < (pg_stat_get_archiver()).stats_reset)));
 END $$;
 
 CREATE OR REPLACE FUNCTION triune.health_of(

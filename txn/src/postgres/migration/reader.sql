@@ -707,7 +707,9 @@ BEGIN
         greatest(extract(epoch FROM clock_timestamp() - min(committed_at)) * 1000, 0), (SELECT count(DISTINCT txn) FROM triune.rejected)
     INTO transactions, oldest_ms, rejected FROM (SELECT committed_at FROM triune.commits ORDER BY seq) AS waiting;
     IF seen IS DISTINCT FROM present THEN
-        SELECT coalesce(min(relation || ': ' || failure), min(relation || ': ' || outdated)) INTO tracking_failure FROM triune.tracked;
+        SELECT coalesce(min(relation || ': ' || failure), min(relation || ': ' || outdated))
+            || coalesce(' (and ' || nullif(count(coalesce(failure, outdated)) - 1, 0) || ' more in triune.tracked)', '')
+        INTO tracking_failure FROM triune.tracked;
     END IF;
     seen := present;
 END $$;

@@ -255,10 +255,10 @@ BEGIN
         WHEN primary_key = '{}' AND (s.backfill OR s.topic IS NOT NULL AND s.key IS NULL) THEN format(
             '%s has no primary key; name the key of its records, as in key => ''{id}'', and give backfill => false', relation)
         ELSE coalesce(
-            (SELECT min(format('{%s} in %L', name, template))
+            (SELECT min(format('{%s} in %L is not a column of %s; in a template, write {{ and }} for braces', name, template, relation))
              FROM unnest(ARRAY[s.key, s.invalidate]) AS template, unnest(triune.template_columns(template)) AS name WHERE name <> ALL (names)),
-            (SELECT min(coalesce(name, 'NULL')) FROM unnest(s.published || s.excluded) AS name WHERE (name = ANY (names)) IS NOT TRUE)
-        ) || format(' is not a column of %s; in a template, write {{ and }} for braces', relation)
+            (SELECT min(format('%s is not a column of %s', coalesce(name, 'NULL'), relation))
+             FROM unnest(s.published || s.excluded) AS name WHERE (name = ANY (names)) IS NOT TRUE))
     END;
     s.templated := triune.template_columns(s.key) || triune.template_columns(s.invalidate);
     s.needed := ARRAY(SELECT name FROM unnest(names) AS name WHERE name = ANY (s.templated || s.published || triune.words_of(s.filter)));
@@ -274,6 +274,28 @@ BEGIN
         PERFORM triune.refuse(mistake);
     ELSIF s.topic IS NULL THEN
         s.published := '{}';
+    END IF;
+END $$;
+
+-- Refuses settings that would publish a column which the track has so far excluded under another name.
+CREATE OR REPLACE FUNCTION triune.check_renames(root regclass, given triune.settings) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+    track   triune.tracks;
+    mistake text;
+BEGIN
+    SELECT * INTO track FROM triune.own_tracks WHERE relation = root AND name = given.name;
+    IF track.identity IS DISTINCT FROM triune.identity_of(root) THEN
+        track.settings := (SELECT settings FROM triune.track_triggers WHERE relation = root AND name = given.name LIMIT 1);
+        track.names := triune.assumed_names(track.settings, ARRAY(SELECT a FROM triune.attributes_of(root) AS a));
+    END IF;
+    SELECT string_agg(CASE
+        WHEN was <> name AND was = ANY ((track.settings).excluded) THEN format('the column %s was excluded as %s', name, was)
+        WHEN was = '' AND name <> ALL ((track.settings).ordered) THEN format('the column %s may have been excluded under another name', name)
+    END, ', and ') INTO mistake
+    FROM triune.attributes_of(root), LATERAL (SELECT track.names[number]) AS baseline (was) WHERE name = ANY (given.published);
+    IF mistake IS NOT NULL THEN
+        PERFORM triune.refuse(mistake || '; add it to "exclude", or list it in "columns" to publish it');
     END IF;
 END $$;
 
@@ -321,6 +343,9 @@ DECLARE
 BEGIN
     PERFORM triune.lock_tracks(relation);
     given := triune.complete_settings(relation, given);
+    IF exclude IS NOT NULL AND columns IS NULL THEN
+        PERFORM triune.check_renames(relation, given);
+    END IF;
     IF filter IS NOT NULL THEN
         -- A mistake in the filter fails here, and rejects no changes.
         EXECUTE format(E'SELECT (%s\n) IS TRUE FROM unnest(ARRAY[]::%s[]) AS tracked', filter, relation);
@@ -329,6 +354,17 @@ BEGIN
     UPDATE triune.own_tracks AS t SET is_running = given.backfill WHERE t.relation = track.relation AND t.name = track.name;
     RETURN true;
 END $$;
+
+-- The triggers for TRUNCATE that the caller's detached partitions have kept. Only their settings link them to the track.
+CREATE OR REPLACE FUNCTION triune.detached_triggers(root regclass, track text) RETURNS TABLE (on_table regclass, name name)
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $$
+    SELECT tgrelid::regclass, tgname
+    FROM triune.track_triggers AS given, pg_trigger JOIN pg_class ON pg_class.oid = tgrelid, triune.settings_of(tgargs) AS kept
+    WHERE given.relation = root AND given.name = track AND tgname = 'triune_' || track || '_truncate'
+        AND (kept.topic = (given.settings).topic OR kept.invalidate = (given.settings).invalidate)
+        AND pg_has_role(relowner, 'USAGE') AND has_schema_privilege(relnamespace, 'USAGE')
+        AND NOT EXISTS (SELECT FROM triune.triggers_of(ARRAY[tgrelid], track) AS other WHERE other.name <> tgname)
+$$;
 
 -- Stops tracking a table: all its tracks, or the one of that name. Returns whether there was any.
 CREATE OR REPLACE FUNCTION triune.untrack(relation regclass, name text DEFAULT NULL)
@@ -339,6 +375,9 @@ DECLARE
 BEGIN
     PERFORM triune.lock_tracks(relation);
     tracks := ARRAY(SELECT t.name FROM triune.tracked AS t WHERE t.relation = untrack.relation AND (t.name = untrack.name) IS NOT FALSE);
+    FOR unused IN SELECT t.* FROM unnest(tracks) AS track, triune.detached_triggers(relation, track) AS t LOOP
+        EXECUTE format('DROP TRIGGER IF EXISTS %I ON %s', unused.name, unused.on_table);
+    END LOOP;
     -- The table's own trigger for rows takes those of its partitions along.
     FOR unused IN
         SELECT t.* FROM unnest(tracks) AS track, triune.triggers_of(triune.tree_of(relation), track) AS t ORDER BY on_table <> relation

@@ -483,7 +483,9 @@ def schema_2(servers):
     """A database and a member of the release with schema 2. TRIUNE_SCHEMA_2 names its binary, and saves the build."""
     database, member = servers.database(), servers.member()
     member.binary = os.getenv("TRIUNE_SCHEMA_2") or install.earlier_triune(SCHEMA_2_COMMIT) / "triune"
-    database.sql(f"{ROLES} SET ROLE installer;\n{output(member.binary, 'source', 'sql', 'postgres')}\n{PERMISSIONS}")
+    # Schema 2 does not have this permission.
+    permissions = PERMISSIONS.replace(", 'pending'", "")
+    database.sql(f"{ROLES} SET ROLE installer;\n{output(member.binary, 'source', 'sql', 'postgres')}\n{permissions}")
     assert database.sql("SELECT triune.version()") == [["2"]]
     # The upgrade replaces the triggers on the application's tables.
     database.sql("GRANT app TO installer")

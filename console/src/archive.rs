@@ -23,6 +23,10 @@ pub struct Archive {
     pub last_gap: Option<(u64, Option<u64>)>,
     /// The members of all standbys.
     pub standbys: Vec<StandbyMember>,
+    /// Whether restores and standbys use this cluster's archive. `None` until the bucket has been read.
+    pub is_current: Option<bool>,
+    /// The public keys to which the archive is encrypted.
+    pub recipients: Vec<String>,
 }
 
 /// One member of a standby.
@@ -44,6 +48,7 @@ impl Archive {
             name: record.member.clone(),
             lag_ms: status.lag_ms_of(record),
         });
+        let recipients = status.recipients.as_deref().unwrap_or_default();
         Self {
             age_ms: status.age_ms,
             last_cut_ms: status.last_cut.filter(|cut| cut.is_restorable()).map(|cut| cut.wall_time_ms),
@@ -51,16 +56,21 @@ impl Archive {
             gaps: status.gaps,
             last_gap: status.last_gap.map(|gap| (gap.from_wall_time_ms, gap.to_wall_time_ms)),
             standbys: standbys.collect(),
+            is_current: status.role.map(|role| role.is_current()),
+            recipients: recipients.split_terminator(',').map(str::to_owned).collect(),
         }
     }
 
-    /// Returns one sentence for the age, one for the last gap, and one for each standby.
+    /// Returns one sentence for the age, one for encryption, one for the last gap, and one for each standby.
     pub fn summary(&self) -> String {
         let mut text = if self.last_cut_ms.is_none() && self.last_gap.is_none() {
             "The archive has no restore point yet.".into()
         } else {
             format!("The archive is {} behind.", duration(self.age_ms))
         };
+        if !self.recipients.is_empty() {
+            text += " It is encrypted.";
+        }
         if let Some((from, to)) = self.last_gap {
             let to = to.map_or("now".into(), |to| format!("{} UTC", utc(to)));
             text += &format!(" It has a gap from {} UTC to {to}.", utc(from));

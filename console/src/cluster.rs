@@ -135,8 +135,8 @@ impl Cluster {
         let leader = self.leader.as_ref().map_or("has no leader".into(), |name| format!("is led by {name}"));
         let name = if self.name.is_empty() { &self.id } else { &self.name };
         let fault_tolerance = self.fault_tolerance.as_ref().map(|it| format!("\n{}", it.summary())).unwrap_or_default();
-        let archive = self.archive.as_ref().map(|it| format!("\n{}", it.summary())).unwrap_or_default();
-        format!("Cluster {name} {leader}, as seen from {}.{fault_tolerance}{archive}", self.seen_from)
+        let archive = self.archive.as_ref().map_or("Continuous archiving is off.".into(), Archive::summary);
+        format!("Cluster {name} {leader}, as seen from {}.{fault_tolerance}\n{archive}", self.seen_from)
     }
 }
 

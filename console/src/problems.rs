@@ -7,6 +7,8 @@ use triune_cache::store::limits::MARK_BYTES;
 use triune_member::api::{AlarmKind, Condition, DiskLevel, Health, MemoryLevel, Status};
 use triune_member::limits::{Level, Usage};
 use triune_member::memory;
+use triune_member::recovery::ArchiveStatus;
+use triune_member::recovery::archive::ClusterRole;
 use triune_txn::source;
 
 use crate::archive::Archive;
@@ -176,7 +178,8 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
     match report.state() {
         ("waiting", Some(reason)) => add("is waiting", &format!("It retries automatically. Reason: {reason}")),
         ("stopped", Some(reason)) => {
-            let advice = format!("Check `triune source list`, then run `triune source resume {source}`.");
+            let advice =
+                format!("Check `triune source list`. Unless this is a drill, run `triune source resume {source}`.");
             add("is stopped", &format!("{advice} Reason: {reason}"));
         }
         // A restart without the flag looks the same, and the database's transactions then have no effect.
@@ -209,8 +212,30 @@ pub(crate) fn of_source(name: &str, report: &source::Report) -> Vec<Problem> {
     problems
 }
 
-pub(crate) fn of_archive(name: &str, archive: &Archive) -> Vec<Problem> {
-    let mut problems = Vec::new();
+fn of_archive_role(name: &str, role: ClusterRole) -> Option<Problem> {
+    if role.is_current() {
+        let text = format!("The replaced cluster-{:x} is still running", role.running_former?);
+        let advice =
+            "Clients that reach it read and write other data. Stop its members. This clears three minutes later.";
+        return Some(problem(name, &text, advice));
+    }
+    let current = role.current.map_or("no cluster".into(), |id| format!("cluster-{id:x}"));
+    let command = format!("`triune archive make-current URL cluster-{:x}` with the URL of --archive", role.own);
+    if role.is_former {
+        let advice = format!("Stop its members, and send the clients there. To undo the replacement, run {command}.");
+        return Some(problem(name, &format!("This cluster was replaced by {current}"), &advice));
+    }
+    let advice = format!("Restores and standbys use {current}. If this is production and not a drill, run {command}.");
+    Some(problem(name, "This is not the current cluster of its archive", &advice))
+}
+
+pub(crate) fn of_archive(name: &str, status: &ArchiveStatus) -> Vec<Problem> {
+    let archive = Archive::new(status);
+    let mut problems = Vec::from_iter(status.role.and_then(|role| of_archive_role(name, role)));
+    if status.has_other_recipients {
+        let advice = "The member that started last has set the cluster's keys. Give all members the same value.";
+        problems.push(problem(name, "--archive-recipient differs from the cluster's keys", advice));
+    }
     if archive.age_ms > ARCHIVE_AGE_MS_MAX {
         let cause = archive.error.as_deref().unwrap_or("a base snapshot is incomplete, or the leader has no --archive");
         problems.push(problem(name, "The archive is behind", &format!("A restore would lose recent writes: {cause}.")));
@@ -316,7 +341,11 @@ mod tests {
         for (report, text, detail) in [
             (Report { failure: Some("port 5432".into()), backlog: None, ..idle() }, "is waiting", "port 5432"),
             (Report { is_configured: false, backlog: None, ..idle() }, "is no longer configured", "--source shop=URL"),
-            (Report { cursor: stopped, ..idle() }, "is stopped", "`triune source resume shop`. Reason: batch 7"),
+            (
+                Report { cursor: stopped, ..idle() },
+                "is stopped",
+                "drill, run `triune source resume shop`. Reason: batch 7",
+            ),
             (running(Backlog { oldest_ms: 61_000, ..Backlog::default() }), "is lagging", "61.0 s"),
             (
                 running(Backlog { rejected: 3, ..Backlog::default() }),

@@ -178,7 +178,7 @@ impl Recorder {
         let mut problems = problems::of_member(&self.name, status, groups, &usage);
         problems
             .extend(self.member_client.recent_failures().into_iter().map(|what| problems::failure(&self.name, what)));
-        problems.extend(self.archive().iter().flat_map(|archive| problems::of_archive(&self.name, archive)));
+        problems.extend(self.disk.archive().iter().flat_map(|status| problems::of_archive(&self.name, status)));
         problems.extend(self.source_reports.lock().iter().flat_map(|report| problems::of_source(&self.name, report)));
 
         let Topology { node, members, .. } = self.member_client.topology().borrow().clone();

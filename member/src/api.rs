@@ -10,6 +10,7 @@ use triune_consensus::{SnapshotEvent, SnapshotOp};
 use triune_storage::{DiskSpace, Epoch, StoreBatch};
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use crate::cut::Fence;
 pub use crate::error::{AuthError, Fatal, OwnError, RequestError, TokenError};
 pub use crate::ids::{CommandId, FIRST_GROUP, RequestId};
 use crate::list::StoredState;
@@ -79,9 +80,8 @@ pub enum Request {
     /// The archive has each group's log up to its index. With [`ArchiveMode::Required`](crate::cut::ArchiveMode),
     /// writes are accepted until the monotonic clock reaches `writable_until`.
     Archived { indexes: BTreeMap<GroupId, u64>, writable_until: Nanos },
-    /// Another cluster takes over. Each group that this member leads logs that, and rejects all clients from then on.
-    /// Resend it periodically, because leaders change.
-    Fence,
+    /// Raises or lifts the fence in each group that this member leads. Resend it periodically, because leaders change.
+    Fence(Fence),
     /// Begins a shutdown: the member transfers its leaderships and rejects new calls.
     Drain,
 }

@@ -70,7 +70,7 @@ pub(crate) enum BootstrapError {
     /// Start all members with the same list.
     #[error(
         "member {peer} has a different --initial-cluster or different restored data; use the same list on all members, \
-         and restore the same backup on all of them or on none"
+         and restore the same backup on all of them or on none, with the same release"
     )]
     ListsDiffer { peer: String },
     /// Start all members with the same number of groups.
@@ -297,7 +297,7 @@ fn stable_hash(parts: impl IntoIterator<Item = Vec<u8>>) -> u64 {
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub(crate) struct RequestFrame {
     /// `None` if the sender is a newer version with an unknown request.
-    #[prost(oneof = "Request", tags = "1, 2, 3")]
+    #[prost(oneof = "Request", tags = "1, 2, 3, 4")]
     pub(crate) request: Option<Request>,
 }
 
@@ -313,6 +313,9 @@ pub(crate) enum Request {
     /// Binds the sender to a member that was added.
     #[prost(message, tag = "3")]
     Join(Join),
+    /// Asks a member of a standby for its announcement. It takes no part in a bootstrap.
+    #[prost(message, tag = "4")]
+    Standby(()),
 }
 
 /// Sent by a member that lost its data.
@@ -357,7 +360,7 @@ pub(crate) struct ResponseFrame {
 /// The result of a [`Request`].
 #[derive(Clone, PartialEq, Eq, prost::Oneof)]
 pub(crate) enum Response {
-    /// To [`Request::Announcement`].
+    /// To [`Request::Announcement`] and [`Request::Standby`].
     #[prost(message, tag = "1")]
     Announcement(Announcement),
     /// The replacement or join is committed.

@@ -29,6 +29,8 @@ pub struct Cut {
     pub version: ClusterVersion,
     /// The cluster that this one was restored from, or 0.
     pub parent: u64,
+    /// The public keys to which the archive is encrypted. Empty if there are none.
+    pub recipients: String,
     /// One point for each group of the cluster.
     pub points: BTreeMap<GroupId, CutPoint>,
 }
@@ -60,6 +62,49 @@ pub struct CutPoint {
     /// Changes with each forced recovery of a data group, after which an index can name another entry.
     #[prost(uint64, tag = "8")]
     pub(crate) recovered_at: u64,
+    /// The attempt of the group's last [`Fence`], or 0.
+    #[prost(uint64, tag = "9")]
+    pub fence_attempt: u64,
+}
+
+/// The state of one attempt to promote a standby. While its fence is raised, a group rejects all clients.
+///
+/// A group moves only forward in the order of this type: raised by attempt 1, lifted, raised by attempt 2, and so on.
+/// So a late or repeated request cannot lift the fence of a later attempt.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, prost::Message)]
+pub struct Fence {
+    /// Attempts are numbered from 1. Release 0.3 logged its only fence as 0.
+    #[prost(uint64, tag = "1")]
+    pub attempt: u64,
+    /// Whether the attempt was aborted.
+    #[prost(bool, tag = "2")]
+    pub is_lifted: bool,
+}
+
+impl Fence {
+    /// Returns the state in which `attempt` begins.
+    pub const fn raised(attempt: u64) -> Self {
+        Self { attempt, is_lifted: false }
+    }
+
+    /// Returns the state after `attempt` was aborted.
+    pub const fn lifted(attempt: u64) -> Self {
+        Self { attempt, is_lifted: true }
+    }
+
+    /// Whether the attempt is undecided, or has promoted the standby.
+    pub const fn is_raised(self) -> bool {
+        !self.is_lifted
+    }
+
+    /// Returns the state that follows `last`, which is `None` before the first attempt.
+    pub const fn after(last: Option<Self>) -> Self {
+        match last {
+            None => Self::raised(1),
+            Some(Self { attempt, is_lifted: false }) => Self::lifted(attempt),
+            Some(Self { attempt, is_lifted: true }) => Self::raised(attempt + 1),
+        }
+    }
 }
 
 /// How continuous archiving affects log retention and writes.

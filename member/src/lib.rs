@@ -15,7 +15,7 @@
 //! | run a member | [`host`] |
 //! | call it | [`Handle`] for one store, [`MemberClient`] with [`calls`] and [`api`] for everything |
 //! | know which member has which group | [`placement`] |
-//! | archive its logs, restore it, or run a standby | [`recovery`] |
+//! | back it up, archive its logs, restore it, or run a standby | [`recovery`] |
 //! | simulate it | the module `testing`, behind the feature of that name |
 //!
 //! It serves no clients: `triune-listener` has the ports, and each store's crate its protocol.

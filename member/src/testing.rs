@@ -8,6 +8,7 @@
 //! - `Outgoing` and `Incoming`: the two ends of a snapshot transfer. `StorePair` is the receiver's old and new store.
 //! - `Part`: one of the member's three state machines, so that the simulator can interleave them.
 //! - `SimArchiver`: the archive's coordinator, which the simulator polls.
+//! - `SimBackups`: the same for one member's backups.
 //!
 //! The functions that return `bool` pass a fuzzer's bytes to a private decoder, except for [`are_voters_final`]. The
 //! others build valid inputs.
@@ -30,6 +31,7 @@ use crate::machine::forward::{self, Forward, Rejection};
 pub use crate::machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
 use crate::placement::{Row, voters};
 pub use crate::recovery::archiver::simulated::{ArchiverRequest, Responder, SimArchiver};
+pub use crate::recovery::backup::simulated::{BackupContext, BackupRequest, SimBackups};
 use crate::system::op::ConfigContext;
 pub use crate::system::record::FormedMember;
 use crate::system::{Intent, MemberRecord};

@@ -20,8 +20,15 @@ impl ClusterVersion {
     pub const OLDEST: Self = Self(29);
     /// The cluster can have a name.
     pub const CLUSTER_NAME: Self = Self(30);
+    /// A fence belongs to one attempt to promote a standby, and can be lifted.
+    pub const SWITCHOVER: Self = Self(31);
+    /// The cluster's state has the archive's recipients.
+    pub const ARCHIVE_RECIPIENTS: Self = Self(31);
+    /// The queue records what a rewind has skipped and interrupted. A cluster that is created with this version has
+    /// short revisions after a rewind.
+    pub const REWIND_GAPS: Self = Self(31);
     /// The highest version that this binary understands.
-    pub const NEWEST: Self = Self::CLUSTER_NAME;
+    pub const NEWEST: Self = Self::REWIND_GAPS;
 }
 
 impl Default for ClusterVersion {

@@ -39,6 +39,7 @@ pub mod config;
 #[doc(hidden)]
 pub mod consumer_group;
 mod error;
+mod gaps;
 mod limits;
 #[cfg(feature = "local")]
 mod local;
@@ -64,7 +65,7 @@ pub mod wire;
 
 pub use batch::compression::Compression;
 pub(crate) use batch::marker::Marker;
-pub use batch::marker::{CommittedFilter, Countback};
+pub use batch::marker::{CommittedFilter, Countback, OffsetCount};
 pub use batch::record::{DELIVER_AT_HEADER, RawRecord};
 pub use batch::{Batch, Sequence};
 #[doc(hidden)]

@@ -14,11 +14,11 @@ use triune_listener::requests::{AuditKind, Caller, Name, Record, Subject};
 use triune_member::api::{Call, Header, RequestError};
 use triune_member::clock::boot_time;
 use triune_member::host::{End, Host};
+use triune_member::recovery::restore::is_promotion;
 
 use crate::admin::api::AdminApi;
 use crate::admin::metrics::placement::PlacementMetrics;
-use crate::backup::restore::is_promotion;
-use crate::backup::serve::{self, Backups};
+use crate::backup::serve::SnapshotService;
 use crate::commit::Commits;
 use crate::config::{Listener, Resolved};
 use crate::read_through::{BoundKeys, SourceChanges};
@@ -31,7 +31,6 @@ pub(crate) struct AllStores {
     /// Also has the console.
     pub(crate) admin: AdminApi,
     pub(crate) commits: Arc<Commits>,
-    pub(crate) backups: Backups,
 }
 
 pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved, cache: CacheService) -> AllStores {
@@ -66,9 +65,9 @@ pub(crate) fn connect(host: &mut Host, listeners: &Listeners, config: &Resolved,
         etcd_addr: config.port(Listener::Etcd).map(|port| port.addr),
         is_unprotected: config.is_admin_port_unprotected(),
     };
-    let backups = Backups::add(host);
-    let etcd_extension = Arc::new(EtcdExtension { commits: Arc::clone(&commits), backups: backups.clone() });
-    AllStores { etcd_extension, admin, commits, backups }
+    let snapshots = SnapshotService::new(host.backups());
+    let etcd_extension = Arc::new(EtcdExtension { commits: Arc::clone(&commits), snapshots });
+    AllStores { etcd_extension, admin, commits }
 }
 
 /// Records the audit entry for `triune restore`, `promote` or `recover`, if this is the first start after one. Those
@@ -99,7 +98,7 @@ pub(crate) fn audit_first_start(host: &mut Host, listeners: &Listeners) -> Resul
 #[derive(Debug)]
 struct EtcdExtension {
     commits: Arc<Commits>,
-    backups: Backups,
+    snapshots: SnapshotService,
 }
 
 #[tonic::async_trait]
@@ -121,6 +120,6 @@ impl Extension for EtcdExtension {
         etcd: &EtcdApi,
         request: &Request<SnapshotRequest>,
     ) -> Result<Responses<SnapshotResponse>, Status> {
-        serve::start(etcd.logins().clone(), self.backups.clone(), request)
+        self.snapshots.start(etcd.logins().clone(), request)
     }
 }

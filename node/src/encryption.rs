@@ -33,6 +33,18 @@ impl Recipients {
         self.0.is_empty()
     }
 
+    /// Returns the keys as a cluster stores them: sorted, and separated by commas.
+    pub(crate) fn to_stored(&self) -> String {
+        let mut keys = self.0.clone();
+        keys.sort();
+        keys.join(",")
+    }
+
+    /// Reverses [`Self::to_stored`]. A key that this binary cannot use fails each encryption.
+    pub(crate) fn from_stored(text: &str) -> Self {
+        Self(text.split_terminator(',').map(str::to_owned).collect())
+    }
+
     /// Encrypts bytes in memory. It fails if there is no recipient.
     pub(crate) fn encrypt(&self, plain: &[u8]) -> Result<Vec<u8>, String> {
         let mut encrypted = Vec::new();

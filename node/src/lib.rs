@@ -54,7 +54,6 @@ mod config;
 mod encryption;
 #[cfg(feature = "cli")]
 mod log_level;
-mod part_file;
 mod permissions;
 #[cfg(feature = "cli")]
 mod progress;

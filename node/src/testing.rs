@@ -46,20 +46,36 @@ pub mod backup {
     use std::io::{Cursor, Write as _};
     use std::sync::Arc;
 
+    use triune_kv::mvcc::MetaRow;
     use triune_member::StoredState;
     use triune_member::api::FIRST_GROUP;
-    use triune_member::format::restore::Rewind;
+    use triune_member::format::restore::{self, Rewind};
+    use triune_member::format::snapshot;
+    use triune_member::recovery::backup::Header;
     use triune_storage::{MemStore, OrderedStore, StoreView};
     use triune_transport::ClusterId;
 
-    use crate::backup::{ChecksumWriter, Verified, bbolt, etcd, native, restore};
+    use crate::backup::{ChecksumWriter, Verified, bbolt, etcd};
 
-    /// Removes what ties the rows of group 0 to their cluster, as a restore does.
+    /// Detaches the rows of group 0 as a restore does, at the key-value store's index.
     ///
     /// # Errors
     /// If the store fails, or the row with the applied index is invalid.
     pub fn detach(rows: &dyn OrderedStore) -> anyhow::Result<()> {
-        Ok(restore::detach(FIRST_GROUP, rows, Rewind::default())?)
+        let index = MetaRow::read(&*rows.view()?, triune_kv::store::TABLES)?.applied;
+        let changes = restore::detach(&*rows.view()?, Some(index), Rewind::default())?;
+        Ok(rows.commit(changes)?)
+    }
+
+    /// Verifies a file, and returns the rows of its group 0.
+    pub(crate) fn import(file: &[u8]) -> anyhow::Result<MemStore> {
+        let mut file = Cursor::new(file);
+        let store = MemStore::new();
+        match Verified::check(&mut file)? {
+            Verified::Triune(backup) => backup.import(&mut file, &super::stores(), FIRST_GROUP, &store)?,
+            Verified::Etcd(_) => etcd::import(&mut file, &store)?,
+        }
+        Ok(store)
     }
 
     /// Takes group 0 of a file through every step of a restore.
@@ -67,9 +83,7 @@ pub mod backup {
     /// # Errors
     /// If the file is malformed.
     pub fn restore(file: &[u8]) -> anyhow::Result<StoredState> {
-        let mut file = Cursor::new(file);
-        let store = Arc::new(MemStore::new());
-        Verified::check(&mut file)?.import(&mut file, &super::stores(), FIRST_GROUP, &*store)?;
+        let store = Arc::new(import(file)?);
         detach(&*store)?;
         Ok(StoredState::read(&super::stores(), FIRST_GROUP, store)?)
     }
@@ -79,10 +93,10 @@ pub mod backup {
     /// # Errors
     /// If the rows cannot be read.
     pub fn bodies(rows: &dyn StoreView) -> anyhow::Result<[Vec<u8>; 3]> {
-        let mut one_group = Vec::new();
-        let mut two_groups = Vec::new();
-        let mut snapshot = Vec::new();
-        let header = native::Header {
+        let mut group: Vec<u8> = Vec::new();
+        let written = snapshot::write(rows, &super::stores().state_tables(), |piece| group.write_all(&piece))?;
+        group.extend(written.bytes.to_le_bytes());
+        let header = Header {
             file_bytes: 0,
             cluster: ClusterId(1),
             index: 1,
@@ -91,10 +105,10 @@ pub mod backup {
             data_groups: 0,
             taken_ms: 0,
         };
-        native::write(&header, &super::stores(), [rows], &mut one_group)?;
-        native::write(&native::Header { groups: 2, ..header }, &super::stores(), [rows; 2], &mut two_groups)?;
-        etcd::write(etcd::measure(rows, bbolt::PAGE_BYTES_MIN)?, rows, &mut snapshot)?;
-        Ok([one_group, two_groups, snapshot])
+        let body = |groups: u32| [Header { groups, ..header }.encode(), group.repeat(groups as usize)].concat();
+        let mut of_etcd = Vec::new();
+        etcd::write(etcd::measure(rows, bbolt::PAGE_BYTES_MIN)?, rows, &mut of_etcd)?;
+        Ok([body(1), body(2), of_etcd])
     }
 
     /// Makes a file of a body that a fuzzer has changed, with valid checksums, so that its rows are reached.

@@ -137,16 +137,38 @@ fn any_seed_keeps_every_invariant() {
 
 #[test]
 fn a_restored_cut_has_whole_transactions() {
+    let events = ["cut after an aborted switchover", "leader without the bucket replaced", "drill beside production"];
+    run_restores("a_restored_cut_has_whole_transactions", Workload::Restore, &events);
+}
+
+#[test]
+fn a_restored_backup_has_whole_transactions() {
+    run_restores("a_restored_backup_has_whole_transactions", Workload::Backup, &world::OF_BACKUPS);
+}
+
+/// Over many seeds, the `events` must occur in addition to those of all restores.
+fn run_restores(test: &str, workload: Workload, events: &[&'static str]) {
     let seeds = env("SEEDS", 1);
     let steps = env("TRIUNE_SIM_STEPS", 2_500);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
-    let plan = plan("a_restored_cut_has_whole_transactions", env("SEED", 1), seeds);
-    let summary = plan.run_on_threads(threads, None, |seed| world::run(seed, steps, Workload::Restore));
+    let plan = plan(test, env("SEED", 1), seeds);
+    let summary = plan.run_on_threads(threads, None, |seed| world::run(seed, steps, workload));
     println!("{summary}");
     assert!(summary.failure.is_none(), "{}", summary.failure.unwrap());
     if seeds >= 100 {
         summary.counters.require(&world::OF_RESTORES).unwrap();
+        summary.counters.require(events).unwrap();
     }
+}
+
+/// Proves that a backup needs its freeze, and that the checks after a restore notice views that contradict each other.
+#[test]
+#[ignore = "seconds: .ci/long has it, optimised"]
+fn a_seed_fails_if_a_backup_freezes_nothing() {
+    let fails = |seed| Some((seed, world::run(seed, 6_000, Workload::BackupWithoutFreeze).err()?));
+    let (seed, failure) = (1..400).find_map(fails).expect("a failure");
+    println!("seed {seed}: {}", failure.lines().next().unwrap());
+    assert!(failure.starts_with("restored on") && world::run(seed, 6_000, Workload::Backup).is_ok(), "{failure}");
 }
 
 /// With Raft, this seed restarts a standby before the first change of the voters, and then changes the member table.

@@ -33,7 +33,7 @@ use triune_member::store::{
     Outcome, Rewound, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
-use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
+use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::Nanos;
 
 use crate::mvcc::{self, Budget};
@@ -339,6 +339,10 @@ impl Engine for KvStore {
         self.store.revision()
     }
 
+    fn stored_revision(rows: &dyn StoreView) -> Result<i64, StateError> {
+        Ok(mvcc::MetaRow::read(rows, TABLES).map_err(StateError::invalid)?.revision)
+    }
+
     fn quota_bytes(&self) -> u64 {
         self.store.approx_bytes()
     }
@@ -361,7 +365,7 @@ impl KvStore {
     /// Skips past all revisions that clients can have seen before a rewind. The compaction cancels their watches with
     /// an error, so that they read their keys again.
     fn jump(&mut self, cx: &mut Context<Self>, jump: Jump) {
-        self.store.jump_to(jump.ahead_of(self.store.revision()));
+        self.store.jump_to(jump.ahead_of_revision(self.store.revision()));
         self.watches.hub.resync(&self.store);
         self.report_installed(cx);
     }

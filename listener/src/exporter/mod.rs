@@ -217,6 +217,10 @@ fn export_archive(page: &mut Page, archive: &ArchiveStatus) {
     );
     // A gauge, because it belongs to the cluster and does not reset with the process.
     page.gauge("triune_archive_gaps", "Total number of gaps in the archive", archive.gaps);
+    if let Some(role) = archive.role {
+        let help = "Whether restores and standbys use this cluster's archive";
+        page.gauge("triune_archive_current", help, u64::from(role.is_current()));
+    }
     let lags = archive.standbys.iter().filter_map(|record| {
         let labels = [("standby", format!("{:016x}", record.standby)), ("member", record.member.clone())];
         Some((labels, ConstGauge::new(seconds(archive.lag_ms_of(record)?))))

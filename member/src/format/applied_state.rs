@@ -12,6 +12,7 @@ use triune_consensus::{Configuration, Quorums, SnapshotDescriptor};
 use triune_storage::{Index, Position, StoreView, Table};
 use triune_transport::NodeId;
 
+use crate::cut::Fence;
 use crate::error::{OlderFormat, StateError};
 use crate::limits::LoggedLimits;
 use crate::rewind::PendingRewind;
@@ -67,8 +68,12 @@ pub(crate) struct AppliedState {
     pub(crate) wall_offset_ms: Option<i64>,
     /// Set from a restore or a forced recovery until the next command, which notifies the stores.
     pub(crate) rewind: Option<PendingRewind>,
-    /// Whether another cluster has taken over, so that this group rejects all clients.
+    /// Whether the cluster was created with [short revisions](crate::rewind). Only group 0 has revisions.
+    pub(crate) has_short_revisions: bool,
+    /// Whether another cluster is taking over, so that this group rejects all clients.
     pub(crate) is_fenced: bool,
+    /// The attempt of the last [`Fence`], or 0.
+    pub(crate) fence_attempt: u64,
     /// A hash chain over the results that no store's digest covers.
     pub(crate) chain: u64,
 }
@@ -94,7 +99,9 @@ impl AppliedState {
             stamp_ms: self.stamp_ms,
             wall_offset_ms: self.wall_offset_ms,
             rewind: self.rewind,
+            has_short_revisions: self.has_short_revisions,
             is_fenced: self.is_fenced,
+            fence_attempt: self.fence_attempt,
             chain: self.chain,
             quorums: self.config.quorums.encode(),
             settled_index: self.settled_index.0,
@@ -102,6 +109,12 @@ impl AppliedState {
             limits: Some(self.limits.clone()),
         };
         (META_TABLE, Bytes::from_static(APPLIED_STATE_KEY), Some(row.encode_to_vec().into()))
+    }
+
+    /// Returns `None` if the group has never been fenced.
+    pub(crate) fn fence(&self) -> Option<Fence> {
+        let fence = Fence { attempt: self.fence_attempt, is_lifted: !self.is_fenced };
+        (self.is_fenced || self.fence_attempt > 0).then_some(fence)
     }
 
     pub(crate) fn time(&self) -> Time {
@@ -153,7 +166,9 @@ impl TryFrom<AppliedStateRow> for AppliedState {
             stamp_ms: row.stamp_ms,
             wall_offset_ms: row.wall_offset_ms,
             rewind: row.rewind,
+            has_short_revisions: row.has_short_revisions,
             is_fenced: row.is_fenced,
+            fence_attempt: row.fence_attempt,
             chain: row.chain,
         })
     }
@@ -180,6 +195,8 @@ struct AppliedStateRow {
     stamp_ms: u64,
     #[prost(bool, tag = "20")]
     is_fenced: bool,
+    #[prost(uint64, tag = "21")]
+    fence_attempt: u64,
     #[prost(fixed64, tag = "9")]
     chain: u64,
     #[prost(bytes = "bytes", tag = "10")]
@@ -194,6 +211,8 @@ struct AppliedStateRow {
     wall_offset_ms: Option<i64>,
     #[prost(message, optional, tag = "15")]
     rewind: Option<PendingRewind>,
+    #[prost(bool, tag = "25")]
+    has_short_revisions: bool,
 }
 
 fn corrupt() -> StateError {
@@ -201,6 +220,8 @@ fn corrupt() -> StateError {
 }
 
 pub(crate) const APPLIED_STATE_KEY: &[u8] = b"mark";
+/// The only row of the system tables that a restore keeps: the successor of an encrypted archive is encrypted too.
+pub(crate) const RECIPIENTS_KEY: &[u8] = b"recipients";
 
 #[cfg(test)]
 mod tests {
@@ -229,7 +250,9 @@ mod tests {
             stamp_ms: 77,
             wall_offset_ms: Some(-8),
             rewind: Some(PendingRewind { is_promotion: true, ..PendingRewind::default() }),
+            has_short_revisions: true,
             is_fenced: true,
+            fence_attempt: 2,
             chain: 5,
         };
         assert_eq!(read(applied.row().2), Ok(Some(applied)));

@@ -22,6 +22,7 @@ use prost::Message;
 use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, message, skip_field};
 use triune_transport::GroupId;
 
+use crate::cut::Fence;
 use crate::ids::CommandId;
 use crate::limits::LoggedLimits;
 use crate::version::ClusterVersion;
@@ -222,8 +223,8 @@ pub(crate) enum ControlOp {
     OpenSession(OpenSession),
     ConfigSettled(ConfigSettled),
     Probe(Probe),
-    /// Another cluster takes over. The group applies no further operation of a client.
-    Fence,
+    /// Raises or lifts the fence.
+    Fence(Fence),
 }
 
 impl ControlOp {
@@ -234,7 +235,7 @@ impl ControlOp {
             Self::OpenSession(op) => body.put_field(OPEN_SESSION, op),
             Self::ConfigSettled(op) => body.put_field(CONFIG_SETTLED, op),
             Self::Probe(op) => body.put_field(PROBE, op),
-            Self::Fence => body.put_field(FENCE, &()),
+            Self::Fence(op) => body.put_field(FENCE, op),
         }
         body
     }
@@ -246,7 +247,7 @@ impl ControlOp {
             OPEN_SESSION => Self::OpenSession(Message::decode_length_delimited(head)?),
             CONFIG_SETTLED => Self::ConfigSettled(Message::decode_length_delimited(head)?),
             PROBE => Self::Probe(Message::decode_length_delimited(head)?),
-            FENCE => Self::Fence,
+            FENCE => Self::Fence(Message::decode_length_delimited(head)?),
             _ => return Ok(None),
         }))
     }

@@ -8,7 +8,7 @@
 //!
 //! 1. The index stays, and is above 0. A member that joins later therefore gets a snapshot and not only the log.
 //! 2. The epoch is 0, which precedes every term, ballot and epoch. The new cluster can use any protocol.
-//! 3. The cluster version stays, so a binary that is too old for the rows rejects them.
+//! 3. The cluster version never falls, so a binary that is too old for the rows rejects them.
 //! 4. The stores' rows stay as they are, so all initial members get equal ones. The applied state only records the
 //!    [`Rewind`]. The stores learn of it with the group's first command, whose time determines how far their revisions
 //!    and offsets jump.
@@ -19,9 +19,13 @@ use bytes::Bytes;
 use triune_consensus::Configuration;
 use triune_storage::{OrderedStore, Position, StoreBatch, StoreView};
 
-use super::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE, SESSION_TABLE};
+use super::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE, RECIPIENTS_KEY, SESSION_TABLE};
 use crate::error::StateError;
 use crate::rewind::PendingRewind;
+use crate::version::ClusterVersion;
+
+/// The cluster version to which [`detach`] raises older rows.
+pub(crate) const DETACHED_VERSION_MIN: ClusterVersion = ClusterVersion::REWIND_GAPS;
 
 /// How a new cluster continues from restored rows. All initial members must use the same.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -50,8 +54,12 @@ pub(crate) fn attach(store: &dyn OrderedStore, voters: Configuration) -> Result<
 /// # Errors
 /// If the rows cannot be read, or `index` is 0.
 pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Result<StoreBatch, StateError> {
-    let AppliedState { version, position, stamp_ms, wall_offset_ms, rewind: earlier, .. } =
-        AppliedState::read(view)?.unwrap_or_default();
+    // A snapshot that etcd wrote has no applied state, and counts as a new cluster.
+    let AppliedState { version, position, stamp_ms, wall_offset_ms, rewind: earlier, has_short_revisions, .. } =
+        AppliedState::read(view)?
+            .unwrap_or_else(|| AppliedState { has_short_revisions: true, ..AppliedState::default() });
+    // The first leader raises the version too, but the rewind can come before that.
+    let version = version.max(DETACHED_VERSION_MIN);
     // With Multi-Paxos, a group can have a leader and still no entry. It needs an applied state too, or its numbers
     // would not jump.
     let index = index.unwrap_or(position.index.0.max(1));
@@ -61,7 +69,9 @@ pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Resul
     let mut batch = StoreBatch::default();
     for table in [META_TABLE, SESSION_TABLE] {
         view.scan_keys(table, (Unbounded, Unbounded), &mut |key| {
-            batch.ops.push((table, Bytes::copy_from_slice(key), None));
+            if table != META_TABLE || key != RECIPIENTS_KEY {
+                batch.ops.push((table, Bytes::copy_from_slice(key), None));
+            }
             true
         })?;
     }
@@ -73,10 +83,35 @@ pub fn detach(view: &dyn StoreView, index: Option<u64>, rewind: Rewind) -> Resul
         is_promotion: rewind.is_promotion,
         is_forced: earlier.is_some_and(|earlier| earlier.is_forced),
     });
-    batch
-        .ops
-        .push(AppliedState { version, position, stamp_ms, wall_offset_ms, rewind, ..AppliedState::default() }.row());
+    let applied = AppliedState {
+        version,
+        position,
+        stamp_ms,
+        wall_offset_ms,
+        rewind,
+        has_short_revisions,
+        ..AppliedState::default()
+    };
+    batch.ops.push(applied.row());
     Ok(batch)
+}
+
+/// Whether the cluster of these rows of group 0 has [short revisions](crate::store::Jump::ahead_of_revision). An export
+/// without the applied state must record that, or its restore could give lower revisions than that of a backup.
+///
+/// # Errors
+/// If the rows cannot be read.
+pub fn has_short_revisions(view: &dyn StoreView) -> Result<bool, StateError> {
+    Ok(AppliedState::read(view)?.is_none_or(|applied| applied.has_short_revisions))
+}
+
+/// Marks imported rows without an applied state as those of a cluster with long revisions. Call it before [`detach`].
+///
+/// # Errors
+/// If the store fails.
+pub fn keep_long_revisions(store: &dyn OrderedStore) -> Result<(), StateError> {
+    let applied = AppliedState { has_short_revisions: false, ..AppliedState::default() };
+    Ok(store.commit(StoreBatch { ops: vec![applied.row()] })?)
 }
 
 fn missing_applied_state() -> StateError {

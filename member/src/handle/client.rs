@@ -181,6 +181,8 @@ pub struct MemberClient {
     /// The groups in which the member has not caught up since its start.
     pub(super) catch_up: CatchUp,
     is_closing: AtomicBool,
+    /// Set by the archiver.
+    pub(crate) is_paused: AtomicBool,
     gauges: Gauges,
     watchdog: Watchdog,
     /// When each kind of background work last failed.
@@ -215,6 +217,7 @@ impl MemberClient {
             next: AtomicU64::new(1),
             catch_up: CatchUp::default(),
             is_closing: AtomicBool::new(false),
+            is_paused: AtomicBool::new(false),
             gauges: Gauges::new(limits),
             watchdog: Watchdog::default(),
             failures: Mutex::default(),
@@ -332,6 +335,11 @@ impl MemberClient {
         } else {
             None
         }
+    }
+
+    /// Whether this member knows of an unfinished promotion, during which the cluster rejects clients.
+    pub fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::Relaxed)
     }
 
     pub(crate) fn begin_closing(&self) {

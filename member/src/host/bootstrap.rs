@@ -118,6 +118,7 @@ impl Responder {
             Some(Request::Announcement(remote)) => self.answer_announcement(remote),
             Some(Request::Replace(request)) => self.answer_replace(request).await,
             Some(Request::Join(request)) => self.answer_join(request).await,
+            Some(Request::Standby(())) => Response::Retry("it is not a standby".to_owned()),
             None => Response::Retry("this version does not support the request".to_owned()),
         }
     }

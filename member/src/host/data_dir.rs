@@ -119,6 +119,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     // A directory that was restored for one initial member must not start as another.
     let share = Share::of(&settings.name, settings.initial_cluster.iter().map(|(name, _)| name.as_str()));
     restore::check_share(disk, share)?;
+    restore::check_groups(disk, settings.groups)?;
     // Members with different hashes of this list do not form a cluster. The backup's description joins the list under
     // the empty name, which no member has. So only members that restored the same backup form one.
     let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));

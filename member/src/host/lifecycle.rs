@@ -44,6 +44,7 @@ use crate::handle::{MemberClient, Port as _, Pulse};
 use crate::machine::Member;
 use crate::random::random_id;
 use crate::recovery::archiver::{self, Archiver};
+use crate::recovery::backup;
 use crate::sizes::MESSAGE_BYTES_MAX;
 use crate::sizes::backlog_bytes_max;
 use crate::store::Event;
@@ -76,6 +77,7 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
         host.abandon().await;
         return End::rejected(format!("{clash}; add each store once, and give each plain store its own ID"));
     }
+    enable_backups(&mut host);
     let metrics = Arc::clone(&host.metrics);
     let defaults = DriverConfig::default();
     let driver = Driver::<Member>::new(DriverConfig {
@@ -129,7 +131,7 @@ pub(super) async fn run(mut host: Host, network: &dyn Network, stop: watch::Rece
 }
 
 /// Returns `None` if the member has no archive.
-fn add_archiver(host: &mut Host) -> Option<Archiver> {
+pub(super) fn add_archiver(host: &mut Host) -> Option<Archiver> {
     let settings = host.archive.clone()?;
     host.metrics.archive.enable();
     Some(Archiver {
@@ -140,6 +142,12 @@ fn add_archiver(host: &mut Host) -> Option<Archiver> {
         disk: Arc::clone(&host.disk),
         stores: host.stores.clone(),
     })
+}
+
+fn enable_backups(host: &mut Host) {
+    let relay = host.add_relay(backup::SERVICE);
+    let serving = host.backups().start(host.stores.clone(), host.settings.groups, relay, Arc::clone(&host.disk));
+    host.spawn(serving);
 }
 
 /// Opens the peer port. Its readers push straight into the driver and the stores' services.

@@ -11,6 +11,7 @@
 //! | `port`, `outputs` | requests to the member, and its outputs |
 //! | `free_space`, `used_space`, `memory`, `allocator`, `process` | measuring the disk, the memory and the process |
 //! | `store_thread`, `snapshot_sender`, `snapshot_receiver`, `defrag`, `purge` | background work on the state files |
+//! | `standby` | the rehearsal of a start, and the first write after a promotion |
 //! | `local` | a whole cluster in one process, for tests |
 
 mod allocator;
@@ -37,6 +38,7 @@ mod settings;
 mod setup;
 mod snapshot_receiver;
 mod snapshot_sender;
+mod standby;
 mod store_thread;
 mod timer;
 mod used_space;

@@ -136,8 +136,8 @@ crate::settings! {
         /// Election timeout; each timeout is randomized between this value and twice this value
         election_timeout: Duration = positive_duration,
             shared("consensus.election_timeout", "consensus-election-timeout", "1s").named("DURATION");
-        /// Election priority, 0 to 255; members with a lower value wait longer before starting an election. Leaders of
-        /// groups other than 0 are still balanced
+        /// Election priority, 0 to 255; members with a lower value wait longer before starting an election. Groups
+        /// other than 0 are balanced among the voters with the highest value
         priority: u8 = |text| text.parse().or(Err("an integer from 0 to 255")),
             local("consensus.priority", "consensus-priority", "255").named("PRIORITY");
         /// Reject membership changes until a quorum has been connected for this long; etcd uses 5s

@@ -23,6 +23,7 @@ use crate::handle::{Handle, MemberClient, PlainHandle, Relay};
 use crate::limits::Limit;
 use crate::list::StoreList;
 use crate::machine::MemberLimits;
+use crate::recovery::backup::Backups;
 use crate::recovery::{ArchiveSettings, restore};
 use crate::store::{LeaderState, Plain, PlainStore};
 use crate::system::ClientAddrs;
@@ -64,6 +65,7 @@ pub struct Host {
     pub(super) member_client: Arc<MemberClient>,
     pub(super) port: MemberPort,
     pub(super) metrics: Arc<Metrics>,
+    backups: Backups,
     /// Sending `true` closes the client ports.
     pub(super) closing: watch::Sender<bool>,
     /// The servers of the client ports.
@@ -100,6 +102,7 @@ impl Host {
         raise_open_files_max(OPEN_FILES_MIN);
         let member_client = Arc::new(MemberClient::new(settings.limits.clone()));
         let MemberLimits { request_bytes_max, quota_bytes, free_bytes_min, .. } = MemberLimits::default();
+        let closing = watch::Sender::new(false);
         Ok(Self {
             request_bytes_max,
             quota_bytes,
@@ -115,9 +118,10 @@ impl Host {
             disk,
             identity,
             port: MemberPort::connect(&member_client),
+            backups: Backups::new(Arc::clone(&member_client), closing.subscribe()),
             member_client,
             metrics: Arc::default(),
-            closing: watch::Sender::new(false),
+            closing,
             servers: JoinSet::new(),
             tasks: Mutex::default(),
             last_tasks: Mutex::default(),
@@ -207,6 +211,11 @@ impl Host {
     /// Returns a client for this member and its stores.
     pub const fn member_client(&self) -> &Arc<MemberClient> {
         &self.member_client
+    }
+
+    /// Returns the handle that takes backups once the member runs. They also have the stores that are added later.
+    pub fn backups(&self) -> Backups {
+        self.backups.clone()
     }
 
     /// Returns the member's settings.

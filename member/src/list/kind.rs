@@ -11,16 +11,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use triune_storage::{Disk, OrderedStore, StateFile, StoreError, Table};
+use triune_storage::{Disk, OrderedStore, StateFile, StoreError, StoreView, Table};
 use triune_transport::{GroupId, Nanos};
 
 use super::instance::{Loaded, LoadedStore, Outbox};
 use super::instances::Stores;
 use crate::error::{RequestError, StateError};
 use crate::format::command::{CommandError, Payload};
-use crate::ids::FIRST_DATA_GROUP;
+use crate::ids::{FIRST_DATA_GROUP, FIRST_GROUP, is_data_group};
 use crate::rng::Rng;
-use crate::store::{Context, Engine, Groups, LeaderState, Op, Operation, Query, Reply, id_of};
+use crate::store::{BackupGuard, Context, Engine, Groups, LeaderState, Op, Operation, Query, Reply, id_of};
 
 /// The constants of an `Engine`.
 #[derive(Debug)]
@@ -42,6 +42,13 @@ pub(super) struct Constants {
     pub(super) needs_prepare: bool,
 }
 
+impl Constants {
+    /// Whether the group has this store. Group 0 has every store.
+    pub(super) fn is_in(&self, group: GroupId) -> bool {
+        if is_data_group(group) { self.in_data_groups } else { self.in_every_group || group == FIRST_GROUP }
+    }
+}
+
 /// The functions of `Engine` that have no `self`, for any store.
 pub(super) trait Kind: fmt::Debug + Send + Sync {
     fn constants(&self) -> &Constants;
@@ -58,6 +65,10 @@ pub(super) trait Kind: fmt::Debug + Send + Sync {
     fn decode_response(&self, response: Bytes) -> Option<Reply>;
     fn is_full(&self, groups: &mut dyn Iterator<Item = &Stores>) -> bool;
     fn coordinate(&self, groups: &mut dyn AllGroups);
+    fn stored_revision(&self, rows: &dyn StoreView) -> Result<i64, StateError>;
+    fn freeze(&self, id: u64, ms: u64) -> Option<(Op, Reply)>;
+    fn layout_query(&self) -> Option<Query>;
+    fn layout_version(&self, reply: Reply) -> Option<u64>;
 }
 
 /// The [`Kind`] of the store `E`.
@@ -130,6 +141,25 @@ impl<E: LeaderState> Kind for Typed<E> {
 
     fn coordinate(&self, groups: &mut dyn AllGroups) {
         E::coordinate(&mut GroupsOf(groups, PhantomData));
+    }
+
+    fn stored_revision(&self, rows: &dyn StoreView) -> Result<i64, StateError> {
+        E::stored_revision(rows)
+    }
+
+    fn freeze(&self, id: u64, ms: u64) -> Option<(Op, Reply)> {
+        let BackupGuard::Freeze { op, success } = E::backup_guard()? else { return None };
+        Some((Op::from(op(id, ms)), Reply::of(success)))
+    }
+
+    fn layout_query(&self) -> Option<Query> {
+        let BackupGuard::Layout { query, .. } = E::backup_guard()? else { return None };
+        Some(Query::new::<E>(query))
+    }
+
+    fn layout_version(&self, reply: Reply) -> Option<u64> {
+        let BackupGuard::Layout { version, .. } = E::backup_guard()? else { return None };
+        version(reply.downcast::<E::Reply>()?)
     }
 }
 

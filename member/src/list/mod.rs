@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_storage::{Disk, OrderedStore, PlainFile, StateFile, StoreError, Table};
+use triune_storage::{Disk, OrderedStore, PlainFile, StateFile, StoreError, StoreView, Table};
 use triune_transport::{GroupId, Nanos};
 
 pub(crate) use self::instance::Outbox;
@@ -21,7 +21,7 @@ pub(crate) use self::instances::Stores;
 pub(crate) use self::kind::AllGroups;
 use self::kind::{Constants, Kind, Typed, no_such_store};
 pub use self::stored::StoredState;
-use crate::error::RequestError;
+use crate::error::{RequestError, StateError};
 use crate::format::applied_state::{META_TABLE, SESSION_TABLE};
 use crate::format::command::{
     CommandError, OP_NUMBER_MIN, Payload, is_lone_commit, principal, take_any_field, take_field,
@@ -250,6 +250,26 @@ impl StoreList {
         for kind in self.0.iter() {
             kind.coordinate(groups);
         }
+    }
+
+    /// Reads the revision from the rows of group 0. It is 0 if no store has one.
+    pub(crate) fn stored_revision(&self, rows: &dyn StoreView) -> Result<i64, StateError> {
+        self.0.iter().map(|kind| kind.stored_revision(rows)).sum()
+    }
+
+    /// Returns the operation and the successful reply of each `BackupGuard::Freeze` in this group.
+    pub(crate) fn freezes(&self, group: GroupId, id: u64, ms: u64) -> Vec<(Op, Reply)> {
+        self.0.iter().filter(|kind| kind.constants().is_in(group)).filter_map(|kind| kind.freeze(id, ms)).collect()
+    }
+
+    /// Returns the query of each `BackupGuard::Layout`.
+    pub(crate) fn layout_queries(&self) -> Vec<Query> {
+        self.0.iter().filter_map(|kind| kind.layout_query()).collect()
+    }
+
+    /// Interprets a store's reply to its layout query.
+    pub(crate) fn layout_version(&self, store: u32, reply: Reply) -> Option<u64> {
+        self.kind(store).ok()?.layout_version(reply)
     }
 
     fn take_op(&self, head: &mut Bytes, payload: &mut Payload) -> Result<Op, CommandError> {

@@ -13,7 +13,6 @@ use super::StoreList;
 use super::instances::LoadedStores;
 use crate::error::StateError;
 use crate::format::applied_state::{AppliedState, SESSION_TABLE};
-use crate::ids::{FIRST_GROUP, is_data_group};
 
 /// Everything that a group's rows hold.
 #[derive(Debug)]
@@ -40,15 +39,7 @@ impl StoredState {
         })?;
         let sessions = SessionTable::from_rows(sessions)?;
 
-        // Group 0 has every store. Each store indicates whether the other groups have it too.
-        let kinds = list.0.iter().filter(|kind| {
-            let constants = kind.constants();
-            if is_data_group(group) {
-                constants.in_data_groups
-            } else {
-                constants.in_every_group || group == FIRST_GROUP
-            }
-        });
+        let kinds = list.0.iter().filter(|kind| kind.constants().is_in(group));
         let stores = LoadedStores(kinds.map(|kind| kind.load(&rows)).collect::<Result<_, _>>()?);
         Ok(Self { applied, sessions, stores })
     }

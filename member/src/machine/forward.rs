@@ -363,6 +363,7 @@ mod tests {
                     memory_budget_bytes: 8,
                     is_stopping: true,
                     is_repairing: false,
+                    priority_penalty: None,
                 },
                 spare_bytes: Some(7),
                 wall_ms: 1,

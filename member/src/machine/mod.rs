@@ -629,7 +629,7 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
             turn.queues.replicator.push_back(ToReplicator::Archived(indexes));
             turn.queues.frontend.push_back(ToFrontend::WritableUntil(writable_until));
         }
-        Request::Fence => turn.queues.state.push_back(ToState::Fence),
+        Request::Fence(fence) => turn.queues.state.push_back(ToState::Fence(fence)),
         Request::Drain => turn.queues.frontend.push_back(ToFrontend::Drain),
     }
 }

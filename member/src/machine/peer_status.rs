@@ -48,6 +48,9 @@ pub(crate) struct Availability {
     /// Whether one of its groups has lost its state, and waits for a snapshot.
     #[prost(bool, tag = "5")]
     pub(crate) is_repairing: bool,
+    /// How far the member's election priority is below the highest, which is the default. Release 0.3.0 omits it.
+    #[prost(uint32, optional, tag = "6")]
+    pub(crate) priority_penalty: Option<u32>,
 }
 
 /// The measurements by which members compare their latency. See `replicator/health.rs`.

@@ -28,6 +28,7 @@ use crate::api::{
     Call, DiskLevel, Flush, GroupStatus, Header, Output, Reply, RequestError, RequestId, ResourcePressure, Status,
     StoreFile, Timeline, WaitPolicy,
 };
+use crate::cut::Fence;
 use crate::format::command::Command;
 use crate::ids::{CommandId, Ticket};
 use crate::list::StoredState;
@@ -236,6 +237,10 @@ pub(super) enum ToReplica {
     TableIndexMin(Index),
     /// The response to [`ToGroup::ReportStateAt`].
     StateAtCut(Box<StateAtCut>),
+    /// The group's fence was raised or lifted.
+    Fence {
+        is_raised: bool,
+    },
     /// As the leader, get a lease.
     Lease(LeaseNeed),
     /// Transfer the leadership to any voter. Group 0 does that through `ToFrontend::Resign`.
@@ -263,10 +268,12 @@ pub(super) struct StateAtCut {
     pub(super) index: Index,
     pub(super) digest: u64,
     pub(super) is_fenced: bool,
+    pub(super) fence_attempt: u64,
     pub(super) version: ClusterVersion,
-    /// In group 0, the placement table and the cluster that this one was restored from.
+    /// In group 0, the placement table, the cluster that this one was restored from, and the archive's recipients.
     pub(super) table: Arc<Placement>,
     pub(super) parent: u64,
+    pub(super) recipients: String,
 }
 
 /// A message for the state machine.
@@ -296,7 +303,7 @@ pub(super) enum ToState {
     /// What the leader of a data group has published.
     LeaderGossip(GroupId, Bytes),
     /// Log the fence in each group that this member leads.
-    Fence,
+    Fence(Fence),
     Defragment(RequestId),
     GroupList(RequestId, Vec<GroupStatus>),
     Status(RequestId, Box<Status>),
@@ -554,6 +561,8 @@ pub(super) struct Progress {
     /// Whether a quorum is known to have `config` on disk. Until then, a voter that it left out may still be needed.
     pub(super) settled: bool,
     pub(super) placement: Arc<Placement>,
+    /// Whether this cluster has continued from the data of another, by a promotion or a restore.
+    pub(super) has_parent: bool,
     /// This member leads and has applied everything that earlier leaders committed.
     pub(super) established: bool,
 }

@@ -14,6 +14,8 @@
 //!
 //! The recovered member is the survivor. To force a log is to append a configuration in which the survivor is the only
 //! voter. The survivor may lack some data groups.
+//!
+//! The member of a [standby](super::standby) has no log. It becomes a new cluster at the last whole cut on its disk.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,11 +25,14 @@ use std::{fmt, io};
 use prost::Message as _;
 use triune_consensus::{Configuration, Forced, RecoverError, Recovered};
 use triune_storage::{
-    Disk, DiskError, DiskMode, FileDisk, Forcing, Identity, IdentityError, LockError, OpenError, RecoveredStream,
-    StoreError, StreamId, Wal, WalConfig, WalError, layout,
+    Disk, DiskError, DiskMode, FileDisk, Forcing, Identity, IdentityError, ListedMember, LockError, OpenError,
+    RecoveredStream, StoreError, StreamId, Wal, WalConfig, WalError, layout,
 };
 use triune_transport::{ClusterId, GroupId, NodeId};
 
+use super::archive::WallTime;
+use super::restore;
+use super::standby::{Directory, Founding, Position, StandbyError};
 use crate::api::FIRST_GROUP;
 use crate::error::{OlderFormat, StateError, StoresMismatch};
 use crate::format::applied_state::applied_descriptor;
@@ -92,6 +97,15 @@ pub enum ContentsError {
          --allow-empty to continue without these records"
     )]
     MissingReplicas(String),
+    #[error("it belongs to a standby that has not finished its import; recover another member")]
+    StandbyWithoutData,
+    #[error(
+        "nothing was changed, because this member of a standby lacks data group {0}; promote the standby through a \
+         copy of its bucket, or restore a backup"
+    )]
+    StandbyLacksGroup(GroupId),
+    #[error(transparent)]
+    Standby(#[from] StandbyError),
     #[error("protocols {protocols:?}: {reason}")]
     UnknownProtocols { protocols: String, reason: &'static str },
     #[error("the log cannot be opened: {0}")]
@@ -157,6 +171,10 @@ fn force(
     {
         return Err(ContentsError::OtherMember { owner: identity.name, expected: name.clone() });
     }
+    if !restore::has_data(&**disk)? {
+        let directory = Directory { disk, path: &options.data_dir, stores };
+        return force_standby(directory, &identity, options, new_ids.disk);
+    }
     if !identity.formed {
         return Err(ContentsError::NeverJoined(identity.name));
     }
@@ -183,7 +201,43 @@ fn force(
     if !dry_run {
         Identity { is_newly_recovered: true, ..identity.forced(forcing) }.save(&**disk)?;
     }
-    Ok(Report { identity, forcing, found, was_interrupted, dry_run })
+    let survivor = Survivor { identity, forcing, found, was_interrupted };
+    Ok(Report { name: survivor.identity.name.clone(), changes: survivor.to_string(), dry_run })
+}
+
+/// Makes the member of a standby a cluster of its own, under the new `disk_id`.
+fn force_standby(
+    directory: Directory<'_>,
+    identity: &Identity,
+    options: &Recover,
+    disk_id: u64,
+) -> Result<Report, ContentsError> {
+    let Directory { disk, stores, .. } = directory;
+    StoresMismatch::check(&identity.stores, &stores.ids())?;
+    let mut position = Position::read(&**disk)?.ok_or(ContentsError::StandbyWithoutData)?;
+    let cut = directory.last_whole_cut(&position)?;
+    if let Some(group) = cut.data_groups().find(|group| !position.scope().has(*group)) {
+        return Err(ContentsError::StandbyLacksGroup(group));
+    }
+
+    let name = identity.name.clone();
+    let changes = format!(
+        "{name} was a standby of cluster {}, and creates a new cluster with the data up to {}\n\
+         warning: nobody is fenced. Make sure that the old cluster stays down, and empty the directories of the \
+         standby's other members\n",
+        ClusterId(position.cluster),
+        WallTime(cut.key.wall_time_ms)
+    );
+    if !options.dry_run {
+        // After an interrupted takeover, the rows are at the cut already.
+        if position.founding.is_none() {
+            position = directory.open(position)?.close()?;
+        }
+        let members = vec![ListedMember { name: name.clone(), disk: disk_id }];
+        let founding = Founding { members, is_exact: options.is_exact, is_promotion: false };
+        position.take_over(disk, stores, identity, founding)?;
+    }
+    Ok(Report { name, changes, dry_run: options.dry_run })
 }
 
 /// What the directory holds.
@@ -316,22 +370,41 @@ fn force_log(
 /// What was done, or would be. Its `Display` is a text for the operator.
 #[derive(Debug)]
 pub struct Report {
+    name: String,
+    /// Whole lines.
+    changes: String,
+    dry_run: bool,
+}
+
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { name, changes, .. } = self;
+        if self.dry_run {
+            writeln!(f, "dry run: nothing was written. This would be done:")?;
+        }
+        f.write_str(changes)?;
+        let next = if self.dry_run { "without --dry-run, then start" } else { "start" };
+        write!(
+            f,
+            "next: {next} {name} as before, without --initial-cluster and --join; then add members with `triune member add`"
+        )
+    }
+}
+
+/// The changes to a member that has a log.
+struct Survivor {
     /// The identity before the recovery.
     identity: Identity,
     forcing: Forcing,
     found: Found,
     /// Whether an interrupted attempt was completed.
     was_interrupted: bool,
-    dry_run: bool,
 }
 
-impl fmt::Display for Report {
+impl fmt::Display for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { identity, forcing, found: Found { groups, data, members }, .. } = self;
         let name = &identity.name;
-        if self.dry_run {
-            writeln!(f, "dry run: nothing was written. This would be done:")?;
-        }
         if self.was_interrupted {
             writeln!(f, "completing an interrupted recovery")?;
         }
@@ -364,11 +437,7 @@ impl fmt::Display for Report {
         if identity.removed {
             writeln!(f, "{name} was removed from its cluster, so writes made after the removal are missing")?;
         }
-        let next = if self.dry_run { "without --dry-run, then start" } else { "start" };
-        write!(
-            f,
-            "next: {next} {name} as before, without --initial-cluster and --join; then add members with `triune member add`"
-        )
+        Ok(())
     }
 }
 
@@ -386,7 +455,7 @@ mod tests {
     use triune_consensus::{
         Config, Effect, Effects, Input, Position, Proposal, ProposalId, Protocol, SnapshotDescriptor,
     };
-    use triune_storage::{Fate, ListedMember, MemDisk, OpenMode};
+    use triune_storage::{Fate, MemDisk, OpenMode};
     use triune_transport::Nanos;
 
     use super::*;
@@ -500,8 +569,10 @@ mod tests {
                 .row();
         crate::format::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
         drop(shared);
-        let report = force(&dyn_disk(&disk), None, IDS, false).unwrap();
-        let commits: Vec<u64> = report.found.groups.iter().map(|(_, forced)| forced.commit.0).collect();
+        let identity = Identity::load(&*dyn_disk(&disk)).unwrap().unwrap();
+        let found =
+            force_log(&dyn_disk(&disk), &StoreList::default(), &identity, NodeId(IDS.disk), false, |_| Ok(())).unwrap();
+        let commits: Vec<u64> = found.groups.iter().map(|(_, forced)| forced.commit.0).collect();
         assert_eq!(commits.len(), 3);
         assert!(commits[1] < 20 && commits[2] == 20, "{commits:?}");
         let own = layout::group_state(1);

@@ -1,9 +1,10 @@
-//! Disaster recovery: point-in-time recovery, standby clusters, restores, and forced recovery after a lost majority.
+//! Disaster recovery: backups, point-in-time recovery, standby clusters, and forced recovery after a lost majority.
 //!
 //! | module | responsibility |
 //! |---|---|
 //! | [`archive`] | the format of the log archive in a bucket, and its replay |
 //! | `archiver` | the tasks that write the archive while a member runs |
+//! | [`backup`] | takes a backup of all stores from a running member, and reads it |
 //! | [`restore`] | fills an empty data directory from a backup or an archive |
 //! | [`standby`] | follows an archive until it is promoted |
 //! | [`forced`] | turns a surviving member into a new cluster |
@@ -13,6 +14,7 @@
 
 pub mod archive;
 pub(crate) mod archiver;
+pub mod backup;
 pub mod forced;
 pub mod restore;
 pub mod standby;

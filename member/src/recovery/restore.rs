@@ -1,4 +1,4 @@
-//! Fills an empty data directory from a backup, and hands it to a new cluster at its first start.
+//! Fills an empty data directory from a backup or an archive, and hands it to a new cluster at its first start.
 //!
 //! The file `restored` records the progress:
 //!
@@ -13,26 +13,141 @@
 //! 5. A third line says that the directory has only one initial member's data groups. It differs between members.
 //!    Without it, the directory has all of them until the cluster has formed.
 //!
-//! `restore` runs in the command `triune restore`. The first start calls `check_share` and `pending`, and `finish` once
-//! the cluster has formed.
+//! [`Destination::fill`] runs before the member is opened. The first start calls `check_share`, `check_groups` and
+//! `pending`, and `finish` once the cluster has formed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
 use triune_consensus::Configuration;
-use triune_storage::{Disk, DiskError, FileDisk, Identity, LockError, OpenMode, StoreError, layout};
-use triune_transport::NodeId;
+use triune_storage::{Disk, DiskError, FileDisk, Identity, LockError, OpenMode, OrderedStore, StoreError, layout};
+use triune_transport::{ClusterId, GroupId, NodeId};
 
 use super::StartError;
+use super::archive::Manifest;
 use crate::api::FIRST_GROUP;
-use crate::error::{BoxError, OlderFormat, StateError};
+use crate::error::{BoxError, OlderFormat, StateError, with_causes};
 use crate::format::applied_state::applied_descriptor;
-use crate::format::restore;
-use crate::list::StoreList;
+use crate::format::restore::{self, Rewind};
+use crate::list::{StoreList, StoredState};
 use crate::state_files::StateFiles;
 use crate::system::initial_placement::{self, RestoreScope, Share};
 use crate::version::ClusterVersion;
+
+/// The data directory that a restore fills, and how.
+#[derive(Clone, Copy, Debug)]
+pub struct Destination<'a> {
+    /// It must be empty or absent.
+    pub dir: &'a Path,
+    /// The member's stores. Rows of any other store are an error.
+    pub stores: &'a StoreList,
+    /// The groups to import.
+    pub scope: RestoreScope,
+    /// How the new cluster continues.
+    pub rewind: Rewind,
+}
+
+impl<'a> Destination<'a> {
+    /// Imports all groups. Revisions and offsets jump ahead, so that none that a client has seen is issued again.
+    pub fn new(dir: &'a Path, stores: &'a StoreList) -> Self {
+        Self { dir, stores, scope: RestoreScope::AllGroups, rewind: Rewind::default() }
+    }
+
+    /// Lets `import` write the rows of the groups in scope, detaches and checks them, and returns their revision.
+    ///
+    /// # Errors
+    /// If the directory is in use or holds data, `import` fails, or the stores cannot load the rows. A failed attempt
+    /// removes what it wrote.
+    pub fn fill(
+        self,
+        origin: &Origin,
+        import: impl FnOnce(&mut StateFiles) -> Result<(), BoxError>,
+    ) -> Result<i64, RestoreError> {
+        let scope = self.scope.for_data_groups(origin.data_groups.iter().copied());
+        let mut revision = 0;
+        restore(self.dir, self.stores, origin.groups, scope, |files| {
+            import(files)?;
+            revision = detach_all(files, origin, self.rewind)?;
+            // Loading the rows only checks them, so that a bad backup fails here and not at the first start.
+            for (group, rows) in files.by_group() {
+                StoredState::read(self.stores, group, rows.clone())
+                    .map_err(|error| format!("the restored rows cannot be loaded: {}", with_causes(&error)))?;
+            }
+            Ok(origin.describe(revision, self.rewind))
+        })?;
+        Ok(revision)
+    }
+}
+
+/// Where restored rows are from.
+#[derive(Clone, Debug)]
+pub struct Origin {
+    /// Names the backup, or the cut of an archive.
+    pub name: String,
+    /// `None` for data of another system, such as an etcd snapshot.
+    pub cluster: Option<ClusterId>,
+    /// The number of global groups.
+    pub groups: u32,
+    /// All data groups, also those that this initial member does not get.
+    pub data_groups: Vec<GroupId>,
+}
+
+impl Origin {
+    /// Describes the rows that a [`Restorer`](super::archive::Restorer) has brought to this cut of a cluster.
+    pub fn of_cut(cluster: ClusterId, cut: &Manifest) -> Self {
+        Self {
+            name: format!("archive {cluster} cut {}", cut.key.log_ms),
+            cluster: Some(cluster),
+            groups: cut.global_groups(),
+            data_groups: cut.data_groups().collect(),
+        }
+    }
+
+    /// Returns the line that the directory keeps until its first start. Only initial members with equal lines form a
+    /// cluster, so it has all that their results depend on.
+    pub fn describe(&self, revision: i64, rewind: Rewind) -> String {
+        let Self { name, groups, data_groups, .. } = self;
+        let exact = if rewind.is_exact { " exact" } else { "" };
+        let promoted = if rewind.is_promotion { PROMOTED_LABEL } else { "" };
+        let data = if data_groups.is_empty() { String::new() } else { format!("{DATA_LABEL}{}", data_groups.len()) };
+        // Release 0.3.0 detaches the same rows differently, and its line has no version.
+        let version = restore::DETACHED_VERSION_MIN;
+        format!("{name} version {version} revision {revision}{exact}{promoted}{data}{GROUPS_LABEL}{groups}")
+    }
+
+    /// Removes what ties a group's imported rows to their old cluster, and records how the new one continues from them.
+    ///
+    /// # Errors
+    /// If the store fails, or the applied state is corrupt.
+    pub fn detach(&self, group: GroupId, rows: &dyn OrderedStore, rewind: Rewind) -> Result<(), StateError> {
+        let changes = restore::detach(&*rows.view()?, None, rewind)?;
+        rows.commit(changes)?;
+        if group == FIRST_GROUP {
+            initial_placement::reserve(rows, self.data_groups.iter().copied())?;
+            if let Some(parent) = self.cluster {
+                initial_placement::set_parent(rows, parent)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Detaches the rows of all groups in `files`, and returns their revision.
+///
+/// # Errors
+/// As [`Origin::detach`].
+pub fn detach_all(files: &StateFiles, origin: &Origin, rewind: Rewind) -> Result<i64, StateError> {
+    for (group, rows) in files.by_group() {
+        origin.detach(group, &**rows, rewind)?;
+    }
+    files.stores.stored_revision(&*files.get(FIRST_GROUP).view()?)
+}
+
+/// Whether the data is that of a promoted standby. `description` is from [`Origin::describe`].
+pub fn is_promotion(description: &str) -> bool {
+    description.contains(PROMOTED_LABEL)
+}
 
 /// Why [`restore()`] failed.
 #[derive(Debug, thiserror::Error)]
@@ -75,6 +190,8 @@ pub fn restore(
     }
     let attempt = || -> Result<(), RestoreError> {
         begin(&*disk)?;
+        // The directory may have been a standby's.
+        remove_if_present(&*disk, layout::IDENTITY)?;
         let text = fill(&mut StateFiles::open(&disk, stores, groups)?).map_err(RestoreError::Import)?;
         Ok(complete(&*disk, &text, scope)?)
     };
@@ -89,11 +206,12 @@ pub fn restore(
 /// Whether the directory holds anything that a restore must not overwrite.
 pub(super) fn has_data(disk: &dyn Disk) -> Result<bool, DiskError> {
     // An empty file `restored` is left by an attempt that did not finish. Its rows are not data, and may be removed.
+    // A standby is such an attempt, and has an identity that has never voted.
     let interrupted = read_marker(disk)?.is_some_and(|text| text.is_empty());
     let is_data = |name: &String| {
-        [layout::IDENTITY, layout::WAL].contains(&name.as_str())
+        name == layout::WAL
             || name.starts_with(RETIRED)
-            || (!interrupted && [layout::GROUPS, layout::MQ, MARKER].contains(&name.as_str()))
+            || (!interrupted && [layout::IDENTITY, layout::GROUPS, layout::MQ, MARKER].contains(&name.as_str()))
     };
     Ok(disk.list("")?.iter().any(is_data))
 }
@@ -118,9 +236,8 @@ pub(super) fn complete(disk: &dyn Disk, text: &str, scope: RestoreScope) -> Resu
     marker.sync()
 }
 
-/// Removes the position of a standby, which invalidates its rows.
-pub(super) fn forget_standby(disk: &dyn Disk) -> Result<(), DiskError> {
-    match disk.remove(STANDBY_FILE) {
+fn remove_if_present(disk: &dyn Disk, path: &str) -> Result<(), DiskError> {
+    match disk.remove(path) {
         Err(DiskError::NotFound { .. }) => Ok(()),
         result => result.and_then(|()| disk.sync_dir("")),
     }
@@ -146,6 +263,21 @@ pub(crate) fn check_share(disk: &dyn Disk, own: Option<Share>) -> Result<(), Sta
         }
         _ => Ok(()),
     }
+}
+
+/// Rejects restored data that does not fit the `configured` number of groups.
+///
+/// Partitions never change their group, so a backup of several groups needs as many again.
+pub(crate) fn check_groups(disk: &dyn Disk, configured: u32) -> Result<(), StartError> {
+    let description = pending(disk)?.unwrap_or_default();
+    let groups = description.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse::<u32>().ok());
+    let Some(groups) = groups else { return Ok(()) };
+    // With one global group and no data group, no store has spread over groups yet, so any number fits.
+    let is_spread = groups > 1 || description.contains(DATA_LABEL);
+    if is_spread && groups != configured && groups != configured.min(OLDER_BACKUP_GROUPS_MAX) {
+        return Err(StartError::RestoredWithOtherGroups { groups });
+    }
+    Ok(())
 }
 
 /// Fails if the directory was restored and has not run yet. Call it before joining an existing cluster.
@@ -195,13 +327,21 @@ fn read_marker(disk: &dyn Disk) -> Result<Option<String>, DiskError> {
 
 /// Removes the imported data. The marker stays, so that the directory cannot start as an empty cluster.
 fn remove_rows(disk: &dyn Disk) -> Result<(), DiskError> {
-    forget_standby(disk)?;
+    // This invalidates the rows of a standby, so it comes first.
+    remove_if_present(disk, STANDBY_FILE)?;
+    disk.remove_dir_all(SPOOL)?;
     disk.remove_dir_all(layout::GROUPS)?;
     disk.remove_dir_all(layout::MQ)
 }
 
 pub(super) const STANDBY_FILE: &str = "standby";
+pub(super) const SPOOL: &str = "spool";
 const MARKER: &str = "restored";
 const FORMAT_LABEL: &str = "format ";
+const PROMOTED_LABEL: &str = " promoted";
+const DATA_LABEL: &str = " data ";
+const GROUPS_LABEL: &str = " groups ";
+/// A backup of release 0.3 leaves out the global groups beyond this number.
+const OLDER_BACKUP_GROUPS_MAX: u32 = 64;
 /// What [`layout::retire`] calls the directories it makes.
 pub(crate) const RETIRED: &str = "retired-";

@@ -13,7 +13,7 @@ pub(crate) enum StartError {
     OlderFormat(#[from] OlderFormat),
     #[error(
         "the restore of this data directory did not finish; run `triune restore` again. If it belongs to a standby, \
-         start with --standby and run `triune promote`"
+         start with --standby and run `triune promote`, or run `triune recover --force-new-cluster` if its bucket is lost"
     )]
     RestoreUnfinished,
     #[error(
@@ -21,6 +21,8 @@ pub(crate) enum StartError {
          `triune restore` was given, or empty it and restore it again"
     )]
     RestoredForOtherMember { share: String },
+    #[error("this data directory was restored from a backup with {groups} groups; start it with --groups {groups}")]
+    RestoredWithOtherGroups { groups: u32 },
     #[error(
         "this data directory was restored from a backup, so it can only form a new cluster. Stop the old cluster and \
          use --initial-cluster, or empty the directory and start without --standby to join the running cluster"

@@ -12,7 +12,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use triune_storage::{Disk, Epoch, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table};
+use triune_storage::{Disk, Epoch, Index, OrderedStore, StateFile, StoreBatch, StoreError, StoreView, Table};
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use crate::error::{AuthError, RequestError, StateError};
@@ -65,7 +65,8 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// Whether the [data groups](crate::placement) have this store. At most one store of a member is in them.
     const IN_DATA_GROUPS: bool = false;
     /// Whether a cluster that was formed without this store may gain it. It must then propose nothing until a client
-    /// uses it, because a member that still lacks it stops at its first operation.
+    /// uses it, because a member that still lacks it stops at its first operation. With several groups, a backup
+    /// uses each store that has a [`BackupGuard::Freeze`], so take none until all members have the store.
     const CAN_BE_ADDED: bool = false;
     /// The maximum time that a call waits, in addition to two election timeouts. A read that has begun has no limit.
     const WAIT_MAX: Nanos = Nanos::from_secs(5);
@@ -208,6 +209,14 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn revision(&self) -> i64 {
         0
     }
+    /// Reads the [`Self::revision`] from the rows of group 0, without loading them. It describes a backup.
+    fn stored_revision(rows: &dyn StoreView) -> Result<i64, StateError> {
+        Ok(0)
+    }
+    /// How a backup keeps this store consistent across groups. A store whose groups are independent needs no guard.
+    fn backup_guard() -> Option<BackupGuard<Self>> {
+        None
+    }
     /// The bytes in group 0 that count against the member's quota. See [`Space::Quota`].
     fn quota_bytes(&self) -> u64 {
         0
@@ -232,6 +241,28 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// It runs at the end of each turn in which any group has had an input or reached a deadline, and of the next turn.
     /// A read that is served immediately does not count. Work that waits for a time needs [`Self::next_turn`].
     fn coordinate(groups: &mut impl Groups<Self>) {}
+}
+
+/// Keeps a store's groups from contradicting each other in a [backup](crate::recovery::backup), which views them at
+/// different moments.
+#[derive(Debug)]
+pub enum BackupGuard<E: Engine> {
+    /// The backup freezes the store in each of its groups until it has all views. A frozen store must reject the changes
+    /// that depend on another group. Others can continue. The restored rows still have the freeze.
+    Freeze {
+        /// Builds the operation that freezes the store for `ms` of log time on behalf of the backup `id`, or releases it
+        /// if `ms` is 0.
+        op: fn(id: u64, ms: u64) -> E::Op,
+        /// The reply to that operation, unless another backup holds the freeze, or the one to release has expired.
+        success: E::Reply,
+    },
+    /// The store moves data between groups. The backup retries until nothing has moved while it took its views.
+    Layout {
+        /// Reads from group 0 where the data is.
+        query: E::Query,
+        /// Returns a number that rises with each move, or `None` during a move.
+        version: fn(E::Reply) -> Option<u64>,
+    },
 }
 
 /// One store's replicas in all groups of a member. [`Engine::coordinate`] gets this at the end of a turn.

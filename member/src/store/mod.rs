@@ -15,8 +15,8 @@ mod messages;
 mod plain;
 
 pub use self::engine::{
-    Branch, Context, Deferrable, Effect, Engine, Failure, FlushOutcome, FlushPriority, Groups, Job, LeaderReply,
-    LeaderState, Notice, Operation, Origin, Outcome, Setup, Space, Step, Weight,
+    BackupGuard, Branch, Context, Deferrable, Effect, Engine, Failure, FlushOutcome, FlushPriority, Groups, Job,
+    LeaderReply, LeaderState, Notice, Operation, Origin, Outcome, Setup, Space, Step, Weight,
 };
 pub(crate) use self::messages::id_of;
 pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};

@@ -253,6 +253,11 @@ impl SystemStore {
                 self.tables.set_name(name);
                 MembershipReply::Done
             }
+            Op::SetRecipients(keys) => {
+                cx.chain(keys.bytes().fold(CHAIN_RECIPIENTS, |hash, byte| mix(hash ^ u64::from(byte))));
+                self.tables.set_recipients(keys);
+                MembershipReply::Done
+            }
             Op::Placement(op) => {
                 let changed = match op.change {
                     Some(change) => self.tables.place(change, origin.index),
@@ -353,3 +358,4 @@ const CHAIN_BIND: u64 = 1 << 12;
 const CHAIN_WITHDRAW: u64 = 1 << 13;
 const CHAIN_NAME: u64 = 1 << 15;
 const CHAIN_PLACE: u64 = 1 << 17;
+const CHAIN_RECIPIENTS: u64 = 1 << 18;

@@ -28,6 +28,8 @@ pub enum Op {
     MemberWithdraw(MemberChange),
     /// Names the cluster. An empty text removes the name.
     SetName(String),
+    /// Sets the public keys to which the archive is encrypted. An empty text turns encryption off.
+    SetRecipients(String),
     Placement(PlacementOp),
 }
 
@@ -47,7 +49,10 @@ impl Operation for Op {
             Self::MemberBind(op) => body.put_field(24, op),
             Self::MemberWithdraw(op) => body.put_field(25, op),
             Self::Placement(op) => body.put_field(28, op),
-            Self::SetName(name) => body.put_field(31, name),
+            Self::SetName(name) => body.put_field(31, &SetProperty { name: name.clone(), recipients: None }),
+            Self::SetRecipients(keys) => {
+                body.put_field(31, &SetProperty { name: String::new(), recipients: Some(keys.clone()) });
+            }
         }
     }
 
@@ -68,7 +73,10 @@ impl Operation for Op {
             24 => Self::MemberBind(Message::decode(field)?),
             25 => Self::MemberWithdraw(Message::decode(field)?),
             28 => Self::Placement(Message::decode(field)?),
-            31 => Self::SetName(Message::decode(field)?),
+            31 => match SetProperty::decode(field)? {
+                SetProperty { recipients: Some(keys), .. } => Self::SetRecipients(keys),
+                SetProperty { name, .. } => Self::SetName(name),
+            },
             op => return Err(CommandError::Unknown { op }),
         })
     }
@@ -80,6 +88,7 @@ impl Operation for Op {
     fn since(&self) -> ClusterVersion {
         match self {
             Self::SetName(_) => ClusterVersion::CLUSTER_NAME,
+            Self::SetRecipients(_) => ClusterVersion::ARCHIVE_RECIPIENTS,
             _ => ClusterVersion::OLDEST,
         }
     }
@@ -89,6 +98,15 @@ impl From<Change> for Op {
     fn from(change: Change) -> Self {
         Self::Placement(PlacementOp { change: Some(change) })
     }
+}
+
+/// Encodes the operations that share the store's last number. Without `recipients`, it sets the name.
+#[derive(Clone, PartialEq, Message)]
+struct SetProperty {
+    #[prost(string, tag = "1")]
+    name: String,
+    #[prost(string, optional, tag = "2")]
+    recipients: Option<String>,
 }
 
 /// Writes the member table, if there is none yet.

@@ -16,7 +16,7 @@ use triune_transport::{GroupId, NodeId};
 use super::op::{AlarmOp, ConfigContext, MemberUpdate};
 use super::record::{MemberRecord, RemovedRow};
 use crate::error::{RequestError, StateError};
-use crate::format::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE};
+use crate::format::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE, RECIPIENTS_KEY};
 use crate::placement::{Placement, Row, Throttle, is_data_group};
 use crate::rng::mix;
 use crate::status::AlarmKind;
@@ -49,6 +49,7 @@ struct GroupsRow {
 /// | `alarm/` member id u64 be, kind u8 | empty |
 /// | `name` | the cluster's name in UTF-8; absent if it has none |
 /// | `parent` | the ID of the cluster that this one was restored from, u64 be; absent if there is none |
+/// | `recipients` | the public keys of the archive in UTF-8; absent if it is not encrypted |
 /// | `pace` | [`Throttle`]; absent: the default |
 /// | `place/` group u32 be | the group's [`Row`] of the placement table |
 /// | `ordinal` | the greatest ordinal ever given, u32 be |
@@ -75,6 +76,8 @@ pub struct System {
     pub(super) name: String,
     /// The cluster that this one was restored from, or 0.
     pub(crate) parent: u64,
+    /// The public keys to which the archive is encrypted. Empty if there are none.
+    pub(crate) recipients: String,
     /// The placement table. It is the same `Arc` for as long as the table does not change.
     pub(crate) placement: Arc<Placement>,
     /// The last entry that has recovered a data group. It is not stored, and matters only while that entry is applied.
@@ -122,6 +125,8 @@ impl System {
             self.parent = u64::from_be_bytes(value.try_into().map_err(|_| corrupt())?);
         } else if key == NAME_KEY {
             str::from_utf8(value).map_err(|_| corrupt())?.clone_into(&mut self.name);
+        } else if key == RECIPIENTS_KEY {
+            str::from_utf8(value).map_err(|_| corrupt())?.clone_into(&mut self.recipients);
         } else if key == GROUPS_KEY {
             let row = GroupsRow::decode(value).map_err(|_| corrupt())?;
             if row.count == 0 || row.protocol.is_empty() {
@@ -177,6 +182,11 @@ impl System {
     pub(super) fn set_name(&mut self, name: String) {
         self.dirty.insert(Bytes::from_static(NAME_KEY), (!name.is_empty()).then(|| name.clone().into()));
         self.name = name;
+    }
+
+    pub(super) fn set_recipients(&mut self, keys: String) {
+        self.dirty.insert(Bytes::from_static(RECIPIENTS_KEY), (!keys.is_empty()).then(|| keys.clone().into()));
+        self.recipients = keys;
     }
 
     /// Records a member's version and addresses. Returns whether they changed.

@@ -437,6 +437,23 @@ fn alarms_are_cleared_by_member_and_kind() {
 }
 
 #[test]
+fn a_restore_keeps_the_recipients_but_not_the_name() {
+    use crate::format::restore::{Rewind, detach};
+
+    let mut system = System::default();
+    system.set_name("shop".into());
+    system.set_recipients("age1".into());
+    let mut batch = StoreBatch::default();
+    system.take_rows(&mut batch);
+    let store = MemStore::new();
+    store.commit(batch).unwrap();
+    let changes = detach(&*store.view().unwrap(), None, Rewind::default()).unwrap();
+    store.commit(changes).unwrap();
+    let restored = System::read(&*store.view().unwrap()).unwrap();
+    assert_eq!([restored.name, restored.recipients], ["", "age1"]);
+}
+
+#[test]
 fn a_corrupt_row_is_found() {
     let store = MemStore::new();
     let ops = vec![(META_TABLE, member_key(1), Some(Bytes::from_static(b"\xff")))];
@@ -450,7 +467,8 @@ fn the_system_tables_conform() {
     let draw = |rng: &mut Rng| {
         let (n, flag) = (rng.draw() % 6, rng.draw().is_multiple_of(2));
         let (name, peer_addr) = (format!("m{n}"), format!("m{n}:2380"));
-        match rng.draw() % 5 {
+        match rng.draw() % 6 {
+            5 => Op::SetRecipients(if flag { name } else { String::new() }),
             4 => Op::SetName(if flag { name } else { String::new() }),
             0 => Op::FormCluster(FormCluster {
                 members: first_records(ClusterId(9), &formed()),

@@ -278,6 +278,7 @@ impl KafkaApi {
             other => (Vec::new(), self.count_reply_code(&other)),
         };
         topics.retain(|topic| permissions.topic(AclOperation::Describe, &topic.name).is_ok());
+        self.adjust_offsets(&request.group_id, &mut topics).await;
 
         for topic in request.topics.into_iter().flatten() {
             // Version 1 has no code for the whole response, so an error is repeated for each partition.

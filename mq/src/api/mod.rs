@@ -52,6 +52,7 @@ mod quotas;
 mod recording;
 mod replicas;
 mod request_stamp;
+mod rewind;
 mod routing;
 pub(crate) mod sasl;
 mod session;

@@ -144,10 +144,14 @@ impl Monitor {
         let groups = FIRST_DATA_GROUP..FIRST_DATA_GROUP + layout.data_count;
         let replies = join_all(groups.clone().map(|group| self.ranges(group, None))).await;
         let silent: BTreeSet<_> = groups.zip(&replies).filter(|(_, it)| it.is_none()).map(|(group, _)| group).collect();
-        let mut topics: BTreeMap<_, _> = reports.first_mut()?.topics.iter_mut().map(|it| (&it.0, &mut it.1)).collect();
+        let first = reports.first_mut()?;
+        let mut topics: BTreeMap<_, _> = first.topics.iter_mut().map(|it| (&it.0, &mut it.1)).collect();
         for found in replies.into_iter().flatten().flatten() {
             if let Some(offsets) = topics.get_mut(&found.name) {
                 found.copy_to(offsets);
+            }
+            for partition in &found.partitions {
+                first.gaps.insert(&found.name, partition.index, &partition.gaps);
             }
         }
         // A topic with unknown offsets would show a wrong lag, so it is omitted.

@@ -122,6 +122,7 @@ impl KafkaApi {
             return Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
         }
 
+        self.adjust_commits(&mut page.commits).await;
         let batches = to_batches(permissions, &page.commits, self.member_client.clock.now().wall_offset_ms);
         Ok(Fetched {
             high_watermark: page.end,

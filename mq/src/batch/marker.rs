@@ -78,6 +78,58 @@ impl Countback {
     }
 }
 
+/// Counts offsets of a partition, and omits the gaps that restores have made.
+///
+/// Fetch at [`Self::next_probe`], and pass the first batch to [`Self::on_probe`], until there is no further probe. A
+/// partition that was never restored needs none.
+#[derive(Clone, Debug)]
+pub struct OffsetCount {
+    /// The ranges that may have a gap.
+    unchecked: Vec<Range<i64>>,
+    total: i64,
+}
+
+impl OffsetCount {
+    /// Begins to count these offsets.
+    pub fn new(offsets: Range<i64>) -> Self {
+        let mut count = Self { unchecked: Vec::new(), total: 0 };
+        count.include(offsets);
+        count
+    }
+
+    /// Returns the offset to fetch, or `None` if the count is complete.
+    pub fn next_probe(&self) -> Option<i64> {
+        // A gap is far longer than the records around it. So if a range has gaps, one of them covers its middle.
+        self.unchecked.last().map(|offsets| offsets.start.midpoint(offsets.end))
+    }
+
+    /// Takes the first batch from [`Self::next_probe`] on, if there is one.
+    pub fn on_probe(&mut self, first: Option<&Batch>) {
+        let Some(Range { start, end }) = self.unchecked.pop() else { return };
+        match first.and_then(Batch::gap).filter(|gap| gap.contains(&start.midpoint(end))) {
+            Some(gap) => {
+                self.include(start..gap.start);
+                self.include(gap.end..end);
+            }
+            None => self.total += end - start,
+        }
+    }
+
+    /// Returns how many offsets are counted so far.
+    pub const fn total(&self) -> i64 {
+        self.total
+    }
+
+    fn include(&mut self, offsets: Range<i64>) {
+        let length = offsets.end - offsets.start;
+        if offsets.end >= RESTORED_OFFSET_MIN && length >= GAP_LENGTH_MIN {
+            self.unchecked.push(offsets);
+        } else {
+            self.total += length.max(0);
+        }
+    }
+}
+
 impl Batch {
     /// Returns the offsets that a restore has skipped, if this batch is the marker that ends them. They include its own.
     pub fn gap(&self) -> Option<Range<i64>> {
@@ -140,3 +192,7 @@ impl BatchView<'_> {
 
 /// The producer id of a gap marker is this plus the first offset of the gap.
 const GAP_PRODUCER_MIN: i64 = 1 << 62;
+/// A restore moves all offsets far beyond this.
+const RESTORED_OFFSET_MIN: i64 = 1 << 40;
+/// A gap has at least 10,000 offsets for each ms between the backup and the restore.
+const GAP_LENGTH_MIN: i64 = 1 << 16;

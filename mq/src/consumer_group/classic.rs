@@ -20,6 +20,7 @@ use bytes::Bytes;
 
 use super::assignor::Topic;
 use super::consumer_state::Consumer;
+use super::interruption::Interruption;
 use super::offsets::Offsets;
 use super::op::{ConsumerGroupReply, Entry, Expire, Join, Phase, Wait, shortened};
 use super::rows::{Budget, Key, Rows};
@@ -44,6 +45,8 @@ pub(super) struct ConsumerGroup {
     pub(super) topics: Option<BTreeMap<String, Topic>>,
     /// Set while the first rebalance waits for more members. An [`Expire`] ends the wait.
     pub(super) delay_ms: Option<i32>,
+    /// Set from a rewind until the members have had time to return.
+    pub(super) interruption: Option<Interruption>,
 }
 
 messages! {

@@ -11,6 +11,7 @@ use bytes::Bytes;
 
 use super::classic::ConsumerGroup;
 use super::commits::{CommitKey, Slot, TOMBSTONES_MAX};
+use super::interruption::Interruption;
 use super::offsets::{Committed, Sent, key_of, skip_positions};
 use super::op::{ConsumerGroupReply, Entry, Op, Query, Wait};
 use super::rows::{Budget, Key, Rows};
@@ -102,6 +103,16 @@ impl Coordinator {
         }
     }
 
+    /// Gives each group that is reading topics an [`Interruption`]. Call it before [`Self::rewind`].
+    pub(crate) fn record_interruptions(&mut self) {
+        for (id, group) in &mut self.groups {
+            let Some(topics) = group.subscribed_topics().filter(|topics| !topics.is_empty()) else { continue };
+            let interruption = Interruption { topics, ends_ms: 0 };
+            self.rows.put(id, Key::Interruption, &interruption);
+            group.interruption = Some(interruption);
+        }
+    }
+
     /// Removes all members after entries were lost. They rejoin and continue from the committed offsets, and so
     /// reprocess the records whose effects were also lost. `ahead_of` returns where the positions of commits continue.
     pub(crate) fn rewind(&mut self, ahead_of: &dyn Fn(i64) -> i64, stamp_ms: u64) {
@@ -155,6 +166,11 @@ impl Coordinator {
                     consumer.and_then(|it| Some(it.extras()?.matches.clone())).unwrap_or_default(),
                 )
             }
+            Query::InterruptedTopics(id) => {
+                let interruption = self.groups.get(&id).and_then(|group| group.interruption.as_ref());
+                let topics = interruption.into_iter().flat_map(|it| &it.topics);
+                ConsumerGroupReply::InterruptedTopics(topics.cloned().collect())
+            }
             Query::Commits { from, bytes_max } => {
                 let value_of = |key: &CommitKey| {
                     let found = self.groups.get(&key.group_id)?.offsets.get(&key.topic, key.partition)?;
@@ -197,6 +213,7 @@ impl Coordinator {
             }
             Key::Settings | Key::Tombstone(_) => return Err(DecodeError::Malformed("not a consumer group's row")),
             Key::Delay => group.delay_ms = Some(from_stored(value)?),
+            Key::Interruption => group.interruption = Some(from_stored(value)?),
             Key::Topics => group.topics = Some(from_stored(value)?),
             Key::Consumer(id) => {
                 group.consumers.insert(id.to_owned(), from_stored(value)?);
@@ -296,11 +313,13 @@ impl Coordinator {
         // An error skips the update of the header, so `change` must return one only if it has changed nothing.
         let reply = reply?;
 
+        group.review_interruption(&mut self.rows, stamp_ms);
         self.unused.remove(&(before.expires_ms, id.to_owned()));
         group.header.expires_ms = 0;
         if group.is_empty() {
             let offsets_ms = group.header.retention_ms.max(OFFSETS_RETENTION_MS);
-            let retention_ms = if group.offsets.is_empty() { EMPTY_RETENTION_MS } else { offsets_ms };
+            let has_progress = !group.offsets.is_empty() || group.interruption.is_some();
+            let retention_ms = if has_progress { offsets_ms } else { EMPTY_RETENTION_MS };
             group.header.expires_ms = stamp_ms.saturating_add(retention_ms);
             self.unused.insert((group.header.expires_ms, id.to_owned()));
         }
@@ -331,6 +350,7 @@ impl Coordinator {
         group.offsets.clear(&mut self.rows, id);
         self.rows.delete(id, Key::Header);
         self.rows.delete(id, Key::Topics);
+        self.rows.delete(id, Key::Interruption);
         self.unused.remove(&(group.header.expires_ms, group.id));
     }
 }
@@ -362,6 +382,17 @@ fn cause(op: &Op) -> String {
 }
 
 impl ConsumerGroup {
+    fn review_interruption(&mut self, rows: &mut Rows, stamp_ms: u64) {
+        let has_members = !self.is_empty();
+        let Some(interruption) = &mut self.interruption else { return };
+        if interruption.has_ended(stamp_ms) {
+            rows.delete(&self.id, Key::Interruption);
+            self.interruption = None;
+        } else if has_members {
+            interruption.on_member_back(rows, &self.id, stamp_ms);
+        }
+    }
+
     /// Deletes committed offsets, except in the topics that a member subscribes to.
     pub(super) fn delete_offsets(
         &mut self,

@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 
 use super::Coordinator;
+use crate::gaps::Gaps;
 
 /// The offsets of topics and consumer groups at one moment, by name. It lists each of them whole or not at all.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -17,7 +18,12 @@ pub struct LagReport {
     pub groups: Vec<ConsumerGroupLag>,
     /// Whether topics or consumer groups were omitted to bound the cost, or because their log did not respond.
     pub is_truncated: bool,
+    pub(crate) gaps: GapsByPartition,
 }
+
+/// The partitions that have gaps, by topic and index.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct GapsByPartition(BTreeMap<String, BTreeMap<i32, Gaps>>);
 
 /// One consumer group in a [`LagReport`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,12 +43,29 @@ pub struct PartitionLag {
     pub partition: i32,
     /// The next offset that the consumer group reads.
     pub committed: i64,
-    /// The distance to the high watermark, at least 0. Before the reports are merged, -1 for a partition of another
-    /// log.
+    /// The distance to the high watermark, at least 0, without the gaps of restores. Before the reports are merged, it
+    /// includes them, and is -1 for a partition of another log.
     pub lag: i64,
 }
 
 impl LagReport {
+    /// Adds the gaps of all partitions that the report mentions.
+    pub(crate) fn add_gaps<'a>(&mut self, gaps_of: impl Fn(&str, i32) -> &'a Gaps) {
+        for (topic, offsets) in &self.topics {
+            for index in 0..offsets.len() as i32 {
+                self.gaps.insert(topic, index, gaps_of(topic, index));
+            }
+        }
+        // Consumer groups can have offsets in the topics that were omitted.
+        if self.is_truncated {
+            for (topic, partitions) in self.groups.iter().flat_map(|group| &group.topics) {
+                for at in partitions {
+                    self.gaps.insert(topic, at.partition, gaps_of(topic, at.partition));
+                }
+            }
+        }
+    }
+
     /// Combines the reports of all logs, and omits the partitions whose end none of them knows.
     pub(crate) fn merge(reports: Vec<Self>) -> Self {
         let mut all = Self::default();
@@ -54,6 +77,9 @@ impl LagReport {
                 for (old, new) in known.iter_mut().zip(offsets).filter(|(_, new)| new.end > 0) {
                     *old = new;
                 }
+            }
+            for (name, gaps) in report.gaps.0 {
+                all.gaps.0.entry(name).or_default().extend(gaps);
             }
             all.groups.extend(report.groups);
             all.is_truncated |= report.is_truncated;
@@ -67,8 +93,30 @@ impl LagReport {
             }
             // A lag that is still -1 belongs to a partition that no report has.
             partitions.retain(|at| at.lag >= 0);
+            for at in partitions {
+                let gaps = all.gaps.get(topic, at.partition);
+                at.lag = gaps.count_outside(at.committed..at.committed + at.lag);
+                at.committed = gaps.skip(at.committed);
+            }
+        }
+        for (topic, partitions) in &mut topics {
+            for (index, offsets) in (0..).zip(partitions) {
+                offsets.start = all.gaps.get(topic, index).skip(offsets.start);
+            }
         }
         Self { topics: topics.into_iter().collect(), ..all }
+    }
+}
+
+impl GapsByPartition {
+    pub(crate) fn insert(&mut self, topic: &str, index: i32, gaps: &Gaps) {
+        if !gaps.is_empty() {
+            self.0.entry(topic.to_owned()).or_default().insert(index, gaps.clone());
+        }
+    }
+
+    pub(crate) fn get(&self, topic: &str, index: i32) -> &Gaps {
+        self.0.get(topic).and_then(|partitions| partitions.get(&index)).unwrap_or(const { &Gaps::NONE })
     }
 }
 
@@ -113,5 +161,25 @@ impl Coordinator {
             report.groups.push(ConsumerGroupLag { id: id.clone(), members, topics: topics.collect() });
         }
         report
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lag_leaves_out_a_gap_that_another_log_reports() {
+        let mut gaps = Gaps::NONE;
+        gaps.push(5..1_000);
+        let mut owner = LagReport { topics: vec![("t".into(), vec![0..1_002, 5..1_000])], ..LagReport::default() };
+        owner.add_gaps(|_, _| &gaps);
+        let at = |partition, committed, lag| PartitionLag { partition, committed, lag };
+        let topics = vec![("t".into(), vec![at(0, 4, -1), at(1, 5, -1)])];
+        let groups = vec![ConsumerGroupLag { id: "g".into(), members: 0, topics }];
+
+        let merged = LagReport::merge(vec![LagReport { groups, ..LagReport::default() }, owner]);
+        assert_eq!(merged.groups[0].topics[0].1, [at(0, 4, 3), at(1, 1_000, 0)]);
+        assert_eq!(merged.topics[0].1, [0..1_002, 1_000..1_000]);
     }
 }

@@ -26,6 +26,7 @@ mod consumer;
 mod consumer_state;
 pub(crate) mod coordinator;
 mod description;
+mod interruption;
 mod lag;
 mod migration;
 mod offsets;

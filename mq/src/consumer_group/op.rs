@@ -90,6 +90,8 @@ pub enum Query {
     DescribeConsumers(String),
     /// The pattern of a consumer, given its group id and its member id.
     Matches(String, String),
+    /// The topics that one group was reading at a rewind, until its members have had time to return.
+    InterruptedTopics(String),
     /// The commits of all groups, in their order.
     Commits {
         /// The first commit.
@@ -138,6 +140,8 @@ pub enum ConsumerGroupReply {
     Consumers(DescribedConsumerGroup),
     /// A consumer's pattern and its matches. The pattern is empty if the consumer has none.
     Matches(Matches),
+    /// The sorted names, for [`Query::InterruptedTopics`].
+    InterruptedTopics(Vec<String>),
     /// The consumer's epoch and assignment.
     Heartbeat(ConsumerGroupHeartbeatResponse),
 }
@@ -161,7 +165,9 @@ impl Query {
     pub(crate) fn group_id(&self) -> Option<&str> {
         match self {
             Self::Offsets(OffsetFetchRequest { group_id, .. }) | Self::Wait(Wait { group_id, .. }) => Some(group_id),
-            Self::Describe(id) | Self::DescribeConsumers(id) | Self::Matches(id, _) => Some(id),
+            Self::Describe(id) | Self::DescribeConsumers(id) | Self::Matches(id, _) | Self::InterruptedTopics(id) => {
+                Some(id)
+            }
             Self::List | Self::Commits { .. } => None,
         }
     }

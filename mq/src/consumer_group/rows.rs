@@ -24,6 +24,8 @@ pub(crate) enum Key<'a> {
     Topics,
     /// How long the first rebalance waits for more members.
     Delay,
+    /// What the group was reading at the last rewind.
+    Interruption,
     /// The settings, which only a share group has.
     Settings,
     /// A member under KIP-848, by its id.
@@ -42,6 +44,7 @@ impl<'a> Key<'a> {
             Self::Header => [b"h", b"", b""],
             Self::Member(id) => [b"m", id.as_bytes(), b""],
             Self::Delay => [b"d", b"", b""],
+            Self::Interruption => [b"i", b"", b""],
             Self::Settings => [b"s", b"", b""],
             Self::Topics => [b"t", b"", b""],
             Self::Consumer(id) => [b"c", id.as_bytes(), b""],
@@ -61,6 +64,7 @@ impl<'a> Key<'a> {
                 b"h" => Self::Header,
                 b"t" => Self::Topics,
                 b"d" => Self::Delay,
+                b"i" => Self::Interruption,
                 b"s" => Self::Settings,
                 [b'c', id @ ..] => Self::Consumer(str::from_utf8(id).ok()?),
                 [b'x', position @ ..] => Self::Tombstone(i64::from_be_bytes(position.try_into().ok()?)),

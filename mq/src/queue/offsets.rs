@@ -32,7 +32,7 @@ pub struct OffsetQuery {
 /// What an [`OffsetQuery`] looks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OffsetTarget {
-    /// The log start offset.
+    /// The log start offset, or the end of the gap that it is in. A fetch in that gap still succeeds.
     Earliest,
     /// The local log start offset.
     EarliestLocal,
@@ -121,7 +121,7 @@ impl Queue {
     pub(crate) fn stable_offset_and_record_bytes(&self, topic: &str, index: i32) -> (i64, usize) {
         let Ok(id) = self.topics.partition(topic, index) else { return (0, 0) };
         let partition = self.partitions.get(id);
-        let count = partition.end_offset().abs_diff(partition.start_offset());
+        let count = partition.gaps.count_outside(partition.start_offset()..partition.end_offset()).unsigned_abs();
         (self.last_stable_offset(id), partition.bytes().div_ceil(count.max(1)) as usize)
     }
 
@@ -131,13 +131,15 @@ impl Queue {
         let start = partition.start_offset();
         let local_start = partition.progress().local_start;
         let uploaded_end = self.manifest.last(id).map(|last| last.end_offset()).filter(|end| *end > start);
+        // A transaction from before the gap can still be open, and readers must not begin after the stable offset.
+        let first = partition.gaps.skip(start).min(self.last_stable_offset(id));
         let timestamp_ms = match query.target {
-            OffsetTarget::Earliest => return Ok(Search::Done { offset: start }),
-            OffsetTarget::EarliestLocal => return Ok(Search::Done { offset: start.max(local_start) }),
+            OffsetTarget::Earliest => return Ok(Search::Done { offset: first }),
+            OffsetTarget::EarliestLocal => return Ok(Search::Done { offset: first.max(local_start) }),
             OffsetTarget::LatestTiered => return Ok(Search::Done { offset: uploaded_end.map_or(-1, |end| end - 1) }),
             OffsetTarget::EarliestPending => {
                 let is_tiered = self.topics.by_number(id.topic).is_some_and(|topic| topic.settings.is_tiered());
-                return Ok(Search::Done { offset: if is_tiered { uploaded_end.unwrap_or(start) } else { -1 } });
+                return Ok(Search::Done { offset: if is_tiered { uploaded_end.unwrap_or(first) } else { -1 } });
             }
             OffsetTarget::Latest => return Ok(Search::Done { offset: partition.end_offset() }),
             OffsetTarget::LastStable => return Ok(Search::Done { offset: self.last_stable_offset(id) }),

@@ -22,6 +22,7 @@ use super::delay::Schedule;
 use super::order::RunStarts;
 use super::rows::Prefix;
 use crate::batch::BatchView;
+use crate::gaps::Gaps;
 
 /// The state of one partition. A [`Prefix`] describes all its records below some offset.
 #[derive(Debug)]
@@ -40,6 +41,7 @@ pub(super) struct Partition {
     pub(super) run_starts: RunStarts,
     /// Which records have been moved to the target. Only a delay topic has it.
     pub(super) schedule: Option<Box<Schedule>>,
+    pub(super) gaps: Gaps,
     /// Below this offset the store has compacted chunks, so those in memory are outdated.
     pub(super) committed_compacted_end: i64,
     /// The partition's end offset when its last compacted chunk was applied, or 0 if there was none since loading.
@@ -61,14 +63,17 @@ pub(super) struct Row {
     run_starts: RunStarts,
     #[prost(message, optional, boxed, tag = "5")]
     schedule: Option<Box<Schedule>>,
+    #[prost(message, optional, tag = "6")]
+    gaps: Option<Gaps>,
 }
 
 impl Partition {
     pub(super) const EMPTY: Self = Self::ending_at(Prefix { end_offset: 0, bytes: 0, max_timestamp_ms: None });
 
     /// Creates a partition whose records are all in the store.
-    pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, run_starts, schedule }: Row) -> Self {
-        Self { run_starts, schedule, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
+    pub(super) fn stored(Row { end_offset, bytes, max_timestamp_ms, run_starts, schedule, gaps }: Row) -> Self {
+        let gaps = gaps.unwrap_or_default();
+        Self { run_starts, schedule, gaps, ..Self::ending_at(Prefix { end_offset, bytes, max_timestamp_ms }) }
     }
 
     pub(super) fn row(&self) -> Row {
@@ -79,6 +84,7 @@ impl Partition {
             max_timestamp_ms,
             run_starts: self.run_starts.clone(),
             schedule: self.schedule.clone(),
+            gaps: (!self.gaps.is_empty()).then(|| self.gaps.clone()),
         }
     }
 
@@ -91,6 +97,7 @@ impl Partition {
             progress: None,
             run_starts: RunStarts::NONE,
             schedule: None,
+            gaps: Gaps::NONE,
             committed_compacted_end: 0,
             end_at_compaction: 0,
         }
@@ -145,6 +152,7 @@ impl Partition {
 
     pub(super) fn check_invariants(&self) {
         assert!(self.start_offset() <= self.end_offset(), "a partition starts after its end");
+        assert!(self.gaps.end().is_none_or(|end| end <= self.end_offset()), "a gap covers future records");
         let mut before = self.evicted;
         for (after, chunk) in &self.sealed {
             assert!(before.end_offset < after.end_offset, "the chunks in memory are out of order");

@@ -190,6 +190,13 @@ impl Partitions {
         }
     }
 
+    pub(super) fn record_gap(&mut self, id: PartitionId, gap: Range<i64>) {
+        if let Some(partition) = self.by_id.get_mut(&id) {
+            partition.gaps.push(gap);
+            self.dirty.insert(id);
+        }
+    }
+
     /// Applies a cleanup: its progress, and the compacted chunk if it has one.
     pub(super) fn clean(&mut self, id: PartitionId, cleanup: &Cleanup) {
         self.set_progress(id, cleanup.progress);

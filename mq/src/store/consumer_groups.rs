@@ -43,7 +43,7 @@ pub struct Request {
     #[prost(string, optional, tag = "4")]
     group_instance_id: Option<String>,
     /// The query, or `None` in a heartbeat. With a query, the other fields are unused.
-    #[prost(oneof = "RemoteQuery", tags = "5, 6")]
+    #[prost(oneof = "RemoteQuery", tags = "5, 6, 7")]
     query: Option<RemoteQuery>,
 }
 
@@ -52,7 +52,7 @@ pub struct Request {
 pub struct Response {
     #[prost(int32, tag = "1")]
     error_code: i32,
-    #[prost(oneof = "RemoteReply", tags = "2, 3")]
+    #[prost(oneof = "RemoteReply", tags = "2, 3, 4")]
     reply: Option<RemoteReply>,
 }
 

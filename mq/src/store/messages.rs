@@ -32,6 +32,10 @@ pub enum Query {
     Sizes(Vec<String>),
     /// Lists the offsets that this group's partitions hold, of one topic or of all.
     Ranges(Option<String>),
+    /// Like [`Query::Ranges`], for these partitions.
+    PartitionRanges(Vec<TopicPartitions>),
+    /// Describes those of the named topics in which a rewind can have left gaps.
+    RewoundTopics(Vec<String>),
     /// Reads the client quotas.
     Quotas,
     /// Reads the defaults for new topics, and the other settings of brokers.

@@ -39,11 +39,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use triune_member::ClusterVersion;
 use triune_member::api::{AuthError, RequestError, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
-    Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Groups, Notice, Origin, Outcome, Rng,
-    Setup, StateError, Step, Ticket,
+    BackupGuard, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Groups, Notice, Origin,
+    Outcome, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
@@ -58,6 +59,7 @@ pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
 use self::permissions::{AclOperation, ResourceType};
 use self::relay::Relay;
+pub(crate) use self::remote::PartitionRange;
 pub use self::remote::TopicRanges;
 pub use self::shares::ShareQuery;
 use self::transactions::Transactions;
@@ -395,6 +397,10 @@ impl Engine for MqStore {
             }
             Query::Sizes(names) => QueueReply::Sizes(names.iter().map(|name| queue.sizes(name)).collect()),
             Query::Ranges(topic) => QueueReply::Ranges(self.ranges(topic.as_deref())),
+            Query::PartitionRanges(topics) => QueueReply::Ranges(self.partition_ranges(topics)),
+            Query::RewoundTopics(names) => {
+                QueueReply::Topics(names.iter().filter_map(|name| queue.rewound_topic(name)).map(Ok).collect())
+            }
             Query::Quotas => QueueReply::Quotas(Some(queue.quotas())),
             Query::BrokerSettings => QueueReply::BrokerSettings(queue.broker_settings().clone().into()),
             Query::ValidateTopics(mut topics) => {
@@ -416,7 +422,9 @@ impl Engine for MqStore {
             Query::Lag => {
                 let topics = queue.topics().map(|topic| (topic.name, topic.partitions));
                 let offsets = |topic: &str, index| queue.offsets(topic, index);
-                QueueReply::Lag(self.consumer_groups.coordinator.lag(topics, offsets, LAG_ROWS_MAX).into())
+                let mut report = self.consumer_groups.coordinator.lag(topics, offsets, LAG_ROWS_MAX);
+                report.add_gaps(|topic, index| self.queue.gaps(topic, index));
+                QueueReply::Lag(report.into())
             }
             Query::Fetch(fetch) => return Ok(self.polls.fetch(queue, cx.now, ticket, fetch).map(QueueReply::Fetch)),
             Query::AwaitDeliveries => return Ok(self.await_receipts(ticket, self.queue.sent())),
@@ -458,6 +466,7 @@ impl Engine for MqStore {
             Notice::Stopping => self.wake_polls(cx, Nanos::MAX),
             Notice::Stalled(span) => self.consumer_groups.stalled(cx.now, span),
             Notice::WallTimeOffset(time) => self.queue.set_wall_offset(time.wall_offset_ms),
+            Notice::ClusterVersion(version) => self.queue.records_rewinds = version >= ClusterVersion::REWIND_GAPS,
             Notice::Rewound(rewound) => self.on_rewound(cx, rewound),
             Notice::GroupRecovered { group, stamp_ms, jump } => self.on_group_recovered(group.0, stamp_ms, jump),
             _ => {}
@@ -561,6 +570,12 @@ impl Engine for MqStore {
         let mut stores = groups.take_while(|store| store.cross_group.kind != GroupKind::Unused).peekable();
         let quota_bytes = stores.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
         stores.map(|store| store.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
+    }
+
+    /// A frozen group accepts records, but no decision, offset or message of another group. So each view has every record
+    /// that a decision or an offset in any other view refers to, and no view has a message that its sender's lacks.
+    fn backup_guard() -> Option<BackupGuard<Self>> {
+        Some(BackupGuard::Freeze { op: |id, ms| Op::Freeze { id, ms }, success: QueueReply::Frozen(true) })
     }
 
     /// Carries messages between the groups of this member.

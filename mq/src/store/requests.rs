@@ -29,7 +29,7 @@ use crate::share::{self, Availability, CopyPlan, GroupSettings, Partition, Poll,
 use crate::transaction::{self, Sender, TransactionReply};
 use crate::wire::{
     DescribedShareGroup, DescribedTransaction, ErrorCode, HeartbeatRequest, ListedGroup, ListedTransaction,
-    ShareOffsetsTopic, TopicPartitions, TopicProducers,
+    ShareOffsetsTopic, TopicPartitions, TopicProducers, to_stored,
 };
 use crate::{
     Append, Appended, BrokerChange, BrokerSettings, Cleaner, Cleanup, CommitOffset, DeleteRecords, Due, Fetch,
@@ -133,6 +133,10 @@ pub(crate) fn describe_topics_by_id(ids: Vec<u128>) -> QueueRead<ItemResults<Top
     QueueRead::new(Query::TopicsById(ids), topic_results)
 }
 
+pub(crate) fn rewound_topics(names: Vec<String>) -> QueueRead<Vec<TopicDescription>> {
+    QueueRead::new(Query::RewoundTopics(names), |reply| topic_results(reply).into_iter().flatten().collect())
+}
+
 pub(crate) fn validate_topics(topics: Vec<NewTopic>) -> QueueRead<ItemResults<TopicDescription>> {
     QueueRead::new(Query::ValidateTopics(topics), topic_results)
 }
@@ -218,6 +222,19 @@ pub(crate) fn offset_ranges(topic: Option<String>) -> QueueRead<Vec<TopicRanges>
     QueueRead::new(Query::Ranges(topic), |reply| unpack!(reply, QueueReply::Ranges(ranges) => ranges))
 }
 
+pub(crate) fn partition_ranges(topics: Vec<TopicPartitions>) -> QueueRead<Vec<TopicRanges>> {
+    QueueRead::new(Query::PartitionRanges(topics), |reply| unpack!(reply, QueueReply::Ranges(ranges) => ranges))
+}
+
+/// Like [`partition_ranges`], for a member that may have no replica of the group. The response is empty if the leader's
+/// is malformed.
+pub(crate) fn partition_ranges_from_leader(topics: Vec<TopicPartitions>) -> QueueCall<Vec<TopicRanges>> {
+    QueueCall {
+        call: Call::leader_request::<MqStore>(&RemoteQuery::PartitionRanges(to_stored(&topics)).into()),
+        response: |reply| if let QueueReply::Ranges(ranges) = reply { ranges } else { Vec::new() },
+    }
+}
+
 pub(crate) fn describe_producers(topics: Vec<TopicPartitions>) -> QueueRead<Vec<TopicProducers>> {
     QueueRead::new(Query::Producers(topics), |reply| unpack!(reply, QueueReply::Producers(topics) => topics))
 }
@@ -240,6 +257,13 @@ pub(crate) fn list_consumer_groups() -> QueueRead<Vec<ListedGroup>> {
     QueueRead::new(
         Query::ConsumerGroup(consumer_group::Query::List.into()),
         |reply| unpack!(consumer_group_reply(reply), ConsumerGroupReply::Listed(groups) => groups),
+    )
+}
+
+pub(crate) fn interrupted_topics(group_id: String) -> QueueRead<Vec<String>> {
+    QueueRead::new(
+        Query::ConsumerGroup(consumer_group::Query::InterruptedTopics(group_id).into()),
+        |reply| unpack!(consumer_group_reply(reply), ConsumerGroupReply::InterruptedTopics(names) => names),
     )
 }
 

@@ -68,6 +68,9 @@ impl LocalState<'_> {
         // The jumps come first, so that no marker and no producer gets a number that was issued before.
         self.queue.skip_offsets(ahead_of, self.stamp_ms);
         self.queue.skip_producer_ids(ahead_of);
+        if self.queue.records_rewinds {
+            self.consumer_groups.record_interruptions();
+        }
         self.consumer_groups.rewind(ahead_of, self.stamp_ms);
         if self.queue.layout().index == 0 {
             self.queue.raise_offsets_min(ahead_of);

@@ -39,6 +39,9 @@ async fn healthz(State(logins): State<Logins>) -> Response {
 
 async fn readyz(State(logins): State<Logins>) -> Response {
     let member_client = logins.member_client();
+    if member_client.is_paused() {
+        return verdict(Some("paused by a promotion".into()));
+    }
     verdict(member_client.not_ready().await.map(String::from).or_else(|| member_client.watchdog().not_serving()))
 }
 

@@ -5,14 +5,12 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, anyhow};
 use triune_member::host::StateFiles;
-use triune_member::recovery;
 use triune_member::recovery::archive::{
-    Archive, ArchiveError, Catalog, Codec, Manifest, Progress, Restorer, Timeline, WallTime,
+    Archive, ArchiveError, Catalog, Codec, Manifest, Progress, Restorer, Succession, WallTime,
 };
-use triune_transport::ClusterId;
+use triune_member::recovery::restore::{Destination, Origin};
 
 use super::phase::{Meter, Phase, ShowPhase};
-use super::restore::{self, Destination, Origin};
 use crate::config::ArchiveUrl;
 use crate::encryption::Identities;
 
@@ -53,18 +51,12 @@ impl Source {
         destination: Destination<'_>,
         check: impl FnOnce(&StateFiles) -> anyhow::Result<()>,
     ) -> anyhow::Result<i64> {
-        let Destination { dir, stores, scope, rewind } = destination;
-        let scope = scope.for_data_groups(target.data_groups());
-        let mut revision = 0;
-        recovery::restore::restore(dir, stores, target.global_groups(), scope, |files| {
-            let mut restorer = Restorer::new(self.archive.clone(), stores, scope);
+        let revision = destination.fill(&Origin::of_cut(self.archive.cluster(), target), |files| {
+            let mut restorer = Restorer::new(self.archive.clone(), destination.stores, destination.scope);
             self.advance(&mut restorer, target, files)?;
             restorer.flush()?;
             drop(restorer);
-            check(files)?;
-            let origin = origin(self.archive.cluster(), target);
-            revision = restore::detach_all(files, &origin, rewind)?;
-            Ok(origin.describe(revision, rewind))
+            Ok(check(files)?)
         })?;
         Ok(revision)
     }
@@ -97,12 +89,12 @@ impl Source {
     }
 }
 
-/// Returns the archive that the URL names, or else that of the cluster that ran at the time `at`, or ran last.
+/// Returns the archive that the URL names, or else that of the cluster that is current, or was at the time `at`.
 pub(crate) fn choose(url: &ArchiveUrl, at: Option<WallTime>) -> anyhow::Result<Archive> {
     let store = url.connect("the URL")?;
     let archive = match url.cluster {
         Some(cluster) => Ok(Archive::new(store, cluster)),
-        None => Timeline::list(&store).and_then(|all| Timeline::choose(all, at)).map(|timeline| timeline.archive),
+        None => Succession::read(&store).and_then(|succession| succession.choose(at)),
     };
     archive.with_context(|| format!("cannot use {url}"))
 }
@@ -111,16 +103,6 @@ pub(crate) fn choose(url: &ArchiveUrl, at: Option<WallTime>) -> anyhow::Result<A
 pub(crate) fn decryption(identity: &Path) -> anyhow::Result<Codec> {
     let identities = Identities::read(identity)?;
     Ok(Arc::new(move |bytes| identities.decrypt(bytes)))
-}
-
-/// Describes rows that are at this cut of a cluster.
-pub(crate) fn origin(cluster: ClusterId, cut: &Manifest) -> Origin {
-    Origin {
-        name: format!("archive {cluster} cut {}", cut.key.log_ms),
-        cluster: Some(cluster),
-        groups: cut.global_groups(),
-        data_groups: cut.data_groups().collect(),
-    }
 }
 
 /// One meter for the base snapshots, and then one for the cuts.

@@ -17,9 +17,9 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::io::{self, Read, Write};
 
 use bytes::{Buf as _, Bytes};
+use triune_member::recovery::backup::Header;
 use triune_storage::bucket::{ObjectError, ObjectStore};
 
-use super::native;
 use crate::encryption;
 
 /// A multipart upload of a backup. Dropping it before [`Self::finish`] deletes its parts.
@@ -65,7 +65,7 @@ impl Upload {
     /// Begins an upload. It fails if the bucket does not respond, or the key has something other than a backup.
     pub(crate) fn begin(bucket: Box<dyn ObjectStore>, key: &str) -> io::Result<Self> {
         if let Some(Object::Whole { start, .. }) = Object::find(&*bucket, key)?
-            && !(start.is_empty() || start.starts_with(native::MAGIC) || encryption::is_encrypted(&start))
+            && !(start.is_empty() || start.starts_with(Header::MAGIC) || encryption::is_encrypted(&start))
         {
             return Err(io::Error::other("it exists and is not a backup; remove it, or choose another name"));
         }
@@ -262,7 +262,7 @@ mod tests {
     }
 
     fn file(len: usize) -> Vec<u8> {
-        native::MAGIC.iter().copied().chain(0..=250).cycle().take(len).collect()
+        Header::MAGIC.iter().copied().chain(0..=250).cycle().take(len).collect()
     }
 
     #[test]

@@ -1,11 +1,8 @@
-//! Backups, in two kinds of file: Triune's own ([`native`]), which holds every store, and etcd's snapshot ([`etcd`]).
+//! What the binary adds to the member's [backups](triune_member::recovery::backup).
 //!
-//! Those two modules convert between files and rows. [`serve`] streams a file from a running member, and [`restore`]
-//! makes a data directory from one. `bucket` keeps a file in a bucket, and [`tiered`] checks the queue's objects
-//! that a file refers to. `docs/internals/formats-backup.md` describes the bytes.
-//!
-//! 1. Both kinds end with a trailer, the SHA-256 of all earlier bytes. No row is imported before that has been checked.
-//! 2. Memory use depends on the largest row and on the user table, not on the size of the file.
+//! [`etcd`] converts between rows and a second kind of file, etcd's snapshot. [`serve`] streams either kind to a client.
+//! `bucket` keeps a file in a bucket, and [`tiered`] checks the queue's objects that a file refers to.
+//! `docs/internals/formats-backup.md` describes the bytes.
 
 pub(crate) mod archive;
 pub(crate) mod bbolt;
@@ -13,193 +10,103 @@ pub(crate) mod bbolt;
 pub(crate) mod bucket;
 mod checksum;
 pub(crate) mod etcd;
-pub(crate) mod native;
 pub(crate) mod phase;
-pub(crate) mod restore;
 pub(crate) mod serve;
 #[cfg(test)]
 mod tests;
 pub(crate) mod tiered;
 
 use std::fmt;
-use std::io::{self, Read, Seek};
+use std::io::Read as _;
 
-use bytes::Bytes;
 use triune_kv::mvcc::MetaRow;
-use triune_member::StoreList;
-use triune_member::format::snapshot;
-use triune_member::placement::is_data_group;
+use triune_member::api::FIRST_GROUP;
+use triune_member::recovery::backup::{BackupFile, Checksum, Header, Importer, TRAILER_BYTES, Verifier};
+pub(crate) use triune_member::recovery::backup::{FileError as Error, ReadSeek};
+use triune_member::recovery::restore::{Destination, Origin};
 use triune_member::store::StateError;
-use triune_storage::{OrderedStore, StoreBatch, StoreError, StoreView, Table};
-use triune_transport::GroupId;
+use triune_storage::StoreView;
 
-pub(crate) use checksum::{Checksum, ChecksumWriter, TRAILER_BYTES, Verifier};
+pub(crate) use checksum::ChecksumWriter;
 
-/// Why a backup cannot be written or read.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub(crate) enum Error {
-    /// The file or the connection failed. Remove the cause and retry.
-    #[error(transparent)]
-    Io(#[from] io::Error),
-    /// The rows cannot be read or written. Use another member or another disk.
-    #[error(transparent)]
-    State(#[from] StateError),
-    /// The file is not a backup. Check its name.
-    #[error("the file is neither a Triune backup nor an etcd snapshot")]
-    Unrecognized,
-    /// The file has a format from before the oldest that this build reads.
-    #[error(
-        "the backup was written by an earlier build of Triune, in a format that this build cannot read; it was not \
-         changed. Restore it with that build, export the data, and import it into a new cluster"
-    )]
-    Older,
-    /// The file is intact, but this release cannot restore it.
-    #[error("{0}")]
-    Unsupported(String),
-    /// Copy the file again, or use another backup.
-    #[error("the file is incomplete: it has {found} of {expected} bytes")]
-    Incomplete { found: u64, expected: u64 },
-    /// Use another backup.
-    #[error("the file is corrupt: {0}")]
-    Corrupt(&'static str),
-}
-
-/// A file that can be read more than once.
-pub(crate) trait ReadSeek: Read + Seek {}
-
-impl<T: Read + Seek> ReadSeek for T {}
-
-/// A file whose checksum matches.
+/// A file of either kind whose checksum matches.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Verified {
-    /// The header of Triune's backup, or `None` for an etcd snapshot.
-    pub(crate) header: Option<native::Header>,
-    /// The digest of the whole file, including its trailer.
-    pub(crate) checksum: Checksum,
+pub(crate) enum Verified {
+    Triune(BackupFile),
+    Etcd(Checksum),
 }
 
 impl Verified {
-    /// Reads the whole file once, and fails unless it is a complete and intact backup.
+    /// Reads the whole file once, and fails unless it is complete and intact.
     pub(crate) fn check(file: &mut dyn ReadSeek) -> Result<Self, Error> {
         let mut start = Vec::new();
         file.rewind()?;
-        file.take(native::HEADER_BYTES as u64).read_to_end(&mut start)?;
-        let header = Self::recognize(&start)?;
-
-        // A truncated download would fail the checksum too, but the lengths tell the operator what happened.
-        let expected = match header {
-            Some(header) => header.file_bytes,
-            None => bbolt::stated_len(file)?.saturating_add(TRAILER_BYTES as u64),
-        };
-        let found = file.seek(io::SeekFrom::End(0))?;
-        if found < expected {
-            return Err(Error::Incomplete { found, expected });
+        file.take(Header::BYTES as u64).read_to_end(&mut start)?;
+        Self::recognize(&start)?;
+        if !bbolt::has_magic(&start) {
+            return BackupFile::verify(file).map(Self::Triune);
         }
-
-        file.rewind()?;
-        let mut verifier = Verifier::default();
-        io::copy(&mut io::BufReader::with_capacity(READ_BYTES, file), &mut verifier)?;
-        Ok(Self { header, checksum: verifier.finish()? })
+        let expected = bbolt::stated_len(file)?.saturating_add(TRAILER_BYTES as u64);
+        Verifier::check_file(file, expected).map(Self::Etcd)
     }
 
-    /// Fails unless a backup can begin with these bytes. Returns its header, or `None` for an etcd snapshot.
-    pub(crate) fn recognize(start: &[u8]) -> Result<Option<native::Header>, Error> {
-        if bbolt::has_magic(start) { Ok(None) } else { native::Header::decode(start).map(Some) }
+    /// Fails unless a file of either kind can begin with these bytes.
+    pub(crate) fn recognize(start: &[u8]) -> Result<(), Error> {
+        if bbolt::has_magic(start) {
+            return Ok(());
+        }
+        match Header::decode(start) {
+            Err(Error::Unrecognized) => Err(unrecognized()),
+            result => result.map(drop),
+        }
     }
 
     /// Returns how many global groups the file holds.
-    pub(crate) fn groups(&self) -> u32 {
-        self.header.map_or(1, |header| header.groups)
-    }
-
-    /// Lists the data groups that the file holds.
-    pub(crate) fn data_groups(&self) -> impl Iterator<Item = GroupId> + use<> {
-        self.header.into_iter().flat_map(native::Header::all_groups).filter(|group| is_data_group(*group))
-    }
-
-    /// Writes the rows of one group to an empty store. [`restore::detach`] is the next step. After a failure, discard the
-    /// store.
-    pub(crate) fn import(
-        &self,
-        file: &mut dyn ReadSeek,
-        stores: &StoreList,
-        group: GroupId,
-        store: &dyn OrderedStore,
-    ) -> Result<(), Error> {
-        match &self.header {
-            Some(header) => native::import(header, file, stores, group, store),
-            None => etcd::import(file, store),
+    pub(crate) const fn groups(&self) -> u32 {
+        match self {
+            Self::Triune(backup) => backup.header.groups,
+            Self::Etcd(_) => 1,
         }
+    }
+
+    /// Fills a data directory, and returns the revision. A failed attempt removes what it wrote.
+    pub(crate) fn restore(&self, file: &mut dyn ReadSeek, destination: Destination<'_>) -> anyhow::Result<i64> {
+        Ok(match self {
+            Self::Triune(backup) => backup.restore(file, destination)?,
+            Self::Etcd(checksum) => {
+                let origin =
+                    Origin { name: format!("sha256 {checksum}"), cluster: None, groups: 1, data_groups: Vec::new() };
+                destination.fill(&origin, |files| Ok(etcd::import(file, &*files.rows(FIRST_GROUP)?)?))?
+            }
+        })
     }
 }
 
 impl fmt::Display for Verified {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.header {
-            Some(header) => write!(f, "{header}")?,
-            None => f.write_str("an etcd snapshot, without cache or queue")?,
+        let BackupFile { header, checksum } = match self {
+            Self::Triune(backup) => backup,
+            Self::Etcd(checksum) => return write!(f, "an etcd snapshot, without cache or queue\nsha256 {checksum}"),
+        };
+        write!(
+            f,
+            "a backup of cluster {} at log index {}, revision {}",
+            header.cluster, header.index, header.revision
+        )?;
+        match (header.groups, header.data_groups) {
+            (1, 0) => {}
+            (groups, 0) => write!(f, ", with {groups} groups")?,
+            (groups, data_groups) => write!(f, ", with {groups} global and {data_groups} data groups")?,
         }
-        write!(f, "\nsha256 {}", self.checksum)
+        write!(f, ", taken at {} UTC\nsha256 {checksum}", triune_console::utc(header.taken_ms))
     }
+}
+
+fn unrecognized() -> Error {
+    Error::Unsupported("the file is neither a Triune backup nor an etcd snapshot".into())
 }
 
 /// Reads the key-value store's row of metadata: its applied log index, its revision and its compaction.
 fn kv_metadata(view: &dyn StoreView) -> Result<MetaRow, StateError> {
     MetaRow::read(view, triune_kv::store::TABLES).map_err(StateError::invalid)
 }
-
-/// Commits rows in batches of a bounded size.
-struct Importer<'a> {
-    store: &'a dyn OrderedStore,
-    batch: StoreBatch,
-    bytes: usize,
-}
-
-/// A table, a key, and its value.
-type Row = (Table, Bytes, Option<Bytes>);
-
-impl<'a> Importer<'a> {
-    fn new(store: &'a dyn OrderedStore) -> Self {
-        Self { store, batch: StoreBatch::default(), bytes: 0 }
-    }
-
-    fn push(&mut self, row: Row) -> Result<(), Error> {
-        self.bytes += size_of::<Row>() + row.1.len() + row.2.as_ref().map_or(0, Bytes::len);
-        self.batch.ops.push(row);
-        if self.bytes >= BATCH_BYTES { self.commit() } else { Ok(()) }
-    }
-
-    fn commit(&mut self) -> Result<(), Error> {
-        self.bytes = 0;
-        Ok(self.store.commit(std::mem::take(&mut self.batch))?)
-    }
-}
-
-impl From<StoreError> for Error {
-    fn from(error: StoreError) -> Self {
-        Self::State(error.into())
-    }
-}
-
-impl From<prost::DecodeError> for Error {
-    fn from(_: prost::DecodeError) -> Self {
-        Self::Corrupt("a record cannot be decoded")
-    }
-}
-
-impl From<snapshot::ReadError> for Error {
-    fn from(error: snapshot::ReadError) -> Self {
-        match error {
-            snapshot::ReadError::Older(_) => Self::Older,
-            snapshot::ReadError::UnknownTable(table) => Self::Unsupported(format!(
-                "the backup has rows of a store that this program lacks (table {table}). Restore it with the \
-                 application that has this store, or with a newer release"
-            )),
-            _ => Self::Unsupported(format!("{error}; a newer release may have written the file")),
-        }
-    }
-}
-
-const BATCH_BYTES: usize = 16 << 20;
-const READ_BYTES: usize = 64 << 10;

@@ -3,21 +3,20 @@
 use std::io::Cursor;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use triune_kv::mvcc::{CompactOp, DeleteRangeOp, PutOp};
 use triune_kv::store::TABLES;
 use triune_kv::testing::{Store, StoreLimits};
-use triune_member::format::restore::Rewind;
+use triune_member::format::restore::{has_short_revisions, keep_long_revisions};
 use triune_member::users::{Accounts, User};
-use triune_mq::testing::SegmentStore;
-use triune_storage::{Index, MemDisk, MemStore};
-use triune_transport::ClusterId;
+use triune_storage::{Index, MemStore, OrderedStore as _};
 
 use super::*;
-use crate::stores;
+use crate::testing::backup::{bodies, detach, import, with_checksums};
 
 /// Both kinds of file, of a store at revision 7 whose compaction at 4 is not finished.
 fn files() -> [Vec<u8>; 2] {
-    let store = Arc::new(SegmentStore::open(MemStore::new(), Arc::new(MemDisk::new()), "mq").unwrap());
+    let store = Arc::new(MemStore::new());
     let mut kv = Store::open(store.clone(), TABLES, StoreLimits { gc_keys_max: 1, ..<_>::default() }).unwrap();
     for key in ["a", "b", "c", "a", "b", "c"] {
         kv.apply_put(Index(1), &PutOp { key: key.into(), ..PutOp::default() }).unwrap();
@@ -27,16 +26,12 @@ fn files() -> [Vec<u8>; 2] {
     let user = |name: &str, disabled| User { name: name.into(), disabled, ..User::default() };
     Accounts::new(true, 3, vec![user("root", false), user("former", true)], Vec::new()).write(&mut rows);
     store.commit(rows).unwrap();
-    restore::detach(GroupId(0), &*store, Rewind::default()).unwrap();
+    detach(&*store).unwrap();
 
-    let view = &*store.pinned_view().unwrap();
-    let mut files = [Vec::new(), Vec::new()];
-    let [mut ours, mut theirs] = files.each_mut().map(|file| ChecksumWriter::new(file));
-    let header = native::Header::of(&stores::list(), &[view], &[], ClusterId(9), 0).unwrap();
-    native::write(&header, &stores::list(), [view as _], &mut ours).unwrap();
-    etcd::write(etcd::measure(view, bbolt::PAGE_BYTES_MIN).unwrap(), view, &mut theirs).unwrap();
-    ours.finish().and(theirs.finish()).unwrap();
-    files
+    let [mut ours, _, theirs] = bodies(&*store.view().unwrap()).unwrap();
+    let header = Header { file_bytes: (ours.len() + TRAILER_BYTES) as u64, ..Header::decode(&ours).unwrap() };
+    ours[..Header::BYTES].copy_from_slice(&header.encode());
+    [ours, theirs].map(with_checksums)
 }
 
 #[test]
@@ -56,15 +51,46 @@ fn a_file_with_any_byte_changed_missing_or_added_is_rejected() {
 #[test]
 fn an_unfinished_compaction_is_kept_and_a_disabled_user_does_not_reach_etcd() {
     for (file, users) in files().into_iter().zip([2, 1]) {
-        let file = &mut Cursor::new(file);
-        let store = MemStore::new();
-        Verified::check(file).unwrap().import(file, &stores::list(), GroupId(0), &store).unwrap();
+        let store = import(&file).unwrap();
         let view = &*store.view().unwrap();
         let mark = kv_metadata(view).unwrap();
         let accounts = Accounts::read(view).unwrap();
         assert_eq!((mark.revision, mark.compacted, mark.gc_revision), (7, 4, -1));
         assert_eq!((accounts.is_enabled(), accounts.users().count()), (true, users));
     }
+}
+
+fn restores_with_short_revisions(snapshot: Vec<u8>) -> bool {
+    let store = MemStore::new();
+    etcd::import(&mut Cursor::new(snapshot), &store).unwrap();
+    detach(&store).unwrap();
+    has_short_revisions(&*store.view().unwrap()).unwrap()
+}
+
+#[test]
+fn an_exported_snapshot_keeps_the_revision_floor_of_its_cluster() {
+    let [backup, snapshot] = files();
+    assert!(restores_with_short_revisions(snapshot));
+
+    let older = import(&backup).unwrap();
+    keep_long_revisions(&older).unwrap();
+    detach(&older).unwrap();
+    let [.., snapshot] = bodies(&*older.view().unwrap()).unwrap();
+    assert!(!restores_with_short_revisions(snapshot));
+}
+
+#[test]
+fn a_snapshot_that_etcd_wrote_gets_short_revisions() {
+    let pass = |mut writer: bbolt::Writer<'_>| {
+        writer.end_bucket("key").unwrap();
+        writer.put(b"consistent_index", &9_u64.to_be_bytes()).unwrap();
+        writer.end_bucket("meta").unwrap();
+        writer.finish().unwrap()
+    };
+    let meta = pass(bbolt::Writer::measure(bbolt::PAGE_BYTES_MIN));
+    let mut snapshot = Vec::new();
+    pass(bbolt::Writer::new(meta, &mut snapshot).unwrap());
+    assert!(restores_with_short_revisions(snapshot));
 }
 
 #[test]
@@ -98,7 +124,7 @@ fn etcd_gets_a_row_for_each_deleted_key() {
 fn a_backup_of_an_earlier_format_is_rejected_with_advice() {
     let [mut file, _] = files();
     for version in *b"1234" {
-        file[native::MAGIC.len()] = version;
+        file[Header::MAGIC.len()] = version;
         let error = Verified::check(&mut Cursor::new(&file)).unwrap_err().to_string();
         assert!(error.contains("earlier build") && error.contains("export the data"), "{error}");
     }

@@ -15,7 +15,7 @@ use triune_storage::bucket::{self, BucketUrl, ObjectError, ObjectStore};
 use triune_storage::{MemStore, OrderedStore as _, StoreView};
 
 use super::phase::{Phase, ShowPhase};
-use super::{Importer, ReadSeek, Verified, native};
+use super::{Importer, ReadSeek, Verified};
 
 /// The check of one backup, which goes through its groups. `Display` reports what has been found so far.
 pub(crate) struct TieredCheck {
@@ -40,11 +40,11 @@ impl TieredCheck {
         stores: &StoreList,
     ) -> anyhow::Result<()> {
         // An etcd snapshot has no queue.
-        let Some(header) = backup.header else { return Ok(()) };
-        for group in header.all_groups() {
+        let Verified::Triune(backup) = backup else { return Ok(()) };
+        for group in backup.header.all_groups() {
             let list = MemStore::new();
             let mut importer = Importer::new(&list);
-            native::read_rows(&header, file, stores, group, &mut |row| {
+            backup.read_rows(file, stores, group, &mut |row| {
                 if row.0 == tier::OBJECTS_TABLE { importer.push(row) } else { Ok(()) }
             })?;
             importer.commit()?;

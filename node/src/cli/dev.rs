@@ -6,6 +6,7 @@ use std::path::Path;
 use std::process::ExitCode;
 
 use clap::Args;
+use triune_storage::bucket::BucketUrl;
 
 use super::dev_copy;
 use super::settings::DevSettings;
@@ -128,7 +129,10 @@ fn working_command(mut layers: Layers, members: u16, tls: bool) -> Option<String
         set_option(&mut args, "--data-dir", dirs.find(|dir| !Path::new(dir).exists())?);
     }
     // The URL of a source may have a password. That of a bucket has none.
-    let is_bucket = |arg: &str| arg.matches("://").count() == 1 && arg.contains("s3://");
+    let is_bucket = |arg: &str| {
+        let url = arg.split_once('=').filter(|_| arg.starts_with("--")).map_or(arg, |(_, value)| value);
+        url.parse::<BucketUrl>().is_ok()
+    };
     for arg in &mut args {
         if let Some(at) = arg.find("://").filter(|_| !is_bucket(arg)) {
             arg.replace_range(at.., "://...");

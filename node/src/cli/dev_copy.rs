@@ -10,13 +10,13 @@ use clap::Args;
 use triune_member::format::restore::Rewind;
 use triune_member::host::StateFiles;
 use triune_member::recovery::archive::WallTime;
+use triune_member::recovery::restore::Destination;
 use triune_member::system::initial_placement::RestoreScope;
 
 use super::backup::input::Backup;
 use super::backup::location::Location;
 use super::backup::show_phase;
 use crate::backup::archive::Source;
-use crate::backup::restore::{self, Destination};
 use crate::backup::tiered::TieredCheck;
 use crate::config::{Dev, Layers, Resolved};
 use crate::encryption::Identities;
@@ -74,7 +74,7 @@ pub(super) fn open(from: &Path, options: &Options, dev: &Dev) -> anyhow::Result<
 
     let fill = move |dir: &Path| {
         let destination = Destination { dir, stores: &stores::list(), scope: RestoreScope::AllGroups, rewind: EXACT };
-        backup.read("restoring", |file| restore::run(file, verified, destination)).map(drop)
+        backup.read("restoring", |file| verified.restore(file, destination)).map(drop)
     };
     Ok(Contents { groups: verified.groups(), fill: Box::new(fill) })
 }

@@ -20,12 +20,12 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use triune_cache::migrate::{self, Error, Event, Existing, Import, Product, Server, Summary};
 use triune_listener::blocking::Endpoint;
 use triune_listener::tls::{ClientIdentity, read_client_config};
+use triune_member::recovery::backup::PartFile;
 
 use super::credentials::Credentials;
 use super::output::print_line;
 use super::ports::Endpoints;
 use crate::config::Listener;
-use crate::part_file::PartFile;
 use crate::progress::{self, Unit};
 use crate::run::start::EXIT_INTERRUPTED;
 

@@ -190,7 +190,7 @@ enum Action {
     Backup(backup::save::Options),
     /// Restore a data directory from a backup, an etcd snapshot or an archive
     Restore(backup::restore::Options),
-    /// List or verify the archive for point-in-time recovery
+    /// List or verify the archive, or choose its current cluster
     #[command(subcommand)]
     Archive(archive::Action),
     /// Fail over to a standby cluster, and fence the primary

@@ -121,7 +121,7 @@ fn print(sources: &[SourceStatus], format: Format) -> anyhow::Result<()> {
             print_line(&format!("\n{name} is {state}: {reason}"));
         }
         match state.as_str() {
-            "stopped" => print_line(&format!("To resume it, run `triune source resume {name}`")),
+            "stopped" => print_line(&format!("Unless this is a drill, run `triune source resume {name}`")),
             "removed" => print_line(&format!("\n{name} is not read, because the leader has no --source {name}=URL")),
             _ => {}
         }

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use triune_member::recovery::archive::Archive;
 use triune_member::settings;
-use triune_member::settings::{Invalid, Parsed, duration, duration_from_1s, local, shared};
+use triune_member::settings::{Invalid, Parsed, boolean, duration, duration_from_1s, local, shared};
 use triune_storage::bucket::{self, BucketUrl, ObjectStore};
 use triune_transport::ClusterId;
 
@@ -21,13 +21,17 @@ settings! {
         /// Archive the log continuously for point-in-time recovery. Takes s3://BUCKET[/PREFIX] or the absolute path of
         /// a shared directory [default: none; dev: <data-dir>/archive]
         url: Option<BucketUrl> = optional, shared("archive.url", "archive", "").named("URL");
+        /// Let `triune promote` stop this cluster in favour of a standby. Anyone who can write to the archive can then
+        /// stop it. `triune dev` allows it
+        allow_standby: bool = boolean, shared("archive.allow_standby", "archive-allow-standby", "false");
         /// Point-in-time recovery window [default: 7d; dev: 1h]
         retention: Duration = duration_from_1s, shared("archive.retention", "archive-retention", "").named("DURATION");
         /// Reject writes while the archive lag exceeds this, which bounds the data loss of a failover; 0 disables the
         /// check
         lag_max: Duration = lag, shared("archive.lag_max", "archive-lag-max", "0").named("DURATION");
-        /// Comma-separated age public keys to encrypt the archive to
-        recipients: Recipients = Recipients::parse, shared("archive.recipients", "archive-recipient", "").named("KEYS");
+        /// Comma-separated age public keys to encrypt the archive to. The cluster keeps them until a member starts with
+        /// other keys, or with the value none
+        recipients: Option<Recipients> = optional_recipients, shared("archive.recipients", "archive-recipient", "").named("KEYS");
     }
     check = ArchiveSection::check;
 }
@@ -46,7 +50,7 @@ impl ArchiveSection {
     fn check(&self) -> Result<(), Invalid> {
         let path = match self.url {
             None if !self.lag_max.is_zero() => "archive.lag_max",
-            None if !self.recipients.is_empty() => "archive.recipients",
+            None if self.recipients.as_ref().is_some_and(|keys| !keys.is_empty()) => "archive.recipients",
             _ => return Ok(()),
         };
         Err(Invalid { path, expected: "the default, because archive.url is not set" })
@@ -75,9 +79,10 @@ impl FromStr for ArchiveUrl {
     fn from_str(text: &str) -> Parsed<Self> {
         let absolute = std::path::absolute(text).ok().filter(|_| !text.contains("://"));
         let text = absolute.as_ref().and_then(|path| path.to_str()).unwrap_or(text);
-        let split = text.trim_end_matches('/').rsplit_once('/');
+        let (path, query) = BucketUrl::split_query(text);
+        let split = path.trim_end_matches('/').rsplit_once('/');
         match split.and_then(|(bucket, directory)| Some((bucket, Archive::cluster_of(directory)?))) {
-            Some((bucket, cluster)) => Ok(Self { bucket: bucket.parse()?, cluster: Some(cluster) }),
+            Some((bucket, cluster)) => Ok(Self { bucket: format!("{bucket}{query}").parse()?, cluster: Some(cluster) }),
             None => Ok(Self { bucket: text.parse()?, cluster: None }),
         }
     }
@@ -91,6 +96,15 @@ impl fmt::Display for ArchiveUrl {
 
 fn optional<T: FromStr<Err = &'static str>>(text: &str) -> Parsed<Option<T>> {
     if text.is_empty() { Ok(None) } else { text.parse().map(Some) }
+}
+
+/// A blank value, as from a variable that is not set, must not turn encryption off.
+fn optional_recipients(text: &str) -> Parsed<Option<Recipients>> {
+    match text.trim() {
+        "" => Ok(None),
+        "none" => Ok(Some(Recipients::default())),
+        keys => Recipients::parse(keys).map(Some),
+    }
 }
 
 /// A cut is taken each second, and an election takes up to two. A lower limit would reject writes in a healthy cluster.

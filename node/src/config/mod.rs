@@ -28,7 +28,7 @@ mod warnings;
 
 pub(crate) use archive::ArchiveUrl;
 pub use embedded::Config;
-pub(crate) use listener::{Listener, connectable};
+pub(crate) use listener::{Api, Listener, connectable};
 pub(crate) use origin::Origin;
 pub(crate) use resolve::{Dev, Resolved, Setting};
 pub(crate) use sections::{PeerTransport, parse_name};
@@ -40,7 +40,7 @@ pub(crate) use self::{
     dev_certificates::DevCertificates,
     error::ConfigError,
     layers::Layers,
-    listener::{Api, parse_bind},
+    listener::parse_bind,
     obsolete::Obsolete,
     resolve::check_distinct,
     sections::{InitialMember, LogFormat, log_level as parse_log_level, parse_members},

@@ -291,6 +291,7 @@ impl Dev {
                 ("node.initial_cluster", cluster.clone()),
                 ("cache.memory_databases", "8-15".to_owned()),
                 ("archive.retention", "1h".to_owned()),
+                ("archive.allow_standby", "true".to_owned()),
                 // Members start and stop at slightly different times, so a refused peer connection is normal.
                 ("node.log_level", "warn,triune_transport=error".to_owned()),
             ];

@@ -11,6 +11,7 @@ use triune_kv::api::EtcdConfig;
 use triune_listener::tls::Certificates;
 use triune_listener::{Exporter, Listeners, LocalSession, Protocol, http};
 use triune_member::host::{self, End, Host};
+use triune_member::recovery::backup::Backups;
 use triune_transport::Network;
 use triune_transport::grpc::GrpcNetwork;
 use triune_transport::mem::MemNetwork;
@@ -21,7 +22,6 @@ use super::settings;
 use crate::admin::api::AdminApi;
 use crate::admin::metrics::ProcessMetrics;
 use crate::all_stores::{self, AllStores};
-use crate::backup::serve::Backups;
 use crate::client::Client;
 use crate::config::{Listener, PeerTransport, Resolved};
 use crate::stores::Stores;
@@ -75,9 +75,6 @@ pub(crate) async fn assemble(plan: &Plan, stop: &watch::Receiver<bool>) -> Resul
     listeners.traces = trace_exporter.as_ref().map(TraceExporter::traces);
     let mut host = Host::open_until(plan.member.clone(), stop).await?;
     host.is_read_only = config.is_read_only;
-    if let Some(backup) = host.restored_from()? {
-        crate::backup::restore::check_groups(&backup, config.node.groups)?;
-    }
     if let Some(exporter) = trace_exporter {
         host.serve(exporter.run(host.closing()));
     }
@@ -108,7 +105,7 @@ fn trace_exporter(config: &Resolved) -> anyhow::Result<Option<TraceExporter>> {
     }
 }
 
-fn network(config: &Resolved, certificates: &Certificates, files: OpenFiles) -> Box<dyn Network> {
+pub(super) fn network(config: &Resolved, certificates: &Certificates, files: OpenFiles) -> Box<dyn Network> {
     if config.is_standalone() {
         return Box::new(MemNetwork::default());
     }
@@ -124,12 +121,15 @@ fn network(config: &Resolved, certificates: &Certificates, files: OpenFiles) -> 
 /// Adds the built-in stores and opens their ports. A member has all stores, whichever ports it opens.
 async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::Settings) -> anyhow::Result<Services> {
     host.archive = settings::archive(config)?;
+    if let Some(url) = &config.standby.url {
+        host.report_promotion(url.connect("--standby")?);
+    }
     let listeners = &Listeners::new(host, shared);
     listeners.collectors().add(Arc::new(ProcessMetrics));
     let kv = add_kv(host, listeners, config)?;
     let mq = add_queue(host, listeners, config).await?;
     let cache = add_cache(host, listeners, config).await?;
-    let AllStores { etcd_extension, admin, commits, backups } =
+    let AllStores { etcd_extension, admin, commits } =
         all_stores::connect(host, listeners, config, cache.service().clone());
     kv.api().set_extension(host, etcd_extension);
     all_stores::audit_first_start(host, listeners)?;
@@ -145,7 +145,7 @@ async fn add_parts(host: &mut Host, config: &Resolved, shared: triune_listener::
     }
     let client = Client::new(listeners, kv, cache, mq, commits, host.stores().clone());
     let session = listeners.local_session().clone();
-    Ok(Services { client, session, admin, exporter, backups, is_standalone: config.is_standalone() })
+    Ok(Services { client, session, admin, exporter, backups: host.backups(), is_standalone: config.is_standalone() })
 }
 
 fn add_kv(host: &mut Host, listeners: &Listeners, config: &Resolved) -> anyhow::Result<triune_kv::Client> {

@@ -11,6 +11,7 @@ use triune_member::recovery::ArchiveSettings;
 use triune_member::users::Password;
 
 use crate::config::{Resolved, keys};
+use crate::encryption::Recipients;
 
 pub(super) fn member(config: &Resolved) -> host::Settings {
     let node = &config.node;
@@ -32,13 +33,18 @@ pub(super) fn member(config: &Resolved) -> host::Settings {
 }
 
 /// Connects to the archive's bucket, without a request. Returns `None` if the member has no archive.
-pub(super) fn archive(Resolved { archive, .. }: &Resolved) -> anyhow::Result<Option<ArchiveSettings>> {
+pub(super) fn archive(Resolved { archive, sources, .. }: &Resolved) -> anyhow::Result<Option<ArchiveSettings>> {
     let Some(url) = &archive.url else { return Ok(None) };
     let store = triune_storage::bucket::open(url, "--archive").map_err(anyhow::Error::msg);
-    let recipients = archive.recipients.clone();
-    let encrypt = (!recipients.is_empty()).then(|| Arc::new(move |plain: &[u8]| recipients.encrypt(plain)) as _);
-    let store = store.context("cannot use --archive")?.into();
-    Ok(Some(ArchiveSettings { store, retention: archive.retention, lag_max: archive.lag_max, encrypt }))
+    Ok(Some(ArchiveSettings {
+        store: store.context("cannot use --archive")?.into(),
+        allows_standby: archive.allow_standby,
+        sources: sources.keys().cloned().collect(),
+        retention: archive.retention,
+        lag_max: archive.lag_max,
+        recipients: archive.recipients.as_ref().map(Recipients::to_stored),
+        encrypt: |keys, plain| Recipients::from_stored(keys).encrypt(plain),
+    }))
 }
 
 /// Reads the certificates and the secrets.

@@ -134,6 +134,11 @@ impl Cluster {
         self.members[at].env.push((name, value.as_ref().into()));
     }
 
+    /// Reverses each [`Self::env`] of a member.
+    pub fn reset_env(&mut self, at: usize) {
+        self.members[at].env.clear();
+    }
+
     /// Sets the working directory for a member's later starts.
     pub fn work_in(&mut self, at: usize, dir: &Path) {
         self.members[at].working_dir = Some(dir.into());

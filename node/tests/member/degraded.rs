@@ -42,7 +42,7 @@ fn renew(lease: i64) -> Call {
     Call::leader_request::<kv::KvStore>(&kv::Request::keep_alive(lease))
 }
 
-fn is_alive(c: &mut Cluster, n: usize, lease: i64) -> bool {
+pub(super) fn is_alive(c: &mut Cluster, n: usize, lease: i64) -> bool {
     matches!(c.call(n, renew(lease)), Ok(Reply::Kv(KvReply::LeaseKeepAlive { ttl: 1.., .. })))
 }
 

@@ -130,6 +130,25 @@ fn leaders_are_spread_evenly_and_stay() {
 }
 
 #[test]
+fn a_member_with_a_lower_priority_is_given_no_group() {
+    for data_groups in [0, 3] {
+        let mut c = ready(3, 7);
+        if data_groups > 0 {
+            c.call(0, Call::AddDataGroups { total: data_groups }).unwrap();
+        }
+        c.run_for(secs(20));
+        let distant = c.a_follower();
+        assert!(leads(&c, distant)[distant] > 0);
+        c.stop(distant);
+        c.priority = 0;
+        c.start(distant);
+        c.run_for(secs(40));
+        assert!(c.other_leaders(distant).iter().all(Option::is_some));
+        assert_eq!(leads(&c, distant)[distant], 0, "with {data_groups} data groups");
+    }
+}
+
+#[test]
 fn when_a_member_dies_its_groups_get_new_leaders_within_twice_the_longest_timeout() {
     let mut c = ready(3, 31);
     c.run_for(secs(20));

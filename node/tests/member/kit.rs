@@ -63,6 +63,8 @@ pub(super) struct Node {
     pub(super) installs: usize,
     /// Each change of whether it follows the log of a group.
     pub(super) following: Vec<(GroupId, bool)>,
+    /// The end of its last lease on each group.
+    pub(super) leases: BTreeMap<GroupId, Option<Nanos>>,
     /// Frames it sent, by channel, lost ones included.
     sent: BTreeMap<Channel, usize>,
     pub(super) sent_bytes: usize,
@@ -135,6 +137,8 @@ pub(super) struct Cluster {
     pub(super) wall_ms: u64,
     /// The [`Config::batch_after`] of members that are started from now on.
     pub(super) batch_after: u32,
+    /// The [`Config::priority`] of members that are started from now on.
+    pub(super) priority: u8,
     protocols: Protocols,
     next_request: u64,
     boots: u64,
@@ -180,6 +184,7 @@ impl Cluster {
             drained: false,
             installs: 0,
             following: Vec::new(),
+            leases: BTreeMap::new(),
             sent: BTreeMap::new(),
             sent_bytes: 0,
             work: Work::default(),
@@ -215,6 +220,7 @@ impl Cluster {
             zones: 0,
             wall_ms: 1_700_000_000_000,
             batch_after: 0,
+            priority: u8::MAX,
             protocols,
             next_request: 0,
             boots: 0,
@@ -257,6 +263,7 @@ impl Cluster {
             drained: false,
             installs: 0,
             following: Vec::new(),
+            leases: BTreeMap::new(),
             sent: BTreeMap::new(),
             sent_bytes: 0,
             work: Work::default(),
@@ -289,6 +296,7 @@ impl Cluster {
         let stores = disk.files.others(self.groups);
         let mut replica = Config::new(GroupId(0), node.id, boot);
         replica.batch_after = self.batch_after;
+        replica.priority = self.priority;
         replica.keep_entries = self.keep_entries;
         if self.groups > 1 {
             replica.keep_bytes = 8 << 10;
@@ -509,7 +517,6 @@ impl Cluster {
                 }));
             }
             Output::Clock(_)
-            | Output::Lease { .. }
             | Output::Role { .. }
             | Output::Members(_)
             | Output::Replicas { .. }
@@ -524,6 +531,7 @@ impl Cluster {
             | Output::Stuck(_)
             | Output::RemovedPeer { .. }
             | Output::Defragment { .. } => {}
+            Output::Lease { group, until, .. } => _ = node.leases.insert(group, until),
             Output::Following { group, is_following } => node.following.push((group, is_following)),
             Output::Fatal(fatal) => node.fatal = Some(fatal),
             Output::Drained => node.drained = true,

@@ -15,6 +15,7 @@ mod bandwidth;
 mod counter;
 mod degraded;
 mod entry_cost;
+mod fence;
 #[path = "../sim_member/files.rs"]
 mod files;
 mod fills;

@@ -18,6 +18,8 @@ use super::kit::{Cluster, Disk, get, put, value_of};
 use super::serving::{events, watch_all};
 use crate::typed::{Reply, read_call};
 
+const SHORT_REVISION_END: i64 = 10_i64.pow(14);
+
 #[test]
 fn restored_rows_survive_restarts_and_reach_a_new_member_with_every_protocol() {
     let rows = backup();
@@ -70,6 +72,7 @@ fn one_file_that_is_restored_repeatedly_gives_no_number_twice() {
         c.settle();
         let first = issue_numbers(&mut c);
         assert!(first.iter().zip(seen).all(|(new, old)| *new > old + 1_000_000), "{first:?} after {seen:?}");
+        assert!(first[0] < SHORT_REVISION_END, "{first:?}");
         // A restart is not a rewind, whether the jump is in the rows or only in the log.
         for (restarts, wait_s) in [(1, 0), (2, 10)] {
             c.run_for(Nanos::from_secs(wait_s));
@@ -82,6 +85,44 @@ fn one_file_that_is_restored_repeatedly_gives_no_number_twice() {
         }
         c.run_for(Nanos::from_secs(1));
         c.check_digests();
+    }
+}
+
+#[test]
+fn the_backup_of_a_restored_cluster_has_short_revisions_too() {
+    let mut rows = backup();
+    let mut seen = 0;
+    for minutes in 1..=2 {
+        let mut c = restored_as(&rows, "raft", 1, Rewind::default(), minutes);
+        c.settle();
+        let revision = issue_revision(&mut c);
+        assert!((seen + 1_000_000..SHORT_REVISION_END).contains(&revision), "{revision} after {seen}");
+        seen = revision;
+        c.run_for(Nanos::from_secs(10));
+        rows = saved_rows(&c);
+    }
+}
+
+/// An earlier release may have restored one of these backups, and clients have then seen its long revisions.
+#[test]
+fn a_cluster_of_an_earlier_release_keeps_long_revisions_after_its_upgrade() {
+    let mut old = Cluster::with_protocols(3, 1, MemberLimits::default(), 10_000, "raft".parse().unwrap());
+    let mut seen = SHORT_REVISION_END;
+    for (minutes, version) in [(1, ClusterVersion::CLUSTER_NAME), (2, ClusterVersion::NEWEST)] {
+        (0..3).for_each(|n| old.stop(n));
+        old.version_max = version;
+        (0..3).for_each(|n| old.start(n));
+        old.settle();
+        old.run_for(Nanos::from_secs(5));
+        old.call(0, Call::RaiseVersion).unwrap();
+        issue_revision(&mut old);
+        old.run_for(Nanos::from_secs(10));
+
+        let mut c = restored_as(&saved_rows(&old), "raft", 1, Rewind::default(), minutes);
+        c.settle();
+        let revision = issue_revision(&mut c);
+        assert!(revision > seen, "{revision} after {seen}, from version {version}");
+        seen = revision;
     }
 }
 
@@ -140,6 +181,12 @@ fn a_restore_revokes_the_fill_tokens_of_the_backup() {
         assert_ne!(fills::miss(&mut c, 1, "loading"), token);
         c.check_digests();
     }
+}
+
+fn issue_revision(c: &mut Cluster) -> i64 {
+    c.call(0, put("counted", "")).unwrap();
+    let Ok(Reply::Kv(KvReply::Range(range))) = c.call(0, get("counted")) else { panic!("the read has failed") };
+    range.revision
 }
 
 /// Returns a new revision, offset and producer id.

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 use bytes::Bytes;
 use triune_member::ClusterVersion;
 use triune_member::api::{Call, Fatal, RequestError};
+use triune_member::cut::Fence;
 use triune_member::store::{CommandError, Engine, Operation};
 use triune_member::system::{self, SystemStore};
 use triune_member::testing::{MemberError, MemberLimits};
@@ -62,6 +63,17 @@ fn a_member_that_is_old_or_unreachable_prevents_raising() {
 }
 
 #[test]
+fn no_fence_is_logged_while_an_older_member_could_not_lift_it() {
+    let mut c = old_cluster("raft", 10_000);
+    (0..3).for_each(|n| restart(&mut c, n, NEW));
+    super::fence::send(&mut c, &[Fence::raised(1)]);
+    c.call(0, put("k", "v")).unwrap();
+    c.call(0, Call::RaiseVersion).unwrap();
+    super::fence::send(&mut c, &[Fence::raised(1)]);
+    assert_eq!(c.call(0, put("k", "v")).err(), Some(RequestError::NoLeader));
+}
+
+#[test]
 fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
     let set_name = |name: &str| Call::write(system::Op::SetName(name.into()));
     let mut c = old_cluster("raft", 10_000);
@@ -69,6 +81,8 @@ fn a_new_operation_stays_out_of_the_log_until_the_version_is_raised() {
     c.run_for(secs(5));
     let entries = c.log_len();
     assert!(rejection(c.call(0, set_name("shop"))).contains("version 30, but the cluster has 29;"));
+    let set_recipients = Call::write(system::Op::SetRecipients("age1".into()));
+    assert!(rejection(c.call(0, set_recipients)).contains("needs cluster version 31"));
     c.run_for(secs(1));
     assert_eq!(c.log_len(), entries);
 

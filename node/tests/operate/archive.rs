@@ -1,19 +1,23 @@
 //! Continuous archiving to a directory: point-in-time recovery, bucket failures, and standby promotion.
 
+use std::ffi::OsStr;
 use std::fs;
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use triune_member::clock::wall_ms;
-use triune_member::recovery::archive::WallTime;
+use triune_member::recovery::archive::{Archive, Succession, WallTime};
+use triune_storage::bucket::{self, BucketUrl};
 
-use crate::harness::{Cluster, Server, triune, until};
+use crate::harness::{Cluster, LinkFault, Links, Server, triune, until};
 use crate::kafka::client::{Client, batch, produce};
 use crate::redis::Redis;
-use crate::rewind::Running;
 use crate::{channel, get, put, runtime};
 
 const SERVER: Server = Server::Triune { disk: "real" };
+#[cfg(feature = "age")]
+const RECIPIENT: &str = "--archive-recipient=age1t7rxyev2z3rw82stdlrrepyc39nvn86l5078zqkf5uasdy86jp6svpy7pa";
 
 /// A cluster with its archive.
 struct Site {
@@ -33,8 +37,7 @@ impl Site {
 
     /// Starts a standby of this site, and waits until each member has a cut.
     fn start_standby(&self, members: usize, flags: &[&'static str]) -> Self {
-        let mut standby = Self::prepare(Cluster::prepare_sized(SERVER, members), &self.archive, flags);
-        standby.cluster.flag(format!("--standby={}", self.archive.display()).leak());
+        let mut standby = self.prepare_standby(members, flags);
         for at in 0..members {
             standby.cluster.launch(at);
         }
@@ -46,8 +49,46 @@ impl Site {
         standby
     }
 
+    fn prepare_standby(&self, members: usize, flags: &[&'static str]) -> Self {
+        let mut standby = Self::prepare(Cluster::prepare_sized(SERVER, members), &self.archive, flags);
+        standby.cluster.flag(format!("--standby={}", self.archive.display()).leak());
+        standby
+    }
+
+    /// Waits until this standby has applied the cut of this time.
+    fn await_position(&self, cut: &str) {
+        let position = || time_in(&self.cluster.admin_page(0, "/readyz?standby")?);
+        until("the standby has the cut", || position().filter(|time| time.as_str() >= cut));
+    }
+
+    fn promote(&self, flags: &[&str]) -> Result<String, String> {
+        let mut arguments: Vec<&dyn AsRef<OsStr>> = vec![&"promote", &self.archive];
+        for flag in flags {
+            arguments.push(flag);
+        }
+        triune(&arguments)
+    }
+
+    /// Waits until a promotion is rejected for this reason. None may get further than its checks.
+    fn await_rejection(&self, flags: &[&str], reason: &str) {
+        let mut timeout_s = 1;
+        until(reason, || {
+            timeout_s += 1;
+            let timeout = format!("--timeout={timeout_s}s");
+            let error = self.promote(&[flags, &[timeout.as_str()]].concat()).unwrap_err();
+            assert!(error.contains("nothing was changed"), "{error}");
+            error.find(reason)
+        });
+    }
+
+    fn open_archive(&self) -> Archive {
+        let store = bucket::open(&BucketUrl::Directory(self.archive.clone()), "--archive").unwrap();
+        Succession::read(&store.into()).unwrap().choose(None).unwrap()
+    }
+
     fn prepare(mut cluster: Cluster, archive: &Path, flags: &[&'static str]) -> Self {
         cluster.flag(format!("--archive={}", archive.display()).leak());
+        cluster.flag("--archive-allow-standby=true");
         for flag in flags {
             cluster.flag(flag);
         }
@@ -98,6 +139,32 @@ impl Site {
         Ok(Self { cluster, archive: PathBuf::new() })
     }
 
+    /// Restores a cluster that archives to the same URL, and waits for its first restore point.
+    fn restore_with_archive(&self, at: &str) -> Self {
+        let flag: &'static str = format!("--archive={}", self.archive.display()).leak();
+        let mut site = self.restore(Some(at), &[flag]).unwrap();
+        site.archive.clone_from(&self.archive);
+        site.await_cut();
+        site
+    }
+
+    /// Waits until the status has a problem with this text, and returns its advice.
+    fn await_problem(&self, text: &str) -> String {
+        until(text, || {
+            let status = self.status()?;
+            let problem = status["problems"].as_array()?.iter().find(|it| it["text"].to_string().contains(text))?;
+            Some(problem["advice"].as_str()?.to_owned())
+        })
+    }
+
+    /// Runs the command that the status advises.
+    fn make_current(&self) {
+        let advice = self.await_problem("not the current cluster");
+        let cluster = advice.split('`').nth(1).unwrap().strip_prefix("triune archive make-current URL ").unwrap();
+        triune(&[&"archive", &"make-current", &self.archive, &cluster]).unwrap();
+        until("the cluster is current", || self.status()?["archive"]["is_current"].as_bool().filter(|it| *it));
+    }
+
     fn objects(&self, kind: &str) -> Vec<PathBuf> {
         let children = |dir: PathBuf| fs::read_dir(dir).into_iter().flatten().map(|entry| entry.unwrap().path());
         let directories = children(self.archive.clone()).flat_map(|cluster| children(cluster.join(kind)));
@@ -105,6 +172,11 @@ impl Site {
         objects.sort();
         objects
     }
+}
+
+/// Finds the first time in a text. Such times sort as strings.
+fn time_in(text: &str) -> Option<String> {
+    text.split([' ', ';', '\n']).find(|word| word.parse::<WallTime>().is_ok()).map(str::to_owned)
 }
 
 #[test]
@@ -188,6 +260,105 @@ fn an_archive_that_is_added_later_begins_with_a_base_and_outlives_its_bucket_and
 
     let new = site.restore(None, &[]).unwrap();
     assert_eq!((new.get("before 0").unwrap(), new.get("during 19").unwrap()), ("old".into(), "kept".into()));
+}
+
+#[test]
+fn a_restored_cluster_is_a_drill_until_it_is_made_current() {
+    let mut old = Site::start(1, &[]);
+    old.put("key", "good").unwrap();
+    let good = old.await_cut();
+    old.put("key", "bad").unwrap();
+    let bad = old.await_cut();
+
+    let mut wrong = old.restore_with_archive(&bad);
+    wrong.put("key", "drill").unwrap();
+    wrong.await_cut();
+    assert_eq!(old.restore(None, &[]).unwrap().get("key").unwrap(), "bad");
+    assert!(
+        triune(&[&"archive", &"make-current", &old.archive, &"cluster-1"]).unwrap_err().contains("no restore point")
+    );
+    old.cluster.kill_all();
+    wrong.make_current();
+    wrong.cluster.kill_all();
+
+    let right = old.restore_with_archive(&good);
+    right.make_current();
+    old.cluster.launch(0);
+    old.await_problem("was replaced by");
+    let copy = old.restore(None, &[]).unwrap();
+    assert_eq!(copy.get("key").unwrap(), "good");
+    assert!(triune(&[&"status", &"--endpoints", &copy.cluster.endpoints()[0]]).unwrap().contains("archiving is off"));
+    right.await_problem("is still running");
+}
+
+#[test]
+fn the_record_that_a_failover_needs_is_uploaded_again_if_it_is_lost() {
+    let site = Site::start(1, &[]);
+    site.await_cut();
+    let record = site.archive.join(site.open_archive().directory()).join("primary");
+    // The record also changes once after the first cut.
+    for _ in 0..3 {
+        until("the bucket has the record", || fs::remove_file(&record).ok());
+    }
+}
+
+#[test]
+fn a_leader_that_alone_has_lost_the_bucket_hands_over() {
+    let cluster = Cluster::prepare_sized(SERVER, 3);
+    let archive = cluster.dir().join("archive");
+    fs::create_dir(&archive).unwrap();
+    let mut site = Site::prepare(cluster, &archive, &["--groups=3"]);
+    let mount = |at: usize| archive.with_file_name(format!("mount-{at}"));
+    for at in 0..3 {
+        std::os::unix::fs::symlink(&archive, mount(at)).unwrap();
+        site.cluster.flag(format!("--archive={}", mount(at).display()).leak());
+        site.cluster.launch(at);
+    }
+    for at in 0..3 {
+        site.cluster.await_ready(at);
+    }
+    site.await_cut();
+
+    let leader = until("a member leads", || (0..3).find(|at| site.metric(*at, "etcd_server_is_leader") == Some(1.0)));
+    fs::remove_file(mount(leader)).unwrap();
+    site.await_cut();
+}
+
+#[cfg(feature = "age")]
+#[test]
+fn an_archive_stays_encrypted_until_the_operator_turns_that_off() {
+    let mut site = Site::start(1, &[RECIPIENT]);
+    site.await_cut();
+    for (flag, is_plain) in [("--archive-recipient=", false), ("--archive-recipient=none", true)] {
+        site.cluster.kill_all();
+        site.cluster.flag(flag);
+        site.cluster.bootstrap();
+        site.put("key", "a secret").unwrap();
+        site.await_cut();
+        let mut objects = site.objects("entries").into_iter().filter_map(|path| fs::read(path).ok());
+        assert_eq!(objects.any(|bytes| String::from_utf8_lossy(&bytes).contains("a secret")), is_plain, "{flag}");
+    }
+}
+
+#[cfg(all(feature = "age", debug_assertions))]
+#[test]
+fn the_recipients_are_stored_when_an_upgrade_finishes() {
+    let mut cluster = Cluster::prepare_sized(SERVER, 1);
+    cluster.env(0, "TRIUNE_TEST_OLDEST_VERSION", "1");
+    let archive = cluster.dir().join("archive");
+    fs::create_dir(&archive).unwrap();
+    let mut site = Site::prepare(cluster, &archive, &[RECIPIENT]);
+    site.cluster.bootstrap();
+    site.await_cut();
+    site.cluster.kill_all();
+    site.cluster.reset_env(0);
+    site.cluster.bootstrap();
+    site.await_cut();
+    assert!(!until("it reports", || site.status()).to_string().contains("--archive-recipient differs"));
+
+    let endpoint = &site.cluster.endpoints()[0];
+    until("the upgrade finishes", || triune(&[&"upgrade", &"finish", &"--endpoints", endpoint]).ok());
+    until("the cluster has the key", || site.status()?["archive"]["recipients"].get(0).cloned());
 }
 
 #[test]
@@ -278,20 +449,146 @@ fn two_standbys_with_the_same_settings_are_not_promoted_together() {
     let old = Site::start(1, &[]);
     old.await_cut();
     let first = old.start_standby(1, &[]);
-    // A standby opens neither its peer port nor its etcd port, so the second can have the same.
     let peer = &first.cluster.peer_addrs()[0];
-    let command = format!(
-        "{} start --name=m0 --peer-addr={peer} --initial-cluster=m0={peer} --listeners=etcd --data-dir={} --standby={}",
-        env!("CARGO_BIN_EXE_triune"),
-        first.cluster.dir().join("twin").display(),
-        old.archive.display()
-    );
-    let second = Running::start(&first.cluster, "second", &command);
+    let mut second = old.prepare_standby(1, &[]);
+    second.cluster.start_by(0, &[("--initial-cluster", format!("m0={peer}")), ("--peer-advertise", peer.clone())]);
+    second.cluster.launch(0);
     first.cluster.await_log(0, "the same --name");
-    until("the second has noticed it too", || second.printed().find("the same --name"));
-    let error = triune(&[&"promote", &old.archive]).unwrap_err();
-    assert!(error.contains("nothing was changed") && error.contains("the same --name"), "{error}");
+    second.cluster.await_log(0, "the same --name");
+    old.await_rejection(&[], "the same --name");
     old.put("still", "writable").unwrap();
+}
+
+#[test]
+fn two_of_three_members_take_over_and_the_third_joins_later() {
+    let old = Site::start(1, &[]);
+    old.put("key", "old").unwrap();
+    let mut new = old.start_standby(3, &[]);
+    until("all members have reported", || (old.objects("standbys").len() == 3).then_some(()));
+    new.cluster.kill(1);
+    new.cluster.kill(2);
+    old.await_rejection(&["--drain"], "m1 does not respond");
+    new.cluster.launch(1);
+    until("the checks pass", || old.promote(&["--drain", "--dry-run"]).ok());
+    old.put("key", "last").unwrap();
+
+    assert!(old.promote(&["--drain"]).unwrap().contains("nothing is lost"));
+    new.cluster.launch(2);
+    new.cluster.await_ready(2);
+    new.await_cut();
+    assert_eq!(new.get("key").unwrap(), "last");
+    assert!(old.promote(&["--drain"]).unwrap().contains("nothing is lost"));
+    let error = old.promote(&["--abort"]).unwrap_err();
+    assert!(error.contains("promoted already") && !error.contains("step 4"), "{error}");
+}
+
+#[test]
+fn a_standby_reports_peer_ports_and_client_ports_that_it_cannot_use() {
+    let old = Site::start(1, &[]);
+    let mut new = old.prepare_standby(2, &[]);
+    let links = Links::between(&mut new.cluster);
+    links.inject(0, LinkFault::Down);
+    new.cluster.launch(0);
+    new.cluster.launch(1);
+    old.await_rejection(&["--drain"], "cannot use the peer port of m0");
+    assert!(new.cluster.admin_page(1, "/readyz?standby").is_none());
+
+    links.repair();
+    until("the checks pass", || old.promote(&["--drain", "--dry-run"]).ok());
+    let _other_program = until("the port is free", || TcpListener::bind(&new.cluster.redis_addrs()[0]).ok());
+    old.await_rejection(&["--drain"], "it could not serve");
+    old.put("still", "writable").unwrap();
+}
+
+#[test]
+fn an_interrupted_switchover_pauses_the_primary_until_it_is_aborted() {
+    let mut old = Site::start(1, &["--groups=2"]);
+    old.await_cut();
+    old.open_archive().put_fence(1).unwrap();
+    until("the primary pauses", || old.put("key", "").err().filter(|error| error.message().contains("no leader")));
+    until("readiness fails", || old.cluster.admin_page(0, "/readyz").is_none().then_some(()));
+    old.cluster.kill(0);
+    old.cluster.launch(0);
+
+    assert!(old.promote(&["--drain"]).unwrap_err().contains("was aborted"));
+    until("the primary resumes", || old.put("key", "after the abort").ok());
+    old.cluster.await_ready(0);
+    let new = old.start_standby(1, &["--groups=2"]);
+    assert!(old.promote(&["--drain"]).unwrap().contains("nothing is lost"));
+    assert_eq!(new.get("key").unwrap(), "after the abort");
+}
+
+#[test]
+fn a_cluster_that_allows_no_standby_cannot_be_stopped_through_its_bucket() {
+    let mut old = Site::start(1, &["--archive-allow-standby=false"]);
+    let new = old.start_standby(1, &[]);
+    new.cluster.await_log(0, "allows no standby");
+    old.await_rejection(&[], "--archive-allow-standby");
+    old.promote(&["--force"]).unwrap();
+    old.await_cut();
+    old.cluster.kill(0);
+    old.cluster.bootstrap();
+    old.await_cut();
+}
+
+#[test]
+fn a_killed_standby_is_recovered_without_its_bucket() {
+    let mut old = Site::start(1, &["--groups=2"]);
+    let mut new = old.start_standby(1, &["--groups=2"]);
+    let revision = old.put("key", "kept").unwrap();
+    new.await_position(&old.await_cut());
+    new.cluster.kill(0);
+    old.cluster.kill(0);
+    fs::remove_dir_all(&old.archive).unwrap();
+
+    let report = triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &new.cluster.data(0)]).unwrap();
+    assert!(report.contains("nobody is fenced"), "{report}");
+    new.cluster.bootstrap();
+    assert_eq!(new.get("key").unwrap(), "kept");
+    assert!(new.put("next", "").unwrap() > revision + 1_000_000);
+}
+
+#[test]
+fn a_forced_promotion_takes_over_at_the_last_whole_cut() {
+    let mut old = Site::start(1, &[]);
+    let mut new = old.start_standby(1, &[]);
+    new.cluster.kill(0);
+    old.put("key", "whole").unwrap();
+    let whole = old.await_cut();
+    let replicated = old.objects("entries");
+    old.put("key", "without its entries").unwrap();
+    let incomplete = old.await_cut();
+    old.cluster.kill(0);
+    for object in old.objects("entries").iter().filter(|object| !replicated.contains(object)) {
+        fs::remove_file(object).unwrap();
+    }
+
+    new.cluster.launch(0);
+    old.await_rejection(&[], "is missing");
+    let report = old.promote(&["--force"]).unwrap();
+    assert!((whole..incomplete).contains(&time_in(&report).unwrap()), "{report}");
+    assert_eq!(new.get("key").unwrap(), "whole");
+}
+
+#[test]
+fn a_standby_that_was_down_for_longer_than_the_retention_imports_in_its_first_poll() {
+    let old = Site::start(1, &["--archive-retention=4s"]);
+    let mut new = old.start_standby(1, &[]);
+    new.cluster.kill(0);
+    old.await_cut();
+    let needed = old.objects("cuts");
+    until("its next cut has expired", || {
+        old.put("tick", "").ok()?;
+        needed.iter().all(|cut| !cut.exists()).then_some(())
+    });
+    let last = old.await_cut();
+    old.cluster.pause(0);
+    let earlier_log = new.cluster.log_text(0).len();
+    new.cluster.launch(0);
+    new.await_position(&last);
+    old.cluster.resume(0);
+    let log = new.cluster.log_text(0).split_off(earlier_log);
+    assert!(log.contains("restarting from the newest") && !log.contains("not ready: the object"), "{log}");
 }
 
 #[test]

@@ -55,11 +55,12 @@ fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rej
     assert!(Redis::connect(&new.redis_addrs()[0]).call("CONFIG GET cache-memory-databases").ends_with(" 0-7"));
     let mut kafka = Client::connect(&new.kafka_addrs()[0]);
     assert_eq!(kafka.produce(&numbered(0)), Ok(0), "the repeated batch is recognised");
-    assert!(kafka.produce(&numbered(1)).unwrap() > crate::rewind::JUMP_MIN);
+    let first_new = kafka.produce(&numbered(1)).unwrap();
+    assert!(first_new > crate::rewind::JUMP_MIN);
     assert!(kafka.call(&InitProducerIdRequest::default()).producer_id > lost_id);
     assert_eq!(new.data(0).metadata().unwrap().permissions().mode() & 0o777, 0o700);
     let offsets = kafka.call(&OffsetFetchRequest { group_id: "g".into(), ..Default::default() });
-    assert_eq!(offsets.topics[0].partitions[0].committed_offset, 1);
+    assert_eq!(offsets.topics[0].partitions[0].committed_offset, first_new, "the offset has passed the gap");
 
     new.kill(1);
     fs::remove_dir_all(new.data(1)).unwrap();

@@ -336,6 +336,7 @@ fn promote_with_source(fate: OldPrimary) {
     let elsewhere = old.dir().join("elsewhere");
     std::fs::create_dir(&archive).unwrap();
     old.flag(format!("--archive={}", archive.display()).leak());
+    old.flag("--archive-allow-standby");
     new.flag(format!("--standby={}", elsewhere.display()).leak());
     old.flag(source);
     new.flag(source);

@@ -3,6 +3,9 @@
 //! [`open`] turns a [`BucketUrl`] into an [`ObjectStore`]. An object key consists of parts that are joined by `/`. Each
 //! method blocks until its requests complete, which can take minutes.
 //!
+//! An S3 request that stalls or loses its connection is sent again. So a put or a deletion can take effect twice, and
+//! the second time may be after the method has returned.
+//!
 //! Only features that all servers support are used. There are no conditional puts and no multipart uploads.
 
 #[cfg(feature = "file")]
@@ -19,7 +22,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-pub use self::url::BucketUrl;
+pub use self::url::{BucketUrl, S3Url};
 
 /// A bucket, or a prefix within one.
 pub trait ObjectStore: Send + Sync {
@@ -69,9 +72,9 @@ pub fn open(url: &BucketUrl, setting: &'static str) -> Result<Box<dyn ObjectStor
     match url {
         BucketUrl::Directory(root) => Ok(Box::new(directory::Directory { root: root.clone(), setting })),
         #[cfg(feature = "s3")]
-        BucketUrl::S3 { name, prefix } => Ok(Box::new(s3::S3::new(name, prefix, setting)?)),
+        BucketUrl::S3(url) => Ok(Box::new(s3::S3::new(url, setting)?)),
         #[cfg(not(feature = "s3"))]
-        BucketUrl::S3 { .. } => Err("this binary was built without the feature s3".into()),
+        BucketUrl::S3(_) => Err("this binary was built without the feature s3".into()),
     }
 }
 

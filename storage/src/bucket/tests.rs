@@ -1,8 +1,31 @@
-//! Tests directory listings, and the probe against the defects of real servers.
+//! Tests URLs, directory listings, and the probe against the defects of real servers.
 
 use super::mem::MemObjects;
 use super::*;
 use crate::testdir::TestDir;
+
+#[cfg(feature = "s3")]
+#[test]
+fn a_url_can_name_its_region_and_endpoint() {
+    let normalized = |text: &str| text.parse::<BucketUrl>().map(|url| url.to_string());
+    for text in ["s3://b", "s3://b?region=r", "s3://b/p?endpoint=http://[::1]:9000", "/what?region=/"] {
+        assert_eq!(normalized(text).unwrap(), text);
+    }
+    assert_eq!(normalized("s3://b/p/?endpoint=https://h/&region=r").unwrap(), "s3://b/p?region=r&endpoint=https://h");
+    for query in [
+        "",
+        "zone=z",
+        "region=",
+        "region=r/key",
+        "region=r&region=s",
+        "endpoint=h",
+        "endpoint=http://",
+        "endpoint=http://h/key",
+        "endpoint=http://me:secret@h",
+    ] {
+        assert!(normalized(&format!("s3://b?{query}")).is_err(), "{query}");
+    }
+}
 
 #[test]
 fn a_directory_lists_like_a_server() {

@@ -47,8 +47,8 @@ use std::{cmp, mem};
 use triune_member::api::{AuthError, FIRST_GROUP, RequestError, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Groups, Notice, Origin, Outcome, Setup, StateError,
-    Step, Ticket,
+    BackupGuard, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Groups, Notice, Origin, Outcome, Setup,
+    StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
@@ -157,6 +157,15 @@ impl Engine for CacheStore {
     const SCATTERED_TABLES: &'static [Table] = &[TABLE];
     // The leader of each group with slots holds the memory class outside the log, so its service needs the lease.
     const LEASED_GROUPS: u32 = GROUPS_MAX as u32;
+
+    /// While a slot moves, views from different moments could have its keys in two groups, or in none.
+    fn backup_guard() -> Option<BackupGuard<Self>> {
+        let version = |reply: CacheReply| match reply {
+            CacheReply::Ownership(ownership) if ownership.layout.moving.is_none() => Some(ownership.layout.version),
+            _ => None,
+        };
+        Some(BackupGuard::Layout { query: Query::Ownership, version })
+    }
 
     fn load(rows: &Arc<dyn OrderedStore>) -> Result<Self::Stored, StateError> {
         let view = rows.view()?;

@@ -39,7 +39,13 @@ impl Frontend {
         // A member that joined later knows no initial members.
         let is_initial_member =
             self.config.form.members.iter().any(|initial_member| initial_member.disk == record.disk);
-        let wait_max = if self.is_reachable(record.node()) { CONNECTED_WAIT_MAX } else { UNCONNECTED_WAIT_MAX };
+        let wait_max = if self.is_reachable(record.node()) {
+            CONNECTED_WAIT_MAX
+        } else if self.state.has_parent {
+            TAKEOVER_WAIT_MAX
+        } else {
+            UNCONNECTED_WAIT_MAX
+        };
         is_initial_member && !has_announced && running_for < wait_max
     }
 }
@@ -49,5 +55,23 @@ const ARCHIVE_WAIT_MAX: Nanos = Nanos::from_secs(10);
 /// The wait for an initial member without a link. All initial members ran at bootstrap, but one may still be opening
 /// its files.
 const UNCONNECTED_WAIT_MAX: Nanos = Nanos::from_secs(5);
+/// Replaces `UNCONNECTED_WAIT_MAX` while the clients of an earlier cluster wait. A promotion needs only a majority.
+const TAKEOVER_WAIT_MAX: Nanos = Nanos::from_secs(2);
 /// The wait for an initial member that is connected to this member, and perhaps not to the leader.
 const CONNECTED_WAIT_MAX: Nanos = Nanos::from_secs(30);
+
+#[cfg(test)]
+mod tests {
+    use super::super::FrontendConfig;
+    use super::*;
+
+    #[test]
+    fn a_promoted_cluster_waits_less_for_a_dead_initial_member() {
+        let dead = MemberRecord { disk: 2, ..MemberRecord::default() };
+        let mut frontend = Frontend::new(FrontendConfig::default());
+        frontend.config.form.members.push(dead.clone());
+        assert!(frontend.awaits_initial_member(&dead, Nanos::from_secs(3)));
+        frontend.state.has_parent = true;
+        assert!(!frontend.awaits_initial_member(&dead, Nanos::from_secs(3)));
+    }
+}

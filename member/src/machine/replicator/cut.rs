@@ -226,6 +226,7 @@ impl Replicator {
         let Some(Attempt { table, cut: Some(cut), .. }) = &mut self.cuts.attempt else { return };
         cut.version = state.version;
         cut.parent = state.parent;
+        cut.recipients.clone_from(&state.recipients);
         let recoveries = |table: &Placement| Vec::from_iter(table.data_rows().map(|(_, row)| row.recovered_at));
         if recoveries(table) != recoveries(&state.table) {
             self.end_cut(turn, Err(RequestError::Busy));
@@ -299,6 +300,7 @@ impl Replicator {
         let Some(check) = check.filter(|check| check.point.index == state.index.0) else { return };
         check.point.digest = state.digest;
         check.point.is_fenced = state.is_fenced;
+        check.point.fence_attempt = state.fence_attempt;
         check.has_digest = true;
         if group == FIRST_GROUP {
             self.on_first_state(turn, state);

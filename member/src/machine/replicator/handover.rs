@@ -8,6 +8,9 @@
 //! request ─▶ Output::HandOver ─ the store's process copies ─▶ Request::HandedOver ─▶ transfer to that member
 //! ```
 //! A leader that is to remove itself transfers its leadership instead. The successor then makes the change.
+//!
+//! A fenced group has no handover. The copy waits for open transactions, which cannot end until the fence is lifted,
+//! and lifting it may need another leader.
 
 use triune_consensus::{AdminError, AdminId, AdminOp, ConfigChange, Input};
 use triune_transport::{GroupId, NodeId};
@@ -27,6 +30,10 @@ impl Replicator {
 
     /// Passes a request to the group's replica, immediately or after a handover.
     pub(super) fn admin(&mut self, turn: &mut Turn<'_>, group: GroupId, id: AdminId, op: AdminOp) {
+        if self.slots.get(&group).is_some_and(|slot| slot.is_fenced) {
+            self.abandon_handover(turn, group);
+        }
+
         // Empty `candidates` mean that no handover is needed or possible.
         let candidates = self.successors(group, &op).unwrap_or_default();
         let Some(slot) = self.slots.get_mut(&group) else { return };
@@ -68,7 +75,7 @@ impl Replicator {
         }
     }
 
-    /// Fails the request that waits for a handover, because the term is over.
+    /// Fails the request that waits for a handover, because the term is over or the group is fenced.
     pub(super) fn abandon_handover(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         let Some(slot) = self.slots.get_mut(&group) else { return };
         if let Some((id, _)) = slot.handover.take() {
@@ -94,7 +101,7 @@ impl Replicator {
     /// The members that may lead after `op`, best first. `None` if it needs no handover.
     fn successors(&mut self, group: GroupId, op: &AdminOp) -> Option<Vec<NodeId>> {
         let is_leased = group.0 < self.factory.leased_groups;
-        let slot = self.slots.get(&group).filter(|slot| is_leased && slot.role.leads())?;
+        let slot = self.slots.get(&group).filter(|slot| is_leased && slot.role.leads() && !slot.is_fenced)?;
         let wanted = match op {
             AdminOp::Transfer { to } => *to,
             AdminOp::Change { change: ConfigChange::Remove(old) | ConfigChange::Replace { old, .. }, .. }
@@ -113,7 +120,9 @@ impl Replicator {
         voters.retain(|node| *node != self.node && (Some(*node) == wanted || (may_choose && is_healthy(node))));
         // The wanted member comes first. Equally healthy ones follow at random, so that one that cannot win an election
         // is not chosen every time.
-        voters.sort_by_cached_key(|node| (Some(*node) != wanted, self.health.fitness(*node), self.rng.draw()));
+        voters.sort_by_cached_key(|node| {
+            (Some(*node) != wanted, self.health.fitness(*node), self.peers.priority_penalty(*node), self.rng.draw())
+        });
         Some(voters)
     }
 }

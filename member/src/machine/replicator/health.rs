@@ -596,7 +596,8 @@ impl Replicator {
         let candidates: Vec<_> = voters.filter(|(_, disk)| may_succeed(*disk)).collect();
         // Equal candidates are chosen at random, which spreads the groups over them.
         let best = candidates.into_iter().min_by_key(|(voter, disk)| {
-            (self.health.fitness(*disk), Reverse(replica.matched(*voter)), self.rng.draw())
+            let penalty = self.peers.priority_penalty(*disk);
+            (self.health.fitness(*disk), penalty, Reverse(replica.matched(*voter)), self.rng.draw())
         });
         best.map(|(voter, _)| voter)
     }

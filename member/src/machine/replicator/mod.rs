@@ -129,6 +129,8 @@ struct ReplicaSlot {
     proposals: Proposals,
     /// The end of the leader's lease, as last reported to the host. `None` if the replica has no lease.
     lease: Option<Nanos>,
+    /// Whether the group rejects all clients, also those of the data outside its log.
+    is_fenced: bool,
     /// The change of leader that waits until the data outside the log is copied to the successor.
     handover: Option<(AdminId, AdminOp)>,
     /// As the leader, the replica changes its configuration only once this member has applied group 0 up to this index.
@@ -317,6 +319,7 @@ impl Replicator {
             aliases,
             proposals: Proposals::default(),
             lease: None,
+            is_fenced: false,
             handover: None,
             table_index_min: Index::ZERO,
             written,
@@ -384,6 +387,12 @@ impl Replicator {
             ToReplica::Fetched { req, entries } => self.input(turn, group, Input::Entries { req, entries }),
             ToReplica::Admin { id, op } => self.admin(turn, group, id, op),
             ToReplica::StateAtCut(state) => self.on_state_at_cut(turn, group, &state),
+            ToReplica::Fence { is_raised } => {
+                slot.is_fenced = is_raised;
+                if group.0 < self.factory.leased_groups {
+                    self.publish_lease(turn, group);
+                }
+            }
             ToReplica::Lease(need) => self.input(turn, group, Input::Lease(need)),
             ToReplica::Resign => self.request(turn, group, AdminOp::Transfer { to: None }),
             ToReplica::HandedOver { epoch, to } => self.on_handed_over(turn, group, epoch, to),
@@ -615,8 +624,9 @@ impl Replicator {
     /// ends the lease immediately. Small extensions are left out, because every round of reads causes one. So are those
     /// that end in the past, which every heartbeat causes while no lease is requested.
     fn publish_lease(&mut self, turn: &mut Turn<'_>, group: GroupId) {
-        let Some(ReplicaSlot { replica, lease, .. }) = self.slots.get_mut(&group) else { return };
-        let until = replica.lease();
+        let Some(ReplicaSlot { replica, lease, is_fenced, .. }) = self.slots.get_mut(&group) else { return };
+        // A fence makes the lease expire. If it ended, its holder would resign to get a new one.
+        let until = replica.lease().map(|until| if *is_fenced { Nanos::ZERO } else { until });
         let has_changed = match (*lease, until) {
             (Some(old), Some(new)) if new < old => true,
             (Some(old), Some(new)) if old <= turn.now => new > turn.now,

@@ -54,6 +54,18 @@ impl Peers {
         self.received.iter().map(|(peer, received)| (*peer, received.availability))
     }
 
+    /// See [`Availability::priority_penalty`].
+    pub(super) fn priority_penalty(&self, peer: NodeId) -> u32 {
+        self.get(peer).and_then(|availability| availability.priority_penalty).unwrap_or(0)
+    }
+
+    /// The penalty by which groups are spread. It is 0 while a peer ignores priorities, because that one would hand
+    /// each group back.
+    pub(super) fn placement_penalty(&self, member: Availability) -> u32 {
+        let is_understood = || self.iter().all(|(_, peer)| peer.priority_penalty.is_some());
+        member.priority_penalty.filter(|penalty| *penalty > 0 && is_understood()).unwrap_or(0)
+    }
+
     /// Whether `peer` can stand in for this member, whose memory is at `level`.
     pub(super) fn can_stand_in(&self, peer: NodeId, level: MemoryLevel) -> bool {
         match self.get(peer) {
@@ -106,6 +118,7 @@ impl Replicator {
             memory_budget_bytes: self.space.memory.map_or(0, |used| used.budget.0),
             is_stopping: self.placement.draining,
             is_repairing: !self.repairing.is_empty(),
+            priority_penalty: Some((u8::MAX - self.factory.config.priority).into()),
         }
     }
 
@@ -222,3 +235,19 @@ impl Replicator {
 /// How long a status counts if no other follows.
 const STATUS_TIMEOUT: Nanos = Nanos::from_secs(3);
 const REPEAT_REPLICAS_EVERY: Nanos = Nanos::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn priorities_move_no_group_while_a_peer_ignores_them() {
+        let distant = Availability { priority_penalty: Some(55), ..Availability::default() };
+        let mut peers = Peers::default();
+        for (availability, expected) in [(Availability::default(), 0), (distant, 55)] {
+            let received = Received { availability, spare_bytes: None, stand_in_disks: Vec::new(), at: Nanos::ZERO };
+            peers.received.insert(NodeId(1), received);
+            assert_eq!(peers.placement_penalty(distant), expected);
+        }
+    }
+}

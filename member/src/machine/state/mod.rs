@@ -157,7 +157,9 @@ impl State {
             ToState::LeaderGossip(id, gossip) => {
                 self.run(turn, FIRST_GROUP, |first, _| first.stores.on_gossip(id, &gossip))
             }
-            ToState::Fence => self.run_all(turn, Group::propose_fence),
+            // An older member would never lift the fence.
+            ToState::Fence(_) if self.first().applied.version < ClusterVersion::SWITCHOVER => {}
+            ToState::Fence(fence) => self.run_all(turn, |group, turn| group.propose_fence(turn, fence)),
             ToState::Defragment(id) => self.on_defragment(turn, id),
             ToState::GroupList(id, groups) => self.on_group_list(turn, id, groups),
             ToState::Status(id, status) => self.on_status(turn, id, status),
@@ -403,6 +405,7 @@ impl State {
         }
         self.run(turn, id, |group, turn| {
             group.report_time(turn);
+            group.report_fence(turn);
             group.follow_move(turn);
         });
         self.paused = self.group(id).is_mid_entry().then_some(id);

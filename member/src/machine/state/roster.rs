@@ -126,6 +126,7 @@ impl State {
             config_index: first.applied.config_index,
             settled: first.applied.is_settled(),
             placement: Arc::clone(&tables.placement),
+            has_parent: tables.parent != 0,
             established: first.established,
         }));
     }

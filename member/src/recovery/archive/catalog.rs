@@ -1,4 +1,4 @@
-//! The contents of a bucket, from the keys alone: which clusters have written to it, and which times can be restored.
+//! The contents of a bucket: which clusters have written to it, and which times can be restored.
 
 use std::sync::Arc;
 
@@ -43,51 +43,6 @@ impl Timeline {
         timelines.sort_by_key(|timeline| timeline.newest.wall_time_ms);
         Ok(timelines)
     }
-
-    /// Chooses the cluster that ran at the time `at`, or else the one that has succeeded all others.
-    ///
-    /// # Errors
-    /// If the bucket fails, and [`ArchiveError::Unavailable`] if there is no such cluster or more than one.
-    pub fn choose(mut timelines: Vec<Self>, at: Option<WallTime>) -> Result<Self, ArchiveError> {
-        let directories = Vec::from_iter(timelines.iter().map(|timeline| format!("/{}", timeline.archive.directory())));
-        if let Some(at) = at.filter(|_| timelines.len() > 1) {
-            let mut running = Vec::new();
-            for timeline in &timelines {
-                if Catalog::read(&timeline.archive)?.cut_at(at).is_ok() {
-                    running.push(timeline.clone());
-                }
-            }
-            timelines = running;
-            if timelines.is_empty() {
-                return Err(ArchiveError::Unavailable(format!("no cluster has {at}; see `triune archive list`")));
-            }
-        }
-        let newest = timelines.pop().ok_or_else(|| {
-            ArchiveError::Unavailable("there is no archive; check the URL, and that the members have --archive".into())
-        })?;
-        if timelines.is_empty() || (at.is_none() && newest.has_succeeded(timelines)?) {
-            return Ok(newest);
-        }
-        Err(ArchiveError::Unavailable(format!(
-            "several clusters have written to this URL; see `triune archive list`, and add one of {} to it",
-            directories.join(", ")
-        )))
-    }
-
-    /// Whether all `others` are ancestors of this cluster, and have stopped. A copy for a test descends from a cluster
-    /// too, but that one still runs.
-    pub(crate) fn has_succeeded(&self, mut others: Vec<Self>) -> Result<bool, ArchiveError> {
-        let mut child = self.clone();
-        while let Some(at) = others.iter().position(|other| Some(other.archive.cluster()) == child.parent) {
-            let parent = others.swap_remove(at);
-            let have_overlapped = child.archive.newest_cut_until(parent.newest.log_ms, |_| true)?.is_some();
-            if have_overlapped && parent.archive.end()?.is_none() {
-                return Ok(false);
-            }
-            child = parent;
-        }
-        Ok(others.is_empty())
-    }
 }
 
 /// The cuts of one cluster that have not expired.
@@ -119,7 +74,7 @@ impl Catalog {
         &self.cuts
     }
 
-    /// Lists the spans in order.
+    /// Lists the spans in order, from the keys alone.
     pub fn spans(&self) -> Vec<Span> {
         let mut spans = Vec::<Span>::new();
         for cut in self.restorable() {
@@ -130,6 +85,27 @@ impl Catalog {
             }
         }
         spans
+    }
+
+    /// Like [`Self::spans`], without the times whose oldest objects are missing, as after a lifecycle rule.
+    /// It [checks](Archive::still_has) the ends of each span. Only a replay finds every missing object.
+    ///
+    /// # Errors
+    /// If the bucket fails.
+    pub fn checked_spans(&self, archive: &Archive) -> Result<Vec<Span>, ArchiveError> {
+        let mut spans = Vec::new();
+        for Span { first, last } in self.spans() {
+            let cuts = self.restorable().filter(|cut| (first..=last).contains(cut));
+            match (is_intact(archive, first)?, is_intact(archive, last)?) {
+                (true, true) => spans.push(Span { first, last }),
+                (true, false) => spans.push(Span { first, last: last_intact(archive, first, &Vec::from_iter(cuts))? }),
+                (false, true) => {
+                    spans.push(Span { first: last_intact(archive, last, &Vec::from_iter(cuts.rev()))?, last });
+                }
+                (false, false) => {}
+            }
+        }
+        Ok(spans)
     }
 
     /// Returns the newest cut that can be restored, and precedes this log time.
@@ -157,7 +133,7 @@ impl Catalog {
         archive.manifest(cut)
     }
 
-    fn cut_at(&self, at: WallTime) -> Result<CutKey, ArchiveError> {
+    pub(super) fn cut_at(&self, at: WallTime) -> Result<CutKey, ArchiveError> {
         let spans = self.spans();
         let (Some(oldest), Some(newest)) = (spans.first(), spans.last()) else { return Err(nothing_yet()) };
         let is_inside =
@@ -184,6 +160,23 @@ impl Catalog {
     fn restorable(&self) -> impl DoubleEndedIterator<Item = CutKey> {
         self.cuts.iter().copied().filter(|cut| cut.is_restorable())
     }
+}
+
+fn is_intact(archive: &Archive, cut: CutKey) -> Result<bool, ArchiveError> {
+    archive.intact_manifest(cut)?.map_or(Ok(false), |manifest| archive.still_has(&manifest))
+}
+
+/// Bisects `cuts`, which begin with the `intact` one, for the last before the damage.
+fn last_intact(archive: &Archive, mut intact: CutKey, mut cuts: &[CutKey]) -> Result<CutKey, ArchiveError> {
+    while let (before, [middle, after @ ..]) = cuts.split_at(cuts.len() / 2) {
+        if is_intact(archive, *middle)? {
+            intact = *middle;
+            cuts = after;
+        } else {
+            cuts = before;
+        }
+    }
+    Ok(intact)
 }
 
 fn nothing_yet() -> ArchiveError {

@@ -123,6 +123,7 @@ impl Chain {
             lag_ms_max: self.settings.lag_ms_max,
             last_gap: last.and_then(|last| last.last_gap),
             gaps: last.map_or(0, |last| last.gaps),
+            retention_ms: 0,
         };
         self.record_span(&mut manifest);
         manifest
@@ -177,8 +178,9 @@ impl Chain {
 
     /// `weight` is what this cut adds for the group, or `None` if it has a gap.
     fn group_manifest(&self, point: &CutPoint, log_ms: u64, weight: Option<u64>) -> GroupManifest {
-        let CutPoint { group, index, digest, is_fenced, recovered_at, .. } = *point;
-        let mut next = GroupManifest { group, index, digest, is_fenced, recovered_at, ..GroupManifest::default() };
+        let CutPoint { group, index, digest, is_fenced, fence_attempt, recovered_at, .. } = *point;
+        let mut next =
+            GroupManifest { group, index, digest, is_fenced, fence_attempt, recovered_at, ..GroupManifest::default() };
         match (weight, self.last_of(point)) {
             (None, _) => next.gap_ms = log_ms,
             (Some(weight), Some(last)) => {
@@ -281,9 +283,11 @@ mod tests {
         let group = manifest.group(FIRST_DATA_GROUP).unwrap();
         assert_eq!([group.index, group.digest, group.recovered_at], [20, 7, 3]);
         assert_eq!(manifest.global_groups(), 2);
-        assert!(!manifest.is_final());
+        assert!(!manifest.is_final(0));
         points[0].is_fenced = true;
-        assert!(put_cut(&mut chain, 3_000, &points).is_final());
+        assert!(put_cut(&mut chain, 3_000, &points).is_final(0));
+        points[0].fence_attempt = 1;
+        assert!(!put_cut(&mut chain, 4_000, &points).is_final(1), "the other fences may be lifted");
     }
 
     #[test]

@@ -76,6 +76,9 @@ pub struct Manifest {
     /// How many gaps the cluster's archive has had.
     #[prost(uint64, tag = "9")]
     pub gaps: u64,
+    /// How long a successor keeps this archive at least, or 0 if that is unknown.
+    #[prost(uint64, tag = "30")]
+    pub retention_ms: u64,
 }
 
 /// One group at a cut.
@@ -105,6 +108,9 @@ pub struct GroupManifest {
     /// What a restore must read after the base snapshot, in bytes. It decides when the next base snapshot is due.
     #[prost(uint64, tag = "8")]
     pub(super) weight: u64,
+    /// The attempt of the group's last [`Fence`](crate::cut::Fence), or 0.
+    #[prost(uint64, tag = "9")]
+    pub fence_attempt: u64,
 }
 
 /// A group's snapshot in the archive. One without parts represents the empty state before the first entry.
@@ -183,9 +189,9 @@ impl Manifest {
         self.groups.iter().map(|group| GroupId(group.group)).filter(|group| is_data_group(*group))
     }
 
-    /// Whether the cluster has accepted no write after this cut, and never will.
-    pub fn is_final(&self) -> bool {
-        self.groups.iter().all(|group| group.is_fenced)
+    /// Whether the cluster accepts no write after this cut, unless this attempt to promote a standby is aborted.
+    pub fn is_final(&self, attempt: u64) -> bool {
+        self.groups.iter().all(|group| group.is_fenced && group.fence_attempt == attempt)
     }
 
     /// A restore of this cut needs no entries from the cuts up to this time.
@@ -217,6 +223,12 @@ impl Archive {
     /// If the bucket fails.
     pub fn cuts_after(&self, log_ms: u64) -> Result<Vec<CutKey>, ArchiveError> {
         self.first_cuts_after(log_ms, usize::MAX)
+    }
+
+    /// Like [`Self::cuts_after`], but with a single listing. Use it only if few cuts are expected.
+    pub(crate) fn recent_cuts_after(&self, log_ms: u64) -> Result<Vec<CutKey>, ArchiveError> {
+        let keys = self.list(CUTS, &timed_key(CUTS, log_ms.saturating_add(1)))?;
+        Ok(keys.iter().filter_map(|key| CutKey::parse(key)).collect())
     }
 
     /// Like [`Self::cuts_after`], but lists no further hour once it has `enough` cuts.

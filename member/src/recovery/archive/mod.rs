@@ -6,11 +6,14 @@
 //! imports the base snapshots that a manifest names, and applies the entries up to its cut.
 //!
 //! ```text
+//! current/NUMBER-WALL_MS-cluster-ID              which cluster is the current one                    succession.rs
 //! cluster-ID/cuts/HOUR/LOG_MS-WALL_MS-SINCE_MS   a manifest; its key shows what can be restored      manifest.rs
 //!            entries/HOUR/LOG_MS-JOB-N           entries of some groups, about 8 MiB at most         entries.rs
 //!            bases/LOG_MS-GROUP-JOB/N            a part of a snapshot                                base.rs
+//!            running                             when a former cluster last ran                      succession.rs
+//!            probe                               shows that a member can write                       objects.rs
 //!            start                               the oldest cut that is kept                         prune.rs
-//!            fence, end, promotions/, standbys/  the change to another cluster                       promotion.rs
+//!            attempts/, end, standbys/, ...      the change to another cluster                       promotion/
 //! ```
 //! 1. A manifest is uploaded after everything that it names. Other objects without a manifest are never read.
 //! 2. Entries, base snapshots and manifests are written once, each under a new key. No upload is conditional.
@@ -35,6 +38,8 @@ mod parallel;
 mod promotion;
 mod prune;
 mod restorer;
+mod spool;
+mod succession;
 #[cfg(test)]
 mod tests;
 
@@ -45,6 +50,12 @@ pub use entries::put_entries;
 pub use error::{ArchiveError, WallTime};
 pub use manifest::{Base, CutKey, EntriesObject, EntryRange, Gap, GroupManifest, Manifest};
 pub use objects::{Archive, Codec, Upload};
-pub use promotion::{End, StandbyRecord};
+pub use promotion::{
+    End, Promotion, PromotionError, PromotionIo, PromotionMode, PromotionStep, Proposer, StandbyRecord,
+};
+pub(crate) use promotion::{PrimaryRecord, Target};
 pub use prune::prune;
+pub(crate) use prune::prune_former;
 pub use restorer::{OpenRows, Progress, Restorer};
+pub(crate) use spool::Spool;
+pub use succession::{ClusterRole, Succession};

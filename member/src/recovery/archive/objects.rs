@@ -77,11 +77,27 @@ impl Archive {
         u64::from_str_radix(directory.strip_prefix(DIR_PREFIX)?, 16).ok().map(ClusterId)
     }
 
+    /// Fails unless this process can upload and read an object.
+    pub(crate) fn probe(&self) -> Result<(), ArchiveError> {
+        self.put_message(PROBE, &())?;
+        self.get_message(PROBE)
+    }
+
+    /// Returns the bucket, which all clusters at the URL share.
+    pub const fn store(&self) -> &Arc<dyn ObjectStore> {
+        &self.store
+    }
+
     /// Uploads an object that has clients' data.
     pub(super) fn put_private(&self, key: &str, body: &[u8]) -> Result<(), ArchiveError> {
         let Some(encrypt) = &self.encrypt else { return self.put(key, PLAIN, body) };
         let body = encrypt(body).map_err(|cause| ArchiveError::Bucket { key: self.full(key), cause })?;
         self.put(key, ENCRYPTED, &body)
+    }
+
+    /// Copies an object into another archive, where it is not encrypted.
+    pub(super) fn copy_to(&self, other: &Self, key: &str) -> Result<(), ArchiveError> {
+        other.put(key, PLAIN, &self.get(key)?)
     }
 
     pub(super) fn put_message(&self, key: &str, message: &impl Message) -> Result<(), ArchiveError> {
@@ -208,6 +224,7 @@ fn checksum_of(key: &str, sealed: &[u8]) -> u32 {
 pub(super) const OBJECT_BYTES: usize = if cfg!(test) { 1 << 10 } else { 8 << 20 };
 pub(super) const HOUR_MS: u64 = 3_600_000;
 const DIR_PREFIX: &str = "cluster-";
+const PROBE: &str = "probe";
 const MAGIC: &[u8] = b"TRIUNEA1";
 const PLAIN: u8 = 0;
 const ENCRYPTED: u8 = 1;

@@ -3,14 +3,17 @@
 //! The anchor is the last cut before the retention window that can be restored. It stays, with its base snapshots and
 //! the entries since then, and so does everything later. So an idle cluster keeps its last state, however old that is.
 
+use std::collections::BTreeSet;
+
 use triune_transport::GroupId;
 
 use super::base::{BASES, parse_dir, part_key};
 use super::entries::ENTRIES;
-use super::error::ArchiveError;
+use super::error::{ArchiveError, WallTime};
 use super::manifest::{CUTS, CutKey, Manifest};
 use super::objects::{Archive, timed_key};
 use super::parallel::in_order;
+use super::succession::{RUNNING_MS_MAX, Succession};
 
 /// Deletes what only the times before the log time `window_start_ms` need. It can be retried after any failure.
 ///
@@ -37,21 +40,73 @@ pub fn prune(archive: &Archive, window_start_ms: u64) -> Result<(), ArchiveError
     if is_start_due { put_start() } else { Ok(()) }
 }
 
+/// Deletes the data of each former cluster that has neither run nor been current for `retention_ms`, or for its own
+/// retention if that is longer. It does nothing unless `archive` is current, and can be retried after any failure.
+///
+/// The objects of a promotion stay, because they keep the former cluster's members from starting.
+pub(crate) fn prune_former(archive: &Archive, now: WallTime, retention_ms: u64) -> Result<(), ArchiveError> {
+    let succession = Succession::read(archive.store())?;
+    if succession.current() != Some(archive.cluster()) {
+        return Ok(());
+    }
+    for (cluster, replaced_at) in succession.former() {
+        let mut former = succession.archive(cluster);
+        former.concurrency = archive.concurrency;
+        let Some(newest) = former.newest_cut(|_| true)? else { continue };
+        let own_retention_ms = former.intact_manifest(newest)?.map_or(0, |manifest| manifest.retention_ms);
+        let used_at = replaced_at.max(WallTime(newest.wall_time_ms)).max(former.running_at()?);
+        if now.0.saturating_sub(used_at.0) <= retention_ms.max(own_retention_ms).max(RUNNING_MS_MAX) {
+            continue;
+        }
+
+        tracing::info!(%cluster, "deleting the expired archive of a former cluster");
+        former.put_message(START, &(newest.log_ms + 1))?;
+        delete_all(&former, former.list(BASES, "")?)?;
+        delete_before(&former, ENTRIES, u64::MAX)?;
+        // The cuts go last, so that a retry finds the cluster.
+        delete_before(&former, CUTS, u64::MAX)?;
+    }
+    Ok(())
+}
+
 impl Archive {
-    /// Whether the bucket still has this manifest, and the last part of each of its base snapshots. That is false if
-    /// the bucket was emptied, or a directory has lost its volume.
+    /// Whether the bucket still has this manifest, and the oldest objects that it needs: both ends of each base
+    /// snapshot, and the first cut after them. That is false if the bucket was emptied or has a lifecycle rule, or if a
+    /// directory has lost its volume.
     ///
     /// # Errors
     /// If the bucket fails.
     pub fn still_has(&self, manifest: &Manifest) -> Result<bool, ArchiveError> {
-        let bases = manifest.groups.iter().flat_map(|group| &group.base);
-        let last_parts = bases.filter_map(|base| Some(part_key(&base.directory, base.parts.checked_sub(1)?)));
-        for key in last_parts.chain([manifest.key.to_string()]) {
+        let mut keys = BTreeSet::from([manifest.key.to_string()]);
+        for base in manifest.groups.iter().flat_map(|group| &group.base).filter(|base| base.parts > 0) {
+            keys.extend([0, base.parts - 1].map(|part| part_key(&base.directory, part)));
+        }
+        let horizon_ms = manifest.horizon_ms();
+        if manifest.key.is_restorable() && horizon_ms < manifest.key.log_ms {
+            let Some(first) = self.first_manifest_after(horizon_ms)? else { return Ok(false) };
+            keys.extend(first.objects.into_iter().map(|object| object.key));
+        }
+        for key in keys {
             if !self.exists(&key)? {
                 return Ok(false);
             }
         }
         Ok(true)
+    }
+
+    /// Returns `None` if the manifest is missing or corrupt.
+    pub(super) fn intact_manifest(&self, cut: CutKey) -> Result<Option<Manifest>, ArchiveError> {
+        match self.manifest(cut) {
+            Err(ArchiveError::Missing { .. } | ArchiveError::Corrupt { .. }) => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Reads the first manifest that was written after this log time. Returns `None` if it is lost.
+    fn first_manifest_after(&self, log_ms: u64) -> Result<Option<Manifest>, ArchiveError> {
+        let Some(cut) = self.first_cuts_after(log_ms, 1)?.first().copied() else { return Ok(None) };
+        let is_first = |manifest: &Manifest| manifest.previous.is_none_or(|previous| previous.log_ms <= log_ms);
+        Ok(self.intact_manifest(cut)?.filter(is_first))
     }
 
     /// Returns the log time of the oldest cut that has not expired, or 0.

@@ -19,6 +19,7 @@ use crate::time::Time;
 
 const GROUP: GroupId = GroupId(0);
 const START_MS: u64 = 1_800_000_000_000;
+const DAY_MS: u64 = 86_400_000;
 const CHAIN: ChainSettings = ChainSettings { base_interval_ms: 3_000, lag_ms_max: 0 };
 
 /// A cluster of one group, and its archive.
@@ -99,6 +100,31 @@ impl Primary {
         let tables = StoreList::default().state_tables();
         let base = put_base(&self.archive, &*self.rows.view().unwrap(), tables, order, Upload::new(1));
         self.chain.on_base(GROUP, base.unwrap());
+    }
+
+    /// Starts another cluster at the same URL, as a coordinator does, and takes its first cut.
+    fn start_other(&self, cluster: u64, now_ms: u64) -> Self {
+        let mut other = Self { now_ms, ..Self::in_bucket(self.bucket.clone(), cluster) };
+        other.role();
+        other.write_and_cut();
+        other
+    }
+
+    fn role(&self) -> ClusterRole {
+        self.archive.review_role(WallTime(self.now_ms)).unwrap()
+    }
+
+    fn succession(&self) -> Succession {
+        Succession::read(self.archive.store()).unwrap()
+    }
+
+    fn make_current(&self) {
+        self.succession().make_current(self.archive.cluster(), WallTime(self.now_ms)).unwrap();
+    }
+
+    /// Returns the cluster that a restore of this time uses.
+    fn chosen(&self, at_ms: Option<u64>) -> u64 {
+        self.succession().choose(at_ms.map(WallTime)).unwrap().cluster().0
     }
 
     fn keys(&self, directory: &str) -> Vec<String> {
@@ -369,31 +395,136 @@ fn entries_are_encrypted_and_need_the_right_key() {
 }
 
 #[test]
-fn of_two_clusters_only_a_successor_is_chosen_without_being_named() {
-    let choose = |parent, start_ms| {
-        let mut first = Primary::new();
-        first.now_ms += 10_000;
-        first.write_and_cut();
-        let mut second = Primary { parent, now_ms: start_ms, ..Primary::in_bucket(first.bucket.clone(), 2) };
-        second.write_and_cut();
-        second.now_ms += 20_000;
-        second.write_and_cut();
-        let timelines = Timeline::list(&(first.bucket as _)).unwrap();
-        Timeline::choose(timelines, None).ok().map(|timeline| timeline.archive.cluster().0)
-    };
-    assert_eq!(choose(1, START_MS + 15_000), Some(2));
-    assert_eq!(choose(0, START_MS + 15_000), None, "unrelated");
-    assert_eq!(choose(1, START_MS), None, "a copy beside its original");
+fn a_drill_never_replaces_production_even_if_that_has_no_record() {
+    for has_record in [true, false] {
+        let mut production = Primary::new();
+        if has_record {
+            assert!(production.role().is_current());
+        }
+        production.write_and_cut();
+        assert_eq!(production.chosen(None), 1);
+        let drill = production.start_other(2, START_MS + 60_000);
+        assert_eq!([None, Some(drill.now_ms)].map(|at_ms| drill.chosen(at_ms)), [1, 1]);
+        assert_eq!(drill.role(), ClusterRole { own: 2, current: Some(1), ..ClusterRole::default() });
+        assert_eq!(production.role(), ClusterRole { own: 1, current: Some(1), ..ClusterRole::default() });
+    }
 }
 
 #[test]
-fn a_time_chooses_the_cluster_that_ran_then() {
+fn of_several_clusters_without_a_record_none_is_current_until_one_is_named() {
     let mut first = Primary::new();
-    let mut second = Primary { parent: 1, now_ms: START_MS + 60_000, ..Primary::in_bucket(first.bucket.clone(), 2) };
-    let cuts = [first.write_and_cut(), second.write_and_cut()];
-    let timelines = Timeline::list(&(first.bucket as _)).unwrap();
-    let choose = |cut: CutKey| Timeline::choose(timelines.clone(), Some(WallTime(cut.wall_time_ms))).unwrap();
-    assert_eq!(cuts.map(|cut| choose(cut).archive.cluster().0), [1, 2]);
+    let mut second = Primary::in_bucket(first.bucket.clone(), 2);
+    first.write_and_cut();
+    second.write_and_cut();
+    assert_eq!(second.role().current, None);
+    assert!(second.succession().choose(None).unwrap_err().to_string().contains("make-current"));
+    second.make_current();
+    assert_eq!(first.chosen(None), 2);
+}
+
+#[test]
+fn a_time_chooses_the_cluster_that_served_then() {
+    let mut first = Primary::new();
+    first.write_and_cut();
+    let mut wrong = first.start_other(2, START_MS + 60_000);
+    let not_yet_current_ms = wrong.now_ms;
+    wrong.write_and_cut();
+    wrong.make_current();
+    let right = first.start_other(3, START_MS + 120_000);
+    right.make_current();
+    let times = [first.now_ms, not_yet_current_ms, wrong.now_ms, right.now_ms];
+    assert_eq!(times.map(|at_ms| first.chosen(Some(at_ms))), [1, 2, 2, 3]);
+    assert_eq!(first.chosen(None), 3);
+    assert_eq!(first.succession().previous(), Some(ClusterId(2)));
+    assert_eq!(first.succession().replacement_of(ClusterId(1)), Some(ClusterId(3)));
+
+    // The order of the changes does not depend on the clocks.
+    first.make_current();
+    assert_eq!(first.chosen(None), 1);
+    assert_eq!(first.succession().replacement_of(ClusterId(1)), None);
+}
+
+#[test]
+fn only_the_promoted_standby_succeeds_a_cluster_that_has_ended() {
+    let mut old = Primary::new();
+    old.write_and_cut();
+    let end = End::default();
+    old.archive.put_end(&end).unwrap();
+    assert!(!old.start_other(2, old.now_ms).role().is_current());
+    let promoted = old.start_other(end.successor().0, old.now_ms);
+    assert!(promoted.role().is_current());
+    assert!(old.role().is_former);
+    assert_eq!(promoted.role().running_former, None, "the old cluster is about to stop");
+}
+
+#[test]
+fn a_corrupt_end_of_the_current_cluster_stops_no_other() {
+    let mut old = Primary::new();
+    old.write_and_cut();
+    old.bucket.publish("cluster-1/end", "corrupt".into()).unwrap();
+    assert_eq!(old.start_other(2, old.now_ms).role().current, Some(1));
+}
+
+#[test]
+fn a_former_cluster_that_runs_is_reported_on_both_sides() {
+    let mut old = Primary::new();
+    old.write_and_cut();
+    let mut new = old.start_other(2, START_MS + 60_000);
+    new.make_current();
+    assert_eq!(new.role().running_former, None);
+    assert!(old.role().is_former);
+    assert_eq!(new.role().running_former, Some(1));
+    new.now_ms += succession::RUNNING_MS_MAX;
+    assert_eq!(new.role().running_former, None);
+}
+
+#[test]
+fn a_former_cluster_is_deleted_once_it_has_been_down_for_its_own_retention() {
+    let mut old = Primary::new();
+    old.write_and_cut();
+    old.archive.put_manifest(&Manifest { retention_ms: 7 * DAY_MS, ..old.chain.last().unwrap().clone() }).unwrap();
+    let drill = old.start_other(2, START_MS);
+    let new = old.start_other(3, START_MS);
+    new.make_current();
+    old.now_ms += 3 * DAY_MS;
+    old.role();
+
+    let prune_on_day = |by: &Primary, day: u64| prune_former(&by.archive, WallTime(START_MS + day * DAY_MS), DAY_MS);
+    prune_on_day(&new, 9).unwrap();
+    prune_on_day(&drill, 11).unwrap();
+    assert_eq!(restore(&old.archive, None), Ok(5));
+    prune_on_day(&new, 11).unwrap();
+    assert_eq!(old.keys(""), ["cluster-1/running", "cluster-1/start"]);
+    assert_eq!([&drill, &new].map(|other| restore(&other.archive, None)), [Ok(5), Ok(5)]);
+}
+
+#[test]
+fn the_loss_of_the_oldest_object_is_noticed_and_its_times_are_not_listed() {
+    let spans = |archive: &Archive| Catalog::read(archive).unwrap().checked_spans(archive).unwrap();
+    for directory in ["cuts/", "entries/"] {
+        let mut primary = Primary::new();
+        let cuts = [(); 4].map(|()| primary.write_and_cut());
+        assert_eq!(spans(&primary.archive), [Span { first: cuts[0], last: cuts[3] }]);
+        primary.bucket.delete(&primary.keys(directory)[0]).unwrap();
+        assert_eq!(primary.archive.still_has(primary.chain.last().unwrap()), Ok(false), "{directory}");
+        assert!(spans(&primary.archive).is_empty(), "{directory}");
+
+        primary.put_due_base();
+        let later = [(); 4].map(|()| primary.write_and_cut());
+        assert_eq!(spans(&primary.archive), [Span { first: later[0], last: later[3] }]);
+        assert_eq!(restore(&primary.archive, Some(later[0].wall_time_ms)), Ok(25));
+    }
+}
+
+#[test]
+fn the_times_after_a_lost_base_are_not_listed() {
+    let mut primary = Primary::new();
+    let cuts = [(); 4].map(|()| primary.write_and_cut());
+    primary.put_due_base();
+    primary.write_and_cut();
+    primary.bucket.delete(&primary.keys("bases/")[0]).unwrap();
+    let spans = Catalog::read(&primary.archive).unwrap().checked_spans(&primary.archive);
+    assert_eq!(spans, Ok(vec![Span { first: cuts[0], last: cuts[3] }]));
 }
 
 #[test]
@@ -406,38 +537,30 @@ fn a_leader_that_does_not_know_the_parent_keeps_it() {
 }
 
 #[test]
-fn each_step_of_a_promotion_is_visible_in_the_bucket() {
-    let archive = Primary::new().archive;
-    assert_eq!(archive.is_fenced(), Ok(false));
-    archive.put_fence().unwrap();
-    assert_eq!(archive.is_fenced(), Ok(true));
+fn a_spool_has_only_whole_cuts_whichever_object_is_missing() {
+    let mut primary = Primary::new();
+    let cuts = [(); 4].map(|()| primary.write_and_cut());
+    let of_third = primary.keys("").into_iter().filter(|key| key.contains(&format!("/{:014}-", cuts[2].log_ms)));
+    let of_third = Vec::from_iter(of_third);
+    assert!(of_third.len() > 2);
+    for key in of_third {
+        let disk = Arc::new(MemObjects::default());
+        let spool = Spool::new(disk.clone(), primary.archive.cluster());
+        let object = primary.bucket.get(&key).unwrap();
+        primary.bucket.delete(&key).unwrap();
+        let listed = primary.archive.recent_cuts_after(0).unwrap();
+        let fetched = spool.fetch(&primary.archive, CutKey::default(), &listed);
+        assert_eq!(fetched, Err(ArchiveError::Missing { key: key.clone() }));
+        assert_eq!(restore(spool.archive(), None), Ok(10));
 
-    let end = End { cut: CutKey::default(), standby: 7 };
-    archive.put_end(&end).unwrap();
-    assert_eq!(archive.end(), Ok(Some(end)));
-
-    archive.put_promoted("a").unwrap();
-    assert_eq!(["a", "b"].map(|member| archive.is_promoted(member).unwrap()), [true, false]);
-}
-
-#[test]
-fn only_another_running_process_is_a_duplicate_of_a_standby() {
-    let archive = Primary::new().archive;
-    let own = StandbyRecord { member: "a".into(), process: 1, ..StandbyRecord::default() };
-    for (process, is_duplicate) in [(0, false), (1, false), (2, true)] {
-        let record = StandbyRecord { process, ..own.clone() };
-        archive.put_standby(&record).unwrap();
-        assert_eq!(archive.has_duplicate_process(&own), Ok(is_duplicate), "{process}");
-        assert_eq!(archive.standbys(), Ok(vec![record]));
+        primary.bucket.publish(&key, object).unwrap();
+        spool.fetch(&primary.archive, cuts[1], &cuts[2..]).unwrap();
+        assert_eq!(restore(spool.archive(), None), Ok(20));
+        spool.release(cuts[2]).unwrap();
+        assert_eq!(spool.archive().cuts_after(0).unwrap(), [cuts[3]]);
+        spool.release(cuts[3]).unwrap();
+        assert!(disk.list("", "").unwrap().is_empty());
     }
-}
-
-#[test]
-fn only_one_promotion_has_the_claim_until_that_runs_out() {
-    let archive = Primary::new().archive;
-    assert_eq!(archive.try_lock_promotion(1, 0, 100), Ok(true));
-    assert_eq!(archive.try_lock_promotion(2, 50, 150), Ok(false));
-    assert_eq!(archive.try_lock_promotion(3, 101, 200), Ok(true));
 }
 
 #[test]
@@ -455,16 +578,4 @@ fn an_emptied_bucket_is_noticed_and_gets_a_new_base() {
     primary.put_due_base();
     primary.write_and_cut();
     assert_eq!(restore(&primary.archive, None), Ok(15));
-}
-
-#[test]
-fn a_standby_is_ready_only_while_all_its_members_follow() {
-    let ready = StandbyRecord { cut: Some(CutKey::default()), initial_members: 2, ..StandbyRecord::default() };
-    let not_ready_reason =
-        |other: StandbyRecord, now_ms| StandbyRecord::not_ready_reason(&[ready.clone(), other], now_ms);
-    assert_eq!(not_ready_reason(ready.clone(), 1_000), None);
-    assert!(not_ready_reason(ready.clone(), 600_000).unwrap().contains("has not reported"));
-    assert!(not_ready_reason(StandbyRecord { cut: None, ..ready.clone() }, 0).unwrap().contains("importing"));
-    assert!(not_ready_reason(StandbyRecord { error: Some("why".into()), ..ready.clone() }, 0).unwrap().contains("why"));
-    assert!(StandbyRecord::not_ready_reason(&[ready], 0).unwrap().contains("1 of its 2"));
 }

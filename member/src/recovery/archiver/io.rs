@@ -43,10 +43,17 @@ pub(super) trait CoordinatorIo {
         member: NodeId,
         log_ms: u64,
         entries: Vec<EntryRange>,
+        recipients: String,
     ) -> Result<Vec<EntriesObject>, String>;
 
     /// Lets `member` upload a base snapshot.
-    async fn put_base(&self, member: NodeId, request: BaseRequest) -> Result<Base, String>;
+    async fn put_base(&self, member: NodeId, request: BaseRequest, recipients: String) -> Result<Base, String>;
+
+    /// Fails unless `member` can write to the bucket within a few seconds.
+    async fn probe(&self, member: NodeId) -> Result<(), String>;
+
+    /// Transfers the leadership of group 0 to `member`, which ends the term.
+    async fn transfer_leadership(&self, member: NodeId) -> Result<(), RequestError>;
 
     /// Uploads a manifest. It may still reach the bucket after an error, or after the future is dropped.
     async fn put_manifest(&self, manifest: Manifest) -> Result<(), ArchiveError>;

@@ -3,15 +3,17 @@
 //! | task | on | work |
 //! |---|---|---|
 //! | `coordinator` | the leader of group 0 | takes a cut each second, requests uploads, writes manifests, prunes |
+//! | `reachability` | the leader of group 0 | works around the members that cannot write to the bucket |
 //! | `uploader` | each member | uploads the entries and base snapshots that the coordinator requests |
 //! | `follow_reports` | each member | polls the coordinator for the archive's progress, and notifies the member's core |
-//! | `watch_fence` | each member | makes the groups reject clients when a promotion begins, and then stops the member |
+//! | `watch_fence` | each member | follows the attempts to promote a standby, and stops the member when one succeeds |
 //!
 //! Each request to the bucket runs on a thread of its own. So a bucket that hangs blocks neither the member's runtime
 //! nor its shutdown.
 
 mod coordinator;
 mod io;
+mod reachability;
 mod settings;
 mod shell;
 #[cfg(feature = "testing")]
@@ -21,6 +23,7 @@ mod threads;
 mod uploader;
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -36,15 +39,20 @@ pub use self::settings::ArchiveSettings;
 use self::shell::MemberIo;
 pub use self::status::ArchiveStatus;
 pub(crate) use self::status::SharedStatus;
-use self::threads::{on_archive, on_thread};
+pub(crate) use self::threads::on_archive;
+use self::threads::on_thread;
 use self::uploader::{PeerRequest, Uploader};
 use super::StartError;
-use crate::api::{Fatal, Request};
+use crate::api::{Call, Fatal, Request, RequestError};
+use crate::calls;
+use crate::cut::Fence;
 use crate::handle::clock::boot_time;
 use crate::handle::{MemberClient, Relay};
 use crate::list::StoreList;
 use crate::random::random_id;
 use crate::recovery::archive::Archive;
+use crate::system::Op;
+use crate::version::ClusterVersion;
 
 /// A member's part in the archive, before the member runs.
 pub(crate) struct Archiver {
@@ -72,7 +80,9 @@ impl Archiver {
     /// Fails if a standby has taken over while this member was down. If the bucket does not respond, the member starts.
     pub(crate) async fn check_not_succeeded(&self, cluster: ClusterId) -> Result<(), StartError> {
         let archive = self.archive(cluster);
-        if let Ok(Ok(Some(_))) = timeout(FENCE_TIMEOUT, on_thread(move || archive.end())).await {
+        if self.settings.allows_standby
+            && let Ok(Ok(Some(_))) = timeout(FENCE_TIMEOUT, on_thread(move || archive.end())).await
+        {
             record_fence(&*self.disk, cluster);
             return Err(StartError::Fenced);
         }
@@ -82,7 +92,9 @@ impl Archiver {
     /// Runs all tasks until it is dropped. It sends to `fatal` when the member must stop.
     pub(crate) async fn run(self, cluster: ClusterId, log: WalReader, fatal: watch::Sender<Option<Fatal>>) {
         let archive = self.archive(cluster);
-        let uploader = Arc::new(Uploader::new(archive.clone(), log, &self.stores, Arc::clone(&self.member_client)));
+        let member_client = Arc::clone(&self.member_client);
+        let uploader =
+            Arc::new(Uploader::new(archive.clone(), self.settings.clone(), log, &self.stores, member_client));
         let io = MemberIo {
             archive: archive.clone(),
             member_client: Arc::clone(&self.member_client),
@@ -92,8 +104,19 @@ impl Archiver {
         };
         let coordinator = Coordinator::new(io, self.settings.clone(), Arc::clone(&self.status));
         let respond = |request| respond(Arc::clone(&uploader), Arc::clone(&self.status), request);
+        let coordinate = async {
+            // This comes first, so that a restored cluster with new keys uploads nothing for the old ones.
+            let mut is_done = self.store_recipients().await;
+            let store_after_upgrade = async {
+                while !is_done {
+                    sleep(UPGRADE_INTERVAL).await;
+                    is_done = self.store_recipients().await;
+                }
+            };
+            tokio::join!(coordinator.run(self.member_client.topology()), store_after_upgrade);
+        };
         tokio::join!(
-            coordinator.run(self.member_client.topology()),
+            coordinate,
             Arc::clone(&self.relay).serve(respond),
             self.follow_reports(),
             self.watch_fence(&archive, &fatal),
@@ -102,9 +125,34 @@ impl Archiver {
 
     fn archive(&self, cluster: ClusterId) -> Archive {
         let mut archive = Archive::new(Arc::clone(&self.settings.store), cluster);
-        archive.encrypt.clone_from(&self.settings.encrypt);
         archive.concurrency = UPLOADS_MAX;
         archive
+    }
+
+    /// Writes this member's recipients into the cluster's state, if it is configured with any. Returns false if the
+    /// cluster version must be raised first.
+    async fn store_recipients(&self) -> bool {
+        let Some(keys) = &self.settings.recipients else { return true };
+        loop {
+            // A rejected write would prove nothing, because a new member has the oldest version until it catches up.
+            let result = match self.member_client.execute(calls::versions()).await {
+                // The first member table comes with the cluster's first version.
+                Ok((version, members)) if version < ClusterVersion::ARCHIVE_RECIPIENTS && !members.is_empty() => {
+                    return false;
+                }
+                Ok(_) => self.member_client.execute(Call::write(Op::SetRecipients(keys.clone()))).await.map(drop),
+                Err(error) => Err(error),
+            };
+            match result {
+                Ok(()) => return true,
+                Err(error @ RequestError::TooLarge { .. }) => {
+                    tracing::error!(%error, "cannot store --archive-recipient in the cluster's state");
+                    return true;
+                }
+                Err(error) => tracing::debug!(%error, "cannot store the archive's recipients; retrying"),
+            }
+            sleep(REPORT_INTERVAL).await;
+        }
     }
 
     async fn follow_reports(&self) {
@@ -120,13 +168,20 @@ impl Archiver {
                 None => now.since(started),
             };
             let age_ms = age(status.restorable_at_ms).as_millis();
-            self.status.update(|status| status.age_ms = age_ms);
+            self.status.update(|status| {
+                status.age_ms = age_ms;
+                let recipients = self.settings.recipients.as_ref().zip(status.recipients.as_ref());
+                status.has_other_recipients = recipients.is_some_and(|(own, stored)| own != stored);
+            });
 
             let is_known = log_ms.is_some() && status.unfenced_at_ms != 0;
             let time_left = self.lag_max(&status).since(age(status.unfenced_at_ms));
             let writable_until = if is_known { now.after(time_left) } else { Nanos::ZERO };
             let indexes = status.archived_indexes();
             let _repeated_if_lost = self.member_client.request(Request::Archived { indexes, writable_until });
+            if let Some(fence) = status.fence {
+                let _repeated_if_lost = self.member_client.request(Request::Fence(fence));
+            }
             sleep(if is_known { REPORT_INTERVAL } else { FIRST_REPORT_INTERVAL }).await;
         }
     }
@@ -156,35 +211,39 @@ impl Archiver {
             && let Ok(report) = ArchiveStatus::decode(response)
         {
             self.status.update(|status| {
+                let fence = status.fence.max(report.fence);
                 // A leader that has just started knows less than this member.
                 if report.current_at_ms >= status.current_at_ms {
                     *status = report;
                 }
+                status.fence = fence;
             });
         }
     }
 
+    /// Reads the fence independently of the coordinator, so that a member without a leader stops too.
     async fn watch_fence(&self, archive: &Archive, fatal: &watch::Sender<Option<Fatal>>) {
-        while !on_archive(archive, Archive::is_fenced).await.unwrap_or(false) {
-            sleep(FENCE_INTERVAL).await;
-        }
-        tracing::warn!("a standby is being promoted; this cluster no longer accepts requests");
-        let fence_groups = async {
-            loop {
+        let mut was_raised = false;
+        loop {
+            let known = self.status.fence();
+            if let Ok(found) = on_archive(archive, move |archive| archive.fence(known)).await {
+                self.status.on_fence(found, &self.settings);
+            }
+            let is_raised = self.status.fence().is_some_and(Fence::is_raised);
+            match (was_raised, is_raised) {
+                (false, true) => tracing::warn!("a standby is being promoted; rejecting clients until that is decided"),
+                (true, false) => tracing::warn!("the promotion was aborted; serving clients again"),
+                _ => {}
+            }
+            was_raised = is_raised;
+            self.member_client.is_paused.store(is_raised, Ordering::Relaxed);
+            if is_raised {
                 self.member_client.record_failure(FENCED);
-                let _repeated_if_lost = self.member_client.request(Request::Fence);
-                sleep(FIRST_REPORT_INTERVAL).await;
+                if matches!(on_archive(archive, Archive::end).await, Ok(Some(_))) {
+                    break;
+                }
             }
-        };
-        // The member runs until the end is known, because a planned switch waits for its final cut.
-        let await_end = async {
-            while !matches!(on_archive(archive, Archive::end).await, Ok(Some(_))) {
-                sleep(REPORT_INTERVAL).await;
-            }
-        };
-        tokio::select! {
-            () = fence_groups => {}
-            () = await_end => {}
+            sleep(if is_raised { REPORT_INTERVAL } else { FENCE_INTERVAL }).await;
         }
         let disk = Arc::clone(&self.disk);
         let cluster = archive.cluster();
@@ -242,11 +301,13 @@ const UPLOADS_MAX: usize = 3;
 const REPORT_INTERVAL: Duration = Duration::from_millis(250);
 /// Replaces `REPORT_INTERVAL` while a client may be waiting.
 const FIRST_REPORT_INTERVAL: Duration = Duration::from_millis(50);
-const FENCE_INTERVAL: Duration = Duration::from_secs(1);
+const UPGRADE_INTERVAL: Duration = Duration::from_secs(1);
+const FENCE_INTERVAL: Duration = Duration::from_secs(2);
 const FENCE_TIMEOUT: Duration = Duration::from_secs(3);
 const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 
 // The problems that `triune status` shows.
 const NO_LAG_MAX: &str =
     "A member lacks the --archive-lag-max of its leader, and would keep accepting writes without the bucket";
-const FENCED: &str = "A standby is being promoted, so this cluster no longer accepts requests";
+const FENCED: &str =
+    "A promotion was attempted; if it still pauses this cluster, repeat `triune promote` or run it with --abort";

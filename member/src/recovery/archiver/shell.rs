@@ -11,7 +11,7 @@ use triune_transport::{GroupId, NodeId};
 use super::io::CoordinatorIo;
 use super::threads::on_archive;
 use super::uploader::{Job, JobState, POLL_WAIT, PeerRequest, SILENCE_MAX, Uploader};
-use crate::api::RequestError;
+use crate::api::{Call, RequestError};
 use crate::calls;
 use crate::cut::CutOutcome;
 use crate::handle::{MemberClient, Relay, Topology};
@@ -88,14 +88,28 @@ impl CoordinatorIo for MemberIo {
         member: NodeId,
         log_ms: u64,
         entries: Vec<EntryRange>,
+        recipients: String,
     ) -> Result<Vec<EntriesObject>, String> {
-        let state = self.run_job(member, Job { log_ms, entries, ..Job::default() }).await?;
+        let state = self.run_job(member, Job { log_ms, entries, recipients, ..Job::default() }).await?;
         Ok(state.objects)
     }
 
-    async fn put_base(&self, member: NodeId, request: BaseRequest) -> Result<Base, String> {
-        let state = self.run_job(member, Job { base: Some(request), ..Job::default() }).await?;
+    async fn put_base(&self, member: NodeId, request: BaseRequest, recipients: String) -> Result<Base, String> {
+        let state = self.run_job(member, Job { base: Some(request), recipients, ..Job::default() }).await?;
         state.base.ok_or_else(|| format!("the member with disk {member} responded without a base snapshot"))
+    }
+
+    async fn probe(&self, member: NodeId) -> Result<(), String> {
+        match timeout(PROBE_WAIT, self.run_job(member, Job { is_probe: true, ..Job::default() })).await {
+            Ok(result) => result.map(drop),
+            Err(_) => Err(format!("no response within {PROBE_WAIT:?}")),
+        }
+    }
+
+    async fn transfer_leadership(&self, member: NodeId) -> Result<(), RequestError> {
+        let record = self.topology().members.into_iter().find(|record| record.node() == member);
+        let member_id = record.ok_or(RequestError::BadTransferee)?.member_id;
+        self.member_client.execute(Call::MoveLeader(member_id)).await.map(drop)
     }
 
     async fn put_manifest(&self, manifest: Manifest) -> Result<(), ArchiveError> {
@@ -109,3 +123,5 @@ impl CoordinatorIo for MemberIo {
         on_archive(&self.archive, work).await
     }
 }
+
+const PROBE_WAIT: Duration = Duration::from_secs(5);

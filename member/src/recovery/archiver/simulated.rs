@@ -17,9 +17,11 @@ use super::io::CoordinatorIo;
 use super::settings::ArchiveSettings;
 use super::status::SharedStatus;
 use crate::api::RequestError;
-use crate::cut::CutOutcome;
+use crate::cut::{CutOutcome, Fence};
 use crate::handle::Topology;
-use crate::recovery::archive::{Archive, ArchiveError, Base, BaseRequest, CutKey, EntriesObject, EntryRange, Manifest};
+use crate::recovery::archive::{
+    Archive, ArchiveError, Base, BaseRequest, ClusterRole, CutKey, EntriesObject, EntryRange, Manifest,
+};
 use crate::time::Time;
 
 /// The archive's coordinator for one term. It makes progress only in [`Self::resume`].
@@ -43,10 +45,15 @@ pub enum ArchiverRequest {
         member: NodeId,
         log_ms: u64,
         entries: Vec<EntryRange>,
+        recipients: String,
         responder: Responder<Result<Vec<EntriesObject>, String>>,
     },
     /// The upload of a base snapshot by `member`.
-    PutBase { member: NodeId, request: BaseRequest, responder: Responder<Result<Base, String>> },
+    PutBase { member: NodeId, request: BaseRequest, recipients: String, responder: Responder<Result<Base, String>> },
+    /// A test of whether `member` can write to the bucket.
+    Probe { member: NodeId, responder: Responder<Result<(), String>> },
+    /// The transfer of group 0's leadership to `member`.
+    Transfer { member: NodeId, responder: Responder<Result<(), RequestError>> },
     /// The upload of a manifest.
     PutManifest { manifest: Manifest, responder: Responder<Result<(), ArchiveError>> },
 }
@@ -93,6 +100,16 @@ impl SimArchiver {
         self.status.get()?.last_cut
     }
 
+    /// Returns the fence that the coordinator has reported.
+    pub fn fence(&self) -> Option<Fence> {
+        self.status.fence()
+    }
+
+    /// Returns what the coordinator has reported about the current cluster.
+    pub fn role(&self) -> Option<ClusterRole> {
+        self.status.get()?.role
+    }
+
     /// Returns the last entry of each group that the coordinator has reported as archived.
     pub fn indexes(&self) -> BTreeMap<GroupId, u64> {
         self.status.get().unwrap_or_default().archived_indexes()
@@ -120,9 +137,9 @@ impl CoordinatorIo for Rc<SimIo> {
         self.now.get()
     }
 
-    /// Without the cluster's time, no object expires.
+    /// The log time stands still, so no object expires.
     fn time(&self) -> Option<Time> {
-        None
+        Some(Time { log_ms: 0, wall_offset_ms: self.now.get().as_millis() as i64 })
     }
 
     fn topology(&self) -> Topology {
@@ -149,12 +166,21 @@ impl CoordinatorIo for Rc<SimIo> {
         member: NodeId,
         log_ms: u64,
         entries: Vec<EntryRange>,
+        recipients: String,
     ) -> Result<Vec<EntriesObject>, String> {
-        self.suspend(|responder| ArchiverRequest::PutEntries { member, log_ms, entries, responder }).await
+        self.suspend(|responder| ArchiverRequest::PutEntries { member, log_ms, entries, recipients, responder }).await
     }
 
-    async fn put_base(&self, member: NodeId, request: BaseRequest) -> Result<Base, String> {
-        self.suspend(|responder| ArchiverRequest::PutBase { member, request, responder }).await
+    async fn put_base(&self, member: NodeId, request: BaseRequest, recipients: String) -> Result<Base, String> {
+        self.suspend(|responder| ArchiverRequest::PutBase { member, request, recipients, responder }).await
+    }
+
+    async fn probe(&self, member: NodeId) -> Result<(), String> {
+        self.suspend(|responder| ArchiverRequest::Probe { member, responder }).await
+    }
+
+    async fn transfer_leadership(&self, member: NodeId) -> Result<(), RequestError> {
+        self.suspend(|responder| ArchiverRequest::Transfer { member, responder }).await
     }
 
     async fn put_manifest(&self, manifest: Manifest) -> Result<(), ArchiveError> {

@@ -10,7 +10,7 @@ use tokio::time::sleep;
 use crate::recovery::archive::{Archive, ArchiveError};
 
 /// Runs requests to the archive on a thread.
-pub(super) async fn on_archive<T: Send + 'static>(
+pub(crate) async fn on_archive<T: Send + 'static>(
     archive: &Archive,
     work: impl FnOnce(&Archive) -> Result<T, ArchiveError> + Send + 'static,
 ) -> Result<T, ArchiveError> {

@@ -14,7 +14,8 @@ use tokio::time::{sleep, timeout};
 use triune_storage::{Disk, Table, WalReader};
 use triune_transport::GroupId;
 
-use super::threads::{contain, on_thread};
+use super::settings::ArchiveSettings;
+use super::threads::{contain, on_archive, on_thread};
 use crate::calls;
 use crate::format::applied_state::applied_descriptor;
 use crate::handle::{MemberClient, View};
@@ -28,7 +29,7 @@ pub(super) struct PeerRequest {
     pub(super) job: Option<Job>,
 }
 
-/// A request to upload a base snapshot, or else the `entries`.
+/// A request to upload a base snapshot, a probe, or else the `entries`.
 #[derive(Clone, PartialEq, Message)]
 pub(super) struct Job {
     /// A random number. It is a part of the objects' keys.
@@ -41,6 +42,11 @@ pub(super) struct Job {
     pub(super) entries: Vec<EntryRange>,
     #[prost(message, optional, tag = "4")]
     pub(super) base: Option<BaseRequest>,
+    /// The cluster's recipients at the last cut. This member's replica of group 0 may be behind that.
+    #[prost(string, tag = "30")]
+    pub(super) recipients: String,
+    #[prost(bool, tag = "31")]
+    pub(super) is_probe: bool,
 }
 
 /// The response to one request for a job.
@@ -61,6 +67,7 @@ pub(super) struct JobState {
 /// The jobs of one member.
 pub(super) struct Uploader {
     archive: Archive,
+    settings: ArchiveSettings,
     log: WalReader,
     tables: BTreeSet<Table>,
     member_client: Arc<MemberClient>,
@@ -84,8 +91,14 @@ impl Demand {
 }
 
 impl Uploader {
-    pub(super) fn new(archive: Archive, log: WalReader, stores: &StoreList, member_client: Arc<MemberClient>) -> Self {
-        Self { archive, log, tables: stores.state_tables(), member_client, jobs: Mutex::default() }
+    pub(super) fn new(
+        archive: Archive,
+        settings: ArchiveSettings,
+        log: WalReader,
+        stores: &StoreList,
+        member_client: Arc<MemberClient>,
+    ) -> Self {
+        Self { archive, settings, log, tables: stores.state_tables(), member_client, jobs: Mutex::default() }
     }
 
     /// Begins the job unless it is known, and waits up to [`POLL_WAIT`] for its end.
@@ -117,7 +130,8 @@ impl Uploader {
         let demand = running.demand.clone();
         tokio::spawn(async move {
             let result = match job.base {
-                Some(request) => contain(uploader.put_base(request, job.id, demand)).await,
+                Some(request) => contain(uploader.put_base(request, job, demand)).await,
+                None if job.is_probe => contain(uploader.probe()).await,
                 None => contain(uploader.put_entries(job, demand)).await,
             };
             sender.send_replace(ended(result.flatten()));
@@ -125,9 +139,20 @@ impl Uploader {
         Some(running)
     }
 
+    fn archive_for(&self, job: &Job) -> Archive {
+        let mut archive = self.archive.clone();
+        archive.encrypt = self.settings.codec(&job.recipients);
+        archive
+    }
+
+    async fn probe(&self) -> Result<JobState, String> {
+        on_archive(&self.archive, Archive::probe).await.map_err(|error| error.to_string())?;
+        Ok(JobState::default())
+    }
+
     async fn put_entries(&self, job: Job, demand: Demand) -> Result<JobState, String> {
+        let archive = self.archive_for(&job);
         let ranges = self.applied_of(job.entries).await?;
-        let archive = self.archive.clone();
         let log = self.log.clone();
         let put = move || {
             put_entries(
@@ -161,16 +186,16 @@ impl Uploader {
         }
     }
 
-    async fn put_base(&self, request: BaseRequest, id: u64, demand: Demand) -> Result<JobState, String> {
+    async fn put_base(&self, request: BaseRequest, job: Job, demand: Demand) -> Result<JobState, String> {
         let view = self.view_from(GroupId(request.group), request.index_min, &demand).await?;
-        let archive = self.archive.clone();
+        let archive = self.archive_for(&job);
         let tables = self.tables.clone();
         let put = move || {
             // While the view exists, the state file cannot reuse its space.
             let free_bytes_min = free_bytes(&*view.disk) / 2;
             let is_cancelled = || demand.has_ceased() || free_bytes(&*view.disk) < free_bytes_min;
             let rows = view.groups.first().expect("one group was asked for");
-            put_base(&archive, &**rows, tables, request, Upload { id, is_cancelled: &is_cancelled })
+            put_base(&archive, &**rows, tables, request, Upload { id: job.id, is_cancelled: &is_cancelled })
         };
         let base = on_thread(put).await.map_err(|error| error.to_string())?;
         Ok(JobState { base: Some(base), ..JobState::default() })
@@ -211,8 +236,8 @@ fn free_bytes(disk: &dyn Disk) -> u64 {
 pub(super) const POLL_WAIT: Duration = Duration::from_millis(500);
 /// After this time without a request or a response, each side considers the other dead.
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// Two are usual: one base snapshot, and the entries of one cut. More run only while cancelled ones wait for the
-/// bucket.
+/// Two are usual: one base snapshot, and the entries of one cut. More run only while probes or cancelled ones wait
+/// for the bucket.
 const JOBS_MAX: usize = 4;
 const APPLY_WAIT: Duration = Duration::from_millis(500);
 const FLUSH_WAIT: Duration = Duration::from_secs(60);

@@ -42,7 +42,9 @@ impl Reports {
 fn end_sum(report: &LagReport, topic: &str) -> Option<i128> {
     let place = report.topics.binary_search_by(|(name, _)| name.as_str().cmp(topic)).ok()?;
     let (_, partitions) = report.topics.get(place)?;
-    Some(partitions.iter().map(|offsets| i128::from(offsets.end)).sum())
+    let counts =
+        (0..).zip(partitions).map(|(index, offsets)| report.gaps.get(topic, index).count_outside(0..offsets.end));
+    Some(counts.map(i128::from).sum())
 }
 
 /// While a page is open, a rate covers one to two times this.

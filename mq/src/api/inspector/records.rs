@@ -10,7 +10,7 @@ use super::super::monitor::{RECORD_BYTES_MAX, Response, Start};
 use super::super::permissions::AclOperation;
 use super::{InspectError, Inspector, THREADS, permissions_to_describe};
 use crate::tasks::reads::blocking;
-use crate::{Batch, BatchError, CommittedFilter, Countback, RawRecord, TopicDescription};
+use crate::{Batch, BatchError, CommittedFilter, Countback, OffsetCount, RawRecord, TopicDescription};
 
 /// Which page of a partition to read.
 #[derive(Clone, Debug)]
@@ -75,8 +75,6 @@ impl Inspector {
 
     /// Counts the `offsets` of a partition without the gaps. It reads only from a partition that has been restored.
     ///
-    /// A gap is far longer than the records around it. So if a range has gaps, one of them covers its middle.
-    ///
     /// # Errors
     /// If the partition cannot be read, or the user may not describe the topic.
     pub async fn count_offsets(
@@ -87,22 +85,12 @@ impl Inspector {
         offsets: Range<i64>,
     ) -> Result<i64, InspectError> {
         permissions_to_describe(visitor).topic(AclOperation::Describe, &topic.name).or(Err(InspectError::Denied))?;
-        let mut count = 0;
-        let mut ranges = vec![offsets];
-        while let Some(Range { start, end }) = ranges.pop() {
-            let may_have_gap = end >= RESTORED_OFFSET_MIN && end - start >= GAP_LENGTH_MIN;
-            let middle = Start { topic, partition, offset: start.midpoint(end), time_ms: None };
-            match if may_have_gap { self.gap_at(middle).await? } else { None } {
-                Some(gap) => ranges.extend([start..gap.start, gap.end..end]),
-                None => count += (end - start).max(0),
-            }
+        let mut count = OffsetCount::new(offsets);
+        while let Some(offset) = count.next_probe() {
+            let fetched = readable(self.monitor.probe(Start { topic, partition, offset, time_ms: None }).await)?;
+            count.on_probe(first_batch(&fetched).as_ref());
         }
-        Ok(count)
-    }
-
-    async fn gap_at(&self, start: Start<'_>) -> Result<Option<Range<i64>>, InspectError> {
-        let fetched = readable(self.monitor.probe(start).await)?;
-        Ok(first_batch(&fetched).and_then(|batch| batch.gap()).filter(|gap| gap.contains(&start.offset)))
+        Ok(count.total())
     }
 
     pub(super) async fn fetch(&self, visitor: &Visitor, start: Start<'_>) -> Result<Response, InspectError> {
@@ -177,7 +165,3 @@ impl PageReader {
 }
 
 const PAGE_OFFSETS: i64 = 20;
-/// A restore moves all offsets far beyond this.
-const RESTORED_OFFSET_MIN: i64 = 1 << 40;
-/// A gap has at least 10,000 offsets for each ms between the backup and the restore.
-const GAP_LENGTH_MIN: i64 = 1 << 16;

@@ -6,6 +6,7 @@ use triune_sim::Rng;
 
 use super::consumer::Client;
 use super::*;
+use crate::consumer_group::interruption::REJOIN_MS;
 use crate::consumer_group::migration::{ClassicAssignment, ClassicSubscription};
 
 #[derive(Debug, Default)]
@@ -170,4 +171,29 @@ fn no_partition_of_a_mixed_group_has_two_readers() {
         }
         assert_eq!(read.len(), broker.topic.partitions as usize, "seed {seed}");
     }
+}
+
+#[test]
+fn an_interruption_lasts_until_the_members_have_had_time_to_return() {
+    let is_interrupted = |broker: &Broker| {
+        let reply = broker.coordinator.read(Query::InterruptedTopics("g".into()));
+        reply == ConsumerGroupReply::InterruptedTopics(vec!["t".into()])
+    };
+    let mut broker = Broker::with_member(Classic::default().join()).0;
+    assert!(!is_interrupted(&broker));
+    // The second rewind finds the group without members.
+    for _ in 0..2 {
+        broker.coordinator.record_interruptions();
+        broker.coordinator.rewind(&|position| position + 1_000, 0);
+    }
+    broker.fail_over(10 * REJOIN_MS);
+    // Any operation removes a group whose retention has passed.
+    broker.apply(Op::Delete("other".into()));
+
+    for (wait_ms, expected) in [(0, true), (REJOIN_MS - 1, true), (1, false)] {
+        broker.fail_over(wait_ms);
+        broker.apply(Op::Join(Classic::default().join()));
+        assert_eq!(is_interrupted(&broker), expected, "after {wait_ms} ms");
+    }
+    broker.fail_over(0);
 }

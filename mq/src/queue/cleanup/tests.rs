@@ -44,8 +44,8 @@ fn clean(queue: &mut Queue, now_ms: u64) -> Vec<i64> {
     records(queue).iter().map(|record| record.offset).collect()
 }
 
-fn start_offset(queue: &mut Queue) -> i64 {
-    search(queue, 0, OffsetTarget::Earliest).unwrap().0
+fn start_offset(queue: &Queue) -> i64 {
+    queue.offsets("t", 0).unwrap().start
 }
 
 fn batches(queue: &mut Queue) -> Vec<Batch> {
@@ -100,7 +100,8 @@ fn retention_and_compaction_pass_the_gap_of_a_restore() {
     rewind(&mut queue, 20);
     append_at(&mut queue, [30], 1);
     assert_eq!(clean(&mut queue, 111), [JUMP + 1, JUMP + 2]);
-    assert_eq!(start_offset(&mut queue), 1, "a reader in the gap must not be out of range");
+    assert_eq!(start_offset(&queue), 1, "a reader in the gap must not be out of range");
+    assert_eq!(search(&mut queue, 0, OffsetTarget::Earliest).unwrap().0, JUMP + 2);
     assert_eq!((clean(&mut queue, 131), disk.used()), (vec![], 0));
 
     let (mut queue, _) = setup_with(&COMPACT);
@@ -377,7 +378,7 @@ fn competing_cleaners_keep_every_last_value_on_every_replica() {
             clean_after(&mut queue, rows);
             set(&mut queue, &[(RetentionMs, "-1")]);
             (7..30).for_each(|n| _ = clean(&mut queue, n * 100));
-            let (start, read) = (start_offset(&mut queue) as usize, records(&mut queue));
+            let (start, read) = (start_offset(&queue) as usize, records(&mut queue));
             assert!(table(&read) == table(&model[start..]) && read.len() <= table(&read).len() + 1, "seed {seed}");
             delete(&mut queue, None).unwrap();
             assert_eq!((clean(&mut queue, 0), disk.used()), (vec![], 0), "seed {seed}");

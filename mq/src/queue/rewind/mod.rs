@@ -12,6 +12,7 @@
 //! 2. A gap costs one batch, however long it is.
 //! 3. A partition that the group does not know yet gets its gap when it appears: see `skip_to_offset_min`.
 //! 4. A producer from before the rewind may skip sequence numbers once in each partition.
+//! 5. A partition's row lists its [`Gaps`], so that first offsets, committed offsets and lag can leave them out.
 //!
 //! `ahead_of` returns where a number continues, past all that clients can have seen. Only global groups issue producer
 //! ids.
@@ -21,7 +22,8 @@ use super::groups::message::Message;
 use super::order::GAP_POSITION;
 use super::rows::PartitionId;
 use super::topics::Topic;
-use crate::{Batch, FIRST_DATA_GROUP};
+use crate::gaps::Gaps;
+use crate::{Batch, FIRST_DATA_GROUP, TopicDescription};
 
 impl Queue {
     /// Does what every rewind needs, even one without a jump.
@@ -40,6 +42,19 @@ impl Queue {
         }
         self.totals.offset_min = ahead_of(self.totals.offset_min);
         self.producers.allow_skips();
+    }
+
+    /// Returns the gaps of a partition. One that is not in this group has none.
+    pub(crate) fn gaps(&self, topic: &str, index: i32) -> &Gaps {
+        match self.topics.partition(topic, index) {
+            Ok(id) => &self.partitions.get(id).gaps,
+            Err(_) => const { &Gaps::NONE },
+        }
+    }
+
+    /// Describes a topic if its partitions can have gaps. Call it in group 0.
+    pub(crate) fn rewound_topic(&self, name: &str) -> Option<TopicDescription> {
+        self.topics.get(name).filter(|topic| topic.offset_min > 0).map(Topic::describe)
     }
 
     /// Continues with producer ids that were never issued. Call it in a global group.
@@ -125,7 +140,11 @@ impl Queue {
     fn skip_to(&mut self, id: PartitionId, offset: i64, timestamp_ms: i64) {
         let gap_start = self.partitions.get(id).end_offset();
         if gap_start < offset {
-            self.partitions.append_from(id, Batch::of_gap(gap_start, timestamp_ms).view(), offset, GAP_POSITION);
+            let marker = Batch::of_gap(gap_start, timestamp_ms);
+            let gap = self.partitions.append_from(id, marker.view(), offset, GAP_POSITION);
+            if self.records_rewinds {
+                self.partitions.record_gap(id, gap);
+            }
             self.add_to_digest([id.topic, id.index as u64, offset.cast_unsigned()]);
         }
     }

@@ -35,6 +35,29 @@ fn a_reader_at_any_lost_offset_gets_all_new_records() {
 }
 
 #[test]
+fn the_first_offset_follows_the_leading_gaps_and_a_fetch_below_it_succeeds() {
+    let mut queue = setup().0;
+    append(&mut queue, 1, &[record(1)]);
+    rewind(&mut queue, 0);
+    rewind(&mut queue, 0);
+    let first = append(&mut queue, 0, &[record(1)]);
+    restart(&mut queue);
+    for target in [OffsetTarget::Earliest, OffsetTarget::EarliestLocal] {
+        assert_eq!([0, 1].map(|index| search(&mut queue, index, target).unwrap().0), [first, 0]);
+    }
+    assert_eq!(read(&mut queue, 0).last(), Some(&first));
+}
+
+#[test]
+fn an_older_cluster_version_records_no_gap() {
+    let mut queue = setup().0;
+    queue.records_rewinds = false;
+    rewind(&mut queue, 0);
+    assert_eq!(queue.offsets("t", 0), Some(0..JUMP + 1));
+    assert!(queue.gaps("t", 0).is_empty());
+}
+
+#[test]
 fn records_can_be_deleted_up_to_an_offset_in_the_gap() {
     let (mut queue, _) = setup();
     append(&mut queue, 0, &[record(1)]);

@@ -176,9 +176,10 @@ impl Queue {
         let mut topics = Vec::<ShareOffsetsTopic>::new();
         for (TopicPartition { topic: name, index }, window) in self.shares.windows.get(group_id).into_iter().flatten() {
             let Some((topic, offsets)) = self.topic(name).zip(self.offsets(name, *index)) else { continue };
-            let start_offset = window.start().max(offsets.start);
+            let gaps = self.gaps(name, *index);
+            let start_offset = gaps.skip(window.start().max(offsets.start));
             let open = window.spans(offsets).filter(|(_, span)| !span.is_done);
-            let lag = open.map(|(offsets, _)| offsets.end - offsets.start).sum();
+            let lag = open.map(|(offsets, _)| gaps.count_outside(offsets)).sum();
             let partition = ShareOffsetsPartition { partition_index: *index, start_offset, lag, ..Default::default() };
             match topics.last_mut().filter(|last| last.topic_name == *name) {
                 Some(last) => last.partitions.push(partition),

@@ -55,7 +55,19 @@ impl Visitor {
 }
 
 /// Reads the group's token, if the bucket has one.
+///
+/// An unknown token makes the group abandon its objects permanently, so it counts only if a second read agrees. A
+/// checksum would not do: a token that is corrupt in the bucket would then stop all uploads until an operator acts.
 async fn get_token(io: &impl TaskIo, ownership: &PrefixOwnership) -> Result<Option<String>, TaskError> {
+    let token = read_token(io, ownership).await?;
+    let is_unknown = token.as_ref().is_some_and(|token| !ownership.has_issued(token));
+    if is_unknown && read_token(io, ownership).await? != token {
+        return Err(TaskError::Outdated);
+    }
+    Ok(token)
+}
+
+async fn read_token(io: &impl TaskIo, ownership: &PrefixOwnership) -> Result<Option<String>, TaskError> {
     let bytes = io.get_object(ownership.token_key(), 0..PrefixOwnership::TOKEN_BYTES).await?;
     Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into()))
 }

@@ -14,12 +14,13 @@ use bytes::{Buf as _, Bytes};
 use prost::Message;
 use triune_kv::mvcc::{LeaseRow, MetaRow, Revision, etcd_rows};
 use triune_kv::store::TABLES;
+use triune_member::format::restore::{has_short_revisions, keep_long_revisions};
 use triune_member::format::snapshot::ROW_BYTES_MAX;
 use triune_member::users::Accounts;
 use triune_storage::{OrderedStore, StoreView, Table};
 
 use super::bbolt::{self, Meta, Writer};
-use super::{Error, Importer, ReadSeek};
+use super::{Error, Importer, ReadSeek, unrecognized};
 use crate::backup::kv_metadata;
 
 /// The page size that etcd uses on most machines. It can read any other.
@@ -74,6 +75,9 @@ fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Err
             file.put(key, &[&revision.to_be_bytes()[..], b"_", &[0; 8]].concat())?;
         }
     }
+    if has_short_revisions(view)? {
+        file.put(SHORT_REVISIONS, &[1])?;
+    }
     file.end_bucket(META)?;
 
     auth::write_buckets(&Accounts::read(view)?, &mut file)?;
@@ -84,15 +88,17 @@ fn write_buckets(view: &dyn StoreView, mut file: Writer<'_>) -> Result<Meta, Err
 }
 
 /// Writes the snapshot's keys, leases and users to `store`, as the rows of group 0.
-pub(super) fn import(file: &mut dyn ReadSeek, store: &dyn OrderedStore) -> Result<(), Error> {
+pub(crate) fn import(file: &mut dyn ReadSeek, store: &dyn OrderedStore) -> Result<(), Error> {
     let (mut reader, buckets) = bbolt::Reader::open(file)?;
     if ![KEY, META].iter().all(|required| buckets.iter().any(|(name, _)| name == required)) {
-        return Err(Error::Unrecognized);
+        return Err(unrecognized());
     }
 
     let mut rows = Importer::new(store);
     let mut accounts = auth::Import::default();
     let mut metadata = MetaRow { applied: IMPORT_INDEX, ..MetaRow::BLANK };
+    // Release 0.3.0 wrote neither of the keys that clear this.
+    let mut has_long_revisions = true;
     for (name, bucket) in buckets {
         let name = String::from_utf8_lossy(&name);
         reader.scan(bucket, &mut |key, value| match &*name {
@@ -106,8 +112,15 @@ pub(super) fn import(file: &mut dyn ReadSeek, store: &dyn OrderedStore) -> Resul
                 metadata.compacted = metadata.compacted.max(leading_number(&value)?);
                 Ok(())
             }
+            META if key == CONSISTENT_INDEX || key == SHORT_REVISIONS => {
+                has_long_revisions = false;
+                Ok(())
+            }
             _ => accounts.add(&name, &key, &value),
         })?;
+    }
+    if has_long_revisions {
+        keep_long_revisions(store)?;
     }
     // etcd does not store its revision, and a compaction may have removed the last change.
     metadata.revision = metadata.revision.max(metadata.compacted);
@@ -147,7 +160,8 @@ fn leading_number(mut bytes: &[u8]) -> Result<i64, Error> {
     bytes.try_get_i64().map_err(|_| Error::Corrupt("a number is too short"))
 }
 
-/// The whole snapshot counts as the first entry of the new log.
+/// The whole snapshot counts as the first entry of the new log. A restore gives this index to rows without an applied
+/// state.
 const IMPORT_INDEX: u64 = 1;
 
 const KEY: &str = "key";
@@ -155,3 +169,7 @@ const LEASE: &str = "lease";
 const META: &str = "meta";
 const FINISHED_COMPACTION: &[u8] = b"finishedCompactRev";
 const SCHEDULED_COMPACTION: &[u8] = b"scheduledCompactRev";
+/// Only etcd writes this key.
+const CONSISTENT_INDEX: &[u8] = b"consistent_index";
+/// Only Triune writes this key, and etcd ignores it.
+const SHORT_REVISIONS: &[u8] = b"triuneShortRevisions";

@@ -1,167 +1,181 @@
-//! `triune promote`: fences the primary, and fails over to its standby.
-//!
-//! `triune_member::recovery::archive` explains the objects. Each step is idempotent, so a failed command is simply run
-//! again.
+//! `triune promote`: fences the primary, and fails over to its standby. [`Promotion`] has the steps.
 
-use std::collections::BTreeSet;
 use std::process::ExitCode;
-use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::Context as _;
 use clap::Args;
 use triune_listener::login::random;
 use triune_member::clock::wall_ms;
-use triune_member::recovery::archive::{Archive, CutKey, End, Manifest, StandbyRecord, WallTime};
+use triune_member::recovery::archive::{
+    Archive, ArchiveError, End, Promotion, PromotionError, PromotionIo, PromotionMode, PromotionStep, Succession,
+    WallTime,
+};
 
 use super::parse_url;
 use crate::backup::archive::choose;
 use crate::cli::client::parse_timeout;
 use crate::cli::output::print_line;
 use crate::config::ArchiveUrl;
-use crate::progress::{self, Unit};
 
 #[derive(Debug, Args)]
-#[command(after_help = "A promotion cannot be undone. To fail back, make the old primary a standby and promote it.")]
+#[command(
+    after_help = "A promotion cannot be undone. To fail back, make the old primary a standby and promote it.\n\n\
+    Exit status: 0 if the new cluster has committed a write; 1 if the promotion was rejected or aborted; 3 if it is \
+    unfinished or the bucket does not respond, and the command must be run again."
+)]
 pub(crate) struct Options {
     /// Archive URL, as passed to --standby
     #[arg(value_parser = parse_url)]
     url: ArchiveUrl,
-    /// Switch over without data loss: wait until the primary has stopped and archived its last write. The primary must
-    /// be running
+    /// Switch over without data loss: pause the primary until the standby has its last write. If that fails, the
+    /// primary resumes
     #[arg(long)]
     drain: bool,
-    /// How long --drain waits for the primary
-    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_timeout, requires = "drain")]
+    /// Run all checks, and change nothing
+    #[arg(long)]
+    dry_run: bool,
+    /// Cancel an unfinished promotion, so that the primary resumes
+    #[arg(long, conflicts_with_all = ["drain", "dry_run", "force", "standby"])]
+    abort: bool,
+    /// Time limit of each step
+    #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_timeout)]
     timeout: Duration,
     /// ID of the standby to promote, if there are several; see `triune archive list`
     #[arg(long, value_name = "ID", value_parser = |text: &str| u64::from_str_radix(text, 16))]
     standby: Option<u64>,
-    /// Fence the primary even if the standby is not ready. The service is unavailable until all standby members have
-    /// caught up
-    #[arg(long)]
+    /// Take over at the standby's last complete restore point, even if it reports a problem or the primary allows no
+    /// standby
+    #[arg(long, conflicts_with = "drain")]
     force: bool,
 }
 
-pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
-    let archive = choose(&options.url, None)?;
-    let end = match archive.end()? {
-        Some(end) => end,
-        None => promote(&archive, options)?,
-    };
-    ensure!(
-        options.standby.is_none_or(|standby| standby == end.standby),
-        "the standby {:016x} was promoted instead",
-        end.standby
-    );
+/// The real clocks, and the progress on standard error.
+struct Terminal {
+    started: Instant,
+    /// An abort runs only two of the steps, so their numbers would mislead.
+    shows_steps: bool,
+}
 
-    let loss = if archive.manifest(end.cut)?.is_final() { "nothing is lost" } else { "any later write is lost" };
+pub(crate) fn run(options: &Options) -> anyhow::Result<ExitCode> {
+    let Err(error) = promote(options) else { return Ok(ExitCode::SUCCESS) };
+    if let Some(PromotionError::Undecided(_) | PromotionError::Unknown(_) | PromotionError::NotServing(_)) =
+        error.downcast_ref::<PromotionError>()
+    {
+        eprintln!("triune: {error:#}");
+        return Ok(ExitCode::from(EXIT_UNFINISHED));
+    }
+    Err(error)
+}
+
+fn promote(options: &Options) -> anyhow::Result<()> {
+    let current = choose(&options.url, None).map_err(lookup_failed)?;
+    let terminal = Terminal { started: Instant::now(), shows_steps: !options.abort };
+    let mode = match options {
+        Options { drain: true, .. } => PromotionMode::Switchover,
+        Options { force: true, .. } => PromotionMode::Forced,
+        _ => PromotionMode::Failover,
+    };
+    let of_current =
+        Promotion { archive: &current, io: &terminal, mode, standby: options.standby, timeout: options.timeout };
+    if !options.abort {
+        for warning in of_current.warnings()? {
+            eprintln!("warning: {warning}");
+        }
+    }
+    if options.dry_run {
+        let standby = of_current.dry_run()?;
+        print_line(&format!(
+            "standby {standby:016x} could take over from {}; nothing was changed",
+            current.directory()
+        ));
+        return Ok(());
+    }
+
+    let predecessor = predecessor(&options.url, &current).map_err(lookup_failed)?;
+    let archive = predecessor.as_ref().unwrap_or(&current);
+    let promotion = Promotion { archive, ..of_current };
+    if options.abort {
+        promotion.abort()?;
+        print_line("no promotion is in progress now; a paused primary resumes when it has read that from the bucket");
+        return Ok(());
+    }
+
+    let end = promotion.run()?;
+    if predecessor.is_some() {
+        // That promotion may be months old. It must not look like the rescue of a cluster that is lost now.
+        let no_standby = format!("no standby follows {}", current.directory());
+        of_current.ping().context(no_standby.clone())?;
+        print_line(&format!("{no_standby}, which serves since this earlier promotion:"));
+    }
+    if options.force {
+        eprintln!("warning: a primary without --archive-allow-standby is not fenced; make sure that it stays down");
+    }
+    print_result(archive, &end);
+    Ok(())
+}
+
+/// Returns the archive that a repeated command refers to, after the promoted cluster has become the `current` one.
+fn predecessor(url: &ArchiveUrl, current: &Archive) -> anyhow::Result<Option<Archive>> {
+    if url.cluster.is_some() || !current.standbys()?.is_empty() || current.is_fenced()? {
+        return Ok(None);
+    }
+    let store = url.connect("the URL")?;
+    let Some(previous) = Succession::read(&store)?.previous() else { return Ok(None) };
+    let archive = Archive::new(store, previous);
+    let was_succeeded = archive.end()?.is_some_and(|end| end.successor() == current.cluster());
+    Ok(was_succeeded.then_some(archive))
+}
+
+/// Without the bucket, this run cannot know what an earlier one has changed.
+fn lookup_failed(error: anyhow::Error) -> anyhow::Error {
+    match error.downcast_ref::<ArchiveError>() {
+        Some(cause @ ArchiveError::Bucket { .. }) => PromotionError::Unknown(cause.clone()).into(),
+        _ => error.context("nothing was changed"),
+    }
+}
+
+fn print_result(archive: &Archive, end: &End) {
+    let loss = if end.is_lossless { "nothing is lost" } else { "any later write is lost" };
     print_line(&format!(
-        "standby {:016x} takes over from {} at {}; {loss}\nnext: when `triune status` shows its members, send the \
-         clients there",
+        "standby {:016x} takes over from {} at {}; {loss}\nnext: send the clients to the new cluster {}",
         end.standby,
         archive.directory(),
-        WallTime(end.cut.wall_time_ms)
+        WallTime(end.cut.wall_time_ms),
+        end.successor()
     ));
-    Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the end, which may be that of another promotion.
-fn promote(archive: &Archive, options: &Options) -> anyhow::Result<End> {
-    // The fence stops the old cluster permanently, so everything that can fail is checked before.
-    let standby = choose_standby(archive, options.standby)?;
-    if !options.force && !archive.is_fenced()? {
-        await_ready(archive, standby)?;
-    }
-    let last = last_manifest(archive)?;
-    if options.drain && archive.newest_cut(|_| true)?.is_some_and(|newest| !newest.is_restorable()) {
-        bail!("the archive has a gap, so writes would be lost; wait for the next base snapshot, or omit --drain");
-    }
-    archive.put_fence()?;
-
-    if options.drain {
-        ensure!(
-            await_final_cut(archive, options.timeout)?,
-            "the primary did not archive its last write within {:?}. It is fenced, and stops accepting writes once \
-             it detects that. Run this command again; without --drain, unarchived writes are lost",
-            options.timeout
-        );
-    } else if last.lag_ms_max > 0 {
-        // A cluster that cannot reach the bucket accepts writes for this long. Its clocks may drift by 2 %.
-        let lag_max = Duration::from_millis(last.lag_ms_max + last.lag_ms_max / 50);
-        await_final_cut(archive, lag_max + COMMIT_MAX)?;
+impl PromotionIo for Terminal {
+    fn now(&self) -> Duration {
+        self.started.elapsed()
     }
 
-    for _ in 0..CLAIM_ATTEMPTS {
-        let began = Instant::now();
-        let has_lock = archive.try_lock_promotion(u64::from_le_bytes(random()), wall_ms(), wall_ms() + LOCK_TTL_MS)?;
-        if let Some(end) = archive.end()? {
-            return Ok(end);
+    fn wall_ms(&self) -> u64 {
+        wall_ms()
+    }
+
+    fn sleep(&self, duration: Duration) {
+        std::thread::sleep(duration);
+    }
+
+    fn random(&self) -> u64 {
+        u64::from_le_bytes(random())
+    }
+
+    fn on_step(&self, step: PromotionStep) {
+        let text = match step {
+            PromotionStep::RollCall => "checking the primary and the standby",
+            PromotionStep::Fence => "pausing the primary; if this command is interrupted, repeat it or use --abort",
+            PromotionStep::CatchUp => "waiting for the standby to catch up",
+            PromotionStep::Decide => "recording the decision",
+            PromotionStep::Publish => "publishing the decision",
+            PromotionStep::FirstWrite => "waiting for the new cluster's first write",
+        };
+        if self.shows_steps {
+            eprintln!("step {} of {}: {text}", step as u8, PromotionStep::FirstWrite as u8);
         }
-        if has_lock {
-            let end = End { cut: last_manifest(archive)?.key, standby };
-            // Another promotion ignores an expired claim, so the upload must finish well before the expiry.
-            ensure!(began.elapsed() < CLAIM_USE_MAX, "the bucket is too slow; run this command again");
-            archive.put_end(&end)?;
-            return Ok(end);
-        }
-        // Jitter keeps two concurrent promotions from colliding again.
-        sleep(Duration::from_millis(u64::from_le_bytes(random()) % 1_000));
-    }
-    bail!("another promotion is in progress; if it crashed, run this command again in {} s", LOCK_TTL_MS / 1_000)
-}
-
-fn choose_standby(archive: &Archive, wanted: Option<u64>) -> anyhow::Result<u64> {
-    let mut standbys = BTreeSet::from_iter(archive.standbys()?.iter().map(|record| record.standby));
-    standbys.retain(|standby| wanted.is_none_or(|wanted| wanted == *standby));
-    let first = standbys.pop_first().with_context(|| {
-        let which = if wanted.is_some() { "no such standby" } else { "no standby" };
-        format!("{which} follows {}, so nothing was changed; start one with --standby", archive.directory())
-    })?;
-    ensure!(standbys.is_empty(), "several standbys follow the archive; see `triune archive list`, and pass --standby");
-    Ok(first)
-}
-
-/// Fails unless all members of the standby follow the archive. One that has just started gets a grace period.
-fn await_ready(archive: &Archive, standby: u64) -> anyhow::Result<()> {
-    let began = Instant::now();
-    loop {
-        let mut records = archive.standbys()?;
-        records.retain(|record| record.standby == standby);
-        let Some(not_ready_reason) = StandbyRecord::not_ready_reason(&records, wall_ms()) else { return Ok(()) };
-        ensure!(
-            began.elapsed() < READY_WAIT,
-            "nothing was changed, because the standby is not ready: {not_ready_reason}. A promotion cannot skip a missing or \
-             corrupt object; in that case, use `triune restore --at`"
-        );
-        sleep(POLL_INTERVAL);
     }
 }
 
-fn last_manifest(archive: &Archive) -> anyhow::Result<Manifest> {
-    let cut = archive.newest_cut(CutKey::is_restorable)?.context("the archive has no restore point yet")?;
-    Ok(archive.manifest(cut)?)
-}
-
-/// Returns whether the old cluster has stopped, and archived all its writes, within `time`.
-fn await_final_cut(archive: &Archive, time: Duration) -> anyhow::Result<bool> {
-    let _bar = progress::bar("waiting for the primary to stop", Unit::None, None);
-    let began = Instant::now();
-    while !last_manifest(archive)?.is_final() {
-        if began.elapsed() >= time {
-            return Ok(false);
-        }
-        sleep(POLL_INTERVAL);
-    }
-    Ok(true)
-}
-
-const POLL_INTERVAL: Duration = Duration::from_millis(200);
-const READY_WAIT: Duration = Duration::from_secs(5);
-/// The maximum time that an admitted write can wait for its commit.
-const COMMIT_MAX: Duration = Duration::from_secs(6);
-const CLAIM_ATTEMPTS: u32 = 10;
-/// How long the promotion lock is valid.
-const LOCK_TTL_MS: u64 = 120_000;
-/// Leaves 30 s for the upload, and a minute for clock skew.
-const CLAIM_USE_MAX: Duration = Duration::from_secs(30);
+const EXIT_UNFINISHED: u8 = 3;

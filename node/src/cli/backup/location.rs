@@ -27,7 +27,7 @@ impl Location {
         match Self::parse(argument, "standard input")? {
             // In a bucket, a backup can have the key that is also the directory of an archive.
             Self::Bucket { directory, name } if at.is_some() && !name.is_empty() => {
-                Self::parse(Path::new(&format!("{directory}/{name}/")), "standard input")
+                Self::parse(Path::new(&url_of(&directory, &format!("{name}/"))), "standard input")
             }
             location => Ok(location),
         }
@@ -48,14 +48,18 @@ impl Location {
         if text == "-" {
             return Ok(Self::Stream(stream));
         }
-        let Some(rest) = text.strip_prefix("s3://") else { return Ok(Self::Path(argument.into())) };
+        let (path, query) = BucketUrl::split_query(text);
+        let Some(rest) = path.strip_prefix("s3://") else { return Ok(Self::Path(argument.into())) };
         ensure!(cfg!(feature = "s3"), "cannot use a bucket, because this binary was built without the feature s3");
 
         // The error does not repeat the URL, which may have a password by mistake.
         let invalid = |_| anyhow!("expected s3://BUCKET/KEY, with only letters, digits and . _ - between the slashes");
-        text.parse::<BucketUrl>().map_err(invalid)?;
+        path.parse::<BucketUrl>().map_err(invalid)?;
         let (directory, name) = rest.rsplit_once('/').unwrap_or((rest, ""));
-        Ok(Self::Bucket { directory: format!("s3://{directory}").parse().map_err(invalid)?, name: name.into() })
+        let directory = format!("s3://{directory}{query}")
+            .parse::<BucketUrl>()
+            .map_err(|expected| anyhow!("expected {expected}"))?;
+        Ok(Self::Bucket { directory, name: name.into() })
     }
 }
 
@@ -64,7 +68,7 @@ impl fmt::Display for Location {
         match self {
             Self::Stream(name) => f.write_str(name),
             Self::Path(path) => path.display().fmt(f),
-            Self::Bucket { directory, name } => write!(f, "{directory}/{name}"),
+            Self::Bucket { directory, name } => f.write_str(&url_of(directory, name)),
         }
     }
 }
@@ -72,6 +76,12 @@ impl fmt::Display for Location {
 /// Connects to the `directory` of a [`Location::Bucket`].
 pub(super) fn connect(directory: &BucketUrl) -> anyhow::Result<Box<dyn ObjectStore>> {
     bucket::open(directory, "the URL").map_err(anyhow::Error::msg)
+}
+
+fn url_of(directory: &BucketUrl, name: &str) -> String {
+    let directory = directory.to_string();
+    let (path, query) = BucketUrl::split_query(&directory);
+    format!("{path}/{name}{query}")
 }
 
 #[cfg(all(test, feature = "s3"))]
@@ -90,5 +100,13 @@ mod tests {
             );
         }
         assert!(["s3://", "s3://b/..", "s3://me:secret@b/k"].iter().all(|text| parse(text).is_err()));
+    }
+
+    #[test]
+    fn the_parameters_of_a_url_stay_at_its_end() {
+        let text = "s3://b/p/cluster-1?endpoint=http://h";
+        let location = Location::of_input(Path::new(text), None).unwrap();
+        assert_eq!(location.to_string(), text);
+        assert_eq!(location.archive_url().unwrap().bucket.to_string(), "s3://b/p?endpoint=http://h");
     }
 }

@@ -6,7 +6,8 @@ use std::process::ExitCode;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use triune_member::format::restore::Rewind;
-use triune_member::recovery::archive::WallTime;
+use triune_member::recovery::archive::{Archive, Succession, Timeline, WallTime};
+use triune_member::recovery::restore::Destination;
 use triune_member::recovery::standby::Standby;
 use triune_member::system::initial_placement::{RestoreScope, Share};
 use triune_storage::FileDisk;
@@ -16,7 +17,6 @@ use super::input::Backup;
 use super::location::Location;
 use super::show_phase;
 use crate::backup::archive::Source;
-use crate::backup::restore::{self, Destination};
 use crate::backup::tiered::TieredCheck;
 use crate::cli::output::print_line;
 use crate::encryption::Identities;
@@ -106,6 +106,9 @@ fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) 
         bail!("the members could restore different times; pass the same --at to all of them. The newest is {time}");
     }
     print_line(&format!("restoring {} as of {time}", source.archive.directory()));
+    if options.at.is_none() {
+        warn_of_newer_cluster(&source.archive)?;
+    }
 
     let mut tiered = TieredCheck::new(options.mq_bucket.as_ref(), show_phase)?;
     let destination = Destination { dir, stores: &stores::list(), scope, rewind: options.rewind() };
@@ -113,7 +116,23 @@ fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) 
     let revision = revision.with_context(|| format!("cannot restore into {}", dir.display()))?;
     report_tiered(&tiered);
     report_restored(options, dir, revision, &format!("with --at {time}"), target.global_groups());
+    print_line("if they replace production, start them with --archive, and then run `triune archive make-current`");
     Ok(ExitCode::SUCCESS)
+}
+
+/// After an earlier restore, the operator may have forgotten to make the new cluster current.
+fn warn_of_newer_cluster(chosen: &Archive) -> anyhow::Result<()> {
+    if let Some(Timeline { archive, newest, .. }) = Timeline::list(chosen.store())?.pop()
+        && archive.cluster() != chosen.cluster()
+        && Succession::read(chosen.store())?.current() == Some(chosen.cluster())
+    {
+        eprintln!(
+            "warning: {} is not current, but has archived until {}. If it was production, add its directory to the URL",
+            archive.directory(),
+            WallTime(newest.wall_time_ms)
+        );
+    }
+    Ok(())
 }
 
 fn restore_backup(
@@ -128,7 +147,7 @@ fn restore_backup(
 
     if let Some(dir) = &options.data_dir {
         let destination = Destination { dir, stores: &stores::list(), scope, rewind: options.rewind() };
-        let restored = input.read("restoring", |file| restore::run(file, backup, destination));
+        let restored = input.read("restoring", |file| backup.restore(file, destination));
         let revision = restored.with_context(|| format!("cannot restore into {}", dir.display()))?;
         report_restored(options, dir, revision, "the same file", backup.groups());
     }

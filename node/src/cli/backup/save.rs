@@ -21,16 +21,15 @@ use tokio::time::timeout;
 use tonic::{Request, Streaming};
 use triune_kv::pb::etcdserverpb::maintenance_client::MaintenanceClient;
 use triune_kv::pb::etcdserverpb::{SnapshotRequest, SnapshotResponse};
+use triune_member::recovery::backup::{BackupFile, Header, PartFile, Verifier};
 
 use super::location::{Location, connect};
 use crate::backup::bucket::Upload;
-use crate::backup::native::{Header, MAGIC};
 use crate::backup::serve::BACKUP_HEADER;
-use crate::backup::{Error, Verified, Verifier};
+use crate::backup::{Error, Verified};
 use crate::cli::client::{Target, rejected};
 use crate::cli::output::print_line;
 use crate::encryption::{self, Recipients};
-use crate::part_file::PartFile;
 use crate::progress::{self, Unit};
 use crate::run::start::on_signals;
 
@@ -98,7 +97,8 @@ impl<'a> Output<'a> {
             }
             Location::Path(path) => {
                 // An encrypted file may be anything, and must not silently become a plain one.
-                let replaceable: &[&[u8]] = if recipients.is_empty() { &[MAGIC] } else { &[MAGIC, encryption::MAGIC] };
+                let replaceable: &[&[u8]] =
+                    if recipients.is_empty() { &[Header::MAGIC] } else { &[Header::MAGIC, encryption::MAGIC] };
                 Self::File(PartFile::create(path, "a backup", replaceable)?, path)
             }
             Location::Bucket { directory, name } => {
@@ -169,7 +169,7 @@ impl Session {
             bar.inc(chunk.len() as u64);
             next = self.wait(download.next())?;
         }
-        Ok(Verified { header: Some(header), checksum: verifier.finish()? })
+        Ok(Verified::Triune(BackupFile { header, checksum: verifier.finish()? }))
     }
 }
 

@@ -19,7 +19,7 @@ use triune_mq::wire::{
     Api, ApiVersionsRequest, ErrorCode, FetchPartition, FetchRequest, FetchTopic, MetadataRequest,
     MetadataResponseTopic, SaslAuthenticateRequest, SaslHandshakeRequest, decode_response,
 };
-use triune_mq::{Batch, Countback};
+use triune_mq::{Batch, Countback, OffsetCount};
 
 use crate::cli::credentials::Credentials;
 use crate::cli::ports::Endpoints;
@@ -204,6 +204,15 @@ impl Client {
         let mut countback = Countback::new(stored, offset.unsigned_abs());
         while self.first_batch(partition, countback.offset())?.is_some_and(|first| countback.skip_gap(&first)) {}
         Ok(countback.offset())
+    }
+
+    /// Counts `offsets` without the gaps of restores. To find those, it needs the permission to read the partition.
+    pub(super) fn count_offsets(&mut self, partition: &Partition, offsets: Range<i64>) -> anyhow::Result<i64> {
+        let mut count = OffsetCount::new(offsets);
+        while let Some(offset) = count.next_probe() {
+            count.on_probe(self.first_batch(partition, offset)?.as_ref());
+        }
+        Ok(count.total())
     }
 
     /// Returns the batch that has this offset, or else the next one.

@@ -87,17 +87,20 @@ pub(crate) fn run(options: Options) -> anyhow::Result<()> {
     let Options { topics, partition, offset, follow, total_order, count, layout, brokers } = options;
     let mut client = Client::new(brokers)?;
     let mut cursors = BTreeMap::new();
+    let mut available = if follow { u64::MAX } else { 0 };
     for topic in BTreeSet::from_iter(topics) {
         let partitions = select_partitions(&client.topic(&topic)?, partition)?;
         for (index, stored) in partitions.clone().zip(client.offsets(&topic, partitions)?) {
             let name = (topic.clone(), index);
             let start = client.resolve(&name, stored.clone(), offset)?;
             let wanted = start..if follow { i64::MAX } else { stored.end };
+            if !follow {
+                available = available.saturating_add(client.count_offsets(&name, wanted.clone())?.unsigned_abs());
+            }
             cursors.insert(name, Cursor { wanted, fetched_end: start, batches: VecDeque::new() });
         }
     }
 
-    let available = cursors.values().map(|it| it.wanted.end.abs_diff(it.wanted.start)).fold(0, u64::saturating_add);
     let records_max = count.map_or(available, |count| count.min(available));
     // The bar is shown only if stdout is a file. The reader of a pipe may print to the terminal that has the bar.
     let is_to_file = fstat(io::stdout()).is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_file());

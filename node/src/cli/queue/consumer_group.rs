@@ -98,8 +98,11 @@ fn describe(client: &mut Client, id: &str, format: Format) -> anyhow::Result<Str
         for partition in topic.partitions.iter().filter(|partition| partition.committed_offset >= 0) {
             let index = partition.partition_index;
             let offset = partition.committed_offset;
-            let end = stored.get(index as usize).context("the response is missing a partition")?.end;
-            let lag = (end - offset).max(0);
+            let held = stored.get(index as usize).context("the response is missing a partition")?;
+            let end = held.end;
+            // The count fails if retention has deleted the gap, or if the user may only describe the topic.
+            let counted = client.count_offsets(&(topic.name.clone(), index), offset..end);
+            let lag = counted.unwrap_or_else(|_| (end - offset.max(held.start)).max(0));
             offsets.push([topic.name.clone().into(), index.into(), offset.into(), end.into(), lag.into()]);
         }
     }

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, anyhow, ensure};
 use triune_member::format::restore::Rewind;
 use triune_member::recovery::archive::WallTime;
+use triune_member::recovery::restore::Destination;
 use triune_member::recovery::standby::Standby;
 use triune_member::system::initial_placement::{RestoreScope, Share};
 use triune_storage::FileDisk;
 
-use crate::backup::restore::{self, Destination};
 use crate::backup::tiered::TieredCheck;
 use crate::backup::{ReadSeek, Verified, archive, phase};
 use crate::config::ArchiveUrl;
@@ -112,7 +112,7 @@ impl Restore {
         let mut file = self.open(path).with_context(|| format!("cannot open {}", path.display()))?;
         let backup = Verified::check(&mut *file)?;
         tiered.check_file(&mut *file, backup, destination.stores)?;
-        restore::run(&mut *file, backup, destination)
+        backup.restore(&mut *file, destination)
     }
 
     fn open(&self, path: &Path) -> anyhow::Result<Box<dyn ReadSeek>> {

@@ -166,6 +166,9 @@ impl Simulation {
         self.tier.member_stopped(n);
         self.shares.member_stopped(n);
         self.delays.member_stopped(n);
+        if let Some(backups) = &mut self.backups {
+            backups.member_stopped(n);
+        }
         let gone: Vec<RequestId> = self.open.iter().filter(|(_, (_, o))| o.node == n).map(|(id, _)| *id).collect();
         for id in gone {
             if let Some((client, open)) = self.open.remove(&id) {

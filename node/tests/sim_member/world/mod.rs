@@ -12,11 +12,12 @@
 //! 9. With three zones, writes continue while one is down, and the groups replace their dead voters.
 //! 10. No leader is elected while the lease of an earlier one lasts, even after false crash hints.
 //! 11. Each cut of the archive is one instant, and can be restored.
-//! 12. A cluster that starts from a cut has whole transactions.
+//! 12. A cluster that starts from a cut or a backup has whole transactions.
 //! 13. A client that may have missed a change is notified.
 //! 14. A corrupt file loses no write that another disk has.
 
 mod archive;
+mod backups;
 mod calls;
 mod coordinators;
 mod corruption;
@@ -49,6 +50,8 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use self::archive::Archiver;
 pub use self::archive::OF_ARCHIVE;
+use self::backups::Backups;
+pub use self::backups::OF_BACKUPS;
 pub use self::corruption::OF_CORRUPTION;
 use self::degraded::ServiceChecks;
 use self::listeners::Listeners;
@@ -172,10 +175,24 @@ pub enum Workload {
     Normal,
     /// Only the clients with transactions run, and a new cluster then starts from a cut. That is several times as fast.
     Restore,
+    /// Like `Restore`, but backups are taken all the time, and the new cluster starts from one of them.
+    Backup,
+    /// The backups freeze nothing. Some seeds must fail.
+    BackupWithoutFreeze,
     /// Kafka's requests carry no stamps. Some seeds must fail.
     Unstamped,
     /// The archive cuts all logs at one log time. Some seeds must fail.
     CutByLogTime,
+}
+
+impl Workload {
+    const fn takes_backups(self) -> bool {
+        matches!(self, Self::Backup | Self::BackupWithoutFreeze)
+    }
+
+    fn restores(self) -> bool {
+        self == Self::Restore || self.takes_backups()
+    }
 }
 
 enum Ev {
@@ -201,6 +218,7 @@ enum Ev {
     Operator(usize),
     Mover,
     Archive,
+    Backup,
     Restart(usize),
     Resume(usize),
     Rejoin(usize),
@@ -256,6 +274,7 @@ struct Simulation {
     allowed_tasks: AllowedTasks,
     moves: Moves,
     archiver: Option<Archiver>,
+    backups: Option<Backups>,
     zones: Zones,
     /// Pending operator calls, with their operator and member.
     tasks: BTreeMap<RequestId, (usize, usize)>,
@@ -290,7 +309,7 @@ struct Simulation {
 
 pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, String> {
     let mut rng = Rng::new(seed);
-    let restores = workload == Workload::Restore;
+    let restores = workload.restores();
     let is_placed = seed % 4 == 3 || (restores && seed % 4 == 1) || crate::env("TRIUNE_SIM_PLACED", 0) == 1;
     let count = match seed % 10 {
         0 => 1,
@@ -313,10 +332,12 @@ pub fn run(seed: u64, steps_max: u64, workload: Workload) -> Result<SeedRun, Str
         "{count} members, {groups} + {data_groups} groups, {}, {swarm}, {allowed_tasks:?}, {zones:?}",
         protocols()
     );
-    let archiver = Archiver::new(&rng, restores);
+    let archiver = Archiver::new(&rng, workload == Workload::Restore);
+    let backups = workload.takes_backups().then(|| Backups::new(&rng, workload));
     let shape = Shape { members: count, groups, data_groups, awaits_data, allowed_tasks, zones };
     let mut world = Simulation::new(seed, rng, shape, swarm, Nanos::ZERO..Nanos::from_secs(2));
     world.archiver = archiver;
+    world.backups = backups;
     world.limit_bandwidth();
     for (n, node) in world.nodes.iter_mut().enumerate() {
         zones.configure(n, node);
@@ -358,6 +379,7 @@ impl Simulation {
             allowed_tasks,
             moves: Moves::new(data_groups),
             archiver: None,
+            backups: None,
             zones,
             tasks: BTreeMap::new(),
             net: Net::new(NetConfig { crash_hints, ..swarm.session_net() }, &rng),
@@ -414,7 +436,7 @@ impl Simulation {
         for n in 0..self.nodes.len() {
             self.start(n)?;
         }
-        let restores = workload == Workload::Restore;
+        let restores = workload.restores();
         for client in 0..if restores { 2 } else { CLIENTS } {
             self.events.push(Nanos::from_millis(client * 10), Ev::Client(client));
         }
@@ -439,7 +461,7 @@ impl Simulation {
                 self.events.push(Nanos::ZERO, event);
             }
         }
-        for event in [Ev::QueueClient, Ev::SpanningClient, Ev::Archive] {
+        for event in [Ev::QueueClient, Ev::SpanningClient, Ev::Archive, Ev::Backup] {
             self.events.push(Nanos::ZERO, event);
         }
         self.events.push(Nanos::from_secs(1), Ev::Wall);
@@ -545,6 +567,7 @@ impl Simulation {
             Ev::TierClient => self.ask_tier()?,
             Ev::Operator(o) => self.operate(o)?,
             Ev::Archive => self.run_archiver(),
+            Ev::Backup => self.run_backups(),
             Ev::Mover => self.move_groups()?,
             Ev::Restart(n) => self.start(n)?,
             Ev::Resume(n) => self.resume(n)?,

@@ -91,6 +91,9 @@ impl Simulation {
             Output::Reply { id, header, result, .. } if self.spanning.as_ref().is_some_and(|it| it.waits_for(id)) => {
                 self.coordinator_answered(id, result.map(|reply| (header, reply)))
             }
+            Output::Reply { id, result, .. } if self.backups.as_ref().is_some_and(|it| it.waits_for(id)) => {
+                self.backup_answered(id, result)
+            }
             Output::Reply { id, .. } if self.listeners.transfer == Some(id) => self.listeners.transfer = None,
             Output::Lease { .. } => {
                 self.tell_server(n, Input::Wake);

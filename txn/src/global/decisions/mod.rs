@@ -30,8 +30,8 @@ use bytes::Bytes;
 use prost::Message;
 use triune_member::api::{AuthError, RequestError};
 use triune_member::store::{
-    Body, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderState, Notice, Operation, Origin, Outcome,
-    Payload, Rng, Setup, StateError, Step, Ticket, Weight,
+    BackupGuard, Body, CommandError, Context, Deferrable, Engine, Failure, Groups, LeaderState, Notice, Operation,
+    Origin, Outcome, Payload, Rng, Setup, StateError, Step, Ticket, Weight,
 };
 use triune_member::users::Account;
 use triune_storage::{Epoch, Index, OrderedStore, StoreBatch, Table};
@@ -232,6 +232,12 @@ impl<V: Voter> Engine for Decisions<V> {
 
     fn digest(&self) -> u64 {
         self.log.digest ^ self.log.header.clock_ms ^ self.log.header.paused_until_ms.rotate_left(32)
+    }
+
+    /// No transaction is decided or forgotten during the pause. So each one that group 0 has decided is prepared or
+    /// finished in every view, and no other has committed in any. After a restore, recovery finishes them.
+    fn backup_guard() -> Option<BackupGuard<Self>> {
+        Some(BackupGuard::Freeze { op: |id, ms| DecisionOp::Pause { id, ms }, success: true })
     }
 
     fn coordinate(groups: &mut impl Groups<Self>) {

@@ -8,6 +8,8 @@
 //!   the rows have no order, and a member that leads two more groups than another transfers some. Group 0 counts, but
 //!   is not moved. At shutdown a member transfers all. A member that was recently slow or down gets a group only from a
 //!   leader that must step down (`health.rs`).
+//! - **Priorities.** Only the fit voters with the highest election priority take part in that. One with a lower
+//!   priority may be so distant that the archive gets no [cut](crate::cut) while it leads a group.
 //! - **Outdated tables.** Each move writes the index of its row into the group's log, as `table_index_min`. A leader that
 //!   has applied less of group 0 does not change the configuration, so an outdated table cannot revert the move.
 //!
@@ -225,11 +227,13 @@ impl Replicator {
         let Some(row) = table.rows.get(&group).filter(|_| table.has_data_groups()) else { return false };
         let Some(slot) = self.slots.get(&group) else { return false };
         let View { commit, config, .. } = slot.replica.view();
-        let prefers_another = row.target().next() != Some(self.node);
+        let mut ranked = Vec::from_iter(row.target());
+        ranked.sort_by_key(|disk| self.peers.placement_penalty(self.availability_of(*disk)));
+        let prefers_another = ranked.first() != Some(&self.node);
 
-        // A leader that stays yields only to the members before it in the target. At a shutdown, any voter will do.
+        // A leader that stays yields only to the members that rank before it. At a shutdown, any voter will do.
         let must_go = *draining || row.target().all(|disk| disk != self.node);
-        let preferred = row.target().take_while(|disk| must_go || *disk != self.node);
+        let preferred = ranked.into_iter().take_while(|disk| must_go || *disk != self.node);
         let fallback = config.voters.iter().filter(|_| *draining).filter_map(|replica| slot.aliases.disk_of(*replica));
         let is_available = |disk: &NodeId| self.may_lead(*disk) && !self.availability_of(*disk).is_stopping;
         let is_healthy_enough = |disk: &NodeId| match self.health.fitness(*disk) {
@@ -303,6 +307,13 @@ impl Replicator {
         // At a shutdown, the best that there is will do.
         let best = peers.clone().map(|node| self.health.fitness(node)).min().filter(|_| *draining);
         let peers = peers.filter(|node| self.health.fitness(*node) == best.unwrap_or(Fitness::Fit));
+        let penalty = |node| self.peers.placement_penalty(self.availability_of(node));
+        let Some(penalty_min) = peers.clone().map(penalty).min() else { return Vec::new() };
+        if penalty(self.node) < penalty_min && !draining {
+            return Vec::new();
+        }
+        let must_go = *draining || penalty_min < penalty(self.node);
+        let peers = peers.filter(|node| penalty(*node) == penalty_min);
         let mut loads: Vec<_> = peers.map(|node| (load(node), node)).collect();
 
         let mut transfers = Vec::new();
@@ -310,7 +321,7 @@ impl Replicator {
             let Some((least, node)) = loads.iter_mut().min() else { break };
             // With a difference of one, a transfer would only swap the two loads.
             let is_balanced = load(self.node) < *least + transfers.len() + 2;
-            if is_balanced && !draining {
+            if is_balanced && !must_go {
                 break;
             }
             transfers.push((*group, *node));

@@ -126,6 +126,7 @@ impl Group {
         if about.forced_from != 0 {
             // A fence applies to the old cluster, not the one that an operator recovers from it.
             self.applied.is_fenced = false;
+            self.applied.fence_attempt = 0;
             // The jump of an earlier rewind may still be pending.
             let is_exact = about.is_exact && self.applied.rewind.is_none_or(|earlier| earlier.is_exact);
             self.applied.rewind = Some(PendingRewind { is_exact, is_promotion: false, is_forced: true });
@@ -197,6 +198,12 @@ impl Group {
         self.local.require(version)?;
         if self.id == FIRST_GROUP {
             tracing::info!(%version, "cluster version set");
+            // A restored cluster has no members either, but it has the version of its backup.
+            let is_new_cluster = self.applied.version == ClusterVersion::OLDEST
+                && self.stores.get::<SystemStore>().is_some_and(|system| system.tables.members.is_empty());
+            if is_new_cluster && version >= ClusterVersion::REWIND_GAPS {
+                self.applied.has_short_revisions = true;
+            }
         }
         self.applied.version = version;
         self.notice(Notice::ClusterVersion(version));
@@ -293,8 +300,8 @@ impl Group {
                 self.applied.limits = limits;
                 self.applied.extend_chain(CHAIN_SKIPPED);
             }
-            ControlOp::Fence => {
-                self.applied.is_fenced = true;
+            ControlOp::Fence(fence) => {
+                self.apply_fence(fence);
                 self.applied.extend_chain(CHAIN_FENCE);
             }
             ControlOp::OpenSession(open) => self.open_session(turn, index, open),

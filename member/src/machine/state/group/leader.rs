@@ -54,6 +54,7 @@ impl Group {
     pub(super) fn try_establish(&mut self) {
         if !self.established && self.role.leads() && self.applied.position.index >= self.role.last {
             self.established = true;
+            self.timers_stopped_at = self.outbox.now;
             // Limits that decide the result of an entry go through the log. If this leader is configured with other
             // values than the group has logged, a timer proposes them immediately.
             self.limits_at = (self.applied.limits != *self.local.limits).then_some(self.outbox.now);

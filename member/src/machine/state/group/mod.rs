@@ -88,6 +88,10 @@ pub(crate) struct Group {
     pub(super) established: bool,
     /// What was last reported to the replicator: the wall-clock offset, and `established`.
     time_reported: (i64, bool),
+    /// Whether the last report to the replicator was of a raised fence.
+    is_fence_reported: bool,
+    /// When the term began, or the fence was raised in it. The timers of a fenced leader have stood still since then.
+    timers_stopped_at: Nanos,
     /// The entry that is half applied.
     paused: Option<RunningEntry>,
     /// Reads that wait until their index is applied.
@@ -127,6 +131,8 @@ impl Group {
             role: RoleState::default(),
             established: false,
             time_reported: (0, false),
+            is_fence_reported: false,
+            timers_stopped_at: Nanos::ZERO,
             paused: None,
             reads: BTreeMap::new(),
             deferred: BTreeMap::new(),
@@ -185,7 +191,7 @@ impl Group {
     pub(super) fn on_timeout(&mut self, turn: &mut Turn<'_>) {
         // Stores clean up in their turns without a deadline, as when they forget an old peak of their work.
         self.stores.wake_all();
-        if self.established {
+        if self.runs_timers() {
             self.stores.tick(&mut self.outbox);
         }
         if self.limits_at.is_some_and(|at| at <= turn.now) {
@@ -203,7 +209,8 @@ impl Group {
         if self.unloaded.is_some() {
             return Ok(());
         }
-        self.stores.turn(&mut self.outbox, self.established).map_err(|error| Fatal::of_store(&error, self.id))
+        let runs_timers = self.runs_timers();
+        self.stores.turn(&mut self.outbox, runs_timers).map_err(|error| Fatal::of_store(&error, self.id))
     }
 
     /// Gives mutable access to the stores. Call it inside `run`, which executes their effects.
@@ -230,7 +237,7 @@ impl Group {
     /// When the group needs its next turn. [`Nanos::ZERO`] means that work is left over.
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
         let own = [self.expire_reads_at, self.limits_at, self.hold.probe_at, self.moving.next_deadline()];
-        let of_stores = self.stores.next_deadline(self.established).filter(|_| self.unloaded.is_none());
+        let of_stores = self.stores.next_deadline(self.runs_timers()).filter(|_| self.unloaded.is_none());
         own.into_iter().flatten().chain(of_stores).min()
     }
 
@@ -249,7 +256,7 @@ impl Group {
         self.flush.check_invariants(self.applied.position.index);
         // A half-applied entry may have lent its store's data to another thread.
         if !self.is_mid_entry() && self.unloaded.is_none() {
-            self.stores.check_invariants(self.established);
+            self.stores.check_invariants(self.runs_timers());
         }
     }
 

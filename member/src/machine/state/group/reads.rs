@@ -157,9 +157,9 @@ impl Group {
         match read.kind {
             // The successor may have changed what this would return. Operators can still list the members.
             ReadKind::Query(query, _) if self.applied.is_fenced && query.get::<SystemStore>().is_none() => {
-                self.send_reply(turn, ticket, Err(RequestError::Stopped));
+                self.send_reply(turn, ticket, Err(RequestError::NoLeader));
             }
-            ReadKind::Health if self.applied.is_fenced => self.send_reply(turn, ticket, Err(RequestError::Stopped)),
+            ReadKind::Health if self.applied.is_fenced => self.send_reply(turn, ticket, Err(RequestError::NoLeader)),
             // A lease must not be renewed here while it expires in the successor.
             ReadKind::LeaderRequest(_) if self.applied.is_fenced => self.respond(turn, read, None),
             ReadKind::Query(query, _) => match self.stores.read(&mut self.outbox, ticket, query) {

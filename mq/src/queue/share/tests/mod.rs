@@ -236,6 +236,12 @@ fn a_share_group_passes_the_gap_of_a_restore() {
     assert_eq!(polled, [firsts(0..2), firsts(JUMP + 3..JUMP + 5)].concat());
     assert_eq!(all.ack("a", &[(0..2, Accept), (JUMP + 3..JUMP + 5, Accept)]), Ok(()));
     assert_eq!(all.start_and_lag(0), Some((JUMP + 5, 0)));
+
+    rewind(&mut all.queues[0], 1);
+    assert_eq!(all.start_and_lag(0), Some((2 * JUMP + 6, 0)));
+    all.produce(0, 2);
+    rewind(&mut all.queues[0], 1);
+    assert_eq!(all.start_and_lag(0), Some((2 * JUMP + 6, 2)));
 }
 
 #[test]

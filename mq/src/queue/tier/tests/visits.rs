@@ -24,6 +24,8 @@ struct Group {
     objects: Objects,
     /// The bucket rejects every put while it holds this much.
     quota_bytes: usize,
+    /// The bits to flip in the first byte of the next reads of a token, from last to first.
+    token_flips: Vec<u8>,
     findings: Vec<Finding>,
     /// The number of log entries, which is also their source of randomness.
     entries: u64,
@@ -34,7 +36,14 @@ impl Group {
     fn with_objects(count: usize) -> Self {
         let mut queue = setup().0;
         queue.alter_topic(&change(&[(RemoteStorageEnable, "true"), (SegmentBytes, "1")])).unwrap();
-        let mut group = Self { queue, objects: Objects::new(), quota_bytes: usize::MAX, findings: vec![], entries: 0 };
+        let mut group = Self {
+            queue,
+            objects: Objects::new(),
+            quota_bytes: usize::MAX,
+            token_flips: vec![],
+            findings: vec![],
+            entries: 0,
+        };
         for _ in 0..count {
             group.produce();
             group.lead(0);
@@ -89,6 +98,11 @@ impl Group {
     fn use_bucket(&mut self, request: BucketRequest) -> BucketResult {
         let is_full = self.objects.values().map(Bytes::len).sum::<usize>() >= self.quota_bytes;
         match request {
+            BucketRequest::Get(key, _) if key.ends_with(".token") && !self.token_flips.is_empty() => {
+                let mut token = self.objects[&key].to_vec();
+                token[0] ^= self.token_flips.pop().unwrap();
+                Ok(Some(token.into()))
+            }
             BucketRequest::Get(key, bytes) => {
                 Ok(self.objects.get(&key).map(|it| it.slice(bytes.start as usize..bytes.end as usize)))
             }
@@ -161,6 +175,22 @@ fn a_copy_marks_the_prefix_as_shared_in_a_full_bucket() {
     group.lead(0);
     assert!(group.objects.contains_key(&ownership.shared_key()));
     assert_eq!(group.findings, [Finding::Copied { prefix: ownership.name().into() }]);
+}
+
+#[test]
+fn corrupt_reads_of_the_token_are_not_mistaken_for_a_copy() {
+    let mut group = Group::with_objects(2);
+    for flips in [vec![1], vec![1, 2]] {
+        group.token_flips = flips;
+        group.run(SimTask::new(GroupId(0), async move |io| update_bucket(io, visitor(0), 0).await));
+        assert!(group.token_flips.is_empty());
+    }
+    assert!(group.findings.is_empty(), "{:?}", group.findings);
+
+    group.queue.delete_topic("t").unwrap();
+    group.lead(0);
+    group.lead(0);
+    assert!(group.keys().is_empty());
 }
 
 #[test]

@@ -7,15 +7,19 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 /// A temporary file beside the destination. Dropping it removes it.
-pub(crate) struct PartFile {
-    pub(crate) file: File,
+#[derive(Debug)]
+pub struct PartFile {
+    /// Open for writing, and readable only by its owner.
+    pub file: File,
     path: PathBuf,
 }
 
 impl PartFile {
-    /// Creates the temporary file. Fails if `destination` exists and is not of the same `kind`, which means that it
-    /// begins with one of `magics`.
-    pub(crate) fn create(destination: &Path, kind: &str, magics: &[&[u8]]) -> io::Result<Self> {
+    /// Creates the temporary file.
+    ///
+    /// # Errors
+    /// Also if `destination` exists and is not of the same `kind`, which means that it begins with one of `magics`.
+    pub fn create(destination: &Path, kind: &str, magics: &[&[u8]]) -> io::Result<Self> {
         // Renaming would replace a device or a link such as /dev/stdout.
         if destination.symlink_metadata().is_ok_and(|existing| !existing.is_file()) {
             return Err(io::Error::other("it exists and is not a regular file"));
@@ -34,7 +38,10 @@ impl PartFile {
     }
 
     /// Renames the file into place, durably.
-    pub(crate) fn rename(self, destination: &Path) -> io::Result<()> {
+    ///
+    /// # Errors
+    /// If the disk fails.
+    pub fn rename(self, destination: &Path) -> io::Result<()> {
         self.file.sync_all()?;
         fs::rename(&self.path, destination)?;
         self.path.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())

@@ -10,27 +10,21 @@
 //!    would hide that the first had expired.
 //! 2. A source for another member is closed when its backup falls silent, or when half of the disk's free space is
 //!    gone.
-//! 3. A data group has no store of an application, so the tables of the built-in stores are all that it has.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use parking_lot::Mutex;
 use prost::Message as _;
 use tokio::sync::OnceCell;
-use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep, timeout};
-use tonic::Status;
-use triune_member::format::snapshot::{self, Stream};
-use triune_member::host::{Host, Relay};
-use triune_member::{MemberClient, View};
 use triune_storage::Disk;
-use triune_transport::{Channel, GroupId, ServiceId};
+use triune_transport::GroupId;
 
-use super::views::{Freeze, current};
-use super::{STALL_TIMEOUT, failed, free_bytes};
-use crate::stores;
+use super::error::{BackupError, failed};
+use super::io::{Io, STALL_TIMEOUT};
+use super::views::{Freeze, Snapshots, current, free_bytes};
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub(super) struct Request {
@@ -74,18 +68,18 @@ pub(super) struct Response {
     /// For [`Step::Measure`], the length of each group's snapshot.
     #[prost(uint64, repeated, tag = "3")]
     pub(super) lengths: Vec<u64>,
-    /// For [`Step::Read`], the next [`READ_BYTES`] of a snapshot, or its rest.
+    /// For [`Step::Read`], the result of [`Snapshots::read`].
     #[prost(bytes = "bytes", tag = "4")]
     pub(super) bytes: Bytes,
 }
 
 /// Some data groups of this member, made available to one attempt of one backup.
 pub(super) struct BackupSource {
-    member_client: Arc<MemberClient>,
+    io: Io,
     groups: Vec<GroupId>,
     responses: CachedResponses,
-    /// Exists from the view to the close. It is shared because reads run on other threads.
-    reader: Arc<Mutex<Option<Reader>>>,
+    /// Exists from the view to the close.
+    snapshots: Mutex<Option<Snapshots>>,
 }
 
 /// The first response to each step, cached because the relay may retransmit a request.
@@ -97,30 +91,16 @@ struct CachedResponses {
     measure: OnceCell<Response>,
 }
 
-/// Encodes the views as snapshots.
-struct Reader {
-    view: View,
-    /// The encoder of one group. It keeps some megabytes, so the groups take turns.
-    stream: Stream,
-    /// The position in `view` of the group that `stream` encodes.
-    stream_position: usize,
-}
-
 impl BackupSource {
-    pub(super) fn new(member_client: &Arc<MemberClient>, groups: &[u32]) -> Self {
+    pub(super) fn new(io: &Io, groups: &[u32]) -> Self {
         let groups = groups.iter().copied().map(GroupId).collect();
-        Self {
-            member_client: Arc::clone(member_client),
-            groups,
-            responses: CachedResponses::default(),
-            reader: Arc::default(),
-        }
+        Self { io: Arc::clone(io), groups, responses: CachedResponses::default(), snapshots: Mutex::default() }
     }
 
     pub(super) async fn serve(&self, request: Request) -> Response {
         let responses = &self.responses;
-        let freeze = Freeze { member_client: &self.member_client, id: request.id };
-        let report = |result: Result<bool, Status>| response(result.map(Response::of_freeze));
+        let freeze = Freeze { io: &self.io, id: request.id };
+        let report = |result: Result<bool, BackupError>| response(result.map(Response::of_freeze));
         match request.step() {
             Step::KeepAlive => Response::default(),
             Step::Freeze => {
@@ -132,36 +112,35 @@ impl BackupSource {
                 responses.freeze.get_or_init(|| async { Response::default() }).await;
                 responses.release.get_or_init(|| async { report(freeze.end(&self.groups).await) }).await.clone()
             }
-            Step::Measure => responses.measure.get_or_init(|| self.with_reader(Reader::measure)).await.clone(),
-            Step::Read => {
-                // The reader rejects the position of an unknown group.
-                let position = self.groups.iter().position(|group| request.groups == [group.0]).unwrap_or(usize::MAX);
-                self.with_reader(move |reader| reader.read(position, request.offset)).await
-            }
+            Step::Measure => responses.measure.get_or_init(|| async { response(self.measure().await) }).await.clone(),
+            Step::Read => response(self.read(&request).await),
             Step::Close => {
-                // A read may still have the lock, so this waits on another thread.
-                let reader = Arc::clone(&self.reader);
-                let _closed = spawn_blocking(move || *reader.lock() = None).await;
+                *self.snapshots.lock() = None;
                 Response::default()
             }
         }
     }
 
-    async fn view(&self) -> Result<Response, Status> {
-        let view = timeout(STALL_TIMEOUT, current(&self.member_client, &self.groups)).await;
-        let view = view.map_err(|_| failed("the disk is too slow"))??;
-        *self.reader.lock() = Some(Reader { view, stream: new_stream(), stream_position: 0 });
+    async fn view(&self) -> Result<Response, BackupError> {
+        let view = current(&self.io, &self.groups).await?;
+        *self.snapshots.lock() = Some(Snapshots::new(&self.io, view));
         Ok(Response::default())
     }
 
-    /// Runs `work` on a thread that may block.
-    async fn with_reader(
-        &self,
-        work: impl FnOnce(&mut Reader) -> Result<Response, Status> + Send + 'static,
-    ) -> Response {
-        let reader = Arc::clone(&self.reader);
-        let result = spawn_blocking(move || work(reader.lock().as_mut().ok_or_else(|| failed(ENDED))?)).await;
-        response(result.map_err(failed).flatten())
+    async fn measure(&self) -> Result<Response, BackupError> {
+        let lengths = self.snapshots()?.measure().await?;
+        Ok(Response { lengths, ..Response::default() })
+    }
+
+    async fn read(&self, request: &Request) -> Result<Response, BackupError> {
+        let position = self.groups.iter().position(|group| request.groups == [group.0]);
+        let position = position.ok_or_else(|| failed("no such group"))?;
+        let bytes = self.snapshots()?.read(position, request.offset).await?;
+        Ok(Response { bytes, ..Response::default() })
+    }
+
+    fn snapshots(&self) -> Result<Snapshots, BackupError> {
+        self.snapshots.lock().clone().ok_or_else(|| failed(ENDED))
     }
 }
 
@@ -171,65 +150,31 @@ impl Response {
     }
 }
 
-impl Reader {
-    fn measure(&mut self) -> Result<Response, Status> {
-        let tables = stores::list().state_tables();
-        let lengths: Result<_, _> = self.view.groups.iter().map(|view| snapshot::length(&**view, &tables)).collect();
-        Ok(Response { lengths: lengths.map_err(failed)?, ..Response::default() })
-    }
-
-    fn read(&mut self, position: usize, offset: u64) -> Result<Response, Status> {
-        let view = self.view.groups.get(position).ok_or_else(|| failed(ENDED))?;
-        if self.stream_position != position {
-            self.stream = new_stream();
-            self.stream_position = position;
-        }
-
-        let mut bytes = BytesMut::new();
-        while bytes.len() < READ_BYTES {
-            let next_offset = offset.saturating_add(bytes.len() as u64);
-            let piece = self.stream.read(&**view, next_offset, READ_BYTES - bytes.len()).map_err(failed)?;
-            if piece.is_empty() {
-                break;
-            }
-            bytes.extend_from_slice(&piece);
-        }
-        Ok(Response { bytes: bytes.freeze(), ..Response::default() })
-    }
-}
-
 /// The sources that this member keeps for the backups of other members.
-struct OpenSources {
-    member_client: Arc<MemberClient>,
+pub(super) struct OpenSources {
+    io: Io,
     disk: Arc<dyn Disk>,
     by_id: Mutex<BTreeMap<u64, OpenSource>>,
 }
 
 struct OpenSource {
     source: Arc<BackupSource>,
-    used_at: Instant,
+    used_at: Duration,
     /// The source ends below this much free space, because its views keep the store from reusing any.
     free_bytes_min: u64,
 }
 
-/// Makes the member serve the backups of others. Returns the relay through which its own backups reach them.
-pub(super) fn add(host: &mut Host) -> Arc<Relay> {
-    let relay = host.add_relay(SERVICE);
-    let sources = Arc::new(OpenSources {
-        member_client: Arc::clone(host.member_client()),
-        disk: Arc::clone(host.disk()),
-        by_id: Mutex::default(),
-    });
-    host.spawn(Arc::clone(&sources).expire());
-    host.spawn(Arc::clone(&relay).serve(move |request| {
-        let sources = Arc::clone(&sources);
-        async move { response(sources.serve(request).await).encode_to_vec().into() }
-    }));
-    relay
-}
-
 impl OpenSources {
-    async fn serve(&self, request: Bytes) -> Result<Response, Status> {
+    pub(super) fn new(io: &Io, disk: Arc<dyn Disk>) -> Arc<Self> {
+        Arc::new(Self { io: Arc::clone(io), disk, by_id: Mutex::default() })
+    }
+
+    /// Responds to another member's encoded [`Request`].
+    pub(super) async fn serve(self: Arc<Self>, request: Bytes) -> Bytes {
+        response(self.dispatch(request).await).encode_to_vec().into()
+    }
+
+    async fn dispatch(&self, request: Bytes) -> Result<Response, BackupError> {
         let request = Request::decode(request).map_err(failed)?;
         let source = self.source_for(&request).ok_or_else(|| failed(ENDED))?;
         Ok(source.serve(request).await)
@@ -238,12 +183,12 @@ impl OpenSources {
     /// Returns `None` if the source has expired, or this member has restarted.
     fn source_for(&self, request: &Request) -> Option<Arc<BackupSource>> {
         let mut by_id = self.by_id.lock();
-        let now = Instant::now();
+        let now = self.io.now();
         // A release opens a source too, because it can arrive before its freeze. It then stores a response for the
         // freeze, so that the late request freezes nothing.
         if matches!(request.step(), Step::Freeze | Step::Release) {
             by_id.entry(request.id).or_insert_with(|| OpenSource {
-                source: Arc::new(BackupSource::new(&self.member_client, &request.groups)),
+                source: Arc::new(BackupSource::new(&self.io, &request.groups)),
                 used_at: now,
                 free_bytes_min: free_bytes(&*self.disk).unwrap_or(0) / 2,
             });
@@ -253,26 +198,21 @@ impl OpenSources {
         Some(Arc::clone(&open.source))
     }
 
-    async fn expire(self: Arc<Self>) {
+    /// Enforces rule 2. Runs until it is dropped.
+    pub(super) async fn expire(self: Arc<Self>) {
         loop {
-            sleep(STALL_TIMEOUT / 30).await;
+            self.io.sleep(STALL_TIMEOUT / 30).await;
             self.by_id.lock().retain(|_, open| {
                 let has_room = free_bytes(&*self.disk).is_none_or(|free| free >= open.free_bytes_min);
-                has_room && open.used_at.elapsed() < STALL_TIMEOUT
+                has_room && self.io.now() < open.used_at + STALL_TIMEOUT
             });
         }
     }
 }
 
-fn response(result: Result<Response, Status>) -> Response {
-    result.unwrap_or_else(|status| Response { error: Some(status.message().into()), ..Response::default() })
+fn response(result: Result<Response, BackupError>) -> Response {
+    result.unwrap_or_else(|error| Response { error: Some(error.to_string()), ..Response::default() })
 }
 
-fn new_stream() -> Stream {
-    Stream::new(stores::list().state_tables())
-}
-
-pub(super) const READ_BYTES: usize = 256 << 10;
-const SERVICE: ServiceId = ServiceId { number: 0x108, channel: Channel::Bulk };
 /// Why a member no longer has a source. The backup's error puts the member's name before it.
 const ENDED: &str = "it has restarted, or its disk is filling up";

@@ -1,0 +1,106 @@
+//! The settings and the access key in AWS's variables and files.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::{env, fs};
+
+use async_trait::async_trait;
+use object_store::CredentialProvider;
+use object_store::aws::{AmazonS3ConfigKey as Key, AwsCredential};
+
+/// A configured access key. An agent may replace a temporary one in its file before it expires.
+#[derive(Debug)]
+pub(super) struct AccessKey(Mutex<Arc<AwsCredential>>);
+
+impl AccessKey {
+    /// Returns `None` unless the settings have a key with its secret.
+    pub(super) fn new(settings: &[(Key, String)]) -> Option<Self> {
+        credential_in(settings).map(|credential| Self(Mutex::new(credential)))
+    }
+
+    pub(super) fn current(&self) -> Arc<AwsCredential> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Reads the files again. If they have no key, as while an agent rewrites them, the current one stays.
+    pub(super) fn reload(&self) {
+        if let Some(credential) = credential_in(&read()) {
+            *self.0.lock().unwrap_or_else(PoisonError::into_inner) = credential;
+        }
+    }
+}
+
+#[async_trait]
+impl CredentialProvider for AccessKey {
+    type Credential = AwsCredential;
+
+    async fn get_credential(&self) -> object_store::Result<Arc<AwsCredential>> {
+        Ok(self.current())
+    }
+}
+
+/// Reads the profile in AWS's two files, which `object_store` does not read, and then the environment. Later values
+/// take precedence.
+pub(super) fn read() -> Vec<(Key, String)> {
+    let profile = env::var("AWS_PROFILE").unwrap_or_else(|_| "default".into());
+    let files = [("AWS_CONFIG_FILE", ".aws/config"), ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials")];
+    let paths =
+        files.map(|(name, path)| env::var_os(name).map(PathBuf::from).or_else(|| Some(env::home_dir()?.join(path))));
+    let texts: Vec<_> = paths.iter().flatten().flat_map(fs::read_to_string).collect();
+    let variables =
+        env::vars_os().filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    let variables =
+        variables.filter(|(name, _)| name.starts_with("AWS_")).map(|(name, value)| (name.to_lowercase(), value));
+    merge(texts.iter().flat_map(|text| profile_in(text, &profile)), variables)
+}
+
+/// Merges the settings of the files and of the variables, and drops those that are unknown or empty.
+fn merge(
+    of_files: impl Iterator<Item = (String, String)>,
+    variables: impl Iterator<Item = (String, String)>,
+) -> Vec<(Key, String)> {
+    let parse =
+        |(name, value): (String, String)| Some((name.parse::<Key>().ok()?, value)).filter(|(_, it)| !it.is_empty());
+    let variables: Vec<_> = variables.filter_map(parse).collect();
+    // A key, its secret and its token belong together.
+    let has_key = variables.iter().any(|(key, _)| *key == Key::AccessKeyId);
+    let is_replaced = |key: &Key| has_key && matches!(key, Key::SecretAccessKey | Key::Token);
+    of_files.filter_map(parse).filter(|(key, _)| !is_replaced(key)).chain(variables).collect()
+}
+
+/// Returns the names and values in the section of `profile`, from a file in AWS's INI format.
+fn profile_in(text: &str, profile: &str) -> Vec<(String, String)> {
+    let mut is_inside = false;
+    let mut found = Vec::new();
+    for line in text.lines().map(str::trim) {
+        if let Some((section, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
+            is_inside = section.trim_start_matches("profile ").trim() == profile;
+        } else if let Some((name, value)) = line.split_once('=').filter(|_| is_inside) {
+            found.push((name.trim().into(), value.trim().into()));
+        }
+    }
+    found
+}
+
+fn credential_in(settings: &[(Key, String)]) -> Option<Arc<AwsCredential>> {
+    let value_of = |wanted: Key| settings.iter().rfind(|(key, _)| *key == wanted).map(|(_, value)| value.clone());
+    Some(Arc::new(AwsCredential {
+        key_id: value_of(Key::AccessKeyId)?,
+        secret_key: value_of(Key::SecretAccessKey)?,
+        token: value_of(Key::Token),
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_in_the_variables_replaces_the_whole_key_of_the_profile() {
+        let file = "[default]\nregion = a\n[profile p]\n# region = b\nregion=c\naws_session_token = t\n[q]\nregion = d";
+        let with = |name: &str| merge(profile_in(file, "p").into_iter(), [(name.into(), "v".into())].into_iter());
+        let [region, token] = [(Key::Region, "c".to_owned()), (Key::Token, "t".to_owned())];
+        assert_eq!(with("aws_unknown"), [region.clone(), token]);
+        assert_eq!(with("aws_access_key_id"), [region, (Key::AccessKeyId, "v".to_owned())]);
+    }
+}

@@ -24,6 +24,8 @@ from support import ROOT, install
 from support.fixtures import selected_params
 
 SECONDS_MAX = 300
+# The sessions that the gate leaves out.
+LONG = {"restore"}
 
 PRELUDE = r"""
 set -eE
@@ -76,6 +78,10 @@ def sessions():
         "local": (page("docs/using/local-cluster.md"), r"leader.*triune start .*m4"),
         "tutorial": (page("docs/using/tutorial.md"), r'"state":"paid"'),
         "disasters": (page("docs/operating/disasters.md"), r"any later write is lost.*nothing is lost"),
+        "restore": (
+            page("docs/operating/restore.md", "## Restore to a point in time", "## Inspect a backup"),
+            r"is the current cluster.*replaced at.*, current, restored from",
+        ),
         "security": (
             users + AS_ANNA + transactions,
             r"order/42\npaid\n.*42 paid type=OrderPaid\nSUCCESS\n.*\npaid\n$",
@@ -148,8 +154,9 @@ def shell_sessions(request, binary, tmp_path_factory):
         yield started
 
 
-@pytest.mark.gate
-@pytest.mark.parametrize("name", sessions())
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.long if name in LONG else pytest.mark.gate) for name in sessions()]
+)
 def test_page(shell_sessions, name):
     directory, future = shell_sessions[name]
     status = future.result()

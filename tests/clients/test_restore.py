@@ -8,23 +8,27 @@ deceive them.
 1. Each Kafka consumer, with its default settings, gets every new record.
 2. An etcd watch ends with an error if writes were lost, and else gets every new one.
 3. kube-apiserver lists exactly the objects that exist, from etcd immediately and from its cache soon.
+
+A second test restores a cluster twice, and checks what clients and tools compute from its offsets and revisions.
 """
 
 import json
 import shutil
 import signal
 import time
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import UTC, datetime
 from subprocess import run
 
 import pytest
+import redis
+from confluent_kafka import OFFSET_BEGINNING, Consumer, TopicPartition
 
 from clients.kafka.programs import client_program
 from support.cluster import TIMEOUT_SECONDS
 from support.kube_apiserver import ApiServer
 
-FLAGS = ["--listeners=etcd,kafka,admin", "--groups=3"]
+FLAGS = ["--listeners=etcd,kafka,admin", "--groups=3", "--archive-allow-standby"]
 LOST, NEW = 20, 30
 
 
@@ -200,9 +204,15 @@ def members(cluster):
     return [f"m{member}" for member in cluster.initial_members]
 
 
-def start_standby(standby, primary, url):
+def take_client_ports(standby, primary):
+    """Stands in for a change in DNS. A standby is not ready while another process has its ports."""
+    standby.stop(*members(standby))
     for own, other in zip(standby.ports, primary.ports):
         own.update(etcd=other["etcd"], kafka=other["kafka"])
+    standby.start_all()
+
+
+def start_standby(standby, url):
     standby.flags += [f"--standby={url}", f"--archive={url}"]
     for member in standby.initial_members:
         standby.start(member)
@@ -220,33 +230,31 @@ def restore(cluster, clients, url):
             shutil.rmtree(cluster.directory / name)
             assert triune(cluster, "restore", url, f"--at={at}", f"--data-dir={cluster.directory / name}")
         cluster.start_all()
+    await_restore_point(cluster, clients)
+    status = json.loads(triune(cluster, "status", "--json", f"--endpoints={cluster.addresses('etcd')[0]}"))
+    assert triune(cluster, "archive", "make-current", url, status["id"])
 
 
 def lose_region(primary, standby, clients, url):
     await_restore_point(primary, clients)
-    start_standby(standby, primary, url)
+    start_standby(standby, url)
     hidden = url.rename(url.with_name("unmounted"))
     clients.see(lost := names("unarchived", LOST))
     with clients.across("promotion", lost):
         primary.stop(*members(primary))
         hidden.rename(url)
         assert triune(standby, "promote", url)
-        standby.await_ready()
+        take_client_ports(standby, primary)
 
 
 def switch(primary, standby, clients, url):
     await_restore_point(primary, clients)
-    start_standby(standby, primary, url)
+    start_standby(standby, url)
     with clients.across("switch"):
-        # On one machine, the standby can open its ports only when the primary has closed them.
-        for name in members(standby):
-            standby.processes[name].send_signal(signal.SIGSTOP)
         assert "nothing is lost" in triune(standby, "promote", url, "--drain")
         for name in members(primary):
             primary.processes.pop(name).wait(TIMEOUT_SECONDS)
-        for name in members(standby):
-            standby.processes[name].send_signal(signal.SIGCONT)
-        standby.await_ready()
+        take_client_ports(standby, primary)
 
 
 @pytest.mark.long
@@ -264,3 +272,141 @@ def test_clients_survive_recovery(new_cluster):
         switch(second, third, clients, url)
     finally:
         clients.watch.process.kill()
+
+
+class Topics:
+    """Each has a consumer group of its own name, and three partitions in different groups."""
+
+    PARTITIONS = range(3)
+
+    def __init__(self, cluster):
+        self.cluster = cluster
+        self.brokers = ",".join(cluster.addresses("kafka"))
+
+    def triune(self, *words, stdin=""):
+        command = [*words, f"--brokers={self.brokers}"]
+        return self.cluster.until(f"{words} succeeds", lambda: triune(self.cluster, *command, stdin=stdin))
+
+    def create(self, topic):
+        self.triune("topic", "create", topic, f"--partitions={len(self.PARTITIONS)}")
+
+    def write(self, topic, value):
+        for partition in self.PARTITIONS:
+            self.triune("produce", topic, f"--partition={partition}", stdin=f"{value}\n")
+
+    def consumer(self, group, reset="earliest"):
+        settings = {"group.id": group, "auto.offset.reset": reset, "enable.auto.commit": False}
+        return closing(Consumer({"bootstrap.servers": self.brokers} | settings))
+
+    @contextmanager
+    def member(self, topic, reset):
+        """A member of the consumer group that has its partitions, and commits nothing."""
+        with self.consumer(topic, reset) as consumer:
+            consumer.subscribe([topic])
+            self.cluster.until("it has partitions", lambda: consumer.poll(0.1) is not None or consumer.assignment())
+            yield
+
+    def receive(self, consumer):
+        message = consumer.poll(TIMEOUT_SECONDS)
+        assert message is not None, "no record arrives"
+        assert not message.error(), message.error()
+        return message
+
+    def read(self, topic, reset="earliest"):
+        """Returns one value for each partition, and commits the offset after it."""
+        with self.consumer(topic, reset) as consumer:
+            consumer.subscribe([topic])
+            messages = [self.receive(consumer) for _ in self.PARTITIONS]
+            for message in messages:
+                consumer.commit(message, asynchronous=False)
+            return [message.value().decode() for message in messages]
+
+    def ranges(self, topic):
+        with self.consumer(topic) as consumer:
+            return [consumer.get_watermark_offsets(TopicPartition(topic, n), TIMEOUT_SECONDS) for n in self.PARTITIONS]
+
+    def subtracted_lag(self, topic):
+        """The lag as autoscalers and exporters compute it."""
+        with self.consumer(topic) as consumer:
+            committed = consumer.committed([TopicPartition(topic, n) for n in self.PARTITIONS], TIMEOUT_SECONDS)
+        return sum(end - at.offset for (_, end), at in zip(self.ranges(topic), committed))
+
+    def logged_commit(self, topic):
+        """The offset in partition 0, as a monitor that reads `__consumer_offsets` finds it."""
+        with self.consumer("monitor") as consumer:
+            consumer.assign([TopicPartition("__consumer_offsets", n, OFFSET_BEGINNING) for n in range(3)])
+            while True:
+                message = self.receive(consumer)
+                if message.key().endswith(topic.encode() + bytes(4)):
+                    return int.from_bytes(message.value()[2:10])
+
+    def check_own_lag(self, topic, lag):
+        described = json.loads(self.triune("consumer-group", "describe", topic, "--json"))
+        assert sum(row["lag"] for row in described["offsets"]) == lag
+        cluster = self.cluster
+        metric = f'kafka_consumergroup_lag_sum{{consumergroup="{topic}",topic="{topic}"}}'
+        cluster.until(f"{metric} is {lag}", lambda: cluster.metric(0, metric) == lag)
+        shown = f"<dt>Lag</dt><dd>{lag}</dd>"
+        cluster.until("the console agrees", lambda: shown in (cluster.page(0, f"/consumer-group?id={topic}") or ""))
+
+
+def revision_through_lua(cluster):
+    """Returns a new revision, and what a script that stores it as a fencing token reads back."""
+    put = ["etcdctl", f"--endpoints={cluster.addresses('etcd')[0]}", "put", "lock", "held", "-w", "json"]
+    output = cluster.until("a put succeeds", lambda: run(put, capture_output=True).stdout)
+    revision = json.loads(output)["header"]["revision"]
+    with redis.Redis.from_url(f"redis://{cluster.addresses('redis')[0]}") as client:
+        return revision, client.eval("return cjson.decode(cjson.encode(tonumber(ARGV[1])))", 0, revision)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("has_data_groups", [False, True], ids=["global-groups", "data-groups"])
+def test_tools_compute_with_the_numbers(new_cluster, has_data_groups):
+    cluster = new_cluster(["--listeners=etcd,redis,kafka,admin", "--groups=3"], proxied=False, size=1)
+    cluster.start_all()
+    endpoints = f"--endpoints={cluster.addresses('etcd')[0]}"
+    topics = Topics(cluster)
+    if has_data_groups:
+        assert triune(cluster, "group", "add", 3, endpoints)
+        topics.triune("topic", "create", "probe", "--set=triune.group=2002")
+    topics.create("done")
+    topics.write("done", "old")
+    topics.read("done")
+
+    last_revision = 0
+    for number in range(2):
+        behind, idle, unread, fresh = (f"{name}-{number}" for name in ("behind", "idle", "unread", "fresh"))
+        for topic in behind, idle, unread:
+            topics.create(topic)
+        for topic in behind, unread:
+            topics.write(topic, "old")
+        topics.triune("consumer-group", "reset", behind, behind, "--to=earliest")
+        backup = cluster.directory / f"backup-{number}"
+        with topics.member(idle, "latest"), topics.member(unread, "earliest"):
+            assert triune(cluster, "backup", backup, endpoints)
+        cluster.stop("m0")
+        shutil.rmtree(cluster.data_dir(0))
+        assert triune(cluster, "restore", backup, f"--data-dir={cluster.data_dir(0)}")
+        cluster.start_all()
+
+        topics.check_own_lag("done", 0)
+        assert topics.subtracted_lag("done") == 0
+        assert topics.logged_commit("done") == topics.ranges("done")[0][1]
+
+        # This consumer group commits the start of the gap only after the restore.
+        topics.check_own_lag(behind, 3)
+        assert topics.read(behind) == ["old"] * 3
+        assert topics.subtracted_lag(behind) == 0
+
+        topics.create(fresh)
+        topics.write(fresh, "new")
+        assert [end - first for first, end in topics.ranges(fresh)] == [1] * 3
+
+        # Neither of these has an offset in the backup.
+        topics.write(idle, "new")
+        assert topics.read(idle, "latest") == ["new"] * 3
+        assert topics.read(unread) == ["old"] * 3
+
+        revision, token = revision_through_lua(cluster)
+        assert last_revision < revision == token < 10**14
+        last_revision = revision

@@ -28,7 +28,7 @@ users:
 sources:
   shop: {{secret: shop, key: uri}}
 oidc: {{issuer: "{Issuer.URL}", inCluster: true}}
-archive: {{url: /archive}}
+archive: {{url: /archive, allowStandby: true}}
 monitoring: {{enabled: true, labels: {{release: prometheus}}}}
 extraEnv:
   - {{name: OTEL_EXPORTER_OTLP_ENDPOINT, value: "{Issuer.URL}"}}

@@ -1,7 +1,9 @@
 import pytest
 
+from faults.regions import Regions
 from support import install
 from support.buckets import Server
+from support.cluster import SIZE
 
 
 @pytest.fixture
@@ -15,3 +17,16 @@ def start_object_store(add_to_path):
         return server
 
     return start
+
+
+@pytest.fixture
+def new_regions(enter, start_object_store):
+    """A factory of `Regions`."""
+
+    def create(store="minio", groups=1, size=SIZE):
+        regions = Regions(enter, groups, size)
+        if store != "directory":
+            regions.use_server(start_object_store(regions.primary, store))
+        return regions
+
+    return create

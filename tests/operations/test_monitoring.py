@@ -299,7 +299,7 @@ def test_alerts_and_dashboard(new_cluster, postgres):
     standby = new_cluster(["--groups=3"], proxied=False, size=1)
     archive = secure.directory / "archive"
     archive.mkdir()
-    secure.flags.append(f"--archive={archive}")
+    secure.flags += [f"--archive={archive}", "--archive-allow-standby"]
     start_secure(secure)
     standby.start(0, f"--standby={archive}")
     prometheus = Prometheus(plain, secure)

@@ -317,6 +317,8 @@ tests:
       - {series: 'triune_archive_age_seconds{job="triune", instance="a"}', values: 0+60x70}
       - {series: 'triune_archive_age_seconds{job="other", instance="b"}', values: 0+60x70}
       - {series: 'triune_archive_age_seconds{job="other", instance="c"}', values: 1x70}
+      - {series: 'triune_archive_current{job="triune", instance="a"}', values: 0x70}
+      - {series: 'triune_archive_current{job="other", instance="c"}', values: 1x70}
       - {series: 'triune_archive_gaps{job="triune", instance="a"}', values: 2x70}
       - {series: 'triune_archive_gaps{job="other", instance="c"}', values: 0x30 1x40}
       - {series: 'triune_archive_standby_lag_seconds{job="other", instance="c", standby="1", member="b1"}', values: 0+60x70}
@@ -325,5 +327,6 @@ tests:
         expr: *firing
         exp_samples:
           - {value: 1, labels: '{alertname="TriuneArchiveBehind", job="triune"}'}
+          - {value: 1, labels: '{alertname="TriuneArchiveNotCurrent", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneArchiveGap", job="other"}'}
           - {value: 1, labels: '{alertname="TriuneStandbyBehind", job="other", standby="1", member="b1"}'}

@@ -218,6 +218,14 @@ groups:
           summary: "The archive of {{ $labels.job }} is {{ $value | humanizeDuration }} behind."
           runbook: docs/operating/monitoring.md#triunearchivebehind
 
+      - alert: TriuneArchiveNotCurrent
+        expr: max by (job) (triune_archive_current) == 0
+        for: 15m
+        labels: {severity: critical}
+        annotations:
+          summary: "Restores and standbys do not use the archive of {{ $labels.job }}."
+          runbook: docs/operating/monitoring.md#triunearchivenotcurrent
+
       - alert: TriuneArchiveGap
         expr: max by (job) (triune_archive_gaps) > max by (job) (triune_archive_gaps offset 1h)
         labels: {severity: warning}

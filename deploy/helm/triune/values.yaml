@@ -53,7 +53,8 @@ serviceAccount:
   name: ""                # an existing one; otherwise the chart creates it
   annotations: {}
 
-# A URL is s3://BUCKET[/PREFIX], or the path of a volume that all members share. All URLs use the S3 settings here.
+# A URL is s3://BUCKET[/PREFIX], or the path of a volume that all members share. All URLs use the S3 settings here,
+# unless they end in ?region=REGION or ?endpoint=URL.
 bucket:
   url: ""                 # for tiered topics
   endpoint: ""            # for a service other than AWS, such as http://minio:9000
@@ -65,6 +66,7 @@ archive:
   url: ""
   retention: 7d
   recipient: ""           # age public keys to encrypt it to
+  allowStandby: false     # lets `triune promote`, and so anyone who can write to the archive, stop this cluster
   identitySecret: ""      # with the age private key as `identity`, for a restore or a standby
 
 # Restores the volumes of a new installation from an archive or a backup.

@@ -120,6 +120,9 @@ volumeMounts:
 {{- with .Values.archive }}
 {{- if .url }}
 {{- include "triune.flags" (dict "archive" .url "archive-retention" .retention) }}
+{{- if .allowStandby }}
+- "--archive-allow-standby"
+{{- end }}
 {{- end }}
 {{- end }}
 {{- with .Values.standby.url }}

@@ -87,20 +87,24 @@ pub trait DiskFile: Send + Sync + fmt::Debug {
         Ok(())
     }
 
-    /// Like [`DiskFile::write_vectored_at`], for bytes that are unlikely to be read soon. It may bypass the page cache.
-    ///
-    /// # Errors
-    /// As [`DiskFile::write_at`].
-    fn write_bulk_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
-        self.write_vectored_at(offset, parts)
-    }
-
-    /// Like [`DiskFile::read_at`], for bytes that are unlikely to be read again. It may bypass the page cache.
+    /// Like [`DiskFile::read_at`], into a new buffer of at most `len` bytes.
     ///
     /// # Errors
     /// When the device fails.
-    fn read_bulk_at(&self, offset: u64, len: usize) -> Result<Bytes, DiskError> {
-        read_to_bytes(self, offset, len)
+    fn read_bytes_at(&self, offset: u64, len: usize) -> Result<Bytes, DiskError> {
+        let mut buffer = vec![0; len];
+        let count = self.read_at(offset, &mut buffer)?;
+        buffer.truncate(count);
+        Ok(buffer.into())
+    }
+
+    /// Like [`DiskFile::read_at`], but bypasses the page cache if the disk has direct I/O. So it shows what the device
+    /// holds, and evicts nothing.
+    ///
+    /// # Errors
+    /// When the device fails.
+    fn read_direct_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
+        self.read_at(offset, buf)
     }
 
     /// Opens a writer that bypasses the page cache. `None` if the disk has no direct I/O.
@@ -149,14 +153,6 @@ pub trait DirectWriter: Send + Sync + fmt::Debug {
 
 /// The unit of a [`DirectWriter`]. Many devices accept less, but must then read the rest of such a page first.
 pub const PAGE_BYTES: usize = 4 << 10;
-
-/// Reads up to `len` bytes at `offset` into a new buffer.
-pub(crate) fn read_to_bytes(file: &(impl DiskFile + ?Sized), offset: u64, len: usize) -> Result<Bytes, DiskError> {
-    let mut buffer = vec![0; len];
-    let count = file.read_at(offset, &mut buffer)?;
-    buffer.truncate(count);
-    Ok(buffer.into())
-}
 
 /// The directory that contains `path`. The root is `""`.
 pub(crate) fn parent(path: &str) -> &str {

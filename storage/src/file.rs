@@ -14,10 +14,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use bytes::Bytes;
-
-use crate::direct::{BlockFile, DirectFile};
-use crate::disk::read_to_bytes;
+use crate::direct::{self, BlockFile};
 use crate::headroom::Headroom;
 use crate::{DirectWriter, Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout, os};
 
@@ -95,8 +92,8 @@ impl FileDisk {
         }
     }
 
-    /// Sets whether large bulk transfers bypass the page cache, and whether files have a [`DirectWriter`]. By default both
-    /// hold, if the file system has direct I/O.
+    /// Sets whether [`DiskFile::read_direct_at`] bypasses the page cache, and whether files have a [`DirectWriter`]. By
+    /// default both hold, if the file system has direct I/O.
     #[must_use]
     pub fn with_direct_io(self, uses_direct_io: bool) -> Self {
         Self { uses_direct_io, ..self }
@@ -209,18 +206,6 @@ impl OpenFile {
     fn error(&self, op: &'static str, e: &io::Error) -> DiskError {
         disk_error(&self.path, op, e)
     }
-
-    /// Runs `transfer` with direct I/O. Returns `None` if it must go through the page cache instead.
-    fn try_direct<T>(&self, transfer: impl FnOnce(DirectFile<'_>) -> io::Result<T>) -> Option<io::Result<T>> {
-        if !self.uses_direct_io {
-            return None;
-        }
-        match transfer(DirectFile::open(&self.file, self.mode)?) {
-            // The device needs a larger alignment than the transfer has.
-            Err(e) if e.kind() == io::ErrorKind::InvalidInput => None,
-            result => Some(result),
-        }
-    }
 }
 
 impl DiskFile for OpenFile {
@@ -265,20 +250,13 @@ impl DiskFile for OpenFile {
         Ok(())
     }
 
-    fn write_bulk_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
-        let is_large = parts.iter().map(|part| part.len()).sum::<usize>() >= DIRECT_WRITE_BYTES_MIN;
-        if is_large && let Some(written) = self.try_direct(|file| file.write(offset, parts)) {
-            return written.map_err(|e| self.error("write", &e));
-        }
-        self.write_vectored_at(offset, parts)
-    }
-
-    fn read_bulk_at(&self, offset: u64, len: usize) -> Result<Bytes, DiskError> {
-        let is_large = len >= DIRECT_READ_BYTES_MIN;
-        if is_large && let Some(read) = self.try_direct(|file| file.read(offset, len)) {
+    fn read_direct_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
+        if self.uses_direct_io
+            && let Some(read) = direct::read(&self.file, offset, buf)
+        {
             return read.map_err(|e| self.error("read", &e));
         }
-        read_to_bytes(self, offset, len)
+        self.read_at(offset, buf)
     }
 
     fn open_direct(&self) -> Option<Box<dyn DirectWriter>> {
@@ -427,10 +405,6 @@ const XFS_SPARE_BYTES: u64 = 8 << 20;
 const ALLOCATE_STEP_BYTES_MIN: u64 = 1 << 20;
 /// The limit on buffers per `pwritev` on Linux and macOS.
 const IOV_MAX: usize = 1024;
-/// The smallest direct write. For less, waiting for the device costs more than the page cache does.
-const DIRECT_WRITE_BYTES_MIN: usize = 256 << 10;
-/// The smallest direct read. Smaller ones are faster through the page cache.
-const DIRECT_READ_BYTES_MIN: usize = 64 << 10;
 
 #[cfg(test)]
 mod tests {

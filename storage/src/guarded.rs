@@ -5,8 +5,6 @@
 
 use std::{fmt, ops::Range, sync::Arc};
 
-use bytes::Bytes;
-
 use crate::{DirectWriter, DiskError, DiskFile};
 
 /// The operations that a [`GuardedFile`] intercepts. Both are forwarded by default.
@@ -49,12 +47,8 @@ impl<G: Guard> DiskFile for GuardedFile<G> {
         self.file.write_vectored_at(offset, parts)
     }
 
-    fn write_bulk_at(&self, offset: u64, parts: &[&[u8]]) -> Result<(), DiskError> {
-        self.file.write_bulk_at(offset, parts)
-    }
-
-    fn read_bulk_at(&self, offset: u64, len: usize) -> Result<Bytes, DiskError> {
-        self.file.read_bulk_at(offset, len)
+    fn read_direct_at(&self, offset: u64, buf: &mut [u8]) -> Result<usize, DiskError> {
+        self.file.read_direct_at(offset, buf)
     }
 
     fn open_direct(&self) -> Option<Box<dyn DirectWriter>> {

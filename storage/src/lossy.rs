@@ -20,7 +20,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::disk::{parent, read_to_bytes};
+use crate::disk::parent;
 use crate::guarded::{Guard, GuardedFile};
 use crate::{Disk, DiskError, DiskFile, DiskSpace, OpenMode, layout};
 
@@ -186,7 +186,7 @@ impl Shared {
     /// Reads the delay of [`DiskMode::slow`]. `None` if its file is absent or holds no number.
     fn sync_delay(&self) -> Option<Duration> {
         let file = self.under.open("sync-delay-ms", OpenMode::Read).ok()?;
-        let text = read_to_bytes(&*file, 0, 32).ok()?;
+        let text = file.read_bytes_at(0, 32).ok()?;
         str::from_utf8(&text).ok()?.trim().parse().ok().map(Duration::from_millis)
     }
 

@@ -143,10 +143,6 @@ pub trait StoreView: Send {
         self.scan(table, range, &mut |key, value| visit(key, Bytes::copy_from_slice(value)))
     }
 
-    /// Announces a [`StoreView::scan_shared`] of the first `bytes` of values in `range`. A store that keeps its values
-    /// elsewhere may read them now. The scan reports any errors.
-    fn prefetch(&self, _table: Table, _range: KeyRange<'_>, _bytes: usize) {}
-
     /// Like [`StoreView::scan`], but a store that keeps its values elsewhere does not read them.
     ///
     /// # Errors

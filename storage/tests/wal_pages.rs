@@ -57,7 +57,7 @@ impl Log {
         let file = self.disk.open(&self.newest_segment(), OpenMode::Write).unwrap();
         let mut pages = 2;
         file.write_at(pages * PAGE, &vec![UNWRITTEN; (SEGMENT_BYTES - pages * PAGE) as usize]).unwrap();
-        let is_written = |page: u64| file.read_bulk_at(page * PAGE, 8).unwrap().iter().any(|byte| *byte != UNWRITTEN);
+        let is_written = |page: u64| file.read_bytes_at(page * PAGE, 8).unwrap().iter().any(|byte| *byte != UNWRITTEN);
         let mut extensions = 0;
         for _ in 0..count {
             self.append(batch_bytes);

@@ -180,7 +180,7 @@ fn free_bytes(disk: &dyn Disk) -> anyhow::Result<u64> {
 }
 
 fn read_time(disk: &dyn Disk) -> Option<u64> {
-    let bytes = disk.open(layout::PURGED, OpenMode::Read).ok()?.read_bulk_at(0, size_of::<u64>()).ok()?;
+    let bytes = disk.open(layout::PURGED, OpenMode::Read).ok()?.read_bytes_at(0, size_of::<u64>()).ok()?;
     Some(u64::from_le_bytes(bytes.as_ref().try_into().ok()?))
 }
 

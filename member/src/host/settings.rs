@@ -109,7 +109,7 @@ crate::settings! {
         disk: DiskMode = disk_mode, local("storage.disk", "disk", "real").named("DISK");
         /// WAL segment size; one extra segment is reserved for when the disk is full
         segment_bytes: u64 = segment_size, local("storage.segment_size", "storage-segment-size", "8MiB").named("SIZE");
-        /// Use direct I/O for small WAL writes, and for large reads and writes of records
+        /// Use direct I/O for small WAL writes, and for the scrub of records
         direct_io: bool = boolean, local("storage.direct_io", "storage-direct-io", "true");
         /// Maximum interval between purges, which rewrite state files and queue segments to erase deleted data
         purge_interval: Duration = duration_from_1s,

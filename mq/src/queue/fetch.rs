@@ -4,8 +4,7 @@
 //! are only in the bucket.
 //!
 //! `Queue::fetch` takes what is in memory, and returns a [`FetchPlan`] with one [`Part`] for each partition. Finishing
-//! the plan reads the rest from the store or from the bucket, on a thread that may block. It also predicts the
-//! consumer's next fetch, as a [`Prefetch`].
+//! the plan reads the rest from the store or from the bucket, on a thread that may block.
 //!
 //! 1. The result starts with the batch that contains the offset, so it may include earlier records.
 //! 2. Partitions use up the request's limit in their order. The first batch of the result may exceed both limits.
@@ -120,36 +119,15 @@ struct Part {
     cursor: Cursor,
     /// The end of the partition at this isolation level.
     visible_end: i64,
-    /// The chunks below this offset are in the compacted series.
-    compacted_end: i64,
     /// If the records are only in the bucket: the extents, and where the local records start.
     tiered: Option<(Extents, i64)>,
 }
 
-/// The reads that a consumer of old records will probably ask for next.
-#[derive(Debug)]
-pub(crate) struct Prefetch {
-    store: Store,
-    reads: Vec<Read>,
-    blocks: Vec<Block>,
-}
-
-/// One read of a [`Prefetch`] from the store.
-#[derive(Debug)]
-struct Read {
-    /// The original or the compacted chunks of a partition.
-    series: PartitionId,
-    offset: i64,
-    bytes: usize,
-}
-
-/// Completes the parts of one fetch from the store, and predicts the reads of the next fetch.
+/// Completes the parts of one fetch from the store or the bucket.
 struct StoreReads {
     store: Store,
     read_bytes: usize,
-    next: Vec<Read>,
-    /// The size of the reads in `next`.
-    next_bytes: usize,
+    /// The blocks that the consumer's next fetch probably needs.
     next_blocks: Vec<Block>,
     /// How far each partition may read ahead in the bucket.
     blocks_ahead: usize,
@@ -219,7 +197,6 @@ impl Queue {
             fetched: Fetched { high_watermark, last_stable_offset, aborted, log_start_offset, records },
             cursor,
             visible_end,
-            compacted_end: partition.committed_compacted_end,
             tiered,
         })
     }
@@ -231,8 +208,16 @@ impl FetchPlan {
         self.bytes_max
     }
 
-    /// Like [`Plan::finish`], and also returns a guess at the next fetch if this one leaves records on disk.
-    pub(crate) fn finish_with_prefetch(self) -> (Vec<Result<Fetched, QueueError>>, Option<Prefetch>) {
+    /// Like [`Plan::finish`], and starts to download the blocks that the consumer's next fetch probably needs.
+    pub(crate) fn finish_and_prefetch(self) -> Vec<Result<Fetched, QueueError>> {
+        let (results, reads) = self.read_parts();
+        for block in &reads.next_blocks {
+            reads.store.prefetch_block(block);
+        }
+        results
+    }
+
+    fn read_parts(self) -> (Vec<Result<Fetched, QueueError>>, StoreReads) {
         // Start the first download of every partition now, so that they wait for the bucket concurrently.
         let first_blocks: Vec<_> = self.first_blocks().take(BLOCKS_AHEAD_MAX).collect();
         for block in &first_blocks {
@@ -242,17 +227,12 @@ impl FetchPlan {
         let mut reads = StoreReads {
             store: self.store,
             read_bytes: 0,
-            next: Vec::new(),
-            next_bytes: 0,
             next_blocks: Vec::new(),
             // The partitions share the limit, and a single one gets half of it.
             blocks_ahead: BLOCKS_AHEAD_MAX / first_blocks.len().max(2),
         };
         let results = self.parts.into_iter().map(|part| reads.finish(part?)).collect();
-
-        let prefetch = Prefetch { store: reads.store, reads: reads.next, blocks: reads.next_blocks };
-        let is_empty = prefetch.reads.is_empty() && prefetch.blocks.is_empty();
-        (results, (!is_empty).then_some(prefetch))
+        (results, reads)
     }
 
     /// Lists the first block of each part that reads the bucket.
@@ -293,19 +273,7 @@ impl Plan for FetchPlan {
     }
 
     fn finish(self) -> Vec<Result<Fetched, QueueError>> {
-        self.finish_with_prefetch().0
-    }
-}
-
-impl Prefetch {
-    /// Reads into the store's bounded buffer. It waits for the disk, so run it on another thread.
-    pub(crate) fn run(self) {
-        for block in &self.blocks {
-            self.store.prefetch_block(block);
-        }
-        for Read { series, offset, bytes } in self.reads {
-            self.store.prefetch(series, offset, bytes);
-        }
+        self.read_parts().0
     }
 }
 
@@ -314,7 +282,6 @@ impl StoreReads {
         if part.cursor.is_done() || self.read_bytes >= READ_BYTES_MAX {
             return Ok(part.into_fetched());
         }
-        let wanted_bytes = part.cursor.bytes_left();
         let read = match part.tiered.clone() {
             Some((extents, local_start)) => self.read_bucket(&mut part, &extents, local_start),
             None => self.read_store(&mut part),
@@ -331,21 +298,10 @@ impl StoreReads {
                 *shared = Bytes::copy_from_slice(shared);
             }
         }
-        // A consumer that has stopped at the size limit will fetch again.
-        let is_at_limit = part.cursor.bytes_left() == 0 && part.cursor.offset < part.visible_end;
-        if is_at_limit && !records.is_empty() && part.tiered.is_none() {
-            // The next fetch also reads the chunk in which it reaches its limit, so read ahead twice that limit.
-            let bytes = (2 * wanted_bytes).min(PREFETCH_BYTES_MAX - self.next_bytes);
-            self.next_bytes += bytes;
-            if bytes > 0 {
-                self.next.push(Read { series: part.series(), offset: part.cursor.offset, bytes });
-            }
-        }
         Ok(part.into_fetched())
     }
 
     fn read_store(&mut self, part: &mut Part) -> Result<(), QueueError> {
-        self.store.prefetch(part.series(), part.cursor.offset, part.cursor.bytes_left());
         self.store.read_until(part.id, part.cursor.offset, |chunk| {
             self.read_bytes += chunk.len();
             let is_taken = part.take(chunk);
@@ -377,11 +333,6 @@ impl Part {
         true
     }
 
-    /// Returns the id under which the store has the chunk at the cursor: that of the compacted or the original chunks.
-    fn series(&self) -> PartitionId {
-        if self.cursor.offset < self.compacted_end { self.id.compacted() } else { self.id }
-    }
-
     /// Returns the result, without the aborted transactions that begin after its records.
     fn into_fetched(mut self) -> Fetched {
         self.fetched.aborted.retain(|aborted| aborted.first_offset < self.cursor.offset);
@@ -396,11 +347,9 @@ fn size(records: &[Bytes]) -> usize {
 /// The size limit of a fetch. It bounds the memory that one slow consumer can keep in use.
 pub(crate) const FETCH_BYTES_MAX: usize = 16 << 20;
 
-/// A result keeps the store's buffers alive, which may hold 1 MiB more than it does. A smaller one is therefore copied.
+/// A result keeps its first and last chunk or block alive, which may hold much more than it does. A small one is
+/// therefore copied.
 const SHARED_BYTES_MIN: usize = 512 << 10;
-
-/// The read-ahead limit of one fetch: a quarter of the store's buffer, so that one consumer cannot take all of it.
-const PREFETCH_BYTES_MAX: usize = 8 << 20;
 
 /// The maximum number of blocks that one fetch reads ahead. A bucket has high latency, but serves many requests
 /// concurrently.

@@ -256,10 +256,6 @@ impl Cursor {
         Self { offset: offsets.start, end_offset: offsets.end, bytes_left: bytes_max, at_least_one }
     }
 
-    pub(super) const fn bytes_left(&self) -> usize {
-        self.bytes_left
-    }
-
     pub(super) const fn has_space_for(&self, bytes: usize) -> bool {
         self.at_least_one || bytes <= self.bytes_left
     }

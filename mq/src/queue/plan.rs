@@ -64,14 +64,6 @@ impl Store {
         }
     }
 
-    /// Lets the store prepare a `read` of about `bytes` from one series of chunks.
-    pub(super) fn prefetch(&self, series: PartitionId, offset: i64, bytes: usize) {
-        let Ok(view) = self.rows.view() else { return };
-        let from = series.key_with(offset + 1);
-        let below = series.key_with(i64::MAX);
-        view.prefetch(tables::RECORDS, rows::between(&from, &below), bytes);
-    }
-
     /// Returns verified batches from the bucket.
     pub(super) fn read_block(&self, block: &Block) -> Result<Bytes, QueueError> {
         block.read_from(self.bucket.as_deref().ok_or(QueueError::BucketUnavailable)?)

@@ -2,6 +2,9 @@
 //!
 //! This is the part of `SegmentStore` that touches the disk. It knows nothing of rows: the store decides where each
 //! chunk goes, and passes its [`Location`] to read it. A read that fails its checksum is recorded for `repair`.
+//!
+//! Writes and consumers' reads go through the page cache, so consumers of the same records share them, and the kernel
+//! reads ahead. Only `repair` and its scrub bypass it.
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
@@ -13,7 +16,6 @@ use triune_storage::{Disk, DiskError, DiskFile, OpenMode, StoreError};
 
 use super::location::{CORRUPT, Location, SegmentId};
 use super::lock::lock;
-use super::read_ahead::ReadAhead;
 
 /// Chunks to write to one file.
 pub(super) struct Append<'a> {
@@ -29,13 +31,12 @@ pub(super) struct Files {
     dir: String,
     /// The keys of the chunks that have failed a read since the last `take_corrupt`.
     corrupt: Mutex<BTreeSet<Bytes>>,
-    pub(super) read_ahead: Mutex<ReadAhead>,
 }
 
 impl Files {
     pub(super) fn open(disk: Arc<dyn Disk>, dir: &str) -> Result<Self, DiskError> {
         disk.create_dir_all(dir)?;
-        Ok(Self { disk, dir: dir.to_owned(), corrupt: Mutex::default(), read_ahead: Mutex::default() })
+        Ok(Self { disk, dir: dir.to_owned(), corrupt: Mutex::default() })
     }
 
     pub(super) fn list(&self) -> Result<BTreeSet<SegmentId>, DiskError> {
@@ -66,7 +67,20 @@ impl Files {
 
     fn append(&self, &Append { id, position, chunks }: &Append<'_>) -> Result<(), DiskError> {
         let file = self.disk.open(&self.path(id), if position == 0 { OpenMode::Create } else { OpenMode::Write })?;
-        file.write_bulk_at(position, &chunks.iter().map(Bytes::as_ref).collect::<Vec<_>>())?;
+        let mut burst = Vec::new();
+        let mut range = position..position;
+        for chunk in chunks {
+            // A sync of the log would otherwise wait at the device behind all chunks of the commit.
+            if range.end - range.start >= BURST_BYTES {
+                file.write_vectored_at(range.start, &burst)?;
+                file.write_back(range.clone())?;
+                burst.clear();
+                range.start = range.end;
+            }
+            burst.push(chunk.as_ref());
+            range.end += chunk.len() as u64;
+        }
+        file.write_vectored_at(range.start, &burst)?;
         file.sync()
     }
 
@@ -108,12 +122,8 @@ impl Files {
         Ok(self.disk.space()?.map_or(u64::MAX, |space| space.free))
     }
 
-    pub(super) fn read_bulk(&self, id: SegmentId, position: u64, len: usize) -> Result<Bytes, DiskError> {
-        self.disk.open(&self.path(id), OpenMode::Read)?.read_bulk_at(position, len)
-    }
-
     pub(super) const fn reader(&self) -> Reader<'_> {
-        Reader { files: self, open: None, buffer: Bytes::new() }
+        Reader { files: self, open: None }
     }
 
     /// Records a corrupt chunk for `repair`, by its key.
@@ -137,37 +147,53 @@ impl Files {
 pub(super) struct Reader<'a> {
     files: &'a Files,
     open: Option<(SegmentId, Arc<dyn DiskFile>)>,
-    buffer: Bytes,
+}
+
+/// Where a [`Reader`] gets a chunk.
+#[derive(Clone, Copy)]
+pub(super) enum Source {
+    /// The page cache, and the device for what that lacks.
+    PageCache,
+    /// The device alone, if it has direct I/O.
+    Device,
 }
 
 impl Reader<'_> {
     /// Returns the chunk with this key, if it matches its checksum. Otherwise it logs and reports the corruption.
-    pub(super) fn read(&mut self, key: &[u8], id: SegmentId, location: Location) -> Result<&Bytes, StoreError> {
-        let files = self.files;
+    pub(super) fn read(&mut self, key: &[u8], id: SegmentId, location: Location) -> Result<Bytes, StoreError> {
         let Location { position, len, .. } = location;
-        let (chunk, is_intact) = self.read_unchecked(id, location)?;
+        let (chunk, is_intact) = self.read_unchecked(id, location, Source::PageCache)?;
         if !is_intact {
-            tracing::error!(path = files.path(id), position, len, "checksum mismatch in segment file");
-            files.report_corruption(key);
+            tracing::error!(path = self.files.path(id), position, len, "checksum mismatch in segment file");
+            self.files.report_corruption(key);
             return Err(CORRUPT);
         }
-        Ok(chunk)
+        Ok(chunk.into())
     }
 
     /// Returns whatever is at the location, and whether it is the chunk. Fails only if the file is removed or cannot be
     /// opened.
-    pub(super) fn read_unchecked(&mut self, id: SegmentId, location: Location) -> Result<(&Bytes, bool), DiskError> {
+    pub(super) fn read_unchecked(
+        &mut self,
+        id: SegmentId,
+        location: Location,
+        source: Source,
+    ) -> Result<(Vec<u8>, bool), DiskError> {
         let (_, file) = match self.open.take() {
             Some(open) if open.0 == id => self.open.insert(open),
             _ => self.open.insert((id, self.files.disk.open(&self.files.path(id), OpenMode::Read)?)),
         };
-        let mut buffer = vec![0; location.len as usize];
+        let mut bytes = vec![0; location.len as usize];
+        let read = match source {
+            Source::PageCache => file.read_at(location.position, &mut bytes),
+            Source::Device => file.read_direct_at(location.position, &mut bytes),
+        };
         // An unreadable sector is corruption like any other.
-        if let Err(error) = file.read_at(location.position, &mut buffer) {
+        if let Err(error) = read {
             tracing::error!(%error, "failed to read segment file");
         }
-        self.buffer = buffer.into();
-        Ok((&self.buffer, location.matches(&self.buffer)))
+        let is_intact = location.matches(&bytes);
+        Ok((bytes, is_intact))
     }
 }
 
@@ -179,6 +205,8 @@ pub(super) fn is_compacted(key: &[u8]) -> bool {
 /// The maximum number of threads of one commit, and so of its open files.
 const SYNC_THREADS_MAX: usize = 64;
 const FILES_PER_THREAD_MIN: usize = 4;
+/// An append sends its chunks to the device whenever they reach this size.
+const BURST_BYTES: u64 = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 
 /// The maximum number of corrupt chunks that are remembered. Further corruption is found again by a later read or
 /// scrub.

@@ -31,7 +31,6 @@ mod kept;
 mod location;
 mod lock;
 mod pins;
-mod read_ahead;
 mod reclaim;
 pub(crate) mod repair;
 mod state_file;
@@ -45,7 +44,6 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use prost::Message;
 use triune_storage::{Disk, KeyRange, OrderedStore, StoreBatch, StoreError, StoreView, Table};
-use triune_transport::Nanos;
 
 use self::files::{Append, Files, is_compacted};
 use self::location::{Location, SegmentId, topic_of};
@@ -197,13 +195,6 @@ impl<S: OrderedStore + ?Sized> SegmentStore<S> {
     /// If the inner store fails.
     pub(crate) fn locations(&self) -> Result<PinnedView, StoreError> {
         Ok(PinnedView { inner: self.inner.view()?, files: Arc::clone(&self.files), _pin: None })
-    }
-
-    /// Frees the records that were read ahead, and that no consumer has requested in 30 s.
-    ///
-    /// Call it every few seconds, with the time of any monotonic clock.
-    pub(crate) fn free_idle_buffer(&self, now: Nanos) {
-        lock(&self.files.read_ahead).free_idle_runs(now);
     }
 
     /// Passes `commit` the batch's plain rows, its chunks and the topics that it deletes.

@@ -109,7 +109,7 @@ impl<S: OrderedStore> SegmentStore<S> {
             cost += ROW_COST_BYTES;
             result = Location::from_row(key, row).and_then(|(id, location)| {
                 if pass.sparse_files.contains(&id) {
-                    let chunk = Bytes::copy_from_slice(reader.read(key, id, location)?);
+                    let chunk = reader.read(key, id, location)?;
                     moves.ops.push((RECORDS, Bytes::copy_from_slice(key), Some(chunk)));
                     cost += location.len;
                 }

@@ -41,21 +41,13 @@ fn contents(store: &dyn OrderedStore) -> Result<Vec<Vec<u8>>, StoreError> {
 }
 
 /// Reads as a fetch does.
-fn fetched(store: &Store, topic: u64) -> Result<Vec<Vec<u8>>, StoreError> {
-    let (first, mut all) = (topic.to_be_bytes(), Vec::new());
-    store.view()?.scan_shared(RECORDS, (Bound::Included(&first), Bound::Unbounded), &mut |key, value| {
+fn fetched(store: &Store) -> Result<Vec<Vec<u8>>, StoreError> {
+    let mut all = Vec::new();
+    store.view()?.scan_shared(RECORDS, (Bound::Unbounded, Bound::Unbounded), &mut |key, value| {
         all.push([key, &value].concat());
         true
     })?;
     Ok(all)
-}
-
-fn prefetch(store: &Store, topic: u64, bytes: usize) {
-    store.view().unwrap().prefetch(RECORDS, (Bound::Included(&topic.to_be_bytes()), Bound::Unbounded), bytes);
-}
-
-fn remove_files(disk: &MemDisk) {
-    disk.list("mq").unwrap().iter().for_each(|name| disk.remove(&format!("mq/{name}")).unwrap());
 }
 
 fn reclaim_all(store: &Store) {
@@ -79,8 +71,7 @@ fn power_loss_keeps_exactly_the_successful_commits() {
                     store.begin_purge().unwrap();
                 }
                 (0..rng.below(6)).for_each(|_| _ = store.reclaim());
-                prefetch(&store, 0, 4000);
-                assert!(fetched(&store, 0).iter().all(|all| *all == contents(&model).unwrap()), "seed {seed}");
+                assert!(fetched(&store).iter().all(|all| *all == contents(&model).unwrap()), "seed {seed}");
             }
             disk = disk.power_loss(&mut |_| *rng.pick(&[Fate::Lost, Fate::Kept, Fate::Torn]).unwrap());
             store = open(&store.inner, &disk).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
@@ -128,68 +119,12 @@ fn corruption_is_reported_and_never_served() {
 }
 
 #[test]
-fn chunks_that_were_read_ahead_need_no_disk() {
-    let (store, disk) = blank();
-    store.commit(batch(&(0..20).map(|n| (0, n, 300 + n)).collect::<Vec<_>>())).unwrap();
-    let stored = contents(&store);
-    prefetch(&store, 0, usize::MAX);
-    remove_files(&disk);
-    assert_eq!(fetched(&store, 0), stored);
-}
-
-#[test]
-fn the_buffer_is_freed_only_after_consumers_have_stopped() {
-    let (store, disk) = blank();
-    store.commit(batch(&[(0, 0, 300)])).unwrap();
-    prefetch(&store, 0, usize::MAX);
-    remove_files(&disk);
-    let tick = |count: u64| store.free_idle_buffer(Nanos(count * read_ahead::IDLE_MAX.0));
-    for count in 0..3 {
-        tick(count);
-        assert!(fetched(&store, 0).is_ok());
-    }
-    (3..5).for_each(tick);
-    assert!(fetched(&store, 0).is_err());
-}
-
-#[test]
-fn a_consumer_keeps_only_its_own_chunks_in_the_buffer() {
-    let (store, disk) = blank();
-    store.commit(batch(&[(0, 0, 300), (1, 0, 300)])).unwrap();
-    prefetch(&store, 0, usize::MAX);
-    remove_files(&disk);
-    assert!(fetched(&store, 0).is_ok());
-    for count in 0..2 {
-        store.free_idle_buffer(Nanos(count * read_ahead::IDLE_MAX.0));
-        assert!(fetched(&store, 1).is_ok());
-    }
-    assert!(fetched(&store, 0).is_err());
-}
-
-#[test]
-fn corruption_that_was_read_ahead_is_reported_and_never_served() {
+fn a_fetch_names_the_corrupt_chunk_for_the_repair() {
     let (store, disk) = blank();
     store.commit(batch(&[(0, 0, 200), (0, 1, 200), (0, 2, 200)])).unwrap();
     assert!(disk.flip("mq/000000-0000000000.log", 300, 1));
-    prefetch(&store, 0, usize::MAX);
-    assert!(matches!(fetched(&store, 0), Err(StoreError::Corrupt { .. })));
+    assert!(matches!(fetched(&store), Err(StoreError::Corrupt { .. })));
     assert_eq!(store.files.take_corrupt(), [SegmentId { topic: 0, number: 1 }.key()].into());
-}
-
-#[test]
-fn reading_ahead_displaces_only_what_was_fetched_or_abandoned() {
-    for (is_fetched, attempts, is_displaced) in [(false, 100, false), (true, 1, true), (false, 1100, true)] {
-        let (store, disk) = blank();
-        let filling = (0..64).map(|n| (0, n, 1024));
-        store.commit(batch(&filling.chain([(1, 0, 1024)]).collect::<Vec<_>>())).unwrap();
-        prefetch(&store, 0, 64 << 10);
-        if is_fetched {
-            fetched(&store, 0).unwrap();
-        }
-        (0..attempts).for_each(|_| prefetch(&store, 1, 1));
-        remove_files(&disk);
-        assert_eq!(fetched(&store, 1).is_ok(), is_displaced, "after {attempts} attempts");
-    }
 }
 
 #[test]

@@ -2,8 +2,6 @@
 //!
 //! In the inner store, a row of [`RECORDS`] only says where a chunk of batches lies in a segment file. A reader of this
 //! view gets the chunk itself, verified against its checksum. All other tables pass through.
-//!
-//! `prefetch` loads runs of adjacent chunks into the read-ahead buffer, in which a later `scan_shared` finds them.
 
 use std::ops::Bound::Included;
 use std::sync::Arc;
@@ -13,7 +11,6 @@ use triune_storage::{Direction, KeyRange, StoreError, StoreView, Table};
 
 use super::files::Files;
 use super::location::{Location, SegmentId};
-use super::lock::lock;
 use super::pins::Pin;
 use crate::tables::{RECORDS, SEGMENTS};
 
@@ -86,7 +83,7 @@ impl StoreView for PinnedView {
             return self.inner.scan_directed(table, range, direction, visit);
         }
         let mut reader = self.files.reader();
-        self.scan_locations(range, direction, &mut |key, id, location| Ok(visit(key, reader.read(key, id, location)?)))
+        self.scan_locations(range, direction, &mut |key, id, location| Ok(visit(key, &reader.read(key, id, location)?)))
     }
 
     fn scan_shared(
@@ -100,31 +97,8 @@ impl StoreView for PinnedView {
         }
         let mut reader = self.files.reader();
         self.scan_locations(range, Direction::Forward, &mut |key, id, location| {
-            let run = lock(&self.files.read_ahead).find(id, location);
-            let read_bulk = |id, at, len| self.files.read_bulk(id, at, len).ok();
-            let chunk = match run.and_then(|run| run.fetch(&read_bulk, id, location)) {
-                Some(chunk) => chunk,
-                None => reader.read(key, id, location)?.clone(),
-            };
-            Ok(visit(key, chunk))
+            Ok(visit(key, reader.read(key, id, location)?))
         })
-    }
-
-    fn prefetch(&self, table: Table, range: KeyRange<'_>, bytes: usize) {
-        if table != RECORDS {
-            return self.inner.prefetch(table, range, bytes);
-        }
-        let mut chunks = Vec::new();
-        let mut left = bytes as u64;
-        let _reported_by_the_scan = self.scan_locations(range, Direction::Forward, &mut |_, id, location| {
-            chunks.push((id, location));
-            left = left.saturating_sub(location.len);
-            Ok(left > 0 && chunks.len() < PREFETCH_CHUNKS_MAX)
-        });
-        let runs = lock(&self.files.read_ahead).admit(chunks);
-        for run in &runs {
-            run.load(&|id, at, len| self.files.read_bulk(id, at, len).ok());
-        }
     }
 
     fn scan_keys(
@@ -136,6 +110,3 @@ impl StoreView for PinnedView {
         self.inner.scan_keys(table, range, visit)
     }
 }
-
-/// Bounds the work for a partition whose chunks are too small to be read ahead.
-const PREFETCH_CHUNKS_MAX: usize = 256;

@@ -11,8 +11,6 @@ use crate::{FetchPlan, Fetched, Plan, QueueError};
 static READERS: Semaphore = Semaphore::const_new(8);
 /// Bounds the reads from the bucket separately, so that a slow bucket does not block local reads.
 static BUCKET_READERS: Semaphore = Semaphore::const_new(32);
-/// Bounds the threads that read ahead. Reading ahead is skipped when all are busy.
-static PREFETCHERS: Semaphore = Semaphore::const_new(4);
 
 /// Returns the plan's results, without yielding if they are all in memory.
 ///
@@ -25,19 +23,12 @@ pub(crate) async fn finish<P: Plan>(plan: P) -> Vec<Result<P::Item, QueueError>>
     blocking(readers(&plan), || plan.finish()).await
 }
 
-/// Like [`finish`], and starts to read what the consumer will probably fetch next.
+/// Like [`finish`], and starts to download what the consumer will probably fetch next from the bucket.
 pub(crate) async fn finish_fetch(plan: FetchPlan) -> Vec<Result<Fetched, QueueError>> {
     if !plan.is_slow() {
         return plan.finish();
     }
-    let (results, prefetch) = blocking(readers(&plan), || plan.finish_with_prefetch()).await;
-    if let (Some(prefetch), Ok(permit)) = (prefetch, PREFETCHERS.try_acquire()) {
-        tokio::task::spawn_blocking(move || {
-            let _permit = permit;
-            prefetch.run();
-        });
-    }
-    results
+    blocking(readers(&plan), || plan.finish_and_prefetch()).await
 }
 
 fn readers(plan: &impl Plan) -> &'static Semaphore {

@@ -76,9 +76,6 @@ impl Repair {
             self.send(peer, &request);
         }
         *self.stats.lock() = repairer.stats();
-        for store in stores.values() {
-            store.free_idle_buffer(now);
-        }
     }
 
     fn send(&self, peer: NodeId, message: &RepairMessage) {

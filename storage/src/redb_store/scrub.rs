@@ -70,7 +70,7 @@ mod tests {
         }
         store.commit(batch.clone()).unwrap();
         let file = disk.open("state", OpenMode::Read).unwrap();
-        let bytes = file.read_bulk_at(0, file.len().unwrap() as usize).unwrap();
+        let bytes = file.read_bytes_at(0, file.len().unwrap() as usize).unwrap();
         for (Table(table), _, value) in batch.ops {
             assert_eq!(scrub_all(&store), Ok(()));
             let value = value.unwrap();

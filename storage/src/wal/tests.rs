@@ -243,7 +243,7 @@ fn two_purges_leave_no_byte_of_a_released_entry() {
     };
     let has_secret = |name: &String| {
         let file = disk.open(&format!("wal/{name}"), OpenMode::Read).unwrap();
-        file.read_bulk_at(0, 8 << 10).unwrap().windows(6).any(|bytes| bytes == b"secret")
+        file.read_bytes_at(0, 8 << 10).unwrap().windows(6).any(|bytes| bytes == b"secret")
     };
     for index in 1..=40 {
         append(&mut wal, index, b"secret");
@@ -596,7 +596,7 @@ fn assert_stays_faulty(disk: &MemDisk) {
 }
 
 fn copy_segment(from: &MemDisk, to: &MemDisk, path: &str) {
-    let bytes = from.open(path, OpenMode::Read).unwrap().read_bulk_at(0, 8 << 10).unwrap();
+    let bytes = from.open(path, OpenMode::Read).unwrap().read_bytes_at(0, 8 << 10).unwrap();
     to.open(path, OpenMode::Write).unwrap().write_at(0, &bytes).unwrap();
 }
 

@@ -100,7 +100,7 @@ impl Directory {
             opened => opened?,
         };
         let len = usize::try_from(file.len()?).map_err(|_| OpenError::CorruptSnapshot)?;
-        Ok(Some(file.read_bulk_at(0, len)?))
+        Ok(Some(file.read_bytes_at(0, len)?))
     }
 
     /// Replaces the snapshot atomically and durably. Each attempt writes a new file, so no failed sync is trusted.

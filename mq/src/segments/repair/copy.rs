@@ -14,6 +14,7 @@ use triune_storage::{Direction, StoreError};
 
 use super::AnySegmentStore;
 use crate::batch::BatchView;
+use crate::segments::files::Source;
 
 /// The bytes of a partition that end at a chunk's end offset.
 #[derive(Clone, PartialEq, Eq, Message)]
@@ -48,13 +49,13 @@ pub(super) fn read(store: &AnySegmentStore, key: &[u8], len: u64) -> Result<Opti
     let mut is_intact = true;
     // The bytes are collected backwards from that chunk.
     view.scan_locations((Included(partition), Included(&last_key)), Direction::Reverse, &mut |found, id, location| {
-        let (chunk, matches) = reader.read_unchecked(id, location)?;
+        let (chunk, matches) = reader.read_unchecked(id, location, Source::PageCache)?;
         if !matches {
             store.files.report_corruption(found);
             is_intact = false;
         }
         // Only the first chunk visited can reach beyond the end offset. It is cut there.
-        let cut = if found > key { position_of(end_offset, chunk, matches) } else { Some(chunk.len()) };
+        let cut = if found > key { position_of(end_offset, &chunk, matches) } else { Some(chunk.len()) };
         let Some(part) = cut.and_then(|cut| chunk.get(cut.saturating_sub(missing)..cut)) else { return Ok(false) };
         missing -= part.len();
         parts.push(part.to_vec());

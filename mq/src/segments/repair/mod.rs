@@ -30,7 +30,7 @@ use triune_transport::{Nanos, NodeId};
 use self::copy::ChunkCopy;
 use self::scrub::Scrub;
 use super::SegmentStore;
-use super::files::CORRUPT_MAX;
+use super::files::{CORRUPT_MAX, Source};
 use super::location::Location;
 use crate::queue::cleanup::needed_offsets;
 use crate::queue::topics::describe_chunk;
@@ -228,8 +228,14 @@ struct CorruptChunk {
 fn read_if_corrupt(store: &AnySegmentStore, key: &[u8]) -> Result<Option<CorruptChunk>, StoreError> {
     let Some((id, location)) = store.locations()?.locate(key)? else { return Ok(None) };
     let mut reader = store.files.reader();
-    let (bytes, is_intact) = reader.read_unchecked(id, location)?;
-    Ok((!is_intact).then(|| CorruptChunk { path: store.files.path(id), location, bytes: bytes.to_vec() }))
+    // Either copy can be corrupt alone: a consumer has read the one, and the scrub the other.
+    for source in [Source::PageCache, Source::Device] {
+        let (bytes, is_intact) = reader.read_unchecked(id, location, source)?;
+        if !is_intact {
+            return Ok(Some(CorruptChunk { path: store.files.path(id), location, bytes }));
+        }
+    }
+    Ok(None)
 }
 
 /// Rebuilds the chunk from its corrupt bytes and a peer's copy, and commits it. Returns whether the copy was usable.

@@ -1,5 +1,5 @@
 //! The scrub reads every chunk periodically, so that corruption is found while the other replicas still have the
-//! records.
+//! records. It reads the device, because an intact copy in the page cache would hide that.
 //!
 //! A pass covers the stores of all groups in order. The `Repairer` advances it by one slice in each tick.
 
@@ -9,6 +9,7 @@ use triune_storage::{Direction, StoreError};
 use triune_transport::Nanos;
 
 use super::{AnySegmentStore, GroupStores, RepairStats};
+use crate::segments::files::Source;
 
 #[derive(Debug)]
 pub(super) struct Scrub {
@@ -60,7 +61,7 @@ fn read_slice(
     let after = last_key.clone();
     let mut reader = store.files.reader();
     store.locations()?.scan_locations((Excluded(&after), Unbounded), Direction::Forward, &mut |key, id, location| {
-        match reader.read_unchecked(id, location) {
+        match reader.read_unchecked(id, location, Source::Device) {
             Ok((_, true)) => {}
             Ok((_, false)) => store.files.report_corruption(key),
             Err(error) => {
@@ -76,5 +77,5 @@ fn read_slice(
 
 /// What one step reads. With five ticks a second, a terabyte takes about two days.
 const SLICE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 1 << 20 };
-/// The least that a chunk costs, because a disk reads at least this much.
-const CHUNK_COST_BYTES_MIN: u64 = 4 << 10;
+/// The least that a chunk costs. Each is a request to the device, for which the next flush may have to wait.
+const CHUNK_COST_BYTES_MIN: u64 = if cfg!(test) { 4 << 10 } else { 32 << 10 };

@@ -146,5 +146,5 @@ fn segments(disk: &SimDisk) -> Vec<String> {
 /// Returns no bytes if the file is missing.
 fn read(disk: &SimDisk, path: &str) -> Vec<u8> {
     let Ok(file) = disk.open(path, OpenMode::Read) else { return Vec::new() };
-    file.read_bulk_at(0, file.len().unwrap() as usize).unwrap().into()
+    file.read_bytes_at(0, file.len().unwrap() as usize).unwrap().into()
 }

@@ -90,6 +90,8 @@ pub enum ContentsError {
     OtherMember { owner: String, expected: String },
     #[error("member {0} never joined a cluster, so there is nothing to recover")]
     NeverJoined(String),
+    #[error("nothing was changed, because it was recovered or promoted already, and has not run since: start it")]
+    NotStarted,
     #[error("nothing was changed, because the cluster has data groups: leave --exact out")]
     ExactWithDataGroups,
     #[error(
@@ -174,6 +176,10 @@ fn force(
     if !restore::has_data(&**disk)? {
         let directory = Directory { disk, path: &options.data_dir, stores };
         return force_standby(directory, &identity, options, new_ids.disk);
+    }
+    // A standby that has taken over has no log to force until its first start.
+    if restore::awaits_first_start(&**disk)? {
+        return Err(ContentsError::NotStarted);
     }
     if !identity.formed {
         return Err(ContentsError::NeverJoined(identity.name));

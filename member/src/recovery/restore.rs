@@ -159,6 +159,12 @@ pub enum RestoreError {
     /// Nothing was changed. Choose another directory.
     #[error("the directory already holds data; move its contents away, or choose another --data-dir")]
     NotEmpty,
+    /// Nothing was changed. Choose another directory, or recover this one.
+    #[error(
+        "the directory holds a standby's data, which may be the last copy; run `triune recover --force-new-cluster` on \
+         it, move its contents away, or choose another --data-dir"
+    )]
+    Standby,
     /// The disk failed or is full. Retry when it works.
     #[error(transparent)]
     Disk(#[from] DiskError),
@@ -188,9 +194,12 @@ pub fn restore(
     if has_data(&*disk)? {
         return Err(RestoreError::NotEmpty);
     }
+    if disk.list("")?.iter().any(|name| name == STANDBY_FILE) {
+        return Err(RestoreError::Standby);
+    }
     let attempt = || -> Result<(), RestoreError> {
         begin(&*disk)?;
-        // The directory may have been a standby's.
+        // The directory may be that of a standby whose first import did not finish.
         remove_if_present(&*disk, layout::IDENTITY)?;
         let text = fill(&mut StateFiles::open(&disk, stores, groups)?).map_err(RestoreError::Import)?;
         Ok(complete(&*disk, &text, scope)?)
@@ -214,6 +223,12 @@ pub(super) fn has_data(disk: &dyn Disk) -> Result<bool, DiskError> {
             || (!interrupted && [layout::IDENTITY, layout::GROUPS, layout::MQ, MARKER].contains(&name.as_str()))
     };
     Ok(disk.list("")?.iter().any(is_data))
+}
+
+/// Whether the directory has the rows of a finished restore, and no log yet.
+pub(super) fn awaits_first_start(disk: &dyn Disk) -> Result<bool, DiskError> {
+    let is_restored = read_marker(disk)?.is_some_and(|text| !text.is_empty());
+    Ok(is_restored && disk.list("")?.iter().all(|name| name != layout::WAL))
 }
 
 /// Removes the rows of an earlier attempt, and keeps the directory from starting until [`complete`].

@@ -519,6 +519,22 @@ fn an_interrupted_switchover_pauses_the_primary_until_it_is_aborted() {
 }
 
 #[test]
+fn a_paused_primary_is_recovered_without_its_bucket() {
+    let mut site = Site::start(1, &["--groups=2"]);
+    site.put("key", "kept").unwrap();
+    site.await_cut();
+    site.open_archive().put_fence(1).unwrap();
+    until("the primary pauses", || site.cluster.admin_page(0, "/readyz").is_none().then_some(()));
+    site.cluster.kill(0);
+    fs::remove_dir_all(&site.archive).unwrap();
+
+    triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &site.cluster.data(0)]).unwrap();
+    site.cluster.bootstrap();
+    assert_eq!(site.get("key").unwrap(), "kept");
+    site.put("next", "").unwrap();
+}
+
+#[test]
 fn a_cluster_that_allows_no_standby_cannot_be_stopped_through_its_bucket() {
     let mut old = Site::start(1, &["--archive-allow-standby=false"]);
     let new = old.start_standby(1, &[]);
@@ -539,10 +555,14 @@ fn a_killed_standby_is_recovered_without_its_bucket() {
     new.await_position(&old.await_cut());
     new.cluster.kill(0);
     old.cluster.kill(0);
+    let dir = new.cluster.data(0);
+    assert!(triune(&[&"restore", &old.archive, &"--data-dir", &dir]).unwrap_err().contains("may be the last copy"));
     fs::remove_dir_all(&old.archive).unwrap();
 
-    let report = triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &new.cluster.data(0)]).unwrap();
+    let recover = || triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &dir]);
+    let report = recover().unwrap();
     assert!(report.contains("nobody is fenced"), "{report}");
+    assert!(recover().unwrap_err().contains("recovered or promoted already"));
     new.cluster.bootstrap();
     assert_eq!(new.get("key").unwrap(), "kept");
     assert!(new.put("next", "").unwrap() > revision + 1_000_000);

@@ -516,6 +516,16 @@ fn an_interrupted_switchover_pauses_the_primary_until_it_is_aborted() {
     let new = old.start_standby(1, &["--groups=2"]);
     assert!(old.promote(&["--drain"]).unwrap().contains("nothing is lost"));
     assert_eq!(new.get("key").unwrap(), "after the abort");
+
+    // A repetition reports the result again, but only until the promotion is old.
+    let changes = || fs::read_dir(old.archive.join("current")).unwrap().map(|entry| entry.unwrap().path());
+    let is_second = |path: &PathBuf| path.to_string_lossy().contains("/0000000002-");
+    new.await_cut();
+    assert!(old.promote(&["--drain"]).unwrap().contains("this earlier promotion"));
+    let change = changes().find(is_second).unwrap();
+    let cluster = new.open_archive().directory();
+    fs::rename(&change, change.with_file_name(format!("0000000002-{:014}-{cluster}", 1))).unwrap();
+    assert!(old.promote(&["--drain"]).unwrap_err().contains("no standby follows"));
 }
 
 #[test]

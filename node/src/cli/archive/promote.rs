@@ -38,7 +38,7 @@ pub(crate) struct Options {
     /// Cancel an unfinished promotion, so that the primary resumes
     #[arg(long, conflicts_with_all = ["drain", "dry_run", "force", "standby"])]
     abort: bool,
-    /// Time limit of each step
+    /// Time limit of each step. The first, which only checks, takes at most 15 s
     #[arg(long, value_name = "DURATION", default_value = "1m", value_parser = parse_timeout)]
     timeout: Duration,
     /// ID of the standby to promote, if there are several; see `triune archive list`
@@ -103,7 +103,7 @@ fn promote(options: &Options) -> anyhow::Result<()> {
 
     let end = promotion.run()?;
     if predecessor.is_some() {
-        // That promotion may be months old. It must not look like the rescue of a cluster that is lost now.
+        // The earlier promotion must not look like the rescue of a cluster that is lost now.
         let no_standby = format!("no standby follows {}", current.directory());
         of_current.ping().context(no_standby.clone())?;
         print_line(&format!("{no_standby}, which serves since this earlier promotion:"));
@@ -121,7 +121,12 @@ fn predecessor(url: &ArchiveUrl, current: &Archive) -> anyhow::Result<Option<Arc
         return Ok(None);
     }
     let store = url.connect("the URL")?;
-    let Some(previous) = Succession::read(&store)?.previous() else { return Ok(None) };
+    let succession = Succession::read(&store)?;
+    let Some(previous) = succession.previous() else { return Ok(None) };
+    // Long after a promotion, the command is a new one that lacks its standby, and must not report success.
+    if succession.former().get(&previous).is_none_or(|at| wall_ms().saturating_sub(at.0) > REPEAT_MS_MAX) {
+        return Ok(None);
+    }
     let archive = Archive::new(store, previous);
     let was_succeeded = archive.end()?.is_some_and(|end| end.successor() == current.cluster());
     Ok(was_succeeded.then_some(archive))
@@ -179,3 +184,5 @@ impl PromotionIo for Terminal {
 }
 
 const EXIT_UNFINISHED: u8 = 3;
+/// For this long after a promotion, the same command counts as its repetition.
+const REPEAT_MS_MAX: u64 = 15 * 60_000;

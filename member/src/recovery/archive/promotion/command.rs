@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
-use super::decision::Proposer;
+use super::decision::{Proposer, has_vote};
 use super::quorum;
 use super::records::{End, StandbyRecord, Target};
 use crate::cut::Fence;
@@ -305,9 +305,10 @@ impl Promotion<'_> {
     }
 
     fn set_target(&self, attempt: u64) -> Result<(), ArchiveError> {
-        // An earlier run may have voted for its target. A member that has passed the end must import its data again.
+        // The decision adopts an earlier run's vote, and a member that has passed the end must import its data again.
+        // That vote may also still be on its way, so a target stays whenever a later one would gain nothing.
         if let Some(earlier) = self.archive.target(attempt)?
-            && self.archive.manifest(earlier.cut)?.is_final(attempt)
+            && (has_vote(self.archive, attempt)? || self.archive.manifest(earlier.cut)?.is_final(attempt))
         {
             return Ok(());
         }

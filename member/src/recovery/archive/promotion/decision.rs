@@ -125,5 +125,10 @@ impl Proposer {
     }
 }
 
+/// Whether any run has voted in this attempt.
+pub(super) fn has_vote(archive: &Archive, attempt: u64) -> Result<bool, ArchiveError> {
+    Ok(archive.list(&attempt_key(attempt, BALLOTS), "")?.iter().any(|key| key.ends_with(VOTE)))
+}
+
 const BALLOTS: &str = "ballots/";
 const VOTE: &str = ".vote";

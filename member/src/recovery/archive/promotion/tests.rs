@@ -153,6 +153,25 @@ fn each_group_needs_a_connected_majority_of_its_own_voters() {
     }
 }
 
+#[test]
+fn a_repeated_failover_does_not_lead_the_standby_past_its_end() {
+    let failover = |promotion: Promotion<'_>| Promotion { mode: PromotionMode::Failover, ..promotion }.run();
+    for requests in 1..150 {
+        let world = World::new(requests);
+        world.0.lock().requests_left = requests;
+        let _killed = world.switchover(failover);
+        let mut state = world.0.lock();
+        state.heal();
+        state.late.clear();
+        state.run_all();
+        let archive = state.archive.clone();
+        drop(state);
+
+        let end = world.switchover(failover).unwrap();
+        assert_eq!(archive.target(1).unwrap().unwrap().cut, end.cut, "killed after {requests} requests");
+    }
+}
+
 /// The bucket and the clocks of the command. The clusters take their steps between its requests.
 struct World(Mutex<State>);
 

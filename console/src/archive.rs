@@ -39,6 +39,8 @@ pub struct StandbyMember {
     pub name: String,
     /// The lag behind the last cut. `None` while the member imports base snapshots.
     pub lag_ms: Option<u64>,
+    /// Why the member does not follow the archive, or could not take over.
+    pub error: Option<String>,
 }
 
 impl Archive {
@@ -47,6 +49,7 @@ impl Archive {
             standby: format!("{:016x}", record.standby),
             name: record.member.clone(),
             lag_ms: status.lag_ms_of(record),
+            error: record.error.clone(),
         });
         let recipients = status.recipients.as_deref().unwrap_or_default();
         Self {

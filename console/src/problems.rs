@@ -240,13 +240,21 @@ pub(crate) fn of_archive(name: &str, status: &ArchiveStatus) -> Vec<Problem> {
         let cause = archive.error.as_deref().unwrap_or("a base snapshot is incomplete, or the leader has no --archive");
         problems.push(problem(name, "The archive is behind", &format!("A restore would lose recent writes: {cause}.")));
     }
-    for member in archive.standbys.iter().filter(|member| member.lag_ms.is_some_and(|ms| ms > STANDBY_LAG_MS_MAX)) {
-        let text = format!("{} of standby {} is more than a minute behind", member.name, member.standby);
-        let advice = "A promotion would take longer. Check its log. If it was decommissioned, delete its object under \
-                      standbys/ in the archive.";
-        problems.push(problem(name, &text, advice));
-    }
+    problems.extend(archive.standbys.iter().filter_map(|member| of_standby(name, member)));
     problems
+}
+
+fn of_standby(name: &str, member: &StandbyMember) -> Option<Problem> {
+    let (state, cause) = match (&member.error, member.lag_ms) {
+        (Some(error), _) => ("could not take over", format!("It reports: {error}.")),
+        (None, Some(lag_ms)) if lag_ms > STANDBY_LAG_MS_MAX => {
+            ("is more than a minute behind", "A promotion would take longer. Check its log.".into())
+        }
+        (None, _) => return None,
+    };
+    let text = format!("{} of standby {} {state}", member.name, member.standby);
+    let advice = format!("{cause} If it was decommissioned, delete its object under standbys/ in the archive.");
+    Some(problem(name, &text, &advice))
 }
 
 pub(crate) fn unreachable(name: &str, peer: &str) -> Problem {

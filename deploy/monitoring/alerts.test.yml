@@ -322,6 +322,8 @@ tests:
       - {series: 'triune_archive_gaps{job="triune", instance="a"}', values: 2x70}
       - {series: 'triune_archive_gaps{job="other", instance="c"}', values: 0x30 1x40}
       - {series: 'triune_archive_standby_lag_seconds{job="other", instance="c", standby="1", member="b1"}', values: 0+60x70}
+      - {series: 'triune_archive_standby_failing{job="other", instance="c", standby="1", member="b1"}', values: 0x70}
+      - {series: 'triune_archive_standby_failing{job="other", instance="c", standby="1", member="b2"}', values: 1x70}
     promql_expr_test:
       - eval_time: 70m
         expr: *firing
@@ -330,3 +332,4 @@ tests:
           - {value: 1, labels: '{alertname="TriuneArchiveNotCurrent", job="triune"}'}
           - {value: 1, labels: '{alertname="TriuneArchiveGap", job="other"}'}
           - {value: 1, labels: '{alertname="TriuneStandbyBehind", job="other", standby="1", member="b1"}'}
+          - {value: 1, labels: '{alertname="TriuneStandbyFailing", job="other", standby="1", member="b2"}'}

@@ -241,6 +241,14 @@ groups:
           summary: "{{ $labels.member }} of a standby of {{ $labels.job }} is {{ $value | humanizeDuration }} behind."
           runbook: docs/operating/monitoring.md#triunestandbybehind
 
+      - alert: TriuneStandbyFailing
+        expr: min by (job, standby, member) (triune_archive_standby_failing) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.member }} of a standby of {{ $labels.job }} could not take over."
+          runbook: docs/operating/monitoring.md#triunestandbyfailing
+
       - alert: TriuneClockSkew
         expr: abs(triune_clock_skew_seconds) > 1
         for: 10m

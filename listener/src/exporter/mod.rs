@@ -221,10 +221,14 @@ fn export_archive(page: &mut Page, archive: &ArchiveStatus) {
         let help = "Whether restores and standbys use this cluster's archive";
         page.gauge("triune_archive_current", help, u64::from(role.is_current()));
     }
-    let lags = archive.standbys.iter().filter_map(|record| {
-        let labels = [("standby", format!("{:016x}", record.standby)), ("member", record.member.clone())];
-        Some((labels, ConstGauge::new(seconds(archive.lag_ms_of(record)?))))
-    });
+    let standbys = archive
+        .standbys
+        .iter()
+        .map(|record| ([("standby", format!("{:016x}", record.standby)), ("member", record.member.clone())], record));
+    let failing = standbys.clone().map(|(labels, record)| (labels, ConstGauge::new(i64::from(record.error.is_some()))));
+    page.family("triune_archive_standby_failing", "Whether a standby member reports that it could not serve", failing);
+    let lags =
+        standbys.filter_map(|(labels, record)| Some((labels, ConstGauge::new(seconds(archive.lag_ms_of(record)?)))));
     page.family("triune_archive_standby_lag_seconds", "Lag of a standby member behind the archive", lags);
 }
 

@@ -492,6 +492,9 @@ fn a_standby_reports_peer_ports_and_client_ports_that_it_cannot_use() {
     new.cluster.launch(1);
     old.await_rejection(&["--drain"], "cannot use the peer port of m0");
     assert!(new.cluster.admin_page(1, "/readyz?standby").is_none());
+    assert!(old.await_problem("could not take over").contains("peer port"));
+    let metrics = old.cluster.metrics(0).unwrap();
+    assert!(metrics.lines().any(|line| line.starts_with("triune_archive_standby_failing{") && line.ends_with(" 1")));
 
     links.repair();
     until("the checks pass", || old.promote(&["--drain", "--dry-run"]).ok());

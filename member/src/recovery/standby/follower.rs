@@ -29,7 +29,7 @@ pub trait StandbyHooks {
     fn is_stopped(&self) -> bool;
 
     /// Goes through the member's start as far as possible, without the standby's data. `files` has that, once it is
-    /// imported. It is called at the start and for each roll call.
+    /// imported. It is called at the start, every ten minutes, and for each roll call.
     ///
     /// # Errors
     /// The reason why the member could not serve, for the operator.
@@ -72,8 +72,7 @@ struct Schedule {
     import: Instant,
     review: Instant,
     succession: Instant,
-    /// `None` after a rehearsal has succeeded.
-    rehearsal: Option<Instant>,
+    rehearsal: Instant,
     /// Until then a fence is likely, so the bucket is read more often.
     alert_until: Instant,
     /// From then on the primary counts as idle.
@@ -192,7 +191,7 @@ impl<'a> Follower<'a> {
                 import: now,
                 review: now,
                 succession: now,
-                rehearsal: Some(now),
+                rehearsal: now,
                 alert_until: now,
                 busy_until: now + IDLE_AFTER,
                 duplicate_until: now,
@@ -422,9 +421,10 @@ impl<'a> Follower<'a> {
             standby.set_problem(Check::Succession, advice.filter(|_| self.open_attempt().is_none()));
             self.schedule.succession = now + SUCCESSION_INTERVAL;
         }
-        if is_called || self.schedule.rehearsal.is_some_and(|due| now >= due) {
+        if is_called || now >= self.schedule.rehearsal {
             let failure = self.hooks.rehearse(self.replica.as_ref().map(Replica::files)).err();
-            self.schedule.rehearsal = failure.is_some().then(|| Instant::now() + REHEARSAL_INTERVAL);
+            let pause = if failure.is_some() { REHEARSAL_RETRY } else { REHEARSAL_INTERVAL };
+            self.schedule.rehearsal = Instant::now() + pause;
             standby.set_problem(Check::Rehearsal, failure.map(|cause| format!("it could not serve: {cause}")));
         }
         if is_called {
@@ -496,5 +496,7 @@ const IN_STEP_MAX: Duration = Duration::from_secs(600);
 const REVIEW_INTERVAL: Duration = Duration::from_secs(5);
 /// Duplicate processes replace each other's record at each review. One that has not done so for this long is gone.
 const DUPLICATE_MEMORY: Duration = Duration::from_secs(20);
-const REHEARSAL_INTERVAL: Duration = Duration::from_secs(10);
+/// A certificate can expire, and the primary can begin to need a setting, long after the standby has started.
+const REHEARSAL_INTERVAL: Duration = Duration::from_secs(600);
+const REHEARSAL_RETRY: Duration = Duration::from_secs(10);
 const SUCCESSION_INTERVAL: Duration = Duration::from_secs(60);

@@ -306,6 +306,8 @@ pub enum Output {
     Slow(Vec<NodeId>),
     /// The peers that are shutting down, or wait for a snapshot to replace a corrupt state.
     OutOfService(Vec<NodeId>),
+    /// The peers whose election priority is lower than this member's.
+    LowerPriority(Vec<NodeId>),
     /// The progress of all replicas of `member`, which may be this one. It is sent at least once a second.
     Replicas { member: NodeId, replicas: Vec<ReplicaProgress> },
     /// The link to this peer has closed.

@@ -133,6 +133,8 @@ pub struct Topology {
     pub slow: Vec<NodeId>,
     /// The peers that are shutting down, or wait for a snapshot to replace a corrupt state.
     pub out_of_service: Vec<NodeId>,
+    /// The peers whose election priority is lower than this member's.
+    pub lower_priority: Vec<NodeId>,
     /// The leaders of the groups other than 0, as this member's replicas know them. Use [`Topology::leader_of`].
     pub other_leaders: HashMap<GroupId, Option<NodeId>>,
     /// The groups whose logs this member [does not follow](Output::Following).

@@ -119,6 +119,9 @@ impl OutputSink<Output> for Outputs {
             Output::ShortOfSpace(groups) => self.member_client.update_topology(|topology| topology.short = groups),
             Output::Stuck(nodes) => self.member_client.update_topology(|topology| topology.stuck = nodes),
             Output::Slow(nodes) => self.member_client.update_topology(|topology| topology.slow = nodes),
+            Output::LowerPriority(nodes) => {
+                self.member_client.update_topology(|topology| topology.lower_priority = nodes)
+            }
             Output::OutOfService(nodes) => {
                 self.member_client.update_topology(|topology| topology.out_of_service = nodes)
             }

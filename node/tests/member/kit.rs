@@ -523,6 +523,7 @@ impl Cluster {
             | Output::Disconnected(_)
             | Output::Slow(_)
             | Output::OutOfService(_)
+            | Output::LowerPriority(_)
             | Output::Placement(_)
             | Output::Hosting { .. }
             | Output::Leader { .. }

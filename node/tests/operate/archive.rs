@@ -312,6 +312,7 @@ fn a_leader_that_alone_has_lost_the_bucket_hands_over() {
     for at in 0..3 {
         std::os::unix::fs::symlink(&archive, mount(at)).unwrap();
         site.cluster.flag(format!("--archive={}", mount(at).display()).leak());
+        site.cluster.flag(if at == 0 { "--consensus-priority=0" } else { "--consensus-priority=255" });
         site.cluster.launch(at);
     }
     for at in 0..3 {
@@ -319,9 +320,10 @@ fn a_leader_that_alone_has_lost_the_bucket_hands_over() {
     }
     site.await_cut();
 
-    let leader = until("a member leads", || (0..3).find(|at| site.metric(*at, "etcd_server_is_leader") == Some(1.0)));
-    fs::remove_file(mount(leader)).unwrap();
+    let leader = || until("a member leads", || (0..3).find(|at| site.metric(*at, "etcd_server_is_leader") == Some(1.0)));
+    fs::remove_file(mount(leader())).unwrap();
     site.await_cut();
+    assert_ne!(leader(), 0, "the member with the lower priority has taken over");
 }
 
 #[cfg(feature = "age")]

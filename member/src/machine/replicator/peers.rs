@@ -28,6 +28,7 @@ use crate::machine::queues::{ToClock, ToFrontend, Turn};
 pub(super) struct Peers {
     received: BTreeMap<NodeId, Received>,
     published_out_of_service: Vec<NodeId>,
+    published_lower_priority: Vec<NodeId>,
     sent_availability: Availability,
     sent_replicas: Vec<ReplicaProgress>,
     /// When `sent_replicas` is resent, even if it has not changed.
@@ -140,6 +141,7 @@ impl Replicator {
             turn.output(Output::Replicas { member: from, replicas });
         }
         self.publish_out_of_service(turn);
+        self.publish_lower_priority(turn);
         self.on_health_report(turn, from, health);
         self.step_clocks(turn, ToClock::Report(from, clocks));
     }
@@ -150,6 +152,16 @@ impl Replicator {
         if peers != self.peers.published_out_of_service {
             self.peers.published_out_of_service.clone_from(&peers);
             turn.output(Output::OutOfService(peers));
+        }
+    }
+
+    fn publish_lower_priority(&mut self, turn: &mut Turn<'_>) {
+        let own_penalty = u32::from(u8::MAX - self.factory.config.priority);
+        let peers = self.peers.iter().filter(|(_, availability)| availability.priority_penalty > Some(own_penalty));
+        let peers: Vec<_> = peers.map(|(peer, _)| peer).collect();
+        if peers != self.peers.published_lower_priority {
+            self.peers.published_lower_priority.clone_from(&peers);
+            turn.output(Output::LowerPriority(peers));
         }
     }
 

@@ -111,12 +111,7 @@ async fn transfer_if_cut_off(io: &impl CoordinatorIo) {
     if candidates.is_empty() || io.probe(own).await.is_ok() {
         return;
     }
-    // The first to respond is likely to be near both this member and the bucket.
-    let mut probes = Vec::new();
-    for member in candidates {
-        probes.push(Box::pin(async move { io.probe(member).await.map(|()| member) }));
-    }
-    let Ok((successor, _)) = select_ok(probes).await else { return };
+    let Some(successor) = choose_successor(io, candidates).await else { return };
     // The bucket may just have come back for all members.
     let Err(cause) = io.probe(own).await else { return };
 
@@ -126,6 +121,25 @@ async fn transfer_if_cut_off(io: &impl CoordinatorIo) {
         tracing::warn!(%error, "cannot transfer the leadership; retrying later");
     }
     io.sleep(TRANSFER_PAUSE).await;
+}
+
+/// Returns the first candidate that passes a probe, which is likely to be near both this member and the bucket.
+///
+/// Those with a lower priority are asked only if all others fail. One in the bucket's region would respond first, may
+/// be too distant from the other leaders for a cut, and does not hand group 0 back.
+async fn choose_successor(io: &impl CoordinatorIo, candidates: Vec<NodeId>) -> Option<NodeId> {
+    let lower_priority = io.topology().lower_priority;
+    let (lower, preferred): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|it| lower_priority.contains(it));
+    for members in [preferred, lower].into_iter().filter(|members| !members.is_empty()) {
+        let mut probes = Vec::new();
+        for member in members {
+            probes.push(Box::pin(async move { io.probe(member).await.map(|()| member) }));
+        }
+        if let Ok((successor, _)) = select_ok(probes).await {
+            return Some(successor);
+        }
+    }
+    None
 }
 
 /// Lists the other voters of group 0 that are fit to lead.

@@ -262,7 +262,11 @@ impl Simulation {
                 let is_first = self.nodes[n].cluster_clock.replace(clock).is_none();
                 self.clocks.observe(self.now, &self.nodes, n, is_first)?;
             }
-            Output::Replicas { .. } | Output::Disconnected(_) | Output::Slow(_) | Output::OutOfService(_) => {}
+            Output::Replicas { .. }
+            | Output::Disconnected(_)
+            | Output::Slow(_)
+            | Output::OutOfService(_)
+            | Output::LowerPriority(_) => {}
             Output::Following { group, is_following } => {
                 self.trace.event(self.now, self.nodes[n].id, "following", &(group, is_following));
             }

@@ -65,7 +65,7 @@ bucket:
 archive:
   url: ""
   retention: 7d
-  recipient: ""           # age public keys to encrypt it to
+  recipient: ""           # age public keys to encrypt it to; the cluster keeps them until this is `none`
   allowStandby: false     # lets `triune promote`, and so anyone who can write to the archive, stop this cluster
   identitySecret: ""      # with the age private key as `identity`, for a restore or a standby
 

@@ -57,7 +57,7 @@ point. Helm renders the templates from z to a, so these messages come first.
 {{- fail "a restored cluster or a standby begins with at most five members; raise replicas once it serves" }}
 {{- end }}
 {{- $isOwnArchive := hasPrefix .Values.archive.url (or .Values.restore.from .Values.standby.url) }}
-{{- if and $isOwnArchive .Values.archive.recipient (not .Values.archive.identitySecret) }}
+{{- if and $isOwnArchive (hasPrefix "age1" .Values.archive.recipient) (not .Values.archive.identitySecret) }}
 {{- fail "archive.recipient is set, so the data is probably encrypted; set archive.identitySecret to a Secret that has the age private key as `identity`" }}
 {{- end }}
 {{- if not (or .Values.rootSecret (lookup "v1" "Secret" .Release.Namespace (include "triune.rootSecret" .))) }}

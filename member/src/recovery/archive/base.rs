@@ -57,7 +57,7 @@ pub fn put_base(
         let part = part?;
         archive.put_private(&part_key(&directory, number), &part).map(|()| part.len() as u64)
     };
-    let mut base = Base { directory: directory.clone(), parts: 0, bytes: 0, index, after_ms, version };
+    let mut base = Base { directory: directory.clone(), index, after_ms, version, ..Base::default() };
     in_order(archive.concurrency, (0..).zip(parts), put, |bytes| {
         base.bytes += bytes?;
         base.parts += 1;

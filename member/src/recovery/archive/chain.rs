@@ -108,7 +108,7 @@ impl Chain {
         let group = |point: &CutPoint| {
             let has_gap = self.archived_index(point).is_none() || lacking.iter().any(|it| it.group == point.group);
             let weight = bytes.get(&point.group).map_or(weight_min, |own| weight_min.max(*own));
-            self.group_manifest(point, log_ms, (!has_gap).then_some(weight))
+            self.group_manifest(cut, point, (!has_gap).then_some(weight))
         };
 
         let last = self.last.as_ref();
@@ -124,6 +124,7 @@ impl Chain {
             last_gap: last.and_then(|last| last.last_gap),
             gaps: last.map_or(0, |last| last.gaps),
             retention_ms: 0,
+            recipients_crc: crc32c::crc32c(cut.recipients.as_bytes()),
         };
         self.record_span(&mut manifest);
         manifest
@@ -145,8 +146,10 @@ impl Chain {
         let is_due = |group: &&GroupManifest| {
             let Some(base) = &group.base else { return true };
             let is_old = last.key.log_ms.saturating_sub(base.after_ms) >= self.settings.base_interval_ms;
-            // A later release may no longer read the formats of the version before.
-            (is_old && group.weight > base.bytes) || base.version < last.version
+            // A later release may no longer read the formats of the version before. And an idle group would stay in
+            // plaintext, or readable with a retired key, for good.
+            let is_outdated = base.version < last.version || base.recipients_crc != last.recipients_crc;
+            (is_old && group.weight > base.bytes) || is_outdated
         };
         let candidates = last.groups.iter().filter(|group| !self.new_bases.contains_key(&GroupId(group.group)));
         let group = candidates.filter(is_due).min_by_key(|group| group.base.as_ref().map(|base| base.after_ms))?;
@@ -177,7 +180,8 @@ impl Chain {
     }
 
     /// `weight` is what this cut adds for the group, or `None` if it has a gap.
-    fn group_manifest(&self, point: &CutPoint, log_ms: u64, weight: Option<u64>) -> GroupManifest {
+    fn group_manifest(&self, cut: &Cut, point: &CutPoint, weight: Option<u64>) -> GroupManifest {
+        let log_ms = self.log_ms_of(cut);
         let CutPoint { group, index, digest, is_fenced, fence_attempt, recovered_at, .. } = *point;
         let mut next =
             GroupManifest { group, index, digest, is_fenced, fence_attempt, recovered_at, ..GroupManifest::default() };
@@ -191,7 +195,8 @@ impl Chain {
             // This cut has the group's log from its first entry on.
             (Some(weight), None) => {
                 let version = crate::ClusterVersion::NEWEST.0.into();
-                next.base = Some(Base { after_ms: log_ms - 1, version, ..Base::default() });
+                let empty = Base { after_ms: log_ms - 1, version, ..Base::default() };
+                next.base = Some(empty.with_recipients(&cut.recipients));
                 next.weight = weight;
             }
         }
@@ -331,6 +336,17 @@ mod tests {
 
         upgraded.version = u32::from(crate::ClusterVersion::NEWEST.0) + 1;
         assert!(Chain::new(chain.settings, Some(upgraded), 0).due_base().is_some());
+    }
+
+    #[test]
+    fn an_idle_group_gets_one_new_base_when_the_recipients_change() {
+        let mut chain = chain();
+        let cut = Cut { points: [(GROUP, at(10))].into(), recipients: "age1new".into(), ..Cut::default() };
+        chain.on_put(chain.manifest(&cut, Vec::new()));
+        let BaseRequest { after_ms, version, .. } = chain.due_base().unwrap();
+        chain.on_base(GROUP, Base { index: 10, after_ms, version, ..Base::default() }.with_recipients(&cut.recipients));
+        chain.on_put(chain.manifest(&cut, Vec::new()));
+        assert_eq!(chain.due_base(), None);
     }
 
     #[test]

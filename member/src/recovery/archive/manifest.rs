@@ -79,6 +79,9 @@ pub struct Manifest {
     /// How long a successor keeps this archive at least, or 0 if that is unknown.
     #[prost(uint64, tag = "30")]
     pub retention_ms: u64,
+    /// The CRC-32C of the cluster's recipients at the cut, which is 0 without encryption.
+    #[prost(fixed32, tag = "31")]
+    pub recipients_crc: u32,
 }
 
 /// One group at a cut.
@@ -133,6 +136,16 @@ pub struct Base {
     /// The cluster version when it was requested.
     #[prost(uint32, tag = "6")]
     pub(super) version: u32,
+    /// Like [`Manifest::recipients_crc`], for the keys to which the snapshot is encrypted.
+    #[prost(fixed32, tag = "7")]
+    pub(super) recipients_crc: u32,
+}
+
+impl Base {
+    /// Records the cluster's recipients with which the snapshot was uploaded.
+    pub(crate) fn with_recipients(self, recipients: &str) -> Self {
+        Self { recipients_crc: crc32c::crc32c(recipients.as_bytes()), ..self }
+    }
 }
 
 /// An object with entries.

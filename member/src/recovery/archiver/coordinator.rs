@@ -288,12 +288,12 @@ impl<Io: CoordinatorIo> Coordinator<Io> {
                 self.io.sleep(RETRY_INTERVAL).await;
                 continue;
             };
-            let result = self.io.put_base(member, request, recipients).await;
+            let result = self.io.put_base(member, request, recipients.clone()).await;
             self.reachability.on_upload(member, &result);
             match result {
                 Ok(base) => {
                     tracing::info!(group = request.group, bytes = base.bytes, "archived a base snapshot");
-                    chain.lock().on_base(GroupId(request.group), base);
+                    chain.lock().on_base(GroupId(request.group), base.with_recipients(&recipients));
                 }
                 Err(cause) => {
                     tracing::warn!(group = request.group, cause, "cannot archive a base snapshot; retrying");

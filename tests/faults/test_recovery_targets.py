@@ -98,14 +98,25 @@ def archiving(new_regions):
     ids=["small_put", "large_put", "get", "list"],
 )
 def test_pause_after_one_unanswered_request(archiving, kind, directory, size_min):
+    proxy = archiving.proxies["primary"]
     once = threading.Lock()
+    lost = []
 
     def lose_one(request):
         matches = request.kind == kind and directory in request.path and request.size >= size_min
         if matches and once.acquire(blocking=False):
-            archiving.proxies["primary"].never_respond()
+            lost.append(request)
+            proxy.never_respond()
 
-    check_pause(archiving, lose_one, once.locked)
+    def find_repetition():
+        [first] = lost
+        same = (it for it in proxy.served if (it.kind, it.path, it.query) == (first.kind, first.path, first.query))
+        return next((it for it in same if it.received_at > first.received_at), None)
+
+    check_pause(archiving, lose_one, lambda: lost)
+    # Not every request delays a cut.
+    repetition = archiving.primary.until("the request is sent again", find_repetition)
+    assert repetition.received_at - lost[0].received_at <= 10
 
 
 def test_pause_after_a_nat_drops_all_connections(archiving):

@@ -12,7 +12,7 @@ from support import HOST
 from support.cluster import background
 
 # `kind` is the method, or LIST. The times are monotonic.
-Request = namedtuple("Request", "kind path headers size received_at connected_at")
+Request = namedtuple("Request", "kind path query headers size received_at connected_at")
 CHUNK_BYTES = 1 << 14
 
 
@@ -77,7 +77,7 @@ class Handler(BaseHTTPRequestHandler):
             raise ConnectionAbortedError
         url = urlsplit(self.path)
         kind = "LIST" if "list-type=" in url.query else self.command
-        request = Request(kind, url.path, self.headers, size, time.monotonic(), self.connected_at)
+        request = Request(kind, url.path, url.query, self.headers, size, time.monotonic(), self.connected_at)
         try:
             self.server.rule(request)
         except Rejected as error:

@@ -278,6 +278,8 @@ fn a_restored_cluster_is_a_drill_until_it_is_made_current() {
         triune(&[&"archive", &"make-current", &old.archive, &"cluster-1"]).unwrap_err().contains("no restore point")
     );
     old.cluster.kill_all();
+    let too_late = old.restore(Some(&wrong.await_cut()), &[]).err().unwrap();
+    assert!(too_late.contains("is not current, but has archived until"), "{too_late}");
     wrong.make_current();
     wrong.cluster.kill_all();
 

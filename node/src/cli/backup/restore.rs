@@ -97,6 +97,9 @@ fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) 
     let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref(), show_phase);
     let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
     let Some(dir) = &options.data_dir else { bail!("{location} is an archive; check it with `triune archive verify`") };
+    if let Err(error) = warn_of_other_clusters(&source) {
+        eprintln!("warning: cannot read the other clusters at this URL: {error:#}");
+    }
     let target = source.target(options.at)?;
     let time = WallTime(target.key.wall_time_ms);
     // The other initial members run the same command independently, a little earlier or later. With different cuts they
@@ -106,9 +109,6 @@ fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) 
         bail!("the members could restore different times; pass the same --at to all of them. The newest is {time}");
     }
     print_line(&format!("restoring {} as of {time}", source.archive.directory()));
-    if options.at.is_none() {
-        warn_of_newer_cluster(&source.archive)?;
-    }
 
     let mut tiered = TieredCheck::new(options.mq_bucket.as_ref(), show_phase)?;
     let destination = Destination { dir, stores: &stores::list(), scope, rewind: options.rewind() };
@@ -120,11 +120,20 @@ fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) 
     Ok(ExitCode::SUCCESS)
 }
 
-/// After an earlier restore, the operator may have forgotten to make the new cluster current.
-fn warn_of_newer_cluster(chosen: &Archive) -> anyhow::Result<()> {
+/// Names a cluster that the operator may want instead of the current one.
+fn warn_of_other_clusters(source: &Source) -> anyhow::Result<()> {
+    let chosen = &source.archive;
+    let succession = Succession::read(chosen.store())?;
+    if succession.current() != Some(chosen.cluster()) {
+        return Ok(());
+    }
+    // A promoted cluster is current before its first restore point.
+    if let Some(previous) = succession.previous().filter(|_| source.catalog.spans().is_empty()) {
+        eprintln!("warning: the current cluster has replaced cluster-{previous}; to restore that, add it to the URL");
+    }
+    // After an earlier restore, the operator may have forgotten to make the new cluster current.
     if let Some(Timeline { archive, newest, .. }) = Timeline::list(chosen.store())?.pop()
         && archive.cluster() != chosen.cluster()
-        && Succession::read(chosen.store())?.current() == Some(chosen.cluster())
     {
         eprintln!(
             "warning: {} is not current, but has archived until {}. If it was production, add its directory to the URL",

@@ -359,8 +359,8 @@ def revision_through_lua(cluster):
         return revision, client.eval("return cjson.decode(cjson.encode(tonumber(ARGV[1])))", 0, revision)
 
 
-@pytest.mark.long
-@pytest.mark.parametrize("has_data_groups", [False, True], ids=["global-groups", "data-groups"])
+@pytest.mark.case("gate", "long", has_data_groups=False)
+@pytest.mark.case("long", has_data_groups=True)
 def test_tools_compute_with_the_numbers(new_cluster, has_data_groups):
     cluster = new_cluster(["--listeners=etcd,redis,kafka,admin", "--groups=3"], proxied=False, size=1)
     cluster.start_all()

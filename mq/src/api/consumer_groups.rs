@@ -273,12 +273,15 @@ impl KafkaApi {
             Ok(()) => self.read_consumer_group(Query::Offsets(request.clone())).await,
             Err(code) => ConsumerGroupReply::Code(code),
         };
-        let (mut topics, error_code) = match reply {
+        let (mut topics, mut error_code) = match reply {
             ConsumerGroupReply::Offsets(topics) => (topics, ErrorCode::NONE),
             other => (Vec::new(), self.count_reply_code(&other)),
         };
         topics.retain(|topic| permissions.topic(AclOperation::Describe, &topic.name).is_ok());
-        self.adjust_offsets(&request.group_id, &mut topics).await;
+        if let Err(code) = self.adjust_offsets(&request.group_id, &mut topics).await {
+            topics.clear();
+            error_code = self.metrics.count(code);
+        }
 
         for topic in request.topics.into_iter().flatten() {
             // Version 1 has no code for the whole response, so an error is repeated for each partition.

@@ -7,7 +7,7 @@
 //! commit such offsets long after the rewind.
 //!
 //! If a partition's group does not respond, the client gets the stored offset. An error would also stop its other
-//! partitions.
+//! partitions. Only a client that would otherwise skip records is told to retry.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -24,36 +24,64 @@ use crate::store::PartitionRange;
 use crate::store::requests::{self, QueueCall};
 use crate::wire::{ErrorCode, OffsetFetchResponseTopic, TopicPartitions};
 
-/// The partitions that have been through a rewind, by topic and index.
-type RewoundPartitions = BTreeMap<String, BTreeMap<i32, PartitionRange>>;
+/// The partitions that have been through a rewind.
+#[derive(Default)]
+struct RewoundPartitions {
+    /// By topic and index.
+    ranges: BTreeMap<String, BTreeMap<i32, PartitionRange>>,
+    /// Whether a group has not responded, so that partitions may be missing.
+    is_incomplete: bool,
+}
+
+impl RewoundPartitions {
+    fn get(&self, topic: &str, index: i32) -> Option<&PartitionRange> {
+        self.ranges.get(topic)?.get(&index)
+    }
+
+    /// Returns the offset to report instead of the `stored` one, which is -1 if there is none. `was_interrupted` says
+    /// whether the consumer group was reading the topic at the rewind, if that is known.
+    fn adjust(&self, topic: &str, index: i32, stored: i64, was_interrupted: Option<bool>) -> Result<i64, ErrorCode> {
+        let range = self.get(topic, index);
+        if stored >= 0 {
+            return Ok(range.map_or(stored, |range| range.gaps.skip(stored)));
+        }
+        let may_start_after_rewind = range.map_or(self.is_incomplete, PartitionRange::starts_after_rewind);
+        if !may_start_after_rewind || was_interrupted == Some(false) {
+            return Ok(stored);
+        }
+        // Without an offset, a consumer with `auto.offset.reset=latest` would skip all records since the rewind.
+        let start = range.filter(|_| was_interrupted == Some(true)).map(|range| range.start);
+        start.ok_or(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS)
+    }
+}
 
 impl KafkaApi {
     /// Adjusts the response to an OffsetFetch. It also fills in the offsets that `consumer_group/interruption.rs`
-    /// describes.
-    pub(super) async fn adjust_offsets(&self, group_id: &str, topics: &mut [OffsetFetchResponseTopic]) {
+    /// describes, and fails with a retriable code if one of those cannot be determined.
+    pub(super) async fn adjust_offsets(
+        &self,
+        group_id: &str,
+        topics: &mut [OffsetFetchResponseTopic],
+    ) -> Result<(), ErrorCode> {
         let mut wanted = BTreeMap::new();
         for topic in &*topics {
             wanted.insert(topic.name.clone(), topic.partitions.iter().map(|it| it.partition_index).collect());
         }
         let rewound = self.rewound_partitions(wanted).await;
-        if rewound.is_empty() {
-            return;
+        if rewound.ranges.is_empty() && !rewound.is_incomplete {
+            return Ok(());
         }
 
         let call = requests::interrupted_topics(group_id.into()).local();
-        let interrupted = self.call_or_empty(self.group_of_name(group_id), call).await;
-        for topic in topics {
-            let Some(ranges) = rewound.get(&topic.name) else { continue };
-            let was_interrupted = interrupted.binary_search(&topic.name).is_ok();
-            for partition in topic.partitions.iter_mut().filter(|it| it.error_code == ErrorCode::NONE) {
-                let Some(range) = ranges.get(&partition.partition_index) else { continue };
-                if partition.committed_offset >= 0 {
-                    partition.committed_offset = range.gaps.skip(partition.committed_offset);
-                } else if was_interrupted && range.starts_after_rewind() {
-                    partition.committed_offset = range.start;
-                }
+        let interrupted = self.try_call(self.group_of_name(group_id), call).await;
+        for OffsetFetchResponseTopic { name, partitions, .. } in topics {
+            let was_interrupted = interrupted.as_ref().map(|names| names.binary_search(name).is_ok());
+            for partition in partitions.iter_mut().filter(|it| it.error_code == ErrorCode::NONE) {
+                partition.committed_offset =
+                    rewound.adjust(name, partition.partition_index, partition.committed_offset, was_interrupted)?;
             }
         }
+        Ok(())
     }
 
     /// Adjusts the records of `__consumer_offsets`.
@@ -65,7 +93,7 @@ impl KafkaApi {
         let rewound = self.rewound_partitions(wanted).await;
         for Commit { key, value, .. } in commits {
             if let Some((offset, ..)) = value
-                && let Some(range) = rewound.get(&key.topic).and_then(|ranges| ranges.get(&key.partition))
+                && let Some(range) = rewound.get(&key.topic, key.partition)
             {
                 *offset = range.gaps.skip(*offset);
             }
@@ -74,14 +102,16 @@ impl KafkaApi {
 
     /// Looks up partitions in their groups. In a cluster without a rewind, that takes one local read.
     async fn rewound_partitions(&self, mut wanted: BTreeMap<String, Vec<i32>>) -> RewoundPartitions {
-        let mut found = RewoundPartitions::new();
+        let mut found = RewoundPartitions::default();
         if wanted.is_empty() {
             return found;
         }
 
         let call = requests::rewound_topics(wanted.keys().cloned().collect()).local();
+        let topics = self.try_call(FIRST_GROUP, call).await;
+        found.is_incomplete = topics.is_none();
         let mut by_group = BTreeMap::<u32, Vec<TopicPartitions>>::new();
-        for topic in self.call_or_empty(FIRST_GROUP, call).await {
+        for topic in topics.into_iter().flatten() {
             let indexes = wanted.remove(&topic.name).unwrap_or_default();
             for index in indexes.into_iter().filter(|index| (0..topic.partitions).contains(index)) {
                 let topics = by_group.entry(topic.placement.group_of(index)).or_default();
@@ -100,23 +130,47 @@ impl KafkaApi {
             } else {
                 requests::partition_ranges(topics).local()
             };
-            reads.push(self.call_or_empty(group, call));
+            reads.push(self.try_call(group, call));
         }
         let replies = join_all(reads).await;
-        for topic in replies.into_iter().flatten() {
-            found.entry(topic.name).or_default().extend(topic.partitions.into_iter().map(|it| (it.index, it)));
+        found.is_incomplete |= replies.iter().any(Option::is_none);
+        for topic in replies.into_iter().flatten().flatten() {
+            found.ranges.entry(topic.name).or_default().extend(topic.partitions.into_iter().map(|it| (it.index, it)));
         }
         found
     }
 
-    async fn call_or_empty<T>(&self, group: GroupId, call: QueueCall<Vec<T>>) -> Vec<T> {
+    async fn try_call<T>(&self, group: GroupId, call: QueueCall<Vec<T>>) -> Option<Vec<T>> {
         // A local read has no time limit of its own, and waits until its group has been through the rewind.
-        match timeout(WAIT_MAX, self.call_in(group, call, WAIT_MAX)).await {
-            Ok(Ok(items)) => items,
-            _ => Vec::new(),
-        }
+        timeout(WAIT_MAX, self.call_in(group, call, WAIT_MAX)).await.ok()?.ok()
     }
 }
 
 /// Long enough for an election, and far shorter than the timeouts of clients.
 const WAIT_MAX: Duration = Duration::from_secs(3);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failed_lookup_is_an_error_only_for_a_consumer_that_could_skip_records() {
+        const RETRY: Result<i64, ErrorCode> = Err(ErrorCode::COORDINATOR_LOAD_IN_PROGRESS);
+        let mut range = PartitionRange::default();
+        range.start = 100;
+        range.gaps.push(0..100);
+        let ranges = [("t".into(), [(0, range)].into())].into();
+        let mut rewound = RewoundPartitions { ranges, is_incomplete: true };
+        assert_eq!(rewound.adjust("t", 0, 0, None), Ok(100));
+        assert_eq!(rewound.adjust("t", 0, -1, Some(true)), Ok(100));
+        assert_eq!(rewound.adjust("t", 0, -1, Some(false)), Ok(-1));
+        assert_eq!(rewound.adjust("t", 0, -1, None), RETRY);
+
+        // The group of partition 1 has not responded.
+        assert_eq!(rewound.adjust("t", 1, 7, Some(true)), Ok(7));
+        assert_eq!(rewound.adjust("t", 1, -1, Some(false)), Ok(-1));
+        assert_eq!(rewound.adjust("t", 1, -1, Some(true)), RETRY);
+        rewound.is_incomplete = false;
+        assert_eq!(rewound.adjust("t", 1, -1, None), Ok(-1));
+    }
+}

@@ -13,7 +13,7 @@
 //!   other candidate until t + delay, less the clock drift. This promise survives a restart, so members can use
 //!   different timeouts and change them.
 //!
-//! 1. A round's id (boot, count) is never reused.
+//! 1. A round's id (boot, count) is never reused for other reads.
 //! 2. A round confirms only reads that arrived before it was sent.
 //! 3. Reads are confirmed only after the leader knows the commit index. The protocol decides when that is.
 
@@ -411,16 +411,17 @@ impl Reads {
     }
 
     /// Retransmits the newest read-index request if its response is overdue.
+    ///
+    /// The copy keeps the request's id, so the response to any copy counts. With a new id, a follower whose round trip
+    /// takes longer than the timeout would discard every response.
     fn retransmit<M: ReadMsg>(&mut self, leader: NodeId, send_context: &SendContext<'_>, out: &mut Effects<M>) {
         let SendContext { cfg, now, .. } = *send_context;
-        if self.in_flight.back().is_none_or(|in_flight| now.since(in_flight.sent_at) < read_index_timeout(cfg)) {
+        let Some(newest) = self.in_flight.back_mut() else { return };
+        if now.since(newest.sent_at) < read_index_timeout(cfg) {
             return;
         }
-        let round = self.next_round(cfg);
-        if let Some(in_flight) = self.in_flight.back_mut() {
-            in_flight.round = round;
-            in_flight.sent_at = now;
-        }
+        newest.sent_at = now;
+        let round = newest.round;
         send_context.send(leader, Channel::Heartbeat, M::request(self.id(round)), out);
     }
 

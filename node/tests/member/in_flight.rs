@@ -105,6 +105,19 @@ fn a_long_redis_pipeline_takes_few_round_trips() {
 }
 
 #[test]
+fn a_follower_serves_reads_although_each_response_comes_after_a_retransmission() {
+    for kind in ProtocolKind::ALL {
+        let mut c = distant(kind.into());
+        c.latency = Nanos::from_millis(150);
+        let began = c.now;
+        let follower = c.a_follower();
+        assert!(c.call(follower, get("k")).is_ok(), "{kind:?}");
+        // One round trip to the leader, and the leader's to a quorum.
+        assert_eq!(c.now.since(began), Nanos::from_millis(600), "{kind:?}");
+    }
+}
+
+#[test]
 fn a_read_does_not_wait_for_the_round_before_it() {
     for kind in ProtocolKind::ALL {
         let mut c = distant(kind.into());

@@ -11,7 +11,7 @@ use triune_member::recovery::ArchiveStatus;
 use triune_member::recovery::archive::ClusterRole;
 use triune_txn::source;
 
-use crate::archive::Archive;
+use crate::archive::{Archive, StandbyMember};
 use crate::groups::{Group, Groups};
 use crate::report::Problem;
 use crate::text::{count, duration, size};

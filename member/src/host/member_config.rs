@@ -81,6 +81,7 @@ pub(super) fn member_config(
         // The log cannot drop an entry before its flush. So a deferred one keeps within the log's limits on time and size.
         deferred_flush_every: usual.deferred_flush_every.min(log_keep).max(usual.flush_every),
         deferred_flush_bytes: deferred_flush_bytes.min((log_bytes_max / 8) as usize).max(flush_bytes),
+        postponed_flush_every: usual.postponed_flush_every.min(log_keep),
         member_stable_for: Nanos::from(consensus.stabilization_time),
         replace_after: Nanos::from(consensus.replace_after),
         archive: host.archive.as_ref().map(ArchiveSettings::mode).unwrap_or_default(),

@@ -114,6 +114,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn stored_bytes(&self) -> u64;
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes);
     fn can_defer_flush(&self) -> bool;
+    fn flush_overhead(&self) -> Option<usize>;
     fn is_removing_rows(&self) -> bool;
 
     fn begin(&mut self, outbox: &mut Outbox, epoch: Epoch);
@@ -245,6 +246,10 @@ impl<E: LeaderState> Instance for E {
 
     fn can_defer_flush(&self) -> bool {
         Engine::can_defer_flush(self)
+    }
+
+    fn flush_overhead(&self) -> Option<usize> {
+        Engine::flush_overhead(self)
     }
 
     fn is_removing_rows(&self) -> bool {

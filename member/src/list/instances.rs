@@ -256,6 +256,10 @@ impl Stores {
         self.find(store).is_ok_and(Instance::can_defer_flush)
     }
 
+    pub(crate) fn flush_overhead(&self) -> Option<usize> {
+        self.all().map(Instance::flush_overhead).sum()
+    }
+
     pub(crate) fn is_removing_rows(&self) -> bool {
         self.all().any(Instance::is_removing_rows)
     }

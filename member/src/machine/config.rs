@@ -85,7 +85,7 @@ pub struct MemberLimits {
     pub waiting_max: usize,
     /// Bytes of writes that may wait. One write with its payload may take half of it. Default 128 MiB.
     pub waiting_bytes_max: usize,
-    /// The maximum time that a change waits for a flush. Until then the log has it. Default 1 s.
+    /// The usual time that a change waits for a flush. Until then the log has it. Default 1 s.
     pub flush_every: Nanos,
     /// A file is flushed early once its groups have applied this much. Default 16 MiB.
     pub flush_bytes: usize,
@@ -93,6 +93,11 @@ pub struct MemberLimits {
     pub deferred_flush_every: Nanos,
     /// Replaces `flush_bytes` in the same case. A restart replays about this much. Default 64 MiB.
     pub deferred_flush_bytes: usize,
+    /// The [overhead](crate::store::Engine::flush_overhead) that a flush may have for each `flush_every` that it has
+    /// waited. Default 32.
+    pub flush_overhead_max: usize,
+    /// The longest that a flush waits because of its overhead. Default 1 min.
+    pub postponed_flush_every: Nanos,
     /// Flushed entries are kept for lagging members for one to two times this long, within the log's size limit.
     /// Default 5 min.
     pub log_keep: Nanos,
@@ -120,6 +125,8 @@ impl Default for MemberLimits {
             flush_bytes: 16 << 20,
             deferred_flush_every: Nanos::from_secs(5),
             deferred_flush_bytes: 64 << 20,
+            flush_overhead_max: 32,
+            postponed_flush_every: Nanos::from_secs(60),
             log_keep: Nanos::from_secs(300),
             member_stable_for: Nanos::ZERO,
             replace_after: Nanos::from_secs(300),

@@ -192,6 +192,11 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn can_defer_flush(&self) -> bool {
         false
     }
+    /// The number of things, such as partitions, for which the next flush adds rows however little each has changed. The
+    /// more there are, the longer a flush waits for further bytes. `None` forbids that wait.
+    fn flush_overhead(&self) -> Option<usize> {
+        Some(0)
+    }
     /// Completes the flush that `take_rows` began.
     fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {}
     /// A hash of the state. It must be equal on all members at equal index, and 0 as long as the store is unused.

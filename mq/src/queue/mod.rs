@@ -579,6 +579,13 @@ impl Queue {
         self.partitions.unwritten_bytes()
     }
 
+    /// Returns the number of partitions for which the next checkpoint ends a chunk, or `None` if it should not wait. A
+    /// deleted topic keeps its space until then, and compaction does not continue.
+    pub(crate) fn checkpoint_overhead(&self) -> Option<usize> {
+        let is_awaited = self.topics.first_deleted().is_some() || self.partitions.has_untaken_compaction();
+        (!is_awaited).then(|| self.partitions.changed())
+    }
+
     /// Returns a hash of all changes so far, or 0 if there were none.
     pub const fn digest(&self) -> u64 {
         self.totals.digest.wrapping_add(self.shares.digest())

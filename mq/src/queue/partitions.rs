@@ -119,6 +119,10 @@ impl Partitions {
         self.unwritten_bytes
     }
 
+    pub(super) fn changed(&self) -> usize {
+        self.dirty.len()
+    }
+
     /// Lists the uncommitted rows of run starts that end above `offset`, each with its end.
     pub(super) fn unstored_run_starts(&self, id: PartitionId, offset: i64) -> impl Iterator<Item = (i64, Bytes)> {
         self.unstored_run_starts.range((id, offset + 1)..=(id, i64::MAX)).map(|((_, end), row)| (*end, row.clone()))
@@ -212,6 +216,11 @@ impl Partitions {
     /// Whether the partition has compacted chunks that the store does not have yet.
     pub(super) fn has_uncommitted_compaction(&self, id: PartitionId) -> bool {
         [&self.cleaned, &self.taken.cleaned].iter().any(|cleaned| cleaned.get(&id).is_some_and(Option::is_some))
+    }
+
+    /// Whether any partition has compacted chunks for the next checkpoint.
+    pub(super) fn has_untaken_compaction(&self) -> bool {
+        self.cleaned.values().any(Option::is_some)
     }
 
     pub(super) fn delete_topic(&mut self, topic: u64) {

@@ -503,6 +503,10 @@ impl Engine for MqStore {
         self.gc_error = self.queue.collect_garbage(batch).err();
     }
 
+    fn flush_overhead(&self) -> Option<usize> {
+        self.queue.checkpoint_overhead()
+    }
+
     fn rows_done(&mut self, cx: &mut Context<Self>, outcome: FlushOutcome) {
         if outcome == FlushOutcome::Durable {
             // The limit was divided for the expected number of data groups. More of them get less each.

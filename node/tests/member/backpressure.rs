@@ -5,6 +5,7 @@ use triune_kv::mvcc::CompactOp;
 use triune_kv::store as kv;
 use triune_member::api::Call;
 use triune_member::testing::MemberLimits;
+use triune_mq::{Append, NewTopic, RawRecord, store as mq};
 use triune_transport::{Channel, Nanos};
 
 use super::kit::{Cluster, put};
@@ -36,27 +37,48 @@ fn the_cache_defers_a_flush_for_a_bounded_time_and_size_unless_another_store_cha
         Call::write(cache::Op::Batch(Batch { db: 8, commands, revision: Batch::REVISION, ..Batch::default() }))
     };
     c.call(0, set(1)).unwrap();
-    // Returns the whole seconds from these calls to the flush.
-    let mut seconds_to_flush = |calls: Vec<Call>| {
-        c.release_flushes();
-        c.run_for(Nanos::from_secs(10));
-        c.hold_flushes = true;
-        for call in calls {
-            c.call(0, call).unwrap();
-        }
-        c.run_for(Nanos::from_millis(500));
-        let mut seconds = 0;
-        while c.held_flushes() == 0 && seconds < 10 {
-            c.run_for(Nanos::from_secs(1));
-            seconds += 1;
-        }
-        seconds
+    assert_eq!(seconds_to_flush(&mut c, vec![set(2_000)]), 5);
+    assert_eq!(seconds_to_flush(&mut c, vec![set(2_000), set(2_000)]), 0);
+    assert_eq!(seconds_to_flush(&mut c, vec![set(1), put("k", "v"), set(1)]), 1);
+    assert_eq!(seconds_to_flush(&mut c, vec![put("k", "v"), set(2_000)]), 0);
+    assert_eq!(seconds_to_flush(&mut c, vec![set(1)]), 5);
+}
+
+#[test]
+fn a_flush_of_many_partitions_waits_for_a_bounded_time_and_size_unless_it_is_needed() {
+    let mut c = Cluster::with(1, MemberLimits { flush_bytes: 1 << 20, ..MemberLimits::default() }, 10);
+    c.settle();
+    let topics = vec![NewTopic::new("wide", 3_000), NewTopic::new("other", 1)];
+    c.call(0, Call::write(mq::Op::CreateTopics(topics))).unwrap();
+    let produce = |partitions: i32| {
+        let batch = triune_mq::Batch::build(&[RawRecord::default()], None);
+        let append = |partition| Append { topic: "wide".into(), partition, batch: batch.clone() };
+        Call::write(mq::Op::Produce((0..partitions).map(append).collect()))
     };
-    assert_eq!(seconds_to_flush(vec![set(2_000)]), 5);
-    assert_eq!(seconds_to_flush(vec![set(2_000), set(2_000)]), 0);
-    assert_eq!(seconds_to_flush(vec![set(1), put("k", "v"), set(1)]), 1);
-    assert_eq!(seconds_to_flush(vec![put("k", "v"), set(2_000)]), 0);
-    assert_eq!(seconds_to_flush(vec![set(1)]), 5);
+    assert_eq!(seconds_to_flush(&mut c, vec![produce(50)]), 1);
+    assert_eq!(seconds_to_flush(&mut c, vec![produce(320)]), 10);
+    assert_eq!(seconds_to_flush(&mut c, vec![produce(3_000)]), 60);
+    assert_eq!(seconds_to_flush(&mut c, vec![put("k", "v"), produce(320), put("k", "v")]), 10);
+    assert_eq!(seconds_to_flush(&mut c, vec![produce(320), put("k", &"v".repeat(1 << 20))]), 0);
+    let delete = Call::write(mq::Op::DeleteTopics(vec!["other".into()]));
+    assert_eq!(seconds_to_flush(&mut c, vec![produce(320), delete]), 1);
+}
+
+/// Returns the whole seconds from these calls to the next flush.
+fn seconds_to_flush(c: &mut Cluster, calls: Vec<Call>) -> u64 {
+    c.release_flushes();
+    c.run_for(Nanos::from_secs(10));
+    c.hold_flushes = true;
+    for call in calls {
+        c.call(0, call).unwrap();
+    }
+    c.run_for(Nanos::from_millis(500));
+    let mut seconds = 0;
+    while c.held_flushes() == 0 && seconds < 100 {
+        c.run_for(Nanos::from_secs(1));
+        seconds += 1;
+    }
+    seconds
 }
 
 #[test]

@@ -236,6 +236,8 @@ impl Node {
             flush_bytes: 4 << 10,
             deferred_flush_every: Nanos(3 * flush_every.0),
             deferred_flush_bytes: 16 << 10,
+            flush_overhead_max: 1,
+            postponed_flush_every: Nanos(3 * flush_every.0),
             replace_after: self.replace_after,
             archive: self.archive,
             ..MemberLimits::default()

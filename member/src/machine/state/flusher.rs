@@ -11,6 +11,9 @@
 //!
 //! A flush is deferred while all entries since the last one allow that. It then waits for more time and more bytes, so
 //! that a key that changes often is written once for many changes.
+//!
+//! A flush that is due only by the clock is postponed while its overhead is high, as when thousands of partitions each
+//! have one new record. So the rows that flushes add grow with the bytes, and not with partitions times seconds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +28,7 @@ use crate::store::FlushOutcome;
 #[derive(Debug)]
 pub(super) struct Flusher {
     file: StoreFile,
-    /// The maximum time that a change waits. Until it is flushed, the log holds it.
+    /// The usual time that a change waits. Until it is flushed, the log holds it.
     every: Nanos,
     /// The file is flushed immediately when `bytes` reaches this.
     bytes_max: usize,
@@ -33,6 +36,12 @@ pub(super) struct Flusher {
     deferred_every: Nanos,
     /// Replaces `bytes_max` for a deferred flush.
     deferred_bytes_max: usize,
+    /// The overhead that a flush may have for each `every` that it has waited.
+    overhead_max: usize,
+    /// The longest that a flush is postponed.
+    postponed_every: Nanos,
+    /// When the next flush was planned.
+    planned_at: Nanos,
     /// The most urgent request since the last flush.
     urgency: Urgency,
     /// The groups for the next flush.
@@ -55,6 +64,9 @@ impl Flusher {
             bytes_max: limits.flush_bytes,
             deferred_every: limits.deferred_flush_every,
             deferred_bytes_max: limits.deferred_flush_bytes,
+            overhead_max: limits.flush_overhead_max,
+            postponed_every: limits.postponed_flush_every,
+            planned_at: Nanos::ZERO,
             urgency: Urgency::Deferred,
             dirty: BTreeSet::new(),
             bytes: 0,
@@ -70,14 +82,19 @@ impl Flusher {
         self.dirty.insert(group.id);
         self.bytes += std::mem::take(&mut group.flush.applied_bytes);
         // `hasten` only moves a planned flush, so plan one with an infinite deadline first.
-        self.due.get_or_insert(Nanos::MAX);
-        self.urgency = self.urgency.max(urgency);
-        let bytes_max = if self.urgency == Urgency::Deferred { self.deferred_bytes_max } else { self.bytes_max };
+        if self.due.is_none() {
+            self.due = Some(Nanos::MAX);
+            self.planned_at = now;
+        }
+        let is_deferred = self.urgency.max(urgency) == Urgency::Deferred;
+        let bytes_max = if is_deferred { self.deferred_bytes_max } else { self.bytes_max };
         self.hasten(now, if self.bytes < bytes_max { urgency } else { Urgency::Now });
     }
 
     /// Brings the next flush forward, if one is planned.
     pub(super) fn hasten(&mut self, now: Nanos, urgency: Urgency) {
+        let Some(planned) = self.due else { return };
+        self.urgency = self.urgency.max(urgency);
         let wait = match urgency {
             Urgency::Deferred => self.deferred_every,
             Urgency::Idle => self.every,
@@ -85,7 +102,7 @@ impl Flusher {
             Urgency::Soon => Nanos(self.every.0 / 100),
             Urgency::Now => Nanos::ZERO,
         };
-        self.due = self.due.map(|planned| planned.min(now.after(wait)));
+        self.due = Some(planned.min(now.after(wait)));
     }
 
     pub(super) fn next_deadline(&self) -> Option<Nanos> {
@@ -99,6 +116,13 @@ impl Flusher {
     pub(super) fn poll(&mut self, now: Nanos, groups: &mut BTreeMap<GroupId, Group>) -> Option<Flush> {
         if self.next_deadline()? > now {
             return None;
+        }
+        if self.urgency <= Urgency::Idle {
+            let worthwhile_at = self.worthwhile_at(groups);
+            if now < worthwhile_at {
+                self.due = Some(worthwhile_at);
+                return None;
+            }
         }
         self.due = None;
         self.bytes = 0;
@@ -119,6 +143,14 @@ impl Flusher {
         }
         self.in_flight = flush.batches.iter().map(|(id, _)| *id).collect();
         Some(flush)
+    }
+
+    /// Returns when the planned flush has waited long enough for its overhead.
+    fn worthwhile_at(&self, groups: &BTreeMap<GroupId, Group>) -> Nanos {
+        let dirty = self.dirty.iter().filter_map(|id| groups.get(id));
+        let overhead = dirty.map(|group| group.stores.flush_overhead()).sum::<Option<usize>>().unwrap_or(0);
+        let wait = Nanos(self.every.0.saturating_mul((overhead / self.overhead_max) as u64));
+        self.planned_at.after(wait.min(self.postponed_every))
     }
 
     /// Completes the flush in flight and returns its groups.

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 use anyhow::{Context as _, bail};
 use clap::Args;
 use triune_member::format::restore::Rewind;
-use triune_member::recovery::archive::{Archive, Succession, Timeline, WallTime};
+use triune_member::recovery::archive::{Succession, Timeline, WallTime};
 use triune_member::recovery::restore::Destination;
 use triune_member::recovery::standby::Standby;
 use triune_member::system::initial_placement::{RestoreScope, Share};

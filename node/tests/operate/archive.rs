@@ -322,7 +322,8 @@ fn a_leader_that_alone_has_lost_the_bucket_hands_over() {
     }
     site.await_cut();
 
-    let leader = || until("a member leads", || (0..3).find(|at| site.metric(*at, "etcd_server_is_leader") == Some(1.0)));
+    let leader =
+        || until("a member leads", || (0..3).find(|at| site.metric(*at, "etcd_server_is_leader") == Some(1.0)));
     fs::remove_file(mount(leader())).unwrap();
     site.await_cut();
     assert_ne!(leader(), 0, "the member with the lower priority has taken over");
@@ -533,6 +534,7 @@ fn an_interrupted_switchover_pauses_the_primary_until_it_is_aborted() {
     let cluster = new.open_archive().directory();
     fs::rename(&change, change.with_file_name(format!("0000000002-{:014}-{cluster}", 1))).unwrap();
     assert!(old.promote(&["--drain"]).unwrap_err().contains("no standby follows"));
+    assert!(old.promote(&["--abort"]).unwrap_err().contains("promoted already"));
 }
 
 #[test]

@@ -92,7 +92,7 @@ fn promote(options: &Options) -> anyhow::Result<()> {
         return Ok(());
     }
 
-    let predecessor = predecessor(&options.url, &current).map_err(lookup_failed)?;
+    let predecessor = predecessor(options, &current).map_err(lookup_failed)?;
     let archive = predecessor.as_ref().unwrap_or(&current);
     let promotion = Promotion { archive, ..of_current };
     if options.abort {
@@ -116,15 +116,18 @@ fn promote(options: &Options) -> anyhow::Result<()> {
 }
 
 /// Returns the archive that a repeated command refers to, after the promoted cluster has become the `current` one.
-fn predecessor(url: &ArchiveUrl, current: &Archive) -> anyhow::Result<Option<Archive>> {
+fn predecessor(options: &Options, current: &Archive) -> anyhow::Result<Option<Archive>> {
+    let url = &options.url;
     if url.cluster.is_some() || !current.standbys()?.is_empty() || current.is_fenced()? {
         return Ok(None);
     }
     let store = url.connect("the URL")?;
     let succession = Succession::read(&store)?;
     let Some(previous) = succession.previous() else { return Ok(None) };
-    // Long after a promotion, the command is a new one that lacks its standby, and must not report success.
-    if succession.former().get(&previous).is_none_or(|at| wall_ms().saturating_sub(at.0) > REPEAT_MS_MAX) {
+    // Long after a promotion, another one lacks its standby, and must not report success. An abort must still say that
+    // the former primary does not resume.
+    let is_old = succession.former().get(&previous).is_none_or(|at| wall_ms().saturating_sub(at.0) > REPEAT_MS_MAX);
+    if is_old && !options.abort {
         return Ok(None);
     }
     let archive = Archive::new(store, previous);

@@ -3,12 +3,16 @@
 // Each connection sends its own list of requests in a cycle, one at a time. Unlike redis-benchmark, it can therefore take a
 // lock and then release it. The input has the number of connections, and for each of them the number of requests. Each
 // request follows as its length, a newline and its bytes. The output has the number of replies of each connection.
-// An error reply ends the program with status 1.
+// An error reply ends the program with status 1. A request may end with a pipelined WAITAOF, and then counts when that
+// has its reply.
 
+#define _GNU_SOURCE
 #include <arpa/inet.h>
 #include <netinet/tcp.h>
+#include <stdbool.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/epoll.h>
 #include <time.h>
 #include <unistd.h>
@@ -16,6 +20,7 @@
 struct request {
     int length;
     char *bytes;
+    bool has_waitaof;
 };
 
 struct connection {
@@ -50,6 +55,7 @@ static void read_requests(struct connection *connection) {
         request->length = read_number();
         request->bytes = malloc(request->length);
         if (fread(request->bytes, request->length, 1, stdin) != 1) fail("reading a request");
+        request->has_waitaof = memmem(request->bytes, request->length, "WAITAOF", 7);
     }
 }
 
@@ -62,13 +68,18 @@ static int connect_to(int port) {
     return fd;
 }
 
+static struct request *current(struct connection *connection) {
+    return &connection->requests[connection->replies % connection->request_count];
+}
+
 static void send_next(struct connection *connection) {
-    struct request *request = &connection->requests[connection->replies % connection->request_count];
+    struct request *request = current(connection);
     if (write(connection->socket, request->bytes, request->length) != request->length) fail("write");
 }
 
-// The replies are short, and a server writes each in one call. So one read gets exactly one reply.
-static void receive(struct connection *connection) {
+// The replies are short, and a server writes each in one call. So a read gets whole replies.
+// Returns whether the request is complete.
+static bool receive(struct connection *connection) {
     char reply[4096];
     int length = read(connection->socket, reply, sizeof reply);
     if (length <= 0) fail("read");
@@ -76,7 +87,10 @@ static void receive(struct connection *connection) {
         fprintf(stderr, "unexpected reply: %.*s\n", length, reply);
         exit(1);
     }
+    // The reply to WAITAOF is an array that begins with 1, for the primary's own sync.
+    if (current(connection)->has_waitaof && !memmem(reply, length, "*2\r\n:1\r\n", 8)) return false;
     connection->replies++;
+    return true;
 }
 
 int main(int argc, char **argv) {
@@ -97,8 +111,7 @@ int main(int argc, char **argv) {
         struct epoll_event events[64];
         int ready = epoll_wait(poller, events, 64, 10);
         for (int i = 0; i < ready; i++) {
-            receive(events[i].data.ptr);
-            send_next(events[i].data.ptr);
+            if (receive(events[i].data.ptr)) send_next(events[i].data.ptr);
         }
     }
     for (int i = 0; i < count; i++) printf("%ld\n", connections[i].replies);

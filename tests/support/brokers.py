@@ -4,13 +4,14 @@ import itertools
 import json
 import os
 import shutil
+import time
 from collections import namedtuple
 from functools import cached_property
 from subprocess import DEVNULL, run
 
 from support import HOST, ROOT, install
 from support.binary import triune_binary
-from support.processes import output, until
+from support.processes import log, output, until
 
 Load = namedtuple("Load", "in_flight linger_ms")
 SMALL, LARGE, BULK = Load(64, 0), Load(1024, 5), Load(20000, 20)
@@ -51,6 +52,21 @@ min.insync.replicas={min(len(ports), 2)}
     formatter = ["-XX:TieredStopAtLevel=1", "kafka.tools.StorageTool", "format", "-t", "dHJpdW5lLWJlbmNobWFyaw"]
     output(*java(jars, *formatter, "-c", properties))
     return java(jars, "-Xms1g", "-XX:+UseG1GC", "kafka.Kafka", properties)
+
+
+def warm_up(loads, steady_seconds):
+    """Runs the loads in turn, until none has needed less CPU for a message than before in `steady_seconds`.
+
+    `loads` maps a name to a function that returns a result of `Topic.run`. On two cores, JVMs take minutes for this.
+    """
+    lowest_us, fallen_at = dict.fromkeys(loads, float("inf")), time.monotonic()
+    while time.monotonic() < fallen_at + steady_seconds:
+        for name, load in loads.items():
+            result = load()
+            log(f"warming up {name}: {result['rate']:,} messages/s, {result['server_us']:.2f} µs of CPU each")
+            # Less than this is noise.
+            if result["server_us"] < 0.9 * lowest_us[name]:
+                lowest_us[name], fallen_at = result["server_us"], time.monotonic()
 
 
 class Brokers:

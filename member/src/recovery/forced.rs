@@ -208,7 +208,8 @@ fn force(
         Identity { is_newly_recovered: true, ..identity.forced(forcing) }.save(&**disk)?;
     }
     let survivor = Survivor { identity, forcing, found, was_interrupted };
-    Ok(Report { name: survivor.identity.name.clone(), changes: survivor.to_string(), dry_run })
+    let settings = "as before, without --initial-cluster and --join";
+    Ok(Report { name: survivor.identity.name.clone(), changes: survivor.to_string(), settings, dry_run })
 }
 
 /// Makes the member of a standby a cluster of its own, under the new `disk_id`.
@@ -243,7 +244,8 @@ fn force_standby(
         let founding = Founding { members, is_exact: options.is_exact, is_promotion: false };
         position.take_over(disk, stores, identity, founding)?;
     }
-    Ok(Report { name, changes, dry_run: options.dry_run })
+    let settings = "without --standby and --initial-cluster, and with an --archive that works";
+    Ok(Report { name, changes, settings, dry_run: options.dry_run })
 }
 
 /// What the directory holds.
@@ -379,21 +381,20 @@ pub struct Report {
     name: String,
     /// Whole lines.
     changes: String,
+    /// How the member's settings must differ from now on.
+    settings: &'static str,
     dry_run: bool,
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, changes, .. } = self;
+        let Self { name, changes, settings, .. } = self;
         if self.dry_run {
             writeln!(f, "dry run: nothing was written. This would be done:")?;
         }
         f.write_str(changes)?;
         let next = if self.dry_run { "without --dry-run, then start" } else { "start" };
-        write!(
-            f,
-            "next: {next} {name} as before, without --initial-cluster and --join; then add members with `triune member add`"
-        )
+        write!(f, "next: {next} {name} {settings}; then add members with `triune member add`")
     }
 }
 

@@ -12,8 +12,8 @@ pub(crate) enum StartError {
     #[error(transparent)]
     OlderFormat(#[from] OlderFormat),
     #[error(
-        "the restore of this data directory did not finish; run `triune restore` again. If it belongs to a standby, \
-         start with --standby and run `triune promote`, or run `triune recover --force-new-cluster` if its bucket is lost"
+        "this data directory is a standby's, or its restore did not finish. Start a standby with --standby, or run \
+         `triune recover --force-new-cluster` if its bucket is lost. Otherwise run `triune restore` again"
     )]
     RestoreUnfinished,
     #[error(

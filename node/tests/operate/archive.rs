@@ -580,7 +580,7 @@ fn a_killed_standby_is_recovered_without_its_bucket() {
 
     let recover = || triune(&[&"recover", &"--force-new-cluster", &"--data-dir", &dir]);
     let report = recover().unwrap();
-    assert!(report.contains("nobody is fenced"), "{report}");
+    assert!(report.contains("nobody is fenced") && report.contains("without --standby"), "{report}");
     assert!(recover().unwrap_err().contains("recovered or promoted already"));
     new.cluster.bootstrap();
     assert_eq!(new.get("key").unwrap(), "kept");

@@ -151,7 +151,8 @@ impl Catalog {
             (Some(before), Some(after)) => format!("{at} is in a gap; the nearest times are {before} and {after}"),
             (None, _) => format!("{at} is too early; the archive begins at {}", WallTime(oldest.first.wall_time_ms)),
             (_, None) => format!(
-                "{at} is too late; the archive ends at {}. Use that time, or leave out --at",
+                "{at} is too late; the archive ends at {}, which for an idle cluster is its last write. Use that time, \
+                 or leave out --at",
                 WallTime(newest.last.wall_time_ms)
             ),
         }))

@@ -78,13 +78,14 @@ fn promote(options: &Options) -> anyhow::Result<()> {
     };
     let of_current =
         Promotion { archive: &current, io: &terminal, mode, standby: options.standby, timeout: options.timeout };
+    // After the roll call of a dry run, the warnings include what the members have just rehearsed.
+    let ready_standby = options.dry_run.then(|| of_current.dry_run()).transpose()?;
     if !options.abort {
         for warning in of_current.warnings()? {
             eprintln!("warning: {warning}");
         }
     }
-    if options.dry_run {
-        let standby = of_current.dry_run()?;
+    if let Some(standby) = ready_standby {
         print_line(&format!(
             "standby {standby:016x} could take over from {}; nothing was changed",
             current.directory()

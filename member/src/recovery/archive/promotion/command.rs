@@ -89,7 +89,8 @@ pub enum PromotionError {
     Undecided(ArchiveError),
     /// The bucket cannot be read, so an attempt may be open or decided. Retry.
     #[error(
-        "an earlier promotion may have paused the primary; run this command again when the bucket can be read: {0}"
+        "{0}. Correct the URL or restore the access, and run this command again. If an earlier promotion was \
+         interrupted, the primary may be paused until then"
     )]
     Unknown(ArchiveError),
     /// Repair the standby. A retry only waits for it again.
@@ -136,7 +137,8 @@ impl Promotion<'_> {
         Ok(candidate.standby)
     }
 
-    /// Describes the primary's settings that the standby lacks. They do not prevent a promotion.
+    /// Describes the members of the standby that would not serve, and the primary's settings that they lack. Neither
+    /// prevents a promotion by itself.
     pub fn warnings(&self) -> Result<Vec<String>, PromotionError> {
         let mut warnings = Vec::new();
         // After a promotion, nobody updates the records.
@@ -144,10 +146,14 @@ impl Promotion<'_> {
             return Ok(warnings);
         }
         let primary = self.read(Archive::primary)?;
-        let records = self.read(Archive::standbys)?;
+        let mut records = self.read(Archive::standbys)?;
         let standby = self.choose_standby(&records).ok();
         // A record of release 0.3 has neither members nor settings.
-        for record in records.iter().filter(|record| Some(record.standby) == standby && !record.members.is_empty()) {
+        records.retain(|record| Some(record.standby) == standby && !record.members.is_empty());
+        for (name, cause) in quorum::failing_members(&records) {
+            warnings.push(format!("{name} may not serve, so the new cluster would survive fewer failures: {cause}"));
+        }
+        for record in &records {
             let name = &record.member;
             if !record.has_archive {
                 warnings.push(format!("{name} has no --archive, so it will not archive after the promotion"));

@@ -50,6 +50,20 @@ pub(super) fn check(
     )))
 }
 
+/// Lists the members that report a problem or that no other member reaches, each with the cause.
+pub(super) fn failing_members(records: &[StandbyRecord]) -> Vec<(&str, &str)> {
+    let mut failing = Vec::new();
+    for ListedMember { name, .. } in records.iter().take(1).flat_map(|record| &record.members) {
+        let (own, others): (Vec<_>, Vec<_>) = records.iter().partition(|record| record.member == *name);
+        if let Some(error) = own.first().and_then(|record| record.error.as_deref()) {
+            failing.push((name.as_str(), error));
+        } else if !others.is_empty() && others.iter().all(|record| record.disk_of(name).is_none()) {
+            failing.push((name.as_str(), "the other members do not reach it"));
+        }
+    }
+    failing
+}
+
 fn can_elect(group: GroupId, members: &[ListedMember], ready: &[&StandbyRecord]) -> bool {
     let names = || members.iter().map(|member| member.name.as_str());
     let is_voter = |name: &str| Share::of(name, names()).is_some_and(|share| share.has(group));

@@ -118,6 +118,17 @@ fn each_setting_that_a_member_lacks_is_a_warning() {
 }
 
 #[test]
+fn a_member_that_would_not_serve_is_a_warning() {
+    let mut records = [0, 1, 2].map(|n| record(n, 3));
+    assert!(quorum::failing_members(&records).is_empty());
+    records[0].error = Some("its port is in use".into());
+    records[0].members[2].disk = 0;
+    assert_eq!(quorum::failing_members(&records), [("m0", "its port is in use")]);
+    records[1].members[2].disk = 0;
+    assert_eq!(quorum::failing_members(&records)[1], ("m2", "the other members do not reach it"));
+}
+
+#[test]
 fn an_unknown_standby_is_rejected_with_the_command_that_lists_them() {
     let error = World::new(1).switchover(|promotion| Promotion { standby: Some(7), ..promotion }.run()).unwrap_err();
     assert!(error.to_string().contains("`triune archive list`"), "{error}");

@@ -538,10 +538,12 @@ impl Simulation {
         }
         archiver.cut_off = Some(self.nodes[term.member].id);
         archiver.last_writer = None;
+        let is_replaced = |world: &Self| world.archiver.as_ref().is_some_and(|it| it.last_writer.is_some());
         self.expect("a member that reaches the bucket takes over", Nanos::from_secs(60), |world| {
-            Ok(world.archiver.as_ref().is_some_and(|archiver| archiver.last_writer.is_some()))
+            // An operator's removals may still be under way, and leave no other member.
+            Ok(is_replaced(world) || world.nodes.iter().filter(|node| !node.gone).count() == 1)
         })?;
-        self.counters.hit("leader without the bucket replaced");
+        self.counters.add("leader without the bucket replaced", is_replaced(self).into());
         self.judge_cuts()
     }
 

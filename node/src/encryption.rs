@@ -33,7 +33,7 @@ impl Recipients {
         self.0.is_empty()
     }
 
-    /// Returns the keys as a cluster stores them: sorted, and separated by commas.
+    /// Returns the keys as a cluster stores them, in a sorted, comma-separated list.
     pub(crate) fn to_stored(&self) -> String {
         let mut keys = self.0.clone();
         keys.sort();

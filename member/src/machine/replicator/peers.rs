@@ -55,6 +55,10 @@ impl Peers {
         self.received.iter().map(|(peer, received)| (*peer, received.availability))
     }
 
+    fn select(&self, which: impl Fn(Availability) -> bool) -> Vec<NodeId> {
+        self.iter().filter(|(_, availability)| which(*availability)).map(|(peer, _)| peer).collect()
+    }
+
     /// See [`Availability::priority_penalty`].
     pub(super) fn priority_penalty(&self, peer: NodeId) -> u32 {
         self.get(peer).and_then(|availability| availability.priority_penalty).unwrap_or(0)
@@ -140,28 +144,24 @@ impl Replicator {
             self.on_peer_progress(turn.now, from, &replicas);
             turn.output(Output::Replicas { member: from, replicas });
         }
-        self.publish_out_of_service(turn);
-        self.publish_lower_priority(turn);
+        self.publish_availability(turn);
         self.on_health_report(turn, from, health);
         self.step_clocks(turn, ToClock::Report(from, clocks));
     }
 
-    fn publish_out_of_service(&mut self, turn: &mut Turn<'_>) {
-        let peers = self.peers.iter().filter(|(_, availability)| availability.is_stopping || availability.is_repairing);
-        let peers: Vec<_> = peers.map(|(peer, _)| peer).collect();
-        if peers != self.peers.published_out_of_service {
-            self.peers.published_out_of_service.clone_from(&peers);
-            turn.output(Output::OutOfService(peers));
+    /// Tells the host which peers are out of service, and which have a lower priority, if that has changed.
+    fn publish_availability(&mut self, turn: &mut Turn<'_>) {
+        let out_of_service = self.peers.select(|peer| peer.is_stopping || peer.is_repairing);
+        if out_of_service != self.peers.published_out_of_service {
+            self.peers.published_out_of_service.clone_from(&out_of_service);
+            turn.output(Output::OutOfService(out_of_service));
         }
-    }
 
-    fn publish_lower_priority(&mut self, turn: &mut Turn<'_>) {
         let own_penalty = u32::from(u8::MAX - self.factory.config.priority);
-        let peers = self.peers.iter().filter(|(_, availability)| availability.priority_penalty > Some(own_penalty));
-        let peers: Vec<_> = peers.map(|(peer, _)| peer).collect();
-        if peers != self.peers.published_lower_priority {
-            self.peers.published_lower_priority.clone_from(&peers);
-            turn.output(Output::LowerPriority(peers));
+        let lower_priority = self.peers.select(|peer| peer.priority_penalty > Some(own_penalty));
+        if lower_priority != self.peers.published_lower_priority {
+            self.peers.published_lower_priority.clone_from(&lower_priority);
+            turn.output(Output::LowerPriority(lower_priority));
         }
     }
 

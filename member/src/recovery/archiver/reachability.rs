@@ -125,8 +125,8 @@ async fn transfer_if_cut_off(io: &impl CoordinatorIo) {
 
 /// Returns the first candidate that passes a probe, which is likely to be near both this member and the bucket.
 ///
-/// Those with a lower priority are asked only if all others fail. One in the bucket's region would respond first, may
-/// be too distant from the other leaders for a cut, and does not hand group 0 back.
+/// A candidate with a lower election priority is probed only if all others fail. If it is in the bucket's region, it
+/// would respond first, may be too distant from the other leaders for a cut, and does not hand group 0 back.
 async fn choose_successor(io: &impl CoordinatorIo, candidates: Vec<NodeId>) -> Option<NodeId> {
     let lower_priority = io.topology().lower_priority;
     let (lower, preferred): (Vec<_>, Vec<_>) = candidates.into_iter().partition(|it| lower_priority.contains(it));

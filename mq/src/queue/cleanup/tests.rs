@@ -359,7 +359,8 @@ fn competing_cleaners_keep_every_last_value_on_every_replica() {
                         restart(queue);
                     }
                     in_flight[at] = rows.followed_by(take(queue));
-                    let (start, read) = (start_offset(queue) as usize, records(queue));
+                    let start = start_offset(queue) as usize;
+                    let read = records(queue);
                     assert!(read.is_sorted_by(|a, b| a.offset < b.offset), "seed {seed}");
                     assert!(table(&read) == table(&model[start..]), "seed {seed} at {now}");
                 }
@@ -378,7 +379,8 @@ fn competing_cleaners_keep_every_last_value_on_every_replica() {
             clean_after(&mut queue, rows);
             set(&mut queue, &[(RetentionMs, "-1")]);
             (7..30).for_each(|n| _ = clean(&mut queue, n * 100));
-            let (start, read) = (start_offset(&queue) as usize, records(&mut queue));
+            let start = start_offset(&queue) as usize;
+            let read = records(&mut queue);
             assert!(table(&read) == table(&model[start..]) && read.len() <= table(&read).len() + 1, "seed {seed}");
             delete(&mut queue, None).unwrap();
             assert_eq!((clean(&mut queue, 0), disk.used()), (vec![], 0), "seed {seed}");

@@ -68,6 +68,15 @@ fn sizes_and_depths_are_limited() {
 }
 
 #[test]
+fn the_heap_stays_limited_after_a_conversion() {
+    let mut sim = Simulation::new();
+    let conn = sim.connect(0, 0);
+    let conversions = "redis.call('PING') pcall(cjson.decode, '[1,') pcall(cmsgpack.unpack, '\\129\\192\\1')";
+    let script = format!("{conversions} local s = 'x' for _ = 1, 28 do s = s .. s end");
+    assert_has(sim.eval(conn, &script), "not enough memory");
+}
+
+#[test]
 fn a_script_cannot_catch_its_kill() {
     for catch in
         ["pcall(f)", "xpcall(f, tostring)", "coroutine.resume(coroutine.create(f))", "pcall(string.gsub, 'a', 'a', f)"]

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 use mlua::{Error, MultiValue, Result, Table, Value};
 
 use super::args::{Args, Native, as_number, for_each, one, shape, type_name};
-use super::{NESTING_MAX, check_buffer, state, string};
+use super::{NESTING_MAX, check_buffer, state, string, with_heap_reserved};
 use crate::model::number::{float_text, parse_lenient_float};
 
 pub(super) const FUNCTIONS: &[Native] = &[
@@ -88,7 +88,10 @@ fn decode(args: Args<'_>) -> Result<MultiValue> {
         return Err(args.error("JSON parser does not support UTF-16 or UTF-32"));
     }
     let mut decoder = Decoder { args: &args, settings, len: text.len(), rest: &text, token_start: 0 };
-    let value = decoder.token().and_then(|first| decoder.value(first, 0))?;
+    let value = with_heap_reserved(args.lua, text.len(), || {
+        let first = decoder.token()?;
+        decoder.value(first, 0)
+    })?;
     match decoder.token()? {
         Token::End => one(value),
         token => Err(decoder.unexpected("the end", &token)),

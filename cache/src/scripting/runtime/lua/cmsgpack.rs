@@ -6,7 +6,7 @@
 use mlua::{Lua, MultiValue, Result, Table, Value};
 
 use super::args::{Args, Native, for_each, one, shape};
-use super::{NESTING_MAX, RESULTS_MAX, check_buffer, string};
+use super::{NESTING_MAX, RESULTS_MAX, check_buffer, string, with_heap_reserved};
 
 pub(super) const FUNCTIONS: &[Native] = &[
     ("pack", pack),
@@ -51,7 +51,7 @@ fn unpack(args: &Args<'_>, limit: i64, offset: i64) -> Result<MultiValue> {
         if values.len() == RESULTS_MAX {
             return Err(args.error("too many return values at once; use unpack_one or unpack_limit instead."));
         }
-        values.push_back(decoder.value(0)?);
+        values.push_back(with_heap_reserved(args.lua, decoder.rest.len(), || decoder.value(0))?);
     }
     if !takes_all {
         let next = if decoder.rest.is_empty() { -1.0 } else { (input.len() - decoder.rest.len()) as f64 };

@@ -61,6 +61,8 @@ struct State {
     stop: Option<&'static str>,
     /// Whether the hook or a failed allocation has raised an error. Lua's state cannot be trusted then (guard 5).
     is_corrupt: bool,
+    /// Identifies the Lua thread in which the script began.
+    main_thread_address: usize,
     protocol: Protocol,
     /// The state of `math.random`.
     random: u64,
@@ -119,7 +121,8 @@ impl Interpreter {
             let kind = if call.library.is_some() { "function" } else { "script" };
             let (ok, value) = self.run.call((&code.0, strings(lua, call.keys)?, strings(lua, call.args)?, kind))?;
             if ok {
-                reply::write(lua, &value, out, 0)?;
+                // It reads tables, and creates only the few strings that name their tags.
+                with_heap_reserved(lua, 0, || reply::write(lua, &value, out, 0))?;
             }
             Ok((ok, value))
         });
@@ -175,7 +178,7 @@ impl Interpreter {
         work: &mut dyn FnMut() -> Result<(bool, Value)>,
     ) -> std::result::Result<(), Failure> {
         let lua = &self.lua;
-        *state(lua) = State { control: host.control(), ..State::default() };
+        *state(lua) = State { control: host.control(), main_thread_address: thread_address(lua), ..State::default() };
         let outcome = redis::lend_host(host, || {
             match work()? {
                 (true, _) => Ok(None),
@@ -231,6 +234,35 @@ fn check_stop(lua: &Lua) -> Result<()> {
 /// a buffer outside Lua's heap.
 fn check_buffer(lua: &Lua, len: usize) -> Result<()> {
     if len > HEAP_BYTES_MAX { Err(raise(OUT_OF_MEMORY)) } else { check_stop(lua) }
+}
+
+/// Runs `convert`, which turns at most `input_bytes` of RESP, JSON or MessagePack into Lua values.
+///
+/// While the heap has a limit, mlua makes a protected call for each new string and table entry, which costs more than
+/// creating them. So the limit is lifted for a conversion in which Lua cannot raise an error: it would jump over Rust's
+/// frames, and over the code that restores the limit. `convert` must not run Lua code.
+fn with_heap_reserved<T>(lua: &Lua, input_bytes: usize, convert: impl FnOnce() -> Result<T>) -> Result<T> {
+    let bytes_max = input_bytes.saturating_mul(HEAP_BYTES_PER_INPUT_BYTE).saturating_add(lua.used_memory());
+    // The other half is for Lua's table of strings, which any new string may double.
+    if bytes_max > HEAP_BYTES_MAX / 2 || !has_spare_stack(lua) {
+        return convert();
+    }
+    let limit = lua.set_memory_limit(0)?;
+    let converted = convert();
+    lua.set_memory_limit(limit)?;
+    converted
+}
+
+/// Whether Lua is far from its limit on nested calls. Any allocation may run the collector, which calls mlua's
+/// finalizers and needs a frame for that.
+fn has_spare_stack(lua: &Lua) -> bool {
+    // A coroutine does not see the frames of those that have resumed it.
+    let is_main_thread = thread_address(lua) == state(lua).main_thread_address;
+    is_main_thread && lua.inspect_stack(SHALLOW_FRAMES, |_| ()).is_none()
+}
+
+fn thread_address(lua: &Lua) -> usize {
+    lua.current_thread().to_pointer().addr()
 }
 
 const fn check_source_size(source: &[u8]) -> std::result::Result<(), Error> {
@@ -326,11 +358,14 @@ fn string(lua: &Lua, bytes: &[u8]) -> Result<Value> {
 }
 
 fn strings(lua: &Lua, items: &[&[u8]]) -> Result<Table> {
-    let table = lua.create_table_with_capacity(items.len(), 0)?;
-    for item in items {
-        table.raw_push(string(lua, item)?)?;
-    }
-    Ok(table)
+    let input_bytes = items.iter().map(|item| item.len() + 1).sum();
+    with_heap_reserved(lua, input_bytes, || {
+        let table = lua.create_table_with_capacity(items.len(), 0)?;
+        for item in items {
+            table.raw_push(string(lua, item)?)?;
+        }
+        Ok(table)
+    })
 }
 
 /// The helpers that `sandbox.lua` gets in its table `native`.
@@ -355,8 +390,38 @@ const LIBRARIES: [(&str, &[Native]); 8] = [
 
 /// The limit on Lua's memory. Garbage counts too, so a script can rely on about half of it.
 const HEAP_BYTES_MAX: usize = 256 << 20;
+/// An upper bound. One byte of MessagePack can become a table of 64 bytes, in a slot of another table.
+const HEAP_BYTES_PER_INPUT_BYTE: usize = 256;
 const OUT_OF_MEMORY: &str = "LIMIT not enough memory: a script may use 256 MiB";
 const NESTING_MAX: usize = 1000;
 /// Lua's limit for the results of a function.
 const RESULTS_MAX: usize = 8000;
+/// Lua allows 200 nested C calls.
+const SHALLOW_FRAMES: usize = 64;
 const STEPS_PER_CHECK: u32 = 1000;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_heap_limit_is_lifted_only_where_lua_cannot_raise_an_error() {
+        let lua = Interpreter::new().lua;
+        state(&lua).main_thread_address = thread_address(&lua);
+        let is_lifted = |lua: &Lua, input_bytes: usize| {
+            with_heap_reserved(lua, input_bytes, || Ok(lua.set_memory_limit(HEAP_BYTES_MAX)? == 0))
+        };
+        lua.globals().raw_set("is_lifted", lua.create_function(is_lifted).unwrap()).unwrap();
+        for (script, expected) in [
+            ("return is_lifted(100)", true),
+            ("return is_lifted(2^20)", false),
+            ("return select(2, coroutine.resume(coroutine.create(function() return is_lifted(100) end)))", false),
+            (
+                "local function f(n) if n == 0 then return (is_lifted(100)) end return (f(n - 1)) end return f(70)",
+                false,
+            ),
+        ] {
+            assert_eq!(lua.load(script).eval::<bool>().unwrap(), expected, "{script}");
+        }
+    }
+}

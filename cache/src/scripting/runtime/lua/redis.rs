@@ -7,7 +7,7 @@ use mlua::{Lua, MultiValue, Result, Value};
 use scoped_tls_hkt::scoped_thread_local;
 
 use super::args::{Args, Native, as_number, one};
-use super::{HEAP_BYTES_MAX, OUT_OF_MEMORY, check_stop, raise, reply, sha1, state, string};
+use super::{HEAP_BYTES_MAX, OUT_OF_MEMORY, check_stop, raise, reply, sha1, state, string, with_heap_reserved};
 use crate::model::number::with_float_text;
 use crate::scripting::runtime::Host;
 use crate::{Command, Protocol, Writer};
@@ -74,7 +74,7 @@ fn serve(lua: &Lua, host: &mut dyn Host, request: Request, values: MultiValue) -
     // `redis.call` raises an error reply, and `redis.pcall` returns it.
     match &*bytes {
         [b'-', error @ .., _, _] if request != Request::ProtectedCall => Err(raise(error)),
-        mut bytes => reply::read(lua, &mut bytes),
+        mut bytes => with_heap_reserved(lua, bytes.len(), || reply::read(lua, &mut bytes)),
     }
 }
 

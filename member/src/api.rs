@@ -123,7 +123,8 @@ impl Consistency {
 #[non_exhaustive]
 #[expect(missing_docs, reason = "each variant describes its fields")]
 pub enum Call {
-    /// One log entry. It is applied at most once, and completes when this member applies it.
+    /// One log entry. It is applied at most once, and completes when this member applies it. Concurrent writes may be
+    /// applied in any order: a small one can pass a large one, and any can pass one that is resent.
     Write { group: GroupId, ops: Ops },
     /// Like `Write`, but applied only after `previous`, a write to the same group that still waits for its response. An
     /// election or a lost message cannot reorder the two.

@@ -28,7 +28,7 @@ use crate::format::{applied_state, restore};
 use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::machine::forward::{self, Forward, Rejection};
-pub use crate::machine::{FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
+pub use crate::machine::{BulkLimits, FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
 use crate::placement::{Row, voters};
 pub use crate::recovery::archiver::simulated::{ArchiverRequest, Responder, SimArchiver};
 pub use crate::recovery::backup::simulated::{BackupContext, BackupRequest, SimBackups};

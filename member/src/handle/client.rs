@@ -494,7 +494,8 @@ impl<'a, T> CallBuilder<'a, T> {
         self
     }
 
-    /// Sends the call immediately. Calls reach the member in the order in which they are started.
+    /// Sends the call immediately. Calls reach the member in the order in which they are started, but only
+    /// [`Call::WriteAfter`](crate::api::Call::WriteAfter) keeps that order in the log.
     pub fn start(self) -> PendingCall<'a, T> {
         let Self { client, call: TypedCall { call, response }, wait } = self;
         let id = RequestId(client.next.fetch_add(1, Ordering::Relaxed));

@@ -85,6 +85,8 @@ pub struct MemberLimits {
     pub waiting_max: usize,
     /// Bytes of writes that may wait. One write with its payload may take half of it. Default 128 MiB.
     pub waiting_bytes_max: usize,
+    /// How large writes make way for small ones.
+    pub bulk: BulkLimits,
     /// The usual time that a change waits for a flush. Until then the log has it. Default 1 s.
     pub flush_every: Nanos,
     /// A file is flushed early once its groups have applied this much. Default 16 MiB.
@@ -121,6 +123,7 @@ impl Default for MemberLimits {
             free_bytes_min: 4 << 30,
             waiting_max: LimitValues::default().len(limits::WAITING_REQUESTS),
             waiting_bytes_max: LimitValues::default().len(limits::WAITING_BYTES),
+            bulk: BulkLimits::default(),
             flush_every: Nanos::from_secs(1),
             flush_bytes: 16 << 20,
             deferred_flush_every: Nanos::from_secs(5),
@@ -134,5 +137,22 @@ impl Default for MemberLimits {
             shared: LimitValues::default(),
             is_read_only: false,
         }
+    }
+}
+
+/// How a member paces its clients' bulk writes, so that they build no long queue in a log.
+#[derive(Clone, Copy, Debug)]
+pub struct BulkLimits {
+    /// A write of this size or more is a bulk write. Default 8 KiB.
+    pub write_bytes_min: usize,
+    /// The bytes of bulk writes that a store may always have in flight in a group. Not 0. Default 256 KiB.
+    pub budget_bytes_min: usize,
+    /// The queueing delay that bulk writes may cause, beyond a few times the latency of an idle log. Default 10 ms.
+    pub delay: Nanos,
+}
+
+impl Default for BulkLimits {
+    fn default() -> Self {
+        Self { write_bytes_min: 8 << 10, budget_bytes_min: 256 << 10, delay: Nanos::from_millis(10) }
     }
 }

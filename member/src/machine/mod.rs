@@ -44,7 +44,7 @@ use crate::store::{Engine, Setup};
 use crate::system::op::{FormCluster, MemberUpdate};
 use crate::system::{MemberRecord, UserStore, first_records};
 use crate::users::Accounts;
-pub use config::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
+pub use config::{BulkLimits, FirstGroup, MemberConfig, MemberLimits, OtherGroups};
 use data_log::DataLog;
 use forward::Forward;
 use frontend::{Frontend, FrontendConfig};
@@ -261,7 +261,7 @@ impl Member {
     }
 
     fn can_run(&self) -> bool {
-        let Queues { replicator, state, frontend } = &self.queues;
+        let Queues { replicator, state, frontend, .. } = &self.queues;
         let state_can_run = !state.is_empty() && !self.state.is_mid_entry();
         !replicator.is_empty() || !frontend.is_empty() || state_can_run
     }

@@ -53,6 +53,9 @@ pub(super) struct Queues {
     pub(super) replicator: VecDeque<ToReplicator>,
     pub(super) state: VecDeque<ToState>,
     pub(super) frontend: VecDeque<ToFrontend>,
+    /// The size of all entries that the state machine has applied, in any group. The frontend paces its writes by it.
+    /// It changes with every entry, so it is a counter rather than a message.
+    pub(super) applied_bytes: u64,
 }
 
 /// The time, and everything that a machine can write to during a turn.

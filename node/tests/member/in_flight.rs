@@ -83,6 +83,7 @@ fn run_pipeline(c: &mut Cluster, n: usize, input: &str) -> (String, u64) {
 fn a_long_redis_pipeline_takes_few_round_trips() {
     let each = |count: usize, line: &dyn Fn(usize) -> String| (1..=count).map(line).collect::<String>();
     let value = "v".repeat(1_000);
+    let large_set = |_| format!("*3\r\n$3\r\nSET\r\n$5\r\nlarge\r\n$102400\r\n{}\r\n", "v".repeat(102_400));
     let mut c = distant(Protocols::default());
     let (leader, follower) = (c.leader().unwrap(), c.a_follower());
 
@@ -95,6 +96,7 @@ fn a_long_redis_pipeline_takes_few_round_trips() {
             (each(1_000, &|i| format!("SET k{i} {value}\r\n")), "+OK\r\n".repeat(1_000), 2),
             (each(1_000, &|i| format!("GET k{i}\r\n")), format!("$1000\r\n{value}\r\n").repeat(1_000), 1),
             (each(10_000, &|i| format!("SET small{i} {:085}\r\n", 0)), "+OK\r\n".repeat(10_000), 3),
+            (each(20, &large_set), "+OK\r\n".repeat(20), 3),
         ];
         for (input, replies, requests) in cases {
             let (output, round_trips) = run_pipeline(&mut c, n, &input);

@@ -26,6 +26,7 @@ mod leaving;
 mod limits;
 mod marks;
 mod membership;
+mod pacing;
 mod permissions;
 mod placement;
 mod queue_groups;

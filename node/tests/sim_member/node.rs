@@ -14,7 +14,7 @@ use triune_member::api::{ClusterClock, Flush, Request, Time};
 use triune_member::cut::ArchiveMode;
 use triune_member::format::applied_state::applied_descriptor;
 use triune_member::system::ClientAddrs;
-use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberLimits, OtherGroups};
+use triune_member::testing::{BulkLimits, FirstGroup, FormedMember, Member, MemberConfig, MemberLimits, OtherGroups};
 use triune_sim::{Clock, Rng, SimDisk};
 use triune_storage::{OrderedStore as _, StreamBatch, StreamId as Stream, Wal, WalConfig};
 use triune_transport::{ClusterId, GroupId, Nanos, NodeId};
@@ -229,8 +229,12 @@ impl Node {
         }
         let flush_every = Nanos::from_millis(if boot % 7 < 2 { 1_000 } else { 100 });
         let log_keep = Nanos::from_secs(3 + boot % 11);
+        // In every other start most writes are bulk, and the budget falls to one of them for each store.
+        let tight = BulkLimits { write_bytes_min: 72 + (boot % 64) as usize, budget_bytes_min: 4, delay: Nanos::ZERO };
+        let bulk = if boot % 16 < 8 { tight } else { BulkLimits::default() };
         let limits = MemberLimits {
             waiting_max: 64,
+            bulk,
             flush_every,
             log_keep,
             flush_bytes: 4 << 10,

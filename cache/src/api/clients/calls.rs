@@ -100,7 +100,7 @@ impl Clients {
                 self.group_commit.push(&mut self.router, kind, Part::of_keys(call, db, keys));
             }
             request => {
-                // Writes that wait to be joined go first, so that the log has all writes in order of arrival.
+                // Writes that wait to be joined go first, so that the member gets all writes in order of arrival.
                 if writes {
                     self.group_commit.send_writes(&mut self.router, group);
                 }

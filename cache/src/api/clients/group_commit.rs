@@ -129,8 +129,8 @@ impl GroupCommit {
         }
     }
 
-    /// Sends the group's waiting writes. Call it before a write that is not shared, so that the log has the writes in
-    /// the order of their arrival.
+    /// Sends the group's waiting writes. Call it before a write that is not shared, so that the member gets the writes
+    /// in the order of their arrival.
     pub(super) fn send_writes(&mut self, router: &mut Router, group: GroupId) {
         let batches =
             self.waiting.extract_if(.., |pending| (pending.kind.group, pending.kind.access) == (group, Access::Write));

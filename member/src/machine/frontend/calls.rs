@@ -366,7 +366,7 @@ impl Frontend {
             self.housekeeping.needs_alarm = true;
             return Err(RequestError::NoSpace);
         }
-        Ok(pending)
+        Ok(Pending { received_at: now, ..pending })
     }
 
     /// Reserves a fifth of the capacity for pending calls for the stores without `Engine::IS_MULTIPLEXED`. Most

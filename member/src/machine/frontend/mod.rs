@@ -8,8 +8,9 @@
 //! ```
 //! `Member` calls `step` for each message, and `idle` at the end of each turn.
 //!
-//! Each group has a [`Pipeline`], which holds its calls in flight. This file routes messages to the pipelines. While
-//! anything is pending, it also runs the tick, a timer that finds expired calls and lost messages.
+//! Each group has a [`Pipeline`], which holds its calls in flight and paces its bulk writes (`pacing/`). This file
+//! routes messages to the pipelines. While anything is pending, it also runs the tick, a timer that finds expired calls
+//! and lost messages.
 //!
 //! The frontend also proposes the member's own commands (`housekeeping.rs`), changes group 0's configuration
 //! (`steps.rs`), plans the moves of groups (`placement/`), and decides when the member table is complete
@@ -17,6 +18,7 @@
 
 mod calls;
 mod housekeeping;
+mod pacing;
 mod pipeline;
 mod placement;
 mod readiness;
@@ -71,7 +73,7 @@ pub(super) struct FrontendConfig {
 
 impl FrontendConfig {
     fn new_pipeline(&self, group: GroupId) -> Pipeline {
-        Pipeline::new(group, OpenSession { node: self.node.0, boot: self.boot })
+        Pipeline::new(group, OpenSession { node: self.node.0, boot: self.boot }, self.limits.bulk)
     }
 }
 
@@ -287,7 +289,7 @@ impl Frontend {
         let pipeline = self.pipeline(group);
         match message {
             ToPipeline::Answered { id, header, result, timeline } => {
-                if let Some(call) = pipeline.take_answered(id) {
+                if let Some(call) = pipeline.take_answered(turn, id) {
                     turn.reply_timed(call.id, header, result, Timeline { sent_at: call.sent_at, ..timeline });
                 }
             }
@@ -466,7 +468,7 @@ impl Frontend {
 
     pub(super) fn check_invariants(&self) {
         for (group, pipeline) in &self.pipelines {
-            pipeline.window.check_invariants();
+            pipeline.check_invariants();
             assert!(
                 pipeline.waiting() == 0 || self.busy.contains(group),
                 "calls wait in group {group}, which is not visited"

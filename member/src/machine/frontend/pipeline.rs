@@ -1,7 +1,8 @@
 //! A [`Pipeline`] is this member's client of one group: it tracks the leader, and the commands and reads in flight.
 //!
 //! The frontend pushes commands and reads here, and [`Pipeline::end_turn`] sends them as a batch. While anything is
-//! pending, the frontend also calls `tick` every 50 ms, for deadlines and retries.
+//! pending, the frontend also calls `tick` every 50 ms, for deadlines and retries. A client's bulk command first waits
+//! for its turn in the [`Pacer`], so a later small one can pass it unless it names it as its predecessor.
 //!
 //! A command stays in the [`Window`] until this member applies or abandons it. Each transmission sends another copy,
 //! and the group discards duplicates by session and sequence number.
@@ -11,8 +12,8 @@
 //!    with an unknown outcome.
 //! 3. What a leader decides by itself is proposed only to its own replica, in the epoch of the decision.
 //! 4. A client's command goes to the leader that was known when it arrived. For any other copy, or after a long wait
-//!    for the session, the API must first confirm that the client still waits. Otherwise the command could take effect
-//!    after that client's next one.
+//!    for the session or in the pacer, the API must first confirm that the client still waits. Otherwise the command
+//!    could take effect after that client's next one.
 //! 5. A command can name a predecessor in the window, and is skipped at apply unless that is applied. Its copies stop
 //!    naming the predecessor once that is applied here. If the predecessor is abandoned instead, so is the command.
 //! 6. Time alone does not make a command lost, because it may wait on a busy link. It is lost if a command that was
@@ -26,12 +27,14 @@ use triune_consensus::session::{Seq, SessionId, SessionTable, SessionTag, Verdic
 use triune_consensus::{Index, MachineEffect};
 use triune_transport::{Channel, GroupId, Nanos, NodeId};
 
+use super::pacing::{Pacer, Sample};
 use super::reads::Reads;
 use super::timing::{RESEND_FIRST, TICK, WAIT_MAX};
 use super::window::{InternalCommand, Pending, Waiter, Window};
 use crate::api::{FIRST_GROUP, Header, Output, RequestError, Resend, Timeline};
 use crate::format::command::{Command, ControlOp, Envelope, OpenSession, Probe};
 use crate::ids::{CommandId, RequestId, Ticket, is_data_group};
+use crate::machine::BulkLimits;
 use crate::machine::forward::{Rejection, put_command};
 use crate::machine::queues::{ReadKind, RoleState, ToGroup, ToReplica, Turn};
 use crate::version::ClusterVersion;
@@ -56,6 +59,7 @@ pub(super) struct Pipeline {
     /// The earliest time for the next request to open the session. Zero means immediately.
     open_at: Nanos,
     pub(super) window: Window,
+    pacer: Pacer,
     /// The commands that are applied, but that their store responds to later, by sequence number. They leave the
     /// window, where one slow response would hold back the acknowledgement of all later commands.
     deferred: BTreeMap<u64, WaitingCall>,
@@ -86,7 +90,7 @@ pub(super) struct WaitingCall {
 }
 
 impl Pipeline {
-    pub(super) fn new(group: GroupId, identity: OpenSession) -> Self {
+    pub(super) fn new(group: GroupId, identity: OpenSession, bulk: BulkLimits) -> Self {
         Self {
             group,
             role: RoleState::default(),
@@ -98,6 +102,7 @@ impl Pipeline {
             session: None,
             open_at: Nanos::ZERO,
             window: Window::new(),
+            pacer: Pacer::new(bulk),
             deferred: BTreeMap::new(),
             unsent: Vec::new(),
             resend_all: false,
@@ -119,6 +124,12 @@ impl Pipeline {
         if let Waiter::Internal(kind) = pending.waiter {
             self.internal_commands.insert(kind);
         }
+        // The member's own commands are never held: a store may rely on their order, or need them to release a lock.
+        let paced = pending.paced(self.window.next_seq());
+        pending.is_held |= matches!(pending.waiter, Waiter::Call(_)) && self.pacer.is_bulk(paced.bytes);
+        if pending.is_held {
+            self.pacer.hold(paced);
+        }
         let seq = self.window.push(pending);
         self.unsent.push(seq);
         seq
@@ -128,9 +139,10 @@ impl Pipeline {
     pub(super) fn push_after(&mut self, previous: RequestId, mut pending: Pending) -> Result<(), RequestError> {
         // A call that has left the window may have been rejected, and its client may be about to retry it.
         let before = self.window.find_recent(previous, Envelope::FOLLOWS_MAX.into()).ok_or(RequestError::Busy)?;
-        let seq = self.window.acked_below() + self.window.span() as u64;
+        let seq = self.window.next_seq();
         let predecessor = self.window.get_mut(before).filter(|it| it.successor.is_none()).ok_or(RequestError::Busy)?;
         predecessor.successor = Some(seq);
+        pending.is_held = predecessor.is_held;
         pending.command.envelope.follows = (seq - before) as u16;
         self.push(pending);
         Ok(())
@@ -186,7 +198,8 @@ impl Pipeline {
     /// Whether something can be sent immediately.
     pub(super) fn wants_turn(&self) -> bool {
         let can_send = self.session.is_some() && self.role.leader.is_some();
-        (can_send && (self.resend_all || !self.unsent.is_empty())) || self.reads.wants_turn()
+        let has_commands = self.resend_all || !self.unsent.is_empty() || self.pacer.can_release();
+        (can_send && has_commands) || self.reads.wants_turn()
     }
 
     /// Sends everything that this turn has batched.
@@ -204,6 +217,7 @@ impl Pipeline {
     pub(super) fn tick(&mut self, turn: &mut Turn<'_>) {
         let now = turn.now;
         self.expire(turn, now);
+        self.pacer.tick(now);
         self.unsent.extend(self.window.find(|pending| pending.needs_retry));
         // A leader's commands reach the local replica without a frame, so they cannot be lost.
         if !self.role.leads() {
@@ -278,11 +292,11 @@ impl Pipeline {
     }
 
     /// Removes a command that has its result. Returns its call, if a client waits for it.
-    pub(super) fn take_answered(&mut self, id: CommandId) -> Option<WaitingCall> {
+    pub(super) fn take_answered(&mut self, turn: &Turn<'_>, id: CommandId) -> Option<WaitingCall> {
         if !self.is_own(id) {
             return None;
         }
-        match self.take_applied(id.seq) {
+        match self.take_applied(turn, id.seq) {
             Some(call) => Some(call),
             None => self.deferred.remove(&id.seq),
         }
@@ -291,7 +305,7 @@ impl Pipeline {
     /// Moves an applied command out of the window, to wait for its response. If no client waits, the store is notified.
     pub(super) fn on_deferred(&mut self, turn: &mut Turn<'_>, id: CommandId) {
         if self.is_own(id)
-            && let Some(call) = self.take_applied(id.seq)
+            && let Some(call) = self.take_applied(turn, id.seq)
         {
             self.deferred.insert(id.seq, call);
         } else {
@@ -408,6 +422,11 @@ impl Pipeline {
         self.on_session(turn, session);
     }
 
+    pub(super) fn check_invariants(&self) {
+        self.window.check_invariants();
+        assert_eq!(self.window.find(|pending| pending.is_held), self.pacer.held(), "the pacer holds other commands");
+    }
+
     fn is_own(&self, id: CommandId) -> bool {
         self.session == Some(SessionId(id.session))
     }
@@ -419,7 +438,9 @@ impl Pipeline {
 
     /// Removes a command from the window. Returns its call, if a client waits for it.
     fn take(&mut self, seq: u64) -> Option<WaitingCall> {
-        let Pending { waiter, deadline, first_sent, .. } = self.window.take(seq)?;
+        let pending = self.window.take(seq)?;
+        self.pacer.remove(pending.paced(seq));
+        let Pending { waiter, deadline, first_sent, .. } = pending;
         match waiter {
             Waiter::Call(id) => return Some(WaitingCall { id, deadline, sent_at: first_sent.map(|(_, at)| at) }),
             Waiter::Internal(kind) => {
@@ -431,9 +452,16 @@ impl Pipeline {
     }
 
     /// Like [`Self::take`], for a command that is applied. Its successor no longer depends on it.
-    fn take_applied(&mut self, seq: u64) -> Option<WaitingCall> {
-        if let Some((_, sent_at)) = self.window.get_mut(seq)?.first_sent {
+    fn take_applied(&mut self, turn: &Turn<'_>, seq: u64) -> Option<WaitingCall> {
+        let pending = self.window.get_mut(seq)?;
+        if let Some((_, sent_at)) = pending.first_sent {
             self.delivered_until = self.delivered_until.max(sent_at);
+        }
+        // With several copies, it is unknown which one was applied (Karn's algorithm, RFC 6298, section 3).
+        if pending.tries == 1 {
+            let latency = turn.now.since(pending.sent_at);
+            let sample = Sample { now: turn.now, latency, applied_bytes: turn.queues.applied_bytes };
+            self.pacer.observe(pending.paced(seq), sample);
         }
         if let Some(successor) = self.successor_of(seq).and_then(|seq| self.window.get_mut(seq)) {
             successor.command.envelope.follows = 0;
@@ -506,6 +534,7 @@ impl Pipeline {
         if std::mem::take(&mut self.resend_all) {
             self.unsent = self.window.find(|_| true);
         }
+        self.release_held(turn.now);
         let group = self.group;
         let acked_below = self.window.acked_below();
         let mut commands = Vec::with_capacity(self.unsent.len());
@@ -514,7 +543,7 @@ impl Pipeline {
         self.unsent.sort_unstable();
         self.unsent.dedup();
         for seq in self.unsent.drain(..) {
-            let Some(pending) = self.window.get_mut(seq) else { continue };
+            let Some(pending) = self.window.get_mut(seq).filter(|pending| !pending.is_held) else { continue };
             if let Waiter::Call(id) = pending.waiter {
                 // The call itself, or a response of the API, has confirmed that the client waits. A confirmation is
                 // valid for one copy, so it is consumed.
@@ -547,6 +576,19 @@ impl Pipeline {
         }
         if !to_confirm.calls.is_empty() {
             turn.output(Output::Resend(to_confirm));
+        }
+    }
+
+    /// Queues the held commands whose turn has come.
+    fn release_held(&mut self, now: Nanos) {
+        while let Some(seq) = self.pacer.release(now) {
+            let pending = self.window.get_mut(seq).expect("a held command is in the window");
+            pending.is_held = false;
+            // Its client may have gone elsewhere meanwhile (rule 4).
+            if now.since(pending.received_at) >= RESEND_FIRST {
+                pending.confirmed_in = None;
+            }
+            self.unsent.push(seq);
         }
     }
 

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, VecDeque};
 use triune_storage::Epoch;
 use triune_transport::Nanos;
 
+use super::pacing::Paced;
 use crate::format::command::{Body, Command, Envelope};
 use crate::ids::RequestId;
 use crate::store::{Op, Ops};
@@ -32,10 +33,14 @@ pub(super) struct Pending {
     /// See [`Body::exempt_bytes`].
     pub(super) exempt_bytes: usize,
     pub(super) deadline: Nanos,
+    /// When a client's write arrived. Zero for any other command.
+    pub(super) received_at: Nanos,
     /// When the last copy was sent.
     pub(super) sent_at: Nanos,
     /// The epoch of the last copy, and when the first copy in that epoch was sent.
     pub(super) first_sent: Option<(Epoch, Nanos)>,
+    /// Whether the command waits in the [`Pacer`](super::pacing::Pacer) for its first copy to be sent.
+    pub(super) is_held: bool,
     /// The number of copies sent.
     pub(super) tries: u32,
     /// The next tick must retry. Either the leader has rejected the last copy, or the pipeline holds the command back
@@ -62,8 +67,10 @@ impl Pending {
             store: 0,
             exempt_bytes: 0,
             deadline,
+            received_at: Nanos::ZERO,
             sent_at: Nanos::ZERO,
             first_sent: None,
+            is_held: false,
             tries: 0,
             needs_retry: false,
             confirmed_in: None,
@@ -86,6 +93,10 @@ impl Pending {
         let mut pending = Self { store, exempt_bytes, ..Self::new(waiter, body, deadline) };
         pending.command.envelope.needs_prepare = needs_prepare;
         pending
+    }
+
+    pub(super) fn paced(&self, seq: u64) -> Paced {
+        Paced { seq, store: self.store, bytes: self.command.bytes() }
     }
 }
 
@@ -146,10 +157,11 @@ impl Window {
 
     /// Adds a command and returns its sequence number.
     pub(super) fn push(&mut self, pending: Pending) -> u64 {
+        let seq = self.next_seq();
         self.live += 1;
         *self.bytes_by_store.entry(pending.store).or_default() += pending.command.bytes();
         self.slots.push_back(Some(pending));
-        self.base + self.slots.len() as u64 - 1
+        seq
     }
 
     /// Removes a command that was completed or abandoned.
@@ -184,6 +196,11 @@ impl Window {
     /// Returns the sequence number below which every command was completed or abandoned.
     pub(super) const fn acked_below(&self) -> u64 {
         self.base
+    }
+
+    /// Returns the sequence number that the next command gets.
+    pub(super) fn next_seq(&self) -> u64 {
+        self.base + self.slots.len() as u64
     }
 
     pub(super) const fn len(&self) -> usize {

@@ -69,6 +69,7 @@ impl Group {
             }
             assert_eq!(position.index, self.applied.position.index.next(), "entries are applied without a gap");
             self.flush.applied_bytes += entry.payload_bytes();
+            turn.queues.applied_bytes += entry.payload_bytes() as u64;
             self.apply(turn, entry)?;
             if self.is_mid_entry() {
                 if entries.len() > 0 {

@@ -1,10 +1,11 @@
 /* The load generator of the queue's benchmarks: four librdkafka producers in a closed loop, or one consumer.
  *
- * Usage: bench-kafka [-f IN_FLIGHT] [-n MESSAGES | -r PART/PARTS] BROKERS TOPIC BYTES SECONDS SERVER_PID...
+ * Usage: bench-kafka [-f IN_FLIGHT] [-p PER_SECOND] [-n MESSAGES | -r PART/PARTS] BROKERS TOPIC BYTES SECONDS SERVER_PID...
  *
  * By default, the producers are measured for SECONDS once each has had acknowledgements for half a second. Latency runs
  * from the call that produces a message to its delivery report.
  *   -f  the unacknowledged messages of each producer (64)
+ *   -p  the most messages that all producers together send in a second (no limit)
  *   -n  produces this many messages, however long it takes
  *   -r  reads one of PARTS equal parts of the topic, counted from 0; latency is that of the Fetch requests
  *
@@ -39,7 +40,7 @@ static const char *brokers, *topic_name;
 static char *payload, **server_pids;
 static size_t payload_bytes;
 static int in_flight_max = 64;
-static long messages_each_max = LONG_MAX;
+static long messages_each_max = LONG_MAX, per_second_max;
 static atomic_uint fetch_latencies[BUCKETS];
 
 static void fail(const char *reason) {
@@ -117,6 +118,12 @@ static void delivered(rd_kafka_t *client, const rd_kafka_message_t *message, voi
     if (phase == MEASURING) producer->latencies[bucket_of(rd_kafka_message_latency(message))]++;
 }
 
+/* How many messages one producer may have sent after this time. */
+static long messages_due(double elapsed_us) {
+    long paced = per_second_max ? elapsed_us / 1e6 * per_second_max / PRODUCERS : LONG_MAX;
+    return paced < messages_each_max ? paced : messages_each_max;
+}
+
 static void *produce(void *opaque) {
     struct producer *producer = opaque;
     rd_kafka_conf_t *conf = rd_kafka_conf_new();
@@ -125,11 +132,13 @@ static void *produce(void *opaque) {
     rd_kafka_conf_set_dr_msg_cb(conf, delivered);
     rd_kafka_t *client = new_client(RD_KAFKA_PRODUCER, conf);
     rd_kafka_topic_t *topic = rd_kafka_topic_new(client, topic_name, NULL);
-    for (long left = messages_each_max;; rd_kafka_poll(client, 100)) {
-        for (; phase != DONE && left > 0 && producer->in_flight < in_flight_max; producer->in_flight++, left--)
+    double began_us = read_us(CLOCK_MONOTONIC);
+    for (long sent = 0;; rd_kafka_poll(client, per_second_max ? 1 : 100)) {
+        long due = messages_due(read_us(CLOCK_MONOTONIC) - began_us);
+        for (; phase != DONE && sent < due && producer->in_flight < in_flight_max; producer->in_flight++, sent++)
             if (rd_kafka_produce(topic, RD_KAFKA_PARTITION_UA, 0, payload, payload_bytes, NULL, 0, NULL))
                 fail(rd_kafka_err2str(rd_kafka_last_error()));
-        if (!producer->in_flight) break;
+        if (!producer->in_flight && (phase == DONE || sent == messages_each_max)) break;
     }
     rd_kafka_topic_destroy(topic);
     rd_kafka_destroy(client);
@@ -226,12 +235,13 @@ static void consume(int part, int parts) {
 }
 
 int main(int argc, char **argv) {
-    const char *usage = "usage: bench-kafka [-f N] [-n N | -r PART/PARTS] BROKERS TOPIC BYTES SECONDS SERVER_PID...";
+    const char *usage = "usage: bench-kafka [-f N] [-p N] [-n N | -r PART/PARTS] BROKERS TOPIC BYTES SECONDS SERVER_PID...";
     long messages = 0;
     int part = 0, parts = 0;
-    for (int option; (option = getopt(argc, argv, "f:n:r:")) != -1;) {
+    for (int option; (option = getopt(argc, argv, "f:n:p:r:")) != -1;) {
         if (option == 'f') in_flight_max = atoi(optarg);
         else if (option == 'n') messages = atol(optarg);
+        else if (option == 'p') per_second_max = atol(optarg);
         else if (option != 'r' || sscanf(optarg, "%d/%d", &part, &parts) != 2) fail(usage);
     }
     if (argc - optind < 5) fail(usage);

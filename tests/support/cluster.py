@@ -101,6 +101,10 @@ class Cluster:
     def addresses(self, port):
         return [f"{HOST}:{ports[port]}" for ports in self.ports]
 
+    def links_to(self, ports):
+        """The ports through which one server reaches these ports of others."""
+        return ports
+
     def data_dir(self, member):
         return self.directory / f"m{member}"
 

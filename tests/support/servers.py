@@ -2,6 +2,7 @@
 
 import http.client
 import json
+import os
 import tempfile
 import time
 from contextlib import closing, suppress
@@ -55,12 +56,14 @@ def start_redis(host):
     `host` is a Cluster without members. Returns the port.
     """
     server, ports = install.redis() / "redis-server", [ports["redis"] for ports in host.ports]
+    [primary] = host.links_to(ports[:1])
     for number, port in enumerate(ports):
         (directory := host.directory / f"redis{number}").mkdir()
         # The append-only file has all data, and snapshots on a timer would also run in Triune's turn.
         flags = ["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--repl-diskless-sync-delay", "0"]
-        flags += ["--replicaof", HOST, str(ports[0])] if number else []
-        host.spawn(f"redis{number}", [server, "--bind", HOST, "--port", str(port), "--dir", directory, *flags])
+        flags += ["--replicaof", HOST, str(primary)] if number else []
+        command = [server, "--bind", HOST, "--port", str(port), "--dir", directory, *flags]
+        host.spawn(f"redis{number}", command, env=os.environ | host.env)
     until("both replicas follow", lambda: redis_cli(ports[0], "info", stderr=DEVNULL).count("state=online") == 2)
     return ports[0]
 

@@ -1,0 +1,48 @@
+"""Clusters on one machine that behave as if their members were far apart, or in a cloud."""
+
+from subprocess import Popen
+
+from support import ROOT
+from support.cluster import Cluster
+from support.processes import output
+
+
+class DistantCluster(Cluster):
+    """A message between two members takes half of `round_trip_ms`. Clients connect directly."""
+
+    def __init__(self, round_trip_ms, flags=()):
+        super().__init__(flags, proxied=False)
+        self.delay_us = round(500 * round_trip_ms)
+        self.proxy_program = self.compile("delay")
+        # They are not among `processes`, whose CPU time counts as that of the servers.
+        self.proxies = []
+        self.advertised = self.links_to([ports["peer"] for ports in self.ports])
+
+    def __exit__(self, *failure):
+        try:
+            super().__exit__(*failure)
+        finally:
+            for proxy in self.proxies:
+                proxy.kill()
+                proxy.wait()
+
+    def compile(self, name, *flags):
+        output("cc", "-O2", "-Wall", *flags, "-o", self.directory / name, ROOT / f"bench/{name}.c")
+        return self.directory / name
+
+    def links_to(self, ports):
+        links = [next(self.free_ports) for _ in ports]
+        routes = (f"{link}:{port}" for link, port in zip(links, ports))
+        self.proxies.append(Popen([self.proxy_program, str(self.delay_us), *routes]))
+        return links
+
+
+class CloudCluster(DistantCluster):
+    """The round trip between members takes 1 ms, and each has the network disk of bench/cloud_disk.c.
+
+    The disk is a preloaded library, so the servers must be linked dynamically.
+    """
+
+    def __init__(self, flags=()):
+        super().__init__(1, flags)
+        self.env = {"LD_PRELOAD": str(self.compile("cloud_disk", "-shared", "-fPIC"))}

@@ -586,6 +586,13 @@ impl Queue {
         (!is_awaited).then(|| self.partitions.changed())
     }
 
+    /// Whether the next checkpoint has at least `bytes_min` of records, and so many for each partition that waiting for
+    /// more would hardly save rows.
+    pub(crate) fn has_bulk_checkpoint(&self, bytes_min: usize) -> bool {
+        const PARTITION_BYTES_MIN: usize = 32 << 10;
+        self.partitions.untaken_bytes() >= bytes_min.max(PARTITION_BYTES_MIN * self.partitions.changed())
+    }
+
     /// Returns a hash of all changes so far, or 0 if there were none.
     pub const fn digest(&self) -> u64 {
         self.totals.digest.wrapping_add(self.shares.digest())

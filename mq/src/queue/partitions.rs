@@ -119,6 +119,11 @@ impl Partitions {
         self.unwritten_bytes
     }
 
+    /// The part of [`Self::unwritten_bytes`] that the next checkpoint takes.
+    pub(super) const fn untaken_bytes(&self) -> usize {
+        self.unwritten_bytes.saturating_sub(self.taken.bytes)
+    }
+
     pub(super) fn changed(&self) -> usize {
         self.dirty.len()
     }

@@ -21,6 +21,12 @@ jobs:
           version=$(cargo pkgid -p triune-node | sed 's/.*@//')
           test "$GITHUB_REF_NAME" = "v$version"
           test -d "tests/fixtures/$version"
+      - name: Install what the profile-guided optimisation needs
+        if: runner.arch == 'X64'
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes bolt-19 kcat
+          echo BOLT=llvm-bolt-19 >>"$GITHUB_ENV"
       - name: Build the archive and the image
         run: |
           archive=$(scripts/release)

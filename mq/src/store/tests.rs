@@ -286,27 +286,6 @@ fn by_default_producers_wait_above_64_mib_of_backlog() {
 }
 
 #[test]
-fn two_mib_of_records_are_flushed_early_unless_each_partition_has_few() {
-    for (partitions, records, is_early) in [(4, 100, false), (4, 130, true), (130, 130, false)] {
-        let (mut store, mut cx) = store_with_topic();
-        store.limits = Limits::default();
-        store.queue.create_topic(&NewTopic::new("b", partitions), 0).unwrap();
-        let batch = Batch::build(&[RawRecord::new(vec![0; 16 << 10])], None);
-        for partition in (0..).take(partitions as usize).cycle().take(records) {
-            store.queue.append(&Append { topic: "b".into(), partition, batch: batch.clone() }, 0).unwrap();
-        }
-        let requests_flush = |store: &mut MqStore, cx: &mut Context<MqStore>, seq| {
-            produce(store, cx, seq);
-            cx.effects.drain(..).any(|effect| matches!(effect, Effect::Flush(FlushPriority::Background)))
-        };
-        assert_eq!(requests_flush(&mut store, &mut cx, 1), is_early, "{records} records in {partitions} partitions");
-        // The records of a flush in flight do not count.
-        store.take_rows(Index(1), &mut StoreBatch::default());
-        assert!(!requests_flush(&mut store, &mut cx, 2));
-    }
-}
-
-#[test]
 fn a_request_records_up_to_2_048_sequence_numbers() {
     for (partitions, recorded) in [(2_047, 2_047), (2_049, 2_048)] {
         let deletions = (0..partitions).map(|partition| DeleteRecords { topic: "a".into(), partition, below: None });

@@ -77,6 +77,14 @@ fn the_heap_stays_limited_after_a_conversion() {
 }
 
 #[test]
+fn unpacking_more_strings_than_a_function_can_return_is_an_error() {
+    let mut sim = Simulation::new();
+    let conn = sim.connect(0, 0);
+    assert_has(sim.eval(conn, "return cmsgpack.unpack(('\\161a'):rep(9000))"), "-ERR");
+    assert_eq!(sim.eval(conn, "return 1"), ":1");
+}
+
+#[test]
 fn a_script_cannot_catch_its_kill() {
     for catch in
         ["pcall(f)", "xpcall(f, tostring)", "coroutine.resume(coroutine.create(f))", "pcall(string.gsub, 'a', 'a', f)"]

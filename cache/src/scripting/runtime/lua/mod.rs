@@ -61,8 +61,8 @@ struct State {
     stop: Option<&'static str>,
     /// Whether the hook or a failed allocation has raised an error. Lua's state cannot be trusted then (guard 5).
     is_corrupt: bool,
-    /// Identifies the Lua thread in which the script began.
-    main_thread_address: usize,
+    /// Whether the script has resumed a coroutine.
+    uses_coroutines: bool,
     protocol: Protocol,
     /// The state of `math.random`.
     random: u64,
@@ -178,7 +178,7 @@ impl Interpreter {
         work: &mut dyn FnMut() -> Result<(bool, Value)>,
     ) -> std::result::Result<(), Failure> {
         let lua = &self.lua;
-        *state(lua) = State { control: host.control(), main_thread_address: thread_address(lua), ..State::default() };
+        *state(lua) = State { control: host.control(), ..State::default() };
         let outcome = redis::lend_host(host, || {
             match work()? {
                 (true, _) => Ok(None),
@@ -257,12 +257,15 @@ fn with_heap_reserved<T>(lua: &Lua, input_bytes: usize, convert: impl FnOnce() -
 /// finalizers and needs a frame for that.
 fn has_spare_stack(lua: &Lua) -> bool {
     // A coroutine does not see the frames of those that have resumed it.
-    let is_main_thread = thread_address(lua) == state(lua).main_thread_address;
-    is_main_thread && lua.inspect_stack(SHALLOW_FRAMES, |_| ()).is_none()
+    let uses_coroutines = state(lua).uses_coroutines;
+    !uses_coroutines && lua.inspect_stack(SHALLOW_FRAMES, |_| ()).is_none()
 }
 
-fn thread_address(lua: &Lua) -> usize {
-    lua.current_thread().to_pointer().addr()
+/// The sandbox calls this before it resumes a coroutine.
+fn before_resume(args: Args<'_>) -> Result<MultiValue> {
+    state(args.lua).uses_coroutines = true;
+    check_stop(args.lua)?;
+    Ok(MultiValue::new())
 }
 
 const fn check_source_size(source: &[u8]) -> std::result::Result<(), Error> {
@@ -370,6 +373,7 @@ fn strings(lua: &Lua, items: &[&[u8]]) -> Result<Table> {
 
 /// The helpers that `sandbox.lua` gets in its table `native`.
 const FOR_SANDBOX: &[Native] = &[
+    ("before_resume", before_resume),
     ("check_stop", |args| check_stop(args.lua).map(|()| MultiValue::new())),
     ("caught", |args| check_stop(args.lua).and_then(|()| one(visible(args.lua, args.get(0))?))),
     ("compile", load_string),
@@ -407,7 +411,6 @@ mod tests {
     #[test]
     fn the_heap_limit_is_lifted_only_where_lua_cannot_raise_an_error() {
         let lua = Interpreter::new().lua;
-        state(&lua).main_thread_address = thread_address(&lua);
         let is_lifted = |lua: &Lua, input_bytes: usize| {
             with_heap_reserved(lua, input_bytes, || Ok(lua.set_memory_limit(HEAP_BYTES_MAX)? == 0))
         };
@@ -415,11 +418,11 @@ mod tests {
         for (script, expected) in [
             ("return is_lifted(100)", true),
             ("return is_lifted(2^20)", false),
-            ("return select(2, coroutine.resume(coroutine.create(function() return is_lifted(100) end)))", false),
             (
                 "local function f(n) if n == 0 then return (is_lifted(100)) end return (f(n - 1)) end return f(70)",
                 false,
             ),
+            ("return select(2, coroutine.resume(coroutine.create(function() return is_lifted(100) end)))", false),
         ] {
             assert_eq!(lua.load(script).eval::<bool>().unwrap(), expected, "{script}");
         }

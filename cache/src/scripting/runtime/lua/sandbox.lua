@@ -175,7 +175,7 @@ end
 -- Each coroutine counts instructions from zero, so short ones never reach the hook.
 local resume = coroutine.resume
 function coroutine.resume(...)
-  check_stop()
+  native.before_resume()
   return checked(resume(...))
 end
 

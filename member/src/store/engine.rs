@@ -506,6 +506,9 @@ pub enum Failure {
 /// How soon a store needs the flush that it [requests](Context::request_flush).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushPriority {
+    /// Like `Background`, but it waits for more bytes while the [overhead](Engine::flush_overhead) of all stores in the
+    /// same file is high. Nothing needs this flush, but a smaller one delays the log less.
+    IfEfficient,
     /// Within a tenth of the usual interval.
     Background,
     /// Within a hundredth of the usual interval, for example because a client waits.

@@ -586,11 +586,9 @@ impl Queue {
         (!is_awaited).then(|| self.partitions.changed())
     }
 
-    /// Whether the next checkpoint has at least `bytes_min` of records, and so many for each partition that waiting for
-    /// more would hardly save rows.
-    pub(crate) fn has_bulk_checkpoint(&self, bytes_min: usize) -> bool {
-        const PARTITION_BYTES_MIN: usize = 32 << 10;
-        self.partitions.untaken_bytes() >= bytes_min.max(PARTITION_BYTES_MIN * self.partitions.changed())
+    /// Returns the size of the batches that the next checkpoint takes.
+    pub(crate) const fn checkpoint_bytes(&self) -> usize {
+        self.partitions.untaken_bytes()
     }
 
     /// Returns a hash of all changes so far, or 0 if there were none.

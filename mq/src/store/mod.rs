@@ -608,8 +608,8 @@ impl MqStore {
     fn throttle(&mut self, cx: &mut Context<Self>, origin: &Origin, reply: QueueReply) -> Step<QueueReply> {
         // All members flush at about the same time, and their logs then wait for the disk. Small flushes keep that wait
         // short. A faster producer adds more before this one begins, so the number of flushes stays low.
-        if self.queue.has_bulk_checkpoint(self.limits.unwritten_bytes_max / EARLY_FLUSH_DIVISOR) {
-            cx.request_flush(FlushPriority::Background);
+        if self.queue.checkpoint_bytes() >= EARLY_FLUSH_BYTES {
+            cx.request_flush(FlushPriority::IfEfficient);
         }
         let Some(ticket) = origin.ticket.filter(|_| self.is_backlogged()) else { return Step::Done(reply) };
         self.throttled.insert(ticket, reply);
@@ -670,8 +670,8 @@ mod tests;
 const LAG_ROWS_MAX: usize = 20_000;
 /// The longest delay of a throttled response. It is half of the time that a request may wait.
 const THROTTLE_MAX: Nanos = Nanos::from_secs(4);
-/// A flush is requested at this fraction of [`Limits::unwritten_bytes_max`], which is 2 MiB by default.
-const EARLY_FLUSH_DIVISOR: usize = 32;
+/// This many records are worth a flush before the usual interval has passed.
+const EARLY_FLUSH_BYTES: usize = 2 << 20;
 /// The maximum number of topics that one request deletes. Each deleted topic visits every consumer group.
 const DELETIONS_MAX: usize = 1_000;
 /// A member has about this many data groups, and they share its memory.

@@ -64,6 +64,21 @@ fn a_flush_of_many_partitions_waits_for_a_bounded_time_and_size_unless_it_is_nee
     assert_eq!(seconds_to_flush(&mut c, vec![produce(320), delete]), 1);
 }
 
+#[test]
+fn two_mib_of_records_are_flushed_early_unless_each_partition_has_few() {
+    for (partitions, records, is_early) in [(4, 100, false), (4, 130, true), (40, 130, true), (130, 130, false)] {
+        let mut c = Cluster::ready(1);
+        c.call(0, Call::write(mq::Op::CreateTopics(vec![NewTopic::new("t", partitions)]))).unwrap();
+        c.run_for(Nanos::from_secs(10));
+        c.hold_flushes = true;
+        let batch = triune_mq::Batch::build(&[RawRecord::new(vec![0; 16 << 10])], None);
+        let append = |number| Append { topic: "t".into(), partition: number % partitions, batch: batch.clone() };
+        c.call(0, Call::write(mq::Op::Produce((0..records).map(append).collect()))).unwrap();
+        c.run_for(Nanos::from_millis(200));
+        assert_eq!(c.held_flushes() == 1, is_early, "{records} records in {partitions} partitions");
+    }
+}
+
 /// Returns the whole seconds from these calls to the next flush.
 fn seconds_to_flush(c: &mut Cluster, calls: Vec<Call>) -> u64 {
     c.release_flushes();

@@ -98,7 +98,7 @@ impl Flusher {
         let wait = match urgency {
             Urgency::Deferred => self.deferred_every,
             Urgency::Idle => self.every,
-            Urgency::Early => Nanos(self.every.0 / 10),
+            Urgency::EarlyIfEfficient | Urgency::Early => Nanos(self.every.0 / 10),
             Urgency::Soon => Nanos(self.every.0 / 100),
             Urgency::Now => Nanos::ZERO,
         };
@@ -117,7 +117,7 @@ impl Flusher {
         if self.next_deadline()? > now {
             return None;
         }
-        if self.urgency <= Urgency::Idle {
+        if self.urgency <= Urgency::EarlyIfEfficient {
             let worthwhile_at = self.worthwhile_at(groups);
             if now < worthwhile_at {
                 self.due = Some(worthwhile_at);
@@ -145,10 +145,13 @@ impl Flusher {
         Some(flush)
     }
 
-    /// Returns when the planned flush has waited long enough for its overhead.
+    /// Returns when the planned flush has waited long enough for its overhead, unless it has enough bytes for it.
     fn worthwhile_at(&self, groups: &BTreeMap<GroupId, Group>) -> Nanos {
         let dirty = self.dirty.iter().filter_map(|id| groups.get(id));
         let overhead = dirty.map(|group| group.stores.flush_overhead()).sum::<Option<usize>>().unwrap_or(0);
+        if self.bytes / EFFICIENT_BYTES_EACH >= overhead {
+            return Nanos::ZERO;
+        }
         let wait = Nanos(self.every.0.saturating_mul((overhead / self.overhead_max) as u64));
         self.planned_at.after(wait.min(self.postponed_every))
     }
@@ -172,4 +175,6 @@ impl Flusher {
 /// The changes that may wait behind a flush, in multiples of `bytes_max`: by default 128 MiB. The queue slows its
 /// producers before that, so a leader rarely gets here.
 const WAITING_FLUSHES_MAX: usize = 8;
+/// With this many bytes for each unit of overhead, waiting for more would hardly save rows.
+const EFFICIENT_BYTES_EACH: usize = 32 << 10;
 const FULL_DISK_PAUSE: Nanos = Nanos::from_millis(500);

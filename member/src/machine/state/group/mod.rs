@@ -294,6 +294,7 @@ impl Group {
                 Effect::Prepared(id, op) => self.on_prepared(turn, id, op),
                 Effect::Flush(FlushPriority::Urgent) => self.flush.request(Urgency::Soon),
                 Effect::Flush(FlushPriority::Background) => self.flush.request(Urgency::Early),
+                Effect::Flush(FlushPriority::IfEfficient) => self.flush.request(Urgency::EarlyIfEfficient),
                 Effect::Offload(job) => turn.output(Output::Offload { group: self.id, job }),
                 // Only a data group has a replica ID in `moving`.
                 Effect::Publish(gossip) if self.established && self.moving.replica.is_some() => {

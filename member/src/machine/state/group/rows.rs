@@ -57,6 +57,8 @@ pub(crate) enum Urgency {
     Deferred,
     /// Only the log would get shorter.
     Idle,
+    /// A store has enough bytes for a flush, unless its overhead is high.
+    EarlyIfEfficient,
     /// A store waits for its rows, or the disk is short of space.
     Early,
     /// A caller is waiting for the flush itself.

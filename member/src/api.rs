@@ -100,6 +100,9 @@ pub struct WaitPolicy {
     pub timeout: Option<Nanos>,
     /// Fails the call with [`RequestError::NoLeader`] if there is no leader when it arrives.
     pub require_leader: bool,
+    /// Treats a write as a small one whatever its size, so that it never waits behind a backlog of bulk writes. This is
+    /// for a write that merges the small writes of many clients.
+    pub skips_pacing: bool,
 }
 
 /// Which writes a read must see.

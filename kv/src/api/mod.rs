@@ -284,6 +284,7 @@ impl CallOptions {
             wait: WaitPolicy {
                 timeout: metadata.get("grpc-timeout").and_then(|t| t.to_str().ok()).and_then(grpc_timeout),
                 require_leader: metadata.get("hasleader").is_some_and(|v| v.as_bytes() == b"true"),
+                ..WaitPolicy::default()
             },
             trace: metadata.get(TraceContext::HEADER).and_then(|header| TraceContext::parse(header.as_bytes())),
         }

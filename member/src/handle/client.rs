@@ -488,7 +488,7 @@ impl<'a, T> CallBuilder<'a, T> {
         self
     }
 
-    /// Replaces both options, for example with those of a client's request.
+    /// Replaces all options, for example with those of a client's request.
     pub const fn wait_policy(mut self, wait: WaitPolicy) -> Self {
         self.wait = wait;
         self

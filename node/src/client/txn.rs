@@ -223,7 +223,7 @@ impl Txn {
         let time_left = time_left.saturating_sub(began.elapsed());
 
         let ops = self.guards.count().max(self.writes.len());
-        let wait = WaitPolicy { timeout: Some(time_left.into()), require_leader: false };
+        let wait = WaitPolicy { timeout: Some(time_left.into()), ..WaitPolicy::default() };
         let options = Options { principal: Some(self.connection.session.principal()), wait };
 
         let committed = self.connection.commits.run_embedded(transaction, ops, options, self.trace).await?;

@@ -166,7 +166,7 @@ fn without_a_quorum_a_call_times_out_and_a_client_that_needs_a_leader_fails_imme
     let took = c.now.since(started);
     assert!(took >= secs(7) && took <= Nanos::from_millis(7_200), "5 s and two election timeouts, not {took:?}");
     assert_eq!(c.call(leader, put("k", "v")), Err(RequestError::NeverProposed), "it has stepped down by now");
-    let id = c.ask_with(leader, get("k"), WaitPolicy { timeout: None, require_leader: true });
+    let id = c.ask_with(leader, get("k"), WaitPolicy { require_leader: true, ..WaitPolicy::default() });
     assert_eq!(c.nodes[leader].answers[&id].1, Err(RequestError::NoLeader));
     let Call::Read { query, .. } = get("k") else { panic!() };
     let id = c.ask(leader, Call::Read { group: FIRST_GROUP, query, consistency: Consistency::Local });

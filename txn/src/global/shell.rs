@@ -111,7 +111,7 @@ async fn run(
         };
 
         let mut round = pin!(async {
-            let wait = WaitPolicy { timeout, require_leader };
+            let wait = WaitPolicy { timeout, require_leader, ..WaitPolicy::default() };
             let started: Vec<_> =
                 calls.into_iter().map(|call| member_client.call(call).wait_policy(wait).start()).collect();
             for call in started {

@@ -328,6 +328,6 @@ pub(super) fn replies_of(all: &Replies, first: usize, count: usize) -> Option<Re
 }
 
 /// The maximum bytes of commands in a shared request, or in a job for an owner. A larger command is sent alone.
-pub(super) const BATCH_BYTES_MAX: usize = 64 << 10;
+pub(crate) const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The longest wait for the request ahead. It matters if a commit takes longer, as between distant members.
 const LINGER: Nanos = Nanos::from_millis(2);

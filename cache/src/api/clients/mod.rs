@@ -23,7 +23,7 @@ mod commands;
 mod connection;
 mod dispatch;
 mod durable;
-mod group_commit;
+pub(super) mod group_commit;
 mod login;
 mod memory;
 mod near_cache;

@@ -366,7 +366,8 @@ impl Frontend {
             self.housekeeping.needs_alarm = true;
             return Err(RequestError::NoSpace);
         }
-        Ok(Pending { received_at: now, ..pending })
+        let is_held = !caller.wait.skips_pacing && pending.command.bytes() >= limits.bulk.write_bytes_min;
+        Ok(Pending { is_held, received_at: now, ..pending })
     }
 
     /// Reserves a fifth of the capacity for pending calls for the stores without `Engine::IS_MULTIPLEXED`. Most

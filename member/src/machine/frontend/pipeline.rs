@@ -124,11 +124,8 @@ impl Pipeline {
         if let Waiter::Internal(kind) = pending.waiter {
             self.internal_commands.insert(kind);
         }
-        // The member's own commands are never held: a store may rely on their order, or need them to release a lock.
-        let paced = pending.paced(self.window.next_seq());
-        pending.is_held |= matches!(pending.waiter, Waiter::Call(_)) && self.pacer.is_bulk(paced.bytes);
         if pending.is_held {
-            self.pacer.hold(paced);
+            self.pacer.hold(pending.paced(self.window.next_seq()));
         }
         let seq = self.window.push(pending);
         self.unsent.push(seq);
@@ -142,7 +139,7 @@ impl Pipeline {
         let seq = self.window.next_seq();
         let predecessor = self.window.get_mut(before).filter(|it| it.successor.is_none()).ok_or(RequestError::Busy)?;
         predecessor.successor = Some(seq);
-        pending.is_held = predecessor.is_held;
+        pending.is_held |= predecessor.is_held;
         pending.command.envelope.follows = (seq - before) as u16;
         self.push(pending);
         Ok(())

@@ -39,7 +39,8 @@ pub(super) struct Pending {
     pub(super) sent_at: Nanos,
     /// The epoch of the last copy, and when the first copy in that epoch was sent.
     pub(super) first_sent: Option<(Epoch, Nanos)>,
-    /// Whether the command waits in the [`Pacer`](super::pacing::Pacer) for its first copy to be sent.
+    /// Whether the command waits in the [`Pacer`](super::pacing::Pacer) for its first copy to be sent. The member's own
+    /// commands never do: a store may rely on their order, or need them to release a lock.
     pub(super) is_held: bool,
     /// The number of copies sent.
     pub(super) tries: u32,

@@ -67,7 +67,8 @@ pub(super) struct Sample {
 ///
 /// Other members and groups have pacers too, and fill the same logs and disks. Two pacers that took each other's queue
 /// for the path's own latency would raise their targets without end. So the target rests on the lowest latency ever
-/// seen, and rises only if no queue can explain the latency.
+/// seen, and rises only if no queue can explain the latency. The price: if the path becomes much slower while five or
+/// more pacers are equally busy, none can tell, and each stays at its smallest budget until the load is uneven.
 #[derive(Debug, Default)]
 struct Target {
     /// The lowest latency of any command.
@@ -93,10 +94,6 @@ impl Pacer {
     pub(super) fn new(limits: BulkLimits) -> Self {
         let budget_bytes = INITIAL_BUDGETS * limits.budget_bytes_min;
         Self { limits, budget_bytes, target: Target::default(), lanes: BTreeMap::new() }
-    }
-
-    pub(super) const fn is_bulk(&self, bytes: usize) -> bool {
-        bytes >= self.limits.write_bytes_min
     }
 
     /// Queues a command until [`Self::release`] returns it.
@@ -127,7 +124,9 @@ impl Pacer {
     /// Learns from a command, bulk or not. [`Self::remove`] must follow.
     pub(super) fn observe(&mut self, command: Paced, sample: Sample) {
         lower(&mut self.target.lowest, sample.latency);
-        if !self.is_bulk(command.bytes) {
+        let Some(lane) = self.lanes.get(&command.store) else { return };
+        // A small command is in a lane if it has followed a bulk one.
+        if !lane.in_flight.contains_key(&command.seq) || command.bytes < self.limits.write_bytes_min {
             return;
         }
         let is_at_minimum = self.budget_bytes == self.limits.budget_bytes_min;
@@ -139,7 +138,7 @@ impl Pacer {
         let ratio = (target.0 as f64 / sample.latency.0.max(1) as f64).min(RATIO_MAX);
         let step = command.bytes.min(self.budget_bytes) as f64 * (ratio - 1.0) / 2.0;
         // A budget that is not used has not been tested, and must not grow.
-        let is_used = self.lanes.get(&command.store).is_some_and(|lane| !lane.held.is_empty());
+        let is_used = !lane.held.is_empty();
         if step < 0.0 || is_used {
             let budget_bytes = self.budget_bytes.saturating_add_signed(step as isize);
             self.budget_bytes = budget_bytes.max(self.limits.budget_bytes_min);

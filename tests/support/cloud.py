@@ -1,5 +1,6 @@
 """Clusters on one machine that behave as if their members were far apart, or in a cloud."""
 
+from pathlib import Path
 from subprocess import Popen
 
 from support import ROOT
@@ -46,3 +47,8 @@ class CloudCluster(DistantCluster):
     def __init__(self, flags=()):
         super().__init__(1, flags)
         self.env = {"LD_PRELOAD": str(self.compile("cloud_disk", "-shared", "-fPIC"))}
+
+    def await_ready(self):
+        super().await_ready()
+        for name, process in self.processes.items():
+            assert "cloud_disk" in Path(f"/proc/{process.pid}/maps").read_text(), f"{name} is linked statically"

@@ -1,5 +1,6 @@
 """Clusters on one machine that behave as if their members were far apart, or in a cloud."""
 
+import os
 from pathlib import Path
 from subprocess import Popen
 
@@ -52,3 +53,8 @@ class CloudCluster(DistantCluster):
         super().await_ready()
         for name, process in self.processes.items():
             assert "cloud_disk" in Path(f"/proc/{process.pid}/maps").read_text(), f"{name} is linked statically"
+
+
+def benchmark_cluster():
+    """Returns a `CloudCluster` if CLOUD is 1, and otherwise a cluster on the real disk with direct links."""
+    return CloudCluster() if os.getenv("CLOUD") == "1" else Cluster(proxied=False)

@@ -167,9 +167,9 @@ impl Member {
         // A member's lag is measured against the highest commit index that any replica of the group has reported.
         let commit = |group| peers.clone().filter_map(|it| it.report.commit(group)).max();
         let lag = |report: &Report| {
-            let groups = report.all_positions();
+            let groups = report.group_positions.iter();
             groups
-                .map(|(group, (_, applied))| commit(group).unwrap_or(0).saturating_sub(*applied))
+                .map(|(group, (_, applied))| commit(*group).unwrap_or(0).saturating_sub(*applied))
                 .reduce(u64::saturating_add)
         };
         let silent = if record.is_started() { Role::Unreachable } else { Role::Unstarted };
@@ -281,7 +281,7 @@ mod tests {
     #[test]
     fn lag_counts_all_groups_and_ignores_what_a_silent_member_said_earlier() {
         let response = |positions: [(u64, u64); 2], took_ms: Option<u64>| PolledReport {
-            report: Report { positions: positions.into(), ..Report::default() },
+            report: Report { group_positions: [0, 2000].into_iter().zip(positions).collect(), ..Report::default() },
             took: took_ms.map(Duration::from_millis),
         };
         let found = cluster(&[
@@ -304,7 +304,7 @@ mod tests {
     #[test]
     fn lag_compares_a_data_group_only_with_its_other_replicas() {
         let response = |group, index| PolledReport {
-            report: Report { data_positions: [(group, (index, index))].into(), ..Report::default() },
+            report: Report { group_positions: [(group, (index, index))].into(), ..Report::default() },
             took: Some(Duration::ZERO),
         };
         let found = cluster(&[response(2000, 5), response(2001, 90), response(2000, 7)]);

@@ -18,7 +18,7 @@ pub struct Groups {
     pub groups: Vec<Group>,
     /// What each member stores, in the order in which the members were added.
     pub members: Vec<MemberLoad>,
-    /// The number of data groups available to new topics. It increases shortly after groups are added.
+    /// The number of data groups that the queue knows. It increases shortly after groups are added.
     pub data_groups_in_use: u32,
     /// The rate limit for copying a group to a new voter.
     pub bytes_per_s: u64,
@@ -34,7 +34,7 @@ pub struct Groups {
 pub struct Group {
     /// The group's number. Data groups are numbered from 2000.
     pub group: u32,
-    /// Whether it is a data group.
+    /// Whether it is a data group, as all but group 0 are.
     pub is_data: bool,
     /// The group's leader, or `None` if the member knows of none.
     pub leader: Option<String>,
@@ -126,7 +126,7 @@ impl Groups {
 
 impl Group {
     /// The headings of [`Self::cells`].
-    pub const COLUMNS: [&str; 6] = ["Group", "Kind", "Leader", "Voters", "Size", "Move"];
+    pub const COLUMNS: [&str; 5] = ["Group", "Leader", "Voters", "Size", "Move"];
 
     fn new(placed: &GroupPlacement, members: &[MemberRecord]) -> Self {
         let name = |disk: &NodeId| name_of(*disk, members);
@@ -154,10 +154,9 @@ impl Group {
     }
 
     /// Returns the group's table row.
-    pub fn cells(&self) -> [String; 6] {
-        let kind = if self.is_data { "data" } else { "global" };
+    pub fn cells(&self) -> [String; 5] {
         let [leader, bytes, motion] = [self.leader.clone(), self.bytes.map(size), self.describe_move()].map(or_dash);
-        [self.group.to_string(), kind.into(), leader, self.voters.join(","), bytes, motion]
+        [self.group.to_string(), leader, self.voters.join(","), bytes, motion]
     }
 
     fn describe_move(&self) -> Option<String> {

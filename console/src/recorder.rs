@@ -108,8 +108,7 @@ impl Recorder {
             Ok((Some((_, status)), Ok(hosted), groups)) => (Some(status), hosted, groups),
             _ => (None, Vec::new(), None),
         };
-        let (global, data) = hosted.split_at(hosted.partition_point(|it| it.group < FIRST_DATA_GROUP.0));
-        let position = |group: &GroupStatus| (group.commit, group.applied);
+
         let role = status.as_ref().map_or(Role::Unknown, |status| match status.role {
             api::Role::Leader => Role::Leader,
             api::Role::Follower => Role::Follower,
@@ -120,8 +119,7 @@ impl Recorder {
         Report {
             cluster_name: status.as_ref().map(|status| status.cluster_name.clone()).unwrap_or_default(),
             role,
-            positions: global.iter().map(position).collect(),
-            data_positions: data.iter().map(|group| (group.group, position(group))).collect(),
+            group_positions: hosted.iter().map(|group| (group.group, (group.commit, group.applied))).collect(),
             groups_led: status.as_ref().map_or(0, |status| status.groups_led),
             disk_used_bytes: self
                 .disk
@@ -153,9 +151,10 @@ impl Recorder {
         let status = status?;
         let mut members = members?;
         members.sort_by_key(|member| member.ordinal);
-        // `data_count` is the number of data groups that the queue uses for new topics. A queue in a single group has
-        // no layout.
-        Ok(Groups::new(&status, &members, queue?.map_or(0, |it| it.data_count)))
+        // The queue learns of an added group shortly after the placement table.
+        let first_unknown = FIRST_DATA_GROUP.0 + queue?.data_count;
+        let in_use = status.groups.iter().filter(|placed| (1..first_unknown).contains(&placed.group.0)).count();
+        Ok(Groups::new(&status, &members, in_use as u32))
     }
 
     /// Returns the groups if the cluster has data groups. Without them, the member's own status covers all groups.

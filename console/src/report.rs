@@ -14,10 +14,8 @@ use crate::commits::CommitCounts;
 pub(crate) struct Report {
     pub(crate) cluster_name: String,
     pub(crate) role: Role,
-    /// For each global group, the last index that is known to be committed, and the last one applied.
-    pub(crate) positions: Vec<(u64, u64)>,
-    /// The committed and the applied index of each data group that the member hosts, by the group's number.
-    pub(crate) data_positions: BTreeMap<u32, (u64, u64)>,
+    /// For each group that the member hosts, the last index that is known to be committed, and the last one applied.
+    pub(crate) group_positions: BTreeMap<u32, (u64, u64)>,
     pub(crate) groups_led: u64,
     /// `None` until the member has measured its data directory.
     pub(crate) disk_used_bytes: Option<u64>,
@@ -33,14 +31,9 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Lists each hosted group with its position.
-    pub(crate) fn all_positions(&self) -> impl Iterator<Item = (u32, &(u64, u64))> {
-        (0..).zip(&self.positions).chain(self.data_positions.iter().map(|(group, position)| (*group, position)))
-    }
-
     /// Returns the last index of the group that is known to be committed, if the member hosts it.
     pub(crate) fn commit(&self, group: u32) -> Option<u64> {
-        self.positions.get(group as usize).or_else(|| self.data_positions.get(&group)).map(|(commit, _)| *commit)
+        self.group_positions.get(&group).map(|(commit, _)| *commit)
     }
 }
 

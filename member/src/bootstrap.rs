@@ -45,7 +45,7 @@ pub(crate) struct Announcement {
     /// The sender's `--protocol`.
     #[prost(string, tag = "7")]
     pub(crate) protocols: String,
-    /// The sender's `--groups`.
+    /// The number of the sender's [global groups](crate::store::GlobalGroups). Only release 0.3 sends more than 1.
     #[prost(uint32, tag = "8")]
     pub(crate) groups: u32,
     /// The IDs of the sender's stores. Empty if unknown.
@@ -73,9 +73,12 @@ pub(crate) enum BootstrapError {
          and restore the same backup on all of them or on none, with the same release"
     )]
     ListsDiffer { peer: String },
-    /// Start all members with the same number of groups.
-    #[error("member {peer} has --groups {theirs}, but this member has {mine}; use the same value on all members")]
-    GroupsDiffer { peer: String, theirs: u32, mine: u32 },
+    /// The peer runs an earlier release.
+    #[error(
+        "member {peer} has several global groups (--groups {groups}), which this release cannot run; take a backup of \
+         its cluster, and restore that with this release"
+    )]
+    GlobalGroups { peer: String, groups: u32 },
     /// Some member lost its disk while the cluster was formed.
     #[error("member {peer} recorded different disk IDs; empty all data directories and start again")]
     DisksDiffer { peer: String },
@@ -160,9 +163,8 @@ impl BootstrapState {
             let mine = self.identity.protocols.clone();
             return Err(BootstrapError::ProtocolsDiffer { peer: remote.name, theirs: remote.protocols, mine });
         }
-        if remote.groups != self.identity.groups {
-            let mine = self.identity.groups;
-            return Err(BootstrapError::GroupsDiffer { peer: remote.name, theirs: remote.groups, mine });
+        if remote.groups > 1 {
+            return Err(BootstrapError::GlobalGroups { peer: remote.name, groups: remote.groups });
         }
         if remote.formed {
             return self.receive_formed(&remote);

@@ -141,7 +141,7 @@ impl From<&RequestError> for ErrorKind {
             | E::NotLearner
             | E::NotAdded
             | E::DiskIsGone
-            | E::NoSuchGroup { .. } => Self::Invalid,
+            | E::NoSuchGroup(_) => Self::Invalid,
         }
     }
 }

@@ -49,6 +49,24 @@ impl OlderFormat {
     }
 }
 
+/// A data directory or an archive is from a cluster with this many global groups.
+///
+/// Release 0.3 could form a cluster with several groups that were on every member, like group 0. Only a backup of such a
+/// cluster can still be read. Its groups other than 0 become data groups.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the data is from a cluster with several global groups (--groups {0}), which this release cannot run; it was not \
+     changed. Run it with the release that wrote it, take a backup, and restore that backup with this release"
+)]
+pub struct GlobalGroups(u32);
+
+impl GlobalGroups {
+    /// Fails if `count`, which includes group 0, is more than 1.
+    pub(crate) const fn check(count: u32) -> Result<(), Self> {
+        if count > 1 { Err(Self(count)) } else { Ok(()) }
+    }
+}
+
 impl StateError {
     /// Creates [`Self::Invalid`] from a store's own error and its causes.
     pub fn invalid(error: impl std::error::Error) -> Self {
@@ -108,9 +126,9 @@ pub enum Fatal {
     /// The log is corrupt, and the others have no quorum to repair it or to replace the disk. Keep the data.
     #[error("the log of group {0} is corrupt")]
     Faulty(GroupId),
-    /// Restart with the cluster's number of groups.
-    #[error("this cluster has {cluster} groups, not {mine}: start this member with --groups {cluster}")]
-    Groups { mine: u32, cluster: u32 },
+    /// Restore a backup of the cluster.
+    #[error(transparent)]
+    GlobalGroups(#[from] GlobalGroups),
     /// Restart with the cluster's protocols.
     #[error("this cluster uses {cluster}, not {mine}; start this member with --protocol {cluster}")]
     Protocols { mine: String, cluster: String },
@@ -261,9 +279,9 @@ pub enum RequestError {
     /// The member was removed while the call was in progress: the outcome is unknown.
     #[error("stopped: outcome unknown")]
     Ended,
-    /// The cluster has fewer groups.
-    #[error("there is no group {group}: this cluster has {count}")]
-    NoSuchGroup { group: u32, count: u32 },
+    /// No group can have this number.
+    #[error("there is no group {0}")]
+    NoSuchGroup(GroupId),
     /// This member has no usable replica of the data group. Nothing was changed; call one of the group's voters.
     #[error("this member does not host group {0}")]
     NotHosted(GroupId),

@@ -1,6 +1,6 @@
 //! The replication protocol of each group. It is fixed at bootstrap, because one protocol cannot read another's log.
 //!
-//! The text form is a default followed by exceptions: `raft`, `zab,3=raft`.
+//! The text form is a default followed by exceptions: `raft`, `zab,2000=raft`.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -13,6 +13,7 @@ use triune_consensus::zab::{self, Zab};
 use triune_consensus::{BufferedReplica, Config, Forced, Protocol as _, RecoverError, Recovered};
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use crate::ids::{FIRST_GROUP, is_data_group};
 use crate::replica::Replica;
 
 /// A protocol this member can run.
@@ -91,12 +92,6 @@ impl Protocols {
     pub(crate) fn of(&self, group: GroupId) -> ProtocolKind {
         self.exceptions.get(&group).copied().unwrap_or(self.default)
     }
-
-    /// The highest group with an exception. The cluster must have that group.
-    #[must_use]
-    pub fn group_max(&self) -> Option<GroupId> {
-        self.exceptions.last_key_value().map(|(group, _)| *group)
-    }
 }
 
 impl From<ProtocolKind> for Protocols {
@@ -126,6 +121,9 @@ impl FromStr for Protocols {
             let (group, kind) = word.split_once('=').ok_or(EXPECTED)?;
             let group = GroupId(group.parse().map_err(|_| EXPECTED)?);
             let kind = ProtocolKind::named(kind).ok_or(EXPECTED)?;
+            if group != FIRST_GROUP && !is_data_group(group) {
+                return Err("exceptions only for group 0 and for data groups, which are numbered from 2000 to 2255");
+            }
             if exceptions.insert(group, kind).is_some() {
                 return Err("at most one protocol per group");
             }
@@ -135,7 +133,7 @@ impl FromStr for Protocols {
     }
 }
 
-const EXPECTED: &str = "raft, paxos or zab, optionally followed by exceptions for groups, as in raft,3=zab";
+const EXPECTED: &str = "raft, paxos or zab, optionally followed by exceptions for groups, as in raft,2000=zab";
 
 #[cfg(test)]
 mod tests {
@@ -143,12 +141,12 @@ mod tests {
 
     #[test]
     fn a_choice_is_written_as_it_is_read() {
-        for text in ["raft", "paxos", "zab,3=raft", "raft,1=paxos,7=zab"] {
+        for text in ["raft", "paxos", "zab,0=raft", "raft,2000=paxos,2255=zab"] {
             assert_eq!(text.parse::<Protocols>().unwrap().to_string(), text);
         }
         let some: Protocols = "raft,7=zab,1=paxos".parse().unwrap();
         assert_eq!([0, 1, 7].map(|group| some.of(GroupId(group)).name()), ["raft", "paxos", "zab"]);
-        assert_eq!(some.group_max(), Some(GroupId(7)));
+        assert!("raft,2256=zab".parse::<Protocols>().is_err(), "no group can have this number");
         assert_eq!("raft,0=raft".parse(), Ok(Protocols::default()), "what does not differ is not named");
         for text in ["", "paxos2", "raft,", "raft,1", "raft,x=raft", "raft,1=raft,1=raft", "1=raft", "raft,-1=raft"] {
             assert!(text.parse::<Protocols>().is_err(), "{text}");

@@ -80,7 +80,7 @@ pub struct ResourcePressure {
     pub quorum: DiskLevel,
     /// The level of this member's memory.
     pub own_memory: MemoryLevel,
-    /// Whether any member is [`MemoryLevel::Blocking`]. The global groups then reject the writes that add data.
+    /// Whether any member is [`MemoryLevel::Blocking`]. Group 0 then rejects the writes that add data.
     pub lacks_memory: bool,
 }
 

@@ -3,7 +3,7 @@
 //! [`Member`] is the pure core of one server. The host runs it on threads, sockets and files, and a simulator can run
 //! it instead. The re-exports are what the simulator needs in the host's place:
 //!
-//! - `FirstGroup` and `OtherGroups`: what the disk holds of each group when the member starts.
+//! - `FirstGroup`: what the disk holds of group 0 when the member starts.
 //! - `GroupRows`: one group's rows in a store that several groups share.
 //! - `Outgoing` and `Incoming`: the two ends of a snapshot transfer. `StorePair` is the receiver's old and new store.
 //! - `Part`: one of the member's three state machines, so that the simulator can interleave them.
@@ -28,7 +28,7 @@ use crate::format::{applied_state, restore};
 use crate::ids::CommandId;
 use crate::list::StoreList;
 use crate::machine::forward::{self, Forward, Rejection};
-pub use crate::machine::{BulkLimits, FirstGroup, Member, MemberConfig, MemberError, MemberLimits, OtherGroups, Part};
+pub use crate::machine::{BulkLimits, FirstGroup, Member, MemberConfig, MemberError, MemberLimits, Part};
 use crate::placement::{Row, voters};
 pub use crate::recovery::archiver::simulated::{ArchiverRequest, Responder, SimArchiver};
 pub use crate::recovery::backup::simulated::{BackupContext, BackupRequest, SimBackups};

@@ -131,10 +131,10 @@ pub(crate) use settings::Admission;
 #[doc(hidden)]
 pub use settings::{BrokerChange, BrokerSettings, TopicDefaults};
 pub use settings::{Setting, SettingEdit, Settings};
+pub use sizes::BATCH_BYTES_MAX;
 pub(crate) use sizes::{
-    BATCH_BYTES_DEFAULT, DATA_GROUPS_MAX, FIRST_DATA_GROUP, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX,
+    BATCH_BYTES_DEFAULT, DATA_GROUPS_MAX, FIRST_DATA_GROUP, GLOBAL_GROUPS_MAX, INFLATED_BYTES_MAX, TOPIC_PARTITIONS_MAX,
 };
-pub use sizes::{BATCH_BYTES_MAX, GLOBAL_GROUPS_MAX};
 #[cfg(feature = "server")]
 pub use triune_listener as listener;
 #[cfg(feature = "replicated")]

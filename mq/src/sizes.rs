@@ -12,11 +12,10 @@ pub const INFLATED_BYTES_MAX: usize = BATCH_BYTES_MAX;
 /// The maximum number of partitions that one topic can have.
 pub(crate) const TOPIC_PARTITIONS_MAX: i32 = 10_000;
 
-/// The maximum number of global groups that the queue uses. Every group has a copy of the topic table, so more would
-/// cost memory and spread the work no further.
-pub const GLOBAL_GROUPS_MAX: u32 = 64;
+/// The maximum of [`GroupLayout::count`](crate::GroupLayout::count).
+pub(crate) const GLOBAL_GROUPS_MAX: u32 = 64;
 
-/// The number of the first data group. Data groups have only partitions, and can be added later.
+/// The number of the first data group that is added. Data groups have only partitions.
 pub(crate) const FIRST_DATA_GROUP: u32 = 2_000;
 
 /// The maximum number of data groups.

@@ -97,7 +97,7 @@ pub mod tasks {
 /// How the Kafka API finds the group for a call, and joins a group to a Kafka transaction.
 #[cfg(feature = "replicated")]
 pub mod routing {
-    pub use crate::store::routing::{Join, JoinStep, NOT_JOINED, group_of};
+    pub use crate::store::routing::{Join, JoinStep, NOT_JOINED};
 }
 
 /// How the Kafka API gives each write of a connection its request stamp.

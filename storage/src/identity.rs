@@ -65,7 +65,7 @@ pub struct Identity {
     /// The consensus protocols, as written in the settings.
     #[prost(string, tag = "13")]
     pub protocols: String,
-    /// The number of groups (replicated logs) at the first start.
+    /// The number of groups that are on every member. Only release 0.3 wrote more than 1.
     #[prost(uint32, tag = "14")]
     pub groups: u32,
     /// The ids of the member's stores, sorted. Empty until they are recorded.

@@ -32,7 +32,7 @@ impl Leader {
     fn new() -> Self {
         let rows: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
         let now = Nanos::ZERO;
-        let setup = Setup { group: GroupId(0), groups: 1, now, election_min: now };
+        let setup = Setup { group: GroupId(0), now, election_min: now };
         let store = CacheStore::new(CacheStore::load(&rows).unwrap(), &Limits::default(), &setup);
         let mut leader = Self { store, now, last_seq: 0, log: Vec::new(), answers: Vec::new(), jobs: Vec::new() };
         leader.turn(|store, cx| store.begin(cx, Epoch(1)));

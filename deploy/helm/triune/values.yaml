@@ -97,7 +97,7 @@ external:
   sourceRanges: []        # required with a domain, such as [10.0.0.0/8]
   annotations: {}
 
-# For the members: more flags of `triune start`, such as --groups=3, variables and volumes.
+# For the members: more flags of `triune start`, such as --protocol=zab, variables and volumes.
 extraArgs: []
 extraEnv: []
 extraVolumes: []

@@ -39,7 +39,7 @@ fn wire_status(rejection: &RequestError) -> Status {
     if let RequestError::Denied(_) = rejection {
         return auth_status(AuthError::PermissionDenied);
     }
-    if let RequestError::Reserved { .. } | RequestError::Invalid(_) | RequestError::NoSuchGroup { .. } = rejection {
+    if let RequestError::Reserved { .. } | RequestError::Invalid(_) | RequestError::NoSuchGroup(_) = rejection {
         return Status::invalid_argument(format!("etcdserver: {rejection}"));
     }
     if let RequestError::Exhausted(_) = rejection {

@@ -6,63 +6,41 @@
 //! Each group is checked once, because a check wakes a quiescent group. A member that falls behind later is not
 //! noticed.
 //!
-//! The host runs `follow_catch_up` once after startup. It does a linearizable read in each global group sequentially,
-//! and then in all data groups concurrently. Readiness checks and the APIs use the result.
+//! The host runs `follow_catch_up` once after startup. It does a linearizable read in all data groups concurrently.
+//! Readiness checks and the APIs use the result.
 
 use std::collections::BTreeSet;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::sync::watch;
+use parking_lot::Mutex;
 use tokio::time::sleep;
 use triune_transport::{GroupId, NodeId};
 
 use super::{MemberClient, Topology};
 use crate::api::{Call, Request};
-use crate::ids::is_data_group;
+use crate::ids::FIRST_GROUP;
 
 /// The groups in which the member may be behind. Group 0 is excluded: logins and health checks test it themselves.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct CatchUp {
-    /// The lowest global group that is not known to have caught up, or `u32::MAX` once all have.
-    next: AtomicU32,
-    /// The data groups that were behind at the last attempt. One without a quorum does not block the others.
-    behind: watch::Sender<BTreeSet<GroupId>>,
-}
-
-impl Default for CatchUp {
-    fn default() -> Self {
-        Self { next: 1.into(), behind: watch::Sender::default() }
-    }
+    /// The data groups that were behind at the last attempt, or `None` until the member knows which ones exist. One
+    /// without a quorum does not block the others.
+    behind: Mutex<Option<BTreeSet<GroupId>>>,
 }
 
 impl MemberClient {
-    /// Returns when the member has caught up in the `groups` global groups, and in the data groups that depend on it.
-    pub(crate) async fn follow_catch_up(&self, groups: u32) {
+    /// Returns when the member has caught up in the data groups that depend on it.
+    pub(crate) async fn follow_catch_up(&self) {
         // Only an up-to-date placement table lists those data groups.
         while self.execute(Call::Health).await.is_err() {
             sleep(RETRY_INTERVAL).await;
         }
-        let CatchUp { next, behind } = &self.catch_up;
-        let data_groups = self.topology().borrow().placement.data_rows().map(|(group, _)| group).collect();
-        behind.send_replace(data_groups);
-        let others: BTreeSet<_> = (1..groups).map(GroupId).chain(behind.borrow().iter().copied()).collect();
-        self.request_with_retry(|| Request::CatchingUp(others.clone())).await;
-        for group in (1..groups).map(GroupId) {
-            next.store(group.0, Ordering::Relaxed);
-            self.catch_up_in(group).await;
-        }
-        next.store(u32::MAX, Ordering::Relaxed);
 
-        let follow = async |group| {
-            self.catch_up_in(group).await;
-            behind.send_modify(|behind| {
-                behind.remove(&group);
-            });
-        };
-        let placed = behind.borrow().clone();
-        join_all(placed.into_iter().map(follow)).await;
+        let groups: BTreeSet<_> = self.topology().borrow().placement.rows.keys().copied().collect();
+        *self.catch_up.behind.lock() = Some(groups.clone());
+        self.request_with_retry(|| Request::CatchingUp(groups.clone())).await;
+        join_all(groups.into_iter().map(|group| self.catch_up_in(group))).await;
     }
 
     /// Waits until the member has caught up in the group, and lets it report that to its peers.
@@ -71,6 +49,9 @@ impl MemberClient {
             sleep(RETRY_INTERVAL).await;
         }
         self.request_with_retry(|| Request::CaughtUp(group)).await;
+        if let Some(behind) = &mut *self.catch_up.behind.lock() {
+            behind.remove(&group);
+        }
     }
 
     /// Checks one group. A member that has replaced its disk waits until the group has a voter in place of the lost one.
@@ -87,20 +68,19 @@ impl MemberClient {
             if row.is_some_and(|row| former_disks.any(|disk| row.names(disk))) {
                 return false;
             }
-            !is_data_group(group) || row.is_some_and(|row| row.voters().any(|disk| disk == *node))
+            row.is_some_and(|row| row.voters().any(|disk| disk == *node))
         };
         !has_replica || self.execute(Call::CatchUp(group)).await.is_ok()
     }
 
-    /// Returns the first group that may be behind.
+    /// Returns the first group that may be behind. That is group 0 until the member knows which data groups exist.
     pub fn lagging_group(&self) -> Option<GroupId> {
-        let global = Some(self.catch_up.next.load(Ordering::Relaxed)).filter(|group| *group != u32::MAX);
-        global.map(GroupId).or_else(|| self.catch_up.behind.borrow().first().copied())
+        self.catch_up.behind.lock().as_ref().map_or(Some(FIRST_GROUP), |behind| behind.first().copied())
     }
 
     /// Whether this member is not known to have caught up in the group.
     pub fn may_lag_in(&self, group: GroupId) -> bool {
-        group.0 >= self.catch_up.next.load(Ordering::Relaxed) || self.catch_up.behind.borrow().contains(&group)
+        group != FIRST_GROUP && self.catch_up.behind.lock().as_ref().is_none_or(|behind| behind.contains(&group))
     }
 }
 

@@ -135,7 +135,7 @@ pub struct Topology {
     pub out_of_service: Vec<NodeId>,
     /// The peers whose election priority is lower than this member's.
     pub lower_priority: Vec<NodeId>,
-    /// The leaders of the groups other than 0, as this member's replicas know them. Use [`Topology::leader_of`].
+    /// The leaders of the data groups, as this member's replicas know them. Use [`Topology::leader_of`].
     pub other_leaders: HashMap<GroupId, Option<NodeId>>,
     /// The groups whose logs this member [does not follow](Output::Following).
     pub not_following: BTreeSet<GroupId>,

@@ -26,7 +26,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::end::{End, state_failed};
 use super::settings::Settings;
 use crate::bootstrap::list_hash;
-use crate::error::{OlderFormat, PLAIN_STORE_IDS, StateError, StoresMismatch};
+use crate::error::{GlobalGroups, OlderFormat, PLAIN_STORE_IDS, StateError, StoresMismatch};
 use crate::ids::FIRST_GROUP;
 use crate::list::StoreList;
 use crate::random::random_id;
@@ -119,7 +119,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     // A directory that was restored for one initial member must not start as another.
     let share = Share::of(&settings.name, settings.initial_cluster.iter().map(|(name, _)| name.as_str()));
     restore::check_share(disk, share)?;
-    restore::check_groups(disk, settings.groups)?;
+
     // Members with different hashes of this list do not form a cluster. The backup's description joins the list under
     // the empty name, which no member has. So only members that restored the same backup form one.
     let backup = restore::pending(disk)?.map(|backup| (String::new(), backup));
@@ -128,6 +128,7 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
     let mut identity = match Identity::load(disk) {
         Ok(Some(identity)) => {
             OlderFormat::check(identity.format).map_err(|error| reject_directory(settings, error))?;
+            GlobalGroups::check(identity.groups).map_err(|error| reject_directory(settings, error))?;
             identity
         }
         Ok(None) => {
@@ -180,18 +181,18 @@ pub(super) fn identity(disk: &dyn Disk, settings: &Settings) -> Result<Identity,
              directory with --join"
         )));
     }
-    let groups = settings.groups;
-    let is_unchanged = identity.initial_cluster == initial_cluster && stored == configured && identity.groups == groups;
+
+    let is_unchanged = identity.initial_cluster == initial_cluster && stored == configured;
     if is_unchanged {
         return Ok(identity);
     }
     if !identity.listed.is_empty() {
         return Err(End::rejected(format!(
-            "data directory {dir} was first started with another --initial-cluster or --groups; use the original \
-             values, or empty all data directories"
+            "data directory {dir} was first started with another --initial-cluster; use the original list, or empty \
+             all data directories"
         )));
     }
-    identity.groups = groups;
+
     identity.initial_cluster = initial_cluster;
     identity.protocols = configured;
     identity.save(disk).map_err(|error| End::Poisoned(error.to_string()))?;
@@ -268,7 +269,7 @@ fn create_identity(disk: &dyn Disk, settings: &Settings, is_restored: bool) -> a
     let identity = Identity {
         initial_cluster: list_hash(&settings.initial_cluster),
         protocols: settings.consensus.protocols.to_string(),
-        groups: settings.groups,
+        groups: 1,
         replaces,
         format: ClusterVersion::OLDEST.0.into(),
         ..Identity::blank(&settings.name, random_id()?)
@@ -437,8 +438,7 @@ pub(super) fn open(
     tracing::info!(clean = found.clean, boot = found.boot, last = ?stream.last, torn = stats.batches_torn, "log opened");
 
     if is_restored {
-        let finished =
-            StateFiles::open(disk, stores, settings.groups).and_then(|files| restore::finish(&**disk, files, identity));
+        let finished = StateFiles::open(disk, stores).and_then(|files| restore::finish(&**disk, files, identity));
         finished.map_err(|error| match state_failed(FIRST_GROUP, &error) {
             // The log does not start after the restored rows yet, so nothing would show that they are missing.
             End::CorruptState(_, reason) => End::Corrupt(reason),
@@ -456,13 +456,11 @@ pub(super) fn open(
     }
     let on_lost_state =
         if can_fetch_state(stream, identity, settings) { OnLostState::Repair } else { OnLostState::Reject };
-    let mut files = StateFiles::open_first(disk, stores, &found.streams, on_lost_state)
+    let files = StateFiles::open_first(disk, stores, &found.streams, on_lost_state)
         .map_err(|error| state_failed(FIRST_GROUP, &error))?;
     let (applied, members) =
         read_state(&**files.get(FIRST_GROUP)).map_err(|error| state_failed(FIRST_GROUP, &error))?;
-    if settings.groups > 1 {
-        files.open_shared(settings.groups).map_err(|error| state_failed(GroupId(1), &error))?;
-    }
+
     let has_lost_members = members.is_empty() && (stream.base.index > Index::ZERO || is_first_missing);
     let logs = Logs { first: Recovered { applied, ..Recovered::from_log(stream) }, others: streams };
     Ok(Stored { wal, logs, files, members, has_lost_members })

@@ -35,8 +35,7 @@ use super::peers::Peers;
 use super::port::MemberPort;
 use super::setup::{Departure, Host};
 use super::store_thread::StoreThread;
-use super::used_space;
-use super::{allocator, free_space, memory};
+use super::{allocator, free_space, memory, used_space};
 use crate::api::{FIRST_GROUP, Fatal, Header, Output, Request};
 use crate::error::{BoxError, with_causes};
 use crate::handle::clock::{boot_time, wall_ms};
@@ -45,8 +44,7 @@ use crate::machine::Member;
 use crate::random::random_id;
 use crate::recovery::archiver::{self, Archiver};
 use crate::recovery::backup;
-use crate::sizes::MESSAGE_BYTES_MAX;
-use crate::sizes::backlog_bytes_max;
+use crate::sizes::{MESSAGE_BYTES_MAX, backlog_bytes_max};
 use crate::store::Event;
 use crate::system::{UserEvent, UserStore};
 
@@ -146,7 +144,7 @@ pub(super) fn add_archiver(host: &mut Host) -> Option<Archiver> {
 
 fn enable_backups(host: &mut Host) {
     let relay = host.add_relay(backup::SERVICE);
-    let serving = host.backups().start(host.stores.clone(), host.settings.groups, relay, Arc::clone(&host.disk));
+    let serving = host.backups().start(host.stores.clone(), relay, Arc::clone(&host.disk));
     host.spawn(serving);
 }
 
@@ -327,8 +325,8 @@ impl Lifecycle {
         self.tasks.spawn(free_space::run(Arc::clone(disk), port.clone(), Arc::clone(metrics)));
         self.tasks.spawn(used_space::run(Arc::clone(disk), Arc::clone(metrics)));
         let member_client = Arc::clone(member_client);
-        let groups = settings.groups;
-        self.tasks.spawn(async move { member_client.follow_catch_up(groups).await });
+
+        self.tasks.spawn(async move { member_client.follow_catch_up().await });
         if let Some(archiver) = self.archiver.take() {
             self.tasks.spawn(archiver.run(ClusterId(identity.cluster), log, self.signals.fatal.clone()));
         }

@@ -398,7 +398,7 @@ mod tests {
         let mistakes: [fn(&mut Settings); 9] = [
             |settings| *settings = Settings::new("unlisted", &settings.data_dir, &[("a", "a")]),
             |settings| settings.initial_cluster.push(("a".into(), "b".into())),
-            |settings| settings.groups = 0,
+            |settings| settings.storage.segment_bytes = 0,
             |settings| settings.consensus.heartbeat_interval = Duration::ZERO,
             |settings| settings.consensus.heartbeat_interval = Duration::MAX,
             |settings| settings.consensus.drift_ppm = 500_000,

@@ -10,7 +10,7 @@ use super::setup::Host;
 use crate::handle::clock::wall_ms;
 use crate::ids::FIRST_GROUP;
 use crate::limits;
-use crate::machine::{FirstGroup, MemberConfig, MemberLimits, OtherGroups};
+use crate::machine::{FirstGroup, MemberConfig, MemberLimits};
 use crate::recovery::ArchiveSettings;
 use crate::sizes::{REQUEST_BYTES_CEILING, backlog_bytes_max};
 use crate::state_files::StateFiles;
@@ -89,8 +89,7 @@ pub(super) fn member_config(
         ..usual
     };
 
-    let mut rows = files.iter().map(|file| file.clone() as _);
-    let store = rows.next().expect("group 0 has a file");
+    let store = files.get(FIRST_GROUP).clone();
     MemberConfig {
         cluster: ClusterId(identity.cluster),
         node,
@@ -106,7 +105,7 @@ pub(super) fn member_config(
         limits,
         protocols: consensus.protocols.clone(),
         first: FirstGroup { replica, recovered: Recovered { formed: voters, ..logs.first }, store },
-        others: OtherGroups { streams: logs.others, stores: rows.collect() },
+        data_logs: logs.others,
     }
 }
 

@@ -33,8 +33,7 @@ pub struct Settings {
     /// Whether an initial member forms its cluster in spite of `join`, once every address in `join` has reported that
     /// it has no cluster. Default false.
     pub join_or_form: bool,
-    /// The number of replicated logs. It is fixed when the cluster forms. Default 1.
-    pub groups: u32,
+
     /// How the logs are replicated.
     pub consensus: ConsensusSettings,
     /// How the logs are written.
@@ -59,7 +58,7 @@ impl Settings {
             initial_cluster,
             join: Vec::new(),
             join_or_form: false,
-            groups: 1,
+
             consensus: ConsensusSettings::default(),
             storage: StorageSettings::default(),
             limits: LimitValues::default(),
@@ -77,7 +76,7 @@ impl Settings {
         ensure(!self.name.is_empty(), "node.name", "a name")?;
         ensure(!self.peer_addr.is_empty(), "node.initial_cluster", "a list that includes this member")?;
         ensure(are_unique, "node.initial_cluster", "another name and address for each member")?;
-        ensure((1..=1024).contains(&self.groups), "node.groups", "an integer from 1 to 1024")?;
+
         ensure(SEGMENT_BYTES.contains(&storage.segment_bytes), "storage.segment_size", SEGMENT_SIZES)?;
         ensure(consensus.snapshot_entries > 0, "consensus.snapshot_entries", "a positive integer")?;
         ensure(!consensus.heartbeat_interval.is_zero(), "consensus.heartbeat_interval", "a positive duration")?;
@@ -123,7 +122,7 @@ crate::settings! {
 crate::settings! {
     /// The settings of each group's replica. [`triune_consensus::Config`] explains them.
     pub struct ConsensusSettings: Default {
-        /// Consensus protocol: raft, paxos or zab; fixed at bootstrap. Accepts per-group overrides, as in raft,3=zab
+        /// Consensus protocol: raft, paxos or zab; fixed at bootstrap. Accepts per-group overrides, as in raft,2000=zab
         protocols: Protocols = str::parse, shared("consensus.protocol", "protocol", "raft").named("PROTOCOL");
         /// Linearizable read mode: read-index (a heartbeat round) or lease (a leader lease; see
         /// --consensus-clock-drift-max)
@@ -136,14 +135,14 @@ crate::settings! {
         /// Election timeout; each timeout is randomized between this value and twice this value
         election_timeout: Duration = positive_duration,
             shared("consensus.election_timeout", "consensus-election-timeout", "1s").named("DURATION");
-        /// Election priority, 0 to 255; members with a lower value wait longer before starting an election. Groups
-        /// other than 0 are balanced among the voters with the highest value
+        /// Election priority, 0 to 255; members with a lower value wait longer before starting an election. Data
+        /// groups are balanced among the voters with the highest value
         priority: u8 = |text| text.parse().or(Err("an integer from 0 to 255")),
             local("consensus.priority", "consensus-priority", "255").named("PRIORITY");
         /// Reject membership changes until a quorum has been connected for this long; etcd uses 5s
         stabilization_time: Duration = duration,
             shared("consensus.stabilization_time", "consensus-stabilization-time", "0").named("DURATION");
-        /// Replace a voter that has been unreachable for this long, or for at most 30s in global groups; 0 disables
+        /// Replace a voter that has been unreachable for this long, or for at most 30s in group 0; 0 disables
         /// replacement
         replace_after: Duration = replace_after,
             shared("consensus.replace_after", "consensus-replace-after", "5m").named("DURATION");

@@ -6,12 +6,14 @@ use std::time::Duration;
 
 use tokio::time::{sleep, timeout};
 use triune_storage::bucket::ObjectStore;
+use triune_transport::GroupId;
 
 use super::end::End;
 use super::lifecycle::add_archiver;
 use super::setup::Host;
 use crate::api::Call;
 use crate::handle::MemberClient;
+use crate::ids::FIRST_GROUP;
 use crate::recovery::StartError;
 use crate::recovery::archive::Archive;
 use crate::recovery::archiver::on_archive;
@@ -42,14 +44,14 @@ impl Host {
         let Some(parent) = promoted_from(&*self.disk) else { return };
         let archive = Archive::new(bucket, parent);
         let member_client = Arc::clone(&self.member_client);
-        let groups = self.settings.groups;
+
         let has_lag_max = self.archive.as_ref().is_some_and(|settings| !settings.lag_max.is_zero());
         let status = Arc::clone(&self.metrics.archive);
         self.spawn(async move {
             while has_lag_max && !status.get().is_some_and(|status| status.has_admitted_writes()) {
                 sleep(POLL_INTERVAL).await;
             }
-            while !try_write(&member_client, groups).await {
+            while !try_write(&member_client).await {
                 sleep(POLL_INTERVAL).await;
             }
             while let Err(error) = on_archive(&archive, Archive::put_serving).await {
@@ -61,14 +63,12 @@ impl Host {
 }
 
 /// Commits an entry in each group that this member hosts. Returns whether that worked, and the others have leaders.
-async fn try_write(member_client: &MemberClient, global_groups: u32) -> bool {
+async fn try_write(member_client: &MemberClient) -> bool {
     if member_client.not_ready().await.is_some() {
         return false;
     }
     let topology = member_client.topology().borrow().clone();
-    let mut hosted = Vec::from_iter(0..global_groups);
-    hosted.extend(topology.hosted.iter().map(|group| group.0));
-    for group in hosted {
+    for GroupId(group) in [FIRST_GROUP].into_iter().chain(topology.hosted.iter().copied()) {
         if member_client.execute(Call::Probe { group }).await.is_err() {
             return false;
         }

@@ -239,9 +239,7 @@ impl<E: LeaderState> Instance for E {
     }
 
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {
-        if E::IN_DATA_GROUPS {
-            Engine::on_gossip(self, group, gossip);
-        }
+        Engine::on_gossip(self, group, gossip);
     }
 
     fn can_defer_flush(&self) -> bool {

@@ -18,9 +18,11 @@ use super::instance::{Loaded, LoadedStore, Outbox};
 use super::instances::Stores;
 use crate::error::{RequestError, StateError};
 use crate::format::command::{CommandError, Payload};
-use crate::ids::{FIRST_DATA_GROUP, FIRST_GROUP, is_data_group};
+use crate::ids::FIRST_GROUP;
 use crate::rng::Rng;
-use crate::store::{BackupGuard, Context, Engine, Groups, LeaderState, Op, Operation, Query, Reply, id_of};
+use crate::store::{
+    BackupGuard, Context, Engine, Groups, LeaderState, Op, Operation, Query, Reply, RestoredGroup, id_of,
+};
 
 /// The constants of an `Engine`.
 #[derive(Debug)]
@@ -33,7 +35,7 @@ pub(super) struct Constants {
     pub(super) scattered_tables: &'static [Table],
     pub(super) file_tables: &'static [Table],
     pub(super) in_every_group: bool,
-    pub(super) in_data_groups: bool,
+
     pub(super) wait_max: Nanos,
     pub(super) write_bytes_min: usize,
     pub(super) is_multiplexed: bool,
@@ -45,7 +47,7 @@ pub(super) struct Constants {
 impl Constants {
     /// Whether the group has this store. Group 0 has every store.
     pub(super) fn is_in(&self, group: GroupId) -> bool {
-        if is_data_group(group) { self.in_data_groups } else { self.in_every_group || group == FIRST_GROUP }
+        self.in_every_group || group == FIRST_GROUP
     }
 }
 
@@ -66,6 +68,7 @@ pub(super) trait Kind: fmt::Debug + Send + Sync {
     fn is_full(&self, groups: &mut dyn Iterator<Item = &Stores>) -> bool;
     fn coordinate(&self, groups: &mut dyn AllGroups);
     fn stored_revision(&self, rows: &dyn StoreView) -> Result<i64, StateError>;
+    fn convert_global_groups(&self, groups: &[RestoredGroup]) -> Result<(), StateError>;
     fn freeze(&self, id: u64, ms: u64) -> Option<(Op, Reply)>;
     fn layout_query(&self) -> Option<Query>;
     fn layout_version(&self, reply: Reply) -> Option<u64>;
@@ -89,7 +92,7 @@ impl<E: LeaderState> Typed<E> {
             scattered_tables: E::SCATTERED_TABLES,
             file_tables: E::FILE_TABLES,
             in_every_group: E::IN_EVERY_GROUP,
-            in_data_groups: E::IN_DATA_GROUPS,
+
             wait_max: E::WAIT_MAX,
             write_bytes_min: E::WRITE_BYTES_MIN,
             is_multiplexed: E::IS_MULTIPLEXED,
@@ -147,6 +150,10 @@ impl<E: LeaderState> Kind for Typed<E> {
         E::stored_revision(rows)
     }
 
+    fn convert_global_groups(&self, groups: &[RestoredGroup]) -> Result<(), StateError> {
+        E::convert_global_groups(groups)
+    }
+
     fn freeze(&self, id: u64, ms: u64) -> Option<(Op, Reply)> {
         let BackupGuard::Freeze { op, success } = E::backup_guard()? else { return None };
         Some((Op::from(op(id, ms)), Reply::of(success)))
@@ -171,10 +178,9 @@ pub(super) fn no_such_store() -> RequestError {
 /// [`Groups`] for any store. The state machine implements it.
 pub(crate) trait AllGroups {
     fn now(&self) -> Nanos;
-    fn count(&self) -> u32;
-    fn data_groups(&self) -> u32;
-    /// The lowest group with a replica here whose number is at least `from`.
-    fn next_hosted(&self, from: GroupId) -> Option<GroupId>;
+    fn added_groups(&self) -> u32;
+    /// The lowest group with a replica here whose number is above `after`.
+    fn next_hosted(&self, after: GroupId) -> Option<GroupId>;
     fn stores(&self, group: GroupId) -> Option<&Stores>;
     fn leads(&self, group: GroupId) -> bool;
     fn propose(&mut self, group: GroupId, op: Op);
@@ -190,16 +196,12 @@ impl<E: LeaderState> Groups<E> for GroupsOf<'_, E> {
         self.0.now()
     }
 
-    fn count(&self) -> u32 {
-        self.0.count()
-    }
-
-    fn data_groups(&self) -> u32 {
-        self.0.data_groups()
+    fn added_groups(&self) -> u32 {
+        self.0.added_groups()
     }
 
     fn hosted_data_groups(&self) -> impl Iterator<Item = GroupId> {
-        std::iter::successors(self.0.next_hosted(FIRST_DATA_GROUP), |last| self.0.next_hosted(GroupId(last.0 + 1)))
+        std::iter::successors(self.0.next_hosted(FIRST_GROUP), |last| self.0.next_hosted(*last))
     }
 
     fn other<O: Engine>(&self, group: GroupId) -> Option<&O> {

@@ -28,7 +28,7 @@ use crate::format::command::{
 };
 use crate::format::shared::GENERATION_TABLE;
 use crate::rng::Rng;
-use crate::store::{LeaderRequest, LeaderState, Op, Ops, Query, Reply};
+use crate::store::{LeaderRequest, LeaderState, Op, Ops, Query, Reply, RestoredGroup};
 use crate::system::{SystemStore, UserStore};
 use crate::users::Principal;
 
@@ -243,7 +243,7 @@ impl StoreList {
     }
 
     pub(crate) fn can_use_data_groups(&self) -> bool {
-        self.constants().any(|constants| constants.in_data_groups)
+        self.constants().any(|constants| constants.in_every_group)
     }
 
     pub(crate) fn coordinate(&self, groups: &mut dyn AllGroups) {
@@ -255,6 +255,14 @@ impl StoreList {
     /// Reads the revision from the rows of group 0. It is 0 if no store has one.
     pub(crate) fn stored_revision(&self, rows: &dyn StoreView) -> Result<i64, StateError> {
         self.0.iter().map(|kind| kind.stored_revision(rows)).sum()
+    }
+
+    /// See `Engine::convert_global_groups`.
+    pub(crate) fn convert_global_groups(&self, groups: &[RestoredGroup]) -> Result<(), StateError> {
+        for kind in self.0.iter() {
+            kind.convert_global_groups(groups)?;
+        }
+        Ok(())
     }
 
     /// Returns the operation and the successful reply of each `BackupGuard::Freeze` in this group.

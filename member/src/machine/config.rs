@@ -47,8 +47,8 @@ pub struct MemberConfig {
     pub protocols: Protocols,
     /// Group 0's log and rows.
     pub first: FirstGroup,
-    /// The logs and rows of all other groups.
-    pub others: OtherGroups,
+    /// The log and the hard state of each data group on the disk. The member requests their rows later.
+    pub data_logs: BTreeMap<GroupId, Recovered>,
 }
 
 /// The recovered on-disk state of group 0.
@@ -60,16 +60,6 @@ pub struct FirstGroup {
     pub recovered: Recovered,
     /// The group's store file.
     pub store: Arc<dyn OrderedStore>,
-}
-
-/// The recovered on-disk state of the other groups.
-#[derive(Debug)]
-pub struct OtherGroups {
-    /// The log and the hard state of each group. The member fills in `applied` and `formed`.
-    pub streams: BTreeMap<GroupId, Recovered>,
-    /// The rows of the global groups, from 1 on. The number must match the cluster's, or the member stops. It requests
-    /// the rows of its data groups later.
-    pub stores: Vec<Arc<dyn OrderedStore>>,
 }
 
 /// Bounds on what a member accepts and holds.

@@ -44,7 +44,7 @@ use crate::store::{Engine, Setup};
 use crate::system::op::{FormCluster, MemberUpdate};
 use crate::system::{MemberRecord, UserStore, first_records};
 use crate::users::Accounts;
-pub use config::{BulkLimits, FirstGroup, MemberConfig, MemberLimits, OtherGroups};
+pub use config::{BulkLimits, FirstGroup, MemberConfig, MemberLimits};
 use data_log::DataLog;
 use forward::Forward;
 use frontend::{Frontend, FrontendConfig};
@@ -109,15 +109,12 @@ impl Member {
     /// # Errors
     /// See [`MemberError`]. The member must not start.
     pub fn recover(config: MemberConfig, now: Nanos) -> Result<Self, MemberError> {
-        let stored = read_global_groups(&config)?;
-        let groups = stored.len() as u32;
+        let stored = read_first_group(&config)?;
         // The latest time that a leader has stamped on an applied entry. The member's clock must not start behind it.
-        let last_time =
-            stored.iter().map(|group| group.applied.time()).max_by_key(|time| time.log_ms).unwrap_or_default();
-        let stamp_ms = last_time.log_ms;
-        let frontend = Frontend::new(frontend_config(&config, groups));
+        let last_time = stored.applied.time();
+        let frontend = Frontend::new(frontend_config(&config));
         let MemberConfig {
-            cluster, node, boot, version_max, wall_ms, stores, limits, protocols, first, others, ..
+            cluster, node, boot, version_max, wall_ms, stores, limits, protocols, first, data_logs, ..
         } = config;
 
         let local = Local {
@@ -131,28 +128,22 @@ impl Member {
             limits: Arc::new(limits.shared.replicated().clone()),
             stores: stores.clone(),
         };
-        for group in &stored {
-            local.require(group.applied.version).map_err(MemberError::Settings)?;
-        }
+        local.require(stored.applied.version).map_err(MemberError::Settings)?;
         let Config { election_min, .. } = first.replica;
-        let setup = Setup { group: FIRST_GROUP, groups, now, election_min };
+        let setup = Setup { group: FIRST_GROUP, now, election_min };
         let mut state = State::new(stored, local, &limits, &setup, protocols.to_string());
 
         // The placement table decides later which data groups are opened, and which are erased.
-        let mut streams = others.streams;
-        let mut data_logs = BTreeMap::new();
-        for (group, log) in streams.extract_if(.., |group, _| is_data_group(*group)) {
-            let log = DataLog::from(log);
-            state.found_log(group, log.owner());
-            data_logs.insert(group, log);
+        let data_logs: BTreeMap<_, _> = data_logs.into_iter().map(|(group, log)| (group, DataLog::from(log))).collect();
+        for (group, log) in &data_logs {
+            state.found_log(*group, log.owner());
         }
 
         let mut queues = Queues::default();
-        // This fills the inboxes with the first messages, such as the one that starts the other groups' replicas.
+        // This fills the inboxes with the first messages, such as the placement table.
         let mut turn = Turn { now, queues: &mut queues, out: &mut Vec::new() };
         state.follow_members(&mut turn).map_err(MemberError::Settings)?;
 
-        let formed = first.recovered.formed.clone();
         let replica = protocols.of(FIRST_GROUP).recover(first.replica.clone(), now, first.recovered);
         let replica = replica.map_err(|source| MemberError::Replica { group: FIRST_GROUP, source })?;
         state.found_first_log(replica.view().last);
@@ -167,14 +158,11 @@ impl Member {
             free_bytes_min: limits.free_bytes_min,
             log_keep: limits.log_keep,
             archive: limits.archive,
-            groups,
             protocols,
             config: first.replica,
-            streams,
             data_logs,
-            formed,
         };
-        let mut clocks = Clocks::new(node, now, wall_ms, stamp_ms);
+        let mut clocks = Clocks::new(node, now, wall_ms, last_time.log_ms);
         if limits.is_read_only {
             clocks.stop_at(last_time);
         }
@@ -359,7 +347,7 @@ impl Member {
         &self.state.system().tables.placement
     }
 
-    /// Returns the position and the digest of every other group that has a replica here.
+    /// Returns the position and the digest of every data group that has a replica here.
     pub fn groups(&self) -> impl Iterator<Item = (GroupId, Position, u64)> {
         self.state.groups.values().skip(1).map(|group| (group.id, group.applied.position, group.digest()))
     }
@@ -442,29 +430,23 @@ impl Machine for Member {
     }
 }
 
-/// Reads the state of every global group, in the order of their numbers.
-fn read_global_groups(config: &MemberConfig) -> Result<Vec<StoredState>, MemberError> {
-    let files = [&config.first.store].into_iter().chain(&config.others.stores);
-    let mut groups = Vec::new();
-    for (group, rows) in (0..).map(GroupId).zip(files) {
-        let stored = StoredState::read(&config.stores, group, Arc::clone(rows));
-        let mut stored = stored.map_err(|source| MemberError::State { group, source })?;
-        // No log entry records the initial configuration.
-        if stored.applied.position == Position::ZERO {
-            stored.applied.config = Arc::new(config.first.recovered.formed.clone().unwrap_or_default());
-        }
-        groups.push(stored);
+fn read_first_group(config: &MemberConfig) -> Result<StoredState, MemberError> {
+    let stored = StoredState::read(&config.stores, FIRST_GROUP, Arc::clone(&config.first.store));
+    let mut stored = stored.map_err(|source| MemberError::State { group: FIRST_GROUP, source })?;
+    // No log entry records the initial configuration.
+    if stored.applied.position == Position::ZERO {
+        stored.applied.config = Arc::new(config.first.recovered.formed.clone().unwrap_or_default());
     }
-    Ok(groups)
+    Ok(stored)
 }
 
-fn frontend_config(config: &MemberConfig, groups: u32) -> FrontendConfig {
+fn frontend_config(config: &MemberConfig) -> FrontendConfig {
     let members = first_records(config.cluster, &config.formed);
     FrontendConfig {
         node: config.node,
         boot: config.boot,
         version_max: config.version_max,
-        form: FormCluster { members, groups, protocols: config.protocols.to_string() },
+        form: FormCluster { members, groups: 1, protocols: config.protocols.to_string() },
         announce: MemberUpdate {
             disk: config.node.0,
             version: config.version.clone(),
@@ -539,7 +521,7 @@ fn route_frame(
     if !forward::is_forward(channel, &frame) {
         return turn.queues.replicator.push_back(ToReplicator::Frame { from, session, frame });
     }
-    let is_known = |group: GroupId| state.groups.contains_key(&group) || is_data_group(group);
+    let is_known = |group: GroupId| group == FIRST_GROUP || is_data_group(group);
     let Some((group, message)) = forward::decode(frame, state.list()).filter(|(group, _)| is_known(*group)) else {
         return tracing::warn!(peer = %from, "dropped a frame that cannot be decoded; check that all members run the same version");
     };

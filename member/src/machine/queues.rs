@@ -137,13 +137,10 @@ pub(super) enum ToReplicator {
     CatchingUp(BTreeSet<GroupId>),
     CaughtUp(GroupId),
     Clock(ToClock),
-    /// Start the replicas of the global groups other than 0. Each has its applied position, unless it is empty.
-    Groups(Vec<(GroupId, Option<SnapshotDescriptor>)>),
-    /// What the other groups should look like, according to group 0 at `index`. `config` is for the groups that
-    /// the placement table does not list.
+    /// The placement table at `index` of group 0, and the voters of group 0 that are not to leave.
     Placement {
         index: Index,
-        config: Arc<Configuration>,
+        first_voters: BTreeSet<NodeId>,
         table: Arc<Placement>,
     },
     /// Start the replica of a data group. It has no applied position if it is empty.

@@ -1,14 +1,11 @@
 //! Replica placement: which member hosts which group. The table is replicated in group 0.
 //!
-//! A row's target lists the disks that should vote. The planner at group 0's leader chooses it. In a cluster without
-//! data groups, it follows the member table instead.
+//! Group 0 is on every member. Up to five of them vote, as `voters.rs` chooses, and the others are learners. Every other
+//! group is a *data group*. It has three voters and no learners, and the stores that are
+//! [in every group](crate::store::Engine::IN_EVERY_GROUP).
 //!
-//! | kind | stores | replicas |
-//! |---|---|---|
-//! | global | all | up to five voters, as many as `voters.rs` chooses; every other member is a learner |
-//! | data | those with [`IN_DATA_GROUPS`](crate::store::Engine::IN_DATA_GROUPS) | three voters, and no learners |
-//!
-//! Every group but 0 has a [`Row`]. A move changes its voters:
+//! Each data group has a [`Row`], whose target lists the disks that should vote. The planner at group 0's leader chooses
+//! it. A move changes the voters:
 //!
 //! ```text
 //! group 0's leader:    plan ─▶ new target ─────────────────────────────────────▶ placed
@@ -45,25 +42,30 @@ use crate::rng::mix;
 /// The placement table.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
-    /// A row for every group but 0.
+    /// A row for each data group.
     pub rows: BTreeMap<GroupId, Row>,
     /// How fast groups move, as an operator has set it.
     pub throttle: Throttle,
 }
 
 impl Placement {
-    /// Whether the cluster has data groups. Without them, every group follows the voters of group 0.
+    /// Whether the cluster has any group but 0.
     pub fn has_data_groups(&self) -> bool {
-        self.data_groups() > 0
+        !self.rows.is_empty()
     }
 
     /// Lists the rows of the data groups.
     pub fn data_rows(&self) -> impl Iterator<Item = (GroupId, &Row)> {
-        self.rows.range(FIRST_DATA_GROUP..).map(|(group, row)| (*group, row))
+        self.rows.iter().map(|(group, row)| (*group, row))
     }
 
     /// Returns the number of data groups.
     pub fn data_groups(&self) -> u32 {
+        self.rows.len() as u32
+    }
+
+    /// Returns the number of data groups from [`FIRST_DATA_GROUP`] on.
+    pub fn added_groups(&self) -> u32 {
         self.rows.last_key_value().map_or(0, |(last, _)| (last.0 + 1).saturating_sub(FIRST_DATA_GROUP.0))
     }
 
@@ -89,7 +91,7 @@ pub struct Row {
     #[prost(bool, tag = "4")]
     is_moving: bool,
     /// The disks that must keep their replicas, each with the `version` at which it came. That is 0 for an initial
-    /// member, and in a global group.
+    /// member.
     #[prost(btree_map = "fixed64, uint64", tag = "5")]
     since: BTreeMap<u64, u64>,
     /// The first configuration, which no log entry records.
@@ -161,8 +163,8 @@ impl Row {
         let since = *self.since.get(&disk.0)?;
         #[cfg(feature = "mutants")]
         let since = if crate::Mutant::ReplicaIdReused.is_injected() { 0 } else { since };
-        // With 0, the replica is an initial member or belongs to a global group, and votes under its disk ID. Any other
-        // ID is derived from the move that brought the disk, so it differs at each return.
+        // With 0, the replica is an initial member, and votes under its disk ID. Any other ID is derived from the move
+        // that brought the disk, so it differs at each return.
         Some(if since == 0 { disk } else { NodeId(mix(disk.0 ^ mix(since)).max(1)) })
     }
 
@@ -181,12 +183,12 @@ impl Row {
     }
 
     /// Begins a move at `index` of group 0's log, unless only the order of the target changes.
-    pub(crate) fn retarget(&mut self, group: GroupId, target: Vec<u64>, index: u64) {
+    pub(crate) fn retarget(&mut self, target: Vec<u64>, index: u64) {
         if BTreeSet::from_iter(&target) != BTreeSet::from_iter(&self.target) {
             self.version = index;
             self.is_moving = true;
             for disk in &target {
-                self.since.entry(*disk).or_insert(if is_data_group(group) { index } else { 0 });
+                self.since.entry(*disk).or_insert(index);
             }
         }
         self.target = target;
@@ -216,9 +218,9 @@ impl Throttle {
     pub const BYTES_PER_S_MIN: u64 = 1 << 20;
 }
 
-/// The maximum number of voters of a global group.
+/// The maximum number of voters of group 0.
 pub(crate) const VOTERS_MAX: usize = 5;
 /// The voters of a data group. A smaller cluster gives it all its members.
 pub const DATA_VOTERS: usize = 3;
-/// The maximum number of members of a cluster. Each gets every write of the global groups.
+/// The maximum number of members of a cluster. Each gets every write of group 0.
 pub const MEMBERS_MAX: usize = 128;

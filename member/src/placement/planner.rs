@@ -1,4 +1,4 @@
-//! Chooses the voters of groups. It is a pure function, and plans one kind of group at a time.
+//! Chooses the voters of the data groups. It is a pure function.
 //!
 //! In this order, it
 //! 1. replaces the voters that are leaving or dead, adds those that are missing, and drops those that are too many;
@@ -10,8 +10,7 @@
 //! that is down keeps its groups until it counts as dead. Even then it keeps those in which its successor would give a
 //! zone the majority.
 //!
-//! The leader of group 0 calls `Plan::new`, then `balanced`, and logs the changes. Global groups and data groups are
-//! planned separately.
+//! The leader of group 0 calls `Plan::new`, then `balanced`, and logs the changes.
 
 #![expect(clippy::indexing_slicing, reason = "hosts and groups are named by positions that this file makes")]
 

@@ -18,7 +18,7 @@ pub struct PlacementStatus {
 /// Where one group is. Members appear as their disk IDs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupPlacement {
-    /// The group's number. [`is_data_group`](super::is_data_group) returns its kind.
+    /// The group's number.
     pub group: GroupId,
     /// The leader, or `None` if this member knows of none.
     pub leader: Option<NodeId>,

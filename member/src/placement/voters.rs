@@ -1,4 +1,4 @@
-//! Chooses the voters of group 0, for maximum fault tolerance. Their number holds for all global groups.
+//! Chooses the voters of group 0, for maximum fault tolerance.
 //!
 //! More voters are not always safer. Of four voters in the zones a, a, b and c, zone a has half, so its loss stops the
 //! group. With one of those two as a learner, any zone may fail. Likewise, a dead voter raises the size of a majority

@@ -17,7 +17,6 @@
 //!
 //! The member of a [standby](super::standby) has no log. It becomes a new cluster at the last whole cut on its disk.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::{fmt, io};
@@ -26,7 +25,7 @@ use prost::Message as _;
 use triune_consensus::{Configuration, Forced, RecoverError, Recovered};
 use triune_storage::{
     Disk, DiskError, DiskMode, FileDisk, Forcing, Identity, IdentityError, ListedMember, LockError, OpenError,
-    RecoveredStream, StoreError, StreamId, Wal, WalConfig, WalError, layout,
+    StoreError, StreamId, Wal, WalConfig, WalError, layout,
 };
 use triune_transport::{ClusterId, GroupId, NodeId};
 
@@ -34,11 +33,10 @@ use super::archive::WallTime;
 use super::restore;
 use super::standby::{Directory, Founding, Position, StandbyError};
 use crate::api::FIRST_GROUP;
-use crate::error::{OlderFormat, StateError, StoresMismatch};
+use crate::error::{GlobalGroups, OlderFormat, StateError, StoresMismatch};
 use crate::format::applied_state::applied_descriptor;
 use crate::list::StoreList;
 use crate::machine::data_log::{DataLog, Owner};
-use crate::placement::FIRST_DATA_GROUP;
 use crate::protocols::Protocols;
 use crate::random::random_id;
 use crate::state_files::{OnLostState, StateFiles, read_state};
@@ -95,8 +93,8 @@ pub enum ContentsError {
     #[error("nothing was changed, because the cluster has data groups: leave --exact out")]
     ExactWithDataGroups,
     #[error(
-        "nothing was changed, because records would be lost:{0}\nRestore a backup, recover another member, or pass \
-         --allow-empty to continue without these records"
+        "nothing was changed, because data would be lost:{0}\nRestore a backup, recover another member, or pass \
+         --allow-empty to continue without that data"
     )]
     MissingReplicas(String),
     #[error("it belongs to a standby that has not finished its import; recover another member")]
@@ -122,6 +120,8 @@ pub enum ContentsError {
     StateUnreadable(#[source] StateError),
     #[error(transparent)]
     OlderFormat(#[from] OlderFormat),
+    #[error(transparent)]
+    GlobalGroups(#[from] GlobalGroups),
     #[error(transparent)]
     Stores(#[from] StoresMismatch),
     #[error(transparent)]
@@ -168,6 +168,7 @@ fn force(
         return Err(ContentsError::NoMember);
     };
     OlderFormat::check(identity.format)?;
+    GlobalGroups::check(identity.groups)?;
     if let Some(name) = &options.name
         && *name != identity.name
     {
@@ -251,8 +252,8 @@ fn force_standby(
 /// What the directory holds.
 #[derive(Debug)]
 struct Found {
-    /// What is forced in each global group.
-    groups: Vec<(GroupId, Forced)>,
+    /// What is forced in group 0.
+    first: Forced,
     data: Vec<DataGroup>,
     members: Vec<MemberRecord>,
 }
@@ -275,7 +276,9 @@ impl fmt::Display for DataGroup {
         let voters = self.voters.join(", ");
         match (self.is_complete, entries) {
             (true, _) => write!(f, "group {id}: all {entries} entries stay"),
-            (false, 0) => write!(f, "group {id}: its partitions become EMPTY; its records are on {voters}"),
+            (false, 0) => {
+                write!(f, "group {id}: its partitions and cache slots become EMPTY; their data is on {voters}")
+            }
             (false, _) => {
                 write!(f, "group {id}: only an unfinished copy of {entries} entries stays; all are on {voters}")
             }
@@ -283,8 +286,7 @@ impl fmt::Display for DataGroup {
     }
 }
 
-/// Makes `node` the only voter of every global group, in one write. Calls `before_write` after all checks and
-/// before that write.
+/// Makes `node` the only voter of group 0, in one write. Calls `before_write` after all checks and before that write.
 fn force_log(
     disk: &Arc<dyn Disk>,
     stores: &StoreList,
@@ -310,23 +312,10 @@ fn force_log(
         .then(|| Configuration::of(identity.listed.iter().map(|member| NodeId(member.disk))));
     let mut files = StateFiles::open_first(disk, stores, &found.streams, OnLostState::Reject)
         .map_err(ContentsError::StateUnreadable)?;
-    // The log has one stream for each group, under the group's number. Those of the data groups are the highest.
-    let mut streams = found.streams;
-    let data_logs = streams.split_off(&StreamId(FIRST_DATA_GROUP.0));
-    let global_groups = streams.keys().map(|stream| stream.0 + 1).max().unwrap_or(1);
-    // This checks the files of every group, because the only member of the new cluster could not start without them.
-    if global_groups > 1 {
-        files.open_shared(global_groups).map_err(ContentsError::StateUnreadable)?;
-    }
-    let (_, members) = read_state(&**files.get(FIRST_GROUP)).map_err(ContentsError::StateUnreadable)?;
-    // The applied position of each group's state file.
-    let mut descriptors = BTreeMap::new();
-    for (group, file) in (0..).map(GroupId).zip(files.iter()) {
-        if let Some(descriptor) = applied_descriptor(&*file.view()?)? {
-            descriptors.insert(group, descriptor);
-        }
-    }
-    streams.entry(StreamId(FIRST_GROUP.0)).or_insert_with(RecoveredStream::default);
+    let (applied, members) = read_state(&**files.get(FIRST_GROUP)).map_err(ContentsError::StateUnreadable)?;
+    // The log has one stream for each group, under the group's number.
+    let log_of = |group: GroupId| found.streams.get(&StreamId(group.0)).map(Recovered::from_log).unwrap_or_default();
+
     let force = |group, from| {
         let context = ConfigContext { is_exact, ..ConfigContext::forced(&identity.name, identity.disk) };
         let context = context.encode_to_vec().into();
@@ -335,18 +324,12 @@ fn force_log(
             error => ContentsError::Replica(group, error),
         })
     };
-    let mut groups = Vec::new();
-    for (stream, recovered) in &streams {
-        let group = GroupId(stream.0);
-        let from =
-            Recovered { applied: descriptors.remove(&group), formed: voters.clone(), ..Recovered::from_log(recovered) };
-        groups.push((group, force(group, from)?));
-    }
+    let first = force(FIRST_GROUP, Recovered { applied, formed: voters, ..log_of(FIRST_GROUP) })?;
 
     let table = System::read(&*files.get(FIRST_GROUP).view()?)?.placement;
     let mut data = Vec::new();
     for (id, row) in table.data_rows() {
-        let log = DataLog::from(data_logs.get(&StreamId(id.0)).map(Recovered::from_log).unwrap_or_default());
+        let log = DataLog::from(log_of(id));
         let is_here = row.names(NodeId(identity.disk)) && log.owner() != Owner::Erased;
         let mut entries = 0;
         if is_here {
@@ -360,11 +343,10 @@ fn force_log(
         data.push(DataGroup { id, entries, is_complete, voters: voters.map(|member| member.name.clone()).collect() });
     }
 
-    let found = Found { groups, data, members };
+    let found = Found { first, data, members };
     before_write(&found)?;
-    let batches: Vec<_> = found.groups.iter().filter_map(|(_, forced)| forced.batch.clone()).collect();
-    if !batches.is_empty() {
-        wal.append_reserved(&batches)?;
+    if let Some(batch) = &found.first.batch {
+        wal.append_reserved(std::slice::from_ref(batch))?;
         wal.sync()?;
     }
     wal.close()?;
@@ -410,7 +392,7 @@ struct Survivor {
 
 impl fmt::Display for Survivor {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { identity, forcing, found: Found { groups, data, members }, .. } = self;
+        let Self { identity, forcing, found: Found { first, data, members }, .. } = self;
         let name = &identity.name;
         if self.was_interrupted {
             writeln!(f, "completing an interrupted recovery")?;
@@ -422,16 +404,14 @@ impl fmt::Display for Survivor {
             ClusterId(forcing.cluster)
         )?;
         writeln!(f, "{name} gets disk ID {} (previously {})", NodeId(forcing.disk), NodeId(identity.disk))?;
-        for (group, forced) in groups {
-            let voters = forced.was.voters.union(&forced.was.outgoing).count();
-            let unconfirmed = forced.at.index.0.saturating_sub(forced.commit.0 + 1);
-            writeln!(
-                f,
-                "group {group}: {name} becomes the only voter (previously {voters}); all {} entries stay, including \
-                 {unconfirmed} that were not known to be committed",
-                forced.at.index.0 - 1,
-            )?;
-        }
+        let voters = first.was.voters.union(&first.was.outgoing).count();
+        let unconfirmed = first.at.index.0.saturating_sub(first.commit.0 + 1);
+        writeln!(
+            f,
+            "group 0: {name} becomes the only voter (previously {voters}); all {} entries stay, including {unconfirmed} \
+             that were not known to be committed",
+            first.at.index.0 - 1,
+        )?;
         for group in data {
             writeln!(f, "{group}")?;
         }

@@ -13,8 +13,8 @@
 //! 5. A third line says that the directory has only one initial member's data groups. It differs between members.
 //!    Without it, the directory has all of them until the cluster has formed.
 //!
-//! [`Destination::fill`] runs before the member is opened. The first start calls `check_share`, `check_groups` and
-//! `pending`, and `finish` once the cluster has formed.
+//! [`Destination::fill`] runs before the member is opened. The first start calls `check_share` and `pending`, and
+//! `finish` once the cluster has formed.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -27,8 +27,7 @@ use triune_transport::{ClusterId, GroupId, NodeId};
 use super::StartError;
 use super::archive::Manifest;
 use crate::api::FIRST_GROUP;
-use crate::error::{BoxError, OlderFormat, StateError, with_causes};
-use crate::format::applied_state::applied_descriptor;
+use crate::error::{BoxError, GlobalGroups, OlderFormat, StateError, with_causes};
 use crate::format::restore::{self, Rewind};
 use crate::list::{StoreList, StoredState};
 use crate::state_files::StateFiles;
@@ -66,7 +65,7 @@ impl<'a> Destination<'a> {
     ) -> Result<i64, RestoreError> {
         let scope = self.scope.for_data_groups(origin.data_groups.iter().copied());
         let mut revision = 0;
-        restore(self.dir, self.stores, origin.groups, scope, |files| {
+        restore(self.dir, self.stores, scope, |files| {
             import(files)?;
             revision = detach_all(files, origin, self.rewind)?;
             // Loading the rows only checks them, so that a bad backup fails here and not at the first start.
@@ -87,8 +86,7 @@ pub struct Origin {
     pub name: String,
     /// `None` for data of another system, such as an etcd snapshot.
     pub cluster: Option<ClusterId>,
-    /// The number of global groups.
-    pub groups: u32,
+
     /// All data groups, also those that this initial member does not get.
     pub data_groups: Vec<GroupId>,
 }
@@ -99,7 +97,7 @@ impl Origin {
         Self {
             name: format!("archive {cluster} cut {}", cut.key.log_ms),
             cluster: Some(cluster),
-            groups: cut.global_groups(),
+
             data_groups: cut.data_groups().collect(),
         }
     }
@@ -107,13 +105,13 @@ impl Origin {
     /// Returns the line that the directory keeps until its first start. Only initial members with equal lines form a
     /// cluster, so it has all that their results depend on.
     pub fn describe(&self, revision: i64, rewind: Rewind) -> String {
-        let Self { name, groups, data_groups, .. } = self;
+        let Self { name, data_groups, .. } = self;
         let exact = if rewind.is_exact { " exact" } else { "" };
         let promoted = if rewind.is_promotion { PROMOTED_LABEL } else { "" };
         let data = if data_groups.is_empty() { String::new() } else { format!("{DATA_LABEL}{}", data_groups.len()) };
         // Release 0.3.0 detaches the same rows differently, and its line has no version.
         let version = restore::DETACHED_VERSION_MIN;
-        format!("{name} version {version} revision {revision}{exact}{promoted}{data}{GROUPS_LABEL}{groups}")
+        format!("{name} version {version} revision {revision}{exact}{promoted}{data}")
     }
 
     /// Removes what ties a group's imported rows to their old cluster, and records how the new one continues from them.
@@ -176,7 +174,7 @@ pub enum RestoreError {
     Import(BoxError),
 }
 
-/// Creates the state files of `groups` groups in `dir`, and lets `fill` import and [detach](restore::detach) their rows.
+/// Creates the state files in `dir`, and lets `fill` import and [detach](restore::detach) their rows.
 ///
 /// `fill` returns one line that describes the backup. Only directories with equal lines form a cluster. `fill` may
 /// leave out the groups outside `scope`.
@@ -186,7 +184,6 @@ pub enum RestoreError {
 pub fn restore(
     dir: &Path,
     stores: &StoreList,
-    groups: u32,
     scope: RestoreScope,
     fill: impl FnOnce(&mut StateFiles) -> Result<String, BoxError>,
 ) -> Result<(), RestoreError> {
@@ -201,7 +198,7 @@ pub fn restore(
         begin(&*disk)?;
         // The directory may be that of a standby whose first import did not finish.
         remove_if_present(&*disk, layout::IDENTITY)?;
-        let text = fill(&mut StateFiles::open(&disk, stores, groups)?).map_err(RestoreError::Import)?;
+        let text = fill(&mut StateFiles::open(&disk, stores)?).map_err(RestoreError::Import)?;
         Ok(complete(&*disk, &text, scope)?)
     };
     let result = attempt();
@@ -266,7 +263,11 @@ pub(crate) fn pending(disk: &dyn Disk) -> Result<Option<String>, StartError> {
     let format = first.strip_prefix(FORMAT_LABEL).and_then(|number| number.trim().parse().ok());
     // A file without a format line counts as format 0, which is too old.
     OlderFormat::check(format.unwrap_or(0))?;
-    Ok(Some(lines.next().unwrap_or_default().to_owned()))
+    let description = lines.next().unwrap_or_default();
+    // Release 0.3 ends the description with the number of global groups, and imports them without a placement.
+    let groups = description.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse().ok());
+    GlobalGroups::check(groups.unwrap_or(1))?;
+    Ok(Some(description.to_owned()))
 }
 
 /// Rejects a directory that has another initial member's data groups.
@@ -278,21 +279,6 @@ pub(crate) fn check_share(disk: &dyn Disk, own: Option<Share>) -> Result<(), Sta
         }
         _ => Ok(()),
     }
-}
-
-/// Rejects restored data that does not fit the `configured` number of groups.
-///
-/// Partitions never change their group, so a backup of several groups needs as many again.
-pub(crate) fn check_groups(disk: &dyn Disk, configured: u32) -> Result<(), StartError> {
-    let description = pending(disk)?.unwrap_or_default();
-    let groups = description.rsplit_once(GROUPS_LABEL).and_then(|(_, groups)| groups.trim().parse::<u32>().ok());
-    let Some(groups) = groups else { return Ok(()) };
-    // With one global group and no data group, no store has spread over groups yet, so any number fits.
-    let is_spread = groups > 1 || description.contains(DATA_LABEL);
-    if is_spread && groups != configured && groups != configured.min(OLDER_BACKUP_GROUPS_MAX) {
-        return Err(StartError::RestoredWithOtherGroups { groups });
-    }
-    Ok(())
 }
 
 /// Fails if the directory was restored and has not run yet. Call it before joining an existing cluster.
@@ -307,15 +293,9 @@ pub(crate) fn finish(disk: &dyn Disk, mut files: StateFiles, identity: &Identity
     let by_name: BTreeMap<_, _> = identity.listed.iter().map(|member| (&member.name, NodeId(member.disk))).collect();
     let initial_members = Vec::from_iter(by_name.into_values());
     let voters = Configuration::of(initial_members.iter().copied());
-    let groups = files.iter().count() as u32;
-    for store in files.iter() {
-        // The groups that the backup does not have begin empty.
-        if applied_descriptor(&*store.view()?)?.is_some() {
-            restore::attach(&**store, voters.clone())?;
-        }
-    }
 
-    let table = initial_placement::place(&**files.get(FIRST_GROUP), &initial_members, groups)?;
+    restore::attach(&**files.get(FIRST_GROUP), voters)?;
+    let table = initial_placement::place(&**files.get(FIRST_GROUP), &initial_members)?;
     for (group, row) in table.data_rows() {
         if row.names(NodeId(identity.disk)) {
             restore::attach(&**files.add(group)?, row.initial_configuration())?;
@@ -356,7 +336,5 @@ const FORMAT_LABEL: &str = "format ";
 const PROMOTED_LABEL: &str = " promoted";
 const DATA_LABEL: &str = " data ";
 const GROUPS_LABEL: &str = " groups ";
-/// A backup of release 0.3 leaves out the global groups beyond this number.
-const OLDER_BACKUP_GROUPS_MAX: u32 = 64;
 /// What [`layout::retire`] calls the directories it makes.
 pub(crate) const RETIRED: &str = "retired-";

@@ -2,7 +2,7 @@
 
 use triune_storage::DiskError;
 
-use crate::error::{Fatal, OlderFormat};
+use crate::error::{Fatal, GlobalGroups, OlderFormat};
 
 /// A failed check at startup. Except after `Disk`, the operator must act before the member can start.
 #[derive(Debug, thiserror::Error)]
@@ -11,6 +11,8 @@ pub(crate) enum StartError {
     Disk(#[from] DiskError),
     #[error(transparent)]
     OlderFormat(#[from] OlderFormat),
+    #[error(transparent)]
+    GlobalGroups(#[from] GlobalGroups),
     #[error(
         "this data directory is a standby's, or its restore did not finish. Start a standby with --standby, or run \
          `triune recover --force-new-cluster` if its bucket is lost. Otherwise run `triune restore` again"
@@ -21,8 +23,6 @@ pub(crate) enum StartError {
          `triune restore` was given, or empty it and restore it again"
     )]
     RestoredForOtherMember { share: String },
-    #[error("this data directory was restored from a backup with {groups} groups; start it with --groups {groups}")]
-    RestoredWithOtherGroups { groups: u32 },
     #[error(
         "this data directory was restored from a backup, so it can only form a new cluster. Stop the old cluster and \
          use --initial-cluster, or empty the directory and start without --standby to join the running cluster"

@@ -1,4 +1,4 @@
-//! The state files of the groups other than 0. Their rows share one file (`format/shared.rs`).
+//! The state files of the data groups. Their rows share one file (`format/shared.rs`).
 //!
 //! Each group has its own chunks, outside the shared file.
 //!
@@ -30,20 +30,8 @@ pub(crate) struct GroupStores {
 }
 
 impl GroupStores {
-    /// Opens the global groups. `count` includes group 0.
-    pub(crate) fn open(
-        disk: &Arc<dyn Disk>,
-        stores: &StoreList,
-        file: Arc<dyn OrderedStore>,
-        count: u32,
-    ) -> Result<Self, StoreError> {
-        let mut all = Self { file, by_group: BTreeMap::new() };
-        for group in (1..count).map(GroupId) {
-            all.add(disk, stores, group)?;
-        }
-        // A state file makes only the name of its own directory durable, not that of the directory above.
-        disk.sync_dir("")?;
-        Ok(all)
+    pub(crate) const fn new(file: Arc<dyn OrderedStore>) -> Self {
+        Self { file, by_group: BTreeMap::new() }
     }
 
     /// Opens or creates a group's store, unless it is open.

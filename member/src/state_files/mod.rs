@@ -1,6 +1,6 @@
 //! The state files of all groups, as the store thread uses them, and their replacement by a snapshot.
 //!
-//! Group 0 has a file of its own, and all other groups share one (`group_stores.rs`). A snapshot is imported into an
+//! Group 0 has a file of its own, and the data groups share one (`group_stores.rs`). A snapshot is imported into an
 //! empty successor. For group 0 that is a second file, which is then renamed over the first.
 
 mod group_stores;
@@ -35,7 +35,7 @@ pub struct StateFiles {
     first: Arc<dyn StateFile>,
     /// The store file beneath `first`.
     pub(crate) first_rows: Arc<RowStore>,
-    /// The other groups. `None` in a cluster of one group.
+    /// The data groups. `None` until the first is opened.
     shared: Option<GroupStores>,
     shared_rows: Option<Arc<RowStore>>,
     /// The base of the log of each group in the shared file, as of the start.
@@ -62,16 +62,12 @@ pub(crate) enum Successor {
 }
 
 impl StateFiles {
-    /// Opens or creates the files of `groups` global groups in a locked data directory.
+    /// Opens or creates the file of group 0 in a locked data directory.
     ///
     /// # Errors
     /// If the disk fails, or a file is corrupt.
-    pub fn open(disk: &Arc<dyn Disk>, stores: &StoreList, groups: u32) -> Result<Self, StateError> {
-        let mut files = Self::open_first(disk, stores, &BTreeMap::new(), OnLostState::Reject)?;
-        if groups > 1 {
-            files.open_shared(groups)?;
-        }
-        Ok(files)
+    pub fn open(disk: &Arc<dyn Disk>, stores: &StoreList) -> Result<Self, StateError> {
+        Self::open_first(disk, stores, &BTreeMap::new(), OnLostState::Reject)
     }
 
     /// Opens or creates the file of group 0. It is checked against `logs`, and so is the shared file when that is opened.
@@ -112,9 +108,10 @@ impl StateFiles {
     /// As [`Self::open`].
     pub fn add(&mut self, group: GroupId) -> Result<&Arc<dyn StateFile>, StateError> {
         if self.shared.is_none() {
-            self.open_shared(1)?;
+            self.open_shared()?;
         }
         self.shared.as_mut().expect("it was opened").add(&self.disk, &self.stores, group)?;
+        // A state file makes only the name of its own directory durable, not that of the directory above.
         self.disk.sync_dir("").map_err(StoreError::from)?;
         Ok(self.get(group))
     }
@@ -148,8 +145,8 @@ impl StateFiles {
         group == FIRST_GROUP || self.shared.as_ref().is_some_and(|shared| shared.has(group))
     }
 
-    /// Opens or creates the shared file, with the global groups below `groups`.
-    pub(crate) fn open_shared(&mut self, groups: u32) -> Result<(), StateError> {
+    /// Opens or creates the shared file, without any of its groups.
+    fn open_shared(&mut self) -> Result<(), StateError> {
         let rows = open_rows(&self.disk, &self.stores, layout::SHARED_STATE)?;
         if applied_descriptor(&*rows.view()?)?.is_some() {
             return Err(StateError::Invalid(format!("{} is a state file of group 0", layout::SHARED_STATE)));
@@ -164,7 +161,7 @@ impl StateFiles {
         if !lost.is_empty() {
             preserve_chunks(&*self.disk, &lost, self.on_lost_state)?;
         }
-        self.shared = Some(GroupStores::open(&self.disk, &self.stores, file, groups)?);
+        self.shared = Some(GroupStores::new(file));
         self.shared_rows = Some(rows);
         Ok(())
     }

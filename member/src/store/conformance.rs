@@ -98,7 +98,7 @@ struct Replica<E: Engine> {
 
 impl<E: Engine<Settings: Default>> Replica<E> {
     fn open(rows: Arc<dyn OrderedStore>, now: Nanos) -> Self {
-        let setup = Setup { group: crate::ids::FIRST_GROUP, groups: 1, now, election_min: Nanos::from_secs(1) };
+        let setup = Setup { group: crate::ids::FIRST_GROUP, now, election_min: Nanos::from_secs(1) };
         let store = E::new(E::load(&rows).unwrap(), &E::Settings::default(), &setup);
         Self { store, rows, rejected: StoreBatch::default(), now }
     }

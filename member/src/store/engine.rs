@@ -60,10 +60,8 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// The [`Self::TABLES`] whose writes are scattered over their keys, and which are seldom read after `load`.
     /// The member keeps them in an [`LsmStore`](triune_storage::LsmStore). A table can join this list, but never leave it.
     const SCATTERED_TABLES: &'static [Table] = &[];
-    /// Whether every global group has this store. If false, only group 0 has it.
+    /// Whether the [data groups](crate::placement) have this store too. If false, only group 0 has it.
     const IN_EVERY_GROUP: bool = true;
-    /// Whether the [data groups](crate::placement) have this store. At most one store of a member is in them.
-    const IN_DATA_GROUPS: bool = false;
     /// Whether a cluster that was formed without this store may gain it. It must then propose nothing until a client
     /// uses it, because a member that still lacks it stops at its first operation. With several groups, a backup
     /// uses each store that has a [`BackupGuard::Freeze`], so take none until all members have the store.
@@ -222,26 +220,33 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     fn backup_guard() -> Option<BackupGuard<Self>> {
         None
     }
+    /// Converts the rows of a backup with several [global groups](super::GlobalGroups), which become data groups.
+    ///
+    /// `groups` is in order. It has all global groups, and those of the other data groups that this member restores. The
+    /// result for a group must be equal on all members, so it must not depend on another of those data groups.
+    fn convert_global_groups(groups: &[RestoredGroup]) -> Result<(), StateError> {
+        Ok(())
+    }
     /// The bytes in group 0 that count against the member's quota. See [`Space::Quota`].
     fn quota_bytes(&self) -> u64 {
         0
     }
-    /// The bytes that a replica of this store takes on disk. It is called only in data groups, for placement.
+    /// The bytes that a replica of this store takes on disk. The sum over the stores of a data group decides where it fits.
     fn stored_bytes(&self) -> u64 {
         0
     }
-    /// Handles what the leader of a data group has [published](Context::publish). Only the store of group 0 gets it.
+    /// Handles what the leader of a data group has [published](Context::publish). Every store of group 0 gets it.
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {}
     /// Whether later flushes will remove rows that are already dead. A defragmentation waits for them.
     fn is_removing_rows(&self) -> bool {
         false
     }
     /// Whether the stores of all groups on this member together have used up their [`Space::Spare`]. It runs in every
-    /// turn of a busy member. The data groups come first, and then the others in order.
+    /// turn of a busy member.
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
         false
     }
-    /// Does the work that concerns several groups, if there are several.
+    /// Does the work that concerns several groups, if there are several. A store that only group 0 has gets it too.
     ///
     /// It runs at the end of each turn in which any group has had an input or reached a deadline, and of the next turn.
     /// A read that is served immediately does not count. Work that waits for a time needs [`Self::next_turn`].
@@ -270,14 +275,23 @@ pub enum BackupGuard<E: Engine> {
     },
 }
 
+/// One group of a backup, for [`Engine::convert_global_groups`].
+#[derive(Debug)]
+pub struct RestoredGroup {
+    /// The group's number.
+    pub id: GroupId,
+    /// The imported rows of all its stores.
+    pub rows: Arc<dyn OrderedStore>,
+    /// The time of its last entry.
+    pub time: Time,
+}
+
 /// One store's replicas in all groups of a member. [`Engine::coordinate`] gets this at the end of a turn.
 pub trait Groups<E: Engine> {
     /// The member's monotonic clock.
     fn now(&self) -> Nanos;
-    /// How many global groups the cluster has, or 0 until it has formed.
-    fn count(&self) -> u32;
-    /// How many data groups the cluster has.
-    fn data_groups(&self) -> u32;
+    /// How many data groups were [added](crate::placement::Placement::added_groups) to the cluster.
+    fn added_groups(&self) -> u32;
     /// Lists the data groups that have a replica here. It may be far behind.
     fn hosted_data_groups(&self) -> impl Iterator<Item = GroupId>;
     /// Returns the store in a group, or `None` if the member has no such group, or the group does not have the store.
@@ -416,8 +430,7 @@ pub enum Space {
 pub struct Setup {
     /// The group that the store belongs to.
     pub group: GroupId,
-    /// How many global groups the cluster has.
-    pub groups: u32,
+
     /// The member's monotonic clock.
     pub now: Nanos,
     /// The shortest election timeout.
@@ -562,6 +575,10 @@ pub enum Effect<A, O, V, I> {
 pub struct Job<I>(Box<dyn FnOnce() -> I + Send>);
 
 impl<I: 'static> Job<I> {
+    pub(crate) fn new(work: impl FnOnce() -> I + Send + 'static) -> Self {
+        Self(Box::new(work))
+    }
+
     /// Does the work, and returns the input for the store.
     pub fn run(self) -> I {
         (self.0)()
@@ -597,7 +614,7 @@ impl<E: Engine> Context<E> {
     /// Runs `work` on another thread. Its result comes back through [`Engine::input`], even while an entry is paused.
     /// Nothing waits for it at a shutdown.
     pub fn offload(&mut self, work: impl FnOnce() -> E::Input + Send + 'static) {
-        self.effects.push(Effect::Offload(Job(Box::new(work))));
+        self.effects.push(Effect::Offload(Job::new(work)));
     }
 
     /// Requests an early flush, even if no entry is applied.
@@ -618,7 +635,8 @@ impl<E: LeaderState> Context<E> {
     }
 
     /// Sends `gossip` to [`Engine::on_gossip`] on every other member, if this one leads a data group. They get the last
-    /// gossip of a term soon, and may miss earlier ones. Keep it small, and publish again in [`LeaderState::begin`].
+    /// gossip of a term soon, and may miss earlier ones. Keep it small, and publish again in [`LeaderState::begin`]. At most
+    /// one store of a member publishes.
     pub fn publish(&mut self, gossip: Bytes) {
         self.effects.push(Effect::Publish(gossip));
     }

@@ -180,6 +180,11 @@ impl Input {
         Self(OneWay { store: id_of::<E>(), value: Box::new(input) })
     }
 
+    /// Returns a message that no store gets, because no store has the ID 0.
+    pub(crate) fn ignored() -> Self {
+        Self(OneWay { store: 0, value: Box::new(()) })
+    }
+
     /// Returns `None` for a message to another store.
     pub fn get<E: Engine>(&self) -> Option<&E::Input> {
         self.0.get(id_of::<E>())

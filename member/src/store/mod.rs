@@ -16,12 +16,12 @@ mod plain;
 
 pub use self::engine::{
     BackupGuard, Branch, Context, Deferrable, Effect, Engine, Failure, FlushOutcome, FlushPriority, Groups, Job,
-    LeaderReply, LeaderState, Notice, Operation, Origin, Outcome, Setup, Space, Step, Weight,
+    LeaderReply, LeaderState, Notice, Operation, Origin, Outcome, RestoredGroup, Setup, Space, Step, Weight,
 };
 pub(crate) use self::messages::id_of;
 pub use self::messages::{Event, Input, LeaderRequest, Op, Ops, Query, Reply};
 pub use self::plain::{Plain, PlainOp, PlainReply, PlainStore, PlainWrite, RowError, Rows};
-pub use crate::error::{OlderFormat, StateError, StoresMismatch};
+pub use crate::error::{GlobalGroups, OlderFormat, StateError, StoresMismatch};
 pub use crate::format::command::{Body, CommandError, Payload, take_field};
 pub use crate::ids::Ticket;
 pub use crate::rewind::{Jump, Rewound};

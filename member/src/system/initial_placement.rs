@@ -42,7 +42,7 @@ impl Share {
             return true;
         }
         // The replicas of all data groups are assigned to the initial members round-robin.
-        let first = (group.0 - FIRST_DATA_GROUP.0) as usize * DATA_VOTERS;
+        let first = (group.0 % FIRST_DATA_GROUP.0) as usize * DATA_VOTERS;
         (first..first + DATA_VOTERS).any(|turn| turn % self.initial_members == self.position)
     }
 }
@@ -59,7 +59,7 @@ impl fmt::Display for Share {
 pub enum RestoreScope {
     /// Every group, so that any initial member can start with the directory.
     AllGroups,
-    /// The global groups, and the data groups of one initial member.
+    /// Group 0, and the data groups of one initial member.
     Member(Share),
 }
 
@@ -96,16 +96,16 @@ pub fn set_parent(first: &dyn OrderedStore, parent: ClusterId) -> Result<(), Sta
     Ok(first.commit(StoreBatch { ops: vec![row] })?)
 }
 
-/// Writes and returns the placement table of a cluster with `groups` global groups, whose `initial_members` are in the
-/// order of their names. It is idempotent until the member first runs.
+/// Writes and returns the placement table of a cluster whose `initial_members` are in the order of their names. It is
+/// idempotent until the member first runs.
 ///
 /// # Errors
 /// If the store fails, or a row is corrupt.
-pub fn place(first: &dyn OrderedStore, initial_members: &[NodeId], groups: u32) -> Result<Placement, StateError> {
+pub fn place(first: &dyn OrderedStore, initial_members: &[NodeId]) -> Result<Placement, StateError> {
     let reserved = System::read(&*first.view()?)?.placement;
     let mut table = Placement::default();
     if reserved.has_data_groups() {
-        for group in (1..groups).map(GroupId).chain(reserved.data_rows().map(|(group, _)| group)) {
+        for (group, _) in reserved.data_rows() {
             let shares = (0..).map(|position| Share { position, initial_members: initial_members.len() });
             let disks =
                 initial_members.iter().zip(shares).filter(|(_, share)| share.has(group)).map(|(disk, _)| disk.0);

@@ -131,13 +131,7 @@ impl Engine for SystemStore {
     }
 
     fn apply(&mut self, cx: &mut Context<Self>, origin: &Origin, op: Op) -> Outcome<MembershipReply> {
-        let version = self.version;
-        let is_placement = matches!(op, Op::Placement(_));
-        let outcome = self.apply_op(cx, origin, op);
-        if self.version != version && !is_placement {
-            self.tables.follow_members(origin.index);
-        }
-        outcome
+        self.apply_op(cx, origin, op)
     }
 
     fn check(&self, _: &Origin, _: &Op, _: Branch) -> Result<(), Failure> {
@@ -211,7 +205,7 @@ impl SystemStore {
         at: Index,
     ) {
         self.tables.apply_config(config, about, at);
-        self.tables.follow_members(at);
+
         self.version += 1;
         self.answer_changes(cx);
     }

@@ -114,7 +114,7 @@ struct SetProperty {
 pub struct FormCluster {
     #[prost(message, repeated, tag = "1")]
     pub(crate) members: Vec<MemberRecord>,
-    /// The number of global groups.
+    /// The number of [global groups](crate::store::GlobalGroups). Only release 0.3 logged more than 1.
     #[prost(uint32, tag = "2")]
     pub(crate) groups: u32,
     /// The value of `--protocol`.

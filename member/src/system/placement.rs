@@ -2,8 +2,6 @@
 //!
 //! A change was planned on a table that may be outdated when it is applied. So each names the version of the row that it
 //! saw, and is checked against the current members again.
-//!
-//! Without data groups there is no planner, and the rows follow the member table.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,7 +11,6 @@ use prost::Message as _;
 use triune_storage::{Index, Table};
 use triune_transport::{GroupId, NodeId};
 
-use super::reconcile::goal_of_groups;
 use super::tables::{PLACEMENT_PREFIX, System, THROTTLE_KEY};
 use crate::error::RequestError;
 use crate::format::applied_state::META_TABLE;
@@ -30,7 +27,7 @@ impl System {
                 for Target { group, version, disks } in targets {
                     let row = self.placement.rows.get(&GroupId(group)).filter(|row| row.version == version);
                     if let Some(mut row) = row.filter(|row| self.is_valid_target(&disks, row)).cloned() {
-                        row.retarget(GroupId(group), disks, index);
+                        row.retarget(disks, index);
                         rows.push((GroupId(group), row));
                     }
                 }
@@ -46,7 +43,7 @@ impl System {
             // An operator recovers a data group that has lost its majority from one disk, the survivor.
             Change::Recover(Target { group, version, disks }) => {
                 let group = GroupId(group);
-                let row = self.placement.rows.get(&group).filter(|row| is_data_group(group) && row.version == version);
+                let row = self.placement.rows.get(&group).filter(|row| row.version == version);
                 let survivor = disks.first().filter(|disk| self.by_disk(NodeId(**disk)).is_some());
                 let Some((row, survivor)) = row.zip(survivor) else {
                     return Err(RequestError::Invalid("the group changed concurrently; retry".into()));
@@ -68,27 +65,6 @@ impl System {
         Ok(count)
     }
 
-    /// Gives the global groups the voters that the member table has at `index`, unless the planner chooses them. The
-    /// first member table creates their rows.
-    pub(super) fn follow_members(&mut self, Index(index): Index) {
-        if self.groups <= 1 || self.placement.has_data_groups() {
-            return;
-        }
-        let members: Vec<_> = self.members.values().cloned().collect();
-        let voters: Vec<_> = goal_of_groups(&members, &self.config).voters.iter().map(|disk| disk.0).collect();
-        for group in (1..self.groups).map(GroupId) {
-            match self.placement.rows.get(&group) {
-                None => self.put_row(group, Row::with_initial_voters(voters.clone())),
-                Some(row) if row.target().map(|disk| disk.0).eq(voters.iter().copied()) => {}
-                Some(row) => {
-                    let mut row = row.clone();
-                    row.retarget(group, voters.clone(), index);
-                    self.put_row(group, row);
-                }
-            }
-        }
-    }
-
     pub(super) fn put_row(&mut self, group: GroupId, row: Row) {
         let (_, key, value) = placement_row(group, &row);
         self.dirty.insert(key, value);
@@ -97,7 +73,7 @@ impl System {
 
     /// Creates the rows of new data groups.
     fn new_rows(&self, targets: Vec<Target>) -> Result<Vec<(GroupId, Row)>, RequestError> {
-        let first = FIRST_DATA_GROUP.0 + self.placement.data_groups();
+        let first = FIRST_DATA_GROUP.0 + self.placement.added_groups();
         let mut rows = Vec::new();
         // Groups that exist already are skipped. The others must continue the numbers without a gap.
         for (number, Target { group, disks, .. }) in (first..).zip(targets.into_iter().filter(|it| it.group >= first)) {

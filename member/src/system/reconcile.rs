@@ -14,10 +14,10 @@
 //! ```
 //! 1. A step names one disk and the member it is about; the entry it becomes carries both ([`ConfigContext`]).
 //! 2. Steps can run in any order. One that is not possible now is skipped.
-//! 3. A learner joins group 0 first, where it learns which groups exist. Promotions and demotions begin there too, and
-//!    the other groups follow. A disk leaves group 0 last, because its process then stops.
-//! 4. The other groups change their voters by their rows in the [placement table](crate::placement). Without data
-//!    groups, these have the voters of [`goal_of_groups`]. A leaving voter is a learner there until it has left group 0.
+//! 3. The data groups change their voters by their rows in the [placement table](crate::placement). A member is removed
+//!    from group 0 after they have left it, because its process then stops.
+
+use std::collections::BTreeSet;
 
 use triune_consensus::{ConfigChange, Configuration};
 use triune_transport::NodeId;
@@ -72,56 +72,17 @@ pub(crate) fn steps_of_first_group(members: &[MemberRecord], config: &Configurat
     steps
 }
 
-/// The configuration that follows from the member table for the other global groups: that of group 0 without the votes
-/// of the disks that are to leave.
-pub(crate) fn goal_of_groups(members: &[MemberRecord], config: &Configuration) -> Configuration {
+/// The voters of group 0 without the disks that are to leave. Its leader chooses a successor among them.
+pub(crate) fn staying_voters(members: &[MemberRecord], config: &Configuration) -> BTreeSet<NodeId> {
+    let stays = |record: &&MemberRecord| {
+        // Once the member's new disk is a learner, it is about to take over the vote of the old one.
+        record.intent() != Intent::Remove && !config.learners.contains(&NodeId(record.joining_disk))
+    };
+    let disks = members.iter().filter(stays).flat_map(MemberRecord::peers).map(|(disk, _)| disk);
     // Of a joint configuration, only the new half counts.
-    let mut goal = config.left();
-    for record in members {
-        let node = record.node();
-        let joining = NodeId(record.joining_disk);
-        if record.intent() == Intent::Remove {
-            for (disk, _) in record.peers() {
-                demote(&mut goal, disk);
-            }
-            continue;
-        }
-        // A demotion takes the member out of group 0 for a moment. The other groups need not drop it for that.
-        if record.addrs.is_some() && !goal.contains(node) {
-            goal.learners.insert(node);
-        }
-        // The member's new disk has become a learner, so it takes over the vote of the old one.
-        if goal.voters.contains(&node) && goal.learners.contains(&joining) {
-            goal.learners.remove(&joining);
-            demote(&mut goal, node);
-            goal.voters.insert(joining);
-        }
-    }
-    for step in unlisted_disks(members, config) {
-        if let ConfigChange::Remove(node) = step.change {
-            demote(&mut goal, node);
-        }
-    }
-    // Without a table, every disk would count as unlisted. And no group may be left without voters.
-    if members.is_empty() || goal.voters.is_empty() { config.clone() } else { goal }
-}
-
-/// Makes `node` a learner, if it is a voter.
-fn demote(config: &mut Configuration, node: NodeId) {
-    if config.voters.remove(&node) {
-        config.learners.insert(node);
-    }
-}
-
-impl ConfigStep {
-    /// The disk that the step takes out of the cluster, if any. A demoted one stays.
-    pub(crate) const fn dropped_disk(&self) -> Option<NodeId> {
-        match (&self.change, self.intent) {
-            (_, Some((_, Intent::Promote | Intent::Demote))) => None,
-            (ConfigChange::Remove(old) | ConfigChange::Replace { old, .. }, _) => Some(*old),
-            _ => None,
-        }
-    }
+    let staying: BTreeSet<_> = disks.filter(|disk| config.voters.contains(disk)).collect();
+    // The table may not be known yet.
+    if staying.is_empty() { config.voters.clone() } else { staying }
 }
 
 fn step(record: &MemberRecord, disk: NodeId, addr: &str, change: ConfigChange) -> ConfigStep {
@@ -178,8 +139,6 @@ fn unlisted_disks(members: &[MemberRecord], config: &Configuration) -> impl Iter
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     fn record(disk: u64) -> MemberRecord {
@@ -196,28 +155,28 @@ mod tests {
         steps.into_iter().map(|step| step.change).collect()
     }
 
-    /// Steps of group 0, and the goal of the others, for the same table.
-    fn check(members: &[MemberRecord], config: &Configuration, system: &[ConfigChange], goal: &Configuration) {
+    /// Checks the steps of group 0, and the voters that stay.
+    fn check(members: &[MemberRecord], config: &Configuration, system: &[ConfigChange], staying: &[u64]) {
         assert_eq!(changes(steps_of_first_group(members, config)), system);
-        assert_eq!(goal_of_groups(members, config), *goal);
+        assert_eq!(Vec::from_iter(staying_voters(members, config).into_iter().map(|disk| disk.0)), staying);
     }
 
     #[test]
     fn a_table_that_agrees_asks_for_nothing() {
         let members = [record(10), record(20), MemberRecord { learner: true, ..record(30) }];
-        check(&members, &config(&[10, 20], &[30]), &[], &config(&[10, 20], &[30]));
-        check(&[], &config(&[10, 20], &[30]), &[], &config(&[10, 20], &[30]));
+        check(&members, &config(&[10, 20], &[30]), &[], &[10, 20]);
+        check(&[], &config(&[10, 20], &[30]), &[], &[10, 20]);
     }
 
     #[test]
     fn an_added_member_is_taken_in_once_it_has_started() {
         let pending = MemberRecord { disk: 0, learner: true, ..record(30) };
-        check(&[record(10), pending.clone()], &config(&[10], &[]), &[], &config(&[10], &[]));
+        check(&[record(10), pending.clone()], &config(&[10], &[]), &[], &[10]);
         let started = MemberRecord { disk: 30, ..pending };
         let members = [record(10), started];
         let add = ConfigChange::AddLearner(NodeId(30));
-        check(&members, &config(&[10], &[]), &[add], &config(&[10], &[]));
-        check(&members, &config(&[10], &[30]), &[], &config(&[10], &[30]));
+        check(&members, &config(&[10], &[]), &[add], &[10]);
+        check(&members, &config(&[10], &[30]), &[], &[10]);
     }
 
     #[test]
@@ -225,8 +184,8 @@ mod tests {
         let new = MemberRecord { learner: true, intent: Intent::Promote.into(), replaces: 140, ..record(30) };
         let members = [record(10), record(20), new];
         let swap = ConfigChange::Replace { old: NodeId(20), new: NodeId(30) };
-        check(&members, &config(&[10, 20], &[30]), &[swap], &config(&[10, 20], &[30]));
-        check(&members, &config(&[10], &[20, 30]), &[ConfigChange::Promote(NodeId(30))], &config(&[10], &[20, 30]));
+        check(&members, &config(&[10, 20], &[30]), &[swap], &[10, 20]);
+        check(&members, &config(&[10], &[20, 30]), &[ConfigChange::Promote(NodeId(30))], &[10]);
     }
 
     #[test]
@@ -242,12 +201,14 @@ mod tests {
     #[test]
     fn removing_a_member_removes_its_incoming_disk() {
         let going = MemberRecord { intent: Intent::Remove.into(), joining_disk: 31, ..record(30) };
-        let steps = steps_of_first_group(&[record(10), record(20), going], &config(&[10, 20, 30], &[31]));
+        let members = [record(10), record(20), going];
+        check(&members, &config(&[10, 20, 30], &[]), &[ConfigChange::Remove(NodeId(30))], &[10, 20]);
+        let steps = steps_of_first_group(&members, &config(&[10, 20, 30], &[31]));
         assert_eq!(steps.len(), 1);
         assert_eq!((&steps[0].change, steps[0].context.removes), (&ConfigChange::Remove(NodeId(30)), true));
         // The other disk is then no longer listed.
         let rest = [record(10), record(20)];
-        check(&rest, &config(&[10, 20], &[31]), &[ConfigChange::Remove(NodeId(31))], &config(&[10, 20], &[31]));
+        check(&rest, &config(&[10, 20], &[31]), &[ConfigChange::Remove(NodeId(31))], &[10, 20]);
     }
 
     #[test]
@@ -255,12 +216,11 @@ mod tests {
         let coming = [record(10), MemberRecord { joining_disk: 21, ..record(20) }];
         let add = ConfigChange::AddLearner(NodeId(21));
         let replace = ConfigChange::Replace { old: NodeId(20), new: NodeId(21) };
-        check(&coming, &config(&[10, 20], &[]), &[add], &config(&[10, 20], &[]));
-        check(&coming, &config(&[10, 20], &[21]), &[replace], &config(&[10, 21], &[20]));
+        check(&coming, &config(&[10, 20], &[]), &[add], &[10, 20]);
+        check(&coming, &config(&[10, 20], &[21]), &[replace], &[10]);
         // Replacing a learner does not change the voters.
         let learner = [record(10), MemberRecord { joining_disk: 21, learner: true, ..record(20) }];
         let steps = steps_of_first_group(&learner, &config(&[10], &[20, 21]));
         assert_eq!((&steps[0].change, steps[0].context.disk), (&ConfigChange::Remove(NodeId(20)), 21));
-        assert_eq!(goal_of_groups(&learner, &config(&[10], &[20, 21])), config(&[10], &[20, 21]));
     }
 }

@@ -17,7 +17,7 @@ use super::op::{AlarmOp, ConfigContext, MemberUpdate};
 use super::record::{MemberRecord, RemovedRow};
 use crate::error::{RequestError, StateError};
 use crate::format::applied_state::{APPLIED_STATE_KEY, AppliedState, META_TABLE, RECIPIENTS_KEY};
-use crate::placement::{Placement, Row, Throttle, is_data_group};
+use crate::placement::{Placement, Row, Throttle};
 use crate::rng::mix;
 use crate::status::AlarmKind;
 
@@ -32,7 +32,7 @@ pub(crate) fn member_table(view: &dyn StoreView) -> Result<Vec<MemberRecord>, St
 /// The settings of the groups, fixed at bootstrap.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 struct GroupsRow {
-    /// Includes group 0.
+    /// The number of [global groups](crate::store::GlobalGroups), including group 0.
     #[prost(uint32, tag = "1")]
     count: u32,
     /// The value of `--protocol`.
@@ -68,7 +68,7 @@ pub struct System {
     pub(crate) gone: BTreeMap<u64, RemovedRow>,
     /// The greatest ordinal ever given.
     pub(super) ordinal_max: u32,
-    /// The number of global groups, or 0 before bootstrap.
+    /// 0 before bootstrap, and then 1. Only release 0.3 formed clusters with more [global groups](crate::store::GlobalGroups).
     pub(crate) groups: u32,
     /// The value of `--protocol`; empty before bootstrap.
     pub(crate) protocols: String,
@@ -171,7 +171,7 @@ impl System {
         true
     }
 
-    /// Records the number of groups and their protocols.
+    /// Records the settings of the groups.
     pub(crate) fn form_groups(&mut self, count: u32, protocols: String) {
         let row = GroupsRow { count, protocol: protocols.clone() };
         self.dirty.insert(Bytes::from_static(GROUPS_KEY), Some(row.encode_to_vec().into()));
@@ -251,15 +251,10 @@ impl System {
         let known = MemberRecord { name, ordinal, disk, member_id, version, peer_addr, client_urls, ..<_>::default() };
         self.put_member(MemberRecord { former_disks, ..known });
 
-        // `triune recover` has made the survivor the only voter in the logs of the global groups. For a data group, the
-        // row tells the member to do that when it opens the group.
+        // `triune recover` has made the survivor the only voter in the log of group 0. For a data group, the row tells
+        // the member to do that when it opens the group.
         for (group, row) in self.placement.rows.clone() {
-            let row = if is_data_group(group) {
-                row.recovered_on(disk, index.0)
-            } else {
-                Row::with_initial_voters(vec![disk])
-            };
-            self.put_row(group, row);
+            self.put_row(group, row.recovered_on(disk, index.0));
         }
     }
 

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use parking_lot::Mutex;
 use triune_member::Observer;
-use triune_member::api::{Consistency, Output};
+use triune_member::api::{Consistency, FIRST_GROUP, Output};
 use triune_transport::GroupId;
 
 use super::errors::{Rejection, Results};
@@ -138,7 +138,7 @@ impl KafkaApi {
     async fn settings_of(&self, topics: &[String], consistency: Consistency) -> Option<ByName> {
         let generation = self.topic_settings.0.lock().generation;
         let query = requests::describe_topics(topics.to_vec());
-        let topics = self.call(query.with_consistency(consistency), LEADER_WAIT_MAX).await.ok()?;
+        let topics = self.call_in(FIRST_GROUP, query.with_consistency(consistency), LEADER_WAIT_MAX).await.ok()?;
         let found: ByName = topics.into_iter().flatten().map(|topic| (topic.name, topic.settings)).collect();
 
         let mut known = self.topic_settings.0.lock();

@@ -1,21 +1,19 @@
-//! Sends a transaction's batches and offsets to a group other than its coordinator's. [`Join`] decides the steps.
+//! Sends a transaction's batches to a data group. [`Join`] decides the steps.
 //!
 //! The group accepts the transaction's writes only after it has learned that the coordinator has joined its branch.
 //!
-//! `produce.rs` calls `append_to_branch`, and `transactions.rs` calls `write_transaction`. A group rejects a write to a
-//! branch that it does not know with `NOT_JOINED`. It cannot tell whether the producer is fenced, so the coordinator is
-//! then asked for the reason.
+//! `produce.rs` calls `append_to_branch`. A group rejects a write to a branch that it does not know with `NOT_JOINED`. It
+//! cannot tell whether the producer is fenced, so the coordinator is then asked for the reason.
 
-use triune_member::api::RequestError;
+use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Results, all_rejected, merge};
 use super::produce::BatchSource;
 use super::transactions::transaction_result;
 use super::{KafkaApi, LEADER_WAIT_MAX};
-use crate::store::requests;
 use crate::store::routing::{Join, JoinStep, NOT_JOINED};
-use crate::transaction::{Op, Sender, TransactionReply};
+use crate::transaction::{Sender, TransactionReply};
 use crate::wire::ErrorCode;
 use crate::{Append, Appended};
 
@@ -33,7 +31,7 @@ impl KafkaApi {
             return all_rejected(appends.len(), &error, Kind::Produce);
         }
         // There is no join if none of the batches is transactional. They are then appended without a sender.
-        let Some(mut join) = Join::of_appends(self.layout(), group, sender, &appends) else {
+        let Some(mut join) = Join::of_appends(group, sender, &appends) else {
             return self.append(group, BatchSource::Alone(None), appends).await;
         };
 
@@ -65,18 +63,6 @@ impl KafkaApi {
         results
     }
 
-    /// Logs a request of a transaction. If it writes to another group, it joins that branch first.
-    pub(super) async fn write_transaction(&self, op: Op) -> TransactionReply {
-        let Some(mut join) = Join::of_op(self.layout(), &op) else { return self.log_transaction(op).await };
-        match self.join_branch(&mut join).await {
-            JoinStep::Joined => match self.log_transaction(op).await {
-                TransactionReply::Failed(NOT_JOINED) => TransactionReply::Failed(self.explain_not_joined(join).await),
-                reply => reply,
-            },
-            failure => TransactionReply::Failed(code_of(failure)),
-        }
-    }
-
     /// Makes the calls that `join` requires, and returns its first step that is not a call.
     async fn join_branch(&self, join: &mut Join) -> JoinStep {
         let mut step = join.start();
@@ -88,12 +74,7 @@ impl KafkaApi {
 
     /// Asks the coordinator why a branch that was joined has rejected a write.
     async fn explain_not_joined(&self, join: Join) -> ErrorCode {
-        let (group, call) = join.explain();
-        failure_of(self.call_in(group, call, LEADER_WAIT_MAX).await)
-    }
-
-    async fn log_transaction(&self, op: Op) -> TransactionReply {
-        transaction_result(self.write(requests::change_transaction(op)).await)
+        failure_of(self.call_in(FIRST_GROUP, join.explain(), LEADER_WAIT_MAX).await)
     }
 }
 

@@ -1,19 +1,18 @@
 //! Presents the members as brokers and chooses the one that clients should use. Serves FindCoordinator.
 //!
-//! A broker's id is its member's ordinal in the member table. Any member can serve a global group, so advertising the
+//! A broker's id is its member's ordinal in the member table. Any member can serve group 0, so advertising the
 //! leader only saves a hop. If the leader is unknown or unresponsive, this member advertises a substitute: itself, or
 //! the members round-robin while it is isolated.
 //!
-//! A member counts as isolated while its disk is too full to write its log, or after a global group has had no known
-//! leader for 10 s. The Metadata handler calls `brokers`, which first probes the leaders with a read.
+//! A member counts as isolated while its disk is too full to write its log, or after group 0 has had no known
+//! leader for 10 s. The Metadata handler calls `brokers`, which first probes the leader with a read.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use tokio::time::{Instant, timeout};
 use triune_listener::HostPort;
-use triune_member::api::RequestError;
+use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_member::placement::DATA_VOTERS;
 use triune_member::system::MemberRecord;
 use triune_member::{Topology, calls};
@@ -39,36 +38,28 @@ pub(super) struct Brokers {
     pub(super) dead: Vec<MetadataResponseBroker>,
     /// The broker that is advertised for group 0, and as the controller.
     pub(super) preferred: MetadataResponseBroker,
-    /// The broker to advertise for each global group.
-    leaders: Vec<MetadataResponseBroker>,
+
     /// The broker to advertise for each data group, or `None` if none of its voters is running.
     data_leaders: BTreeMap<GroupId, Option<i32>>,
-    /// The leaders whose probe has failed.
-    silent: Vec<NodeId>,
+    /// The leader of group 0, if its probe has failed.
+    silent: Option<NodeId>,
     own_id: i32,
-}
-
-impl Brokers {
-    fn leader_of(&self, group: GroupId) -> &MetadataResponseBroker {
-        self.leaders.get(group.0 as usize).unwrap_or(&self.preferred)
-    }
 }
 
 impl KafkaApi {
     /// Returns the members that host each group, with the leaders that `brokers` names.
     pub(super) fn all_replica_hosts(&self, brokers: &Brokers) -> BTreeMap<GroupId, ReplicaHosts> {
-        let global = self.global_groups().map(|group| (group, Some(brokers.leader_of(group).node_id)));
-        let leaders = global.chain(brokers.data_leaders.clone());
+        let leaders = [(FIRST_GROUP, Some(brokers.preferred.node_id))].into_iter().chain(brokers.data_leaders.clone());
         let topology = self.member_client.topology();
         let topology = topology.borrow();
-        leaders.map(|(group, leader)| (group, self.replica_hosts(&topology, group, leader, &brokers.silent))).collect()
+        leaders.map(|(group, leader)| (group, self.replica_hosts(&topology, group, leader, brokers.silent))).collect()
     }
 
-    /// Waits until the member runs and knows the users, the queue's groups and itself. The port opens before that.
+    /// Waits until the member runs and knows the users and itself. The port opens before that.
     pub(super) async fn wait_for_cluster(&self) -> Result<(), Closed> {
         let has_joined = |topology: &Topology| topology.members.iter().any(|member| member.node() == topology.node);
         timeout(LEADER_WAIT_MAX, self.logins.ready()).await.or(Err(Closed::NoCluster))?;
-        timeout(LEADER_WAIT_MAX, self.learn_layout()).await.or(Err(Closed::NoCluster))?;
+
         match timeout(LEADER_WAIT_MAX, self.member_client.topology().wait_for(has_joined)).await {
             Ok(Ok(_)) => Ok(()),
             _ => Err(Closed::NoCluster),
@@ -77,7 +68,7 @@ impl KafkaApi {
 
     /// Lists the brokers, and chooses one for each group. Returns `None` if this member was removed from the cluster.
     pub(super) async fn brokers(&self) -> Option<Brokers> {
-        let replies = self.probe_leaders().await;
+        let probe = self.probe_leader().await;
         let topology = self.member_client.topology();
         let topology = topology.borrow();
         let mut all: Vec<_> = topology.members.iter().filter_map(|member| self.broker(&topology, member)).collect();
@@ -91,18 +82,16 @@ impl KafkaApi {
         let mut candidates = all.iter().filter(|(node, _)| !topology.stuck.contains(node)).cycle();
         // The substitute of an isolated member changes every second, so that a client tries each member.
         let turn = self.opened.elapsed().as_secs() as usize % all.len();
-        let is_isolated = self.global_groups().any(|group| topology.not_following.contains(&group));
+        let is_isolated = topology.not_following.contains(&FIRST_GROUP);
         let substitute = if is_isolated { candidates.nth(turn).unwrap_or(own) } else { own };
 
-        // A probed leader is advertised if it responded. Groups in which this member may lag are not probed, because
-        // the read would fail anyway. For those, a connection to the leader is enough.
-        let is_named = |group, node| match replies.get(&node) {
-            Some(has_responded) => *has_responded,
-            None => self.may_lag_in(&topology, group) && self.reaches(&topology, node),
+        // A probed leader is advertised if it responded. A member that may lag does not probe, because the read would fail
+        // anyway. A connection to the leader is then enough.
+        let is_named = |leader: &NodeId| match probe {
+            Some((probed, has_responded)) if probed == *leader => has_responded,
+            _ => self.may_lag_in(&topology, FIRST_GROUP) && self.reaches(&topology, *leader),
         };
-        let leaders = self.global_groups().map(|group| topology.leader_of(group).filter(|node| is_named(group, *node)));
-        let leaders: Vec<_> = leaders.map(|leader| leader.and_then(find).unwrap_or(substitute).1.clone()).collect();
-
+        let preferred = topology.leader_of(FIRST_GROUP).filter(is_named).and_then(find).unwrap_or(substitute).1.clone();
         let listed = all.iter().map(|(node, broker)| (*node, broker.node_id)).collect();
         let data_leaders = topology
             .placement
@@ -111,10 +100,9 @@ impl KafkaApi {
         Some(Brokers {
             data_leaders: data_leaders.collect(),
             cluster_id: cluster_id(&topology),
-            preferred: leaders.first()?.clone(),
-            leaders,
+            preferred,
             dead,
-            silent: replies.iter().filter(|(_, has_responded)| !**has_responded).map(|(node, _)| *node).collect(),
+            silent: probe.filter(|(_, has_responded)| !has_responded).map(|(node, _)| node),
             own_id: own.1.node_id,
             all: all.into_iter().map(|(_, broker)| broker).collect(),
         })
@@ -222,7 +210,7 @@ impl KafkaApi {
                 _ => return Err(ErrorCode::INVALID_REQUEST.into()),
             }
             let brokers = brokers.as_ref().ok_or(ErrorCode::COORDINATOR_NOT_AVAILABLE)?;
-            Ok(brokers.leader_of(self.group_of_name(key)).clone())
+            Ok(brokers.preferred.clone())
         };
         let find = |key: String| match broker(&key) {
             Ok(MetadataResponseBroker { node_id, host, port, .. }) => {
@@ -245,24 +233,18 @@ impl KafkaApi {
         FindCoordinatorResponse { throttle_time_ms: 0, error_code, error_message, node_id, host, port, coordinators }
     }
 
-    /// Returns, for each leader of a global group, whether it responds to a read.
+    /// Returns the leader of group 0, and whether it responds to a read.
     ///
-    /// A dead leader is only replaced after an election timeout, and a read detects the failure sooner. Each leader is
-    /// probed in its first group only, because a read would wake its other groups, which send no heartbeats while they
-    /// are quiescent.
-    async fn probe_leaders(&self) -> BTreeMap<NodeId, bool> {
-        let mut first_groups = BTreeMap::new();
-        let is_current = |group: &GroupId| !self.may_lag_in(&self.member_client.topology().borrow(), *group);
-        for group in self.global_groups().filter(is_current) {
-            first_groups.entry(self.known_leader(group)).or_insert(group);
+    /// A dead leader is only replaced after an election timeout, and a read detects the failure sooner. The data groups
+    /// are not probed, because a read would wake those that are quiescent.
+    async fn probe_leader(&self) -> Option<(NodeId, bool)> {
+        if self.may_lag_in(&self.member_client.topology().borrow(), FIRST_GROUP) {
+            return None;
         }
-        let probes = first_groups.into_iter().map(|(leader, group)| async move {
-            let leader = leader?;
-            // Any query will do, because a linearizable read needs a response from the leader.
-            let probe = requests::layout().linearizable();
-            Some((leader, self.call_in(group, probe, PROBE_TIMEOUT).await.is_ok()))
-        });
-        join_all(probes).await.into_iter().flatten().collect()
+        let leader = self.known_leader(FIRST_GROUP)?;
+        // Any query will do, because a linearizable read needs a response from the leader.
+        let probe = requests::layout().linearizable();
+        Some((leader, self.call_in(FIRST_GROUP, probe, PROBE_TIMEOUT).await.is_ok()))
     }
 
     /// Whether this member may lag in `group`. A read then fails even if the leader responds, and this member is a poor

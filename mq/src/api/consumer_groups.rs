@@ -1,7 +1,7 @@
 //! The requests of consumer groups, and their committed offsets. The rules are in [`crate::consumer_group`].
 //!
-//! A consumer group's state is in the global group that its id hashes to. The handlers check permissions, write or read
-//! there, and adapt the reply to the request's version.
+//! A consumer group's state is in group 0. The handlers check permissions, write or read there, and adapt the
+//! reply to the request's version.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::timeout;
-use triune_member::api::RequestError;
+use triune_member::api::{FIRST_GROUP, RequestError};
 
 use super::auditing::OffsetResets;
 use super::errors::{Kind, code_of};
@@ -68,23 +68,21 @@ impl KafkaApi {
     /// Success without a leader is safe: the next leader restarts the session, and the log checks each commit's
     /// generation.
     pub(super) async fn heartbeat(&self, permissions: &Permissions, request: HeartbeatRequest) -> HeartbeatResponse {
-        let group = self.group_of_name(&request.group_id);
         let error_code = if let Err(code) = permissions.consumer_group(AclOperation::Read, &request.group_id) {
             self.metrics.count(code)
-        } else if self.known_leader(group).is_some() {
+        } else if self.known_leader(FIRST_GROUP).is_some() {
             // A separate task, so that a slow leader still gets the heartbeat after the client has its response.
             let member_client = Arc::clone(&self.member_client);
             let QueueCall { call, response } = requests::heartbeat(request);
-            let task =
-                tokio::spawn(
-                    async move { super::call_with_retries(&member_client, group, call, LEADER_WAIT_MAX).await },
-                );
+            let task = tokio::spawn(async move {
+                super::call_with_retries(&member_client, FIRST_GROUP, call, LEADER_WAIT_MAX).await
+            });
             match timeout(HEARTBEAT_WAIT_MAX, task).await {
                 Ok(Ok(reply)) => self.count_reply_code(&consumer_group_result(reply.map(response))),
                 // The leader is slow. That counts as success, as a missing leader does.
                 _ => ErrorCode::NONE,
             }
-        } else if !self.member_client.is_following(group) {
+        } else if !self.member_client.is_following(FIRST_GROUP) {
             self.metrics.count(UNAVAILABLE)
         } else {
             ErrorCode::NONE
@@ -330,7 +328,7 @@ impl KafkaApi {
         permissions: &Permissions,
         request: ListGroupsRequest,
     ) -> ListGroupsResponse {
-        let mut groups = match self.list_all(|_| requests::list_consumer_groups()).await {
+        let mut groups = match self.read(requests::list_consumer_groups()).await {
             Ok(groups) => groups,
             Err(error) => {
                 let error_code = self.metrics.count(code_of(&error, Kind::ConsumerGroup));
@@ -399,12 +397,12 @@ impl KafkaApi {
         if let Err(code) = permissions.consumer_group(AclOperation::Read, op.group_id()) {
             return ConsumerGroupReply::Code(code);
         }
-        let group = self.group_of_name(op.group_id());
+
         let wait = match consumer_group_result(self.write(requests::change_consumer_group(op)).await) {
             ConsumerGroupReply::Wait(wait) => requests::read_consumer_group(Query::Wait(wait)),
             reply => return reply,
         };
-        consumer_group_result(self.member_client.while_following(group, self.read_local(wait)).await)
+        consumer_group_result(self.member_client.while_following(FIRST_GROUP, self.read_local(wait)).await)
     }
 
     async fn read_consumer_group(&self, query: Query) -> ConsumerGroupReply {
@@ -422,7 +420,7 @@ impl KafkaApi {
             let reply = match replies.last() {
                 Some((_, ConsumerGroupReply::Code(UNAVAILABLE))) => ConsumerGroupReply::Code(UNAVAILABLE),
                 _ => match call(id.clone()) {
-                    Ok(call) => consumer_group_result(self.call(call, LEADER_WAIT_MAX).await),
+                    Ok(call) => consumer_group_result(self.call_in(FIRST_GROUP, call, LEADER_WAIT_MAX).await),
                     Err(code) => ConsumerGroupReply::Code(code),
                 },
             };

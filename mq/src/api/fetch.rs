@@ -243,7 +243,7 @@ impl KafkaApi {
         let replica_hosts_of = |group| {
             let leader = topology.members.iter().find(|member| Some(member.node()) == topology.leader_of(group));
             let leader = leader.filter(|member| self.reaches(&topology, member.node()));
-            self.replica_hosts(&topology, group, leader.map(|member| member.ordinal.cast_signed()), &[])
+            self.replica_hosts(&topology, group, leader.map(|member| member.ordinal.cast_signed()), None)
         };
 
         let mut by_group = BTreeMap::new();

@@ -1,7 +1,7 @@
 //! The Kafka port: turns requests into calls to the member, and their results into responses.
 //!
-//! Every member serves every global group, and each voter serves its data group. Metadata names the leader only because
-//! that saves a hop. So a client can stay wherever it is, and an election in a global group looks like this:
+//! Every member serves group 0, and each voter serves its data group. Metadata names the leader only because
+//! that saves a hop. So a client can stay wherever it is, and an election in group 0 looks like this:
 //!
 //! | request                   | while there is no leader      | once the log is not followed       |
 //! |---------------------------|-------------------------------|------------------------------------|
@@ -14,7 +14,7 @@
 //! separately, in `replicas.rs`: after 5 s without a leader, its requests that need one fail immediately.
 //!
 //! `connection.rs` reads the requests of one client, and passes each to a method of `KafkaApi`. Those methods are in
-//! one file for each family of requests. `routing.rs` finds the group for each call. The typed client sends the same
+//! one file for each family of requests. `routing.rs` finds the group of a partition. The typed client sends the same
 //! requests without a socket, through `endpoint.rs`.
 
 mod acls;
@@ -69,7 +69,6 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use futures_util::future::join;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, watch};
@@ -78,7 +77,7 @@ use triune_listener::login::Logins;
 use triune_listener::requests::Recorder;
 use triune_listener::{Client, HostPort};
 use triune_member::MemberClient;
-use triune_member::api::{Call, Consistency, RequestError, WaitPolicy};
+use triune_member::api::{Call, Consistency, FIRST_GROUP, RequestError, WaitPolicy};
 use triune_member::limits::Limit;
 use triune_member::store::Ops;
 use triune_storage::Disk;
@@ -93,7 +92,7 @@ use self::progress::Progress;
 use self::request_stamp::SharedProgress;
 use self::throttle::Throttle;
 use self::warnings::RecentWarnings;
-use crate::GroupLayout;
+
 use crate::config::Settings;
 use crate::store::requests::{QueueCall, QueueRead};
 use crate::store::{Op, QueueReply, limits};
@@ -125,8 +124,7 @@ struct KafkaApi {
     fetch_responses: Semaphore,
     throttle: Throttle,
     share_sessions: share::Sessions,
-    /// The queue's groups. Its `data_count` may be out of date: the placement table has the data groups.
-    layout: OnceLock<GroupLayout>,
+
     /// The data groups without a known leader, and since when.
     leaderless: Mutex<BTreeMap<GroupId, Instant>>,
     /// The ids of removed brokers, and when this API learned of each.
@@ -161,7 +159,7 @@ impl KafkaApi {
             fetch_responses: budget(limits::FETCH_RESPONSE_BYTES),
             throttle: Throttle::new(member_client.gauges().max(limits::QUOTA_CLIENTS)),
             share_sessions: share::Sessions::new(member_client.gauges().max(limits::SHARE_SESSION_BYTES)),
-            layout: OnceLock::new(),
+
             leaderless: Mutex::default(),
             removed: Mutex::default(),
             opened: Instant::now(),
@@ -196,7 +194,7 @@ impl KafkaApi {
     async fn watch(self: &Arc<Self>) {
         self.report_limits();
         tokio::select! {
-            ((), ()) = join(self.learn_layout(), self.watch_data_groups()) => {}
+            () = self.watch_data_groups() => {}
             () = self.watch_quotas() => {}
         }
     }
@@ -217,20 +215,20 @@ impl KafkaApi {
         measure(limits::QUOTA_CLIENTS, |kafka, _| kafka.throttle.bucket_count());
     }
 
-    /// Writes to the group that [`Self::call`] chooses.
+    /// Writes to group 0.
     async fn write<T>(&self, write: QueueCall<T>) -> Result<T, RequestError> {
-        self.call(write, LEADER_WAIT_MAX).await
+        self.call_in(FIRST_GROUP, write, LEADER_WAIT_MAX).await
     }
 
-    /// Makes a linearizable read, which sees every write that was acknowledged before.
+    /// Makes a linearizable read in group 0, which sees every write that was acknowledged before.
     async fn read<T>(&self, query: QueueRead<T>) -> Result<T, RequestError> {
-        self.call(query.linearizable(), LEADER_WAIT_MAX).await
+        self.call_in(FIRST_GROUP, query.linearizable(), LEADER_WAIT_MAX).await
     }
 
-    /// Reads this member's replica. The read needs no leader, may see stale state, and waits as long as the query
-    /// allows.
+    /// Reads this member's replica of group 0. The read needs no leader, may see stale state, and waits as long as the
+    /// query allows.
     async fn read_local<T>(&self, query: QueueRead<T>) -> Result<T, RequestError> {
-        self.call(query.local(), LEADER_WAIT_MAX).await
+        self.call_in(FIRST_GROUP, query.local(), LEADER_WAIT_MAX).await
     }
 
     /// Makes a call in `group`, and waits up to `wait_max` for a leader. A write gets its connection's stamp first.

@@ -22,7 +22,7 @@ use crate::store::TopicRanges;
 use crate::store::requests::{self, QueueCall, QueueRead};
 use crate::tasks::reads::finish;
 use crate::wire::DescribedGroup;
-use crate::{FIRST_DATA_GROUP, Fetch, FetchPartition, OffsetQuery, OffsetTarget, TopicDescription};
+use crate::{Fetch, FetchPartition, OffsetQuery, OffsetTarget, TopicDescription};
 
 /// Reads any group, and serves the monitors of other members.
 #[derive(Debug)]
@@ -131,27 +131,23 @@ impl Monitor {
         ask(&self.member_client, 0, query).await
     }
 
-    /// Returns the input of [`LagReport::merge`]. It lacks the topics of a data group whose replicas are all down.
-    pub(super) async fn lag(&self) -> Option<Vec<LagReport>> {
-        let layout = self.query_first_group(requests::layout()).await??;
-        let mut reports = Vec::new();
-        // These are the global groups. Every member has them, and they hold the consumer groups.
-        for group in 0..layout.count {
-            let report = ask(&self.member_client, group, requests::lag()).await?;
-            reports.push(report);
-        }
+    /// Returns the input of [`LagReport::complete`]. It lacks the topics of a data group whose replicas are all down.
+    pub(super) async fn lag(&self) -> Option<LagReport> {
+        let layout = self.query_first_group(requests::layout()).await?;
+        let mut report = self.query_first_group(requests::lag()).await?;
         // The data groups have no consumer groups. They only add the offsets of their partitions to group 0's report.
-        let groups = FIRST_DATA_GROUP..FIRST_DATA_GROUP + layout.data_count;
-        let replies = join_all(groups.clone().map(|group| self.ranges(group, None))).await;
-        let silent: BTreeSet<_> = groups.zip(&replies).filter(|(_, it)| it.is_none()).map(|(group, _)| group).collect();
-        let first = reports.first_mut()?;
-        let mut topics: BTreeMap<_, _> = first.topics.iter_mut().map(|it| (&it.0, &mut it.1)).collect();
+        let groups = Vec::from_iter(layout.others());
+        let replies = join_all(groups.iter().map(|group| self.ranges(*group, None))).await;
+        let silent: BTreeSet<_> =
+            groups.into_iter().zip(&replies).filter(|(_, it)| it.is_none()).map(|(group, _)| group).collect();
+
+        let mut topics: BTreeMap<_, _> = report.topics.iter_mut().map(|it| (&it.0, &mut it.1)).collect();
         for found in replies.into_iter().flatten().flatten() {
             if let Some(offsets) = topics.get_mut(&found.name) {
                 found.copy_to(offsets);
             }
             for partition in &found.partitions {
-                first.gaps.insert(&found.name, partition.index, &partition.gaps);
+                report.gaps.insert(&found.name, partition.index, &partition.gaps);
             }
         }
         // A topic with unknown offsets would show a wrong lag, so it is omitted.
@@ -159,12 +155,10 @@ impl Monitor {
             let topics = self.query_first_group(requests::list_topics()).await?;
             let unknown = topics.into_iter().filter(|it| it.groups().any(|group| silent.contains(&group)));
             let unknown: BTreeSet<_> = unknown.map(|topic| topic.name).collect();
-            for report in &mut reports {
-                report.topics.retain(|(name, _)| !unknown.contains(name));
-                report.is_truncated |= !unknown.is_empty();
-            }
+            report.topics.retain(|(name, _)| !unknown.contains(name));
+            report.is_truncated |= !unknown.is_empty();
         }
-        Some(reports)
+        Some(report)
     }
 
     /// Returns the offsets in `group` of one topic, or of all.
@@ -189,9 +183,8 @@ impl Monitor {
 
     /// Describes a consumer group. An unknown one has the state `Dead`.
     pub(super) async fn consumer_group(&self, id: &str) -> Option<DescribedGroup> {
-        let layout = self.query_first_group(requests::layout()).await??;
         let query = requests::read_consumer_group(consumer_group::Query::Describe(id.into()));
-        let reply = ask(&self.member_client, layout.of_name(id), query).await?;
+        let reply = self.query_first_group(query).await?;
         let ConsumerGroupReply::Described(group) = reply else { return None };
         Some(group)
     }

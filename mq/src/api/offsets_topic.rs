@@ -1,6 +1,6 @@
 //! Serves Fetch and ListOffsets for `__consumer_offsets`, a read-only view of the commits of consumer groups.
 //!
-//! Partition P has the commits that group P coordinates. The coordinator numbers them (`consumer_group/commits.rs`), so
+//! Its one partition has all commits. The coordinator numbers them (`consumer_group/commits.rs`), so
 //! a record has the same offset on every member. A reader gets only the commits whose consumer group and topic it may
 //! describe.
 
@@ -8,8 +8,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::sleep;
-use triune_member::api::{Consistency, RequestError};
-use triune_transport::GroupId;
+use triune_member::api::{Consistency, FIRST_GROUP, RequestError};
 
 use super::errors::{Kind, Rejection};
 use super::permissions::{AclOperation, Permissions};
@@ -17,7 +16,7 @@ use super::{KafkaApi, LEADER_WAIT_MAX};
 use crate::consumer_group::{Commit, CommitPage, CommitsFrom};
 use crate::store::requests;
 use crate::wire::{ErrorCode, FetchPartition, FetchRequest, FetchResponse, FetchTopic, FetchableTopicResponse};
-use crate::{Batch, Fetched, FoundOffset, GLOBAL_GROUPS_MAX, OFFSETS_TOPIC, OffsetTarget, QueueError};
+use crate::{Batch, Fetched, FoundOffset, OFFSETS_TOPIC, OffsetTarget, QueueError};
 
 /// The part of a Fetch that reads a view: this one, or that of the audit log.
 pub(super) struct ViewFetch {
@@ -34,8 +33,8 @@ impl ViewFetch {
         let mut topic = all.next()?;
         topic.partitions.extend(all.flat_map(|repeated| repeated.partitions));
         let mut seen = BTreeSet::new();
-        // No budget counts this part of the request, so it keeps only as many partitions as the view can have.
-        topic.partitions.retain(|wanted| seen.len() < GLOBAL_GROUPS_MAX as usize && seen.insert(wanted.partition));
+        // No budget counts this part of the request, so it keeps only a few partitions.
+        topic.partitions.retain(|wanted| seen.len() < PARTITIONS_MAX && seen.insert(wanted.partition));
         topic.partitions.shrink_to_fit();
         request.topics.shrink_to_fit();
 
@@ -118,7 +117,7 @@ impl KafkaApi {
             return Err(QueueError::OffsetOutOfRange.into());
         }
         // An empty response would keep the consumer on an isolated member.
-        if page.commits.is_empty() && !self.member_client.is_following(GroupId(wanted.partition.cast_unsigned())) {
+        if page.commits.is_empty() && !self.member_client.is_following(FIRST_GROUP) {
             return Err(Rejection::rejected(&RequestError::NoLeader, Kind::Read));
         }
 
@@ -140,10 +139,11 @@ impl KafkaApi {
         bytes_max: usize,
         consistency: Consistency,
     ) -> Result<CommitPage, Rejection> {
-        let group = u32::try_from(partition).ok().filter(|group| *group < self.layout().count);
-        let group = GroupId(group.ok_or(QueueError::UnknownTopicOrPartition)?);
+        if partition != 0 {
+            return Err(QueueError::UnknownTopicOrPartition.into());
+        }
         let call = requests::commit_page(from, bytes_max).with_consistency(consistency);
-        self.call_in(group, call, LEADER_WAIT_MAX).await.map_err(|error| Rejection::rejected(&error, Kind::Read))
+        self.call_in(FIRST_GROUP, call, LEADER_WAIT_MAX).await.map_err(|error| Rejection::rejected(&error, Kind::Read))
     }
 }
 
@@ -169,6 +169,8 @@ fn to_batches(permissions: &Permissions, commits: &[Commit], wall_offset_ms: i64
 
 /// The longest poll, and so the longest delay of a commit on its way to a reader.
 const WAIT_MS_MAX: i32 = 250;
+/// More than any view has, so that a request for a partition that does not exist gets its error.
+const PARTITIONS_MAX: usize = 64;
 /// The view's part of a response. It is small enough to need no reservation in the budget for responses.
 const RESPONSE_BYTES_MAX: usize = 512 << 10;
 
@@ -177,11 +179,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fetch_keeps_no_more_partitions_than_the_view_can_have() {
+    fn a_fetch_keeps_a_bounded_number_of_partitions() {
         let partitions = (0..1_000).map(|partition| FetchPartition { partition, ..Default::default() }).collect();
         let topic = FetchTopic { topic: OFFSETS_TOPIC.into(), topic_id: 0, partitions };
         let mut request = FetchRequest { topics: vec![topic], ..Default::default() };
         let view = ViewFetch::take(&mut request, OFFSETS_TOPIC).unwrap();
-        assert_eq!(view.topic.partitions.len(), GLOBAL_GROUPS_MAX as usize);
+        assert_eq!(view.topic.partitions.len(), PARTITIONS_MAX);
     }
 }

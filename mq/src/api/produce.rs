@@ -10,6 +10,7 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use triune_member::DisconnectSignal;
 use triune_member::api::RequestError;
+use triune_member::placement::is_data_group;
 use triune_transport::GroupId;
 
 use super::errors::{Kind, Rejection, Results, all_rejected, check_writable, code_of, merge, without_storage_error};
@@ -178,9 +179,8 @@ impl KafkaApi {
             let mut verdicts = checks.iter();
             appends.retain(|_| matches!(verdicts.next(), Some(Ok(()))));
 
-            // A transaction's batches for a group other than its coordinator's must first be added to the transaction's
-            // branch in that group.
-            let results = match sender.filter(|sender| self.group_of_name(&sender.transactional_id) != group) {
+            // A transaction's batches for a data group must first be added to the transaction's branch in that group.
+            let results = match sender.filter(|_| is_data_group(group)) {
                 Some(_) if appends.is_empty() => Vec::new(),
                 Some(sender) => Box::pin(self.append_to_branch(group, sender, appends)).await,
                 None => {

@@ -29,12 +29,12 @@ impl Collector for QueueMetrics {
         let Some(MemberStatus { status, .. }) = member else { return };
         export_queue(page, &status.reports.get());
         if status.role == Role::Leader
-            && let Some(reports) = self.monitor.lag().await
+            && let Some(report) = self.monitor.lag().await
         {
             // There can be a hundred thousand series, and the member shares this runtime.
             let mut longer = std::mem::take(page);
             let export = move || {
-                export_lag(&mut longer, &LagReport::merge(reports));
+                export_lag(&mut longer, &report.complete());
                 longer
             };
             *page = tokio::task::spawn_blocking(export).await.expect("exporting does not panic");

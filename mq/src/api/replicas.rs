@@ -18,13 +18,13 @@ use super::listing::{ReplicaHost, ReplicaHosts, State};
 
 impl KafkaApi {
     /// Describes the members that have a replica of `group`. `leader` is the broker that clients are sent to.
-    /// `silent` has the members whose probe has failed.
+    /// `silent` is a member whose probe has failed.
     pub(super) fn replica_hosts(
         &self,
         topology: &Topology,
         group: GroupId,
         leader: Option<i32>,
-        silent: &[NodeId],
+        silent: Option<NodeId>,
     ) -> ReplicaHosts {
         let row = topology.placement.rows.get(&group);
         let host = |member: &MemberRecord| {
@@ -45,7 +45,7 @@ impl KafkaApi {
                 State::Behind
             };
             let broker = self.broker(topology, member).map(|(_, broker)| broker);
-            let is_responsive = !silent.contains(&node)
+            let is_responsive = silent != Some(node)
                 && !topology.slow.contains(&node)
                 && self.replica_progress.has_reported_recently(node, group);
             Some(ReplicaHost {

@@ -73,7 +73,7 @@ impl KafkaApi {
         }
 
         let call = requests::interrupted_topics(group_id.into()).local();
-        let interrupted = self.try_call(self.group_of_name(group_id), call).await;
+        let interrupted = self.try_call(FIRST_GROUP, call).await;
         for OffsetFetchResponseTopic { name, partitions, .. } in topics {
             let was_interrupted = interrupted.as_ref().map(|names| names.binary_search(name).is_ok());
             for partition in partitions.iter_mut().filter(|it| it.error_code == ErrorCode::NONE) {

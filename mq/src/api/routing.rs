@@ -1,27 +1,16 @@
-//! Routes each call to its group.
+//! Routes the partitions of a request to their groups, as the placement of each topic says. All other calls go to group 0.
 //!
 //! A member rejects calls for a data group that it does not host.
-//!
-//! | about | group |
-//! |---|---|
-//! | a partition | as its topic's placement says |
-//! | a consumer group or a transactional id | by the hash of the name |
-//! | all consumer groups or transactions | every global group |
-//! | anything else | group 0 |
 
 use std::collections::BTreeMap;
-use std::time::Duration;
 
 use futures_util::future::join_all;
-use tokio::time::sleep;
-use triune_member::api::{FIRST_GROUP, RequestError};
+use triune_member::api::FIRST_GROUP;
 use triune_transport::GroupId;
 
+use super::KafkaApi;
 use super::errors::Results;
-use super::{BUSY_PAUSE, KafkaApi, LEADER_WAIT_MAX};
-use crate::GroupLayout;
-use crate::store::requests::{self, QueueCall, QueueRead};
-use crate::store::routing::group_of;
+use crate::store::requests::{self};
 
 /// The items of a request that belong to one group.
 pub(super) struct Part<T> {
@@ -35,53 +24,9 @@ pub(super) struct Part<T> {
 type PartitionOf<T> = fn(&T) -> (&str, i32);
 
 impl KafkaApi {
-    /// Waits until the queue's groups are known. A new cluster chooses them just after bootstrap.
-    pub(super) async fn learn_layout(&self) {
-        while self.layout.get().is_none() {
-            match self.call_in(FIRST_GROUP, requests::layout().local(), LEADER_WAIT_MAX).await {
-                Ok(Some(layout)) => {
-                    // Another connection may have been faster, with the same layout.
-                    let _ = self.layout.set(layout);
-                }
-                _ => sleep(BUSY_PAUSE).await,
-            }
-        }
-    }
-
-    /// Lists the groups that have coordinators. Every member has them.
-    pub(super) fn global_groups(&self) -> impl Iterator<Item = GroupId> + use<> {
-        (0..self.layout().count).map(GroupId)
-    }
-
     /// Whether the queue is sharded across several groups.
     pub(super) fn is_sharded(&self) -> bool {
-        // This `placement` is the cluster's table of which members store which group. It is used once data groups
-        // exist.
-        self.layout().count > 1 || self.member_client.topology().borrow().placement.has_data_groups()
-    }
-
-    /// Returns the global group that coordinates this consumer group or transactional id.
-    pub(super) fn group_of_name(&self, name: &str) -> GroupId {
-        GroupId(self.layout().of_name(name))
-    }
-
-    /// Makes a call that is not about partitions, in the group that the table above names.
-    pub(super) async fn call<T>(&self, call: QueueCall<T>, wait_max: Duration) -> Result<T, RequestError> {
-        self.call_in(group_of(self.layout(), &call.call), call, wait_max).await
-    }
-
-    /// Makes one linearizable read in each global group.
-    pub(super) async fn read_all<T>(&self, query: impl Fn(GroupId) -> QueueRead<T>) -> Result<Vec<T>, RequestError> {
-        let read = |group| self.call_in(group, query(group).linearizable(), LEADER_WAIT_MAX);
-        join_all(self.global_groups().map(read)).await.into_iter().collect()
-    }
-
-    /// Like [`Self::read_all`], and concatenates the lists that the groups return.
-    pub(super) async fn list_all<T>(
-        &self,
-        query: impl Fn(GroupId) -> QueueRead<Vec<T>>,
-    ) -> Result<Vec<T>, RequestError> {
-        Ok(self.read_all(query).await?.into_iter().flatten().collect())
+        self.member_client.topology().borrow().placement.has_data_groups()
     }
 
     /// Runs `call` in all groups of the items concurrently, and returns the results in the order of the items.
@@ -127,11 +72,6 @@ impl KafkaApi {
             }
         }
         parts
-    }
-
-    /// Returns the layout. A connection waits for `learn_layout` before it is served, so no request sees the default.
-    pub(super) fn layout(&self) -> GroupLayout {
-        self.layout.get().copied().unwrap_or_default()
     }
 }
 

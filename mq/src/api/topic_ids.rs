@@ -5,6 +5,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use triune_member::api::FIRST_GROUP;
+
 use super::KafkaApi;
 use super::errors::{Kind, Rejection, Results, topics_of};
 use super::permissions::{AclOperation, Permissions};
@@ -66,7 +68,7 @@ impl KafkaApi {
         // This replica may lag, so a linearizable read confirms an unknown id. It waits only briefly: clients retry
         // after UNKNOWN_TOPIC_ID, and the request's other topics must not wait for an election.
         if found.iter().any(Result::is_err)
-            && let Ok(reply) = self.call(query().linearizable(), CONFIRM_WAIT_MAX).await
+            && let Ok(reply) = self.call_in(FIRST_GROUP, query().linearizable(), CONFIRM_WAIT_MAX).await
         {
             return topics_of(Ok(reply), ids.len(), Kind::Read);
         }

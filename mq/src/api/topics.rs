@@ -258,7 +258,7 @@ impl KafkaApi {
     pub(super) async fn all_topics_and_view(&self, permissions: &Permissions) -> Result<Vec<TopicDescription>, Closed> {
         let mut topics = self.all_topics(permissions).await?;
         if permissions.topic(AclOperation::Describe, OFFSETS_TOPIC).is_ok() {
-            topics.push(TopicDescription::of_offsets(self.layout().count));
+            topics.push(TopicDescription::of_offsets());
         }
         // Superusers must request it by name, so that a tool that copies every topic skips it.
         if matches!(permissions, Permissions::Of(_)) && permissions.topic(AclOperation::Describe, AUDIT_TOPIC).is_ok() {

@@ -1,6 +1,6 @@
 //! The requests of transactional producers, and those that describe them. The rules are in [`crate::transaction`].
 //!
-//! A transaction's coordinator is the global group that its id hashes to. `branches.rs` writes to the other groups.
+//! A transaction's coordinator is in group 0. `branches.rs` writes to the data groups.
 //!
 //! `v2` marks a request that uses transaction protocol version 2 (KIP-890).
 
@@ -153,8 +153,8 @@ impl KafkaApi {
         let failed =
             |transactional_id, error_code| DescribedTransaction { transactional_id, error_code, ..Default::default() };
         let ids = distinct(request.transactional_ids);
-        let ids_in = |group| ids.iter().filter(|id| self.group_of_name(id) == group).cloned().collect();
-        let mut transaction_states = match self.list_all(|group| requests::describe_transactions(ids_in(group))).await {
+
+        let mut transaction_states = match self.read(requests::describe_transactions(ids.clone())).await {
             Ok(states) => states,
             Err(error) => ids.into_iter().map(|id| failed(id, self.metrics.count(rejection_code(&error)))).collect(),
         };
@@ -179,7 +179,7 @@ impl KafkaApi {
     ) -> ListTransactionsResponse {
         let now_ms = self.member_client.clock.now().log_ms.cast_signed();
         let before_ms = if request.duration_filter < 0 { i64::MAX } else { now_ms - request.duration_filter };
-        let mut transaction_states = match self.list_all(|_| requests::list_transactions(before_ms)).await {
+        let mut transaction_states = match self.read(requests::list_transactions(before_ms)).await {
             // Clients query every broker and concatenate the lists, so only one broker returns any.
             Ok(states) if self.serves_lists().await => states,
             Ok(_) => Vec::new(),
@@ -259,7 +259,7 @@ impl KafkaApi {
             _ => Ok(()),
         };
         match permissions.transactional_id(AclOperation::Write, &op.transactional_id).and(group) {
-            Ok(()) => self.write_transaction(op).await,
+            Ok(()) => transaction_result(self.write(requests::change_transaction(op)).await),
             Err(code) => TransactionReply::Failed(code),
         }
     }

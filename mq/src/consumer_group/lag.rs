@@ -1,7 +1,7 @@
 //! Consumer lag, for the metrics and the console.
 //!
-//! A consumer group and the partitions that it reads may be in different logs. So each log builds a [`LagReport`] of
-//! what it has, and [`LagReport::merge`] fills in the rest.
+//! A consumer group is in group 0, but the partitions that it reads may be in data groups. So group 0 builds a
+//! [`LagReport`] of what it has. The caller adds the offsets of the other partitions, and calls [`LagReport::complete`].
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -66,45 +66,29 @@ impl LagReport {
         }
     }
 
-    /// Combines the reports of all logs, and omits the partitions whose end none of them knows.
-    pub(crate) fn merge(reports: Vec<Self>) -> Self {
-        let mut all = Self::default();
-        let mut topics = BTreeMap::<_, Vec<Range<i64>>>::new();
-        for report in reports {
-            for (name, offsets) in report.topics {
-                let known = topics.entry(name).or_insert_with(|| offsets.clone());
-                // A log reports 0..0 for a partition that it does not have.
-                for (old, new) in known.iter_mut().zip(offsets).filter(|(_, new)| new.end > 0) {
-                    *old = new;
-                }
-            }
-            for (name, gaps) in report.gaps.0 {
-                all.gaps.0.entry(name).or_default().extend(gaps);
-            }
-            all.groups.extend(report.groups);
-            all.is_truncated |= report.is_truncated;
-        }
-
-        for (topic, partitions) in all.groups.iter_mut().flat_map(|group| &mut group.topics) {
+    /// Computes the lag from the offsets and the gaps, and omits the partitions whose end is unknown.
+    pub(crate) fn complete(mut self) -> Self {
+        let mut topics = BTreeMap::from_iter(std::mem::take(&mut self.topics));
+        for (topic, partitions) in self.groups.iter_mut().flat_map(|group| &mut group.topics) {
             for at in partitions.iter_mut() {
                 if let Some(offsets) = topics.get(topic).and_then(|offsets| offsets.get(at.partition as usize)) {
                     at.lag = (offsets.end - at.committed).max(0);
                 }
             }
-            // A lag that is still -1 belongs to a partition that no report has.
+            // A lag that is still -1 belongs to a partition that the report lacks.
             partitions.retain(|at| at.lag >= 0);
             for at in partitions {
-                let gaps = all.gaps.get(topic, at.partition);
+                let gaps = self.gaps.get(topic, at.partition);
                 at.lag = gaps.count_outside(at.committed..at.committed + at.lag);
                 at.committed = gaps.skip(at.committed);
             }
         }
         for (topic, partitions) in &mut topics {
             for (index, offsets) in (0..).zip(partitions) {
-                offsets.start = all.gaps.get(topic, index).skip(offsets.start);
+                offsets.start = self.gaps.get(topic, index).skip(offsets.start);
             }
         }
-        Self { topics: topics.into_iter().collect(), ..all }
+        Self { topics: topics.into_iter().collect(), ..self }
     }
 }
 
@@ -169,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lag_leaves_out_a_gap_that_another_log_reports() {
+    fn lag_leaves_out_a_gap() {
         let mut gaps = Gaps::NONE;
         gaps.push(5..1_000);
         let mut owner = LagReport { topics: vec![("t".into(), vec![0..1_002, 5..1_000])], ..LagReport::default() };
@@ -178,7 +162,7 @@ mod tests {
         let topics = vec![("t".into(), vec![at(0, 4, -1), at(1, 5, -1)])];
         let groups = vec![ConsumerGroupLag { id: "g".into(), members: 0, topics }];
 
-        let merged = LagReport::merge(vec![LagReport { groups, ..LagReport::default() }, owner]);
+        let merged = LagReport { groups, ..owner }.complete();
         assert_eq!(merged.groups[0].topics[0].1, [at(0, 4, 3), at(1, 1_000, 0)]);
         assert_eq!(merged.topics[0].1, [0..1_002, 1_000..1_000]);
     }

@@ -232,7 +232,7 @@ impl Offsets {
         }
     }
 
-    fn set_committed(&mut self, rows: &mut Rows, group_id: &str, key: &TopicPartition, new: Committed) {
+    pub(super) fn set_committed(&mut self, rows: &mut Rows, group_id: &str, key: &TopicPartition, new: Committed) {
         let TopicPartition { topic, index: partition } = key;
         let replaced = self.get(topic, *partition).map(|old| old.position);
         let (position, time_ms) = rows.commits.append(key_of(group_id, topic, *partition), new.time_ms, replaced);
@@ -269,7 +269,7 @@ fn write_tombstone(rows: &mut Rows, key: CommitKey, old: &Committed) {
 /// offset that cannot exist.
 pub(super) fn skip_positions(rows: &mut Rows, ahead_of: &dyn Fn(i64) -> i64) {
     let end = rows.commits.end();
-    // A coordinator without rows must stay so, or a restored queue could not spread its names over more groups.
+    // Without any commit, no reader has a position.
     if end > 0 {
         let position = ahead_of(end);
         let tombstone = rows.commits.skip_to(position, key_of("", "", 0));

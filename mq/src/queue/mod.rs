@@ -332,7 +332,7 @@ impl Queue {
     #[cfg(feature = "replicated")]
     pub(crate) fn topic_or_view(&self, name: &str) -> Option<TopicDescription> {
         match name {
-            crate::OFFSETS_TOPIC => Some(TopicDescription::of_offsets(self.layout().count)),
+            crate::OFFSETS_TOPIC => Some(TopicDescription::of_offsets()),
             crate::AUDIT_TOPIC => Some(TopicDescription::of_audit_log()),
             _ => self.topic(name),
         }
@@ -439,10 +439,7 @@ impl Queue {
 
     /// Issues a new id for an idempotent producer, which starts at epoch 0.
     pub fn init_producer(&mut self) -> i64 {
-        // Group `index` issues only ids with `id % count == index`, so no two groups issue the same id.
-        let GroupLayout { index, count, .. } = self.layout();
-        let next = self.totals.next_producer_id;
-        let id = next + (i64::from(index) - next).rem_euclid(count.into());
+        let id = self.totals.next_producer_id;
         self.totals.next_producer_id = id + 1;
         self.add_to_digest([id.cast_unsigned()]);
         id
@@ -520,7 +517,7 @@ impl Queue {
         Ok(self.push_at(id, batch, append_time_ms))
     }
 
-    /// Returns a bound on the producer ids that were issued. A group does not know how many the others have issued, so
+    /// Returns a bound on the producer ids that were issued. A data group does not know how many group 0 has issued, so
     /// with several groups every plausible id counts as issued.
     const fn issued_below(&self) -> i64 {
         if self.totals.layout.is_some() { i64::MAX / 2 } else { self.totals.next_producer_id }

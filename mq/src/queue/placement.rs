@@ -12,7 +12,7 @@ pub struct Placement {
     /// The partitions are assigned round-robin to this many groups. With 0, all are in `first`.
     #[prost(uint32, tag = "2")]
     pub(super) cycle: u32,
-    /// The lowest group of the cycle: 0, or the first data group.
+    /// The lowest group of the cycle.
     #[prost(uint32, tag = "3")]
     pub(super) base: u32,
 }

@@ -84,17 +84,17 @@ pub struct TopicDescription {
 }
 
 impl TopicDescription {
-    /// Describes [`OFFSETS_TOPIC`], which has a partition in each of the `groups` global groups.
+    /// Describes [`OFFSETS_TOPIC`], which has one partition, in group 0.
     #[cfg(feature = "replicated")]
-    pub(crate) fn of_offsets(groups: u32) -> Self {
+    pub(crate) fn of_offsets() -> Self {
         let compact = Setting::CleanupPolicy.set("compact").expect("it is a valid policy");
         Self {
             name: OFFSETS_TOPIC.into(),
             id: OFFSETS_TOPIC_ID.to_be_bytes(),
-            partitions: groups.cast_signed(),
+            partitions: 1,
             settings: Settings::default().with(&[compact]),
             replication: Replication::default(),
-            placement: Placement { first: 0, cycle: groups, base: 0 },
+            placement: Placement::default(),
         }
     }
 

@@ -12,42 +12,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use prost::Message as _;
 use triune_member::api::{FIRST_GROUP, RequestError};
-use triune_member::placement::is_data_group;
 use triune_member::store::{Context, Origin, Setup, Step, Ticket};
-use triune_transport::{GroupId, Nanos};
+use triune_transport::Nanos;
 
 use super::{MqStore, Op, QueueReply};
 use crate::queue::groups::outbox::TOPICS;
 use crate::transaction::{Action, LocalState};
-use crate::{Delivery, GLOBAL_GROUPS_MAX, GroupLayout, Positions, consumer_group};
+use crate::{Delivery, Positions, consumer_group};
 
 /// The role of one store among the groups, and its responses that wait for other groups.
 #[derive(Debug)]
 pub(super) struct CrossGroup {
-    pub(super) kind: GroupKind,
+    /// Whether this is group 0, which changes topics and has the coordinators. A data group has only partitions.
+    pub(super) is_first: bool,
     /// How many data groups share this member's memory with this one, including itself.
     pub(super) hosted: usize,
-    /// The number of global groups that the queue should use. The queue learns it through the log.
-    pub(super) count: u32,
+
     /// Each waiting response, with what had been sent when its operation was applied.
     undelivered: BTreeMap<Ticket, (Positions, QueueReply)>,
-    /// The tickets in `undelivered` that have changed topics, if the queue has data groups.
+    /// The tickets in `undelivered` that have changed topics.
     topic_changes: BTreeMap<Ticket, TopicWait>,
     /// The position that each [`Query::Arrival`](super::Query::Arrival) waits for.
     arrivals: BTreeMap<Ticket, u64>,
-}
-
-/// What the queue keeps in a group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum GroupKind {
-    /// Group 0: a global group that alone changes topics.
-    First,
-    /// Partitions and coordinators.
-    Global,
-    /// Only partitions.
-    Data,
-    /// Nothing. See [`has_queue`].
-    Unused,
 }
 
 /// Lets a topic change complete before all groups have it. A data group without a quorum must delay only the changes of
@@ -57,30 +43,16 @@ struct TopicWait {
     /// Until this time, the response waits for all groups, because any of them may have to send dead letters to the
     /// topic. `None` once the time has passed.
     all_until: Option<Nanos>,
-    /// The groups that the response waits for in any case: the global ones, and those with a partition of the topics.
+    /// The groups that the response waits for in any case: those with a partition of the topics.
     concerned: BTreeSet<u32>,
-}
-
-impl GroupKind {
-    fn of(group: GroupId) -> Self {
-        if group == FIRST_GROUP {
-            Self::First
-        } else if is_data_group(group) {
-            Self::Data
-        } else if has_queue(group) {
-            Self::Global
-        } else {
-            Self::Unused
-        }
-    }
 }
 
 impl CrossGroup {
     pub(super) fn new(setup: &Setup) -> Self {
         Self {
-            kind: GroupKind::of(setup.group),
+            is_first: setup.group == FIRST_GROUP,
             hosted: 0,
-            count: setup.groups.min(GLOBAL_GROUPS_MAX),
+
             undelivered: BTreeMap::new(),
             topic_changes: BTreeMap::new(),
             arrivals: BTreeMap::new(),
@@ -99,12 +71,6 @@ impl CrossGroup {
 }
 
 impl MqStore {
-    /// Returns the queue's layout, or `None` until the queue knows of the other groups.
-    pub(crate) fn layout(&self) -> Option<GroupLayout> {
-        // Until then, its layout has only one group.
-        Some(self.queue.layout()).filter(|layout| layout.count == self.cross_group.count)
-    }
-
     pub(crate) fn awaits_receipts(&self) -> bool {
         !self.cross_group.undelivered.is_empty()
     }
@@ -171,17 +137,10 @@ impl MqStore {
     /// Checks that this group can apply the operation now. The Kafka API retries one that is rejected as `Busy`.
     pub(super) fn check_in_group(&self, origin: &Origin, op: &Op) -> Result<(), RequestError> {
         let queue = &self.queue;
-        let is_first = self.cross_group.kind == GroupKind::First;
+        let is_first = self.cross_group.is_first;
         // The order of the arms matters: each exempts its operations from the waits below it.
         let must_wait = match op {
-            Op::CreateTopics(_)
-            | Op::AlterTopics(_)
-            | Op::DeleteTopics(_)
-            | Op::Txn(_)
-            | Op::Shard(_)
-            | Op::Grow(_)
-                if !is_first =>
-            {
+            Op::CreateTopics(_) | Op::AlterTopics(_) | Op::DeleteTopics(_) | Op::Txn(_) | Op::Grow(_) if !is_first => {
                 return Err(RequestError::Invalid("only group 0 changes topics".into()));
             }
             // A backup freezes the queue, so that its views of all groups are consistent. The operations in this arm
@@ -190,7 +149,7 @@ impl MqStore {
             Op::Produce(_) | Op::ProduceAs(..) | Op::Txn(_) | Op::Clean(_) | Op::Freeze { .. } => false,
             Op::Tier(_) => false,
             _ if queue.is_frozen(origin.stamp_ms) => true,
-            // A group other than group 0 learns its own number from the first messages that are delivered to it. All
+            // A data group learns its own number from the first messages that are delivered to it. All
             // other operations wait until then.
             Op::Deliver(_) => false,
             _ if !is_first && !queue.is_sharded() => true,
@@ -224,15 +183,13 @@ impl MqStore {
         names: &[String],
         reply: QueueReply,
     ) -> Step<QueueReply> {
-        let layout = self.queue.layout();
         if let (Some(ticket), QueueReply::Topics(results)) = (origin.ticket, &reply)
-            && layout.data_count > 0
             && self.queue.has_messages()
         {
             // A deleted topic is only in the results, and one whose change has failed is only in the queue.
             let existing = names.iter().filter_map(|name| self.queue.topic(name));
             let topics = results.iter().flatten().cloned().chain(existing);
-            let groups = topics.flat_map(|topic| topic.groups()).chain(0..layout.count);
+            let groups = topics.flat_map(|topic| topic.groups());
             // Group 0 is the sender, and has the change already.
             let concerned = groups.filter(|group| *group != 0).collect();
             let all_until = Some(now.after(UNCONCERNED_WAIT_MAX));
@@ -250,21 +207,9 @@ impl MqStore {
 
     /// Publishes to the members without a replica what this data group has received.
     pub(super) fn publish_receipts(&self, cx: &mut Context<Self>) {
-        if self.cross_group.kind == GroupKind::Data {
+        if !self.cross_group.is_first {
             cx.publish(self.queue.all_received().encode_to_vec().into());
         }
-    }
-
-    /// Applies [`Op::Shard`].
-    pub(super) fn shard(&mut self, count: u32, seed: u64) -> QueueReply {
-        // A consumer group or a transactional id is normally coordinated by the group that its name hashes to. Existing
-        // state cannot move there, so if there is any, group 0 keeps coordinating all names. A digest of 0 means that a
-        // coordinator has no state.
-        let has_names = self.consumer_groups.coordinator.digest() != 0
-            || self.transactions.coordinator.digest() != 0
-            || self.queue.has_shares();
-        self.queue.shard(count, has_names, seed);
-        QueueReply::Layout(self.layout())
     }
 
     pub(super) fn deliver(&mut self, delivery: &Delivery, stamp_ms: u64) -> QueueReply {
@@ -274,18 +219,13 @@ impl MqStore {
         for topic in &deleted_topics {
             self.topic_deleted(topic);
         }
-        QueueReply::Layout(self.layout())
+        QueueReply::Layout(self.queue.layout())
     }
 
     pub(super) fn trim(&mut self, receipts: &Positions) -> QueueReply {
         self.queue.trim(receipts);
-        QueueReply::Layout(self.layout())
+        QueueReply::Layout(self.queue.layout())
     }
-}
-
-/// Whether the queue uses the group: it does not use the global groups beyond [`GLOBAL_GROUPS_MAX`].
-pub(crate) fn has_queue(group: GroupId) -> bool {
-    group.0 < GLOBAL_GROUPS_MAX || is_data_group(group)
 }
 
 /// How long a topic change waits for the groups that it does not concern. A delivery to a group that has a leader takes

@@ -1,10 +1,10 @@
-//! What the coordinator of a cross-store transaction does for the queue's other groups.
+//! What the coordinator of a cross-store transaction does for the queue's data groups.
 //!
-//! Group 0 decides the transaction, and sends each other group its steps as a message, which that group cannot reject.
+//! Group 0 decides the transaction, and sends each data group its records as a message, which that group cannot reject.
 //! So the coordinator runs [`check_capacity`] before the commit, and [`delivered`] after it. Both are asynchronous,
 //! and reach the member through its `MemberClient`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -27,40 +27,15 @@ pub(super) fn default_replication_factor(member_client: &MemberClient) -> u32 {
     started.min(DATA_VOTERS) as u32
 }
 
-/// Checks that the other groups can accept the records and new offsets of both branches.
+/// Waits until the data groups that may get a record of either branch have a leader, and checks that they have disk space.
 ///
-/// Call it before the commit. Group 0 cannot see their limits, and they must accept what it has decided. The
-/// transactions that these replicas have not applied yet can therefore exceed a limit.
+/// Call it before the commit, because they must accept what group 0 has decided. Records for a group without a leader
+/// would fill the outbox of group 0, which all transactions share.
 ///
 /// # Errors
-/// [`RequestError::Exhausted`] if a group has no capacity for offsets, [`RequestError::NoSpace`] if a data group has
-/// none for records, [`RequestError::NoLeader`] if it has no leader for 8 s, or the error of a read. Nothing has
-/// changed.
+/// [`RequestError::NoSpace`] if a data group has no capacity for records, [`RequestError::NoLeader`] if it has no leader
+/// for 8 s, or the error of a read. Nothing has changed.
 pub(super) async fn check_capacity(member_client: &MemberClient, txn: &Txn) -> Result<(), RequestError> {
-    check_data_groups(member_client, txn).await?;
-    let offsets: Vec<_> = txn.all_steps().filter_map(Step::as_commit).collect();
-    if offsets.is_empty() {
-        return Ok(());
-    }
-    // Until the queue is sharded across several groups, the layout is `None`. Group 0 then has all offsets and checks
-    // them itself.
-    let Some(layout) = requests::layout().local().send(member_client).await? else { return Ok(()) };
-    let mut by_group = BTreeMap::<_, Vec<_>>::new();
-    for offset in offsets {
-        by_group.entry(layout.of_name(&offset.consumer_group)).or_default().push(offset.clone());
-    }
-    // Group 0 checks its own offsets when it applies the transaction.
-    by_group.remove(&0);
-    for (index, offsets) in by_group {
-        requests::check_capacity(offsets).local().in_group(GroupId(index)).send(member_client).await?;
-    }
-    Ok(())
-}
-
-/// Waits until the data groups that may get a record have a leader, and checks that they have disk space.
-///
-/// Records for a group without a leader would fill the outbox of group 0, which all transactions share.
-async fn check_data_groups(member_client: &MemberClient, txn: &Txn) -> Result<(), RequestError> {
     let mut topology = member_client.topology();
     if are_all_ready(&topology.borrow()) {
         return Ok(());
@@ -87,7 +62,7 @@ fn are_all_ready(topology: &Topology) -> bool {
     topology.short.is_empty() && topology.placement.data_rows().all(|(group, _)| is_led(topology, group))
 }
 
-/// Whether the group has a leader. A global group always passes.
+/// Whether the group has a leader. Group 0 always passes.
 fn is_led(topology: &Topology, group: GroupId) -> bool {
     !is_data_group(group) || topology.leader_of(group).is_some()
 }

@@ -14,8 +14,8 @@ use triune_member::api::Time;
 use super::{ShareQuery, TopicRanges};
 use crate::wire::{TopicPartitions, TopicProducers};
 use crate::{
-    Appended, BrokerSettings, Bucket, Cleaner, CommitOffset, Decided, Due, Fetch, FetchPlan, GroupLayout, NewTopic,
-    OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery, QueueError, Quotas, TopicChange, TopicDefaults, TopicDescription,
+    Appended, BrokerSettings, Bucket, Cleaner, Decided, Due, Fetch, FetchPlan, GroupLayout, NewTopic, OffsetQuery,
+    OffsetsPlan, OrderPlan, OrderQuery, QueueError, Quotas, TopicChange, TopicDefaults, TopicDescription,
     consumer_group, share, tier, transaction,
 };
 
@@ -93,16 +93,13 @@ pub enum Query {
         /// The position of the message, from [`Decided::awaited`].
         position: u64,
     },
-    /// Checks that this group has capacity for those of the offsets that are new. Otherwise it is rejected.
-    CheckCapacity(Vec<CommitOffset>),
 }
 
 /// The result of an operation or a query. [`requests`](super::requests) has each request with its own response type.
 #[derive(Clone, Debug, PartialEq)]
 pub enum QueueReply {
-    /// The queue's groups, or `None` until this group knows of the others. Later only the number of data groups
-    /// changes.
-    Layout(Option<GroupLayout>),
+    /// The groups that the queue uses. Only the number of data groups changes.
+    Layout(GroupLayout),
     /// The response to `Op::Freeze`, which pauses the group for a backup. False if another backup has paused it, or if
     /// the pause to end has already expired.
     Frozen(bool),
@@ -147,8 +144,7 @@ pub enum QueueReply {
     Arrival(Vec<Option<i64>>),
     /// The response to [`Query::AwaitDeliveries`] and [`Query::AwaitDelivery`].
     Delivered,
-    /// The response to [`Query::CheckCapacity`].
-    HasCapacity,
+
     /// The plan of a fetch. The API finishes it, so that the member never reads segment files.
     Fetch(FetchPlan),
     /// The plan of a search for offsets.

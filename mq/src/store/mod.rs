@@ -8,7 +8,7 @@
 //! it, and `execute`. `turn` completes the requests whose wait has ended. A flush calls `take_rows`, and `rows_done`
 //! when it has ended.
 //!
-//! Group 0 has the topic table, and the other groups have copies.
+//! Group 0 has the coordinators and the topic table. The data groups have copies of that table.
 //!
 //! The log makes a record durable, and applying it makes it readable. A flush is the queue's checkpoint.
 //!
@@ -19,6 +19,7 @@
 mod consumer_groups;
 mod cross_group;
 pub(crate) mod delivered;
+mod global_groups;
 pub mod limits;
 mod messages;
 mod op;
@@ -44,7 +45,7 @@ use triune_member::api::{AuthError, RequestError, Status};
 use triune_member::limits::{Limit, LimitValues};
 use triune_member::store::{
     BackupGuard, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, FlushPriority, Groups, Notice, Origin,
-    Outcome, Rng, Setup, StateError, Step, Ticket,
+    Outcome, RestoredGroup, Rng, Setup, StateError, Step, Ticket,
 };
 use triune_member::users::Account;
 use triune_storage::{Disk, Index, OrderedStore, StateFile, StoreBatch, StoreError, Table, layout};
@@ -52,8 +53,8 @@ use triune_transport::{GroupId, Nanos};
 
 use self::consumer_groups::ConsumerGroups;
 pub use self::consumer_groups::{Request, Response};
-pub(crate) use self::cross_group::has_queue;
-use self::cross_group::{CrossGroup, GroupKind};
+
+use self::cross_group::CrossGroup;
 pub use self::delivered::end_offset;
 pub use self::messages::{Event, Input, Limits, Query, QueueReply};
 pub use self::op::Op;
@@ -127,7 +128,7 @@ impl Engine for MqStore {
         tables::EXTENTS,
         tables::OBJECTS,
     ];
-    const IN_DATA_GROUPS: bool = true;
+
     /// How long a request may wait. After a timeout, a producer without idempotence stores its records twice, so a long
     /// wait is the lesser harm.
     const WAIT_MAX: Nanos = Nanos::from_secs(8);
@@ -158,8 +159,7 @@ impl Engine for MqStore {
     fn new(Stored(mut queue, coordinator, transactions): Stored, limits: &Limits, setup: &Setup) -> Self {
         queue.set_bucket(limits.bucket.clone());
         let cross_group = CrossGroup::new(setup);
-        let sharing_groups =
-            if cross_group.kind == GroupKind::Data { DATA_GROUPS_EXPECTED } else { cross_group.count as usize };
+        let sharing_groups = if cross_group.is_first { 1 } else { DATA_GROUPS_EXPECTED };
         Self {
             queue,
             consumer_groups: ConsumerGroups::new(coordinator),
@@ -289,10 +289,10 @@ impl Engine for MqStore {
                 self.report_request_seq(cx);
                 return self.execute(cx, origin, op, branch);
             }
-            Op::Shard(count) => self.shard(count, seed),
+
             Op::Grow(data_count) => {
                 queue.grow_to(data_count, seed);
-                QueueReply::Layout(self.layout())
+                QueueReply::Layout(self.queue.layout())
             }
             Op::Deliver(delivery) => {
                 let reply = self.deliver(&delivery, stamp_ms);
@@ -383,7 +383,7 @@ impl Engine for MqStore {
     fn read(&mut self, cx: &mut Context<Self>, ticket: Ticket, query: Query) -> Deferrable<QueueReply> {
         let queue = &mut self.queue;
         Ok(Some(match query {
-            Query::Layout => QueueReply::Layout(self.layout()),
+            Query::Layout => QueueReply::Layout(self.queue.layout()),
             Query::Topics(None) => QueueReply::Topics(queue.topics().map(Ok).collect()),
             Query::Topics(Some(names)) => {
                 let found =
@@ -430,17 +430,6 @@ impl Engine for MqStore {
             Query::AwaitDeliveries => return Ok(self.await_receipts(ticket, self.queue.sent())),
             Query::AwaitDelivery { group, position } => {
                 return Ok(self.await_receipts(ticket, Positions::after(group, position)));
-            }
-            Query::CheckCapacity(offsets) => {
-                let coordinator = &self.consumer_groups.coordinator;
-                for offset in offsets {
-                    if !coordinator.has_capacity(&offset.consumer_group, &offset.topic, offset.partition) {
-                        return Err(
-                            rejection(TxnError::TooManyOffsets { consumer_group: offset.consumer_group }).into()
-                        );
-                    }
-                }
-                QueueReply::HasCapacity
             }
             Query::Arrival(position) => return Ok(self.await_arrival(ticket, position)),
             Query::ConsumerGroup(query) => return Ok(self.consumer_groups.read(ticket, *query)),
@@ -539,7 +528,7 @@ impl Engine for MqStore {
         let all = status.reports.entry::<QueueStats>();
         let own = self.queue.stats();
         // Every group has a copy of the topic table, so only one of them counts it.
-        if self.cross_group.kind == GroupKind::First {
+        if self.cross_group.is_first {
             all.topics = own.topics;
             all.partitions = own.partitions;
         }
@@ -570,8 +559,7 @@ impl Engine for MqStore {
 
     /// Whether the records of all the queue's groups on this member have reached the quota.
     fn is_full<'a>(groups: impl Iterator<Item = &'a Self>) -> bool {
-        // The queue does not use the global groups beyond its limit.
-        let mut stores = groups.take_while(|store| store.cross_group.kind != GroupKind::Unused).peekable();
+        let mut stores = groups.peekable();
         let quota_bytes = stores.peek().map_or(u64::MAX, |first| first.limits.quota_bytes);
         stores.map(|store| store.queue.stats().stored_bytes).sum::<u64>() >= quota_bytes
     }
@@ -580,6 +568,10 @@ impl Engine for MqStore {
     /// that a decision or an offset in any other view refers to, and no view has a message that its sender's lacks.
     fn backup_guard() -> Option<BackupGuard<Self>> {
         Some(BackupGuard::Freeze { op: |id, ms| Op::Freeze { id, ms }, success: QueueReply::Frozen(true) })
+    }
+
+    fn convert_global_groups(groups: &[RestoredGroup]) -> Result<(), StateError> {
+        global_groups::convert(groups)
     }
 
     /// Carries messages between the groups of this member.

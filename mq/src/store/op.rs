@@ -25,8 +25,6 @@ use crate::{
 /// A change to the queue.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Op {
-    /// Shards the queue across this many global groups. The leader of group 0 proposes it once.
-    Shard(u32),
     /// Raises the number of data groups that the queue uses. The leader of group 0 proposes it when the cluster has
     /// them.
     Grow(u32),
@@ -129,7 +127,7 @@ impl Op {
     }
 
     /// Whether the operation changes a Kafka transaction, and its client expects to find the effect in other groups. A
-    /// commit of offsets does not: it is logged in the consumer group's own log.
+    /// commit of offsets does not: the consumer groups are in group 0.
     pub(super) const fn awaits_delivery(&self) -> bool {
         matches!(self, Self::Transaction(op) if !matches!(op.action, transaction::Action::CommitOffsets(_)))
     }
@@ -167,7 +165,7 @@ impl Operation for Op {
                 let head = body.nested(|body| op.encode(body));
                 body.put_field(STAMPED, &Stamped(stamp, head));
             }
-            Self::Shard(count) => body.put_field(SHARD, &count),
+
             Self::Grow(count) => body.put_field(GROW, &count),
             Self::Deliver(delivery) => {
                 body.put_field(DELIVER, &());
@@ -226,7 +224,7 @@ impl Operation for Op {
                 }
             }
             GROW => Self::Grow(u32::decode(field)?),
-            SHARD => Self::Shard(u32::decode(field)?),
+
             DELIVER => Self::Deliver(Delivery::from_bytes(next_section(payload)?).or(Err(CommandError::Malformed))?),
             TRIM => Self::Trim(Positions::decode(field)?),
             FREEZE => Freeze::decode(field).map(|Freeze(id, ms)| Self::Freeze { id, ms })?,
@@ -262,7 +260,7 @@ impl Operation for Op {
     fn passes_read_only(&self) -> bool {
         match self.unstamped() {
             // The groups catch up with each other, and a backup can be taken.
-            Self::Shard(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => true,
+            Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => true,
             // A producer would silently retry a rejection of this, but reports the rejection of its first batch.
             Self::InitProducer => true,
             Self::ConsumerGroup(op) => {
@@ -276,9 +274,7 @@ impl Operation for Op {
     fn weight(&self) -> Weight {
         match self {
             Self::Stamped(stamped) => stamped.1.weight(),
-            Self::Shard(_) | Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => {
-                Weight::Essential
-            }
+            Self::Grow(_) | Self::Deliver(_) | Self::Trim(_) | Self::Freeze { .. } => Weight::Essential,
             Self::Clean(cleanups) if cleanups.iter().any(Cleanup::writes_records) => Weight::Growing,
             Self::AlterTopics(changes) if changes.iter().any(|change| change.partitions.is_some()) => Weight::Growing,
             Self::Release(_) => Weight::Growing,
@@ -333,7 +329,7 @@ fn decode_produce(field: Bytes, payload: &mut Payload) -> Result<Vec<Append>, Co
 /// log's cache it would keep its whole read buffer alive.
 const SHARED_BYTES_MIN: usize = 16 << 10;
 
-// The numbers of the operations in the log.
+// The numbers of the operations in the log. Release 0.3 also used 108.
 const PRODUCE: u32 = 96;
 const CREATE_TOPICS: u32 = 97;
 const DELETE_TOPICS: u32 = 98;
@@ -344,7 +340,7 @@ const CLEAN: u32 = 103;
 const ALTER_QUOTAS: u32 = 104;
 const RELEASE: u32 = 105;
 const TXN: u32 = 106;
-const SHARD: u32 = 108;
+
 const DELIVER: u32 = 109;
 const TRIM: u32 = 110;
 const FREEZE: u32 = 111;

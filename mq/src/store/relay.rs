@@ -3,12 +3,11 @@
 //! them.
 //!
 //! ```text
-//! group A applies an entry ─▶ A's outbox ─▶ B's leader proposes Deliver ─▶ B applies the messages
-//!          A's leader proposes Trim, and the member that the client called replies ◀──┘
+//! group A applies an entry ─▶ A's outbox ─▶ A's leader offers Deliver to B's leader ─▶ B applies the messages
+//!                            A's leader proposes Trim, and the member that the client called replies ◀──┘
 //! ```
-//! Every member has the global groups, so B's leader finds their messages in its own memory. Only some members have a
-//! data group. Its leader therefore asks B's leader to propose its messages. It also tells all members how many
-//! messages it has received.
+//! B's leader may have no replica of A, so A's leader carries the messages. The leader of a data group tells all members
+//! how many messages it has received. Every member can see that for group 0 in its own replica.
 //!
 //! At the end of a turn with work, the member calls [`run`] with the stores of all its groups.
 //!
@@ -17,13 +16,13 @@
 use std::collections::BTreeMap;
 
 use triune_member::api::FIRST_GROUP;
-use triune_member::placement::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, is_data_group};
+use triune_member::placement::{DATA_GROUPS_MAX, FIRST_DATA_GROUP};
 use triune_member::store::Groups;
 use triune_transport::{GroupId, Nanos};
 
 use super::{MqStore, Op};
+use crate::Positions;
 use crate::queue::groups::outbox::TOPICS;
-use crate::{GLOBAL_GROUPS_MAX, Positions};
 
 const _: () = assert!(FIRST_DATA_GROUP.0 == crate::FIRST_DATA_GROUP && DATA_GROUPS_MAX == crate::DATA_GROUPS_MAX);
 
@@ -82,14 +81,14 @@ impl Relay {
 pub(super) fn run(groups: &mut impl Groups<MqStore>) {
     let Some(first) = groups.get(FIRST_GROUP) else { return };
     let now = groups.now();
-    let global_count = groups.count().min(GLOBAL_GROUPS_MAX);
+
     let hosted: Vec<_> = groups.hosted_data_groups().collect();
 
     let mut round = Round { groups: &*groups, relay: &first.relay, now, findings: Findings::default() };
     if groups.leads(FIRST_GROUP) {
-        round.add_groups(first, global_count);
+        round.add_groups(first);
     }
-    for sender in (0..global_count).map(GroupId).chain(hosted.iter().copied()) {
+    for sender in [FIRST_GROUP].into_iter().chain(hosted.iter().copied()) {
         if let Some(store) = groups.get(sender) {
             round.visit_outbox(sender, store);
         }
@@ -118,35 +117,28 @@ pub(super) fn run(groups: &mut impl Groups<MqStore>) {
 }
 
 impl<G: Groups<MqStore>> Round<'_, G> {
-    /// Proposes that the queue uses the groups that the cluster has: first the global ones, then the data groups.
-    fn add_groups(&mut self, first: &MqStore, global_count: u32) {
-        let data_count = self.groups.data_groups();
-        if global_count > 1 && first.layout().is_none() {
-            self.propose(FIRST_GROUP, FIRST_GROUP, |_| Some(Op::Shard(global_count)));
-        } else if first.queue.can_grow_to(data_count) {
+    /// Proposes that the queue uses the data groups that were added to the cluster.
+    fn add_groups(&mut self, first: &MqStore) {
+        let data_count = self.groups.added_groups();
+        if first.queue.can_grow_to(data_count) {
             self.propose(FIRST_GROUP, FIRST_GROUP, |_| Some(Op::Grow(data_count)));
         }
     }
 
-    /// Proposes the deliveries and the trim of one group's outbox, as far as this member is responsible for them.
+    /// Proposes the deliveries and the trim of one group's outbox if this member leads it, and collects its receipts.
     fn visit_outbox(&mut self, from: GroupId, store: &MqStore) {
         let sender = &store.queue;
         if !sender.has_messages() && !store.awaits_receipts() {
             return;
         }
 
-        for to in sender.layout().others().map(GroupId) {
-            // The receiver's leader may have no replica of a data group, so the sender's leader carries its messages.
-            let carrier = if is_data_group(from) { from } else { to };
-            if sender.has_messages_for(to.0) && self.groups.leads(carrier) {
-                self.propose(from, to, |round| {
-                    sender.delivery_for(to.0, |stream| round.received(to.0, stream)).map(Op::Deliver)
-                });
-            }
-        }
-
         let positions = sender.receipts(|group, stream| self.received(group, stream));
         if self.groups.leads(from) {
+            for to in sender.layout().others().filter(|to| sender.has_messages_for(*to)) {
+                self.propose(from, GroupId(to), |round| {
+                    sender.delivery_for(to, |stream| round.received(to, stream)).map(Op::Deliver)
+                });
+            }
             self.propose(from, from, |_| sender.can_trim(&positions).then(|| Op::Trim(positions.clone())));
         }
         if store.awaits_receipts() {

@@ -32,9 +32,9 @@ use crate::wire::{
     ShareOffsetsTopic, TopicPartitions, TopicProducers, to_stored,
 };
 use crate::{
-    Append, Appended, BrokerChange, BrokerSettings, Cleaner, Cleanup, CommitOffset, DeleteRecords, Due, Fetch,
-    FetchPlan, GroupLayout, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery, QueueError, QuotaChange, Quotas,
-    Release, TopicChange, TopicDescription, tier,
+    Append, Appended, BrokerChange, BrokerSettings, Cleaner, Cleanup, DeleteRecords, Due, Fetch, FetchPlan,
+    GroupLayout, NewTopic, OffsetQuery, OffsetsPlan, OrderPlan, OrderQuery, QueueError, QuotaChange, Quotas, Release,
+    TopicChange, TopicDescription, tier,
 };
 
 /// A call to the queue whose response is a `T`.
@@ -114,8 +114,8 @@ macro_rules! unpack {
 
 // Topics and settings
 
-/// Reads how the queue is sharded across the groups. The response is `None` until the group knows of the others.
-pub fn layout() -> QueueRead<Option<GroupLayout>> {
+/// Reads how the queue is sharded across the groups.
+pub fn layout() -> QueueRead<GroupLayout> {
     QueueRead::new(Query::Layout, |reply| unpack!(reply, QueueReply::Layout(layout) => layout))
 }
 
@@ -365,10 +365,6 @@ pub(crate) fn list_transactions(before_ms: i64) -> QueueRead<Vec<ListedTransacti
 }
 
 // Cross-store transactions
-
-pub(crate) fn check_capacity(offsets: Vec<CommitOffset>) -> QueueRead<()> {
-    QueueRead::new(Query::CheckCapacity(offsets), drop)
-}
 
 pub(crate) fn await_delivery(group: u32, position: u64) -> QueueRead<()> {
     QueueRead::new(Query::AwaitDelivery { group, position }, drop)

@@ -6,7 +6,7 @@
 use triune_member::store::{Context, Jump, Rewound};
 
 use super::MqStore;
-use super::cross_group::GroupKind;
+
 use crate::transaction::{LocalState, RewindCause};
 
 impl MqStore {
@@ -15,7 +15,7 @@ impl MqStore {
         self.queue.on_rewound(is_promotion);
         let Some(jump) = jump else { return };
         let ahead_of = |number| jump.ahead_of(number);
-        if self.cross_group.kind == GroupKind::Data {
+        if !self.cross_group.is_first {
             self.queue.skip_offsets(&ahead_of, stamp_ms);
             self.queue.forget_all_producers();
             return;

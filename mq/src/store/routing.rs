@@ -1,7 +1,7 @@
-//! Finds the group for a call, and routes a transactional write to a group other than its coordinator's. The Kafka API
-//! and the simulator make the calls; this file only decides them.
+//! Routes a transactional write to a data group. The Kafka API and the simulator make the calls; this file only decides
+//! them.
 //!
-//! Such a group is a branch of the Kafka transaction. It accepts batches and offsets only after they have joined the
+//! Such a group is a branch of the Kafka transaction. It accepts batches only after their partitions have joined the
 //! transaction. Older clients ask the coordinator for that themselves. In version 2 of the protocol (KIP-890) the
 //! member does it, as a Kafka broker does.
 //!
@@ -12,30 +12,23 @@
 
 use std::collections::BTreeSet;
 
-use triune_member::api::{Call, FIRST_GROUP, RequestError};
-use triune_member::store::Ops;
+use triune_member::api::{FIRST_GROUP, RequestError};
 use triune_transport::GroupId;
 
 use super::requests::{self, QueueCall};
-use super::{MqStore, Op, Query};
+use crate::Append;
 use crate::transaction::{self, Action, Producer, Sender, TransactionReply};
 use crate::wire::{ErrorCode, TopicPartitions};
-use crate::{Append, GroupLayout};
 
 /// How a group rejects a write that has not joined its transaction.
 pub const NOT_JOINED: ErrorCode = ErrorCode::INVALID_TXN_STATE;
-
-/// Returns the group for a call that is not about partitions.
-pub fn group_of(layout: GroupLayout, call: &Call) -> GroupId {
-    name_of(call).map_or(FIRST_GROUP, |name| GroupId(layout.of_name(name)))
-}
 
 /// Makes one group a branch of a transaction, before a write to it.
 #[derive(Clone, Debug)]
 pub struct Join {
     branch: GroupId,
-    coordinator: GroupId,
-    /// The operation that joins the partitions or the consumer group.
+
+    /// The operation that joins the partitions.
     op: transaction::Op,
     /// Whether `op` was sent to the coordinator. Before that, a response is that of the local read.
     is_logged: bool,
@@ -52,31 +45,21 @@ pub enum JoinStep {
     Unknown(BTreeSet<(String, i32)>),
     /// The coordinator rejected the join.
     Failed(ErrorCode),
-    /// The coordinator's group rejected the call, or did not respond.
+    /// Group 0 rejected the call, or did not respond.
     Rejected(RequestError),
 }
 
 impl Join {
     /// Creates the join for batches that all belong to `branch`. Returns `None` if none of them is transactional.
-    pub fn of_appends(layout: GroupLayout, branch: GroupId, sender: &Sender, appends: &[Append]) -> Option<Self> {
+    pub fn of_appends(branch: GroupId, sender: &Sender, appends: &[Append]) -> Option<Self> {
         let producer = appends.iter().find_map(|append| Producer::of(&append.batch))?;
         let action = Action::AddPartitions(by_topic(appends, |it| (&it.topic, it.partition)));
         let transactional_id = sender.transactional_id.clone();
-        Some(Self::new(layout, branch, transaction::Op { transactional_id, producer, v2: sender.v2, action }))
-    }
-
-    /// Creates the join for a commit of offsets. Returns `None` if `op` goes to its coordinator's group, as all others
-    /// do.
-    pub fn of_op(layout: GroupLayout, op: &transaction::Op) -> Option<Self> {
-        let transactional_id = op.transactional_id.clone();
-        let action = Action::AddConsumerGroup(op.routing_name().into());
-        let branch = GroupId(layout.of_name(op.routing_name()));
-        let join = Self::new(layout, branch, transaction::Op { transactional_id, action, ..*op });
-        (join.branch != join.coordinator).then_some(join)
-    }
-
-    fn new(layout: GroupLayout, branch: GroupId, op: transaction::Op) -> Self {
-        Self { branch, coordinator: GroupId(layout.of_name(&op.transactional_id)), op, is_logged: false }
+        Some(Self {
+            branch,
+            op: transaction::Op { transactional_id, producer, v2: sender.v2, action },
+            is_logged: false,
+        })
     }
 
     /// Returns the first step.
@@ -99,7 +82,7 @@ impl Join {
             // Whatever else the local read has returned, the coordinator decides.
             _ if !self.is_logged => {
                 self.is_logged = true;
-                JoinStep::Call(self.coordinator, requests::change_transaction(self.op.clone()))
+                JoinStep::Call(FIRST_GROUP, requests::change_transaction(self.op.clone()))
             }
             Ok(TransactionReply::Failed(code)) => JoinStep::Failed(code),
             Ok(TransactionReply::Partitions(topics)) => {
@@ -114,10 +97,10 @@ impl Join {
     }
 
     /// Returns the call that fails if the producer is fenced, and succeeds if it has only failed to join.
-    pub(crate) fn explain(self) -> (GroupId, QueueCall<TransactionReply>) {
+    pub(crate) fn explain(self) -> QueueCall<TransactionReply> {
         let check = transaction::Query::Check(self.op.transactional_id, self.op.producer);
         // A lagging replica may not know that the producer is fenced.
-        (self.coordinator, requests::read_transaction(check).linearizable())
+        requests::read_transaction(check).linearizable()
     }
 }
 
@@ -128,21 +111,4 @@ pub(crate) fn by_topic<T>(items: &[T], partition_of: fn(&T) -> (&str, i32)) -> V
         Some(TopicPartitions { name: partition_of(run.first()?).0.into(), partitions })
     });
     topics.collect()
-}
-
-/// Returns the consumer group or the transactional id that decides the call's group, if it has one.
-fn name_of(call: &Call) -> Option<&str> {
-    match call {
-        Call::Write { ops: Ops::One(op), .. } => match op.get()? {
-            Op::ConsumerGroup(op) => Some(op.group_id()),
-            Op::Transaction(op) => Some(op.routing_name()),
-            _ => None,
-        },
-        Call::Read { query, .. } => match query.get::<MqStore>()? {
-            Query::ConsumerGroup(query) => query.group_id(),
-            Query::Transaction(transaction::Query::Check(id, _)) => Some(id),
-            _ => None,
-        },
-        _ => None,
-    }
 }

@@ -238,7 +238,7 @@ fn blank_rows() -> <MqStore as Engine>::Stored {
 }
 
 fn store_with_topic() -> (MqStore, Context<MqStore>) {
-    let setup = Setup { group: triune_member::api::FIRST_GROUP, groups: 1, now: Nanos::ZERO, election_min: Nanos(1) };
+    let setup = Setup { group: triune_member::api::FIRST_GROUP, now: Nanos::ZERO, election_min: Nanos(1) };
     let mut store = MqStore::new(blank_rows(), &Limits { unwritten_bytes_max: 100, ..Limits::default() }, &setup);
     store.queue.create_topic(&NewTopic::new("a", 1), 0).unwrap();
     (store, Context::new(Nanos::ZERO))

@@ -12,10 +12,9 @@ use prost::Message as _;
 use tokio::sync::oneshot;
 use triune_member::MemberClient;
 use triune_member::host::Host;
-use triune_member::placement::is_data_group;
+
 use triune_transport::{Channel, GroupId, NodeId, Service, ServiceId};
 
-use crate::store::has_queue;
 use crate::{AnySegmentStore, GroupStores, RepairMessage, RepairStats, Repairer, SegmentStore};
 
 /// The repair of one member's corrupt records. A clone shares it.
@@ -62,10 +61,10 @@ impl Repair {
         let Some(member_client) = self.member_client.upgrade() else { return };
         let Some(transport) = member_client.transport() else { return };
         let table = Arc::clone(&member_client.topology().borrow().placement);
-        // Every member has a replica of a global group, so all connected peers can help. A data group is only on the
+        // Every member has a replica of group 0, so all connected peers can help. A data group is only on the
         // members that its row in the placement table names.
         let peers = |group| {
-            let row = table.rows.get(&GroupId(group)).filter(|_| is_data_group(GroupId(group)));
+            let row = table.rows.get(&GroupId(group));
             let connected = transport.peers().into_iter().filter(|it| it.connected).map(|it| it.peer);
             connected.filter(|peer| row.is_none_or(|row| row.names(*peer))).collect()
         };
@@ -85,14 +84,13 @@ impl Repair {
         }
     }
 
-    /// Runs `work` on the store thread, with the segment store of each group that has a part of the queue.
+    /// Runs `work` on the store thread, with the segment store of each group.
     fn with_stores(&self, work: impl FnOnce(&Self, &GroupStores<'_>) + Send + 'static) {
         let Some(member_client) = self.member_client.upgrade() else { return };
         let this = self.clone();
         member_client.with_files(move |files| {
-            let stores = files.iter().filter(|(group, _)| has_queue(**group));
             let stores =
-                stores.filter_map(|(group, file)| Some((group.0, SegmentStore::of(*file)? as &AnySegmentStore)));
+                files.iter().filter_map(|(group, file)| Some((group.0, SegmentStore::of(*file)? as &AnySegmentStore)));
             work(&this, &stores.collect());
         });
     }

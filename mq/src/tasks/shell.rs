@@ -17,7 +17,7 @@ use futures_util::stream::{self, StreamExt as _};
 use tokio::time::sleep;
 use triune_member::MemberClient;
 use triune_member::api::{RequestError, Time};
-use triune_member::placement::is_data_group;
+
 use triune_transport::GroupId;
 
 use super::bucket::Client;
@@ -110,8 +110,7 @@ impl Shell {
     fn hosted(&self) -> BTreeSet<GroupId> {
         let topology = self.member_client.topology();
         let topology = topology.borrow();
-        let global = topology.other_leaders.keys().copied().filter(|group| group.0 < GLOBAL_GROUPS_MAX);
-        global.chain([GroupId(0)]).chain(topology.hosted.iter().copied()).collect()
+        [GroupId(0)].into_iter().chain(topology.hosted.iter().copied()).collect()
     }
 
     /// Describes this member for a visit of `group`. Returns `None` while it is not in the member table, or the group
@@ -120,8 +119,8 @@ impl Shell {
         let topology = self.member_client.topology();
         let topology = topology.borrow();
         let own = topology.members.iter().find(|member| member.node() == topology.node)?;
-        // Every member has a replica of a global group. A data group is only on the members that its row names.
-        let row = topology.placement.rows.get(&group).filter(|_| is_data_group(group));
+        // Every member has a replica of group 0. A data group is only on the members that its row names.
+        let row = topology.placement.rows.get(&group);
         let mut others = topology.members.iter().filter(|member| member.is_started() && member.ordinal != own.ordinal);
         topology.leader_of(group).is_some().then(|| Visitor {
             cluster_id: topology.cluster_id,

@@ -1,9 +1,9 @@
-//! The branches of one group: its parts of the transactions that other groups coordinate.
+//! The branches of a data group: its parts of the transactions, which group 0 coordinates.
 //!
-//! The coordinator sends a join for the partitions and consumer groups that the transaction adds here, and a marker
+//! The coordinator sends a join for the partitions that the transaction adds here, and a marker
 //! with the outcome. A branch exists from the first join to the marker, and only then does this group accept batches
-//! and offsets for it. Joins and markers arrive in one ordered stream, so a marker follows everything that was
-//! accepted. The coordinators' limits also bound the branches.
+//! for it. Joins and markers arrive in one ordered stream, so a marker follows everything that was
+//! accepted. The coordinator's limits also bound the branches.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -38,10 +38,9 @@ impl Branches {
         self.dirty.insert(id);
     }
 
-    /// Aborts the branches of all transactions that the group `coordinator` coordinates.
-    pub(crate) fn abort_all(&mut self, local: &mut LocalState<'_>, coordinator: u32) {
-        let selected = self.by_id.iter().filter(|(id, _)| local.queue.layout().of_name(id) == coordinator);
-        for (id, producer) in selected.map(|(id, branch)| (id.clone(), branch.producer)).collect::<Vec<_>>() {
+    /// Aborts all branches.
+    pub(crate) fn abort_all(&mut self, local: &mut LocalState<'_>) {
+        for (id, producer) in self.by_id.iter().map(|(id, branch)| (id.clone(), branch.producer)).collect::<Vec<_>>() {
             self.end(local, id, Marker { producer_id: producer.id, epoch: producer.epoch, commit: false });
         }
     }

@@ -1,7 +1,7 @@
 //! The replicated state of all transactional ids: checks requests, keeps the limits, and removes unused ids.
 //!
-//! Each id is coordinated by the group that it hashes to. `state.rs` has the rules for one id. The participants of a
-//! transaction are its partitions, its consumer groups, and the other groups that have some of those. Such a group
+//! Group 0 coordinates all ids. `state.rs` has the rules for one id. The participants of a
+//! transaction are its partitions, its consumer groups, and the data groups that have some of those partitions. Such a group
 //! accepts the transaction's writes through a branch (`branches.rs`), which a join message creates. The limits are
 //! counted by name family.
 //!
@@ -62,7 +62,7 @@ impl Coordinator {
 
         let id = &sender.transactional_id;
         let partition = Participant::Partition(append.topic.clone(), append.partition);
-        let admitted = if local.coordinates(id) {
+        let admitted = if local.is_coordinator() {
             self.check(id, producer).and_then(|()| self.admit_write(id, partition, sender.v2, local.stamp_ms))
         } else {
             self.branches.check(id, producer, &[partition])
@@ -105,7 +105,6 @@ impl Coordinator {
             Query::Joined(op) => {
                 let wanted = match op.action {
                     Action::AddPartitions(topics) => Participant::partitions(&topics),
-                    Action::AddConsumerGroup(id) => vec![Participant::ConsumerGroup(id)],
                     _ => Vec::new(),
                 };
                 let joined = self.branches.check(&op.transactional_id, op.producer, &wanted);
@@ -163,8 +162,10 @@ impl Coordinator {
     /// Aborts every ongoing transaction, as if it had timed out.
     pub(crate) fn abort_all(&mut self, local: &mut LocalState<'_>) {
         let ongoing = self.by_id.iter().filter(|(_, transaction)| transaction.is_ongoing());
-        for (transactional_id, number) in ongoing.map(|(id, it)| (id.clone(), it.number)).collect::<Vec<_>>() {
-            self.apply(local, &Op { transactional_id, action: Action::Expire { number }, ..Op::default() });
+        for (id, number) in ongoing.map(|(id, it)| (id.clone(), it.number)).collect::<Vec<_>>() {
+            let stamp_ms = local.stamp_ms;
+            let scope = &mut Scope { id: &id, local };
+            self.change(&id, stamp_ms, |transaction| transaction.expire(scope, number)).expect("it is ongoing");
         }
     }
 
@@ -188,7 +189,7 @@ impl Coordinator {
         let id = &op.transactional_id;
         let sender = op.producer;
         let stamp_ms = local.stamp_ms;
-        if !local.coordinates(op.routing_name()) {
+        if !local.is_coordinator() {
             return Err(ErrorCode::NOT_COORDINATOR);
         }
         let scope = &mut Scope { id, local };
@@ -264,12 +265,8 @@ impl Coordinator {
         consumer_group::check_id(&request.group_id)?;
         let id = &op.transactional_id;
         let consumer_group = Participant::ConsumerGroup(request.group_id.clone());
-        if local.coordinates(id) {
-            self.check(id, op.producer)?;
-            self.admit_write(id, consumer_group, op.v2, local.stamp_ms)?;
-        } else {
-            self.branches.check(id, op.producer, &[consumer_group])?;
-        }
+        self.check(id, op.producer)?;
+        self.admit_write(id, consumer_group, op.v2, local.stamp_ms)?;
         let exists = |topic: &str, index| local.queue.has_partition(topic, index);
         let results = local.consumer_groups.commit_pending(local.stamp_ms, request, op.producer.id, &exists);
         Ok(TransactionReply::Partitions(results))

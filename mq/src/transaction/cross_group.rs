@@ -11,7 +11,7 @@
 use super::coordinator::Coordinator;
 use super::participants::LocalState;
 use crate::queue::groups::message::{ALL_GROUPS, Message};
-use crate::{Delivery, FIRST_DATA_GROUP, TopicDescription};
+use crate::{Delivery, TopicDescription};
 
 /// Why the queue has gone back to an earlier state.
 #[derive(Clone, Copy, Debug)]
@@ -33,18 +33,13 @@ impl Delivery {
                 Some(Message::Subtransaction(subtransaction)) => {
                     subtransaction.arrive(local.queue, local.consumer_groups, position, local.stamp_ms)
                 }
-                Some(Message::AbortAll) => transactions.branches.abort_all(local, self.sender()),
+                Some(Message::AbortAll) => transactions.branches.abort_all(local),
                 Some(Message::Recovered(lost)) => {
                     // A recovered data group may have lost the abort of a branch, which is its part of a transaction.
                     // The producer's next commit would then commit the aborted records too. So it aborts all its
                     // branches.
-                    let layout = local.queue.layout();
-                    let is_data_group = layout.index >= FIRST_DATA_GROUP;
-                    let was_recovered = lost == layout.index || lost == ALL_GROUPS;
-                    if is_data_group && was_recovered {
-                        for coordinator in 0..layout.count {
-                            transactions.branches.abort_all(local, coordinator);
-                        }
+                    if lost == local.queue.layout().index || lost == ALL_GROUPS {
+                        transactions.branches.abort_all(local);
                     }
                     local.on_recovered(transactions);
                 }
@@ -60,8 +55,8 @@ impl Delivery {
 }
 
 impl LocalState<'_> {
-    /// Continues after a rewind, so that no client mistakes something new for what it has seen. Call it in every group
-    /// but the data groups, at the first entry after the loss. `ahead_of` returns where a number continues.
+    /// Continues after a rewind, so that no client mistakes something new for what it has seen. Call it in group 0,
+    /// at the first entry after the loss. `ahead_of` returns where a number continues.
     ///
     /// Open transactions are aborted, because they may lack records.
     pub(crate) fn rewind(&mut self, transactions: &mut Coordinator, ahead_of: &dyn Fn(i64) -> i64, cause: RewindCause) {
@@ -72,9 +67,7 @@ impl LocalState<'_> {
             self.consumer_groups.record_interruptions();
         }
         self.consumer_groups.rewind(ahead_of, self.stamp_ms);
-        if self.queue.layout().index == 0 {
-            self.queue.raise_offsets_min(ahead_of);
-        }
+        self.queue.raise_offsets_min(ahead_of);
         match cause {
             RewindCause::ForcedRecovery => self.queue.resynchronize(),
             RewindCause::Restore => self.queue.announce_all(),
@@ -91,7 +84,7 @@ impl LocalState<'_> {
         ahead_of: &dyn Fn(i64) -> i64,
         group: u32,
     ) {
-        if self.queue.layout().data_count > 0 {
+        if self.queue.is_sharded() {
             self.queue.raise_offsets_min_in(group, ahead_of);
             self.queue.reannounce(group);
             self.on_recovered(transactions);

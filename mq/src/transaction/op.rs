@@ -70,7 +70,7 @@ pub enum Query {
     List(i64),
     /// Asks the coordinator whether this is the id's current producer.
     Check(String, Producer),
-    /// Asks a group other than the coordinator's whether all that this operation adds has joined there.
+    /// Asks a data group whether all partitions that this operation adds have joined there.
     Joined(Box<Op>),
 }
 
@@ -90,11 +90,6 @@ pub enum TransactionReply {
 }
 
 impl Op {
-    /// Returns the name whose [group](crate::GroupLayout::of_name) must apply the operation.
-    pub(crate) fn routing_name(&self) -> &str {
-        if let Action::CommitOffsets(request) = &self.action { &request.group_id } else { &self.transactional_id }
-    }
-
     /// Whether the producer asks to abort its transaction.
     pub(crate) const fn aborts(&self) -> bool {
         matches!(self.action, Action::End { commit: false } | Action::Cancel)

@@ -20,16 +20,16 @@ pub struct LocalState<'a> {
 }
 
 impl LocalState<'_> {
-    /// Whether this group coordinates the transactional id or consumer group with this name.
-    pub(super) fn coordinates(&self, id: &str) -> bool {
-        self.queue.layout().of_name(id) == self.queue.layout().index
+    /// Whether this is group 0, which coordinates all transactional ids and consumer groups.
+    pub(super) fn is_coordinator(&self) -> bool {
+        self.queue.layout().index == 0
     }
 
     /// Returns the group that has the participant, unless that is this one.
     pub(super) fn other_group(&self, participant: &Participant) -> Option<u32> {
         let group = match participant {
             Participant::Partition(topic, index) => self.queue.group_of(topic, *index)?,
-            Participant::ConsumerGroup(id) => self.queue.layout().of_name(id),
+            Participant::ConsumerGroup(_) => 0,
             Participant::Group(group) => *group,
         };
         (group != self.queue.layout().index).then_some(group)

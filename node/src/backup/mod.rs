@@ -61,21 +61,12 @@ impl Verified {
         }
     }
 
-    /// Returns how many global groups the file holds.
-    pub(crate) const fn groups(&self) -> u32 {
-        match self {
-            Self::Triune(backup) => backup.header.groups,
-            Self::Etcd(_) => 1,
-        }
-    }
-
     /// Fills a data directory, and returns the revision. A failed attempt removes what it wrote.
     pub(crate) fn restore(&self, file: &mut dyn ReadSeek, destination: Destination<'_>) -> anyhow::Result<i64> {
         Ok(match self {
             Self::Triune(backup) => backup.restore(file, destination)?,
             Self::Etcd(checksum) => {
-                let origin =
-                    Origin { name: format!("sha256 {checksum}"), cluster: None, groups: 1, data_groups: Vec::new() };
+                let origin = Origin { name: format!("sha256 {checksum}"), cluster: None, data_groups: Vec::new() };
                 destination.fill(&origin, |files| Ok(etcd::import(file, &*files.rows(FIRST_GROUP)?)?))?
             }
         })
@@ -93,10 +84,10 @@ impl fmt::Display for Verified {
             "a backup of cluster {} at log index {}, revision {}",
             header.cluster, header.index, header.revision
         )?;
-        match (header.groups, header.data_groups) {
-            (1, 0) => {}
-            (groups, 0) => write!(f, ", with {groups} groups")?,
-            (groups, data_groups) => write!(f, ", with {groups} global and {data_groups} data groups")?,
+        match header.all_groups().len() - 1 {
+            0 => {}
+            1 => write!(f, ", with 1 data group")?,
+            data_groups => write!(f, ", with {data_groups} data groups")?,
         }
         write!(f, ", taken at {} UTC\nsha256 {checksum}", triune_console::utc(header.taken_ms))
     }

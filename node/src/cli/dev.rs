@@ -42,21 +42,20 @@ pub(super) fn run(options: Options) -> Result<ExitCode, ConfigError> {
         dev_copy::adjust(&mut layers);
         let members = members.unwrap_or(1);
         // Reading the backup can take long, so the settings and the ports are checked before.
-        let dev = Dev::resolve(&layers, members, tls)?;
+        let mut dev = Dev::resolve(&layers, members, tls)?;
         if !check_ports(&dev, &layers, tls) {
             return Ok(ExitCode::FAILURE);
         }
-        let contents = match dev_copy::open(from, &options.copy, &dev) {
-            Ok(contents) => contents,
+        let fill = match dev_copy::open(from, &options.copy, &dev) {
+            Ok(fill) => fill,
             Err(error) => return Ok(run::start::fail(&error)),
         };
-        layers.set_flag("node.groups", contents.groups.to_string());
-        let mut dev = Dev::resolve(&layers, members, tls)?;
+
         dev.fresh = true;
         for member in &mut dev.members {
             member.is_read_only = true;
         }
-        return Ok(start(dev, Some(contents.fill), show_settings));
+        return Ok(start(dev, Some(fill), show_settings));
     }
 
     let dev = Dev { fresh, ..Dev::resolve(&layers, members.unwrap_or(3), tls)? };

@@ -37,13 +37,6 @@ pub(super) struct Options {
     identity: Option<PathBuf>,
 }
 
-/// What the members of a copy start with.
-pub(super) struct Contents {
-    /// The number of global groups.
-    pub(super) groups: u32,
-    pub(super) fill: Fill,
-}
-
 /// Moves the data directory aside from that of a normal run, and turns off what would change the copy.
 pub(super) fn adjust(layers: &mut Layers) {
     let root = format!("{}/copy", Dev::root_in(layers).trim_end_matches('/'));
@@ -57,7 +50,7 @@ pub(super) fn adjust(layers: &mut Layers) {
 }
 
 /// Reads and verifies the backup `from`, for the members of `dev`.
-pub(super) fn open(from: &Path, options: &Options, dev: &Dev) -> anyhow::Result<Contents> {
+pub(super) fn open(from: &Path, options: &Options, dev: &Dev) -> anyhow::Result<Fill> {
     let location = Location::of_input(from, options.at)?;
     let identities = options.identity.as_deref().map(Identities::read).transpose()?;
     // Without this setting, `triune dev` has an empty directory as its bucket.
@@ -76,15 +69,15 @@ pub(super) fn open(from: &Path, options: &Options, dev: &Dev) -> anyhow::Result<
         let destination = Destination { dir, stores: &stores::list(), scope: RestoreScope::AllGroups, rewind: EXACT };
         backup.read("restoring", |file| verified.restore(file, destination)).map(drop)
     };
-    Ok(Contents { groups: verified.groups(), fill: Box::new(fill) })
+    Ok(Box::new(fill))
 }
 
-fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck) -> anyhow::Result<Contents> {
+fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck) -> anyhow::Result<Fill> {
     let source = Source::open(&location.archive_url()?, options.at, options.identity.as_deref(), show_phase);
     let source = source.with_context(|| format!("there is no backup at {location}, and no archive to restore"))?;
     let target = source.target(options.at)?;
     eprintln!("copying {} as of {}", source.archive.directory(), WallTime(target.key.wall_time_ms));
-    let groups = target.global_groups();
+
     let fill = move |dir: &Path| {
         let check = |files: &StateFiles| {
             let checked = tiered.check_groups(files);
@@ -94,7 +87,7 @@ fn open_archive(location: &Location, options: &Options, mut tiered: TieredCheck)
         let destination = Destination { dir, stores: &stores::list(), scope: RestoreScope::AllGroups, rewind: EXACT };
         source.restore(&target, destination, check).map(drop)
     };
-    Ok(Contents { groups, fill: Box::new(fill) })
+    Ok(Box::new(fill))
 }
 
 /// An old backup may have lost objects, and all its other data is still useful.

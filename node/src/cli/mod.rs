@@ -256,7 +256,7 @@ struct RecoverOptions {
     /// Show what would be done without changing anything
     #[arg(long)]
     dry_run: bool,
-    /// Recover data groups that have no replica in the directory with empty partitions
+    /// Recover data groups that have no replica in the directory without their records and cache keys
     #[arg(long)]
     allow_empty: bool,
     /// Preserve the revision, history and offsets instead of bumping them. Safe only if the member has every

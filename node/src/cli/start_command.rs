@@ -216,8 +216,7 @@ mod tests {
 
     #[test]
     fn start_accepts_the_command_for_another_machine() {
-        let settings =
-            ["node.groups=4", "consensus.protocol=raft,3=zab", "exposed=peer", "exposed=etcd", "exposed=kafka"];
+        let settings = ["consensus.protocol=raft,2000=zab", "exposed=peer", "exposed=etcd", "exposed=kafka"];
         let resolved = resolve(&command("203.0.113.2:2380", "203.0.113.1:2379", &settings));
         assert_eq!(resolved.shared_settings(), settings);
         assert_eq!(resolved.port(Listener::Etcd).unwrap().advertise.as_str(), "203.0.113.2:2379");
@@ -260,7 +259,7 @@ mod tests {
 
     #[test]
     fn obsolete_settings_of_an_older_cluster_are_reported() {
-        let warnings = omitted_settings(&["mq.retention_ms=0", "node.groups=4", "exposed=etcd"]);
+        let warnings = omitted_settings(&["mq.retention_ms=0", "consensus.protocol=zab", "exposed=etcd"]);
         let [warning] = warnings.as_slice() else { panic!("{warnings:?}") };
         assert!(warning.contains("mq.retention_ms=0"), "{warning}");
         assert!(warning.ends_with("use --mq-retention"), "{warning}");

@@ -28,6 +28,9 @@ pub(crate) enum ConfigError {
          --limit-override {limit}=VALUE"
     )]
     InternalLimit { key: String, origin: Origin, limit: &'static str },
+    /// Follow the advice.
+    #[error("{key} ({origin}) no longer exists; {advice}")]
+    Superseded { key: String, origin: Origin, advice: &'static str },
     /// Remove the setting.
     #[error("{key} ({origin}) no longer exists and has no replacement; remove it")]
     Removed { key: String, origin: Origin },

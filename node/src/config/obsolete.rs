@@ -19,6 +19,8 @@ enum Replacement {
     Setting(&'static str),
     /// The internal limit that has the old path as its name.
     InternalLimit,
+    /// What to do instead of setting it.
+    Advice(&'static str),
     /// The value is fixed or derived.
     Nothing,
 }
@@ -86,6 +88,14 @@ const OBSOLETE: &[Obsolete] = &[
         replacement: Replacement::Nothing,
     },
     Obsolete { path: "etcd.lease_ttl_s_min", flag: "etcd-lease-ttl-s-min", replacement: Replacement::Nothing },
+    Obsolete {
+        path: "node.groups",
+        flag: "groups",
+        replacement: Replacement::Advice(
+            "remove it, and add data groups with `triune group add`. If the cluster was formed with several groups, take a \
+             backup with the release that runs it, and restore that",
+        ),
+    },
 ];
 
 const fn renamed(path: &'static str, flag: &'static str, new_path: &'static str) -> Obsolete {
@@ -122,6 +132,7 @@ impl Obsolete {
                 ConfigError::Replaced { key, origin, replacement }
             }
             Replacement::InternalLimit => ConfigError::InternalLimit { key, origin, limit: self.path },
+            Replacement::Advice(advice) => ConfigError::Superseded { key, origin, advice },
             Replacement::Nothing => ConfigError::Removed { key, origin },
         }
     }
@@ -138,10 +149,16 @@ mod tests {
             let exists = match old.replacement {
                 Replacement::Setting(path) => keys::find(path).is_some(),
                 Replacement::InternalLimit => stores::limits().any(|it| it.name == old.path && it.flag.is_none()),
-                Replacement::Nothing => continue,
+                Replacement::Advice(_) | Replacement::Nothing => continue,
             };
             assert!(exists, "{old:?}");
         }
+    }
+
+    #[test]
+    fn the_number_of_groups_is_answered_with_data_groups_and_a_restore() {
+        let error = Obsolete::find("node.groups").unwrap().error(Origin::Flag).to_string();
+        assert!(["--groups", "triune group add", "backup"].iter().all(|word| error.contains(word)), "{error}");
     }
 
     #[test]

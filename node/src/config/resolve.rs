@@ -187,10 +187,6 @@ impl Resolved {
             settings: KEYS.iter().map(|key| texts.setting(key.path)).collect(),
         };
 
-        // `consensus.protocol` can name a protocol for individual groups, which must exist.
-        if resolved.consensus.protocols.group_max().is_some_and(|group| group.0 >= resolved.node.groups) {
-            return Err(texts.reject(Invalid { path: "consensus.protocol", expected: "only groups below node.groups" }));
-        }
         resolved.check_archive().map_err(|invalid| texts.reject(invalid))?;
         let own = &resolved.peer_port().advertise;
         // With `--initial-cluster`, the member may bootstrap a cluster instead of joining one, so it can list only

@@ -45,9 +45,6 @@ settings! {
         /// Peer addresses of the cluster to join after `triune member add`. With --initial-cluster, a new cluster is
         /// bootstrapped only after all of them report that they have none. Ignored after bootstrap
         join: Vec<HostPort> = peers, local("node.join", "join", "").named("HOST:PORT,...").per_member();
-        /// Number of consensus groups, 1 to 1024. Must match on all members, and is fixed at bootstrap
-        groups: u32 = |text| text.parse().ok().filter(|n| (1..=1024).contains(n)).ok_or("an integer from 1 to 1024"),
-            shared("node.groups", "groups", "1");
         /// Memory budget of the process. Writes that add data are rejected near it, and internal limits are derived
         /// from it [default: the cgroup limit or physical memory]
         memory: MemoryBudget = memory_budget, shared("node.memory_budget", "memory-budget", "").named("SIZE");

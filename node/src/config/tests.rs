@@ -136,10 +136,9 @@ fn invalid_settings_are_rejected_with_advice() {
     start(&[evicts]).expect("the cluster may have memory databases already");
     rejected(&[("mq.partitions_default", "0")], "partitions_default", "from 1");
     rejected(&[("etcd.txn_ops_max", "0")], "txn_ops_max", "positive");
-    rejected(&[("node.groups", "0")], "node.groups", "1 to 1024");
-    rejected(&[("node.groups", "1025")], "node.groups", "1 to 1024");
+
     rejected(&[("consensus.protocol", "zap")], "consensus.protocol", "raft, paxos or zab");
-    rejected(&[("consensus.protocol", "raft,1=zab")], "raft,1=zab", "below node.groups");
+    rejected(&[("consensus.protocol", "raft,3000=zab")], "raft,3000=zab", "from 2000 to 2255");
     rejected(&[("node.insecure", "yes")], "node.insecure", "true or false");
     rejected(&[("node.join", "127.0.0.1:2380")], "127.0.0.1:2380", "running members");
     rejected(&[("node.listen_host", "0.0.0.0")], "wildcard", "--advertise-host");

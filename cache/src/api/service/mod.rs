@@ -166,7 +166,7 @@ fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::
     server::Settings {
         node: host.node(),
         seed: u64::from_le_bytes(random()),
-        groups: member.groups,
+        groups: 1,
         classes: settings.memory_databases,
         cluster_database: settings.cluster_database,
         maxmemory,

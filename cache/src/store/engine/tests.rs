@@ -73,7 +73,7 @@ impl Replica {
     fn with_prepared_txn() -> Self {
         let rows: Arc<dyn OrderedStore> = Arc::new(MemStore::new());
         let (group, now) = (GroupId(1), Nanos::ZERO);
-        let setup = Setup { group, groups: 2, now, election_min: now };
+        let setup = Setup { group, now, election_min: now };
         let mut replica = Self(CacheStore::new(CacheStore::load(&rows).unwrap(), &Limits::default(), &setup), 0);
         replica.run("SET k a PX 100\nSET other x\n");
         replica.1 = 50;

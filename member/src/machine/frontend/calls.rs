@@ -44,8 +44,7 @@ impl Frontend {
             call => (None, call),
         };
         let (previous, call) = match call {
-            // The permissions for a group other than 0 are checked before a call gets here, and only those of a
-            // `Write`.
+            // The permissions for a data group are checked before a call gets here, and only those of a `Write`.
             Call::WriteAfter { .. } if principal.is_some() => {
                 return Err(RequestError::Invalid("a write that follows another has no principal".into()));
             }
@@ -154,9 +153,7 @@ impl Frontend {
         let is_remote = is_data_group(group) && matches!(call, Call::LeaderRequest { .. });
         let pipeline = self.pipelines.get(&group).filter(|pipeline| pipeline.is_hosted || is_remote);
         match pipeline {
-            None if !is_data_group(group) => {
-                Err(RequestError::NoSuchGroup { group: group.0, count: self.config.form.groups })
-            }
+            None if !is_data_group(group) => Err(RequestError::NoSuchGroup(group)),
             None if !is_remote => Err(RequestError::NotHosted(group)),
             _ if caller.wait.require_leader && pipeline.and_then(Pipeline::leader).is_none() => {
                 Err(RequestError::NoLeader)
@@ -304,7 +301,7 @@ impl Frontend {
         self.state.spare_is_used || self.shortage(group).disk >= DiskLevel::Low
     }
 
-    /// The group's resource shortage. For global groups, it is that of the members of group 0.
+    /// The group's resource shortage.
     fn shortage(&self, group: GroupId) -> Shortage {
         if is_data_group(group) {
             self.short_groups.get(&group).copied().unwrap_or_default()

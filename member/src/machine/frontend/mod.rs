@@ -156,7 +156,7 @@ impl Frontend {
             repairing: BTreeSet::new(),
             gossip: GossipTable::default(),
             table_changed: false,
-            pipelines: (0..config.form.groups).map(GroupId).map(|group| (group, config.new_pipeline(group))).collect(),
+            pipelines: [(FIRST_GROUP, config.new_pipeline(FIRST_GROUP))].into(),
             busy: BTreeSet::from([FIRST_GROUP]),
             cancelled: BTreeSet::new(),
             last_admin: 0,

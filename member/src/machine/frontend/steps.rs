@@ -6,13 +6,13 @@
 //! `system/reconcile.rs` computes the steps, and the frontend's tick calls [`Frontend::reconcile`] to request one.
 //!
 //! 1. A disk that leaves group 0 is told to stop. So that step waits until no row of the [placement
-//!    table](crate::placement) names the disk: every other group has then confirmed that it no longer needs it.
+//!    table](crate::placement) names the disk: every data group has then confirmed that it no longer needs it.
 //! 2. A promotion, demotion or removal that needs unreachable members is withdrawn, so that its client gets an error.
 
 use std::collections::BTreeMap;
 
 use prost::Message as _;
-use triune_consensus::{AdminError, AdminOp, ConfigChange, Configuration};
+use triune_consensus::{AdminError, AdminOp};
 use triune_transport::Nanos;
 
 use super::window::InternalCommand;
@@ -66,11 +66,11 @@ impl Frontend {
             return;
         }
 
-        let (waiting, mut steps): (Vec<_>, Vec<_>) =
-            self.missing_steps().into_iter().partition(|step| self.waits_for_groups(step));
-        // With data groups, a removal waits until they have moved off the member. That may take hours, and continues
-        // after its call has timed out. So a waiting step is never withdrawn there.
-        self.withdraw_rejected(now, &steps, if self.state.placement.has_data_groups() { &[] } else { &waiting });
+        // A removal waits until the data groups have moved off the member. That may take hours, and continues after its
+        // call has timed out. So a waiting step is never withdrawn.
+        let mut steps = self.missing_steps();
+        steps.retain(|step| !self.waits_for_groups(step));
+        self.withdraw_rejected(now, &steps);
         // A request that is being withdrawn must not take effect afterwards.
         if self.first().is_pending(InternalCommand::Withdraw) {
             steps.retain(|step| step.intent.is_none());
@@ -84,32 +84,18 @@ impl Frontend {
         self.request_admin(turn, AdminWait::Reconcile { intent, at: now }, op);
     }
 
-    /// Whether the step drops a disk that another group may still need.
+    /// Whether the step removes a member that a data group may still need.
+    ///
+    /// Any other disk that is dropped has been lost. The planner moves the groups off it only once the member table has
+    /// its successor, so such a step cannot wait for that.
     fn waits_for_groups(&self, step: &ConfigStep) -> bool {
-        let table = &self.state.placement;
-        if step.context.removes {
-            let member = self.state.members.iter().filter(|record| record.member_id == step.context.member);
-            return member.flat_map(MemberRecord::peers).any(|(disk, _)| table.names(disk));
-        }
-        // Any other disk that is dropped has been lost. With data groups, the planner moves the groups off it only once
-        // the member table has its successor, so the step cannot wait for that.
-        !table.has_data_groups() && step.dropped_disk().is_some_and(|disk| table.names(disk))
+        let member = self.state.members.iter().filter(|record| record.member_id == step.context.member);
+        step.context.removes && member.flat_map(MemberRecord::peers).any(|(disk, _)| self.state.placement.names(disk))
     }
 
-    /// Withdraws a client's request that has been impossible for too long. `ready` steps go to the replica of group 0;
-    /// `waiting` steps are not yet done in the other groups.
-    fn withdraw_rejected(&mut self, now: Nanos, ready: &[ConfigStep], waiting: &[ConfigStep]) {
-        // The leaders of the other groups do not report their rejections, so they are inferred from this member's
-        // links.
-        let blocked: Vec<_> =
-            waiting.iter().filter(|step| self.lacks_members(step)).filter_map(|step| step.intent).collect();
-        let rejected_since = &mut self.steps.rejected_since;
-        rejected_since
-            .retain(|intent, _| blocked.contains(intent) || ready.iter().any(|step| step.intent == Some(*intent)));
-        for intent in blocked {
-            rejected_since.entry(intent).or_insert(now);
-        }
-
+    /// Withdraws a client's request that has been impossible for too long. `ready` steps go to the replica of group 0.
+    fn withdraw_rejected(&mut self, now: Nanos, ready: &[ConfigStep]) {
+        self.steps.rejected_since.retain(|intent, _| ready.iter().any(|step| step.intent == Some(*intent)));
         let withdrawal_if_due = |(member, intent): (u64, Intent), since: Nanos| {
             let delay = if intent == Intent::Promote { PROMOTE_DELAY } else { self.config.election_max };
             (now >= since.after(delay)).then_some(MemberChange::new(member, intent))
@@ -123,16 +109,6 @@ impl Frontend {
             self.propose_system(now, InternalCommand::Withdraw, Op::MemberWithdraw(op));
         }
     }
-
-    /// Whether the step leaves too few reachable voters for a quorum.
-    fn lacks_members(&self, step: &ConfigStep) -> bool {
-        let is_reachable = |node| self.is_reachable(node);
-        let ConfigChange::Remove(node) = step.change else { return false };
-        let mut rest = Configuration::clone(&self.state.config);
-        let was_voter = rest.voters.remove(&node);
-        let has_quorums = rest.is_commit_quorum(is_reachable) && rest.is_election_quorum(is_reachable);
-        was_voter && !has_quorums
-    }
 }
 
 /// How long a promotion is retried before it fails. A new leader needs this time to learn the learner's
@@ -143,19 +119,19 @@ const PROMOTE_DELAY: Nanos = Nanos::from_millis(200);
 mod tests {
     use std::sync::Arc;
 
-    use triune_consensus::Role;
+    use triune_consensus::{ConfigChange, Configuration, Role};
     use triune_transport::{GroupId, NodeId};
 
-    use super::super::{FormCluster, FrontendConfig};
+    use super::super::FrontendConfig;
     use super::*;
     use crate::machine::queues::{Queues, ToReplica, ToReplicator};
-    use crate::placement::Row;
+    use crate::placement::{FIRST_DATA_GROUP, Row};
 
-    /// The leader of five reachable members with two groups. Group 1 has `row`.
+    /// The leader of five reachable members with one data group, which has `row`.
     fn leader(leaving: &[u64], row: Row) -> Frontend {
         let mut frontend = Frontend::new(FrontendConfig {
             node: NodeId(1),
-            form: FormCluster { groups: 2, ..FormCluster::default() },
+
             election_max: Nanos::from_secs(2),
             ..FrontendConfig::default()
         });
@@ -168,7 +144,7 @@ mod tests {
         frontend.state.established = true;
         frontend.state.members = Arc::new((1..=5).map(record).collect());
         frontend.state.config = Arc::new(Configuration::of((1..=5).map(NodeId)));
-        Arc::make_mut(&mut frontend.state.placement).rows.insert(GroupId(1), row);
+        Arc::make_mut(&mut frontend.state.placement).rows.insert(FIRST_DATA_GROUP, row);
         frontend
     }
 
@@ -189,9 +165,9 @@ mod tests {
 
     #[test]
     fn a_voter_is_removed_only_after_the_other_groups_have_confirmed_that_they_do_without() {
-        let mut row = Row::with_initial_voters(vec![1, 2, 3, 4, 5]);
+        let mut row = Row::with_initial_voters(vec![1, 2, 5]);
         assert_eq!(tick(&mut leader(&[5], row.clone())), None);
-        row.retarget(GroupId(1), vec![1, 2, 3, 4], 10);
+        row.retarget(vec![1, 2, 3], 10);
         assert_eq!(tick(&mut leader(&[5], row.clone())), None);
         row.end_move();
         assert_eq!(tick(&mut leader(&[5], row)), Some(5));

@@ -128,7 +128,7 @@ impl Replicator {
         self.cuts.slowest_answer = Nanos::ZERO;
 
         let table = Arc::clone(&self.placement.table);
-        let involves_peers = !self.all_groups(&table).all(|group| self.leads(group));
+        let involves_peers = !all_groups(&table).all(|group| self.leads(group));
         if involves_peers {
             self.send_to_peers(turn, CutFrame { hold_ns: hold_time.0, ..CutFrame::new(id, CutStep::Hold) });
         }
@@ -146,9 +146,7 @@ impl Replicator {
         if self.cuts.attempt.is_some() {
             return Err(RequestError::Busy);
         }
-        let is_reachable = |leader: NodeId| leader == self.node || self.links.contains_key(&leader);
-        let has_leader = |group| self.slots.get(&group).and_then(|slot| slot.role.leader).is_some_and(is_reachable);
-        if (0..self.factory.groups).map(GroupId).all(has_leader) { Ok(()) } else { Err(RequestError::NoLeader) }
+        Ok(())
     }
 
     fn on_held(&mut self, turn: &mut Turn<'_>, from: NodeId, frame: CutFrame) {
@@ -174,7 +172,7 @@ impl Replicator {
     /// Makes this the instant of the cut, if the leader of each group holds or is this member.
     fn cut_if_all_hold(&mut self, turn: &mut Turn<'_>) {
         let Some(attempt) = &self.cuts.attempt else { return };
-        let groups = Vec::from_iter(self.all_groups(&attempt.table));
+        let groups = Vec::from_iter(all_groups(&attempt.table));
         if !groups.iter().all(|group| attempt.ends.contains_key(group) || self.leads(*group)) {
             return;
         }
@@ -239,11 +237,6 @@ impl Replicator {
             self.send_to_peers(turn, CutFrame::new(attempt.id, CutStep::Abandon));
         }
         turn.reply(attempt.call, Header::default(), result.map(|outcome| Reply::Cut(Box::new(outcome))));
-    }
-
-    /// Lists the groups of a cluster with this placement table, in order.
-    fn all_groups<'a>(&self, table: &'a Placement) -> impl Iterator<Item = GroupId> + use<'a> {
-        (0..self.factory.groups).map(GroupId).chain(table.data_rows().map(|(group, _)| group))
     }
 
     fn send_to_peers(&self, turn: &mut Turn<'_>, frame: CutFrame) {
@@ -382,6 +375,11 @@ impl Replicator {
     fn leads(&self, group: GroupId) -> bool {
         self.slots.get(&group).is_some_and(|slot| slot.role.leads())
     }
+}
+
+/// Lists the groups of a cluster with this placement table, in order.
+fn all_groups(table: &Placement) -> impl Iterator<Item = GroupId> {
+    [FIRST_GROUP].into_iter().chain(table.rows.keys().copied())
 }
 
 /// Set in the ID of each attempt, which is also the ID of its reads.

@@ -9,7 +9,7 @@
 //! | module | responsibility |
 //! |---|---|
 //! | `propose` | stamps commands and proposes them in batches |
-//! | `placement` | starts and stops replicas, and moves the leaders and voters of the groups other than 0 |
+//! | `placement` | starts and stops replicas, and moves the leaders and voters of the data groups |
 //! | `handover` | delays a change of leader until its data outside the log is copied |
 //! | `peers` | exchanges this member's status with its peers, and decides which members may lead |
 //! | `health` | finds a member that is much slower than its peers, and transfers its leaderships |
@@ -88,7 +88,7 @@ pub(super) struct Replicator {
     heartbeat_frame: Bytes,
     /// The settings and the logs from which further replicas are started.
     factory: Factory,
-    /// The configuration that each group other than 0 should have, and the requests that lead there.
+    /// The configuration that each data group should have, and the requests that lead there.
     placement: Reconciler,
     /// What this member measures about the others while it leads group 0.
     followers: Followers,
@@ -164,7 +164,7 @@ struct ReplicaSlot {
 }
 
 impl Replicator {
-    /// Starts with group 0's replica. `factory` makes the others once the member table confirms that they exist.
+    /// Starts with group 0's replica. `factory` makes those of the data groups that are placed here.
     pub(super) fn new(now: Nanos, boot: u64, first: Box<dyn Replica>, factory: Factory, clocks: Clocks) -> Self {
         let node = factory.config.node;
         let mut replicator = Self {
@@ -219,22 +219,18 @@ impl Replicator {
             ToReplicator::CatchingUp(groups) => self.peers.catching_up = Some(groups),
             ToReplicator::CaughtUp(group) => self.peers.on_caught_up(group),
             ToReplicator::Clock(message) => self.step_clocks(turn, message),
-            ToReplicator::Groups(descriptors) => {
-                for (group, descriptor) in descriptors {
-                    self.open_group(turn, group, self.node, descriptor);
-                }
-            }
+
             ToReplicator::Open { group, replica, applied } => self.open_group(turn, group, replica, applied),
             ToReplicator::Erase(group) => self.erase_group(turn, group),
             ToReplicator::Close(group) => self.close_group(turn, group),
             ToReplicator::Force { group, replica, applied } => self.force_group(turn, group, replica, applied),
-            ToReplicator::Placement { index, config, table } => {
+            ToReplicator::Placement { index, first_voters, table } => {
                 for (group, row) in table.data_rows() {
                     if let Some(slot) = self.slots.get_mut(&group) {
                         slot.aliases.learn(row);
                     }
                 }
-                self.placement.set_tables(turn.now, index, config, table);
+                self.placement.set_tables(turn.now, index, first_voters, table);
             }
             ToReplicator::Cut(call, unless_at) => self.begin_cut(turn, call, unless_at),
             ToReplicator::CutFrame(from, frame) => self.on_cut_frame(turn, from, frame),

@@ -6,7 +6,7 @@
 //! The levels of the peers come from their statuses, so a shortage ends by itself, and a dead member stops nothing.
 //!
 //! 1. Writes are rejected only if the connected voters that have free space are not a quorum. A data group is judged by
-//!    its own voters, and the global groups by those of group 0.
+//!    its own voters, and not by those of group 0.
 //! 2. A full member transfers its leaderships to members that have free space.
 //! 3. A member whose log is stuck ignores the replicas of its peers, as if it were cut off. So it cannot remain a leader,
 //!    its memory stays bounded, and the others keep no more entries for it than for a stopped member.
@@ -27,7 +27,6 @@ use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::{ReplicaSlot, Replicator};
 use crate::api::{Condition, DiskLevel, FIRST_GROUP, MemoryLevel, Output, ResourcePressure, Status};
-use crate::ids::FIRST_DATA_GROUP;
 use crate::machine::peer_status::Availability;
 use crate::machine::queues::{Shortage, ToFrontend, Turn};
 use crate::memory::{MemoryBudget, MemoryUse};
@@ -179,7 +178,7 @@ impl Replicator {
     }
 
     fn publish_short_groups(&mut self, turn: &mut Turn<'_>) {
-        let groups = self.slots.range(FIRST_DATA_GROUP..).map(|(group, slot)| (*group, self.shortage_of(slot)));
+        let groups = self.data_slots().map(|(group, slot)| (*group, self.shortage_of(slot)));
         let short_groups: BTreeMap<_, _> = groups.filter(|(_, shortage)| *shortage != Shortage::default()).collect();
         if short_groups != self.space.short_groups {
             self.space.short_groups.clone_from(&short_groups);

@@ -9,7 +9,6 @@
 use triune_transport::{GroupId, Nanos};
 
 use super::State;
-use crate::ids::FIRST_DATA_GROUP;
 use crate::list::{AllGroups, Outbox, Stores};
 use crate::machine::queues::{ToPipeline, ToState, Turn};
 use crate::store::Op;
@@ -34,8 +33,7 @@ impl State {
 
     /// Runs at the end of each turn. It does nothing on an idle member, or in a cluster with one group.
     pub(super) fn coordinate(&mut self, turn: &mut Turn<'_>) {
-        let has_several_groups = self.groups.len() > 1 || self.system().tables.placement.has_data_groups();
-        if self.turns_to_coordinate == 0 || !has_several_groups {
+        if self.turns_to_coordinate == 0 || !self.system().tables.placement.has_data_groups() {
             return;
         }
         self.turns_to_coordinate -= 1;
@@ -53,10 +51,8 @@ impl State {
         self.spare_was_used
     }
 
-    /// Calls `Engine::is_full`, which expects the data groups first.
     fn is_spare_used(&self) -> bool {
-        let groups = self.groups.range(FIRST_DATA_GROUP..).chain(self.groups.range(..FIRST_DATA_GROUP));
-        self.list().is_any_full(&groups.map(|(_, group)| &group.stores))
+        self.list().is_any_full(&self.groups.values().map(|group| &group.stores))
     }
 }
 
@@ -71,18 +67,12 @@ impl AllGroups for Coordination<'_, '_> {
         self.turn.now
     }
 
-    fn count(&self) -> u32 {
-        // The table has 0 until the cluster has formed. This member's own number of groups is only a setting until
-        // then.
-        self.state.system().tables.groups
+    fn added_groups(&self) -> u32 {
+        self.state.system().tables.placement.added_groups()
     }
 
-    fn data_groups(&self) -> u32 {
-        self.state.system().tables.placement.data_groups()
-    }
-
-    fn next_hosted(&self, from: GroupId) -> Option<GroupId> {
-        self.state.groups.range(from..).next().map(|(group, _)| *group)
+    fn next_hosted(&self, after: GroupId) -> Option<GroupId> {
+        self.state.groups.range(GroupId(after.0 + 1)..).next().map(|(group, _)| *group)
     }
 
     fn stores(&self, group: GroupId) -> Option<&Stores> {

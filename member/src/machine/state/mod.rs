@@ -44,15 +44,15 @@ use roster::Roster;
 
 #[derive(Debug)]
 pub(super) struct State {
-    /// The global groups, and the data groups that are open here. A message may name one that has been erased since.
+    /// Group 0, and the data groups that are open here. A message may name one that has been erased since.
     pub(super) groups: BTreeMap<GroupId, Group>,
     /// Decides which data groups are opened and erased here.
     hosting: Hosting,
     /// The setup of group 0 at the start. That of a data group is derived from it.
     setup: Setup,
-    /// The groups other than 0 that had a message in this turn. Group 0 takes part in every turn.
+    /// The data groups that had a message in this turn. Group 0 takes part in every turn.
     touched: BTreeSet<GroupId>,
-    /// The deadlines of the groups other than 0, for those that have one.
+    /// The deadlines of the data groups, for those that have one.
     deadlines: BTreeMap<GroupId, Nanos>,
     /// The group whose entry is half applied. The inbox waits for it.
     paused: Option<GroupId>,
@@ -65,7 +65,7 @@ pub(super) struct State {
     needs_turn: bool,
     /// The flushes of group 0.
     first_file: Flusher,
-    /// The flushes of all other groups.
+    /// The flushes of the data groups.
     shared_file: Flusher,
     /// The log has found the disk full.
     log_full: bool,
@@ -85,18 +85,17 @@ pub(super) struct State {
 }
 
 impl State {
-    /// `stored` has every global group's state, in order.
+    /// `stored` is the state of group 0.
     pub(super) fn new(
-        stored: Vec<StoredState>,
+        stored: StoredState,
         local: Local,
         limits: &MemberLimits,
         setup: &Setup,
         protocols: String,
     ) -> Self {
-        let group = |(group, stored)| (group, Group::new(stored, local.clone(), &Setup { group, ..*setup }));
         Self {
-            touched: (1..setup.groups).map(GroupId).collect(),
-            groups: (0..).map(GroupId).zip(stored).map(group).collect(),
+            touched: BTreeSet::new(),
+            groups: [(FIRST_GROUP, Group::new(stored, local, setup))].into(),
             hosting: Hosting::default(),
             setup: *setup,
             deadlines: BTreeMap::new(),
@@ -274,7 +273,7 @@ impl State {
         }
     }
 
-    /// Checks the permissions of a call to a group other than 0, and returns it without its principal. Those groups
+    /// Checks the permissions of a call to a data group, and returns it without its principal. Those groups
     /// have no users, so they cannot check at apply. Any other call is returned as it is.
     pub(super) fn authorize_for_others(&self, call: Call) -> Result<Call, RequestError> {
         let Call::By { principal, call } = call else { return Ok(call) };
@@ -302,9 +301,7 @@ impl State {
 
     /// Records that this member has started as the cluster's only voter, as it does after a forced recovery.
     pub(super) fn on_start_alone(&mut self) {
-        for group in self.groups.values_mut() {
-            group.on_start_alone();
-        }
+        self.groups.get_mut(&FIRST_GROUP).expect("group 0 exists").on_start_alone();
     }
 
     /// Records where the log of group 0 ends at the start.

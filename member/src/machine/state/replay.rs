@@ -49,11 +49,11 @@ impl Replay {
         Self { local, groups: BTreeMap::new(), unflushed_bytes: 0 }
     }
 
-    /// Loads a group of a cluster with `groups` global groups from its rows, which may be empty.
-    pub(crate) fn open(&mut self, id: GroupId, groups: u32, rows: Arc<dyn OrderedStore>) -> Result<(), StateError> {
+    /// Loads a group from its rows, which may be empty.
+    pub(crate) fn open(&mut self, id: GroupId, rows: Arc<dyn OrderedStore>) -> Result<(), StateError> {
         let stored = StoredState::read(&self.local.stores, id, Arc::clone(&rows))?;
         // Only leaders use the election timeouts.
-        let setup = Setup { group: id, groups, now: NOW, election_min: Nanos::ZERO };
+        let setup = Setup { group: id, now: NOW, election_min: Nanos::ZERO };
         self.groups.insert(id, Replayed { group: Group::new(stored, self.local.clone(), &setup), rows });
         Ok(())
     }
@@ -92,7 +92,7 @@ impl Replay {
         self.unflushed_bytes = 0;
         for (id, Replayed { group, rows }) in &mut self.groups {
             // No entry has the initial configuration. A member copies it from the first member table into its applied
-            // state, and without that, rows that are loaded again would compute other voters for the groups.
+            // state, and rows that are loaded again need it too.
             if let Some(system) = group.stores.get::<SystemStore>().filter(|_| *id == FIRST_GROUP) {
                 group.applied.config = Arc::clone(&system.tables.config);
             }

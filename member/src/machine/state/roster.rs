@@ -1,7 +1,7 @@
 //! Reacts to changes of the system tables in group 0.
 //!
 //! The roster is a copy of those tables that is cheap to share. From it, the state machine learns this member's own ID
-//! or its removal, reports to the replicator which voters the other groups should have, and notifies the frontend and
+//! or its removal, passes the placement table to the replicator, and notifies the frontend and
 //! the host.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,11 +13,12 @@ use triune_transport::NodeId;
 use super::State;
 use super::group::Urgency;
 use crate::api::{AlarmKind, FIRST_GROUP, Fatal, Output};
+use crate::error::GlobalGroups;
 use crate::machine::forward::Forward;
-use crate::machine::queues::{Progress, ToFrontend, ToReplica, ToReplicator, Turn};
+use crate::machine::queues::{Progress, ToFrontend, ToReplicator, Turn};
 use crate::placement::Placement;
 use crate::system::MemberRecord;
-use crate::system::reconcile::goal_of_groups;
+use crate::system::reconcile::staying_voters;
 
 /// A view of the system tables that is cheap to share. It is rebuilt when they change.
 #[derive(Debug, Default)]
@@ -26,8 +27,7 @@ pub(super) struct Roster {
     built_from: Option<(u64, Index)>,
     /// The host has not received `members` yet.
     unpublished: bool,
-    /// Whether the replicas of the global groups other than 0 have been started.
-    groups_open: bool,
+
     /// The placement table, as the host has received it.
     placement: Arc<Placement>,
     members: Arc<Vec<MemberRecord>>,
@@ -64,6 +64,10 @@ impl State {
             // The first member table has not arrived.
             return Ok(());
         }
+        GlobalGroups::check(tables.groups)?;
+        if self.protocols != tables.protocols {
+            return Err(Fatal::Protocols { mine: self.protocols.clone(), cluster: tables.protocols.clone() });
+        }
         let node = self.first().local.node;
         let config = Arc::clone(&tables.config);
         let table = Arc::clone(&tables.placement);
@@ -82,14 +86,11 @@ impl State {
         }
 
         self.run_all(turn, |group, turn| group.set_row(turn, table.rows.get(&group.id)));
-        let goal = Arc::new(goal_of_groups(&self.roster.members, &config));
-        turn.queues.replicator.push_back(ToReplicator::Placement { index, config: goal, table });
+        let first_voters = staying_voters(&self.roster.members, &config);
+        turn.queues.replicator.push_back(ToReplicator::Placement { index, first_voters, table });
         // A disk that joined later learns the initial configuration only from the first member table.
         self.groups.get_mut(&FIRST_GROUP).expect("group 0 exists").applied.config = config;
-        if !self.roster.groups_open {
-            self.roster.groups_open = true;
-            self.open_groups(turn)?;
-        }
+
         Ok(())
     }
 
@@ -139,24 +140,5 @@ impl State {
         self.roster.replaced = members.iter().flat_map(|record| &record.former_disks).copied().map(NodeId).collect();
         self.roster.members = Arc::new(members);
         self.roster.unpublished = true;
-    }
-
-    /// Starts the replicas of the other groups, now that the table confirms this member's settings for them.
-    fn open_groups(&mut self, turn: &mut Turn<'_>) -> Result<(), Fatal> {
-        let tables = &self.system().tables;
-        if self.groups.len() != tables.groups as usize {
-            return Err(Fatal::Groups { mine: self.groups.len() as u32, cluster: tables.groups });
-        }
-        if self.protocols != tables.protocols {
-            return Err(Fatal::Protocols { mine: self.protocols.clone(), cluster: tables.protocols.clone() });
-        }
-        let others = || self.groups.values().skip(1);
-        turn.queues.replicator.push_back(ToReplicator::Groups(
-            others().map(|group| (group.id, group.applied.restart_descriptor())).collect(),
-        ));
-        for group in others() {
-            turn.push_replica(group.id, ToReplica::TableIndexMin(group.applied.table_index_min));
-        }
-        Ok(())
     }
 }

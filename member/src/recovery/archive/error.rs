@@ -4,7 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::{Duration, UNIX_EPOCH};
 
-use crate::error::{Fatal, StateError};
+use crate::error::{Fatal, GlobalGroups, StateError};
 
 /// Why an operation on the archive failed. A `key` includes the cluster's directory.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -30,6 +30,9 @@ pub enum ArchiveError {
     /// snapshot.
     #[error("the entries of group {group} do not lead to the state that {key} records")]
     Diverged { key: String, group: u32 },
+    /// Restore a backup of the cluster instead.
+    #[error(transparent)]
+    GlobalGroups(#[from] GlobalGroups),
     /// Choose another time or another URL. The text says which.
     #[error("{0}")]
     Unavailable(String),

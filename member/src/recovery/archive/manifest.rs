@@ -10,7 +10,8 @@ use triune_transport::GroupId;
 
 use super::error::ArchiveError;
 use super::objects::{Archive, HOUR_MS, timed_key};
-use crate::ids::is_data_group;
+use crate::error::GlobalGroups;
+use crate::ids::{FIRST_DATA_GROUP, is_data_group};
 
 /// The fields encoded in a manifest's key. Keys sort by `log_ms`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
@@ -82,6 +83,9 @@ pub struct Manifest {
     /// The CRC-32C of the cluster's recipients at the cut, which is 0 without encryption.
     #[prost(fixed32, tag = "31")]
     pub recipients_crc: u32,
+    /// Whether every group but 0 is a data group, whatever its number. Release 0.3 does not set it.
+    #[prost(bool, tag = "32")]
+    pub has_one_global_group: bool,
 }
 
 /// One group at a cut.
@@ -192,9 +196,11 @@ impl Manifest {
         self.groups.get(self.groups.binary_search_by_key(&id.0, |group| group.group).ok()?)
     }
 
-    /// Counts the groups that every member has.
-    pub fn global_groups(&self) -> u32 {
-        (self.groups.len() - self.data_groups().count()) as u32
+    /// Fails if the cut is from a cluster with several global groups, whose entries this release cannot apply.
+    pub(super) fn check_groups(&self) -> Result<(), GlobalGroups> {
+        let unplaced =
+            self.groups.iter().filter(|group| !self.has_one_global_group && group.group < FIRST_DATA_GROUP.0);
+        GlobalGroups::check(unplaced.count() as u32)
     }
 
     /// Lists the data groups.

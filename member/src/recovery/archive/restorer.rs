@@ -112,6 +112,7 @@ impl Restorer {
         open: &mut OpenRows<'_>,
         on_progress: &mut dyn FnMut(Progress) -> bool,
     ) -> Result<(), ArchiveError> {
+        target.check_groups()?;
         let mut report = |progress| if on_progress(progress) { Ok(()) } else { Err(ArchiveError::Interrupted) };
         let goals = self.open_groups(target, open, &mut report)?;
         let after_ms = goals.values().map(|goal| goal.after_ms).min().unwrap_or(0);
@@ -183,7 +184,7 @@ impl Restorer {
                         report(Progress::Bases { done, total })
                     })?;
                 }
-                self.replay.open(id, target.global_groups(), rows)?;
+                self.replay.open(id, rows)?;
             }
             goals.insert(id, Goal { target: group, after_ms: self.reached.map_or(base.after_ms, |cut| cut.log_ms) });
         }

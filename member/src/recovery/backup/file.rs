@@ -1,7 +1,7 @@
 //! The backup file: its header, and how it is verified and restored. `writer.rs` produces it.
 //!
 //! ```text
-//! │ header │ snapshot of group 0 │ its length │ … other global groups … │ … data groups … │ SHA-256 │
+//! │ header │ snapshot of group 0 │ its length │ … the same for each data group … │ SHA-256 │
 //! ```
 //! A [snapshot] is the stream of rows that also brings a lagging member up to date. Each length follows its snapshot, so
 //! a reader finds a group by stepping back from the end. `docs/internals/formats-backup.md` describes the bytes.
@@ -15,10 +15,15 @@ use triune_transport::{ClusterId, GroupId};
 
 use super::checksum::{BUFFER_BYTES, Checksum, ReadSeek, TRAILER_BYTES, Verifier};
 use super::error::FileError;
+use crate::error::StateError;
+use crate::format::applied_state::AppliedState;
 use crate::format::snapshot;
-use crate::ids::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, is_data_group};
+use crate::ids::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, FIRST_GROUP, is_data_group};
 use crate::list::StoreList;
 use crate::recovery::restore::{Destination, Origin, RestoreError};
+use crate::state_files::StateFiles;
+use crate::store::RestoredGroup;
+use crate::system::System;
 
 /// Describes a backup file whose checksum matches. Pass that same file to its methods, which block their thread.
 #[derive(Clone, Copy, Debug)]
@@ -43,14 +48,23 @@ impl BackupFile {
     }
 
     /// Fills the data directory of one member of a new cluster, and returns the revision. Restore the same file for
-    /// each initial member, and then start them with [`Header::groups`] groups.
+    /// each initial member.
     ///
     /// # Errors
     /// As [`Destination::fill`], or if the backup has rows of a store that the destination lacks.
     pub fn restore(&self, file: &mut dyn ReadSeek, destination: Destination<'_>) -> Result<i64, RestoreError> {
         destination.fill(&self.origin(), |files| {
-            for group in self.header.all_groups().into_iter().filter(|group| destination.scope.has(*group)) {
-                self.import(file, destination.stores, group, &*files.rows(group)?)?;
+            let first = files.rows(FIRST_GROUP)?;
+            self.import(file, destination.stores, FIRST_GROUP, &*first)?;
+            let global_groups = System::read(&*first.view()?)?.groups;
+            for group in self.header.all_groups().into_iter().skip(1) {
+                // Each member converts all global groups. Its first start deletes those that are not placed on it.
+                if group.0 < global_groups || destination.scope.has(group) {
+                    self.import(file, destination.stores, group, &*files.rows(group)?)?;
+                }
+            }
+            if global_groups > 1 {
+                convert_global_groups(files)?;
             }
             Ok(())
         })
@@ -61,7 +75,6 @@ impl BackupFile {
         Origin {
             name: format!("sha256 {}", self.checksum),
             cluster: Some(self.header.cluster),
-            groups: self.header.groups,
             data_groups: self.header.all_groups().into_iter().filter(|group| is_data_group(*group)).collect(),
         }
     }
@@ -121,9 +134,10 @@ pub struct Header {
     pub index: u64,
     /// The [revision](crate::store::Engine::revision) at `index`.
     pub revision: i64,
-    /// The number of global groups. Release 0.3 left out those beyond the first 64.
+    /// The number of groups that are numbered from 0. It is 1, unless the cluster has [global groups](crate::store::GlobalGroups),
+    /// or was restored from a backup with those.
     pub groups: u32,
-    /// The number of data groups, at most [`DATA_GROUPS_MAX`].
+    /// The number of data groups from [`FIRST_DATA_GROUP`] on, at most [`DATA_GROUPS_MAX`].
     pub data_groups: u32,
     /// The cluster's wall-clock time after the views were taken, as Unix time in ms.
     pub taken_ms: u64,
@@ -166,7 +180,7 @@ impl Header {
             data_groups: fields.get_u32_le(),
             taken_ms: fields.get_u64_le(),
         };
-        if !(1..=FIRST_DATA_GROUP.0).contains(&header.groups) || header.data_groups > DATA_GROUPS_MAX {
+        if !(1..=GLOBAL_GROUPS_MAX).contains(&header.groups) || header.data_groups > DATA_GROUPS_MAX {
             return Err(FileError::Corrupt("its number of groups is invalid"));
         }
         Ok(header)
@@ -229,6 +243,16 @@ pub(super) fn file_bytes(lengths: &[u64]) -> u64 {
     lengths.iter().sum::<u64>() + framing_bytes as u64
 }
 
+/// Lets the stores convert the imported rows of a cluster with several global groups.
+fn convert_global_groups(files: &StateFiles) -> Result<(), StateError> {
+    let mut groups = Vec::new();
+    for (id, rows) in files.by_group() {
+        let time = AppliedState::read(&*rows.view()?)?.unwrap_or_default().time();
+        groups.push(RestoredGroup { id, rows: rows.clone(), time });
+    }
+    files.stores.convert_global_groups(&groups)
+}
+
 /// Returns the offsets of a group's snapshot in the file.
 fn locate(header: &Header, file: &mut dyn ReadSeek, group: GroupId) -> Result<Range<u64>, FileError> {
     let trailer_at = file.seek(SeekFrom::End(0))?.saturating_sub(TRAILER_BYTES as u64);
@@ -246,6 +270,8 @@ fn locate(header: &Header, file: &mut dyn ReadSeek, group: GroupId) -> Result<Ra
     Ok(snapshot)
 }
 
+/// A backup of release 0.3 leaves out the global groups beyond this number.
+const GLOBAL_GROUPS_MAX: u32 = 64;
 const BATCH_BYTES: usize = 16 << 20;
 /// The character after [`Header::MAGIC`]. A file with a lower digit is rejected.
 const VERSION: u8 = b'5';

@@ -22,8 +22,6 @@ pub(super) type Io = Arc<dyn BackupIo>;
 pub(super) trait BackupIo: Send + Sync {
     fn stores(&self) -> &StoreList;
 
-    fn global_groups(&self) -> u32;
-
     /// Returns how long a freeze lasts unless it is released.
     fn freeze_ms(&self) -> u64;
 

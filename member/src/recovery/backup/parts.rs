@@ -20,7 +20,6 @@ use super::error::BackupError;
 use super::io::{Io, POLL_INTERVAL, STALL_TIMEOUT};
 use super::source::{BackupSource, Request, Response, Step};
 use crate::handle::Topology;
-use crate::ids::FIRST_DATA_GROUP;
 use crate::system::MemberRecord;
 
 /// All parts of one attempt. Dropping it closes their sources.
@@ -50,11 +49,11 @@ impl Parts {
         Self { io: Arc::clone(io), parts: Vec::new() }
     }
 
-    /// Chooses a voter for each of the first `count` data groups. It waits for elections, and freezes nothing yet.
-    pub(super) async fn choose(io: &Io, id: u64, count: u32) -> Result<Self, BackupError> {
+    /// Chooses a voter for each of these data groups. It waits for elections, and freezes nothing yet.
+    pub(super) async fn choose(io: &Io, id: u64, groups: &[GroupId]) -> Result<Self, BackupError> {
         let deadline = io.now() + ELECTION_TIMEOUT;
         loop {
-            let chosen = Self::choose_now(io, id, count);
+            let chosen = Self::choose_now(io, id, groups);
             if chosen.is_ok() || io.now() >= deadline {
                 return chosen;
             }
@@ -62,10 +61,10 @@ impl Parts {
         }
     }
 
-    fn choose_now(io: &Io, id: u64, count: u32) -> Result<Self, BackupError> {
+    fn choose_now(io: &Io, id: u64, groups: &[GroupId]) -> Result<Self, BackupError> {
         let topology = io.topology();
         let mut parts = BTreeMap::new();
-        for group in (FIRST_DATA_GROUP.0..FIRST_DATA_GROUP.0 + count).map(GroupId) {
+        for &group in groups {
             let member = best_voter(io, &topology, group).ok_or_else(|| no_quorum(&topology, group))?;
             parts.entry((member.node(), &member.name)).or_insert_with(Vec::new).push(group.0);
         }
@@ -188,7 +187,7 @@ fn no_quorum(topology: &Topology, group: GroupId) -> BackupError {
         |member: &&MemberRecord| topology.placement.rows.get(&group).is_some_and(|row| row.names(member.node()));
     let names = Vec::from_iter(topology.members.iter().filter(votes).map(|member| member.name.as_str())).join(", ");
     BackupError::DataGroup(format!(
-        "group {group} has no leader, and a backup would miss its records; start its voters ({names}), or \
+        "group {group} has no leader, and a backup would miss its data; start its voters ({names}), or \
          see `triune group recover --help`"
     ))
 }

@@ -4,7 +4,7 @@
 //! records below it. Each store prevents such contradictions with its [`BackupGuard`](crate::store::BackupGuard).
 //!
 //! ```text
-//! layouts at rest ─ freeze each group ─ a no-op in each ─ flushes ─ views ─ release ─ layouts unchanged
+//! layouts at rest ─ freeze group 0, then the others ─ a no-op in each ─ flushes ─ views ─ release ─ layouts unchanged
 //! ```
 //! 1. Each view has all that its group had committed when the last group was frozen.
 //! 2. The views are used only if every freeze has lasted, and no layout has changed. Otherwise the attempt is retried.
@@ -15,28 +15,26 @@
 
 use std::time::Duration;
 
-use triune_transport::GroupId;
-
 use super::error::{BackupError, failed};
 use super::io::{Io, POLL_INTERVAL};
 use super::parts::Parts;
 use super::source::Step;
-use super::views::{Freeze, current, data_groups};
+use super::views::{Freeze, current, placement};
 use crate::api::{Call, Consistency, FIRST_GROUP, WaitPolicy};
 use crate::handle::View;
 use crate::rng::Rng;
 
-/// Returns views of the global groups and of all data groups, with every write that was acknowledged before the call.
+/// Returns views of group 0 and of all data groups, with every write that was acknowledged before the call.
 pub(super) async fn consistent(io: &Io, mut ids: Rng) -> Result<(View, Parts), BackupError> {
     let deadline = io.now() + RETRY_TIME_MAX;
     let mut failures = 0;
     while io.now() < deadline {
         let freeze = Freeze { io, id: ids.draw() };
-        let count = io.topology().placement.data_groups();
-        let parts = Parts::choose(io, freeze.id, count).await?;
+        let groups = Vec::from_iter(io.topology().placement.rows.keys().copied());
+        let parts = Parts::choose(io, freeze.id, &groups).await?;
         match attempt(freeze, &parts).await {
-            // Only the view knows the number for certain: a data group may have been added since.
-            Ok(Some(view)) if data_groups(&view)? == count => return Ok((view, parts)),
+            // Only the view knows the groups for certain: a data group may have been added since.
+            Ok(Some(view)) if placement(&view)?.rows.len() == groups.len() => return Ok((view, parts)),
             Ok(_) => {}
             // A data group may have moved, or its member may have stopped. The next attempt chooses again.
             Err(BackupError::DataGroup(_)) if failures < FAILURES_MAX => failures += 1,
@@ -55,7 +53,7 @@ async fn attempt(freeze: Freeze<'_>, parts: &Parts) -> Result<Option<View>, Back
     }
     // Group 0 is frozen first and released last. A second backup fails to freeze it and retries, so they take turns.
     let is_frozen = freeze.begin(&[FIRST_GROUP]).await?;
-    let view = if is_frozen { while_others_frozen(freeze, parts).await } else { Ok(None) };
+    let view = if is_frozen { while_data_groups_frozen(freeze.io, parts).await } else { Ok(None) };
     let has_lasted = freeze.end(&[FIRST_GROUP]).await;
 
     let Some(view) = view? else { return Ok(None) };
@@ -63,27 +61,18 @@ async fn attempt(freeze: Freeze<'_>, parts: &Parts) -> Result<Option<View>, Back
     Ok(is_consistent.then_some(view))
 }
 
-/// Freezes all groups but 0 while it takes the views. Returns `None` unless every freeze has begun and lasted.
-async fn while_others_frozen(freeze: Freeze<'_>, parts: &Parts) -> Result<Option<View>, BackupError> {
-    let global = Vec::from_iter((0..freeze.io.global_groups()).map(GroupId));
-    let others = global.get(1..).unwrap_or_default();
-    let view = match both(tokio::join!(freeze.begin(others), parts.step(Step::Freeze))) {
-        Ok(true) => tokio::try_join!(current(freeze.io, &global), parts.step(Step::View)).map(|(view, _)| Some(view)),
+/// Freezes the data groups while it takes all views. Returns `None` unless every freeze has begun and lasted.
+async fn while_data_groups_frozen(io: &Io, parts: &Parts) -> Result<Option<View>, BackupError> {
+    let view = match parts.step(Step::Freeze).await {
+        Ok(true) => tokio::try_join!(current(io, &[FIRST_GROUP]), parts.step(Step::View)).map(|(view, _)| Some(view)),
         Ok(false) => Ok(None),
         Err(error) => Err(error),
     };
 
     // Release also after a failure, because some of the groups may be frozen.
-    let has_lasted = both(tokio::join!(freeze.end(others), parts.step(Step::Release)));
+    let has_lasted = parts.step(Step::Release).await;
     let Some(view) = view? else { return Ok(None) };
     Ok(has_lasted?.then_some(view))
-}
-
-/// Combines the responses of the global groups and of the data groups.
-fn both((global, data): (Result<bool, BackupError>, Result<bool, BackupError>)) -> Result<bool, BackupError> {
-    let is_global_frozen = global?;
-    let is_data_frozen = data?;
-    Ok(is_global_frozen && is_data_frozen)
 }
 
 /// Reads the version of each store's layout, which is `None` while its data moves.

@@ -68,15 +68,9 @@ impl Backups {
     }
 
     /// Enables backups. Returns the task that serves this member's data groups to the backups of others.
-    pub(crate) fn start(
-        &self,
-        stores: StoreList,
-        global_groups: u32,
-        relay: Arc<Relay>,
-        disk: Arc<dyn Disk>,
-    ) -> BoxFuture<'static, ()> {
+    pub(crate) fn start(&self, stores: StoreList, relay: Arc<Relay>, disk: Arc<dyn Disk>) -> BoxFuture<'static, ()> {
         let member_client = Arc::clone(&self.member_client);
-        let io = MemberIo { member_client, relay: Arc::clone(&relay), stores, global_groups, started: Instant::now() };
+        let io = MemberIo { member_client, relay: Arc::clone(&relay), stores, started: Instant::now() };
         let io: Io = Arc::new(io);
         let sources = OpenSources::new(self.io.get_or_init(|| io), disk);
         let expiring = Arc::clone(&sources).expire();
@@ -144,7 +138,7 @@ struct MemberIo {
     member_client: Arc<MemberClient>,
     relay: Arc<Relay>,
     stores: StoreList,
-    global_groups: u32,
+
     /// The origin of [`BackupIo::now`].
     started: Instant,
 }
@@ -153,10 +147,6 @@ struct MemberIo {
 impl BackupIo for MemberIo {
     fn stores(&self) -> &StoreList {
         &self.stores
-    }
-
-    fn global_groups(&self) -> u32 {
-        self.global_groups
     }
 
     fn freeze_ms(&self) -> u64 {

@@ -59,7 +59,7 @@ pub enum BackupRequest {
 
 struct SimIo {
     stores: StoreList,
-    global_groups: u32,
+
     context: Mutex<BackupContext>,
     requests: Mutex<Vec<BackupRequest>>,
 }
@@ -69,8 +69,8 @@ struct WakeFlag(AtomicBool);
 
 impl SimBackups {
     /// Creates the state of a member that has just started.
-    pub fn new(stores: StoreList, global_groups: u32, disk: Arc<dyn Disk>) -> Self {
-        let io = Arc::new(SimIo { stores, global_groups, context: Mutex::default(), requests: Mutex::default() });
+    pub fn new(stores: StoreList, disk: Arc<dyn Disk>) -> Self {
+        let io = Arc::new(SimIo { stores, context: Mutex::default(), requests: Mutex::default() });
         let shared: Io = io.clone();
         let sources = OpenSources::new(&shared, disk);
         let expiring = Arc::clone(&sources).expire();
@@ -151,10 +151,6 @@ impl SimIo {
 impl BackupIo for SimIo {
     fn stores(&self) -> &StoreList {
         &self.stores
-    }
-
-    fn global_groups(&self) -> u32 {
-        self.global_groups
     }
 
     fn freeze_ms(&self) -> u64 {

@@ -21,6 +21,7 @@ use crate::calls::{self, TypedCall};
 use crate::format::applied_state::applied_descriptor;
 use crate::format::snapshot::{self, Stream};
 use crate::handle::View;
+use crate::placement::Placement;
 use crate::store::Op;
 use crate::system::System;
 
@@ -164,14 +165,14 @@ pub(super) async fn execute<T>(io: &Io, call: TypedCall<T>) -> Result<T, BackupE
     Ok(response(reply))
 }
 
-/// Returns the rows of group 0 in a view of global groups.
+/// Returns the rows in a view of group 0.
 pub(super) fn first_group(view: &View) -> &dyn StoreView {
-    &**view.groups.first().expect("the global groups begin with group 0")
+    &**view.groups.first().expect("the view has group 0")
 }
 
-/// Returns how many data groups the cluster has, according to a view of global groups.
-pub(super) fn data_groups(view: &View) -> Result<u32, BackupError> {
-    Ok(System::read(first_group(view)).map_err(failed)?.placement.data_groups())
+/// Returns the placement table in a view of group 0.
+pub(super) fn placement(view: &View) -> Result<Arc<Placement>, BackupError> {
+    Ok(System::read(first_group(view)).map_err(failed)?.placement)
 }
 
 /// Returns the last entry that the rows include, or 0 if they have never been flushed.

@@ -121,9 +121,10 @@ impl Backup {
 
     async fn view_all(&self) -> Result<(View, Parts), BackupError> {
         // One group is consistent by itself.
-        if self.io.global_groups() == 1 {
+        if !self.io.topology().placement.has_data_groups() {
             let view = self.view_first_group().await?;
-            if views::data_groups(&view)? == 0 {
+            // The topology may be older than the view.
+            if !views::placement(&view)?.has_data_groups() {
                 return Ok((view, Parts::none(&self.io)));
             }
         }
@@ -136,7 +137,7 @@ impl Backup {
 
     async fn write(&self, view: View, parts: &Parts, chunks: mpsc::Sender<Chunk>) -> Result<(), BackupError> {
         let mut header = self.describe(&view)?;
-        let groups = Groups { global: Snapshots::new(&self.io, view), data: parts };
+        let groups = Groups { first: Snapshots::new(&self.io, view), data: parts };
         let lengths = groups.measure().await?;
         header.file_bytes = file_bytes(&lengths);
 
@@ -149,16 +150,17 @@ impl Backup {
         out.finish().await
     }
 
-    /// Returns the header for this view of the global groups, without the file's length.
+    /// Returns the header for this view of group 0, without the file's length.
     fn describe(&self, view: &View) -> Result<Header, BackupError> {
         let first = views::first_group(view);
+        let table = views::placement(view)?;
         Ok(Header {
             file_bytes: 0,
             cluster: ClusterId(self.io.topology().cluster_id),
             index: views::applied_index(first)?,
             revision: self.io.stores().stored_revision(first).map_err(failed)?,
-            groups: self.io.global_groups(),
-            data_groups: views::data_groups(view)?,
+            groups: 1 + table.data_groups() - table.added_groups(),
+            data_groups: table.added_groups(),
             taken_ms: self.io.wall_time_ms(),
         })
     }
@@ -172,14 +174,14 @@ impl fmt::Debug for Backup {
 
 /// The snapshots of all groups.
 struct Groups<'a> {
-    global: Snapshots,
+    first: Snapshots,
     data: &'a Parts,
 }
 
 impl Groups<'_> {
     /// Returns their lengths, in the order of the file.
     async fn measure(&self) -> Result<Vec<u64>, BackupError> {
-        tokio::try_join!(self.global.measure(), self.data.measure()).map(|(global, data)| [global, data].concat())
+        tokio::try_join!(self.first.measure(), self.data.measure()).map(|(first, data)| [first, data].concat())
     }
 
     /// Appends a group's snapshot and its length.
@@ -197,11 +199,7 @@ impl Groups<'_> {
     }
 
     async fn read(&self, group: GroupId, offset: u64) -> Result<Bytes, BackupError> {
-        if is_data_group(group) {
-            self.data.read(group, offset).await
-        } else {
-            self.global.read(group.0 as usize, offset).await
-        }
+        if is_data_group(group) { self.data.read(group, offset).await } else { self.first.read(0, offset).await }
     }
 }
 

@@ -19,7 +19,7 @@ use crate::clock::wall_ms;
 use crate::cut::Fence;
 use crate::random::random_id;
 use crate::recovery::archive::{
-    Archive, ArchiveError, CutKey, End, Manifest, Restorer, StandbyRecord, Succession, Target, check_base,
+    Archive, ArchiveError, CutKey, End, Restorer, StandbyRecord, Succession, Target, check_base,
 };
 use crate::state_files::StateFiles;
 
@@ -161,11 +161,6 @@ impl Standby {
     fn is_founder(&self, end: &End) -> bool {
         end.members.iter().any(|member| member.disk == self.identity.disk)
     }
-
-    fn check_groups(&self, manifest: &Manifest) -> Result<(), StandbyError> {
-        let groups = manifest.global_groups();
-        if groups == self.settings.groups { Ok(()) } else { Err(StandbyError::GroupCount(groups)) }
-    }
 }
 
 impl<'a> Follower<'a> {
@@ -201,7 +196,6 @@ impl<'a> Follower<'a> {
 
     /// Opens the rows of an earlier run.
     fn resume(&mut self, position: Position) -> Result<(), StandbyError> {
-        self.standby.check_groups(&position.manifest)?;
         match self.standby.directory().open(position) {
             Err(error) if error.bad_object_ms().is_some() => tracing::warn!(%error, "importing the data again"),
             result => self.replica = Some(result?),
@@ -379,7 +373,7 @@ impl<'a> Follower<'a> {
         let mut archive = self.archive.clone();
         archive.retries = DOWNLOAD_RETRIES;
         let manifest = archive.manifest(cut)?;
-        standby.check_groups(&manifest)?;
+
         // Old rows are better than none, so they stay until their replacement is known to be readable.
         if self.replica.is_some() {
             for base in manifest.groups.iter().flat_map(|group| &group.base) {

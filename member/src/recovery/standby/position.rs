@@ -94,7 +94,7 @@ impl Position {
         disk.remove_dir_all(SPOOL)?;
 
         let Founding { members, is_exact, is_promotion } = founding;
-        let mut files = StateFiles::open(disk, stores, self.manifest.global_groups())?;
+        let mut files = StateFiles::open(disk, stores)?;
         for group in self.manifest.data_groups().filter(|group| self.scope().has(*group)) {
             files.add(group)?;
         }

@@ -48,7 +48,7 @@ impl Directory<'_> {
         is_stopped: &dyn Fn() -> bool,
     ) -> Result<(), StandbyError> {
         restore::begin(&**self.disk)?;
-        let mut files = StateFiles::open(self.disk, self.stores, position.manifest.global_groups())?;
+        let mut files = StateFiles::open(self.disk, self.stores)?;
         let mut restorer = Restorer::new(archive, self.stores, position.scope());
         restorer.advance(&position.manifest, &mut |group| files.rows(group), &mut |_| !is_stopped())?;
         restorer.flush()?;
@@ -64,7 +64,7 @@ impl Directory<'_> {
         let mut replica = Replica {
             disk: Arc::clone(self.disk),
             restorer: self.restorer(&spool, &position),
-            files: StateFiles::open(self.disk, self.stores, position.manifest.global_groups())?,
+            files: StateFiles::open(self.disk, self.stores)?,
             spool,
             position,
             unsaved_since: None,

@@ -15,6 +15,7 @@ use super::error::StandbyError;
 use super::position::Position;
 use super::replica::Directory;
 use crate::bootstrap::list_hash;
+use crate::error::GlobalGroups;
 use crate::list::StoreList;
 use crate::protocols::Protocols;
 use crate::random::random_id;
@@ -47,8 +48,7 @@ pub struct StandbySettings {
     pub peer_addr: String,
     /// The name and the peer address of each member of the standby.
     pub initial_cluster: Vec<(String, String)>,
-    /// The number of global groups, which must equal the primary's.
-    pub groups: u32,
+
     /// The consensus protocols, which may differ from the primary's.
     pub protocols: Protocols,
     /// The stores of the cluster.
@@ -102,7 +102,10 @@ impl Standby {
     pub fn open(disk: Arc<dyn Disk>, settings: StandbySettings) -> Result<Self, StandbyError> {
         let disk_id = match Identity::load(&*disk)? {
             Some(earlier) if earlier.name != settings.name => return Err(StandbyError::OtherMember(earlier.name)),
-            Some(earlier) => earlier.disk,
+            Some(earlier) => {
+                GlobalGroups::check(earlier.groups)?;
+                earlier.disk
+            }
             None => random_id().map_err(StandbyError::Random)?,
         };
         // This marks the directory before it has an identity, with which it would start as an empty member.
@@ -112,7 +115,7 @@ impl Standby {
         let identity = Identity {
             initial_cluster: list_hash(&settings.initial_cluster),
             protocols: settings.protocols.to_string(),
-            groups: settings.groups,
+            groups: 1,
             stores: settings.stores.ids(),
             format: ClusterVersion::OLDEST.0.into(),
             ..Identity::blank(&settings.name, disk_id)

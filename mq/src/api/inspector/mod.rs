@@ -204,8 +204,8 @@ impl Inspector {
         if let Some((_, report)) = reports.latest().filter(|(at, _)| at.elapsed() < SHARED_FOR) {
             return Ok(Arc::clone(report));
         }
-        let parts = self.monitor.lag().await.ok_or(InspectError::Unavailable)?;
-        let report = blocking(&THREADS, move || Arc::new(LagReport::merge(parts))).await;
+        let report = self.monitor.lag().await.ok_or(InspectError::Unavailable)?;
+        let report = blocking(&THREADS, move || Arc::new(report.complete())).await;
         reports.add(Instant::now(), Arc::clone(&report));
         Ok(report)
     }

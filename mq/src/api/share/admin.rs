@@ -1,7 +1,7 @@
 //! The requests about the members and the start offsets of share groups.
 //!
-//! The members are in the global group that the share group's id hashes to. Each start offset is in the group of its
-//! partition, so a description of the offsets queries all groups.
+//! The members are in group 0. Each start offset is in the group of its partition, so a description of the offsets
+//! queries all groups.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -80,7 +80,7 @@ impl KafkaApi {
 
     pub(in crate::api) async fn list_shares(&self) -> Result<Vec<ListedGroup>, ErrorCode> {
         let now_ms = self.member_client.clock.now().log_ms;
-        self.list_all(|_| requests::list_share_groups(now_ms)).await.map_err(coordinator_code)
+        self.read(requests::list_share_groups(now_ms)).await.map_err(coordinator_code)
     }
 
     pub(in crate::api) async fn describe_share_offsets(
@@ -141,8 +141,8 @@ impl KafkaApi {
 
     async fn describe_share(&self, permissions: &Permissions, id: &str) -> Result<DescribedShareGroup, ErrorCode> {
         permissions.consumer_group(AclOperation::Describe, id)?;
-        let call = requests::describe_share_group(id.into(), self.member_client.clock.now().log_ms).linearizable();
-        let group = self.call_in(self.group_of_name(id), call, LEADER_WAIT_MAX).await.map_err(coordinator_code)??;
+        let call = requests::describe_share_group(id.into(), self.member_client.clock.now().log_ms);
+        let group = self.read(call).await.map_err(coordinator_code)??;
         let mut names = group.members.iter().flat_map(|member| &member.subscribed_topic_names);
         names.try_for_each(|name| permissions.topic(AclOperation::Describe, name))?;
         Ok(group)
@@ -150,14 +150,14 @@ impl KafkaApi {
 
     /// Returns all start offsets of a share group, by the names of their topics.
     async fn share_offsets(&self, id: &str) -> Result<BTreeMap<String, ShareOffsetsTopic>, ErrorCode> {
-        let global = self.read_all(|_| requests::share_offsets(id.into())).await.map_err(coordinator_code)?;
+        let first = self.read(requests::share_offsets(id.into())).await.map_err(coordinator_code)?;
         // This member may lack a replica of a data group, so it queries their leaders.
         let table = self.member_client.topology().borrow().placement.clone();
         let call = requests::share_offsets_from_leader(id.into());
         let calls = table.data_rows().map(|(group, _)| self.call_in(group, call.clone(), LEADER_WAIT_MAX));
         let of_data_groups = try_join_all(Vec::from_iter(calls)).await.map_err(coordinator_code)?;
         let mut all = BTreeMap::<_, ShareOffsetsTopic>::new();
-        for topics in global.into_iter().chain(of_data_groups) {
+        for topics in [first].into_iter().chain(of_data_groups) {
             for mut topic in topics? {
                 if let Some(earlier) = all.remove(&topic.topic_name) {
                     topic.partitions.extend(earlier.partitions);

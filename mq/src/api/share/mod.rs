@@ -1,8 +1,7 @@
 //! The requests of share groups. The rules are in [`crate::share`].
 //!
-//! A share group's members and settings are in the global group that its id hashes to. Its locks on records are in the
-//! group of each partition. A member that serves the partition has both, so it reads the settings and puts them into
-//! each operation on records.
+//! A share group's members and settings are in group 0. Its locks on records are in the group of each partition. A member
+//! that serves the partition has both, so it reads the settings and puts them into each operation on records.
 
 mod acknowledge;
 mod admin;
@@ -10,7 +9,7 @@ mod fetch;
 mod sessions;
 mod settings;
 
-use triune_member::api::{Consistency, RequestError};
+use triune_member::api::{Consistency, FIRST_GROUP, RequestError};
 use triune_transport::GroupId;
 
 pub(super) use self::sessions::Sessions;
@@ -25,16 +24,16 @@ impl KafkaApi {
         self.call_in(group, requests::change_share_group(op), LEADER_WAIT_MAX).await
     }
 
-    /// Logs an operation in the group that coordinates the share group.
+    /// Logs an operation in group 0, which coordinates the share group.
     async fn coordinate(&self, op: share::Op) -> share::ShareReply {
-        let outcome = self.write_share(self.group_of_name(op.group_id()), op).await;
+        let outcome = self.write_share(FIRST_GROUP, op).await;
         outcome.unwrap_or_else(|error| share::ShareReply::Code(coordinator_code(error)))
     }
 
     /// Returns the settings of a share group, and whether it exists.
     async fn share_settings(&self, id: &str, consistency: Consistency) -> Result<(GroupSettings, bool), RequestError> {
         let call = requests::share_settings(id.into()).with_consistency(consistency);
-        let (mut settings, exists) = self.call_in(self.group_of_name(id), call, LEADER_WAIT_MAX).await?;
+        let (mut settings, exists) = self.call_in(FIRST_GROUP, call, LEADER_WAIT_MAX).await?;
         if embedded::is_caller() {
             settings.use_worker_defaults();
         }

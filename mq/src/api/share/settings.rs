@@ -1,10 +1,10 @@
 //! The settings of share groups in DescribeConfigs, AlterConfigs and IncrementalAlterConfigs.
 //!
-//! The handlers in `configs.rs` call this file for a resource of Kafka's type `GROUP`. The settings are kept in the
-//! group that the id hashes to, which `group_of_name` returns. `Kind` selects the Kafka error code for a request error.
+//! The handlers in `configs.rs` call this file for a resource of Kafka's type `GROUP`. The settings are kept in
+//! group 0. `Kind` selects the Kafka error code for a request error.
 
 use std::collections::BTreeMap;
-use triune_member::api::Consistency;
+use triune_member::api::{Consistency, FIRST_GROUP};
 
 use super::super::KafkaApi;
 use super::super::configs::{Described, Omitted, Source, Type, check_request, described};
@@ -59,14 +59,14 @@ impl KafkaApi {
     }
 
     pub(in crate::api) async fn configure_group(&self, configure: Configure) -> Result<(), Rejection> {
-        let outcome = self.write_share(self.group_of_name(&configure.group_id), Op::Configure(configure)).await;
+        let outcome = self.write_share(FIRST_GROUP, Op::Configure(configure)).await;
         let reply = outcome.map_err(|rejection| Rejection::rejected(&rejection, Kind::Admin))?;
         Ok(code_in(&reply).into_result()?)
     }
 
     /// Lists the share groups, and the names that only have settings.
     pub(in crate::api) async fn group_config_names(&self) -> Result<Vec<String>, ErrorCode> {
-        self.list_all(|_| requests::share_group_names()).await.map_err(coordinator_code)
+        self.read(requests::share_group_names()).await.map_err(coordinator_code)
     }
 }
 

@@ -30,14 +30,14 @@ pub(crate) enum Message {
     DeleteTopic(String),
     /// Deletes all topics whose numbers are not listed.
     KeepTopics(BTreeSet<u64>),
-    /// Aborts all transactions that the sender coordinates.
+    /// Aborts all Kafka transactions.
     AbortAll,
     /// The data group with this number, or [`ALL_GROUPS`], went through a forced recovery and may have lost any of its
     /// entries. Group 0 resends the topic table before this message.
     Recovered(u32),
-    /// The sender has been through a rewind, and its producer ids continue with this one.
+    /// Group 0 has been through a rewind, and its producer ids continue with this one.
     Rewound(i64),
-    /// Adds partitions or consumer groups of the receiver to the Kafka transaction of this transactional id.
+    /// Adds partitions of the receiver to the Kafka transaction of this transactional id.
     Join(String, Branch),
     /// Ends the transaction of this transactional id with the marker.
     End(String, Marker),
@@ -71,11 +71,6 @@ impl Delivery {
     /// Returns the size of the messages.
     pub(crate) fn bytes(&self) -> usize {
         self.messages.iter().map(Bytes::len).sum()
-    }
-
-    /// Returns the group that has sent the messages, unless they are about topics.
-    pub(crate) const fn sender(&self) -> u32 {
-        self.stream
     }
 
     /// Lists the messages with their positions.

@@ -1,15 +1,16 @@
-//! Shards the queue across groups. Each group has its own [`Queue`], with some of the partitions and some of the
-//! coordinators. Groups exchange messages in one ordered stream per receiver.
+//! Shards the queue across groups. Each group has its own [`Queue`], with some of the partitions. Groups exchange messages
+//! in one ordered stream per receiver.
 //!
-//! Global groups are numbered from 0, and coordinate consumer groups, share groups and Kafka transactions. Data groups
-//! can be added later. A sender keeps its messages in its replicated outbox until receipts show that they have arrived.
+//! Group 0 coordinates the consumer groups, the share groups and the Kafka transactions. Data groups can be added at any
+//! time. A sender keeps its messages in its replicated outbox until receipts show that they have arrived.
 //!
 //! ```text
-//! group 0: the topic table ── one stream to all ──▶ every other group: a copy of the table
-//! group 0: a transaction across stores ── one stream to each ─▶ the groups of its steps: a subtransaction
-//! any group: a coordinator ── one stream to each ─▶ the groups of its transaction: joins, then a marker
+//! group 0: the topic table ── one stream to all ──▶ every data group: a copy of the table
+//! group 0: a transaction across stores ── one stream to each ─▶ the groups of its records: a subtransaction
+//! group 0: a Kafka transaction ── one stream to each ─▶ the groups of its partitions: joins, then a marker
+//! any group: a dead letter or a due record ── one stream to each ─▶ the group of its partition
 //! ```
-//! 1. Only group 0 changes topics. A partition, a consumer group and a transactional id never change their group.
+//! 1. Only group 0 changes topics. A partition never changes its group.
 //! 2. The entry that causes a message also puts it into the outbox, so no crash separates the two.
 //! 3. A group applies each message of a stream once and in order, however often it is delivered.
 //! 4. A group gets a message only after all topic changes that its sender knew.
@@ -30,8 +31,8 @@ use self::message::Message;
 use super::Queue;
 use super::placement::Placement;
 use super::topics::{NewTopic, Topic};
-use crate::sizes::{DATA_GROUPS_MAX, FIRST_DATA_GROUP, GLOBAL_GROUPS_MAX};
-use crate::{Append, Batch, QueueError, Setting, family, partition_for_key};
+use crate::sizes::{DATA_GROUPS_MAX, FIRST_DATA_GROUP};
+use crate::{Append, Batch, QueueError, Setting, family};
 
 /// Which groups the queue has, and which of them this one is.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
@@ -39,15 +40,12 @@ pub struct GroupLayout {
     /// The number of this group.
     #[prost(uint32, tag = "1")]
     pub index: u32,
-    /// The number of global groups, which have coordinators. From 1 to [`GLOBAL_GROUPS_MAX`].
+    /// The number of groups that are numbered from 0. It is 1, unless the cluster was restored from a backup with several
+    /// global groups, which have become data groups.
     #[prost(uint32, tag = "2", default = "1")]
     pub count: u32,
-    /// Whether group 0 coordinates every consumer group, share group and transactional id. It is set if some existed
-    /// before the queue was sharded, as in the backup of a cluster with one group. Coordinators never move.
-    #[prost(bool, tag = "3")]
-    pub first_coordinates_all: bool,
-    /// The number of data groups, which are numbered from `FIRST_DATA_GROUP` on. If there are any, they get the new
-    /// topics.
+    /// The number of data groups that were added. They are numbered from `FIRST_DATA_GROUP` on. If there are any, they get
+    /// the new topics.
     #[prost(uint32, tag = "4")]
     pub data_count: u32,
 }
@@ -66,35 +64,20 @@ impl GroupLayout {
     pub(crate) const fn total(self) -> usize {
         (self.count + self.data_count) as usize
     }
-
-    /// Returns the group that coordinates a consumer group or a transactional id.
-    pub fn of_name(self, name: &str) -> u32 {
-        if self.first_coordinates_all || self.count <= 1 {
-            return 0;
-        }
-        partition_for_key(name.as_bytes(), self.count.cast_signed()).cast_unsigned()
-    }
 }
 
 impl Queue {
-    /// Returns this queue's position among the groups. It is the only group until it is sharded, or gets its first
+    /// Returns this queue's position among the groups. It is the only group until it grows, or gets its first
     /// delivery.
     pub(crate) fn layout(&self) -> GroupLayout {
         self.totals.layout.unwrap_or_default()
     }
 
-    /// Makes this queue group 0 of `count`, unless it is already sharded. Existing topics stay here.
+    /// Raises the number of added data groups, if that is possible now. Call it in group 0.
     ///
-    /// The random `seed` selects where producer ids continue. The group that issues an id does not see the batches of
-    /// the others, so it could not avoid an id that a producer has brought from another cluster.
-    pub fn shard(&mut self, count: u32, first_coordinates_all: bool, seed: u64) {
-        if !self.is_sharded() && (2..=GLOBAL_GROUPS_MAX).contains(&count) {
-            self.become_first(GroupLayout { index: 0, count, first_coordinates_all, data_count: 0 }, seed);
-        }
-    }
-
-    /// Raises the number of data groups, if [`Queue::can_grow_to`] it. Call it in group 0, after any [`Queue::shard`].
-    pub(crate) fn grow_to(&mut self, data_count: u32, seed: u64) {
+    /// Existing topics stay where they are. The first time, the random `seed` selects where producer ids continue. Group 0
+    /// does not see the batches of the others, so it could not avoid an id that a producer has brought from another cluster.
+    pub fn grow_to(&mut self, data_count: u32, seed: u64) {
         if self.can_grow_to(data_count) {
             self.become_first(GroupLayout { data_count, ..self.layout() }, seed);
         }
@@ -120,6 +103,11 @@ impl Queue {
         }
         self.totals.layout = Some(layout);
         self.announce_all();
+    }
+
+    /// Makes sure that this group does not issue a producer id that `other` has issued.
+    pub(crate) fn skip_producer_ids_of(&mut self, other: &Self) {
+        self.totals.next_producer_id = self.totals.next_producer_id.max(other.totals.next_producer_id);
     }
 
     /// Freezes the queue for `span_ms` on behalf of the backup `id`, or ends its freeze if that is 0. Returns false if
@@ -180,7 +168,7 @@ impl Queue {
     pub(super) fn place(&self, topic: &NewTopic) -> Result<Placement, QueueError> {
         let layout = self.layout();
         let (base, cycle) =
-            if layout.data_count > 0 { (FIRST_DATA_GROUP, layout.data_count) } else { (0, layout.count) };
+            if layout.data_count > 0 { (FIRST_DATA_GROUP, layout.data_count) } else { (1, layout.count - 1) };
         // The setting is -1 unless the topic is pinned to one group.
         match u32::try_from(topic.settings.get(Setting::Group)) {
             Ok(first) if layout.all().any(|index| index == first) => Ok(Placement { first, ..Placement::default() }),

@@ -20,7 +20,7 @@ use triune_storage::{StoreBatch, StoreError, StoreView};
 use super::message::{ALL_GROUPS, Delivery, Message, is_about_transaction};
 use crate::queue::rows::{self, Malformed};
 use crate::wire::{from_stored, to_stored};
-use crate::{FIRST_DATA_GROUP, NewTopic, Queue, tables};
+use crate::{NewTopic, Queue, tables};
 
 /// The streams of one group.
 #[derive(Debug, Default)]
@@ -194,14 +194,12 @@ impl Queue {
         position
     }
 
-    /// After a forced recovery, skips all topic numbers and positions that the lost entries can have used. The other
-    /// groups are told to abort the transactions that this one coordinates.
+    /// After a forced recovery, skips all topic numbers and positions that the lost entries can have used. The data groups
+    /// are told to abort all transactions. Call it in group 0.
     pub(crate) fn resynchronize(&mut self) {
         let Some(layout) = self.totals.layout else { return };
-        if layout.index == 0 {
-            self.totals.next_topic += SKIP;
-            self.reannounce(ALL_GROUPS);
-        }
+        self.totals.next_topic += SKIP;
+        self.reannounce(ALL_GROUPS);
         for other in layout.others() {
             self.outbox.skip_ahead(other);
             self.send(other, &Message::AbortAll);
@@ -213,8 +211,8 @@ impl Queue {
     pub(crate) fn reannounce(&mut self, recovered: u32) {
         // The table does not show deletions and recoveries, so those that are in flight are resent. While the outbox
         // has a deletion, `is_deleting` keeps a new topic from taking its name.
-        let has_data_groups = self.layout().data_count > 0;
-        let kept = self.outbox.streams.get(&TOPICS).filter(|_| has_data_groups).map(|it| it.kept.values());
+
+        let kept = self.outbox.streams.get(&TOPICS).map(|it| it.kept.values());
         let kept = kept.into_iter().flatten().filter_map(|message| from_stored(message.clone()).ok());
         let mut deletions = Vec::new();
         let mut recoveries = Vec::new();
@@ -225,9 +223,7 @@ impl Queue {
                 _ => {}
             }
         }
-        if has_data_groups {
-            recoveries.push(Message::Recovered(recovered));
-        }
+        recoveries.push(Message::Recovered(recovered));
 
         // This drops every kept message of the stream.
         self.outbox.trim(TOPICS, u64::MAX);
@@ -244,9 +240,9 @@ impl Queue {
     /// This group's part in [`Message::Recovered`], once it has aborted the transactions that it coordinates.
     pub(crate) fn on_recovered(&mut self) {
         let layout = self.layout();
-        if layout.index < FIRST_DATA_GROUP {
+        if layout.index == 0 {
             // The data group may have lost the end of an earlier transaction.
-            for data_group in layout.all().filter(|other| *other >= FIRST_DATA_GROUP) {
+            for data_group in layout.others() {
                 self.send(data_group, &Message::AbortAll);
             }
             return;

@@ -14,7 +14,7 @@ use crate::consumer_group::Coordinator;
 use crate::wire::{DecodeError, Reader, Wire, Writer, messages};
 use crate::{Batch, Queue, RawRecord};
 
-/// The records and the committed offsets for one group.
+/// The records for one group, and in group 0 the committed offsets.
 #[derive(Default)]
 pub(crate) struct Subtransaction {
     appends: Vec<Append>,

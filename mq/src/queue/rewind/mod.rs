@@ -14,8 +14,7 @@
 //! 4. A producer from before the rewind may skip sequence numbers once in each partition.
 //! 5. A partition's row lists its [`Gaps`], so that first offsets, committed offsets and lag can leave them out.
 //!
-//! `ahead_of` returns where a number continues, past all that clients can have seen. Only global groups issue producer
-//! ids.
+//! `ahead_of` returns where a number continues, past all that clients can have seen. Only group 0 issues producer ids.
 
 use super::Queue;
 use super::groups::message::Message;
@@ -23,7 +22,7 @@ use super::order::GAP_POSITION;
 use super::rows::PartitionId;
 use super::topics::Topic;
 use crate::gaps::Gaps;
-use crate::{Batch, FIRST_DATA_GROUP, TopicDescription};
+use crate::{Batch, TopicDescription};
 
 impl Queue {
     /// Does what every rewind needs, even one without a jump.
@@ -57,7 +56,7 @@ impl Queue {
         self.topics.get(name).filter(|topic| topic.offset_min > 0).map(Topic::describe)
     }
 
-    /// Continues with producer ids that were never issued. Call it in a global group.
+    /// Continues with producer ids that were never issued. Call it in group 0.
     pub(crate) fn skip_producer_ids(&mut self, ahead_of: &dyn Fn(i64) -> i64) {
         let next = ahead_of(self.totals.next_producer_id);
         self.totals.next_producer_id = next;
@@ -67,17 +66,14 @@ impl Queue {
         self.add_to_digest([next.cast_unsigned()]);
     }
 
-    /// Tells the other groups where this one's producer ids continue.
-    ///
-    /// Each group jumps at its own moment. The one that was first must catch up, or the others would mistake its new
-    /// producers for old ones, and accept a first batch of theirs that is out of order.
+    /// Tells the data groups where the producer ids continue. Call it in group 0.
     pub(crate) fn announce_producer_ids(&mut self) {
         for other in self.layout().others() {
             self.send(other, &Message::Rewound(self.totals.next_producer_id));
         }
     }
 
-    /// Accepts any first sequence number, until a global group says which ids are new. Call it in a data group.
+    /// Accepts any first sequence number, until group 0 says which ids are new. Call it in a data group.
     pub(crate) const fn forget_all_producers(&mut self) {
         self.totals.remembered_from = i64::MAX;
     }
@@ -90,9 +86,7 @@ impl Queue {
     /// Applies [`Message::Rewound`].
     pub(super) fn on_other_rewound(&mut self, next_producer_id: i64) {
         self.totals.next_producer_id = self.totals.next_producer_id.max(next_producer_id);
-        if self.layout().index >= FIRST_DATA_GROUP {
-            self.bound_forgotten_producers();
-        }
+        self.bound_forgotten_producers();
     }
 
     /// Whether this group has issued the producer id before its last rewind.

@@ -8,8 +8,8 @@
 //!               │                               ├─ reject, or release of the last delivery ─▶ done, and a dead letter
 //!               └─ marker, aborted, gone ─▶ done └─ the last lock ends ─▶ exhausted ─────────▶ done, and a dead letter
 //! ```
-//! The state is part of the `Queue`. With several groups, a share group's members and settings are in the group that
-//! its name selects. Its progress in a partition, a window, is in the group of that partition.
+//! The state is part of the `Queue`. With several groups, a share group's members and settings are in group 0.
+//! Its progress in a partition, a window, is in the group of that partition.
 //!
 //! 1. The state depends only on the [`Op`]s and the log time of their entries. Acquisition locks expire by log time, so
 //!    no timer is needed.
@@ -103,11 +103,6 @@ impl Queue {
     /// Returns whether this group coordinates a share group with this id. Consumer groups must not use it then.
     pub(crate) fn has_share_group(&self, id: &str) -> bool {
         self.shares.share_groups.contains_key(id)
-    }
-
-    /// Returns whether any share group has left state here.
-    pub(crate) const fn has_shares(&self) -> bool {
-        self.shares.digest() != 0
     }
 
     /// Applies the part of a reset that concerns this group's partitions.

@@ -1,7 +1,7 @@
 //! The state of share groups in one group: members, settings and windows, and their rows.
 //!
-//! The members and settings are in the group that coordinates the share group, and each window is in the group of its
-//! partition. So a window can be here without its share group.
+//! The members and settings are in group 0, and each window is in the group of its partition. So a window can be here
+//! without its share group.
 //!
 //! Every change also goes to [`Rows`], which keeps the changed rows, the digest and the use of the memory limits.
 

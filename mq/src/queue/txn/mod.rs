@@ -10,7 +10,7 @@
 //! Group 0 has the topic table, so it can check every step, and the other groups need no vote.
 //!
 //! 1. Each group applies its steps once, in the order of the transactions and of their steps.
-//! 2. Groups do not wait for each other. A reader may see one group's records or offsets before another's.
+//! 2. Groups do not wait for each other. A reader may see one group's records before another's, or the offsets first.
 //! 3. If a topic is deleted while a subtransaction is in flight, its steps are dropped, as if they had come first.
 //!
 //! This is not a Kafka transaction. The records are in ordinary batches, and there are no markers.
@@ -202,7 +202,8 @@ impl Queue {
         let awaits_backup = self.is_frozen(now_ms) && steps.iter().any(|step| matches!(step, Step::Commit(_)));
         // Another group may still have a deleted topic of the same name, and would delete new records with it.
         let awaits_deletion = !created.is_empty() && self.is_deleting(&created);
-        let sends_messages = || !created.is_empty() || steps.iter().any(|step| self.may_send(step));
+        let sends_messages =
+            || !created.is_empty() || steps.iter().filter_map(Step::as_publish).any(|step| !self.is_local(step));
         if awaits_backup || awaits_deletion {
             Err(TxnError::Paused)
         } else if self.outbox_is_full() && sends_messages() {
@@ -246,7 +247,7 @@ impl Queue {
                             partition: *partition,
                             offset: *offset,
                         };
-                        shares.of(self.layout().of_name(consumer_group)).packer.add_commit(commit);
+                        shares.own.packer.add_commit(commit);
                     }
                 }
             }
@@ -318,20 +319,10 @@ impl Queue {
             Err(failed(QueueError::UnknownTopicOrPartition))
         } else if *offset < 0 {
             Err(failed(QueueError::OffsetOutOfRange))
-        } else if self.layout().of_name(consumer_group) == self.layout().index
-            && !consumer_groups.has_capacity(consumer_group, topic, *partition)
-        {
+        } else if !consumer_groups.has_capacity(consumer_group, topic, *partition) {
             Err(TxnError::TooManyOffsets { consumer_group: consumer_group.clone() })
         } else {
             Ok(())
-        }
-    }
-
-    /// Whether the step can cause a message to another group.
-    fn may_send(&self, step: &Step) -> bool {
-        match step {
-            Step::Publish(step) => !self.is_local(step),
-            Step::Commit(step) => self.layout().of_name(&step.consumer_group) != self.layout().index,
         }
     }
 

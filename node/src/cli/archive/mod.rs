@@ -229,7 +229,7 @@ fn verify_span(source: &Source, span: Span, dir: &Path) -> anyhow::Result<()> {
     let first = manifest(span.first)?;
     let last = manifest(span.last)?;
     let mut restorer = Restorer::new(source.archive.clone(), &stores, RestoreScope::AllGroups);
-    recovery::restore::restore(dir, &stores, first.global_groups(), RestoreScope::AllGroups, |files| {
+    recovery::restore::restore(dir, &stores, RestoreScope::AllGroups, |files| {
         source.advance(&mut restorer, &first, files)?;
         source.advance(&mut restorer, &last, files)?;
         Ok(String::new())

@@ -115,7 +115,7 @@ fn restore_archive(options: &Options, location: &Location, scope: RestoreScope) 
     let revision = source.restore(&target, destination, |files| tiered.check_groups(files));
     let revision = revision.with_context(|| format!("cannot restore into {}", dir.display()))?;
     report_tiered(&tiered);
-    report_restored(options, dir, revision, &format!("with --at {time}"), target.global_groups());
+    report_restored(options, dir, revision, &format!("with --at {time}"));
     print_line("if they replace production, start them with --archive, and then run `triune archive make-current`");
     Ok(ExitCode::SUCCESS)
 }
@@ -158,18 +158,18 @@ fn restore_backup(
         let destination = Destination { dir, stores: &stores::list(), scope, rewind: options.rewind() };
         let restored = input.read("restoring", |file| backup.restore(file, destination));
         let revision = restored.with_context(|| format!("cannot restore into {}", dir.display()))?;
-        report_restored(options, dir, revision, "the same file", backup.groups());
+        report_restored(options, dir, revision, "the same file");
     }
     Ok(ExitCode::SUCCESS)
 }
 
 /// `same` says how the other initial members get the same state.
-fn report_restored(options: &Options, dir: &Path, revision: i64, same: &str, groups: u32) {
+fn report_restored(options: &Options, dir: &Path, revision: i64, same: &str) {
     let jump = if options.exact { "" } else { "; revisions and offsets jump ahead at the first start" };
-    let groups = if groups > 1 { format!(" with --groups {groups}") } else { String::new() };
+
     print_line(&format!(
         "restored {} at revision {revision}{jump}\nnext: restore {same} for every member in --initial-cluster, then start \
-         them all{groups}",
+         them all",
         dir.display()
     ));
 }

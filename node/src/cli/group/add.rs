@@ -72,8 +72,7 @@ fn plan(groups: &Groups, total: u32) -> String {
     let total = total as usize;
     let members = groups.members.iter().filter(|it| it.is_started && !it.is_leaving).count().max(1);
     let voters = DATA_VOTERS.min(members);
-    // This also counts the groups that are not data groups.
-    let all = groups.groups.len() - before + total;
+    let all = total + 1;
 
     let mut lines = vec![
         format!("The cluster grows from {before} to {total} data groups. This cannot be undone."),

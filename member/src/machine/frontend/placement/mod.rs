@@ -26,7 +26,7 @@ use crate::machine::forward::LeaderGossip;
 use crate::machine::queues::{Follower, Turn};
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::{Group, Host, HostState};
-use crate::placement::{FIRST_DATA_GROUP, GroupPlacement, PlacementStatus, Row, is_data_group};
+use crate::placement::{GroupPlacement, PlacementStatus, Row, is_data_group};
 use crate::system::{MemberRecord, Op};
 
 impl Frontend {
@@ -126,11 +126,11 @@ impl Frontend {
             table,
             config: &self.state.config,
             hosts: hosts(replace_after),
-            // Every member has a replica of the global groups, so their votes move without a copy. That must not wait
-            // for minutes, in which a second and a third voter may die.
-            global_hosts: hosts(replace_after.min(LOST_AFTER)),
-            global: table.rows.range(..FIRST_DATA_GROUP).map(group).collect(),
-            data: table.rows.range(FIRST_DATA_GROUP..).map(group).collect(),
+            // Every member has a replica of group 0, so its votes move without a copy. That must not wait for minutes,
+            // in which a second and a third voter may die.
+            first_hosts: hosts(replace_after.min(LOST_AFTER)),
+
+            data: table.rows.iter().map(group).collect(),
             leader: self.first().role.leader,
         }
     }
@@ -171,22 +171,18 @@ impl Frontend {
     pub(crate) fn placement_status(&self, now: Nanos) -> PlacementStatus {
         let mut overview = self.overview(now);
         // Only the leader knows which members have caught up. A change that waits for one of them is still to come.
-        for host in overview.hosts.iter_mut().chain(&mut overview.global_hosts) {
+        for host in overview.hosts.iter_mut().chain(&mut overview.first_hosts) {
             host.is_healthy = true;
         }
         let table = &self.state.placement;
         let planned = overview.planned();
         let leader_of = |group| self.pipelines.get(&group).and_then(|pipeline| pipeline.leader());
-        // Group 0 never has a row, and the others get theirs with the first member table.
-        let without_row = (0..self.config.form.groups).map(GroupId).filter(|group| !table.rows.contains_key(group));
         let voters = Vec::from_iter(self.state.config.voters.iter().copied());
-        let describe_rowless =
-            |group| GroupPlacement { group, leader: leader_of(group), voters: voters.clone(), ..<_>::default() };
-
+        let first = GroupPlacement { group: FIRST_GROUP, leader: leader_of(FIRST_GROUP), voters, ..<_>::default() };
         let describe_row = |(planned_as, row): (&Group, &Row)| {
             let group = planned_as.id;
             let leader = leader_of(planned_as.id);
-            let gossip = self.gossip.of(group, self.leads(group)).filter(|_| is_data_group(group));
+            let gossip = self.gossip.of(group, self.leads(group));
             GroupPlacement {
                 group,
                 leader,
@@ -198,8 +194,8 @@ impl Frontend {
             }
         };
         // The overview lists the groups in the order of the table's rows, so the two can be zipped.
-        let rows = overview.global.iter().chain(&overview.data).zip(table.rows.values());
-        let groups: Vec<_> = without_row.map(describe_rowless).chain(rows.map(describe_row)).collect();
+        let rows = overview.data.iter().zip(table.rows.values());
+        let groups: Vec<_> = [first].into_iter().chain(rows.map(describe_row)).collect();
 
         let is_joining = |record: &MemberRecord| record.addrs.is_none() && self.is_reachable(record.node());
         let are_voters_changing = self.state.members.iter().any(|record| record.is_changing() || is_joining(record))
@@ -222,7 +218,7 @@ impl Frontend {
 
     /// Sends gossip to all connected peers: `all` of it, or only what cannot wait for the next second.
     fn send_gossip(&mut self, turn: &mut Turn<'_>, all: bool) {
-        let led = self.pipelines.range(FIRST_DATA_GROUP..).filter(|(_, pipeline)| pipeline.role.leads());
+        let led = self.pipelines.iter().filter(|(group, pipeline)| is_data_group(**group) && pipeline.role.leads());
         let led = led
             .map(|(&group, pipeline)| LedGroup {
                 group,
@@ -239,6 +235,6 @@ impl Frontend {
     }
 }
 
-/// A member that is down for this long counts as lost: the groups moving to it go elsewhere, and so do its votes in the
-/// global groups. A restart is quicker.
+/// A member that is down for this long counts as lost: the groups moving to it go elsewhere, and so does its vote in
+/// group 0. A restart is quicker.
 const LOST_AFTER: Nanos = Nanos::from_secs(30);

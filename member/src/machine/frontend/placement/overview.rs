@@ -24,10 +24,9 @@ pub(crate) struct Overview<'a> {
     pub(crate) config: &'a Configuration,
     /// The members that have started, without those that an operator has added as learners.
     pub(crate) hosts: Vec<Host>,
-    /// The same members for the global groups, in which they count as dead sooner.
-    pub(crate) global_hosts: Vec<Host>,
-    /// The global groups other than 0.
-    pub(crate) global: Vec<Group>,
+    /// The same members for group 0, in which they count as dead sooner.
+    pub(crate) first_hosts: Vec<Host>,
+
     /// The data groups.
     pub(crate) data: Vec<Group>,
     /// The leader of group 0.
@@ -37,35 +36,29 @@ pub(crate) struct Overview<'a> {
 impl Overview<'_> {
     /// Returns the moves that may begin now, if there are any.
     pub(crate) fn next_moves(&self) -> Option<Change> {
-        let plans = self.plans();
-        let targets: Vec<_> = plans
-            .iter()
-            .flat_map(|plan| plan.next_changes(INCOMING_MAX))
-            .map(|(group, disks)| self.target(group, disks))
-            .collect();
+        let plan = self.plan();
+        let targets: Vec<_> =
+            plan.next_changes(INCOMING_MAX).into_iter().map(|(group, disks)| self.target(group, disks)).collect();
         (!targets.is_empty()).then_some(Change::Move(Targets(targets)))
     }
 
     /// Returns the groups that are to move, or to get another preferred leader.
     pub(crate) fn planned(&self) -> BTreeSet<GroupId> {
-        if !self.table.has_data_groups() {
-            return BTreeSet::new();
-        }
-        self.plans().iter().flat_map(Plan::changes).map(|(group, _)| group).collect()
+        self.plan().changes().map(|(group, _)| group).collect()
     }
 
     /// Returns the next promotion or demotion in group 0. They are made one at a time.
     pub(crate) fn next_vote(&self) -> Option<MemberChange> {
         let is_pending = |record: &MemberRecord| matches!(record.intent(), Intent::Promote | Intent::Demote);
         // The initial members of a new cluster vote before they have announced their zones.
-        let is_down = |disk| self.global_hosts.iter().any(|host| host.disk == disk && host.state == HostState::Down);
+        let is_down = |disk| self.first_hosts.iter().any(|host| host.disk == disk && host.state == HostState::Down);
         let lacks_zone = |record: &MemberRecord| !record.learner && record.addrs.is_none() && is_down(record.node());
         if self.config.is_joint() || self.members.iter().any(|record| is_pending(record) || lacks_zone(record)) {
             return None;
         }
 
         let id_of = |disk| self.members.iter().find(|record| record.node() == disk).map(|record| record.member_id);
-        match voters::next_change(&self.global_hosts, &self.first_voters(), self.leader)? {
+        match voters::next_change(&self.first_hosts, &self.first_voters(), self.leader)? {
             VoterChange::Promote { disk, replaces } => {
                 let replaces = replaces.and_then(id_of).unwrap_or(0);
                 Some(MemberChange { replaces, ..MemberChange::new(id_of(disk)?, Intent::Promote) })
@@ -94,7 +87,8 @@ impl Overview<'_> {
         }
         // The groups that exist count as load, but stay where they are.
         let old = self.data.iter().map(|group| Group { is_moving: true, ..group.clone() });
-        let new = (existing..total).map(|n| Group { id: GroupId(FIRST_DATA_GROUP.0 + n), ..Group::default() });
+        let first = FIRST_DATA_GROUP.0 + self.table.added_groups();
+        let new = (first..first + total.saturating_sub(existing)).map(|n| Group { id: GroupId(n), ..Group::default() });
         let groups: Vec<_> = old.chain(new).collect();
         let plan = Plan::new(&self.hosts, &groups, DATA_VOTERS).balanced(None);
         let new = plan.changes().filter(|(group, _)| !self.table.rows.contains_key(group));
@@ -165,9 +159,7 @@ impl Overview<'_> {
         let must_go = group.target.iter().any(|disk| host(disk).is_none_or(|host| host.state == HostState::Leaving));
         let is_full = group.bytes > 0 && group.incoming.iter().filter_map(host).any(|host| host.spare_bytes == 0);
         if !group.is_moving {
-            // Without data groups, a row may name a member's new disk before the member table makes it a host.
-            let lacks_space = must_go && self.table.has_data_groups();
-            return if planned.contains(&group.id) { Some(Wait::Turn) } else { lacks_space.then_some(Wait::DiskSpace) };
+            return if planned.contains(&group.id) { Some(Wait::Turn) } else { must_go.then_some(Wait::DiskSpace) };
         }
         if !has_leader {
             Some(Wait::Leader)
@@ -184,14 +176,10 @@ impl Overview<'_> {
         Target { group: group.0, version, disks: disks.iter().map(|disk| disk.0).collect() }
     }
 
-    /// Plans the global groups and the data groups, each kind by itself.
-    fn plans(&self) -> [Plan<'_>; 2] {
-        let voters = voters::choose(&self.global_hosts, &self.first_voters(), self.leader).len();
-        let global = Plan::new(&self.global_hosts, &self.global, voters);
-        let data = Plan::new(&self.hosts, &self.data, DATA_VOTERS);
-        // While an operator has paused the planner, it makes only the necessary moves. The leader of group 0 counts as
-        // leading one more global group.
-        if self.table.throttle.is_paused { [global, data] } else { [global.balanced(self.leader), data.balanced(None)] }
+    fn plan(&self) -> Plan<'_> {
+        let plan = Plan::new(&self.hosts, &self.data, DATA_VOTERS);
+        // While an operator has paused the planner, it makes only the necessary moves.
+        if self.table.throttle.is_paused { plan } else { plan.balanced(None) }
     }
 }
 

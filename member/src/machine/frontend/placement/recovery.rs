@@ -10,13 +10,12 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use super::super::pipeline::Pipeline;
 use super::Frontend;
 use crate::error::RequestError;
-use crate::placement::is_data_group;
 use crate::placement::op::{Change, Target};
 use crate::placement::planner::HostState;
 
 impl Frontend {
     /// Returns the change that leaves `group` to its survivor. `from` is the operator's choice of that disk. With
-    /// `allow_empty`, the group may continue without its records if no voter runs.
+    /// `allow_empty`, the group may continue without its data if no voter runs.
     pub(crate) fn plan_recovery(
         &self,
         now: Nanos,
@@ -25,7 +24,7 @@ impl Frontend {
         allow_empty: bool,
     ) -> Result<Change, RequestError> {
         let rejection = |text: &str| RequestError::Invalid(format!("cannot recover group {group}: {text}").into());
-        let row = self.state.placement.rows.get(&group).filter(|_| is_data_group(group));
+        let row = self.state.placement.rows.get(&group);
         let row = row.ok_or_else(|| rejection("it is not a data group; see `triune group list`"))?;
 
         let runs = |disk: &NodeId| self.is_reachable(*disk);
@@ -62,7 +61,7 @@ impl Frontend {
             }
             None => {
                 return Err(rejection(
-                    "none of its voters is running. Start one, or pass --allow-empty to continue without its records",
+                    "none of its voters is running. Start one, or pass --allow-empty to continue without its records and cache keys",
                 ));
             }
         };

@@ -11,10 +11,10 @@ use triune_transport::{FrameParts, NodeId};
 
 use crate::placement::Row;
 
-/// The replica IDs of one group. The default is for a global group, whose replicas vote under their disk IDs.
+/// The replica IDs of one group. The default is for group 0, whose replicas vote under their disk IDs.
 #[derive(Debug, Default)]
 pub(crate) struct Aliases {
-    /// The ID of this member's replica. `None` in a global group.
+    /// The ID of this member's replica. `None` in group 0.
     own: Option<NodeId>,
     /// The disk of each replica, including those that have left since this one started.
     disks: BTreeMap<NodeId, NodeId>,

@@ -1,13 +1,11 @@
-//! The groups other than 0: starting their replicas, spreading their leaders, and changing their configurations.
+//! The data groups: starting their replicas, spreading their leaders, and changing their configurations.
 //!
-//! A group's goal is the configuration that the member table and the [placement table](crate::placement) require.
+//! A group's goal is the configuration that its row in the [placement table](crate::placement) requires.
 //!
-//! - **Configuration.** A group's leader moves it, one step at a time, to the voters of its row. In a global group, all
-//!   other members are learners.
-//! - **Leader balancing.** A leader transfers its leadership to the first fit member of its row. Without data groups
-//!   the rows have no order, and a member that leads two more groups than another transfers some. Group 0 counts, but
-//!   is not moved. At shutdown a member transfers all. A member that was recently slow or down gets a group only from a
-//!   leader that must step down (`health.rs`).
+//! - **Configuration.** A group's leader moves it, one step at a time, to the voters of its row.
+//! - **Leader balancing.** A leader transfers its leadership to the first fit member of its row. At shutdown a member
+//!   transfers all. A member that was recently slow or down gets a group only from a leader that must step down
+//!   (`health.rs`).
 //! - **Priorities.** Only the fit voters with the highest election priority take part in that. One with a lower
 //!   priority may be so distant that the archive gets no [cut](crate::cut) while it leads a group.
 //! - **Outdated tables.** Each move writes the index of its row into the group's log, as `table_index_min`. A leader that
@@ -16,7 +14,7 @@
 //! A review compares each group that this member leads with its goal, and requests the next step. It runs only after a
 //! change and while work remains, so an idle cluster has no timer here.
 //!
-//! A data group needs more: `aliases` for the IDs of its replicas, `pacing` for its copies, and `closing` for its end.
+//! `aliases` has the IDs of a group's replicas, `pacing` throttles its copies, and `closing` stops a replica.
 
 mod aliases;
 mod closing;
@@ -37,16 +35,13 @@ pub(super) use self::pacing::Pacing;
 use super::health::Fitness;
 use super::{ReplicaSlot, Replicator};
 use crate::error::Fatal;
-use crate::ids::is_data_group;
 use crate::machine::data_log::DataLog;
 use crate::machine::queues::{ToPipeline, Turn};
 use crate::placement;
 use crate::protocols::Protocols;
 
-/// What the replicas of the other groups are made from.
+/// What the replicas of the data groups are made from.
 pub(crate) struct Factory {
-    /// The number of global groups, including group 0.
-    pub(crate) groups: u32,
     pub(crate) protocols: Protocols,
     /// The groups below this number have a leader with data outside the log, which is copied before a planned transfer.
     pub(crate) leased_groups: u32,
@@ -57,12 +52,9 @@ pub(crate) struct Factory {
     pub(crate) archive: crate::cut::ArchiveMode,
     /// The settings of group 0's replica.
     pub(crate) config: Config,
-    /// The logs of the global groups that have no running replica yet.
-    pub(crate) streams: BTreeMap<GroupId, Recovered>,
+
     /// The logs of the data groups on this disk, whether their replicas run or not.
     pub(crate) data_logs: BTreeMap<GroupId, DataLog>,
-    /// The initial configuration. `None` on a disk that joined later.
-    pub(crate) formed: Option<Configuration>,
 }
 
 /// The goals of the groups, and the progress towards them.
@@ -70,8 +62,8 @@ pub(crate) struct Factory {
 pub(crate) struct Reconciler {
     /// When the next review is due. `None` while no work remains.
     pub(crate) review_at: Option<Nanos>,
-    /// The configuration that follows from the member table at `table_index`. It has every member of a global group.
-    default_goal: Arc<Configuration>,
+    /// The voters of group 0 that are not to leave.
+    first_voters: BTreeSet<NodeId>,
     /// The placement table.
     pub(crate) table: Arc<placement::Placement>,
     /// This member's applied index in group 0.
@@ -88,31 +80,25 @@ impl Reconciler {
         self.review_at.get_or_insert(now.after(if self.draining { DRAIN_EVERY } else { REVIEW_EVERY }));
     }
 
-    /// Sets the goals that follow from group 0 at `table_index`. If they have changed, a review is due immediately.
+    /// Sets the goals that follow from group 0 at `table_index`. A new table is reviewed immediately.
     pub(crate) fn set_tables(
         &mut self,
         now: Nanos,
         table_index: Index,
-        default_goal: Arc<Configuration>,
+        first_voters: BTreeSet<NodeId>,
         table: Arc<placement::Placement>,
     ) {
         self.table_index = table_index;
-        if default_goal != self.default_goal || table != self.table {
-            self.default_goal = default_goal;
+        self.first_voters = first_voters;
+        if table != self.table {
             self.table = table;
             self.review_at = Some(now);
         }
     }
 
-    /// The configuration that a group should have.
-    pub(crate) fn goal_of(&self, group: GroupId) -> Arc<Configuration> {
-        let Some(row) = self.table.rows.get(&group) else { return Arc::clone(&self.default_goal) };
-        let mut goal = Configuration::of(row.goal());
-        // Every member has a replica of a global group.
-        if !is_data_group(group) {
-            goal.learners = &self.default_goal.members() - &goal.voters;
-        }
-        Arc::new(goal)
+    /// The voters that a group should have, by the IDs of their replicas.
+    pub(crate) fn goal_of(&self, group: GroupId) -> Configuration {
+        Configuration::of(self.table.rows.get(&group).map_or_else(|| self.first_voters.clone(), placement::Row::goal))
     }
 
     pub(crate) const fn begin_drain(&mut self, now: Nanos) {
@@ -131,7 +117,7 @@ impl Reconciler {
 }
 
 impl Replicator {
-    /// Starts a replica that votes under the ID `node`.
+    /// Starts the replica of a data group, which votes under the ID `node`.
     pub(crate) fn open_group(
         &mut self,
         turn: &mut Turn<'_>,
@@ -139,30 +125,29 @@ impl Replicator {
         node: NodeId,
         applied: Option<SnapshotDescriptor>,
     ) {
-        let Factory { groups, protocols, config, streams, data_logs, formed, .. } = &mut self.factory;
-        let log = streams.remove(&group).or_else(|| data_logs.get(&group).map(DataLog::recovered));
-        let mut recovered = Recovered { applied, formed: formed.clone(), ..log.unwrap_or_default() };
+        let Factory { protocols, config, data_logs, .. } = &self.factory;
+        let table = &self.placement.table;
+        let row = table.rows.get(&group).expect("the table arrives before its groups are opened, and keeps its rows");
+        // A replica that came later learns its configuration from the leader.
+        let formed = Some(row.initial_configuration()).filter(|initial_members| initial_members.contains(node));
+        let log = data_logs.get(&group).map(DataLog::recovered).unwrap_or_default();
+        let recovered = Recovered { applied, formed, ..log };
         let written = recovered.last_seq;
-        let cache_bytes_max = (config.cache_bytes_max / *groups as usize).max(CACHE_BYTES_MIN);
-        let mut config = Config { group, node, cache_bytes_max, quiesce_after: QUIESCE_AFTER, ..config.clone() };
-
-        let mut aliases = Aliases::default();
-        if is_data_group(group)
-            && let Some(row) = self.placement.table.rows.get(&group)
-        {
-            // A replica that came later learns its configuration from the leader.
-            recovered.formed =
-                Some(row.initial_configuration()).filter(|initial_members| initial_members.contains(node));
+        let hosted = table.data_rows().filter(|(_, row)| row.names(self.node)).count();
+        let config = Config {
+            group,
+            node,
             // The data groups of this member share one budget for cached entries. None gets more than an eighth of it.
-            let hosted = self.placement.table.data_rows().filter(|(_, row)| row.names(self.node)).count();
-            config.cache_bytes_max = cache_bytes_max.min(DATA_CACHE_BYTES / hosted.max(8));
+            cache_bytes_max: config.cache_bytes_max.min(DATA_CACHE_BYTES / hosted.max(8)).max(CACHE_BYTES_MIN),
+            quiesce_after: QUIESCE_AFTER,
             // 0 turns off the replica's own rate limit. `Pacing` limits the snapshots instead.
-            config.snapshot_bytes_per_s = 0;
+            snapshot_bytes_per_s: 0,
             // Its timeouts and the names of its reads must differ from those of the replica that was here before.
-            config.boot = self.rng.draw();
-            aliases = Aliases::new(node, self.node);
-            aliases.learn(row);
-        }
+            boot: self.rng.draw(),
+            ..config.clone()
+        };
+        let mut aliases = Aliases::new(node, self.node);
+        aliases.learn(row);
 
         match protocols.of(group).recover(config, turn.now, recovered) {
             Ok(replica) => {
@@ -189,7 +174,7 @@ impl Replicator {
             return;
         }
         self.placement.review_at = None;
-        let led: Vec<_> = self.other_slots().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
+        let led: Vec<_> = self.data_slots().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
         let mut unfinished = self.placement.draining && !led.is_empty();
         for group in &led {
             let Some(slot) = self.slots.get(group) else { continue };
@@ -203,28 +188,25 @@ impl Replicator {
             if !may_change {
                 continue;
             }
-            if is_data_group(*group) && matches!(change, ConfigChange::AddLearner(_)) {
+            if matches!(change, ConfigChange::AddLearner(_)) {
                 // Drop the flushed entries, so that the new learner gets a snapshot. A snapshot is sent at a limited
                 // rate, and leaves out what retention has removed. Sending the log from its start does neither.
                 self.input(turn, *group, Input::ForceCompact { upto: self.retention.durable(*group) });
             }
             self.request(turn, *group, AdminOp::Change { change, context: Bytes::new() });
         }
-        for (group, to) in self.balancing_transfers(&led) {
-            unfinished = true;
-            self.request(turn, group, AdminOp::Transfer { to: Some(to) });
-        }
+
         if unfinished {
             self.placement.review_soon(turn.now);
         }
     }
 
-    /// With data groups, transfers a group's leadership to the first member of its target that is fit to lead.
+    /// Transfers a group's leadership to the first member of its target that is fit to lead.
     /// `is_changing` indicates whether its configuration has yet to change. Returns whether the row prefers another
     /// member than this one.
     fn transfer_to_preferred(&mut self, turn: &mut Turn<'_>, group: GroupId, is_changing: bool) -> bool {
         let Reconciler { table, draining, in_flight, .. } = &self.placement;
-        let Some(row) = table.rows.get(&group).filter(|_| table.has_data_groups()) else { return false };
+        let Some(row) = table.rows.get(&group) else { return false };
         let Some(slot) = self.slots.get(&group) else { return false };
         let View { commit, config, .. } = slot.replica.view();
         let mut ranked = Vec::from_iter(row.target());
@@ -266,12 +248,12 @@ impl Replicator {
         prefers_another
     }
 
-    /// The replicas of the groups other than 0.
-    fn other_slots(&self) -> impl Iterator<Item = (&GroupId, &ReplicaSlot)> {
+    /// The replicas of the data groups.
+    pub(in crate::machine::replicator) fn data_slots(&self) -> impl Iterator<Item = (&GroupId, &ReplicaSlot)> {
         self.slots.iter().skip(1)
     }
 
-    /// Sends an administrative request to the replica of a group other than 0, unless it has one in flight.
+    /// Sends an administrative request to the replica of a data group, unless it has one in flight.
     pub(crate) fn request(&mut self, turn: &mut Turn<'_>, group: GroupId, op: AdminOp) {
         if self.placement.in_flight.contains_key(&group) {
             return;
@@ -293,41 +275,6 @@ impl Replicator {
     /// that, so they must be applied first.
     fn may_change(&self, slot: &ReplicaSlot) -> bool {
         slot.replica.view().applied >= slot.role.last && self.placement.table_index >= slot.table_index_min
-    }
-
-    /// Without data groups, returns the leaderships to transfer now, each with its new leader.
-    fn balancing_transfers(&self, led: &[GroupId]) -> Vec<(GroupId, NodeId)> {
-        let Reconciler { default_goal, table, in_flight, draining, .. } = &self.placement;
-        if table.has_data_groups() {
-            return Vec::new();
-        }
-        // A member's load is the number of groups that it leads.
-        let load = |node| self.slots.values().filter(|slot| slot.role.leader == Some(node)).count();
-        let peers = default_goal.voters.iter().copied().filter(|node| *node != self.node && self.may_lead(*node));
-        // At a shutdown, the best that there is will do.
-        let best = peers.clone().map(|node| self.health.fitness(node)).min().filter(|_| *draining);
-        let peers = peers.filter(|node| self.health.fitness(*node) == best.unwrap_or(Fitness::Fit));
-        let penalty = |node| self.peers.placement_penalty(self.availability_of(node));
-        let Some(penalty_min) = peers.clone().map(penalty).min() else { return Vec::new() };
-        if penalty(self.node) < penalty_min && !draining {
-            return Vec::new();
-        }
-        let must_go = *draining || penalty_min < penalty(self.node);
-        let peers = peers.filter(|node| penalty(*node) == penalty_min);
-        let mut loads: Vec<_> = peers.map(|node| (load(node), node)).collect();
-
-        let mut transfers = Vec::new();
-        for group in led.iter().rev().filter(|group| !in_flight.contains_key(group)).take(TRANSFERS_MAX) {
-            let Some((least, node)) = loads.iter_mut().min() else { break };
-            // With a difference of one, a transfer would only swap the two loads.
-            let is_balanced = load(self.node) < *least + transfers.len() + 2;
-            if is_balanced && !must_go {
-                break;
-            }
-            transfers.push((*group, *node));
-            *least += 1;
-        }
-        transfers
     }
 }
 
@@ -357,8 +304,6 @@ const REVIEW_EVERY: Nanos = Nanos::from_secs(1);
 const STEP_EVERY: Nanos = Nanos::from_millis(200);
 /// The interval during shutdown.
 const DRAIN_EVERY: Nanos = Nanos::from_millis(100);
-/// The limit on leadership transfers per review.
-const TRANSFERS_MAX: usize = 16;
 /// Heartbeats of idleness before a group quiesces.
 const QUIESCE_AFTER: u32 = 10;
 /// Entries of one group kept in memory, however many groups share the budget.

@@ -96,12 +96,11 @@ impl Group {
         }
         let (version, voters) = self.moving.goal.as_ref()?;
         let config = &self.applied.config;
-        // In a global group, every other member stays a learner.
-        let has_old_learners = is_data_group(self.id) && !config.learners.is_empty();
+
         // `table_index_min` is how much of group 0 a leader must have applied before it changes this group's voters.
         if self.applied.table_index_min < Index(*version) {
             Some(MoveStep::RequireTable(*version))
-        } else if config.voters != *voters || config.is_joint() || has_old_learners {
+        } else if config.voters != *voters || config.is_joint() || !config.learners.is_empty() {
             // The replicator has not finished.
             None
         } else if self.applied.is_settled() {

@@ -21,7 +21,7 @@ use super::group::Group;
 use crate::api::{Output, RequestError};
 use crate::list::StoredState;
 use crate::machine::queues::{GossipUpdate, ToFrontend, ToPipeline, ToReplica, ToReplicator, Turn};
-use crate::store::Setup;
+use crate::store::{Input, Job, Setup};
 
 impl State {
     /// Begins to open and close the groups that the durable table has moved. Runs at the end of each turn.
@@ -85,6 +85,13 @@ impl State {
             self.deadlines.remove(&id);
             turn.push_pipeline(id, ToPipeline::Hosted(false));
             turn.push_pipeline(id, ToPipeline::Session(None));
+            // A store may keep its data in memory. Freeing gigabytes here would stall the other groups.
+            let stores = group.stores;
+            let job = Job::new(move || {
+                drop(stores);
+                Input::ignored()
+            });
+            turn.output(Output::Offload { group: id, job });
         }
         turn.queues.replicator.push_back(next);
     }

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use triune_cache::service::CacheService;
 use triune_listener::Listeners;
 use triune_listener::requests::Requests;
-use triune_member::api::{self, Consistency, GroupStatus, RequestError, Status};
+use triune_member::api::{self, Consistency, RequestError, Status};
 use triune_member::host::{Host, Metrics};
 use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::{MemberClient, Topology, calls};

@@ -178,24 +178,20 @@ pub(super) fn delivery(input: &[u8]) -> bool {
     true
 }
 
-/// Everything that Raft group 0 delivers to group 1 after a forwarded record and a transaction.
+/// Everything that Raft group 0 delivers to the first data group after a forwarded record and a transaction.
 pub(super) fn delivery_seeds() -> Vec<Vec<u8>> {
     let [mut sender, mut target] = [(); 2].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
     let groups = &mut Coordinator::default();
     let transactions = &mut Transactions::default();
-    let raft_groups = 2;
+    let data_groups = 1;
     let seed = 0;
-    sender.shard(raft_groups, true, seed);
-    // Partitions are assigned to groups round-robin. `first` lands in group 0, so `t` lands in group 1.
-    for name in ["first", "t"] {
-        sender.create_topic(&NewTopic::new(name, 1), seed).unwrap();
-    }
-    sender.delete_topic("first").unwrap();
+    sender.grow_to(data_groups, seed);
+    sender.create_topic(&NewTopic::new("t", 1), seed).unwrap();
     sender.forward("t", 0, Batch::build(&[RawRecord::default()], None)).unwrap();
     for op in split(&transaction_seeds().concat()).into_iter().flat_map(transaction::Op::from_bytes) {
         transactions.apply(&mut LocalState { queue: &mut sender, consumer_groups: groups, stamp_ms: 1 }, &op);
     }
-    let target_group = 1;
+    let target_group = 2000;
     let next = || {
         let delivery = sender.delivery_for(target_group, |stream| target.received(stream))?;
         deliver(&delivery, &mut LocalState { queue: &mut target, consumer_groups: groups, stamp_ms: 1 }, transactions);

@@ -160,19 +160,6 @@ pub enum Phase {
     Stable = 3,
 }
 
-impl Query {
-    /// Returns the queried consumer group, or `None` if the query concerns all of them.
-    pub(crate) fn group_id(&self) -> Option<&str> {
-        match self {
-            Self::Offsets(OffsetFetchRequest { group_id, .. }) | Self::Wait(Wait { group_id, .. }) => Some(group_id),
-            Self::Describe(id) | Self::DescribeConsumers(id) | Self::Matches(id, _) | Self::InterruptedTopics(id) => {
-                Some(id)
-            }
-            Self::List | Self::Commits { .. } => None,
-        }
-    }
-}
-
 impl Op {
     /// Returns the group that the operation changes.
     pub(crate) fn group_id(&self) -> &str {

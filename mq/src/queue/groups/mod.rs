@@ -168,7 +168,7 @@ impl Queue {
     pub(super) fn place(&self, topic: &NewTopic) -> Result<Placement, QueueError> {
         let layout = self.layout();
         let (base, cycle) =
-            if layout.data_count > 0 { (FIRST_DATA_GROUP, layout.data_count) } else { (1, layout.count - 1) };
+            if layout.data_count > 0 { (FIRST_DATA_GROUP, layout.data_count) } else { (0, layout.count) };
         // The setting is -1 unless the topic is pinned to one group.
         match u32::try_from(topic.settings.get(Setting::Group)) {
             Ok(first) if layout.all().any(|index| index == first) => Ok(Placement { first, ..Placement::default() }),

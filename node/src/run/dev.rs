@@ -20,11 +20,13 @@ use triune_transport::ClusterId;
 use super::assembly::Plan;
 use super::node::Node;
 use super::open_files::OpenFiles;
-use super::start::{fail, ignore_hangups, on_signals};
+use super::start::{fail, ignore_hangups, on_signals, runtime};
 use super::{dev_dirs, dev_examples, logs};
 use crate::config::{Dev, DevCertificates, Resolved};
 use crate::stderr;
 
+/// For each member's runtime. The members share the machine.
+const WORKERS_MAX: usize = 2;
 /// The backoff before a failed member is restarted. It doubles with each failure.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
@@ -249,12 +251,10 @@ fn run_once(
     stop: &watch::Receiver<bool>,
     reporter: &mpsc::Sender<Report>,
 ) -> Option<End> {
-    let name = format!("{}-io", member.node.name);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).thread_name(name).enable_all().build();
-    let runtime = match runtime {
+    let runtime = match runtime(&format!("{}-io", member.node.name), WORKERS_MAX) {
         Ok(runtime) => runtime,
         Err(error) => {
-            let _gone = reporter.send(Report::Rejected(member.node.name.clone(), error.into()));
+            let _gone = reporter.send(Report::Rejected(member.node.name.clone(), error));
             return None;
         }
     };

@@ -1,8 +1,11 @@
 //! `triune start`: one member in the foreground, until a signal ends it.
 
+use std::num::NonZeroUsize;
 use std::process::ExitCode;
 use std::sync::Arc;
 
+use anyhow::Context as _;
+use tokio::runtime::{Builder, Runtime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use triune_member::host::End;
@@ -28,10 +31,9 @@ pub(crate) fn run(config: Resolved) -> ExitCode {
         return fail(&error);
     }
     let plan = Plan { files: Some(OpenFiles::raise(1)), ..Plan::new(config) };
-    let mut builder = tokio::runtime::Builder::new_multi_thread();
-    let runtime = match builder.worker_threads(workers()).thread_name("triune").enable_all().build() {
+    let runtime = match runtime("triune", WORKERS_MAX) {
         Ok(runtime) => runtime,
-        Err(error) => return fail(&error.into()),
+        Err(error) => return fail(&error),
     };
 
     let end = runtime.block_on(run_until_end(&plan));
@@ -89,10 +91,20 @@ async fn run_with_progress(member: Assembled, stop: watch::Receiver<bool>) -> En
     }
 }
 
-/// The number of runtime threads: half the cores. The log and the store have their own threads, and more workers would
-/// only wake each other.
-fn workers() -> usize {
-    std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)).min(WORKERS_MAX)
+/// Builds a member's runtime, with a worker for every two cores. The log, the store and the cache have their own
+/// threads, and more workers would only wake each other. `TOKIO_WORKER_THREADS` overrides the number and `workers_max`.
+///
+/// # Errors
+/// If the variable is invalid, or the runtime cannot start.
+pub(super) fn runtime(thread_name: &str, workers_max: usize) -> anyhow::Result<Runtime> {
+    let workers = match std::env::var_os("TOKIO_WORKER_THREADS") {
+        Some(text) => {
+            let count = text.to_str().and_then(|text| text.parse::<NonZeroUsize>().ok());
+            count.with_context(|| format!("TOKIO_WORKER_THREADS is {text:?}; set it to a positive integer"))?.get()
+        }
+        None => std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)).min(workers_max),
+    };
+    Ok(Builder::new_multi_thread().worker_threads(workers).thread_name(thread_name).enable_all().build()?)
 }
 
 /// Returns a flag that turns true at the first Ctrl-C or SIGTERM; a second Ctrl-C terminates the process immediately.

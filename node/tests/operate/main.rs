@@ -50,6 +50,7 @@ mod records;
 mod redis;
 mod redis_memory;
 mod redis_scripts;
+mod redis_sockets;
 mod redis_users;
 mod requests;
 mod rewind;

@@ -170,9 +170,14 @@ impl Connection {
         matches!(self.flow, Flow::Open | Flow::Resume)
     }
 
+    /// Whether the shell should read, if the connection is neither closing nor waiting for space in its output.
+    pub(super) fn input_flow(&self) -> Flow {
+        if self.has_enough_input() { Flow::Pause } else { Flow::Open }
+    }
+
     /// Whether reading should pause. This slows a bulk load down to the speed of the owner, the link or the log. A
     /// client that is blocked or waits for a leader is still read, because its disconnect must be noticed.
-    pub(super) fn has_enough_input(&self) -> bool {
+    fn has_enough_input(&self) -> bool {
         const READ_AHEAD_BYTES: usize = 1 << 20;
         match self.progress {
             Progress::AwaitsUsers(_) => self.input.len() > ANONYMOUS_BYTES_MAX,

@@ -178,7 +178,7 @@ impl Clients {
     /// Moves the connection's output into `buffer` if that is empty, and returns what the shell must do next.
     pub(crate) fn take_output(&mut self, id: ConnectionId, buffer: &mut Vec<u8>, splices: &mut Splices) -> Flow {
         let Some(Some(conn)) = self.connections.get_mut(&id) else { return Flow::Abort };
-        let open = if conn.has_enough_input() { Flow::Pause } else { Flow::Open };
+        let open = conn.input_flow();
         // Either the shell is still writing the last buffer, or a reply such as that of `SUBSCRIBE` must wait for the
         // owners. An aborted connection waits for neither.
         let must_keep_output = !buffer.is_empty() || conn.pending.withholds_output;
@@ -192,6 +192,13 @@ impl Clients {
         conn.unsent_bytes = if conn.flow == Flow::Abort { 0 } else { buffer.capacity() + splices.bytes() };
         conn.recount(&mut self.client_bytes);
         if conn.flow == Flow::Open { open } else { conn.flow }
+    }
+
+    pub(crate) fn flow_while_sending(&self, id: ConnectionId) -> Flow {
+        match self.connections.get(&id) {
+            Some(Some(conn)) if conn.flow != Flow::Abort => conn.input_flow(),
+            _ => Flow::Abort,
+        }
     }
 
     pub(crate) fn output_sent(&mut self, id: ConnectionId) {

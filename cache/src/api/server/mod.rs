@@ -372,6 +372,11 @@ impl Server {
 /// What only the service needs.
 #[cfg_attr(not(feature = "server"), allow(dead_code, reason = "the service is left out"))]
 impl Server {
+    /// Returns what to do next while the last buffer from [`take_output`](Self::take_output) is still being written.
+    pub(crate) fn flow_while_sending(&self, id: ConnectionId) -> Flow {
+        self.clients.flow_while_sending(id)
+    }
+
     /// Whether the client has logged in, or needs no login.
     pub(crate) fn has_login(&self, id: ConnectionId) -> bool {
         self.clients.has_login(id)

@@ -1,30 +1,28 @@
-//! Moves bytes between one client's stream and the server. The stream need not be TCP.
+//! Moves bytes between one client's [`Socket`] and the server.
 //!
 //! A task reads once and then yields before it writes. No client can monopolize the thread, and as in Redis, all ready
 //! clients are read before any is answered. Reading continues while a command waits, so that a disconnect is noticed.
 //!
-//! The event loop spawns `serve` for each client, on the server's thread. A stall is a second or more in which that
-//! thread did not run, as in a paused process.
+//! Each client has a task for `serve`, on the server's thread. A stall is a second or more in which that thread did not
+//! run, as in a paused process, or the workers that have the sockets did not.
 
 use std::cell::{Cell, RefCell, RefMut};
 use std::collections::HashMap;
 use std::future::poll_fn;
-use std::io::{self, IoSlice};
-use std::pin::Pin;
+use std::io;
 use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Notify, watch};
-use triune_listener::{Client, ConnectionSlot, User};
+use triune_listener::{Client, User};
 use triune_member::users::SUBJECT_PREFIX;
 use triune_member::{DisconnectSignal, Topology};
 use triune_transport::Nanos;
 use triune_transport::tcp::starts_tls;
 
 use super::handle::Shared;
+use super::socket::{Output, Socket};
 use super::users::{UserFeed, subject_of};
-use crate::Splices;
 use crate::api::server::{self, Clock, ConnectionId, Flow, Input, Server, Settings};
 use crate::messages::{ClientKind, Mode};
 
@@ -42,8 +40,6 @@ pub(super) struct Redis {
     /// Until this time, connections and input may be left over from a stall.
     backlog_until: Cell<Nanos>,
     topology: watch::Receiver<Topology>,
-    /// One buffer for all connections, so that an idle connection needs little memory.
-    read_buffer: RefCell<Vec<u8>>,
 }
 
 impl Redis {
@@ -62,8 +58,11 @@ impl Redis {
             ran_at: Cell::new(None),
             backlog_until: Cell::new(Nanos::ZERO),
             topology,
-            read_buffer: RefCell::new(vec![0; READ_BYTES]),
         }
+    }
+
+    pub(super) fn shared(&self) -> &Shared {
+        &self.clock
     }
 
     pub(super) fn wake(&self, id: ConnectionId) {
@@ -82,28 +81,38 @@ impl Redis {
         )
     }
 
-    /// Drops the clients that disconnected while the thread did not run, and with them their commands. Returns whether
-    /// a stall has just ended: a disconnect behind unread input, or in the listener's queue, shows only a moment later.
+    /// Calls [`Self::on_stall`] if the thread has not run for a while. Returns whether a stall has just ended: a
+    /// disconnect behind unread input, or in the listener's queue, shows only a moment later.
+    pub(super) fn detect_stall(&self) -> bool {
+        let now = (self.clock.now)();
+        if self.ran_at.replace(Some(now)).is_some_and(|at| now.since(at) >= STALL_MIN) {
+            self.on_stall();
+        }
+        now < self.backlog_until.get()
+    }
+
+    /// Drops the clients that disconnected during a stall, and with them their commands.
     ///
     /// A command that is followed by the end of the input normally runs, as `nc` expects. But after a stall it is more
     /// likely from a client that has timed out, and has since written newer values through another member, if there is
     /// one.
-    pub(super) fn detect_stall(&self) -> bool {
-        let now = (self.clock.now)();
-        let last_run = self.ran_at.replace(Some(now));
-        if last_run.is_none_or(|at| now.since(at) < STALL_MIN) {
-            return now < self.backlog_until.get();
-        }
+    pub(super) fn on_stall(&self) {
         if self.topology.borrow().members.len() < 2 {
-            return false;
+            return;
         }
-
-        tracing::warn!("the Redis port stalled for a second or more; dropping the commands of closed connections");
-        self.backlog_until.set(now.after(BACKLOG_TIME));
+        let now = (self.clock.now)();
+        let is_same_stall = now < self.backlog_until.replace(now.after(BACKLOG_TIME));
+        if !is_same_stall {
+            tracing::warn!("the Redis port stalled for a second or more; dropping the commands of closed connections");
+        }
         for (id, _) in self.wakers.borrow().iter().filter(|(_, (_, disconnect))| disconnect.has_hung_up()) {
             self.drive(|server, clock| server.step(clock, Input::Closed(*id)));
         }
-        true
+    }
+
+    /// Whether the client of the running task has disconnected during a stall, so that its commands must not run.
+    fn has_client_left(&self) -> bool {
+        self.detect_stall() && DisconnectSignal::current().has_hung_up()
     }
 
     pub(super) fn clients(&self) -> usize {
@@ -145,128 +154,110 @@ pub(super) fn describe(client: &Client, mode: Mode) -> server::Client {
 }
 
 /// Serves the client until either side closes the connection.
-pub(super) async fn serve<S: AsyncRead + AsyncWrite + Unpin>(
-    redis: &Redis,
-    stream: S,
-    client: &Client,
-    description: server::Client,
-) {
+pub(super) async fn serve(redis: &Redis, socket: impl Socket, description: server::Client) {
+    let addr = description.remote.clone();
     let id = redis.current_server().connect(description);
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     redis.wakers.borrow_mut().insert(id, (waker, DisconnectSignal::current()));
 
-    let mut connection = Connection {
-        redis,
-        id,
-        slot: &client.slot,
-        stream,
-        output: Vec::new(),
-        splices: Splices::default(),
-        written: 0,
-        input_began: false,
-        input_ended: false,
-    };
+    let mut connection =
+        Connection { redis, id, socket, is_sending: false, input: InputPhase::Expected, has_login: false };
     if let Err(error) = poll_fn(|cx| connection.poll(cx)).await {
-        tracing::debug!(addr = %client.remote, %error, "Redis connection failed");
+        tracing::debug!(%addr, %error, "Redis connection failed");
     }
 }
 
 struct Connection<'a, S> {
     redis: &'a Redis,
     id: ConnectionId,
-    /// The connection's entry in the listener's table, which limits the number of connections.
-    slot: &'a ConnectionSlot,
-    stream: S,
-    output: Vec<u8>,
-    /// The large strings that `output` leaves out.
-    splices: Splices,
-    /// How much of `output` and its splices the stream has accepted.
-    written: usize,
-    input_began: bool,
-    input_ended: bool,
+    socket: S,
+    /// Whether the server counts an output that is at the socket.
+    is_sending: bool,
+    input: InputPhase,
+    /// Whether the socket has been told of a login.
+    has_login: bool,
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> Connection<'_, S> {
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum InputPhase {
+    Expected,
+    Begun,
+    Ended,
+}
+
+impl<S: Socket> Connection<'_, S> {
     /// Writes pending output and reads at most once. Ready when the connection has closed.
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // The client has disconnected during a stall, so its unread commands must not run.
-        if self.redis.detect_stall() && DisconnectSignal::current().has_hung_up() {
+        if self.redis.has_client_left() || self.socket.is_closed(cx) {
             return Poll::Ready(Ok(()));
         }
 
-        let had_unsent_output = !self.output.is_empty();
-        let flow = self.redis.server.borrow_mut().take_spliced_output(self.id, &mut self.output, &mut self.splices);
-        if flow == Flow::Abort {
-            return Poll::Ready(Ok(()));
-        }
-        let flushed = self.poll_write(cx)?.is_ready();
+        let flow = self.write(cx)?;
         match flow {
-            Flow::Finish if flushed => return Pin::new(&mut self.stream).poll_shutdown(cx),
+            Flow::Abort => return Poll::Ready(Ok(())),
+            Flow::Finish if !self.is_sending => return self.socket.poll_shutdown(cx),
             Flow::Resume => self.redis.drive(|server, clock| server.receive(clock, self.id, &[])),
             _ => {}
         }
 
-        let has_read = !self.input_ended && flow != Flow::Pause && self.poll_read(cx)?.is_ready();
+        let has_read = self.input != InputPhase::Ended && flow != Flow::Pause && self.poll_read(cx)?.is_ready();
         // At its limit, the listener may close a connection without a login to make space for a new one. Once the
         // client has sent something and has a login, `log_in` exempts its connection from that.
-        if !self.slot.has_logged_in() && self.input_began && self.redis.server.borrow().has_login(self.id) {
-            self.slot.log_in();
+        if !self.has_login && self.input != InputPhase::Expected && self.redis.server.borrow().has_login(self.id) {
+            self.has_login = true;
+            self.socket.log_in();
         }
-        // After a read or a finished write there may be more output, and nothing else would wake this task for it.
-        let may_have_more = had_unsent_output || flow == Flow::Resume;
-        if has_read || (flushed && may_have_more) {
+        // Commands have run, so there may be more output. Only the end of a write would wake this task for it.
+        if has_read || (flow == Flow::Resume && !self.is_sending) {
             cx.waker().wake_by_ref();
         }
         Poll::Pending
     }
 
-    fn poll_write(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while self.written < self.output.len() + self.splices.bytes() {
-            match ready!(self.poll_write_some(cx))? {
-                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count => self.written += count,
-            }
+    /// Continues the last write, and starts the next one if that has ended. Returns what the server wants next.
+    fn write(&mut self, cx: &mut Context<'_>) -> io::Result<Flow> {
+        if self.poll_sent(cx)?.is_pending() {
+            return Ok(self.redis.server.borrow().flow_while_sending(self.id));
         }
-        ready!(Pin::new(&mut self.stream).poll_flush(cx))?;
-        self.written = 0;
-        let had_buffer = self.output.capacity() > 0;
-        self.output = Vec::new();
-        self.splices = Splices::default();
-        if had_buffer {
+
+        let mut output = Output::default();
+        let flow = self.redis.server.borrow_mut().take_spliced_output(self.id, &mut output.buffer, &mut output.splices);
+        // The server counts what is allocated, so even an empty buffer must be reported as sent.
+        if flow != Flow::Abort && output.buffer.capacity() > 0 {
+            self.socket.send(output);
+            self.is_sending = true;
+            let _woken_if_pending = self.poll_sent(cx)?;
+        }
+        Ok(flow)
+    }
+
+    fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.socket.poll_sent(cx))?;
+        if self.is_sending {
+            self.is_sending = false;
             self.redis.server.borrow_mut().output_sent(self.id);
         }
         Poll::Ready(Ok(()))
     }
 
-    /// Writes the remaining output, and returns how many bytes the stream accepted.
-    fn poll_write_some(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<usize>> {
-        let stream = Pin::new(&mut self.stream);
-        if self.splices.bytes() == 0 {
-            return stream.poll_write(cx, self.output.split_at(self.written).1);
-        }
-        let mut slices: Vec<_> = self.splices.chunks(&self.output).map(IoSlice::new).collect();
-        let mut rest = slices.as_mut_slice();
-        IoSlice::advance_slices(&mut rest, self.written);
-        stream.poll_write_vectored(cx, rest)
-    }
-
     fn poll_read(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut buffer = self.redis.read_buffer.borrow_mut();
-        let mut buffer = ReadBuf::new(&mut buffer);
-        ready!(Pin::new(&mut self.stream).poll_read(cx, &mut buffer))?;
-        let is_first_read = !self.input_began;
-        self.input_began = true;
-        // Otherwise both sides would wait: the client for the handshake, and the server for the end of a command.
-        if is_first_read && starts_tls(buffer.filled()) {
-            return Poll::Ready(Err(io::Error::other("the client uses TLS, but this port does not")));
-        }
-
-        self.input_ended = buffer.filled().is_empty();
-        self.redis.drive(|server, clock| match buffer.filled() {
-            [] => server.step(clock, Input::EndOfInput(self.id)),
-            bytes => server.receive(clock, self.id, bytes),
-        });
-        Poll::Ready(Ok(()))
+        let consume = |bytes: &[u8]| {
+            // Otherwise both sides would wait: the client for the handshake, and the server for the end of a command.
+            if self.input == InputPhase::Expected && starts_tls(bytes) {
+                return Err(io::Error::other("the client uses TLS, but this port does not"));
+            }
+            // A relay may have read these bytes since the last check, while they still hid the disconnect.
+            if self.redis.has_client_left() {
+                return Err(io::Error::other("the client disconnected during a stall"));
+            }
+            self.input = if bytes.is_empty() { InputPhase::Ended } else { InputPhase::Begun };
+            self.redis.drive(|server, clock| match bytes {
+                [] => server.step(clock, Input::EndOfInput(self.id)),
+                bytes => server.receive(clock, self.id, bytes),
+            });
+            Ok(())
+        };
+        self.socket.poll_receive(cx, consume)?
     }
 }
 
@@ -281,33 +272,38 @@ impl<S> Drop for Connection<'_, S> {
     }
 }
 
-const READ_BYTES: usize = 64 << 10;
 /// A pause of the thread that counts as a stall: the shortest default election timeout. Few clients time out sooner.
-const STALL_MIN: Nanos = Nanos::from_secs(1);
+pub(super) const STALL_MIN: Nanos = Nanos::from_secs(1);
 /// How long after a stall each connection is checked for a disconnect before it is served.
 const BACKLOG_TIME: Nanos = Nanos::from_millis(500);
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+    use triune_listener::ConnectionSlot;
+    use triune_listener::login::Logins;
+    use triune_member::clock::boot_time;
 
     use super::*;
     use crate::api::service::CacheService;
+    use crate::api::service::socket::DirectSocket;
+
+    /// A server that knows no leader, in a cluster of `members`.
+    pub(in crate::api::service) fn redis(members: usize) -> Redis {
+        let clock = CacheService::new(boot_time, Arc::default()).1.shared;
+        let users = UserFeed::new(Logins::new(Arc::default(), Default::default()));
+        let topology = Topology { members: vec![Default::default(); members], ..Topology::default() };
+        Redis::new(Settings::default(), clock, users, watch::channel(topology).1)
+    }
 
     #[tokio::test]
     async fn a_client_may_write_its_whole_pipeline_to_a_narrow_stream_before_it_reads() {
-        let clock = CacheService::new(|| Nanos::ZERO, Arc::default()).1.shared;
-        let member_client = Arc::<triune_member::MemberClient>::default();
-        let redis = Redis::new(
-            Settings::default(),
-            clock,
-            UserFeed::new(triune_listener::login::Logins::new(Arc::clone(&member_client), Default::default())),
-            member_client.topology(),
-        );
+        let redis = redis(1);
         let addr = ([127, 0, 0, 1], 1).into();
         let client = Client { user: User::Anonymous, remote: addr, local: addr, slot: ConnectionSlot::default() };
         let ((mut near, far), mut replies) = (duplex(100), String::new());
-        tokio::join!(serve(&redis, far, &client, describe(&client, Mode::Standalone)), async {
+        let socket = DirectSocket::new(far, ConnectionSlot::default());
+        tokio::join!(serve(&redis, socket, describe(&client, Mode::Standalone)), async {
             near.write_all(&b"PING\r\n".repeat(30_000)).await.unwrap();
             near.shutdown().await.unwrap();
             near.read_to_string(&mut replies).await.unwrap();

@@ -27,8 +27,9 @@ use super::commits::{self, Commits};
 use super::connection::{self, Redis};
 use super::handle::{BoundPort, Inbox, Message, ServiceStats};
 use super::scripts::{Host, ScriptRequest};
+use super::socket::DirectSocket;
 use super::users::{self, UserFeed};
-use super::{Source, durable, recording, saved};
+use super::{Source, durable, recording, saved, workers};
 use crate::api::hosting::{self, SERVICE};
 use crate::api::server::{self, Effect, Input, Settings};
 use crate::messages::{Mode, SourceEvent};
@@ -174,13 +175,20 @@ impl EventLoop {
             Message::Input(input) => self.step(input),
             Message::Listen(port) => {
                 self.limit = Some(port.limit.clone());
-                self.tasks.spawn_local(accept(Rc::clone(&self.redis), port));
+                let redis = Rc::clone(&self.redis);
+                self.tasks.spawn_local(async move {
+                    match port.workers.clone() {
+                        Some(runtime) => workers::serve_port(redis, runtime, port).await?,
+                        None => serve_port(redis, port).await?,
+                    }
+                    Ok(None)
+                });
             }
             Message::Connect(stream, client, kind) => {
                 let redis = Rc::clone(&self.redis);
                 self.tasks.spawn_local(async move {
                     let description = server::Client { kind, ..connection::describe(&client, Mode::Standalone) };
-                    connection::serve(&redis, stream, &client, description).await;
+                    connection::serve(&redis, DirectSocket::new(stream, client.slot), description).await;
                     Ok(None)
                 });
             }
@@ -296,11 +304,8 @@ impl EventLoop {
     }
 }
 
-/// Accepts connections until the port closes, and then waits for the open ones to close.
-async fn accept(
-    redis: Rc<Redis>,
-    BoundPort { acceptor, mode, mut closing, .. }: BoundPort,
-) -> io::Result<Option<Input>> {
+/// Accepts connections until the port closes, and then waits for the open ones to close. This thread has the sockets.
+async fn serve_port(redis: Rc<Redis>, BoundPort { acceptor, mode, mut closing, .. }: BoundPort) -> io::Result<()> {
     let mut acceptor = acceptor.move_here()?;
     let mut connections = JoinSet::new();
     loop {
@@ -310,14 +315,15 @@ async fn accept(
             accepted = acceptor.accept() => {
                 let redis = Rc::clone(&redis);
                 connections.spawn_local(accepted.serve(move |stream, client| async move {
-                    connection::serve(&redis, stream, &client, connection::describe(&client, mode)).await;
+                    let description = connection::describe(&client, mode);
+                    connection::serve(&redis, DirectSocket::new(stream, client.slot), description).await;
                 }));
             }
         }
     }
     drop(acceptor);
     connections.join_all().await;
-    Ok(None)
+    Ok(())
 }
 
 const MESSAGES_PER_TURN: usize = 256;

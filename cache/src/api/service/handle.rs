@@ -10,6 +10,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::ConstCounter;
 use tokio::io::{DuplexStream, duplex};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use triune_listener::metrics::{Collector, MemberStatus, Page};
 use triune_listener::{Acceptor, Client, ConnectionLimit};
@@ -56,6 +57,8 @@ pub(super) struct Shared {
     pub(super) txn_bytes_max: Arc<AtomicU64>,
     /// The last [`Effect::Synced`](crate::api::server::Effect::Synced).
     pub(super) synced_revision: watch::Sender<u64>,
+    /// Each task that has a port or a socket on the main runtime holds a receiver of this.
+    pub(super) sockets_on_workers: watch::Sender<()>,
     /// The monotonic clock by which leases expire.
     pub(super) now: fn() -> Nanos,
     /// The clock that all members share, by which keys expire.
@@ -82,6 +85,8 @@ pub(crate) struct BoundPort {
     pub(crate) mode: Mode,
     /// Closes the port. Open connections are served until the service stops.
     pub(crate) closing: watch::Receiver<bool>,
+    /// The runtime that serves the sockets. `None` leaves them to the service's thread.
+    pub(crate) workers: Option<Handle>,
 }
 
 /// The service's metrics, refreshed ten times a second.
@@ -162,6 +167,7 @@ impl CacheService {
             wants_durable_changes: AtomicBool::new(false),
             txn_bytes_max: Arc::default(),
             synced_revision: watch::Sender::new(0),
+            sockets_on_workers: watch::Sender::new(()),
             now,
             cluster,
         });
@@ -171,6 +177,11 @@ impl CacheService {
 
     pub(crate) fn listen(&self, port: BoundPort) {
         self.send(Message::Listen(port));
+    }
+
+    /// Completes when the main runtime has no ports or sockets of the service. It closes them soon after a stop.
+    pub(crate) async fn sockets_closed(&self) {
+        self.shared.sockets_on_workers.closed().await;
     }
 
     /// Opens a connection without a socket. It is served like one on the standalone port, with the permissions of

@@ -1,12 +1,13 @@
-//! The Redis service: one thread that owns the cache's `Server` and its sockets.
+//! The Redis service: one thread that owns the cache's `Server`, and the sockets of its clients.
 //!
 //! ```text
-//! clients ◀─▶ connection tasks ◀─▶ Server ◀─▶ event loop ◀── CacheService ◀── the member, the peer transport
+//! sockets ◀─▶ connection tasks ◀─▶ Server ◀─▶ event loop ◀── CacheService ◀── the member, the peer transport
 //!                                                └─▶ MemberClient (durable class, transactions), peer transport
 //! ```
 //!
-//! At the owner, a memory-class command involves no other thread. The thread runs even if the Redis ports are closed,
-//! because any member can become the owner.
+//! If the main runtime has several workers, they read and write the sockets (`workers.rs`). Otherwise the thread does,
+//! and at the owner a memory-class command then involves no other thread. The thread runs even if the Redis ports are
+//! closed, because any member can become the owner.
 
 mod commits;
 mod connection;
@@ -16,9 +17,13 @@ mod handle;
 mod local;
 mod machine;
 mod recording;
+mod relay;
 mod saved;
 mod scripts;
+mod socket;
 mod users;
+mod wake_queue;
+mod workers;
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -150,7 +155,8 @@ pub(crate) async fn listen(
         };
         host.client_addrs.set(number, advertise.to_string());
         let acceptor = listeners.bind(*addr, Protocol { name, ..PROTOCOL }, limit.clone()).await?;
-        cache.listen(BoundPort { acceptor, limit: limit.clone(), mode: *mode, closing: host.closing() });
+        let workers = workers::available();
+        cache.listen(BoundPort { acceptor, limit: limit.clone(), mode: *mode, closing: host.closing(), workers });
     }
     Ok(())
 }
@@ -233,6 +239,7 @@ impl HostedService for Thread {
         if let Ok(Ok(Err(error))) = tokio::task::spawn_blocking(|| thread.join()).await {
             tracing::error!(%error, "the cache's thread failed");
         }
+        self.cache.sockets_closed().await;
     }
 }
 

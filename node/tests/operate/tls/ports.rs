@@ -82,6 +82,18 @@ async fn alpn_is_negotiated_and_a_close_without_close_notify_is_not_an_error() {
 }
 
 #[tokio::test]
+async fn several_workers_serve_redis_over_tls_and_flush_a_large_reply_before_they_close() {
+    let mut member = Secured::prepare(&[]);
+    member.cluster.env(0, "TOKIO_WORKER_THREADS", "3");
+    let Secured { cluster, ca } = member.start_alone().await;
+    let mut client = ca.connect(&cluster.redis_addrs()[0], None, &[]).0;
+    let bulk = format!("${}\r\n{}\r\n", 12 << 20, "x".repeat(12 << 20));
+    write!(client, "*2\r\n$4\r\nECHO\r\n{bulk}QUIT\r\n").and_then(|()| client.flush()).unwrap();
+    // Without the server's `close_notify`, this would be an error.
+    assert!(io::read_to_string(client).unwrap() == bulk + "+OK\r\n");
+}
+
+#[tokio::test]
 async fn a_plain_port_closes_the_connection_of_a_tls_client() {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
     cluster.start_by(0, &[]);

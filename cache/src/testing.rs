@@ -36,7 +36,7 @@
 //! impl Clock for Fixed {
 //!     fn read(&self) -> Reading {
 //!         let mut reading = Reading::default();
-//!         reading.leases[0] = Some(Lease { epoch: 1, until: Nanos::MAX });
+//!         reading.leases.set(GroupId(0), Some(Lease { epoch: 1, until: Nanos::MAX }));
 //!         reading
 //!     }
 //! }

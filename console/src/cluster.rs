@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use triune_cache::service::Survey;
 use triune_member::Topology;
 use triune_member::system::MemberRecord;
 
@@ -79,6 +80,12 @@ pub struct Member {
     /// The last hour of each port, of `commit` and of `log`, oldest first. Omitted from the JSON form.
     #[serde(skip)]
     pub series: BTreeMap<String, VecDeque<Point>>,
+    /// The member's part of the cache. Omitted from the JSON form.
+    #[serde(skip)]
+    pub cache: Option<Survey>,
+    /// When its process started, as Unix time in ms. Omitted from the JSON form.
+    #[serde(skip)]
+    pub started_at_ms: Option<u64>,
 }
 
 /// A member's latest report.
@@ -185,6 +192,8 @@ impl Member {
             disk_used_bytes: report.and_then(|report| report.disk_used_bytes),
             disk_free_bytes: report.filter(|report| report.role != Role::Unknown).map(|report| report.disk_free_bytes),
             series: response.report.series.clone(),
+            cache: report.and_then(|report| report.cache.clone()),
+            started_at_ms: report.map(|report| now_ms.saturating_sub(report.uptime_ms)),
         }
     }
 

@@ -44,6 +44,8 @@ pub struct Group {
     pub target: Option<Vec<String>>,
     /// The size of one replica of a data group.
     pub bytes: Option<u64>,
+    /// The memory that such a replica takes.
+    pub memory_bytes: Option<u64>,
     /// The remaining bytes of the move's snapshot transfer.
     pub bytes_left: Option<u64>,
     /// What its move is waiting for.
@@ -72,13 +74,17 @@ pub struct MemberLoad {
     pub data_groups: u64,
     /// The size of the data groups that the member votes in.
     pub bytes: u64,
+    /// The memory that those groups take on the member.
+    pub memory_bytes: u64,
+    /// The memory that it can take before it is under memory pressure, as it has last reported.
+    pub spare_memory_bytes: Option<u64>,
 }
 
 impl Groups {
     pub(crate) fn new(status: &PlacementStatus, members: &[MemberRecord], data_groups_in_use: u32) -> Self {
         Self {
             groups: status.groups.iter().map(|group| Group::new(group, members)).collect(),
-            members: members.iter().map(|record| MemberLoad::new(record, &status.groups)).collect(),
+            members: members.iter().map(|record| MemberLoad::new(record, status)).collect(),
             data_groups_in_use,
             bytes_per_s: status.throttle.bytes_per_s(),
             is_paused: status.throttle.is_paused,
@@ -126,7 +132,7 @@ impl Groups {
 
 impl Group {
     /// The headings of [`Self::cells`].
-    pub const COLUMNS: [&str; 5] = ["Group", "Leader", "Voters", "Size", "Move"];
+    pub const COLUMNS: [&str; 6] = ["Group", "Leader", "Voters", "Size", "Memory", "Move"];
 
     fn new(placed: &GroupPlacement, members: &[MemberRecord]) -> Self {
         let name = |disk: &NodeId| name_of(*disk, members);
@@ -140,12 +146,14 @@ impl Group {
             voters: placed.voters.iter().map(name).collect(),
             target: placed.target.as_ref().map(|disks| disks.iter().map(name).collect()),
             bytes: placed.bytes,
+            memory_bytes: placed.memory_bytes,
             bytes_left: sent.map(|sent| sent.total_bytes.saturating_sub(sent.bytes)),
             waits_for: placed.wait.map(|wait| match wait {
                 Wait::Turn => "earlier moves".to_owned(),
                 Wait::Leader => "a leader".to_owned(),
                 Wait::Unreachable(disk) => format!("{} to respond", name(&disk)),
                 Wait::DiskSpace => "a running member with free disk space".to_owned(),
+                Wait::Memory => "a running member with free memory".to_owned(),
             }),
             is_blocked: placed.wait.is_some_and(|wait| wait != Wait::Turn),
             // A new cluster has voters a moment before it has a member table.
@@ -154,9 +162,10 @@ impl Group {
     }
 
     /// Returns the group's table row.
-    pub fn cells(&self) -> [String; 5] {
+    pub fn cells(&self) -> [String; 6] {
         let [leader, bytes, motion] = [self.leader.clone(), self.bytes.map(size), self.describe_move()].map(or_dash);
-        [self.group.to_string(), leader, self.voters.join(","), bytes, motion]
+        let memory = or_dash(self.memory_bytes.map(size));
+        [self.group.to_string(), leader, self.voters.join(","), bytes, memory, motion]
     }
 
     fn describe_move(&self) -> Option<String> {
@@ -179,11 +188,11 @@ impl Group {
 
 impl MemberLoad {
     /// The headings of [`Self::cells`].
-    pub const COLUMNS: [&str; 5] = ["Member", "Zone", "Data groups", "Size", "State"];
+    pub const COLUMNS: [&str; 7] = ["Member", "Zone", "Data groups", "Size", "Memory", "Spare memory", "State"];
 
-    fn new(record: &MemberRecord, groups: &[GroupPlacement]) -> Self {
+    fn new(record: &MemberRecord, status: &PlacementStatus) -> Self {
         let votes = |group: &&GroupPlacement| group.voters.iter().any(|disk| has_disk(record, *disk));
-        let own = groups.iter().filter(|group| is_data_group(group.group)).filter(votes);
+        let own = status.groups.iter().filter(|group| is_data_group(group.group)).filter(votes);
         Self {
             id: format!("{:016x}", record.member_id),
             name: record.name.clone(),
@@ -191,12 +200,14 @@ impl MemberLoad {
             is_started: record.addrs.is_some(),
             is_leaving: record.is_leaving(),
             data_groups: own.clone().count() as u64,
-            bytes: own.filter_map(|group| group.bytes).fold(0, u64::saturating_add),
+            bytes: own.clone().filter_map(|group| group.bytes).fold(0, u64::saturating_add),
+            memory_bytes: own.filter_map(|group| group.memory_bytes).fold(0, u64::saturating_add),
+            spare_memory_bytes: status.spare_memory_bytes.get(&record.node()).copied(),
         }
     }
 
     /// Returns the member's table row.
-    pub fn cells(&self) -> [String; 5] {
+    pub fn cells(&self) -> [String; 7] {
         let name = if self.name.is_empty() { &self.id } else { &self.name };
         let state = if self.is_leaving {
             Some("leaving")
@@ -205,8 +216,9 @@ impl MemberLoad {
         } else {
             Some("unstarted")
         };
-        let [zone, state] = [self.zone.clone(), state.map(str::to_owned)].map(or_dash);
-        [name.clone(), zone, count(self.data_groups), size(self.bytes), state]
+        let [zone, spare, state] =
+            [self.zone.clone(), self.spare_memory_bytes.map(size), state.map(str::to_owned)].map(or_dash);
+        [name.clone(), zone, count(self.data_groups), size(self.bytes), size(self.memory_bytes), spare, state]
     }
 }
 
@@ -248,6 +260,7 @@ mod tests {
             voters: [1, 2, 3].map(NodeId).into(),
             target: Some([1, 2, 4].map(NodeId).into()),
             bytes: Some(8 << 20),
+            memory_bytes: Some(3 << 20),
             transferred: Some(Transferred { bytes: 6 << 20, total_bytes: 8 << 20 }),
             wait: Some(Wait::Unreachable(NodeId(4))),
         };
@@ -258,6 +271,7 @@ mod tests {
         assert_eq!(moves, ["from m3(old) to m3, 2 MiB left, waiting for m3 to respond", "waiting for earlier moves"]);
         assert!(groups.data().map(|it| (it.has_lost_disk, it.is_blocked)).eq([(true, true), (true, false)]));
         assert!(groups.members.iter().map(|share| share.data_groups).eq([2, 2, 0]));
+        assert!(groups.members.iter().map(|share| share.memory_bytes >> 20).eq([6, 6, 0]));
         assert_eq!(groups.bytes_left(), 10 << 20);
     }
 }

@@ -101,7 +101,7 @@ pub(crate) fn of_member(name: &str, status: Option<&Status>, groups: Option<&Gro
     if status.pressure.lacks_memory {
         add(
             "A member is low on memory",
-            "All stores reject new data, because that member leads a group or is needed for a quorum.",
+            "Group 0 rejects new data in all stores, because that member leads it or is needed for its quorum.",
         );
     }
     // A full disk also stops the log, and is listed above.

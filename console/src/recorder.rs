@@ -35,6 +35,7 @@ pub(crate) struct Recorder {
     requests: Requests,
     cache: CacheService,
     commits: Arc<dyn CommitStats>,
+    started_at: Instant,
     history: Mutex<History>,
     events: Mutex<VecDeque<Event>>,
     /// The latest state of the sources. Empty unless this member leads group 0.
@@ -59,6 +60,7 @@ impl Recorder {
             requests: listeners.requests().clone(),
             cache,
             commits,
+            started_at: Instant::now(),
             history: Mutex::default(),
             events: Mutex::default(),
             source_reports: Mutex::default(),
@@ -135,6 +137,8 @@ impl Recorder {
             commits: self.commits.counts(),
             cache_hits,
             cache_misses,
+            cache: status.as_ref().map(|status| self.cache.survey(status)),
+            uptime_ms: self.started_at.elapsed().as_millis() as u64,
         }
     }
 

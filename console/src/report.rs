@@ -5,6 +5,7 @@ use std::fmt;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use triune_cache::service::Survey;
 
 use crate::archive::Archive;
 use crate::commits::CommitCounts;
@@ -28,6 +29,9 @@ pub(crate) struct Report {
     pub(crate) commits: Vec<CommitCounts>,
     pub(crate) cache_hits: u64,
     pub(crate) cache_misses: u64,
+    /// `None` if the member's replicas do not respond.
+    pub(crate) cache: Option<Survey>,
+    pub(crate) uptime_ms: u64,
 }
 
 impl Report {

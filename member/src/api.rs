@@ -103,6 +103,10 @@ pub struct WaitPolicy {
     /// Treats a write as a small one whatever its size, so that it never waits behind a backlog of bulk writes. This is
     /// for a write that merges the small writes of many clients.
     pub skips_pacing: bool,
+    /// Fails the call with [`RequestError::NotLeader`] unless this member leads its group in this epoch. A write then
+    /// never goes to a later leader, and has an unknown outcome if the epoch ends first. This is for a call on behalf of
+    /// another member's client, whose disconnect this member cannot see. It is served during a shutdown too.
+    pub leader_epoch: Option<u64>,
 }
 
 /// Which writes a read must see.
@@ -288,8 +292,8 @@ pub enum Output {
     /// This member starts or stops serving a data group. Its writes and reads get [`RequestError::NotHosted`]
     /// otherwise.
     Hosting { group: GroupId, is_hosted: bool },
-    /// Gossip reports a new leader of this data group, or the last report has expired.
-    Leader { group: GroupId, leader: Option<NodeId> },
+    /// Gossip reports a new leader or epoch of this data group, or the last report has expired.
+    Leader { group: GroupId, leader: Option<NodeId>, epoch: u64 },
     /// The data groups whose leaders reject the writes that need [`Space::Spare`](crate::store::Space::Spare).
     ShortOfSpace(BTreeSet<GroupId>),
     /// This member has become, or is no longer, [short of memory](crate::memory). Data outside the log must not grow

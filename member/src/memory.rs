@@ -71,6 +71,12 @@ impl MemoryUse {
         self.resident_bytes + margin >= self.budget.0 / 8 * 7
     }
 
+    /// The memory that further data can take before a shortage begins.
+    pub(crate) fn spare_bytes(self) -> u64 {
+        let allocated = self.budget.allocated_bytes_max().saturating_sub(self.allocated_bytes);
+        allocated.min(self.budget.resident_bytes_max().saturating_sub(self.resident_bytes))
+    }
+
     /// Whether this use would end a shortage at a member with that `budget`.
     pub(crate) const fn fits(self, budget: MemoryBudget) -> bool {
         !Self { budget, ..self }.is_short(true)
@@ -110,6 +116,13 @@ mod tests {
     fn gaps_that_new_data_cannot_use_count_too() {
         assert!(!of_1024(400, 831).is_short(false));
         assert!(of_1024(400, 832).is_short(false));
+    }
+
+    #[test]
+    fn the_nearer_threshold_decides_what_is_spare() {
+        let spare = [(600, 700), (400, 800), (700, 700)]
+            .map(|(allocated, resident)| of_1024(allocated, resident).spare_bytes());
+        assert_eq!(spare, [40, 32, 0]);
     }
 
     #[test]

@@ -65,7 +65,7 @@ pub enum MemoryLevel {
     Ample = 0,
     /// It is short, but its groups can do without it. They accept all writes, and it still applies them.
     Short = 1,
-    /// It is short, and it leads a group or a quorum needs it. Its groups reject the writes that add data.
+    /// It is short, and it leads a group or a quorum needs it. Those groups reject the writes that add data.
     Blocking = 2,
     /// It was `Short`, and has used up its reserve too. It falls behind.
     Stuck = 3,
@@ -80,7 +80,7 @@ pub struct ResourcePressure {
     pub quorum: DiskLevel,
     /// The level of this member's memory.
     pub own_memory: MemoryLevel,
-    /// Whether any member is [`MemoryLevel::Blocking`]. Group 0 then rejects the writes that add data.
+    /// Whether group 0 needs a member that is short of memory. It then rejects the writes that add data.
     pub lacks_memory: bool,
 }
 

@@ -28,7 +28,7 @@ from clients.kafka.programs import client_program
 from support.cluster import TIMEOUT_SECONDS
 from support.kube_apiserver import ApiServer
 
-FLAGS = ["--listeners=etcd,kafka,admin", "--groups=3", "--archive-allow-standby"]
+FLAGS = ["--listeners=etcd,kafka,admin", "--archive-allow-standby"]
 LOST, NEW = 20, 30
 
 
@@ -264,7 +264,7 @@ def test_clients_survive_recovery(new_cluster):
     first, second, third = (new_cluster(FLAGS, proxied=False) for _ in range(3))
     (url := host.directory / "archive").mkdir()
     first.flags.append(f"--archive={url}")
-    first.start_all()
+    first.start_all(data_groups=2)
     clients = Clients(host, first)
     try:
         restore(first, clients, url)
@@ -275,7 +275,7 @@ def test_clients_survive_recovery(new_cluster):
 
 
 class Topics:
-    """Each has a consumer group of its own name, and three partitions in different groups."""
+    """Each has a consumer group of its own name, and three partitions."""
 
     PARTITIONS = range(3)
 
@@ -334,7 +334,7 @@ class Topics:
     def logged_commit(self, topic):
         """The offset in partition 0, as a monitor that reads `__consumer_offsets` finds it."""
         with self.consumer("monitor") as consumer:
-            consumer.assign([TopicPartition("__consumer_offsets", n, OFFSET_BEGINNING) for n in range(3)])
+            consumer.assign([TopicPartition("__consumer_offsets", 0, OFFSET_BEGINNING)])
             while True:
                 message = self.receive(consumer)
                 if message.key().endswith(topic.encode() + bytes(4)):
@@ -359,16 +359,13 @@ def revision_through_lua(cluster):
         return revision, client.eval("return cjson.decode(cjson.encode(tonumber(ARGV[1])))", 0, revision)
 
 
-@pytest.mark.case("gate", "long", has_data_groups=False)
-@pytest.mark.case("long", has_data_groups=True)
-def test_tools_compute_with_the_numbers(new_cluster, has_data_groups):
-    cluster = new_cluster(["--listeners=etcd,redis,kafka,admin", "--groups=3"], proxied=False, size=1)
-    cluster.start_all()
+@pytest.mark.case("gate", "long", data_groups=3)
+@pytest.mark.case("long", data_groups=0)
+def test_tools_compute_with_the_numbers(new_cluster, data_groups):
+    cluster = new_cluster(["--listeners=etcd,redis,kafka,admin"], proxied=False, size=1)
+    cluster.start_all(data_groups)
     endpoints = f"--endpoints={cluster.addresses('etcd')[0]}"
     topics = Topics(cluster)
-    if has_data_groups:
-        assert triune(cluster, "group", "add", 3, endpoints)
-        topics.triune("topic", "create", "probe", "--set=triune.group=2002")
     topics.create("done")
     topics.write("done", "old")
     topics.read("done")

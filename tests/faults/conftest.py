@@ -23,8 +23,8 @@ def start_object_store(add_to_path):
 def new_regions(enter, start_object_store):
     """A factory of `Regions`."""
 
-    def create(store="minio", groups=1, size=SIZE):
-        regions = Regions(enter, groups, size)
+    def create(store="minio", data_groups=0, size=SIZE):
+        regions = Regions(enter, data_groups, size)
         if store != "directory":
             regions.use_server(start_object_store(regions.primary, store))
         return regions

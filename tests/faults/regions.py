@@ -12,9 +12,9 @@ from support.cluster import Cluster
 class Regions:
     """Two clusters that are not started yet. `enter` is the fixture. The archive is a directory until `use_server`."""
 
-    def __init__(self, enter, groups, size):
-        flags = ["--listeners=etcd,redis,kafka,admin", f"--groups={groups}"]
-        self.enter = enter
+    def __init__(self, enter, data_groups, size):
+        flags = ["--listeners=etcd,redis,kafka,admin"]
+        self.enter, self.data_groups = enter, data_groups
         self.primary = enter(Cluster(flags, proxied=False, size=size))
         self.standby = enter(Cluster(flags, proxied=False, size=size))
         self.url = self.primary.directory / "archive"
@@ -37,7 +37,8 @@ class Regions:
         # The measurements also run on earlier binaries, which always allow a standby.
         if "--archive-allow-standby" in triune(primary, "start", "--help"):
             primary.flags.append("--archive-allow-standby")
-        primary.start_all()
+        primary.start_all(self.data_groups)
+        primary.spread_slots()
         triune(primary, "topic", "create", "orders", "--partitions=3", f"--endpoints={primary.addresses('etcd')[0]}")
 
     def start_both(self):

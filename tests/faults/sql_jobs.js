@@ -7,7 +7,7 @@ const { drizzle } = require("drizzle-orm/node-postgres");
 const { Client } = require("pg");
 const { SqlQueue } = require("../../examples/node/adapter.cjs");
 
-// With three groups, this hash tag is in group 2, so each batch of the source needs two-phase commit.
+// If the slot of this hash tag is in a data group, each batch of the source needs two-phase commit.
 const options = { connection: { host: "127.0.0.1", port: Number(process.env.REDIS_PORT) }, prefix: "{a}" };
 const JOB_OPTIONS = [{}, {}, { priority: 1 }, { delay: 200 }];
 

@@ -1,6 +1,7 @@
 """Continuous archiving, point-in-time recovery and standby promotion, under faults.
 
-Three members with three groups archive transactions. Each counts in the cache, writes a key and appends a record.
+Three members archive transactions. Each counts in the cache, writes a key and appends a record. The cache and the topic
+are in two data groups.
 
 1. No write fails while the bucket is down, or full.
 2. A restore of any time has each transaction in all three stores or in none.
@@ -33,7 +34,7 @@ from support.buckets import BUCKET, KEY, REGION, SECRET
 from support.cluster import TIMEOUT_SECONDS, Cluster
 from support.processes import output
 
-FLAGS = ["--listeners=etcd,redis,kafka,admin", "--groups=3", "--archive-allow-standby"]
+FLAGS = ["--listeners=etcd,redis,kafka,admin", "--archive-allow-standby"]
 RESTORES = 4
 
 
@@ -201,7 +202,8 @@ def test_incompatible_store_is_rejected(primary):
 @pytest.mark.case("long", store="seaweedfs", faults=9, outage=10)
 def test_disaster_recovery(new_cluster, primary, server, url, store, faults, outage):
     standby = new_cluster(FLAGS, proxied=False, size=5)
-    primary.start_all()
+    primary.start_all(data_groups=2)
+    primary.spread_slots()
     triune(primary, "topic", "create", "orders", "--partitions=3", f"--endpoints={primary.addresses('etcd')[0]}")
     standby.env = primary.env
     for member in standby.initial_members:
@@ -210,7 +212,7 @@ def test_disaster_recovery(new_cluster, primary, server, url, store, faults, out
     writer = Writer(primary)
     writer.await_progress(primary)
     began = time.time()
-    for _ in primary.faults(faults, groups=3):
+    for _ in primary.faults(faults):
         writer.await_progress(primary)
     for _ in range(5):
         writer.await_progress(primary)

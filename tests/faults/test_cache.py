@@ -25,7 +25,6 @@ import pytest
 
 from support import HOST
 from support.cluster import MEMBERS, background
-from support.processes import output
 
 DATABASES = {"memory": 8, "bound": 8, "durable": 0}
 REQUEST_TIMEOUT_SECONDS = 15
@@ -82,8 +81,7 @@ class Register:
 
 
 class Workload:
-    def __init__(self, cluster, groups):
-        self.groups = groups
+    def __init__(self, cluster):
         self.cluster, self.errors, self.done, self.stopped = cluster, [], Counter(), False
         self.retired, self.appended, self.caches = [], [[] for _ in MEMBERS], {}
         self.values = itertools.count(1)
@@ -123,7 +121,7 @@ class Workload:
         for value in self.values:
             if kind == "bound":
                 self.put(member, register.key.replace("bound:", "/rows/"), value)
-            elif kind == "memory" and value % 3 == 0 and self.groups == 1:
+            elif kind == "memory" and value % 3 == 0 and not self.cluster.data_group_ids:
                 self.put(member, f".triune/cache/{DATABASES[register.kind]}/{register.key}", value)
             elif value % 3 == 1:
                 # The script declares another key of the same slot, so the owner learns of the write only afterwards.
@@ -241,15 +239,15 @@ def near_hits(cluster):
     return sum(cluster.metric(member, "triune_redis_near_hits_total") or 0 for member in MEMBERS)
 
 
-@pytest.mark.case("gate", faults=4, groups=3)
-@pytest.mark.case("long", faults=50, groups=1)
-@pytest.mark.case("long", faults=50, groups=3)
-def test_consistency(new_cluster, faults, groups):
+@pytest.mark.case("gate", faults=4, data_groups=2)
+@pytest.mark.case("long", faults=50, data_groups=0)
+@pytest.mark.case("long", faults=50, data_groups=2)
+def test_consistency(new_cluster, faults, data_groups):
     flags = ["--listeners=etcd,redis,admin", "--cache-memory-databases=8-15", "--cache-bind=8/bound:=/rows/"]
-    cluster = new_cluster([*flags, f"--groups={groups}"])
-    cluster.start_all()
-    output(cluster.binary, "slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0])
-    workload = Workload(cluster, groups)
+    cluster = new_cluster(flags)
+    cluster.start_all(data_groups)
+    cluster.spread_slots()
+    workload = Workload(cluster)
     for _ in itertools.chain([None], cluster.faults(faults)):
         hits = near_hits(cluster)
         workload.await_progress()

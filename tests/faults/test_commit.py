@@ -26,30 +26,29 @@ class ClusterWithDatabase(Cluster):
 
 
 @pytest.fixture
-def cluster(enter, new_postgres, groups):
-    flags = ["--listeners=etcd,redis,kafka,admin", f"--groups={groups}"]
-    cluster = enter(ClusterWithDatabase(flags, new_postgres(standbys=1)))
+def cluster(enter, new_postgres, data_groups):
+    cluster = enter(ClusterWithDatabase(["--listeners=etcd,redis,kafka,admin"], new_postgres(standbys=1)))
     commit_workload.add_source(cluster, cluster.postgres)
-    cluster.start_all()
-    output(cluster.binary, "slots", "rebalance", "--endpoints", cluster.addresses("etcd")[0])
+    cluster.start_all(data_groups)
+    cluster.spread_slots()
     brokers = f"--brokers={cluster.addresses('kafka')[0]}"
     output(cluster.binary, "topic", "create", commit_workload.TOPIC, "--partitions=6", brokers)
     return cluster
 
 
-@pytest.mark.case("gate", faults=3, groups=3, txns=2000)
-@pytest.mark.case("long", faults=50, groups=1, txns=100_000)
-@pytest.mark.case("long", faults=50, groups=3, txns=100_000)
-def test_strict_serializability(cluster, faults, groups, txns):
+@pytest.mark.case("gate", faults=3, data_groups=2, txns=2000)
+@pytest.mark.case("long", faults=50, data_groups=0, txns=100_000)
+@pytest.mark.case("long", faults=50, data_groups=2, txns=100_000)
+def test_strict_serializability(cluster, faults, txns):
     workload = commit_workload.Workload(cluster, cluster.postgres)
     kinds = [FAULTS[0], *DATABASE_FAULTS, *FAULTS[1:]]
-    for number, _ in enumerate(itertools.chain([None], cluster.faults(faults, groups, kinds))):
+    for number, _ in enumerate(itertools.chain([None], cluster.faults(faults, kinds))):
         workload.await_progress(txns * (number + 1) // (faults + 1))
     committed = workload.finish()
     print(f"{committed} commits, {sum(txn.committed is None for txn in workload.history)} unknown outcomes")
 
 
-@pytest.mark.case("long", groups=1, txns=3000)
+@pytest.mark.case("long", data_groups=0, txns=3000)
 def test_injected_ordering_bug_is_detected(cluster, txns):
     """SQL transactions take their sequence number before their row locks."""
     workload = commit_workload.Workload(cluster, cluster.postgres, sequences_early=True)

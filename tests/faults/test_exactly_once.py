@@ -27,6 +27,7 @@ FAULTS = [
     ("block traffic to", "any"),
     ("replace", "any"),
 ]
+WITH_DATA_GROUPS = {"replace": "replace the disk of"}
 FAULT_SECONDS = (5.5, 9.0)
 
 
@@ -62,19 +63,20 @@ def violations(sent, copied, read):
     return [f"{name}: {cases.total()}, such as {list(cases)[:3]}" for name, cases in found.items() if cases]
 
 
-@pytest.mark.case("long", faults=200, groups=1)
-@pytest.mark.case("long", faults=200, groups=3)
-def test_consume_transform_produce(new_cluster, monkeypatch, faults, groups):
+@pytest.mark.case("long", faults=200, data_groups=0)
+@pytest.mark.case("long", faults=200, data_groups=2)
+def test_consume_transform_produce(new_cluster, monkeypatch, faults, data_groups):
     monkeypatch.setenv("KAFKA_SETTINGS", "socket.timeout.ms=5000", prepend=" ")
-    cluster = new_cluster(["--listeners=kafka,etcd,admin", f"--groups={groups}"])
-    cluster.start_all()
+    cluster = new_cluster(["--listeners=kafka,etcd,admin"])
+    cluster.start_all(data_groups)
     for topic, partitions in (TOPIC, COPIERS), (f"{TOPIC}-out", 2):
         create = ["topic", "create", topic, f"--partitions={partitions}", f"--brokers={cluster.addresses('kafka')[0]}"]
         subprocess.run([cluster.binary, *create], check=True)
     source, copiers = start(cluster, "source", "idempotent", TOPIC, "source"), {}
     for number in range(COPIERS):
         copiers |= start(cluster, f"copier{number}", "copier", TOPIC, "copiers")
-    for _ in itertools.chain([None], cluster.faults(faults, groups, FAULTS, FAULT_SECONDS)):
+    kinds = [(WITH_DATA_GROUPS.get(action, action), target) for action, target in FAULTS] if data_groups else FAULTS
+    for _ in itertools.chain([None], cluster.faults(faults, kinds, FAULT_SECONDS)):
         await_progress(cluster, source | copiers)
     stop(cluster, source)
     sent = acknowledged(source)

@@ -24,9 +24,7 @@ OTHER_MIB_MAX = 512 + 256
 def measure(size, is_placed, mib):
     """Returns the largest share that a member stores, the CPU microseconds for each record, and the most other MiB."""
     with ZonedCluster(["--listeners=etcd,kafka,admin"]) as cluster:
-        cluster.start_all()
-        if is_placed:
-            cluster.add_data_groups()
+        cluster.start_all(DATA_GROUPS if is_placed else 0)
         while len(cluster.members) < size:
             cluster.add(*([] if is_placed or len(cluster.members) < 5 else ["--learner"]))
         cluster.await_ready()
@@ -204,11 +202,10 @@ def test_resize_under_load(enter, postgres, kafka_jars, faults, mib):
 
     Without faults, no client may see an error, and little more than the minimum of bytes may move.
     """
-    cluster = enter(ZonedCluster(["--listeners=etcd,redis,kafka,admin", "--groups=3"]))
+    cluster = enter(ZonedCluster(["--listeners=etcd,redis,kafka,admin"]))
     commit_workload.add_source(cluster, postgres)
-    cluster.start_all()
-    cluster.add_data_groups()
-    assert cluster.triune("slots", "rebalance") is not None
+    cluster.start_all(DATA_GROUPS)
+    cluster.spread_slots()
     for _ in range(ZONES):
         cluster.add()
     cluster.await_balance()
@@ -226,8 +223,7 @@ def test_tiered_records_are_not_copied(tmp_path, enter, mib):
     """A new member receives only the records that are still local."""
     flags = ["--listeners=etcd,kafka,admin", f"--mq-bucket={tmp_path}", "--mq-cleanup-interval=500ms"]
     cluster = enter(ZonedCluster([*flags, f"--consensus-log-retention-size={mib // 4}MiB"]))
-    cluster.start_all()
-    cluster.add_data_groups()
+    cluster.start_all(DATA_GROUPS)
     local_bytes = (mib << 20) // PARTITIONS // 16
     count = cluster.fill(mib, "remote.storage.enable=true", f"local.retention.bytes={local_bytes}")
     cluster.until("most is only in the bucket", lambda: cluster.total("triune_mq_stored_bytes") < mib << 20)

@@ -133,7 +133,7 @@ def test_pause_after_a_nat_drops_all_connections(archiving):
 
 @pytest.mark.parametrize("kind", ["failover", "switchover"])
 def test_loss_and_duration_of_a_promotion(new_regions, kind):
-    regions = new_regions(groups=3)
+    regions = new_regions(data_groups=2)
     primary = regions.primary
     standby = regions.standby
     regions.start_both()

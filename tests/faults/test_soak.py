@@ -27,7 +27,7 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 
 from faults import commit_workload
-from faults.zoned_cluster import ZONES, ZonedCluster
+from faults.zoned_cluster import DATA_GROUPS, ZONES, ZonedCluster
 from support import HOST
 from support.cluster import background, du
 
@@ -344,7 +344,7 @@ class Soak:
 
 @pytest.mark.case("long", minutes=20)
 def test_soak(enter, postgres, minutes):
-    flags = ["--listeners=etcd,redis,kafka,admin", "--groups=3", "--auto-compaction-retention=2m"]
+    flags = ["--listeners=etcd,redis,kafka,admin", "--auto-compaction-retention=2m"]
     # By default, these take a day.
     flags += ["--storage-purge-interval=5m", "--mq-bucket-delete-delay=1m"]
     cluster = enter(ZonedCluster(flags))
@@ -352,9 +352,8 @@ def test_soak(enter, postgres, minutes):
     bucket.mkdir()
     cluster.flags.append(f"--mq-bucket={bucket}")
     commit_workload.add_source(cluster, postgres)
-    cluster.start_all()
-    cluster.add_data_groups()
-    assert cluster.triune("slots", "rebalance") is not None
+    cluster.start_all(DATA_GROUPS)
+    cluster.spread_slots()
     for _ in range(ZONES):
         cluster.add()
     cluster.await_balance()

@@ -87,23 +87,21 @@ def _node_modules():
     install.npm(EXAMPLE, "--no-package-lock")
 
 
-@pytest.mark.case("long", faults=30, groups=1)
-@pytest.mark.case("long", faults=30, groups=3)
-def test_one_job_per_commit(new_cluster, new_postgres, faults, groups):
-    cluster = new_cluster(["--listeners=etcd,redis,admin", f"--groups={groups}"], proxied=False)
+@pytest.mark.case("long", faults=30, data_groups=0)
+@pytest.mark.case("long", faults=30, data_groups=2)
+def test_one_job_per_commit(new_cluster, new_postgres, faults, data_groups):
+    cluster = new_cluster(["--listeners=etcd,redis,admin"], proxied=False)
     # PostgreSQL needs no fsync, because only processes are killed.
     postgres = new_postgres("fsync = off")
     cluster.add_source(postgres)
     postgres.sql("CREATE TABLE orders (token text PRIMARY KEY)")
-    cluster.start_all()
-    if groups > 1:
-        rebalance = [cluster.binary, "slots", "rebalance", f"--endpoints={cluster.addresses('etcd')[0]}"]
-        cluster.until("the slots are spread", lambda: subprocess.run(rebalance, capture_output=True).returncode == 0)
+    cluster.start_all(data_groups)
+    cluster.spread_slots()
 
     shop = Shop(cluster, postgres)
     shop.start_clients()
     shop.await_progress()
-    for number, _ in enumerate(cluster.faults(faults, groups, FAULTS)):
+    for number, _ in enumerate(cluster.faults(faults, FAULTS)):
         # Every other crash comes while the source still catches up after the members' fault.
         if number % 2 == 1:
             shop.await_progress()

@@ -137,13 +137,13 @@ def running(cluster):
 
 @pytest.fixture
 def switchover(new_regions):
-    return Switchover(new_regions(groups=2))
+    return Switchover(new_regions(data_groups=1))
 
 
 @pytest.mark.gate
 def test_command_is_killed_after_the_fence(new_regions):
     """The gate's binary cannot use S3, so this follows the command's output instead of its requests."""
-    switchover = Switchover(new_regions("directory", groups=2))
+    switchover = Switchover(new_regions("directory", data_groups=1))
     switchover.command = switchover.regions.start_promote("--drain")
     for line in switchover.command.stdout:
         print(line, end="")

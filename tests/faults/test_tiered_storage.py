@@ -1,11 +1,11 @@
 """Tiered storage on real S3 servers. Needs six times `mib` of disk.
 
-Three members with three groups keep a topic in a bucket. Each partition has a local retention of `mib` / 32.
+Three members with three data groups keep a topic in a bucket. Each partition has a local retention of `mib` / 32.
 
 1. Every record is read back, and each byte is uploaded at most 1.1 times.
 2. A bucket that hangs, is down, is full or rejects the key fails no producer. A corrupt object yields no record.
    The status shows a request that hangs, and a missing object before any consumer has asked for it.
-3. A new member votes after it has received at most 1.2 times the local records.
+3. A member with a new disk votes after it has received at most 1.2 times the local records.
 4. After leader crashes and the delay, the bucket has as many objects as the rows, and in the end none.
 5. No log, backup or page contains a credential.
 
@@ -129,10 +129,9 @@ class Check:
         assert ratio <= 1.1
         assert self.total(FETCHED) >= remote_bytes
 
-    def replace_a_member(self):
+    def replace_a_disk(self):
         tails = self.cluster.metric(0, "triune_mq_stored_bytes")
-        self.cluster.replace(2)
-        self.cluster.await_ready()
+        self.cluster.replace_disk(2)
 
         def stored(member):
             return self.cluster.metric(member, "triune_mq_stored_bytes")
@@ -140,7 +139,7 @@ class Check:
         # Local records may still go meanwhile, because each object is read back first.
         self.cluster.until("it has all groups", lambda: stored(2) == stored(0))
         received = self.cluster.metric(2, "etcd_network_peer_received_bytes_total")
-        print(f"a new member received {received / tails:.3f} times the local records of {tails / (1 << 20):.0f} MiB")
+        print(f"a new disk received {received / tails:.3f} times the local records of {tails / (1 << 20):.0f} MiB")
         assert received <= 1.2 * tails
 
     def measure(self):
@@ -255,7 +254,7 @@ class Check:
         done, start = threading.Event(), self.ends["tiered"]
         writer = threading.Thread(target=self.write, args=("tiered", 1, lambda: not done.is_set()), daemon=True)
         writer.start()
-        for _ in self.cluster.faults(kills, groups=3, kinds=[("kill", "leader")], seconds_range=(0.3, 2.0)):
+        for _ in self.cluster.faults(kills, kinds=[("kill", "leader")], seconds_range=(0.3, 2.0)):
             uploaded = self.total("bucket_uploaded_bytes_total")
             self.cluster.until("the uploads continue", lambda: self.total("bucket_uploaded_bytes_total") > uploaded)
         done.set()
@@ -290,7 +289,7 @@ class Check:
 @pytest.mark.case("long", store="minio", mib=2048, faults=20)
 @pytest.mark.case("long", store="garage", mib=2048, faults=20)
 def test_tiered_topic(new_cluster, start_object_store, store, mib, faults):
-    flags = ["--listeners=etcd,kafka,admin", "--groups=3", "--mq-cleanup-interval=500ms", "--mq-disk-free-min=0"]
+    flags = ["--listeners=etcd,kafka,admin", "--mq-cleanup-interval=500ms", "--mq-disk-free-min=0"]
     flags += [f"--mq-bucket=s3://{BUCKET}/some/prefix", f"--mq-bucket-delete-delay={DELAY_SECONDS}s"]
     # A new member replays the log as long as it is whole. With 2 GiB, this is the default.
     flags += [f"--consensus-log-retention-size={mib // 4}MiB"]
@@ -302,10 +301,10 @@ def test_tiered_topic(new_cluster, start_object_store, store, mib, faults):
     credentials.write_text(f"[default]\naws_access_key_id = {KEY}\naws_secret_access_key = {SECRET}\n")
     cluster.env = {"AWS_ENDPOINT_URL": f"http://{server.address}", "AWS_REGION": REGION}
     cluster.env["AWS_SHARED_CREDENTIALS_FILE"] = credentials
-    cluster.start_all()
+    cluster.start_all(data_groups=len(PARTITIONS))
     check = Check(cluster, server, mib)
     check.upload_and_read()
-    check.replace_a_member()
+    check.replace_a_disk()
     check.measure()
     check.break_the_bucket()
     check.corrupt_an_object()

@@ -8,7 +8,7 @@ from subprocess import run
 from confluent_kafka import Producer
 
 from support import HOST
-from support.cluster import MEMBERS, PORTS, Cluster
+from support.cluster import MEMBERS, Cluster
 
 DATA_GROUPS, PARTITIONS, RECORD_BYTES, ZONES = 24, 48, 1024, 3
 
@@ -16,8 +16,8 @@ DATA_GROUPS, PARTITIONS, RECORD_BYTES, ZONES = 24, 48, 1024, 3
 class ZonedCluster(Cluster):
     """The first three members stay, one in each zone. The commands go to them."""
 
-    def __init__(self, flags):
-        super().__init__(flags + os.environ.get("TRIUNE_FLAGS", "").split(), proxied=False)
+    def __init__(self, flags, proxied=False):
+        super().__init__(flags + os.environ.get("TRIUNE_FLAGS", "").split(), proxied)
 
     def start(self, member):
         super().start(member, f"--zone=z{member % ZONES}")
@@ -34,36 +34,27 @@ class ZonedCluster(Cluster):
         return json.loads(self.until("the groups are listed", lambda: self.triune("group", "list", "--json")))
 
     def data_groups(self):
-        return {group["group"]: group for group in self.groups()["groups"] if group["is_data"]}
+        return {group["group"]: group for group in self.groups()["groups"] if group["group"] != 0}
 
     def names(self):
         listed = self.until("the members are listed", lambda: self.triune("member", "list", "--json"))
         return {member["name"] or member["peerURLs"][0].split("/")[-1] for member in json.loads(listed)["members"]}
 
-    def add_data_groups(self):
-        assert self.triune("group", "add", str(DATA_GROUPS)) is not None
-        probe = "topic", "create", "probe", f"--set=triune.group={max(self.data_groups())}"
-        self.until("topics use the groups", lambda: self.triune(*probe) or self.triune("topic", "describe", "probe"))
-
     def add(self, *flags):
-        member = len(self.ports)
-        self.ports.append({name: next(self.free_ports) for name in PORTS})
-        self.advertised.append(self.ports[member]["peer"])
+        member = self.reserve_member()
         address = f"{HOST}:{self.advertised[member]}"
         command = "member", "add", f"m{member}", f"--peer-addr={address}", *flags
         self.until(f"m{member} is added", lambda: self.triune(*command) or {address, f"m{member}"} & self.names())
-        self.replaced.add(member)
-        self.members.append(member)
-        self.start(member)
+        self.join(member)
         self.until(f"m{member} has joined", lambda: self.page(member, "/metrics"))
 
-    def await_balance(self):
-        def is_balanced():
-            found = self.groups()
-            voters = {name for group in found["groups"] if group["is_data"] for name in group["voters"]}
-            return found["is_balanced"] and voters == {f"m{member}" for member in self.members}
+    def is_balanced(self):
+        found = self.groups()
+        voters = {name for group in found["groups"] if group["group"] != 0 for name in group["voters"]}
+        return found["is_balanced"] and voters == {f"m{member}" for member in self.members}
 
-        self.until("the groups are balanced", is_balanced)
+    def await_balance(self):
+        self.until("the groups are balanced", self.is_balanced)
 
     def fill(self, mib, *settings):
         """Returns the number of records. All batches have one size, however fast the cluster is."""

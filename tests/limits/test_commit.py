@@ -21,9 +21,11 @@ def transact(redis, *commands):
 
 
 def with_three_groups(cluster):
-    """Returns a client. The hash tags b, c and a are in different groups."""
-    member = start(cluster, "--groups=3")
-    triune(cluster, "slots", "rebalance")
+    """Returns a client. The hash tags b, c and a are in different groups, and b is in group 0."""
+    member = start(cluster)
+    cluster.add_data_groups(2)
+    for tag, group in zip(["{c}", "{a}"], cluster.data_group_ids):
+        cluster.admin("slots", "move", tag, f"--to={group}")
     return redis_client(cluster, member)
 
 

@@ -17,7 +17,7 @@ from kafka.protocol.producer import (
 )
 
 from limits.broker import HOUR_MS, Broker, batch, produce, raise_for, raise_for_each
-from limits.helpers import FAMILIES, KIB, MIB, await_usage, rejected, triune
+from limits.helpers import FAMILIES, KIB, MIB, await_usage, rejected
 from support.cluster import TIMEOUT_SECONDS
 
 pytestmark = pytest.mark.long
@@ -148,9 +148,7 @@ def test_delay_partitions(cluster):
 
 
 def test_topic_copies(cluster):
-    """It also has the most data groups."""
-    cluster.start_all()
-    triune(cluster, "group", "add", "256", f"--timeout={TIMEOUT_SECONDS}s")
+    cluster.start_all(data_groups=256)
     broker = Broker(cluster, cluster.leader())
     # Together they are 1,945.
     for family, count in zip(FAMILIES, [1_700, 220, 22, 2, 1]):

@@ -43,14 +43,26 @@ def test_members(new_cluster):
         assert redis_client(cluster, member).incr("k") == count
 
 
-def test_global_groups(cluster):
-    broker = Broker.start(cluster, "--groups=1024")
-    cluster.leader(1_023)
-    # The queue uses only the first 64.
-    broker.create(["t"], 1, [("triune.group", "63")])
+def test_data_groups(cluster):
+    """Each of them can have partitions and slots."""
+    cluster.start_all(data_groups=256)
+    with pytest.raises(CalledProcessError):
+        cluster.add_data_groups(1)
+
+    broker = Broker(cluster, cluster.leader())
+    last = cluster.data_group_ids[-1]
+    broker.create(["t"], 1, [("triune.group", str(last))])
     produce(broker, "t", [batch(b"v")])
     with rejected("INVALID_CONFIG"):
-        broker.create(["more"], 1, [("triune.group", "64")])
+        broker.create(["more"], 1, [("triune.group", str(last + 1))])
+
+    redis, keys = redis_client(cluster, 0), range(2_000)
+    redis.mset({key: key for key in keys})
+    cluster.spread_slots()
+    ranges = json.loads(cluster.admin("slots", "list", "--json"))["ranges"]
+    assert {it["group"] for it in ranges} == set(cluster.data_group_ids)
+    assert [int(redis.get(key)) for key in keys] == list(keys)
+    assert redis.dbsize() == len(keys)
 
 
 def test_open_files(single, enter):

@@ -8,6 +8,7 @@ The members were killed, so their newest writes are only in their logs. Nothing 
 
 import json
 import re
+import shutil
 import socket
 import struct
 import subprocess
@@ -16,9 +17,9 @@ from difflib import unified_diff
 
 from support import HOST, ROOT
 from support.binary import triune_binary
-from support.cluster import MEMBERS, PORTS, Cluster
+from support.cluster import FIRST_DATA_GROUP, MEMBERS, PORTS, SIZE, Cluster
 
-FLAGS = ["--groups=3", "--protocol=raft,1=paxos,2=zab", "--cache-memory-databases=8"]
+FLAGS = ["--protocol=raft,2000=paxos,2001=zab", "--cache-memory-databases=8"]
 FIXTURES = ROOT / "tests/fixtures"
 RELEASES = sorted(FIXTURES.iterdir(), key=lambda path: [int(part) for part in re.findall(r"\d+", path.name)])
 NAMES = [f"m{member}" for member in MEMBERS]
@@ -48,12 +49,24 @@ CACHE = {
 PHASES = ["stored", "logged"]
 
 
-def new_cluster():
+def new_cluster(size=SIZE):
     """Returns a cluster with the addresses of a fixture."""
-    cluster = Cluster(FLAGS, proxied=False)
-    cluster.ports = [{name: 4000 + 100 * member + at for at, name in enumerate(PORTS)} for member in MEMBERS]
+    cluster = Cluster(FLAGS, proxied=False, size=size)
+    cluster.ports = [{name: 4000 + 100 * member + at for at, name in enumerate(PORTS)} for member in range(size)]
     cluster.advertised = [ports["peer"] for ports in cluster.ports]
     return cluster
+
+
+def has_global_groups(fixture):
+    """Whether the release ran with `--groups`. Then this build reads only its backup."""
+    return fixture.name == "0.3.0"
+
+
+def restore(source, cluster):
+    """Replaces the data directories of the stopped members."""
+    for directory in map(cluster.data_dir, cluster.members):
+        shutil.rmtree(directory, ignore_errors=True)
+        run(triune_binary(), "restore", source, "--exact", f"--data-dir={directory}")
 
 
 def unpack(fixture, cluster):
@@ -176,7 +189,10 @@ def make(fixture):
         cluster.start_all()
         triune(cluster, "cluster-name fixture")
         fill(cluster, "stored")
-        triune(cluster, "group add 1")
+        # The topics so far, and half of the cache, stay in group 0.
+        cluster.add_data_groups(2)
+        triune(cluster, f"slots move 0-4095 --to={FIRST_DATA_GROUP}")
+        triune(cluster, f"slots move 4096-8191 --to={FIRST_DATA_GROUP + 1}")
         for name in NAMES:
             cluster.processes[name].terminate()
             cluster.processes.pop(name).wait()

@@ -21,6 +21,9 @@ import (
 
 const writers = 16
 
+// The destinations of the moves, in turn.
+var groups = []string{"2000", "2001", "0"}
+
 var (
 	rate   = flag.Int("rate", 30000, "writes per second")
 	keys   = flag.Int("keys", 300000, "keys, each with 64 bytes")
@@ -123,7 +126,7 @@ func main() {
 	measure("at rest", all, func() { time.Sleep(3 * time.Second) })
 	isFast := measure(fmt.Sprintf("%d moves", *moves), all, func() {
 		for move := range *moves {
-			command := exec.Command(flag.Arg(0), "slots", "move", "0-5460", "--to", fmt.Sprint((move+1)%3), "--endpoints", flag.Arg(1))
+			command := exec.Command(flag.Arg(0), "slots", "move", "0-5460", "--to", groups[move%len(groups)], "--endpoints", flag.Arg(1))
 			if output, err := command.CombinedOutput(); err != nil {
 				log.Fatalf("%v: %s", err, output)
 			}

@@ -287,9 +287,10 @@ def check_faults(cluster, visit, leader):
 
 
 def test_pages(cluster, postgres, visit):
-    cluster.flags += ["--groups=3", "--cache-memory-databases=9", "--etcd-quota=4MiB"]
+    cluster.flags += ["--cache-memory-databases=9", "--etcd-quota=4MiB"]
     cluster.add_source(postgres)
-    cluster.start_all()
+    cluster.start_all(data_groups=2)
+    cluster.spread_slots()
     fill(cluster, postgres)
     leader = cluster.leader()
     add_users(cluster)

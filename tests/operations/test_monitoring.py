@@ -1,7 +1,7 @@
 """Checks deploy/monitoring against a real Prometheus that scrapes two clusters.
 
 The job `triune` has default settings, a PostgreSQL source and a light load. The job `triune-shop` is idle, and has
-three groups, TLS, users and an issuer. Its user and its scrape configuration are those that
+two data groups, TLS, users and an issuer. Its user and its scrape configuration are those that
 docs/operating/monitoring.md prints.
 
 Most alerts wait for minutes before they fire. So a healthy cluster must not even have a pending alert, and most faults
@@ -168,6 +168,7 @@ def start_secure(cluster):
     health = ["etcdctl", "endpoint", "health"]
     cluster.until("root can log in", lambda: subprocess.run(health, capture_output=True, **options).returncode == 0)
     run("bash", "-ec", printed("sh"), **options)
+    run(cluster.binary, "group", "add", "2", **options)
 
 
 def load(cluster, postgres):
@@ -295,8 +296,8 @@ def test_alerts_and_dashboard(new_cluster, postgres):
     plain = new_cluster()
     plain.add_source(postgres)
     plain.start_all()
-    secure = new_cluster(["--groups=3"], proxied=False)
-    standby = new_cluster(["--groups=3"], proxied=False, size=1)
+    secure = new_cluster(proxied=False)
+    standby = new_cluster(proxied=False, size=1)
     archive = secure.directory / "archive"
     archive.mkdir()
     secure.flags += [f"--archive={archive}", "--archive-allow-standby"]

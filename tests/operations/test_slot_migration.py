@@ -1,5 +1,6 @@
 """Slots migrate while go-redis' cluster client writes. slot_migration.go counts errors, misses and pauses."""
 
+import json
 import subprocess
 from pathlib import Path
 
@@ -21,17 +22,16 @@ def client():
 @pytest.mark.case("long", storage="memory", rate=30_000, keys=300_000, rounds=12)
 @pytest.mark.case("long", storage="durable", rate=3000, keys=300_000, rounds=12)
 def test_migration_under_load(cluster, client, storage, rate, keys, rounds):
-    cluster.flags += ["--groups=3", "--cache-memory-databases=0-7", f"--redis-cluster-database={DATABASES[storage]}"]
-    cluster.start_all()
+    cluster.flags += ["--cache-memory-databases=0-7", f"--redis-cluster-database={DATABASES[storage]}"]
+    cluster.start_all(data_groups=2)
+    for slots, group in zip(["5461-10922", "10923-16383"], cluster.data_group_ids):
+        cluster.admin("slots", "move", slots, f"--to={group}")
+
+    def owners():
+        return {it["owner"] for it in json.loads(cluster.admin("slots", "list", "--json"))["ranges"]}
+
+    cluster.until("each member owns a third", lambda: owners() == {"m0", "m1", "m2"})
     etcd = cluster.addresses("etcd")[0]
-    rebalance = [cluster.binary, "slots", "rebalance", "--endpoints", etcd]
-
-    def has_settled():
-        table = subprocess.run(rebalance, check=True, capture_output=True, text=True).stdout
-        owners = [line.split()[-1] for line in table.splitlines()[1:]]
-        return "no leader" not in table and len(set(owners)) == 3
-
-    cluster.until("the slots and their owners have spread", has_settled)
     # Only a memory database must sustain the rate with short pauses.
     flags = [f"-rate={rate}", f"-keys={keys}", f"-moves={rounds}", f"-limits={storage == 'memory'}"]
     subprocess.run([*client, *flags, cluster.binary, etcd, *cluster.addresses("redis-cluster")], check=True)

@@ -7,7 +7,7 @@ raises the cluster version.
    balancer, they pause while their own member restarts. The Kafka producer is librdkafka, and never pauses for that.
 2. After each restart, both builds have the same digests in all groups. In the end, every write exists exactly once.
 3. `triune cluster-name` is rejected until the version is raised, and that needs all members. Then the load continues in
-   a topic on new data groups.
+   a topic on new data groups, and the cache is spread over them.
 4. From then on, the earlier build rejects the data and the cluster.
 """
 
@@ -36,7 +36,7 @@ from support.binary import build
 from support.cluster import MEMBERS, TIMEOUT_SECONDS, background
 from support.isolation import PRIVATE_NETWORK
 
-OLD_TOPIC, NEW_TOPIC, PARTITIONS = "records", "placed", 3
+OLD_TOPIC, NEW_TOPIC, PARTITIONS = "records", "placed", 6
 DATA_GROUPS = 3
 MEMORY_DATABASE = 8
 TOO_OLD = "upgrade this member"
@@ -111,10 +111,10 @@ class KafkaClient(Client):
 
 
 class Upgrade:
-    def __init__(self, cluster, earlier, later):
+    def __init__(self, cluster, earlier, later, data_groups=0):
         self.cluster, self.earlier, self.later = cluster, earlier, later
         cluster.binary = self.earlier
-        cluster.start_all()
+        cluster.start_all(data_groups)
         self.create_topic(OLD_TOPIC)
         self.clients = [KafkaClient(cluster, None, "kafka")]
         for member in MEMBERS:
@@ -143,16 +143,15 @@ class Upgrade:
         assert self.status()["cluster_version"] == before, self.status()
         print(self.command("upgrade", "finish").stdout)
         self.command("cluster-name", "shop")
-        print(self.command("group", "add", str(DATA_GROUPS)).stdout)
+        self.cluster.add_data_groups(DATA_GROUPS)
         self.create_topic(NEW_TOPIC)
         for client in self.clients:
             client.topic = NEW_TOPIC
         self.await_progress()
         for member in MEMBERS:
             assert self.cluster.metric(member, "triune_cluster_version") > before
-        self.cluster.until(
-            "each data group has records", lambda: sum(bool(it["bytes"]) for it in self.groups()) == DATA_GROUPS
-        )
+        self.cluster.until("each data group has records", lambda: all(it["bytes"] for it in self.data_groups()))
+        self.cluster.spread_slots()
         self.check_the_earlier_build_is_rejected()
         self.check_records()
         print("no call failed:", {client.name: client.done for client in self.clients})
@@ -274,8 +273,8 @@ class Upgrade:
     def status(self):
         return json.loads(self.command("upgrade", "status", "--json").stdout)
 
-    def groups(self):
-        return json.loads(self.command("group", "list", "--json").stdout)["groups"]
+    def data_groups(self):
+        return [group for group in self.cluster.placement()["groups"] if group["group"] != 0]
 
     def rejected(self, reason, *words):
         result = self.command(*words, check=False)
@@ -312,11 +311,11 @@ def released_binary(binary):
     return os.path.abspath(os.getenv("TRIUNE_EARLIER") or binary)
 
 
-@pytest.mark.case("long", groups=1)
-@pytest.mark.case("long", groups=3)
-def test_from_older_cluster_version(cluster, oldest_binary, binary, groups):
-    cluster.flags += [f"--groups={groups}", f"--cache-memory-databases={MEMORY_DATABASE}"]
-    Upgrade(cluster, oldest_binary, binary).run()
+@pytest.mark.case("long", data_groups=0)
+@pytest.mark.case("long", data_groups=2)
+def test_from_older_cluster_version(cluster, oldest_binary, binary, data_groups):
+    cluster.flags += [f"--cache-memory-databases={MEMORY_DATABASE}"]
+    Upgrade(cluster, oldest_binary, binary, data_groups).run()
 
 
 @pytest.mark.long
@@ -325,5 +324,8 @@ def test_from_last_release(released_binary, binary):
     """The release's data must survive. Only 1 and 2 apply, because both builds may have the same cluster version."""
     fixture = released_data.RELEASES[-1]
     with released_data.new_cluster() as cluster:
-        released_data.unpack(fixture, cluster)
+        if released_data.has_global_groups(fixture):
+            released_data.restore(fixture / "backup", cluster)
+        else:
+            released_data.unpack(fixture, cluster)
         Upgrade(cluster, released_binary, binary).run_from(fixture)

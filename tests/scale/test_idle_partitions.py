@@ -88,16 +88,16 @@ def is_flushed(cluster, member):
     return stats == [PARTITIONS, 0]
 
 
-@pytest.mark.case("long", topics=10, groups=1)
-@pytest.mark.case("long", topics=10_000, groups=1)
-@pytest.mark.case("long", topics=10_000, groups=3)
-def test_idle_cost(cluster, topics, groups):
+@pytest.mark.case("long", topics=10, data_groups=0)
+@pytest.mark.case("long", topics=10_000, data_groups=0)
+@pytest.mark.case("long", topics=10_000, data_groups=2)
+def test_idle_cost(cluster, topics, data_groups):
     assert PARTITIONS % topics == 0, f"--topics must divide {PARTITIONS}"
     partitions = [(f"topic{topic}", index) for topic in range(topics) for index in range(PARTITIONS // topics)]
     shares = [partitions[first:][:PARTITIONS_PER_CLIENT] for first in range(0, PARTITIONS, PARTITIONS_PER_CLIENT)]
-    cluster.flags += ["--listeners=kafka,admin", f"--groups={groups}"]
+    cluster.flags += ["--listeners=kafka,admin"]
     servers = {"bootstrap.servers": ",".join(cluster.addresses("kafka"))}
-    cluster.start_all(preexec_fn=limit_open_files)
+    cluster.start_all(data_groups, preexec_fn=limit_open_files)
     create(servers, topics)
     for share in shares:
         produce(servers, share)

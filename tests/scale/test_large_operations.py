@@ -20,7 +20,7 @@ from confluent_kafka import Consumer, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from support import HOST
-from support.cluster import MEMBERS, TIMEOUT_SECONDS, background
+from support.cluster import FIRST_DATA_GROUP, MEMBERS, TIMEOUT_SECONDS, background
 
 pytestmark = [pytest.mark.case("long", keys=1_000_000), pytest.mark.timed]
 
@@ -32,7 +32,7 @@ LEASE = 7
 AFTERMATH_SECONDS = 2.5
 # The member that falls behind. It never leads.
 FOLLOWER = 2
-FLAGS = ["--groups=2", f"--cache-memory-databases={MEMORY}-15", "--consensus-snapshot-entries=500"]
+FLAGS = [f"--cache-memory-databases={MEMORY}-15", "--consensus-snapshot-entries=500"]
 # The probes' keys are in other databases than those of the scenarios, which flush theirs.
 PROBE_DATABASES = {"durable": DURABLE + 1, "memory": MEMORY + 1}
 PROCESSES = multiprocessing.get_context("spawn")
@@ -149,7 +149,8 @@ class Bench:
         self.servers = {"bootstrap.servers": cluster.addresses("kafka")[0], "log_level": 0}
         self.admin = AdminClient(self.servers)
         self.create_topic("probe", 1)
-        self.triune("slots", "move", "0-16383", "--to=0")
+        # All probes stay in group 0.
+        cluster.add_data_groups(1)
         self.probes = {name: Probe(name, self.ports) for name in ("etcd", *CLASSES, "kafka")}
 
     def start(self, member):
@@ -297,7 +298,7 @@ def test_moves(bench):
 
         writer = background(write)
         with bench.measuring(f"moving the slot of a busy hash, {name}"):
-            bench.triune("slots", "move", key, "--to=1")
+            bench.triune("slots", "move", key, f"--to={FIRST_DATA_GROUP}")
         is_moving = False
         writer.join()
         assert redis.call("HLEN", key) == b":%d" % (bench.keys + next(written))

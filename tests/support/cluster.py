@@ -1,7 +1,7 @@
 """Server processes on loopback, and the faults to inject into them: kills, pauses, partitions and new members.
 
     with Cluster(["--listeners=kafka,admin"]) as cluster:
-        cluster.start_all()
+        cluster.start_all(data_groups=2)
         for fault in cluster.faults(50):
             cluster.until("the clients make progress", ...)
 
@@ -29,9 +29,11 @@ from subprocess import PIPE, Popen, run
 from support import HOST
 from support.binary import triune_binary
 from support.postgres import migration
+from support.processes import output
 
 SIZE = 3
 MEMBERS = range(SIZE)
+FIRST_DATA_GROUP = 2000
 PORTS = ("peer", "etcd", "redis", "redis-cluster", "kafka", "admin")
 # Linux gives outgoing connections the ports from 32,768 on. They would take the port of a member that is down.
 PORT_RANGE = range(10_000, 32_000)
@@ -67,13 +69,11 @@ class Cluster:
         self.seed = int(os.environ.get("SEED", random.randrange(1 << 32)))
         self.random = random.Random(self.seed)
         self.directory = Path(tempfile.mkdtemp(prefix="triune-faults-"))
-        self.free_ports = free = free_ports()
-        self.ports = [{name: next(free) for name in PORTS} for _ in self.initial_members]
-        self.advertised = [next(free) if proxied else ports["peer"] for ports in self.ports]
-        self.members = list(self.initial_members)
-        self.network = Network()
-        for member in self.initial_members if proxied else ():
-            self.network.listen(member, self.advertised[member], self.ports[member]["peer"])
+        self.free_ports = free_ports()
+        self.is_proxied, self.network = proxied, Network()
+        self.ports, self.advertised = [], []
+        self.members = [self.reserve_member() for _ in self.initial_members]
+        self.data_group_ids = range(0)
         self.processes = {}
         self.replaced = set()
         self.env = {}
@@ -98,6 +98,19 @@ class Cluster:
                 ABANDONED_PORTS.append(self.free_ports)
                 print(f"SEED={self.seed}; data and logs are kept in {self.directory}", file=sys.stderr)
 
+    def reserve_member(self):
+        """Reserves the ports of one more member, and returns its number."""
+        member, ports = len(self.ports), {name: next(self.free_ports) for name in PORTS}
+        self.ports.append(ports)
+        self.advertised.append(next(self.free_ports) if self.is_proxied else ports["peer"])
+        if self.is_proxied:
+            self.network.listen(member, self.advertised[member], ports["peer"])
+        return member
+
+    def peers(self, members):
+        """The list that `--initial-cluster` and `triune member set` take."""
+        return ",".join(f"m{member}={HOST}:{self.advertised[member]}" for member in members)
+
     def addresses(self, port):
         return [f"{HOST}:{ports[port]}" for ports in self.ports]
 
@@ -115,8 +128,8 @@ class Cluster:
 
     def spawn(self, name, command, **options):
         """Starts a process that writes NAME.out and NAME.log. If it exits with an error, `until` fails."""
-        with open(self.directory / f"{name}.out", "a") as output, open(self.directory / f"{name}.log", "a") as log:
-            self.processes[name] = Popen(command, stdin=PIPE, stdout=output, stderr=log, bufsize=0, **options)
+        with open(self.directory / f"{name}.out", "a") as out, open(self.directory / f"{name}.log", "a") as log:
+            self.processes[name] = Popen(command, stdin=PIPE, stdout=out, stderr=log, bufsize=0, **options)
         return self.processes[name]
 
     def stop(self, *names):
@@ -130,7 +143,7 @@ class Cluster:
         return (self.directory / f"{name}.log").read_text(errors="replace")
 
     def start(self, member, *own_flags, **options):
-        peers = ",".join(f"m{n}={HOST}:{port}" for n, port in zip(self.initial_members, self.advertised))
+        peers = self.peers(self.initial_members)
         others = ",".join(f"{HOST}:{port}" for n, port in zip(self.initial_members, self.advertised) if n != member)
         origin = f"--join={others}" if member in self.replaced else f"--initial-cluster={peers}"
         flags = [f"--name=m{member}", f"--data-dir={self.data_dir(member)}", origin, *own_flags]
@@ -138,11 +151,36 @@ class Cluster:
         flags += [f"--peer-advertise={HOST}:{self.advertised[member]}", *self.flags]
         self.spawn(f"m{member}", [self.binary, "start", *flags], env=self.env, **options)
 
-    def start_all(self, **options):
-        """Starts the members that form the cluster, and returns when they are ready."""
+    def start_all(self, data_groups=0, **options):
+        """Starts the members that form the cluster, and returns when they are ready and have added the data groups."""
         for member in self.initial_members:
             self.start(member, **options)
         self.await_ready()
+        self.add_data_groups(data_groups)
+
+    def join(self, member, *own_flags):
+        """Starts a member that has been added to the running cluster."""
+        self.replaced.add(member)
+        self.members.append(member)
+        self.start(member, *own_flags)
+
+    def admin(self, *words):
+        """Runs a command of the admin API at m0, and returns its output."""
+        return output(self.binary, *words, f"--endpoints={self.addresses('admin')[0]}", f"--timeout={TIMEOUT_SECONDS}s")
+
+    def add_data_groups(self, count):
+        """New topics then use only the data groups. The cache stays in group 0."""
+        if count:
+            self.admin("group", "add", count)
+            self.data_group_ids = range(FIRST_DATA_GROUP, FIRST_DATA_GROUP + len(self.data_group_ids) + count)
+
+    def spread_slots(self):
+        """Moves the whole cache into the data groups, if there are any."""
+        if self.data_group_ids:
+            self.admin("slots", "spread")
+
+    def placement(self):
+        return json.loads(self.admin("group", "list", "--json"))
 
     def page(self, member, path):
         """A page of the admin port, or None if the member does not respond."""
@@ -225,14 +263,14 @@ class Cluster:
             assert time.monotonic() < deadline, f"timed out waiting until {what}"
             time.sleep(0.1)
 
-    def faults(self, count, groups=1, kinds=FAULTS, seconds_range=FAULT_SECONDS):
+    def faults(self, count, kinds=FAULTS, seconds_range=FAULT_SECONDS):
         """Injects one fault at a time. Yields its entry in `kinds` when it is over and all members serve again.
 
-        "leader" is that of a random one of the first `groups`.
+        "leader" is that of a random group.
         """
         for number in range(count):
             action, target = kinds[number % len(kinds)]
-            leader = self.leader(self.random.randrange(groups))
+            leader = self.leader(self.random.choice([0, *self.data_group_ids]))
             victims = {"leader": [leader], "any": [self.random.choice(MEMBERS)], "all": list(MEMBERS)}[target]
             # The first faults of the leader last long enough for an election.
             seconds = seconds_range[1] if number < 3 else self.random.uniform(*seconds_range)
@@ -255,8 +293,11 @@ class Cluster:
             self.processes[f"m{victim}"].send_signal(signal.SIGCONT)
         elif action == "replace":
             self.replace(victim)
+        elif action == "replace the disk of":
+            self.replace_disk(victim)
         else:
-            others = self.random.sample([member for member in MEMBERS if member != victim], 2)
+            others = [member for member in range(len(self.ports)) if member != victim]
+            self.random.shuffle(others)
             inward, outward = [(other, victim) for other in others], [(victim, other) for other in others]
             links = {
                 "isolate": inward + outward,
@@ -268,7 +309,10 @@ class Cluster:
             self.network.heal(reset=self.random.random() < 0.5)
 
     def replace(self, member):
-        """Removes a member and adds a new one under its name. The etcd port must be open."""
+        """Removes a member and adds a new one under its name. The etcd port must be open.
+
+        Three members with data groups reject a removal, so they need `replace_disk`.
+        """
         name, endpoint = f"m{member}", self.addresses("etcd")[(member + 1) % len(MEMBERS)]
 
         def command(*words):
@@ -285,6 +329,19 @@ class Cluster:
         self.replaced.add(member)
         self.start(member)
         self.until(f"{name} votes", lambda: command("list").stdout.count("voter") == len(MEMBERS))
+
+    def replace_disk(self, member):
+        """Restarts a member with an empty data directory, and returns when that votes in all its groups."""
+
+        def votes():
+            found = self.placement()
+            return found["is_balanced"] and all(f"m{member}" in group["voters"] for group in found["groups"])
+
+        self.stop(f"m{member}")
+        shutil.rmtree(self.data_dir(member))
+        self.start(member)
+        self.await_ready()
+        self.until(f"m{member} votes", votes)
 
 
 class DevCluster(Cluster):
@@ -352,7 +409,7 @@ class Network:
         with suppress(OSError), near, socket.create_connection((HOST, target_port)) as far:
             # The dialer's name is at byte 46 of the handshake; see transport/src/tcp/hello.rs.
             name = near.recv(48, socket.MSG_PEEK | socket.MSG_WAITALL)[46:]
-            dialer = {b"m%d" % n: n for n in MEMBERS}.get(name)
+            dialer = {b"m%d" % n: n for n in range(10)}.get(name)
             backward = background(self._forward, far, near, (member, dialer))
             self._forward(near, far, (dialer, member))
             backward.join()

@@ -11,7 +11,7 @@ SUITES = "gate", "long"
 # The arguments of `case` that an option of the same name overrides.
 OVERRIDES = {
     "faults": "faults to inject",
-    "groups": "replicated groups",
+    "data_groups": "data groups",
     "txns": "transactions to commit",
     "statements": "random SQL statements",
     "keys": "keys or elements",
@@ -28,7 +28,7 @@ OVERRIDES = {
 def pytest_addoption(parser):
     group = parser.getgroup("triune", "Triune (numbers override those in a test's id)")
     for name, meaning in OVERRIDES.items():
-        group.addoption(f"--{name}", type=int, metavar="N", help=meaning)
+        group.addoption(f"--{name.replace('_', '-')}", type=int, metavar="N", help=meaning)
     group.addoption("--reference", action="store_true", help="run upstream suites and size tests on etcd or Redis")
     group.addoption("--upstream-args", default="", metavar="ARGS", help="more arguments for a Go or Tcl test suite")
     group.addoption("--screenshots", type=Path, metavar="DIR", help="save a screenshot of each page of the console")

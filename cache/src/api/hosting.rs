@@ -5,16 +5,18 @@
 
 use std::ops::ControlFlow::{self, Break, Continue};
 
-use triune_member::api::{Call, Consistency, Output, Reply, Request, RequestError};
+use triune_member::api::{Call, Consistency, Output, Reply, Request, RequestError, WaitPolicy};
 use triune_member::store as stores;
 use triune_member::system::MemberRecord;
 use triune_transport::{Channel, GroupId, NodeId, ServiceId};
+use triune_txn::global::RetryReason;
 
 use crate::Policy;
+use crate::api::clients::group_commit::BATCH_BYTES_MAX;
 use crate::api::server::{DurableRequest, DurableResult, Input, Member};
-use crate::messages::TxnId;
+use crate::messages::{FIRST_GROUP, TxnId};
 use crate::model::error::LOADING;
-use crate::model::partition::StepResult;
+use crate::model::partition::{Routing, StepResult};
 use crate::store::txn::Txn;
 use crate::store::{self as cache, CacheReply, CacheStore, LoanControl, Op, Query};
 
@@ -33,11 +35,16 @@ pub fn input_of(output: Output) -> (Option<Input>, Option<Output>) {
     match output {
         Output::HandOver { group, epoch, candidates } => (Some(Input::HandOver(group, epoch, candidates)), None),
         Output::Store { group, event, .. } if event.get::<CacheStore>().is_some() => {
-            (event.take::<CacheStore>().map(|event| of_event(group, event)), None)
+            (event.take::<CacheStore>().and_then(|event| of_event(group, event)), None)
         }
         Output::ShortOfMemory(is_short) => (Some(Input::ShortOfMemory(is_short)), Some(output)),
         Output::Role { group, leader, epoch, .. } => (Some(Input::Leader(group, leader, epoch)), Some(output)),
-        Output::Following { group, is_following } => (Some(Input::Following(group, is_following)), Some(output)),
+        Output::Leader { group, leader, epoch } => (Some(Input::Gossip(group, leader, epoch)), Some(output)),
+        Output::Placement(ref table) => {
+            let hosts = table.rows.iter().map(|(group, row)| (*group, row.target().collect())).collect();
+            (Some(Input::Hosts(hosts)), Some(output))
+        }
+        Output::Following { group: FIRST_GROUP, is_following } => (Some(Input::Following(is_following)), Some(output)),
         Output::Members(ref members) => (Some(Input::Members(members.iter().map(member).collect())), Some(output)),
         _ => (None, Some(output)),
     }
@@ -56,20 +63,54 @@ pub fn durable_policy(group: GroupId, policy: Policy) -> Request {
     Request::Store { group, input: stores::Input::new::<CacheStore>(cache::Input::Policy(policy)) }
 }
 
+/// Returns the request for [`Effect::Routing`](crate::api::server::Effect::Routing).
+pub fn routing(routing: &Routing) -> Request {
+    Request::Store {
+        group: FIRST_GROUP,
+        input: stores::Input::new::<CacheStore>(cache::Input::Routing(Box::new(routing.clone()))),
+    }
+}
+
+/// Returns a coordinator's response for the result in [`Effect::Answer`](crate::api::server::Effect::Answer).
+///
+/// # Errors
+/// That of the call at the group's leader, or one that says why the call has no response.
+pub fn txn_response(result: DurableResult) -> Result<Reply, RequestError> {
+    match result {
+        DurableResult::Txn(result) => (*result).into(),
+        DurableResult::NotRun => Err(RetryReason::NoLeader.into()),
+        DurableResult::Rejected(_) => Err(RequestError::NoLeader),
+        _ => Err(RequestError::Unknown),
+    }
+}
+
 /// A durable request in flight.
 #[derive(Debug)]
 pub struct DurableCall {
     group: GroupId,
     writes: bool,
     may_use_log: bool,
+    is_txn: bool,
+    /// How each call of the request must wait.
+    pub wait: WaitPolicy,
 }
 
 impl DurableCall {
     /// Starts a request, and returns the first call to make. `now_ms` is the time by which the log expires keys. It is
     /// only a guess unless `is_known` is true.
     pub fn new(group: GroupId, request: DurableRequest, now_ms: u64, is_known: bool) -> (Self, Call) {
-        let writes = matches!(request, DurableRequest::Write(_) | DurableRequest::Step(_));
+        let (leader_epoch, request) = match request {
+            DurableRequest::InTerm(epoch, request) => (Some(epoch), *request),
+            request => (None, request),
+        };
+        // A short batch may hold the writes of many connections. While it was held, it would delay them all, and the
+        // disconnect of one would cancel the writes of the others.
+        let skips_pacing = matches!(&request, DurableRequest::Write(batch) if batch.commands.len() <= BATCH_BYTES_MAX);
+        let wait = WaitPolicy { skips_pacing, leader_epoch, ..WaitPolicy::default() };
+        let is_txn = matches!(request, DurableRequest::Txn(_));
+        let writes = request.writes();
         let may_use_log = !matches!(request, DurableRequest::TryRead(_));
+        let durable = Self { group, writes, may_use_log, is_txn, wait };
         let call = match request {
             DurableRequest::Write(batch) => Call::write(Op::Batch(batch)),
             // Without the log's time, a local read cannot tell which keys have expired. So the read is logged.
@@ -91,8 +132,10 @@ impl DurableCall {
             // Any linearizable read waits until this member has caught up. The content of the response is not used.
             DurableRequest::CatchUp => Call::read::<CacheStore>(Query::Ownership),
             DurableRequest::Stats => Call::read_local::<CacheStore>(Query::Stats),
+            DurableRequest::Txn(call) => return (durable, call.into_call(group)),
+            DurableRequest::InTerm(..) => unreachable!("a request has one term"),
         };
-        (Self { group, writes, may_use_log }, call.in_group(group))
+        (durable, call.in_group(group))
     }
 
     /// Handles the result of the last call. Returns the request's result, or another call to make.
@@ -100,6 +143,9 @@ impl DurableCall {
     /// # Panics
     /// If `result` belongs to a different call.
     pub fn answered(&self, result: Result<Reply, RequestError>) -> ControlFlow<DurableResult, Call> {
+        if self.is_txn {
+            return Break(DurableResult::Txn(Box::new(result.into())));
+        }
         Break(match result.map(Reply::downcast) {
             // `NeedsLog` is a read that the replica cannot serve without a log entry. A `TryRead` then gets no
             // replies, and any other read is resent as a write.
@@ -116,6 +162,10 @@ impl DurableCall {
             Ok(Some(CacheReply::Catalog(version, encoded))) => DurableResult::Catalog(version, encoded),
             Ok(Some(CacheReply::Ownership(_) | CacheReply::Done)) => DurableResult::Step(StepResult::Done),
             Ok(other) => unreachable!("unexpected response {other:?}"),
+            // The data group has another leader by now, or has moved away.
+            Err(RequestError::NotLeader | RequestError::NotHosted(_)) if self.group != FIRST_GROUP => {
+                DurableResult::NotRun
+            }
             Err(error) if self.writes && is_in_doubt(&error) => DurableResult::Unknown,
             // For example, a required archive lags. Redis has this code for writes that it cannot persist.
             Err(RequestError::Exhausted(reason)) => DurableResult::Rejected(format!("MISCONF {reason}")),
@@ -124,21 +174,24 @@ impl DurableCall {
     }
 }
 
-fn of_event(group: GroupId, event: cache::Event) -> Input {
-    match event {
-        cache::Event::Changed(keys) => Input::DurableChanges(keys),
-        cache::Event::Ready(keys) => Input::DurableReady(keys),
-        cache::Event::Installed => Input::DurableInstalled,
+fn of_event(group: GroupId, event: cache::Event) -> Option<Input> {
+    Some(match event {
+        cache::Event::Changed(keys) => Input::DurableChanges(group, keys),
+        cache::Event::Ready(keys) => Input::DurableReady(group, keys),
+        cache::Event::ChangeCount(count) => Input::ChangeCount(group, count),
+        cache::Event::Installed if group == FIRST_GROUP => Input::DurableInstalled,
+        // Only a follower installs a snapshot, and its clients use the owner.
+        cache::Event::Installed => return None,
         cache::Event::Ownership(ownership) => Input::Ownership(group, ownership),
         cache::Event::Marked(keys) => Input::Marked(group, keys),
         cache::Event::Begin(epoch) => Input::Begin(group, epoch),
         cache::Event::Prepare(id, txn) => Input::Prepare(id, txn),
         cache::Event::Proposed(id) => Input::Proposed(id),
-        cache::Event::Published(publications) => Input::Published(publications),
+        cache::Event::Published(publications) => Input::Published(group, publications),
         cache::Event::RestoreLocks(epoch, id, txn) => Input::RestoreLocks(epoch, id, txn),
         cache::Event::Released => Input::DurableReleased(group),
         cache::Event::Conclude(id, succeeded) => Input::Conclude(id, succeeded),
-    }
+    })
 }
 
 fn member(record: &MemberRecord) -> Member {

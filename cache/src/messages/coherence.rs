@@ -7,6 +7,7 @@
 use bytes::Bytes;
 use prost::Message;
 
+use crate::ChangedKeys;
 use crate::{Batch, Command};
 
 /// A member's request for a near-cache entry. The owner fills in the entry and sends it back.
@@ -56,6 +57,15 @@ pub(crate) struct Changes {
 }
 
 impl Changes {
+    /// Converts a keyspace's report.
+    pub(crate) fn of(keys: ChangedKeys) -> Vec<Self> {
+        let mut list = Vec::new();
+        for (key, by) in keys.into_changes() {
+            Self::append(&mut list, key, by);
+        }
+        list
+    }
+
     /// Adds a key, or all keys. Consecutive changes by the same client share an element.
     pub(crate) fn append(list: &mut Vec<Self>, key: Option<Bytes>, by: Option<TrackerId>) {
         let mut last = list.pop_if(|last| last.by == by).unwrap_or(Self { by, ..Self::default() });

@@ -4,11 +4,13 @@
 //! members.
 
 mod coherence;
+mod forwarding;
 mod pubsub;
 mod scripts;
 mod settings;
 mod shell;
 mod source;
+mod txn_calls;
 mod wire;
 
 use triune_transport::{GroupId, Nanos};
@@ -16,6 +18,7 @@ use triune_transport::{GroupId, Nanos};
 pub(crate) use self::coherence::{
     Changes, NearCacheRequest, REQUEST_BYTES_MAX, Recall, TrackerId, VALUE_BYTES_MAX, cacheable_key,
 };
+pub(crate) use self::forwarding::{ReadyKeys, Request, Response, Usage};
 pub(crate) use self::pubsub::{Boundary, BoundaryKind, Interest, Kind, Topic, matching, publications};
 pub(crate) use self::scripts::{CallStats, Context, Denied, Report, ScriptNotification, named_scripts};
 pub(crate) use self::settings::{CLIENT_BYTES_MIN, RESERVED_PART, reply_bytes_max, value_bytes_max};
@@ -23,12 +26,13 @@ pub use self::settings::{Capacities, ProcessUsage, Settings, Tuning};
 pub(crate) use self::shell::Departure;
 pub use self::shell::{
     Client, ClientKind, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow, Lease,
-    Member, MemoryUsage, Mode, Reading, UserRequest, UserResult,
+    Leases, Member, MemoryUsage, Mode, Reading, UserRequest, UserResult,
 };
 pub use self::source::{Load, SourceEvent, SourceValue};
+pub use self::txn_calls::{TxnCall, TxnResult};
 pub(crate) use self::wire::{
     Action, ChunkAck, ChunkMessage, ChunkProbe, ClientListQuery, ClientListResponse, ConfigUpdate, Envelope, Job,
-    Reply, Status, ToClients, ToOwner, Usage, for_each_command,
+    Reply, Status, ToClients, ToOwner, for_each_command,
 };
 pub(crate) use crate::model::publication::Publication;
 pub(crate) use crate::store::txn::TxnId;

@@ -106,6 +106,9 @@ pub(crate) struct Report {
     /// How long the job ran at the leader, without its waits for a round and for the commit.
     #[prost(uint64, tag = "4")]
     pub(crate) run_nanos: u64,
+    /// The scripts on the standalone port that declared keys of at most one slot, and used a key outside it.
+    #[prost(uint64, tag = "5")]
+    pub(crate) cross_slot_scripts: u64,
 }
 
 /// The calls of one command that had the same outcome.

@@ -17,8 +17,6 @@ pub struct Settings {
     pub node: NodeId,
     /// A random number that differs at every start. It seeds hash tables and identifies links.
     pub seed: u64,
-    /// The number of consensus groups. It is the same on all members.
-    pub groups: u32,
     /// The classes that a new cluster gets, and that empty databases change to when this member begins to own group 0.
     /// With `None` a new cluster has only durable databases, and nothing changes.
     pub classes: Option<Classes>,

@@ -1,13 +1,15 @@
 //! The types that a [`Server`](crate::api::server::Server) and its shell exchange, apart from
 //! [`Input`](crate::api::server::Input) and [`Effect`](crate::api::server::Effect) themselves.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos, NodeId};
 
+use super::txn_calls::{TxnCall, TxnResult};
 use crate::model::acl::{Password, Subject, Update, User};
-use crate::model::partition::{GROUPS_MAX, Step, StepResult};
+use crate::model::partition::{Step, StepResult};
 use crate::store::txn::{Scripts, Watched};
 use crate::{Batch, DATABASES, Loan, Replies, Stats, parse_int};
 
@@ -21,7 +23,7 @@ pub trait Clock {
 }
 
 /// The state of a [`Clock`] at one moment.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Reading {
     /// Monotonic time. It must advance while the process or the machine is suspended.
     pub now: Nanos,
@@ -29,9 +31,8 @@ pub struct Reading {
     pub unix_ms: u64,
     /// The wall-clock time minus `unix_ms`.
     pub wall_offset_ms: i64,
-    /// This member's lease in each group. `None` if it does not lead or has released its lease, or if the group is
-    /// quiescent.
-    pub leases: [Option<Lease>; GROUPS_MAX],
+    /// This member's leases.
+    pub leases: Leases,
 }
 
 impl Reading {
@@ -41,7 +42,23 @@ impl Reading {
     }
 
     pub(crate) fn lease(&self, group: GroupId) -> Option<Lease> {
-        *self.leases.get(group.0 as usize)?
+        self.leases.0.get(&group).copied()
+    }
+}
+
+/// A member's lease in each group. It has none if it does not lead or has released its lease, or if the group is
+/// quiescent. Cloning is cheap.
+#[derive(Clone, Debug, Default)]
+pub struct Leases(Arc<BTreeMap<GroupId, Lease>>);
+
+impl Leases {
+    /// Replaces the lease of a group, and returns the previous one.
+    pub fn set(&mut self, group: GroupId, lease: Option<Lease>) -> Option<Lease> {
+        let leases = Arc::make_mut(&mut self.0);
+        match lease {
+            Some(lease) => leases.insert(group, lease),
+            None => leases.remove(&group),
+        }
     }
 }
 
@@ -175,6 +192,23 @@ pub enum DurableRequest {
     Step(Step),
     /// Wait until this member has applied all that is committed, then respond with [`StepResult::Done`].
     CatchUp,
+    /// Make this call of a transaction's coordinator.
+    Txn(Box<TxnCall>),
+    /// Make the request only if this member still leads in this term, and never pass it on to a later leader. Its client is
+    /// connected elsewhere, and may have given up by then.
+    InTerm(u64, Box<Self>),
+}
+
+impl DurableRequest {
+    /// Whether the request may have an effect.
+    pub(crate) fn writes(&self) -> bool {
+        match self {
+            Self::Write(_) | Self::Step(_) => true,
+            Self::Txn(call) => call.writes(),
+            Self::InTerm(_, request) => request.writes(),
+            _ => false,
+        }
+    }
 }
 
 /// The outcome of a [`DurableRequest`] or a [`CommitRequest`].
@@ -195,6 +229,10 @@ pub enum DurableResult {
     Stats(Box<Stats>),
     /// The response to `Step` and `CatchUp`.
     Step(StepResult),
+    /// The response to `Txn`.
+    Txn(Box<TxnResult>),
+    /// The request had no effect, because its data group is between two owners. Retry it at the next one.
+    NotRun,
     /// The request had no effect. The client gets this error, given without the leading `-`.
     Rejected(String),
     /// Like `Rejected`, for a [`CommitRequest`] that its user may not make.
@@ -318,6 +356,10 @@ pub struct Counters {
     pub memory_losses: u64,
     /// Failed logins, and commands denied by ACLs.
     pub denied: u64,
+    /// Requests that get `CROSSSLOT` if their slots are in different groups.
+    pub cross_slot_requests: u64,
+    /// The first few kinds of those requests, mostly as the names of their commands.
+    pub cross_slot_examples: [Option<&'static str>; 4],
 }
 
 /// The memory that a member limits, in bytes.

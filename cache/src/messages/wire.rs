@@ -12,17 +12,19 @@ use prost::{Enumeration, Message, Oneof};
 
 use super::Publication;
 use super::coherence::{Changes, NearCacheRequest, Recall};
+use super::forwarding::{ReadyKeys, Request, Response, Usage};
 use super::pubsub::{Boundary, Interest};
 use super::scripts::{Context, Report, ScriptNotification};
 use crate::model::partition::Chunk;
+use crate::model::partition::Layout;
 use crate::{Batch, Command, Parser, Stats};
 
 /// One message on a link. Exactly one field is set.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Envelope {
-    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33, 34")]
+    #[prost(oneof = "ToOwner", tags = "1, 2, 3, 20, 30, 31, 32, 33, 34, 44, 45")]
     pub(crate) to_owner: Option<ToOwner>,
-    #[prost(oneof = "ToClients", tags = "8, 9, 10, 21, 35, 36, 37, 38, 39, 40")]
+    #[prost(oneof = "ToClients", tags = "8, 9, 10, 21, 35, 36, 37, 38, 39, 40, 46, 47, 48, 49")]
     pub(crate) to_clients: Option<ToClients>,
 }
 
@@ -32,7 +34,8 @@ pub(crate) enum ToOwner {
     /// Commands to run. A job gets exactly one [`Reply`], unless the term ends.
     #[prost(message, tag = "1")]
     Job(Job),
-    /// Cancels the job with this call number with [`Status::NotRun`], if it still waits to run or is blocked.
+    /// Cancels the job or the request with this call number, if it still waits to run or is blocked. The response says that
+    /// it has not run.
     #[prost(uint64, tag = "2")]
     Cancel(u64),
     /// The member's number of subscribers for a channel or a pattern.
@@ -54,6 +57,12 @@ pub(crate) enum ToOwner {
     Sync(u64),
     #[prost(message, tag = "34")]
     ClientList(ClientListResponse),
+    /// A durable request for a data group. It gets exactly one [`Response`], unless the term ends.
+    #[prost(message, tag = "44")]
+    Request(Request),
+    /// Starts or stops [`ToClients::Ready`], which a member needs while it has commands that block on durable keys.
+    #[prost(bool, tag = "45")]
+    AwaitKeys(bool),
 }
 
 /// A message from an owner to a member.
@@ -80,6 +89,16 @@ pub(crate) enum ToClients {
     ClientList(ClientListQuery),
     #[prost(message, tag = "40")]
     Scripts(ScriptNotification),
+    #[prost(message, tag = "46")]
+    Response(Response),
+    #[prost(message, tag = "47")]
+    Ready(ReadyKeys),
+    /// A transaction has released durable keys, for which requests may wait.
+    #[prost(message, tag = "48")]
+    Released(()),
+    /// The newest layout that the owner's member knows.
+    #[prost(message, tag = "49")]
+    Layout(Layout),
 }
 
 /// A request to an owner, with all that the owner needs to know about the connection.
@@ -252,52 +271,20 @@ pub(crate) struct ChunkProbe {
     pub(crate) is_echo: bool,
 }
 
-/// The wire form of [`Stats`].
-#[derive(Clone, PartialEq, Message)]
-pub(crate) struct Usage {
-    #[prost(uint64, tag = "1")]
-    pub(crate) used_bytes: u64,
-    #[prost(uint64, tag = "2")]
-    pub(crate) hits: u64,
-    #[prost(uint64, tag = "3")]
-    pub(crate) misses: u64,
-    #[prost(uint64, tag = "4")]
-    pub(crate) expired: u64,
-    #[prost(uint64, tag = "5")]
-    pub(crate) evicted: u64,
-    /// The number of keys, indexed by database like `expires`.
-    #[prost(uint64, repeated, tag = "6")]
-    pub(crate) keys: Vec<u64>,
-    #[prost(uint64, repeated, tag = "7")]
-    pub(crate) expires: Vec<u64>,
-}
-
 impl ToClients {
     /// Whether any number of such messages can wait in a link. Replies cannot, because a connection has only one job at
     /// a time.
     pub(crate) fn can_pile_up(&self) -> bool {
         matches!(
             self,
-            Self::Publication(_) | Self::Boundary(_) | Self::Changes(_) | Self::NearCacheEntry(_) | Self::ClientList(_)
+            Self::Publication(_)
+                | Self::Boundary(_)
+                | Self::Changes(_)
+                | Self::NearCacheEntry(_)
+                | Self::ClientList(_)
+                | Self::Ready(_)
+                | Self::Released(())
         )
-    }
-}
-
-impl Usage {
-    /// Adds the stats of another group.
-    pub(crate) fn plus(mut self, other: Self) -> Self {
-        self.used_bytes += other.used_bytes;
-        self.hits += other.hits;
-        self.misses += other.misses;
-        self.expired += other.expired;
-        self.evicted += other.evicted;
-        for (sum, count) in self.keys.iter_mut().zip(other.keys) {
-            *sum += count;
-        }
-        for (sum, count) in self.expires.iter_mut().zip(other.expires) {
-            *sum += count;
-        }
-        self
     }
 }
 
@@ -320,10 +307,7 @@ impl Reply {
     }
 
     pub(crate) fn with_usage(stats: &Stats) -> Self {
-        let Stats { used_bytes, hits, misses, expired, evicted, .. } = *stats;
-        let (keys, expires) = stats.databases.iter().map(|db| (db.keys, db.expires)).unzip();
-        let usage = Usage { used_bytes, hits, misses, expired, evicted, keys, expires };
-        Self { usage: Some(Box::new(usage)), ..Self::default() }
+        Self { usage: Some(Box::new(stats.into())), ..Self::default() }
     }
 
     /// The reply to command number `index`.

@@ -8,6 +8,13 @@ pub fn slot(key: &[u8]) -> u16 {
     crc16(tag(key).unwrap_or(key)) % SLOTS
 }
 
+/// Whether any two of the keys have different slots.
+pub(crate) fn has_several_slots<'a>(keys: impl Iterator<Item = &'a [u8]>) -> bool {
+    let mut slots = keys.map(slot);
+    let first = slots.next();
+    slots.any(|other| Some(other) != first)
+}
+
 /// Returns the bytes between the first `{` and the next `}`, unless there are none.
 fn tag(key: &[u8]) -> Option<&[u8]> {
     let rest = key.get(key.iter().position(|&byte| byte == b'{')? + 1..)?;

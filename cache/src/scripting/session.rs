@@ -17,6 +17,7 @@ use super::{ScriptHost, ServerCommand};
 use crate::messages::{Context, Denied, Mode, Publication};
 use crate::model::acl::{Denial, PackedRules, Rules};
 use crate::model::error::{Error, Result, SCRIPT_DENIED};
+use crate::model::slot::has_several_slots;
 use crate::store::durable::{OVERSHOOT_BYTES_MAX, can_grow};
 use crate::{Batch, Call, Classes, Command, DATABASES, Flags, Keyspace, Watch, Writer, slot};
 
@@ -64,6 +65,8 @@ struct Script {
     has_written: bool,
     stays_in_slot: bool,
     slot: Option<u16>,
+    /// Whether a key outside `slot` is yet to be reported. The client's member counts declared keys itself.
+    reports_other_slots: bool,
 }
 
 impl Store {
@@ -157,6 +160,7 @@ impl<'a> Session<'a> {
             has_written: false,
             stays_in_slot: is_cluster && flags.is_some() && !has(ScriptFlags::ALLOW_CROSS_SLOT),
             slot: keys.first().copied().map(slot),
+            reports_other_slots: !is_cluster && !has_several_slots(keys.iter().copied()),
         };
         if declares_writes && self.script.is_out_of_memory {
             Err(Error::OOM)
@@ -259,6 +263,15 @@ impl<'a> Session<'a> {
         }
         if script.stays_in_slot && command.keys(args).map(slot).any(|slot| *script.slot.get_or_insert(slot) != slot) {
             return Err(Error::new("ERR Script attempted to access keys that do not hash to the same slot"));
+        }
+        // A script without declared keys has no slot, and runs in a group that may have none of its keys.
+        let is_elsewhere = |key| Some(slot(key)) != script.slot;
+        if script.reports_other_slots
+            && command.is_data()
+            && (command.keys(args).any(is_elsewhere) || command.reaches_any_key(args))
+        {
+            script.reports_other_slots = false;
+            self.reporter.report.cross_slot_scripts += 1;
         }
         if self.mode == Mode::Cluster && command.name == "select" {
             return Err(Error::new("ERR SELECT is not allowed in cluster mode"));

@@ -12,7 +12,11 @@ mod engine;
 pub(crate) mod txn;
 
 #[cfg(feature = "replicated")]
+pub use self::engine::KeyspaceSize;
+#[cfg(feature = "server")]
+pub(crate) use self::engine::ReplicaSizes;
+#[cfg(feature = "replicated")]
 pub use self::engine::{
-    CacheDecisions, CacheReply, CacheStore, CurrentMaxMemory, Event, Finish, Finished, Input, Limits, LoanControl, Op,
-    Query, Report, Stored, limits, rejection, rules_of,
+    CacheDecisions, CacheReply, CacheStore, CurrentMaxMemory, Event, Finish, Finished, Forwarder, Input, Limits,
+    LoanControl, Op, Query, Report, Stored, limits, rejection, rules_of,
 };

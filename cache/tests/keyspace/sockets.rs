@@ -18,12 +18,14 @@ use crate::{request, slices};
 #[ignore = "needs the cluster of tests/clients/redis/test_fuzz.py"]
 fn random_pipelines_over_sockets() {
     let setting = |name| std::env::var(name).expect(name).parse::<u64>().unwrap();
+    let ports = std::env::var("FUZZ_PORTS").expect("FUZZ_PORTS");
+    let ports: Vec<u16> = ports.split(',').map(|port| port.parse().unwrap()).collect();
     let redis = Redis::start("sockets");
     let end = Instant::now() + Duration::from_secs(setting("FUZZ_SECONDS"));
     let mut compared = 0;
     let mut failures = Vec::new();
     for seed in setting("SEED").. {
-        let port = (setting("FUZZ_PORT") + seed % 3) as u16;
+        let port = ports[seed as usize % ports.len()];
         let connect = || {
             let ours = TcpStream::connect(("127.0.0.1", port)).unwrap();
             ours.set_nodelay(true).unwrap();

@@ -1,7 +1,7 @@
 //! Transactions over keys of both classes.
 
 use bytes::Bytes;
-use triune_cache::partition::{self, SlotMap};
+use triune_cache::partition::SlotMap;
 use triune_cache::testing::{Commit, ReplyPolicy};
 use triune_cache::testing::{Durable, Stamp};
 use triune_cache::txn::{Compare, Step, StepResult, Test, Txn, TxnError, Watched};
@@ -258,9 +258,7 @@ fn a_rejection_of_permissions_names_the_key_of_a_command() {
 
 #[test]
 fn a_command_that_is_split_among_groups_gives_the_reply_of_the_whole() {
-    let mut first = Durable::default();
-    first.step(partition::Step::Rebalance(3), STAMP, ReplyPolicy::Discard);
-    let map = first.ownership().goal.clone();
+    let map = SlotMap::default().spread(&[0, 1, 2].map(GroupId));
     let mut whole = Durable::default();
     let mut groups = [(); 3].map(|()| Durable::default());
     let all = commands("8 MSET a 1 b 2 c 3 a 4; 8 MGET c x a b; 8 EXISTS a a b x; 8 DEL a b a; 8 MGET a c; 8 GET c");

@@ -80,7 +80,7 @@ fn key_events_of_both_classes_reach_a_subscriber_on_another_member() {
     replica.apply(&Batch { db: 8, commands, ..Batch::default() }, Stamp { now_ms: 1, seed: 1 }, ReplyPolicy::Discard);
     replica.expire(Stamp { now_ms: 99, seed: 2 }, 10);
     assert!(cluster.nodes[2].server.wants_durable_changes());
-    cluster.step(2, Input::DurableChanges(replica.take_changes(None).unwrap()));
+    cluster.step(2, Input::DurableChanges(FIRST_GROUP, replica.take_changes(None).unwrap()));
     cluster.expect(subscriber, &messages(8));
 }
 

@@ -50,12 +50,9 @@ pub(crate) type Conn = (usize, ConnectionId);
 impl Clock for TestClock {
     fn read(&self) -> Reading {
         let lease = if self.revoke_after_read.take() { self.lease.take() } else { self.lease.get() };
-        Reading {
-            now: self.now,
-            unix_ms: self.now.as_millis(),
-            wall_offset_ms: 0,
-            leases: std::array::from_fn(|group| lease.filter(|_| group == 0)),
-        }
+        let mut reading = Reading { now: self.now, unix_ms: self.now.as_millis(), ..Reading::default() };
+        reading.leases.set(GroupId(0), lease);
+        reading
     }
 }
 

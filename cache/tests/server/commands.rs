@@ -4,7 +4,7 @@ use triune_cache::testing::server::{DurableResult, Effect, Input, UserResult};
 use triune_cache::{Command, End, Mode, ReadyKey, Replies};
 use triune_sim::Rng;
 
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, FIRST_GROUP};
 
 #[test]
 fn a_pipeline_gets_the_same_replies_on_every_member_wherever_it_is_cut() {
@@ -54,7 +54,7 @@ fn a_durable_pop_does_not_miss_a_push_that_overtakes_its_answer() {
     let mut cluster = Cluster::new();
     let conn = cluster.connect(1);
     cluster.check(conn, "SELECT 8;BLPOP q 1", "+OK");
-    cluster.step(1, Input::DurableReady(Some(vec![ReadyKey { db: 8, key: "q".into(), elements: 1 }])));
+    cluster.step(1, Input::DurableReady(FIRST_GROUP, Some(vec![ReadyKey { db: 8, key: "q".into(), elements: 1 }])));
     for _ in 0..2 {
         let Some((_, Effect::Durable(call, ..))) = cluster.effects.pop() else { panic!("the pop was not proposed") };
         let blocked = Replies { end: End::Blocked { timeout_ms: 1000 }, ..Replies::default() };

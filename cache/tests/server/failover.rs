@@ -249,7 +249,7 @@ fn a_member_that_does_not_follow_the_log_ends_subscriptions_and_blocking_command
         cluster.check(reader, "XREAD BLOCK 0 STREAMS s 0", "");
         cluster.nodes[1].isolated = is_isolated;
         cluster.advance(3000);
-        cluster.step(1, Input::Following(FIRST_GROUP, false));
+        cluster.step(1, Input::Following(false));
         cluster.advance(200);
         cluster.expect(subscriber, "CLOSED");
         cluster.expect(popper, outcome);

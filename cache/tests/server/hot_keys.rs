@@ -7,7 +7,7 @@ use triune_cache::testing::{BatchExecution, Durable, ReplyPolicy, Stamp};
 use triune_cache::{Batch, Budget, Replies};
 use triune_sim::Rng;
 
-use crate::cluster::{Cluster, Conn};
+use crate::cluster::{Cluster, Conn, FIRST_GROUP};
 
 const MISS: &str = "FILL.GET k 1000 5000";
 /// What precedes the token in the reply to a miss.
@@ -101,7 +101,7 @@ impl Simulation {
             } else {
                 replica.apply(batch, stamp, ReplyPolicy::Discard);
             }
-            self.cluster.step(member, Input::DurableReady(replica.take_ready()));
+            self.cluster.step(member, Input::DurableReady(FIRST_GROUP, replica.take_ready()));
         }
         assert!(self.replicas.iter().all(|replica| replica.digest() == self.replicas[0].digest()));
         run.into_replies()

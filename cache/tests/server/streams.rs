@@ -3,7 +3,7 @@
 use triune_cache::testing::server::{DurableRequest, DurableResult, Effect, Input};
 use triune_cache::testing::{Durable, ReplyPolicy, Stamp};
 
-use crate::cluster::{Cluster, Conn, id};
+use crate::cluster::{Cluster, Conn, FIRST_GROUP, id};
 
 #[derive(Default)]
 struct Log {
@@ -20,7 +20,7 @@ impl Log {
             self.requests += 1;
             let replies = self.state.apply(&batch, Stamp { now_ms: 1, seed: 1 }, ReplyPolicy::Collect);
             let ready = self.state.take_ready();
-            (0..3).for_each(|member| cluster.step(member, Input::DurableReady(ready.clone())));
+            (0..3).for_each(|member| cluster.step(member, Input::DurableReady(FIRST_GROUP, ready.clone())));
             cluster.step(member, Input::Durable(call, DurableResult::Replies(replies)));
         }
         cluster.deliver();

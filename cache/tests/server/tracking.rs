@@ -61,12 +61,12 @@ fn a_client_drops_everything_when_changes_may_be_lost() {
         let reader = tracker(&mut cluster, 1, "");
         cluster.check(reader, "GET k", "_");
         // Too many ready keys are not a gap.
-        cluster.step(1, Input::DurableReady(None));
+        cluster.step(1, Input::DurableReady(FIRST_GROUP, None));
         cluster.advance(5000);
         cluster.expect(reader, "");
         match gap {
             "election" => cluster.elect(2),
-            "not following" => cluster.step(1, Input::Following(FIRST_GROUP, false)),
+            "not following" => cluster.step(1, Input::Following(false)),
             "silence" => cluster.nodes[1].isolated = true,
             "snapshot" => cluster.step(1, Input::DurableInstalled),
             _ => set_long_key(&mut cluster, writer, 1 << 20),

@@ -27,7 +27,7 @@ async fn content(request: &PageRequest) -> Result<Markup, Failure> {
     })
 }
 
-fn row(group: &Group) -> Row<5> {
+fn row(group: &Group) -> Row<6> {
     let mut cells = group.cells().map(|cell| cell.render());
     if let Some((bytes, left)) = group.bytes.zip(group.bytes_left) {
         let [.., motion] = &mut cells;

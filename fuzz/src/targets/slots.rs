@@ -1,7 +1,7 @@
 //! The logged steps of a slot move, and the records of the saved memory class.
 
 use bytes::Bytes;
-use triune_cache::partition::{GROUPS_MAX, Step};
+use triune_cache::partition::{SlotMap, Step};
 use triune_cache::testing::server::{
     Client, Clock, DurableRequest, DurableResult, Effect, Input, Lease, Reading, Server, Settings,
 };
@@ -33,7 +33,7 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
     let mut server = server();
     let mut replicas = <[Durable; 2]>::default();
     let mut records = <[Vec<Bytes>; 3]>::default();
-    for group in [0, 1].map(GroupId) {
+    for group in GROUPS {
         server.step(&Leader, Input::Leader(group, Some(NodeId::default()), 1));
         server.step(&Leader, Input::Begin(group, 1));
     }
@@ -51,8 +51,9 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
             let result = replica.step(step.clone(), STAMP, ReplyPolicy::Collect);
             if let (GroupId(0), Step::RegisterOwner(_)) = (group, step) {
                 replica.apply(&Batch { db: 8, commands: FILL.into(), ..Batch::default() }, STAMP, ReplyPolicy::Discard);
-                records[1].push(Step::Rebalance(2).into_bytes());
-                replica.step(Step::Rebalance(2), STAMP, ReplyPolicy::Collect);
+                let spread = Step::SetGoal(SlotMap::default().spread(&GROUPS));
+                records[1].push(spread.clone().into_bytes());
+                replica.step(spread, STAMP, ReplyPolicy::Collect);
             }
             server.step(&Leader, Input::Ownership(group, Box::new(replica.ownership().clone())));
             server.step(&Leader, Input::Durable(call, DurableResult::Step(result)));
@@ -68,15 +69,20 @@ pub(super) fn seeds() -> Vec<Vec<u8>> {
 }
 
 fn server() -> Server {
-    Server::new(Settings { groups: 2, classes: Some(Classes::default()), ..Settings::default() }, &Leader)
+    Server::new(Settings { classes: Some(Classes::default()), ..Settings::default() }, &Leader)
 }
 
 struct Leader;
 
 impl Clock for Leader {
     fn read(&self) -> Reading {
-        Reading { leases: [Some(Lease { epoch: 1, until: Nanos::MAX }); GROUPS_MAX], ..Reading::default() }
+        let mut reading = Reading::default();
+        for group in GROUPS {
+            reading.leases.set(group, Some(Lease { epoch: 1, until: Nanos::MAX }));
+        }
+        reading
     }
 }
 
+const GROUPS: [GroupId; 2] = [GroupId(0), GroupId(1)];
 const STAMP: Stamp = Stamp { now_ms: 1, seed: 1 };

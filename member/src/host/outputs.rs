@@ -70,7 +70,7 @@ impl OutputSink<Output> for Outputs {
             Output::OpenGroup(group) => self.jobs.push(Job::Open(group)),
             Output::DeleteGroup(group) => self.jobs.push(Job::Delete(group)),
             Output::Placement(table) => self.member_client.update_topology(|topology| topology.placement = table),
-            Output::Leader { group, leader } => {
+            Output::Leader { group, leader, .. } => {
                 self.member_client.update_topology(|topology| {
                     topology.gossiped_leaders.insert(group, leader);
                 });

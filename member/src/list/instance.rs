@@ -112,6 +112,7 @@ pub(super) trait Instance: Any + fmt::Debug + Send {
     fn revision(&self) -> i64;
     fn quota_bytes(&self) -> u64;
     fn stored_bytes(&self) -> u64;
+    fn memory_bytes(&self) -> u64;
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes);
     fn can_defer_flush(&self) -> bool;
     fn flush_overhead(&self) -> Option<usize>;
@@ -236,6 +237,10 @@ impl<E: LeaderState> Instance for E {
 
     fn stored_bytes(&self) -> u64 {
         Engine::stored_bytes(self)
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        Engine::memory_bytes(self)
     }
 
     fn on_gossip(&mut self, group: GroupId, gossip: Bytes) {

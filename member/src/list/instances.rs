@@ -245,6 +245,10 @@ impl Stores {
         self.all().map(Instance::stored_bytes).sum()
     }
 
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.all().map(Instance::memory_bytes).sum()
+    }
+
     pub(crate) fn on_gossip(&mut self, group: GroupId, gossip: &Bytes) {
         for store in self.all_mut() {
             store.on_gossip(group, gossip.clone());

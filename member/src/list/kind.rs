@@ -40,7 +40,7 @@ pub(super) struct Constants {
     pub(super) write_bytes_min: usize,
     pub(super) is_multiplexed: bool,
     pub(super) can_be_added: bool,
-    pub(super) leased_groups: u32,
+    pub(super) is_leased: bool,
     pub(super) needs_prepare: bool,
 }
 
@@ -97,7 +97,7 @@ impl<E: LeaderState> Typed<E> {
             write_bytes_min: E::WRITE_BYTES_MIN,
             is_multiplexed: E::IS_MULTIPLEXED,
             can_be_added: E::CAN_BE_ADDED,
-            leased_groups: E::LEASED_GROUPS,
+            is_leased: E::IS_LEASED,
             needs_prepare: E::Op::NEEDS_PREPARE,
         };
         Self { constants, settings: Arc::new(settings) }

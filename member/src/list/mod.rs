@@ -136,9 +136,9 @@ impl StoreList {
         self.kind(store).map(drop)
     }
 
-    /// The number of groups, from 0 on, whose leader keeps data of some store outside the log.
-    pub(crate) fn leased_groups(&self) -> u32 {
-        self.constants().map(|constants| constants.leased_groups).max().unwrap_or(0)
+    /// Whether leaders keep data of some store outside the log.
+    pub(crate) fn is_leased(&self) -> bool {
+        self.constants().any(|constants| constants.is_leased)
     }
 
     /// Whether one connection to this store can make any number of concurrent calls.

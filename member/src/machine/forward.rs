@@ -87,6 +87,9 @@ pub(crate) struct LeaderGossip {
     /// The ID of the sender's replica.
     #[prost(fixed64, tag = "7")]
     pub(crate) replica: u64,
+    /// The memory that one replica of the group takes.
+    #[prost(uint64, tag = "8")]
+    pub(crate) memory_bytes: u64,
 }
 
 /// One step of a cut. See `replicator/cut.rs`.
@@ -377,6 +380,8 @@ mod tests {
                     has_leader: true,
                 }],
                 stand_in_disks: Vec::new(),
+                spare_memory_bytes: None,
+                blocked_groups: Vec::new(),
             }),
             Forward::Version(ClusterVersion::CLUSTER_NAME),
             Forward::LeaderGossip(LeaderGossip { epoch: 3, published: "gossip".into(), ..LeaderGossip::default() }),

@@ -154,7 +154,7 @@ impl Member {
             state.on_start_alone();
         }
         let factory = Factory {
-            leased_groups: stores.leased_groups(),
+            is_leased: stores.is_leased(),
             free_bytes_min: limits.free_bytes_min,
             log_keep: limits.log_keep,
             archive: limits.archive,
@@ -574,7 +574,11 @@ fn route_request(turn: &mut Turn<'_>, state: &mut State, request: Request) {
         Request::Flushed(file) => turn.queues.state.push_back(ToState::Flushed(file)),
         Request::FlushRejected(flush) => turn.queues.state.push_back(ToState::FlushRejected(flush)),
         Request::DiskSpace(space) => turn.queues.replicator.push_back(ToReplicator::DiskSpace(space)),
-        Request::Memory(used) => turn.queues.replicator.push_back(ToReplicator::Memory(used)),
+        Request::Memory(used) => {
+            let groups = state.groups.values().filter(|group| group.stores.has_unreplicated_data());
+            let with_unreplicated_data = groups.map(|group| group.id).collect();
+            turn.queues.replicator.push_back(ToReplicator::Memory { used, with_unreplicated_data });
+        }
         Request::SnapshotRejected(rejected) => {
             turn.queues.replicator.push_back(ToReplicator::SnapshotRejected(rejected))
         }

@@ -30,6 +30,12 @@ pub(crate) struct PeerStatus {
     /// The sender's peers that could stand in for the receiver in a quorum. Empty if the receiver has enough memory.
     #[prost(fixed64, repeated, tag = "8")]
     pub(crate) stand_in_disks: Vec<u64>,
+    /// The memory that the sender can take before it is short. `None` until it is measured.
+    #[prost(uint64, optional, tag = "9")]
+    pub(crate) spare_memory_bytes: Option<u64>,
+    /// The groups that need the sender although it is short of memory. A change is sent immediately.
+    #[prost(uint32, repeated, tag = "10")]
+    pub(crate) blocked_groups: Vec<u32>,
 }
 
 /// Whether a member can accept writes and leaderships. A change is sent immediately.

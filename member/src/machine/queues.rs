@@ -131,7 +131,11 @@ pub(super) enum ToReplicator {
     /// Whether the log or a store file has found the disk full.
     DiskFull(bool),
     /// The host has measured the memory of the process.
-    Memory(MemoryUse),
+    Memory {
+        used: MemoryUse,
+        /// The groups whose leaders keep data outside the log.
+        with_unreplicated_data: Vec<GroupId>,
+    },
     PeerStatus(NodeId, PeerStatus),
     /// The groups in which this member has yet to catch up after its start.
     CatchingUp(BTreeSet<GroupId>),
@@ -356,7 +360,7 @@ pub(super) enum ToGroup {
 pub(super) struct Shortage {
     /// The level of its quorum's disks.
     pub(super) disk: DiskLevel,
-    /// Whether any of its replicas is on a member that is `MemoryLevel::Blocking`.
+    /// Whether its leader, or a voter that its quorum needs, is short of memory.
     pub(super) lacks_memory: bool,
 }
 
@@ -392,6 +396,8 @@ pub(super) enum ToFrontend {
     ShortGroups(BTreeMap<GroupId, Shortage>),
     /// The bytes that a member can write before its disk counts as low.
     SpareBytes(NodeId, u64),
+    /// The memory that a member can take before it is short.
+    SpareMemory(NodeId, u64),
     /// The other members, as this one sees them as the leader of group 0. It is sent several times a second.
     Followers(BTreeMap<NodeId, Follower>),
     /// Gossip about a data group, from the member that claims to lead it.
@@ -423,13 +429,19 @@ pub(super) struct Follower {
     pub(super) is_healthy: bool,
 }
 
-/// A new value for one field of `LeaderGossip`, about a data group that has a replica here.
+/// What one replica of a data group takes on disk and in memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ReplicaSize {
+    pub(super) stored_bytes: u64,
+    pub(super) memory_bytes: u64,
+}
+
+/// A new value for a part of `LeaderGossip`, about a data group that has a replica here.
 #[derive(Debug)]
 pub(super) enum GossipUpdate {
     /// The ID of the local replica.
     Replica(NodeId),
-    /// The size of the replica on disk.
-    StoredBytes(u64),
+    Size(ReplicaSize),
     /// The progress of the snapshot that is being sent, or `None` when that has ended.
     Transferred(Option<Transferred>),
     /// What the group's store has published for the other members.

@@ -10,6 +10,8 @@
 //! that is down keeps its groups until it counts as dead. Even then it keeps those in which its successor would give a
 //! zone the majority.
 //!
+//! A group goes only to a member that has both the disk space and the memory for a replica.
+//!
 //! The leader of group 0 calls `Plan::new`, then `balanced`, and logs the changes.
 
 #![expect(clippy::indexing_slicing, reason = "hosts and groups are named by positions that this file makes")]
@@ -29,6 +31,8 @@ pub(crate) struct Host {
     pub(crate) state: HostState,
     /// The disk space that groups may take.
     pub(crate) spare_bytes: u64,
+    /// The memory that groups may take.
+    pub(crate) spare_memory_bytes: u64,
     /// Whether the member has caught up in group 0, and is neither full nor slow. Only then can it succeed a dead voter.
     pub(crate) is_healthy: bool,
     /// Whether the member is absent, but not yet for the whole `replace_after`. It may only be restarting.
@@ -38,12 +42,25 @@ pub(crate) struct Host {
 impl Host {
     /// A running member that can accept any group.
     pub(crate) const fn up(disk: NodeId, zone: Option<String>) -> Self {
-        Self { disk, zone, state: HostState::Up, spare_bytes: u64::MAX, is_healthy: true, is_awaited: false }
+        Self {
+            disk,
+            zone,
+            state: HostState::Up,
+            spare_bytes: u64::MAX,
+            spare_memory_bytes: u64::MAX,
+            is_healthy: true,
+            is_awaited: false,
+        }
     }
 
     /// Whether the two may fail together. That includes a host and itself.
     pub(crate) fn shares_zone_with(&self, other: &Self) -> bool {
         self.disk == other.disk || (self.zone.is_some() && self.zone == other.zone)
+    }
+
+    /// Whether the member has run out of the memory that a copy of `group` needs.
+    pub(crate) const fn is_out_of_memory_for(&self, group: &Group) -> bool {
+        self.spare_memory_bytes == 0 && group.memory_bytes > 0
     }
 
     /// Whether the member does not respond, but is still waited for.
@@ -81,6 +98,8 @@ pub(crate) struct Group {
     pub(crate) is_moving: bool,
     /// The size of one replica.
     pub(crate) bytes: u64,
+    /// The memory that one replica takes.
+    pub(crate) memory_bytes: u64,
 }
 
 /// A placement that is being improved.
@@ -107,6 +126,20 @@ struct Load<'a> {
     zone: usize,
     groups: BTreeSet<usize>,
     spare_bytes: u64,
+    spare_memory_bytes: u64,
+}
+
+impl Load<'_> {
+    /// Whether the disk and the memory suffice for this many replicas of `group`.
+    const fn has_space_for(&self, group: &Group, replicas: u64) -> bool {
+        self.spare_bytes / replicas >= group.bytes && self.spare_memory_bytes / replicas >= group.memory_bytes
+    }
+
+    /// Sets aside what a replica of `group` will take.
+    const fn reserve(&mut self, group: &Group) {
+        self.spare_bytes = self.spare_bytes.saturating_sub(group.bytes);
+        self.spare_memory_bytes = self.spare_memory_bytes.saturating_sub(group.memory_bytes);
+    }
 }
 
 /// One group's preferred leadership passes from one host to another.
@@ -127,19 +160,20 @@ impl<'a> Plan<'a> {
                 Some(zone) => *zones.entry(zone).or_insert(at),
                 None => at,
             };
-            loads.push(Load { host, zone, groups: BTreeSet::new(), spare_bytes: host.spare_bytes });
+            let Host { spare_bytes, spare_memory_bytes, .. } = *host;
+            loads.push(Load { host, zone, groups: BTreeSet::new(), spare_bytes, spare_memory_bytes });
         }
         let position_of = loads.iter().enumerate().map(|(at, load)| (load.host.disk, at)).collect();
         let targets = groups.iter().map(|group| group.target.clone()).collect();
         let mut plan =
             Self { hosts: loads, all_hosts: hosts, position_of, before: groups, targets, changed: Vec::new() };
-        for (group, Group { incoming, bytes, .. }) in groups.iter().enumerate() {
+        for (group, before) in groups.iter().enumerate() {
             for host in plan.members_of(group) {
                 let load = &mut plan.hosts[host];
                 load.groups.insert(group);
                 // The copy will need this space, but has not taken it yet.
-                if incoming.contains(&load.host.disk) {
-                    load.spare_bytes = load.spare_bytes.saturating_sub(*bytes);
+                if before.incoming.contains(&load.host.disk) {
+                    load.reserve(before);
                 }
             }
         }
@@ -193,6 +227,13 @@ impl<'a> Plan<'a> {
         begun
     }
 
+    /// Whether a running member could take a replica of `group`, if it had more memory left after the planned moves.
+    pub(crate) fn lacks_memory_for(&self, group: &Group) -> bool {
+        let others = self.hosts.iter().filter(|load| !group.target.contains(&load.host.disk));
+        let mut able = others.filter(|load| load.host.state == HostState::Up && load.spare_bytes >= group.bytes);
+        able.any(|load| load.spare_memory_bytes < group.memory_bytes)
+    }
+
     fn differing(&self) -> impl Iterator<Item = usize> {
         self.changed.iter().copied().filter(|group| self.targets[*group] != self.before[*group].target)
     }
@@ -204,7 +245,9 @@ impl<'a> Plan<'a> {
             let host = self.position_of.get(disk).map(|host| self.hosts[*host].host);
             let is_leaving = host.is_none();
             let cannot_receive = |host: &Host| {
-                matches!(host.state, HostState::Lost | HostState::Dead) || (host.spare_bytes == 0 && before.bytes > 0)
+                matches!(host.state, HostState::Lost | HostState::Dead)
+                    || (host.spare_bytes == 0 && before.bytes > 0)
+                    || host.is_out_of_memory_for(before)
             };
             // A move whose receiver is lost or full would never end, so it gets another receiver.
             let is_stuck = before.incoming.contains(disk) && host.is_some_and(cannot_receive);
@@ -295,7 +338,7 @@ impl<'a> Plan<'a> {
             !self.before[group].is_moving
                 && self.may_take(group, taker)
                 // Groups grow, and this move is optional. So the recipient needs space for twice the group's size.
-                && self.hosts[taker].spare_bytes / 2 >= self.before[group].bytes
+                && self.hosts[taker].has_space_for(&self.before[group], 2)
                 && self.voters_in_zone(group, taker, disk) <= self.voters_in_zone(group, donor, disk)
         };
         let found = takers.into_iter().find_map(|taker| Some((*groups.iter().find(|it| fits(**it, taker))?, taker)));
@@ -388,7 +431,7 @@ impl<'a> Plan<'a> {
 
     fn may_take(&self, group: usize, host: usize) -> bool {
         let load = &self.hosts[host];
-        self.is_up(host) && !load.groups.contains(&group) && load.spare_bytes >= self.before[group].bytes
+        self.is_up(host) && !load.groups.contains(&group) && load.has_space_for(&self.before[group], 1)
     }
 
     fn is_up(&self, host: usize) -> bool {
@@ -426,7 +469,7 @@ impl<'a> Plan<'a> {
         }
         if let Some(new) = new.map(|new| &mut self.hosts[new]) {
             new.groups.insert(group);
-            new.spare_bytes -= self.before[group].bytes;
+            new.reserve(&self.before[group]);
         }
         self.touch(group);
     }

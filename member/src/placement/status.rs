@@ -1,5 +1,7 @@
 //! The response to `Call::Placement`: where each group is, and the progress of its move. `triune group list` shows it.
 
+use std::collections::BTreeMap;
+
 use triune_transport::{GroupId, NodeId};
 
 use super::Throttle;
@@ -13,6 +15,8 @@ pub struct PlacementStatus {
     pub throttle: Throttle,
     /// Whether the planner wants no further move or change of a preferred leader, and none is in progress.
     pub is_balanced: bool,
+    /// The memory that each member can take before it is [short](crate::memory), as it has last reported.
+    pub spare_memory_bytes: BTreeMap<NodeId, u64>,
 }
 
 /// Where one group is. Members appear as their disk IDs.
@@ -28,6 +32,8 @@ pub struct GroupPlacement {
     pub target: Option<Vec<NodeId>>,
     /// The size of one replica of a data group, if its leader has reported it.
     pub bytes: Option<u64>,
+    /// The memory that such a replica takes.
+    pub memory_bytes: Option<u64>,
     /// The progress of the snapshot that the leader is sending, if any.
     pub transferred: Option<Transferred>,
     /// Why a necessary move has not begun or cannot continue.
@@ -56,4 +62,6 @@ pub enum Wait {
     Unreachable(NodeId),
     /// No running member without a replica has free space for one. Add a member, or free some space.
     DiskSpace,
+    /// No running member without a replica has the memory for one. Add a member, or delete some data.
+    Memory,
 }

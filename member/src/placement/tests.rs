@@ -171,6 +171,63 @@ fn a_copy_in_progress_has_a_claim_on_its_disk() {
     assert_eq!(Plan::new(&hosts, &groups, 3).changes().count(), 0);
 }
 
+/// Two groups of 100 bytes of memory on the members 1 to 3.
+fn in_memory() -> Vec<Group> {
+    founded(&hosts(3, 0), 2).into_iter().map(|group| Group { memory_bytes: 100, ..group }).collect()
+}
+
+#[test]
+fn a_member_gets_only_the_groups_that_fit_into_its_memory() {
+    let groups = in_memory();
+    let mut hosts = hosts(4, 0);
+    hosts[0].state = HostState::Leaving;
+    for (spare_memory_bytes, moves) in [(99, 0), (199, 1), (200, 2)] {
+        hosts[3].spare_memory_bytes = spare_memory_bytes;
+        let plan = Plan::new(&hosts, &groups, 3);
+        assert_eq!(plan.changes().count(), moves);
+        assert!(moves == 2 || plan.lacks_memory_for(&groups[1]));
+    }
+
+    hosts[3].spare_bytes = 9;
+    assert!(!Plan::new(&hosts, &groups, 3).lacks_memory_for(&groups[1]), "it lacks disk space");
+}
+
+#[test]
+fn a_group_passes_over_a_member_without_memory_for_one_that_has_it() {
+    let mut groups = in_memory();
+    let mut hosts = hosts(5, 0);
+    hosts[0].state = HostState::Dead;
+    hosts[3].spare_memory_bytes = 99;
+    settle(&hosts, &mut groups, 3);
+    for group in groups {
+        assert_eq!(BTreeSet::from_iter(group.target), [2, 3, 5].map(NodeId).into());
+    }
+}
+
+#[test]
+fn balancing_leaves_memory_for_a_group_to_double() {
+    let mut hosts = hosts(4, 0);
+    for (spare_memory_bytes, copies) in [(199, 0), (200, 1)] {
+        hosts[3].spare_memory_bytes = spare_memory_bytes;
+        assert_eq!(settle(&hosts, &mut in_memory(), 3), copies);
+    }
+}
+
+#[test]
+fn a_copy_in_progress_has_a_claim_on_memory_and_goes_elsewhere_if_that_runs_out() {
+    let mut groups = in_memory();
+    groups[0].target = [2, 3, 4].map(NodeId).into();
+    groups[0].incoming = vec![NodeId(4)];
+    groups[0].is_moving = true;
+    let mut hosts = hosts(5, 0);
+    hosts[0].state = HostState::Leaving;
+    hosts[3].spare_memory_bytes = 150;
+    assert_eq!(Plan::new(&hosts[..4], &groups, 3).changes().count(), 0);
+
+    hosts[3].spare_memory_bytes = 0;
+    assert_eq!(Plan::new(&hosts, &groups, 3).changes().next().unwrap().1, [2, 3, 5].map(NodeId));
+}
+
 #[test]
 fn a_move_to_a_lost_member_goes_elsewhere() {
     let mut hosts = hosts(4, 0);

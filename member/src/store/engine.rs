@@ -74,9 +74,9 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     /// Whether one connection can make any number of concurrent calls. Such calls get only a part of the member's
     /// capacity.
     const IS_MULTIPLEXED: bool = false;
-    /// The number of groups, from 0 on, whose leader keeps data of this store outside the log. The leader's process then
+    /// Whether a group's leader keeps data of this store outside the log. The leader's process then
     /// gets `Output::Lease` (see `Request::Lease`), and `Output::HandOver` before a planned change of leader.
-    const LEASED_GROUPS: u32 = 0;
+    const IS_LEASED: bool = false;
     /// The tables that [`Self::open_file`] needs for itself. They are not part of the state.
     const FILE_TABLES: &'static [Table] = &[];
 
@@ -233,6 +233,11 @@ pub trait Engine: Sized + fmt::Debug + Send + 'static {
     }
     /// The bytes that a replica of this store takes on disk. The sum over the stores of a data group decides where it fits.
     fn stored_bytes(&self) -> u64 {
+        0
+    }
+    /// The memory that a replica of this store takes. Like [`Self::stored_bytes`], it is called after every batch of
+    /// entries, so it must be quick.
+    fn memory_bytes(&self) -> u64 {
         0
     }
     /// Handles what the leader of a data group has [published](Context::publish). Every store of group 0 gets it.

@@ -172,7 +172,7 @@ enum Action {
     ClusterName(cluster_name::Options),
     /// Show or set the log level at runtime
     LogLevel(log_level::Options),
-    /// List the cache's hash slots, or move them between groups
+    /// List the cache's hash slots, spread them over the data groups, or move them
     #[command(subcommand)]
     Slots(slots::Action),
     /// Manage change data capture from SQL databases

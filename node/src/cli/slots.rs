@@ -1,22 +1,25 @@
 //! `triune slots`: shows and changes the slot map, which assigns each of the cache's 16,384 slots to a group.
 //!
-//! A change only sets the target map. The cluster migrates the keys in the background, so the command may be
-//! interrupted.
+//! A change prints its plan and sets the goal. The cluster migrates the keys in the background, so the command may be
+//! interrupted, and run again.
 
 use std::ops::RangeInclusive;
 use std::process::ExitCode;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use triune_cache::{SLOTS, slot};
+use triune_console::{size, utc};
 
 use super::admin::AdminClient;
 use super::client::Target;
+use super::group::follow::{MoveDisplay, SILENCE_MAX};
 use super::listing::{Format, Listing};
 use super::output::print_line;
-use crate::admin::api::types::{Empty, MoveSlots, SlotMove, Slots, path};
-use crate::progress::{self, Unit};
+use super::table::Table;
+use crate::admin::api::types::{
+    ArrangeSlots, CrossSlotRequests, MemberKeys, MoveSlots, SlotHolders, SlotMove, SlotPlan, Slots, path,
+};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Action {
@@ -38,13 +41,18 @@ pub(super) enum Action {
         #[command(flatten)]
         options: Options,
     },
-    /// Distribute the slots evenly across all groups. Outside MULTI, a command or script can then use only keys of one
-    /// group. This may undo earlier moves
-    Rebalance(Options),
+    /// Distribute the slots evenly over the data groups, so that each key is on three members. Adds data groups if there
+    /// are none. Keys that are used together then need the same {tag}; see --dry-run
+    Spread(Options),
+    /// Move all slots to group 0, so that every member stores every durable key
+    Gather(Options),
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Options {
+    /// Print the plan without changing anything
+    #[arg(long)]
+    dry_run: bool,
     /// Return without waiting for the migration to complete
     #[arg(long)]
     no_wait: bool,
@@ -55,42 +63,147 @@ pub(super) struct Options {
 }
 
 pub(super) async fn run(action: Action) -> anyhow::Result<ExitCode> {
-    let (slots, format) = match action {
-        Action::List { format, target } => (AdminClient::new(&target).get(path::SLOTS).await?, format),
-        Action::Move { slots, to, options } => {
-            let request = MoveSlots { first: *slots.start(), last: *slots.end(), to };
-            (change(path::SLOTS_MOVE, &request, &options).await?, options.format)
+    let text = match action {
+        Action::List { format, target } => {
+            let slots: Slots = AdminClient::new(&target).get(path::SLOTS).await?;
+            if format.json { serde_json::to_string(&slots)? } else { describe(&slots) }
         }
-        Action::Rebalance(options) => (change(path::SLOTS_REBALANCE, &Empty {}, &options).await?, options.format),
+        Action::Move { slots, to, options } => {
+            let request = MoveSlots { first: *slots.start(), last: *slots.end(), to, dry_run: options.dry_run };
+            change(path::SLOTS_MOVE, &request, &options).await?
+        }
+        Action::Spread(options) => {
+            change(path::SLOTS_SPREAD, &ArrangeSlots { dry_run: options.dry_run }, &options).await?
+        }
+        Action::Gather(options) => {
+            change(path::SLOTS_GATHER, &ArrangeSlots { dry_run: options.dry_run }, &options).await?
+        }
     };
-    print_line(&if format.json { serde_json::to_string(&slots)? } else { describe(&slots) });
+    print_line(&text);
     Ok(ExitCode::SUCCESS)
 }
 
-/// Changes the target map, and waits until all keys have moved unless the options say otherwise.
-async fn change(path: &str, request: &impl serde::Serialize, options: &Options) -> anyhow::Result<Slots> {
+/// Requests a change, prints its plan, and waits for it unless the options say otherwise. Returns the closing line.
+async fn change(path: &str, request: &impl serde::Serialize, options: &Options) -> anyhow::Result<String> {
     let mut admin = AdminClient::new(&options.target);
     let mut slots: Slots = admin.post(path, request).await?;
-    if slots.is_spread {
-        eprintln!("{SPREAD_NOTICE}");
+    let plan = slots.plan.take();
+    let moving = plan.as_ref().filter(|plan| plan.slots > 0);
+    if let Some(plan) = moving
+        && !options.format.json
+    {
+        print_line(&format!("{}\n", describe_plan(plan)));
     }
-    if options.no_wait {
-        return Ok(slots);
+    let was_in_place = moving.is_none() && slots.moves.is_empty();
+    if !options.dry_run && !options.no_wait {
+        slots = follow(&mut admin, slots).await?;
     }
 
-    let total = slots_left(&slots);
-    let bar = progress::bar("moving", Unit::Count("slots"), Some(total));
+    if options.format.json {
+        return Ok(serde_json::to_string(&Slots { plan, ..slots })?);
+    }
+    let closing = if was_in_place {
+        "The slots are already in place."
+    } else if options.dry_run {
+        "Nothing was changed."
+    } else if options.no_wait {
+        "The slots are moving. Follow them with `triune slots list`."
+    } else {
+        "The slots have moved."
+    };
+    Ok(closing.to_owned())
+}
+
+/// Returns the first state without moves. They can take hours, so this outlasts elections and restarts.
+async fn follow(admin: &mut AdminClient, mut slots: Slots) -> anyhow::Result<Slots> {
+    let mut display = MoveDisplay::new("moving", "slots");
+    let began_at = Instant::now();
+    let mut answered_at = began_at;
     while let Some(next) = slots.moves.first() {
-        bar.set_position(total.saturating_sub(slots_left(&slots)));
-        bar.set_message(describe_move(next));
+        let left = slots.moves.iter().map(|pending| pending.count).sum();
+        let blocked_reason = slots.blocked_reason.clone().filter(|_| began_at.elapsed() > FIRST_ELECTION_TIME);
+        display.update(left, describe_move(next), blocked_reason);
         tokio::time::sleep(POLL_INTERVAL).await;
-        slots = admin.get(path::SLOTS).await.context("the move continues; follow it with `triune slots list`")?;
+        match admin.get(path::SLOTS).await {
+            Ok(newer) => {
+                slots = newer;
+                answered_at = Instant::now();
+            }
+            Err(error) if answered_at.elapsed() < SILENCE_MAX => slots.blocked_reason = Some(format!("{error:#}")),
+            Err(error) => return Err(error.context("the move continues; follow it with `triune slots list`")),
+        }
     }
     Ok(slots)
 }
 
-fn slots_left(slots: &Slots) -> u64 {
-    slots.moves.iter().map(|pending| pending.count).sum()
+fn describe_plan(plan: &SlotPlan) -> String {
+    let SlotPlan { slots, new_groups, before, after, members, cross_slot } = plan;
+    let mut lines = vec![format!(
+        "Moving {}: the cache is in {}, and will be in {}.",
+        counted(*slots, "slot"),
+        describe_holders(before),
+        describe_holders(after)
+    )];
+    if *new_groups > 0 {
+        lines.push(format!("This adds {new_groups} data groups, which new topics use too. They cannot be removed."));
+    }
+    lines.push(format!(
+        "The keys tolerate the failure of {} now, and of {} afterwards.",
+        counted(before.failures_tolerated as u64, "member"),
+        after.failures_tolerated
+    ));
+    if after.groups == [0] {
+        lines.push("Every transaction will take one log round, and a command can use any keys.".to_owned());
+    } else if before.groups == [0] {
+        lines.push(
+            "A transaction with cache keys and other groups or stores will take three log rounds, not one.".to_owned(),
+        );
+    }
+    if after.groups.len() > before.groups.len() {
+        lines.extend(CROSS_SLOT_RULES.map(str::to_owned));
+        lines.push(describe_cross_slot(cross_slot));
+    }
+
+    let row = |member: &MemberKeys| {
+        let [keys_before, keys_after] = [member.keys_before, member.keys_after].map(|keys| keys.to_string());
+        [
+            member.name.clone(),
+            keys_before,
+            keys_after,
+            size(member.memory_bytes_before),
+            size(member.memory_bytes_after),
+        ]
+    };
+    let table = Table::of(["Member", "Keys", "Keys after", "Memory", "Memory after"], members.iter().map(row));
+    format!("{}\n\n{table}", lines.join("\n  - "))
+}
+
+fn describe_holders(holders: &SlotHolders) -> String {
+    let members = counted(holders.members as u64, "member");
+    match &holders.groups[..] {
+        [group] => format!("group {group} on {members}"),
+        groups => format!("{} groups on {members}", groups.len()),
+    }
+}
+
+fn describe_cross_slot(seen: &CrossSlotRequests) -> String {
+    let mut text = match seen.requests {
+        0 => "This cluster has seen no request that would fail.".to_owned(),
+        count => format!(
+            "This cluster has seen {} that would fail: {}.",
+            counted(count, "request"),
+            seen.examples.join(", ")
+        ),
+    };
+    text += &format!("\n    Each member counts from its start, the last since {} UTC.", utc(seen.since_ms));
+    if !seen.unreachable.is_empty() {
+        text += &format!(" These did not respond: {}.", seen.unreachable.join(", "));
+    }
+    text
+}
+
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 fn describe(slots: &Slots) -> String {
@@ -102,6 +215,9 @@ fn describe(slots: &Slots) -> String {
     let mut text = listing.to_table().to_string();
     for pending in &slots.moves {
         text += &format!("\n{}: {}", pending.state, describe_move(pending));
+    }
+    if let Some(reason) = &slots.blocked_reason {
+        text += &format!("\nblocked: {reason}");
     }
     text
 }
@@ -121,12 +237,10 @@ fn parse_slots(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
     }
 }
 
-const SPREAD_NOTICE: &str = "\
-The slots are being spread over several groups. For Redis clients this means:
-  - A command or script with keys of several groups fails with CROSSSLOT, also on the plain Redis port. Give keys
-    that are used together the same {tag}. Most job queues and session stores do not, unless they are set up for Redis Cluster.
-    Inside MULTI, such a command works in the durable databases.
-  - KEYS, SCAN, DBSIZE and FLUSHDB are no longer atomic, and SWAPDB fails.
-  - A MULTI with keys of several groups is slower, and allows only GET, SET and deletions in memory databases.
-To undo it, run `triune slots move 0-16383 --to 0`.";
+const CROSS_SLOT_RULES: [&str; 2] = [
+    "A script, or a command outside MULTI, will fail with CROSSSLOT unless its keys share a {tag}, on both Redis ports.",
+    "SWAPDB and SORT with patterns will fail. KEYS, SCAN, DBSIZE and FLUSHDB will not be atomic, and fail in MULTI.",
+];
+/// Groups that were just added have no leader for this long, which needs no explanation.
+const FIRST_ELECTION_TIME: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

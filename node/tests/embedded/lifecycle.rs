@@ -15,7 +15,7 @@ async fn a_wrong_configuration_is_an_error() {
     let taken = taken.local_addr().unwrap();
     for (config, text) in [
         (config().set("etcd.adr", "x"), "did you mean etcd.addr?"),
-        (config().set("node.groups", 0), "from 1 to 1024"),
+        (config().set("mq.partitions_default", 0), "from 1 to 10000"),
         (config().peers([("b", "127.0.0.1:1")]), "does not list this member"),
         (config().join([""; 0]), "at least one peer"),
         (config().root_password_file(""), "expected a path"),

@@ -12,6 +12,7 @@ use triune_cache::partition::{Span, Step};
 use triune_cache::store::{self as cache_store, CacheReply, CacheStore};
 use triune_listener::requests::{AuditFrom, AuditKind, AuditLog, AuditQuery};
 use triune_member::api::{Call, Consistency};
+use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::users::{self, Permission, Role, User};
 use triune_mq::CommitOffset;
 use triune_mq::store::{end_offset, requests};
@@ -20,7 +21,6 @@ use triune_node::{
     Client, Consumer, Error, ErrorKind, FailedGuard, LocalCluster, LocalClusterBuilder, Node, Outcome, PlainStore,
     Record, RowError, Rows, Txn,
 };
-use triune_transport::GroupId;
 use triune_txn::global::{Branch, Transaction};
 
 use self::stock::{Change, Stock, StockError};
@@ -60,7 +60,7 @@ async fn a_conflict_names_the_guard_that_is_false() {
 
 #[tokio::test]
 async fn a_veto_changes_no_store_in_any_group() {
-    for cluster in [start(one_member()).await, with_cache_in_another_group().await] {
+    for cluster in [start(one_member()).await, with_cache_in_a_data_group(one_member()).await] {
         let db = cluster.client(0);
         let stock = db.store::<Stock>();
         order(&db, 0).commit().await.unwrap();
@@ -166,7 +166,8 @@ async fn a_record_is_consumed_once_and_a_recreated_topic_starts_over() {
 
 #[tokio::test]
 async fn an_offset_that_moves_back_repeats_no_record_until_it_is_forgotten() {
-    let cluster = start(one_member().set("node.groups", 2)).await;
+    let cluster = start(one_member()).await;
+    add_data_group(&cluster).await;
     let db = cluster.client(0).timeout(PATIENCE);
     let stock = db.store::<Stock>();
     let input = db.topic::<u32>("input");
@@ -286,7 +287,7 @@ async fn a_user_needs_each_permission_and_a_denial_is_audited() {
 
 #[tokio::test]
 async fn a_commit_can_be_dropped_at_every_await() {
-    for cluster in [start(one_member()).await, with_cache_in_another_group().await] {
+    for cluster in [start(one_member()).await, with_cache_in_a_data_group(one_member()).await] {
         let db = cluster.client(0);
         let mut id = 0_u64;
         while triune_sim::cancel_at(id as usize, order(&db, id).commit()).await.is_none() {
@@ -327,6 +328,26 @@ async fn orders_in_flight_at_a_crash_of_the_leader_take_effect_once() {
     cluster.stop().await;
 }
 
+#[tokio::test]
+async fn a_member_without_a_replica_of_the_cache_commits_reads_and_fills() {
+    let cluster = with_cache_in_a_data_group(Node::local_cluster().members(4)).await;
+    let hosts = |index: &usize| cluster.member_client(*index).topology().borrow().hosts(FIRST_DATA_GROUP);
+    until(async || ((0..4).filter(hosts).count() == 3).then_some(())).await;
+    let outsider = (0..4).find(|index| !hosts(index)).unwrap();
+    let [db, other] = [outsider, (outsider + 1) % 4].map(|index| cluster.client(index).timeout(PATIENCE));
+
+    order(&db, 0).commit().await.unwrap();
+    assert_eq!(order(&db, 0).commit().await.unwrap(), Outcome::AlreadyCommitted);
+    assert_orders(&cluster, (outsider + 1) % 4, 1).await;
+    assert_eq!(db.cache::<u64>("order:").get(0).await.unwrap(), Some(0));
+
+    for (db, loaded) in [(&db, 7), (&other, 8)] {
+        let price = db.cache::<u64>("price:").get_or_load("tea", async || Ok::<_, Error>(loaded)).await;
+        assert_eq!(price.unwrap(), 7, "only the first call loads");
+    }
+    cluster.stop().await;
+}
+
 fn one_member() -> LocalClusterBuilder {
     Node::local_cluster().members(1)
 }
@@ -339,16 +360,27 @@ async fn start(builder: LocalClusterBuilder) -> LocalCluster<Client> {
     cluster
 }
 
-/// Each order then needs two-phase commit.
-async fn with_cache_in_another_group() -> LocalCluster<Client> {
-    let cluster = start(one_member().set("node.groups", 2)).await;
+/// Adds the first data group, and waits until new topics use it.
+async fn add_data_group(cluster: &LocalCluster<Client>) {
     let member = cluster.member_client(0);
-    let assign = Step::Assign(Span::new(0..=16_383, GroupId(1)));
+    until(async || {
+        let _is_retried = member.execute(Call::AddDataGroups { total: 1 }).await;
+        requests::layout().linearizable().send(member).await.ok().filter(|layout| layout.data_count == 1)
+    })
+    .await;
+}
+
+/// Each order then needs two-phase commit.
+async fn with_cache_in_a_data_group(builder: LocalClusterBuilder) -> LocalCluster<Client> {
+    let cluster = start(builder).await;
+    add_data_group(&cluster).await;
+    let member = cluster.member_client(0);
+    let assign = Step::Assign(Span::new(0..=16_383, FIRST_DATA_GROUP));
     member.execute(Call::write(cache_store::Op::Step(assign))).await.unwrap();
     until(async || {
-        let reply = member.execute(Call::read_local::<CacheStore>(cache_store::Query::Slots)).await.ok()?;
-        let CacheReply::Slots(map, _) = reply.downcast::<CacheReply>()? else { return None };
-        map.sole_group().filter(|group| *group == GroupId(1))
+        let reply = member.execute(Call::read_local::<CacheStore>(cache_store::Query::Ownership)).await.ok()?;
+        let CacheReply::Ownership(ownership) = reply.downcast::<CacheReply>()? else { return None };
+        ownership.layout.map.sole_group().filter(|group| *group == FIRST_DATA_GROUP)
     })
     .await;
     cluster

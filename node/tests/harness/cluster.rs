@@ -154,6 +154,11 @@ impl Cluster {
         self.members[at].child.as_ref().expect("a running member").id()
     }
 
+    /// The members that were started, and have not been killed or seen to exit.
+    pub fn running(&self) -> Vec<usize> {
+        (0..self.members.len()).filter(|at| self.members[*at].child.is_some()).collect()
+    }
+
     /// Reserves a member without starting it, and returns its number.
     pub fn reserve(&mut self) -> usize {
         self.members.push(Member { joins: Some(Vec::new()), ..Member::new() });
@@ -242,21 +247,6 @@ impl Cluster {
         for at in 0..self.initial_members {
             self.await_ready(at);
         }
-        // Leaders are rebalanced a second after the first elections. Tests must not race with that.
-        if self.extra.iter().any(|flag| flag.starts_with("--groups")) {
-            until("the leaderships are balanced", || self.has_balanced_leaders().then_some(()));
-        }
-    }
-
-    /// Whether every group has a leader, and no initial member leads two groups more than another.
-    fn has_balanced_leaders(&self) -> bool {
-        let groups_led = |at| {
-            let metrics = self.metrics(at)?;
-            let knows_all_leaders = disk::total(&metrics, "triune_groups_leaderless")? == 0;
-            disk::total(&metrics, "triune_groups_led").filter(|_| knows_all_leaders)
-        };
-        let Some(counts) = (0..self.initial_members).map(groups_led).collect::<Option<Vec<_>>>() else { return false };
-        counts.iter().max().zip(counts.iter().min()).is_some_and(|(most, least)| most - least <= 1)
     }
 
     /// Waits until a member passes its readiness probe. It must run without TLS.

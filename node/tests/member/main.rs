@@ -26,6 +26,7 @@ mod leaving;
 mod limits;
 mod marks;
 mod membership;
+mod memory;
 mod pacing;
 mod permissions;
 mod placement;

@@ -35,6 +35,14 @@ impl Site {
         site
     }
 
+    /// Starts a site whose cache and new topics are in data groups.
+    fn start_with_data_groups(members: usize, groups: usize) -> Self {
+        let site = Self::start(members, &[]);
+        site.cluster.add_data_groups(groups);
+        site.cluster.spread_slots();
+        site
+    }
+
     /// Starts a standby of this site, and waits until each member has a cut.
     fn start_standby(&self, members: usize, flags: &[&'static str]) -> Self {
         let mut standby = self.prepare_standby(members, flags);
@@ -102,6 +110,10 @@ impl Site {
     fn get(&self, key: &str) -> Option<String> {
         let value = runtime().block_on(async { get(&channel(&self.cluster.endpoints()[0]), key, false).await });
         value.unwrap().map(|value| String::from_utf8(value).unwrap())
+    }
+
+    fn redis(&self, commands: &str) -> String {
+        Redis::connect(&self.cluster.redis_addrs()[0]).call(commands)
     }
 
     fn metric(&self, at: usize, name: &str) -> Option<f64> {
@@ -181,7 +193,7 @@ fn time_in(text: &str) -> Option<String> {
 
 #[test]
 fn all_stores_return_to_one_time_after_the_loss_of_all_disks() {
-    let mut old = Site::start(3, &["--groups=3"]);
+    let mut old = Site::start_with_data_groups(3, 2);
     let mut kafka = Client::connect(&old.cluster.kafka_addrs()[0]);
     kafka.create("orders");
     let append = |value: &'static str| {
@@ -192,7 +204,7 @@ fn all_stores_return_to_one_time_after_the_loss_of_all_disks() {
     };
     let write = |value: &'static str| {
         append(value);
-        assert_eq!(Redis::connect(&old.cluster.redis_addrs()[0]).call(&format!("SET key {value}")), "+OK");
+        assert_eq!(old.redis(&format!("SET key {value}")), "+OK");
         old.put("key", value).unwrap()
     };
     write("good");
@@ -206,9 +218,9 @@ fn all_stores_return_to_one_time_after_the_loss_of_all_disks() {
     old.cluster.kill_all();
 
     for (at, value) in [(Some(good.as_str()), "good"), (None, "bad")] {
-        let new = old.restore(at, &["--groups=3"]).unwrap();
+        let new = old.restore(at, &[]).unwrap();
         assert_eq!(new.get("key").unwrap(), value);
-        assert!(Redis::connect(&new.cluster.redis_addrs()[0]).call("GET key").contains(value));
+        assert!(new.redis("GET key").contains(value));
         let records = Client::connect(&new.cluster.kafka_addrs()[0]).fetch("orders", 0, 0).unwrap();
         assert_eq!(records.contains(&"bad".into()), value == "bad", "{records:?}");
         assert!(records.contains(&"good".into()));
@@ -309,7 +321,7 @@ fn a_leader_that_alone_has_lost_the_bucket_hands_over() {
     let cluster = Cluster::prepare_sized(SERVER, 3);
     let archive = cluster.dir().join("archive");
     fs::create_dir(&archive).unwrap();
-    let mut site = Site::prepare(cluster, &archive, &["--groups=3"]);
+    let mut site = Site::prepare(cluster, &archive, &[]);
     let mount = |at: usize| archive.with_file_name(format!("mount-{at}"));
     for at in 0..3 {
         std::os::unix::fs::symlink(&archive, mount(at)).unwrap();
@@ -320,6 +332,7 @@ fn a_leader_that_alone_has_lost_the_bucket_hands_over() {
     for at in 0..3 {
         site.cluster.await_ready(at);
     }
+    site.cluster.add_data_groups(2);
     site.await_cut();
 
     let leader =
@@ -377,13 +390,14 @@ fn a_new_cluster_is_rejected_if_its_archive_cannot_work() {
 
 #[test]
 fn a_switchover_loses_nothing_and_stops_the_old_cluster_permanently() {
-    let mut old = Site::start(3, &["--groups=2"]);
+    let mut old = Site::start_with_data_groups(3, 1);
     old.await_cut();
     let promote = |site: &Site| triune(&[&"promote", &site.archive, &"--drain"]);
     assert!(promote(&old).unwrap_err().contains("no standby follows"));
-    let mut new = old.start_standby(1, &["--groups=2"]);
+    let mut new = old.start_standby(1, &[]);
     new.cluster.kill(0);
     old.put("while the standby is down", "yes").unwrap();
+    assert_eq!(old.redis("SET cached yes"), "+OK");
     new.cluster.launch(0);
     until("the standby continues", || new.metric(0, "triune_standby_lag_seconds"));
     until("the primary shows its standby", || old.status()?["archive"]["standbys"][0]["lag_ms"].as_u64());
@@ -403,6 +417,7 @@ fn a_switchover_loses_nothing_and_stops_the_old_cluster_permanently() {
     let (n, revision) = acknowledged.unwrap_or(first);
     assert_eq!(new.get("n").unwrap(), n.to_string());
     assert_eq!(new.get("while the standby is down").unwrap(), "yes");
+    assert_eq!(new.redis("GET cached;SET cached new"), "$3 yes +OK");
     assert_eq!(new.put("next", "").unwrap(), revision + 1);
     crate::audit::entry(&new.cluster, 0, "audit", &[("operation", "promote")]);
 
@@ -418,7 +433,10 @@ fn a_switchover_loses_nothing_and_stops_the_old_cluster_permanently() {
     assert!(triune(&[&"archive", &"list", &new.archive]).unwrap().contains("restored from cluster-"));
     let verified = triune(&[&"archive", &"verify", &new.archive]).unwrap();
     assert_eq!(verified.matches("cluster-").count(), 2, "{verified}");
-    assert_eq!(new.restore(None, &["--groups=2"]).unwrap().get("next").unwrap(), "");
+    let restored = new.restore(None, &[]).unwrap();
+    assert_eq!(restored.get("next").unwrap(), "");
+    assert_eq!(restored.redis("GET cached"), "$3 new");
+    drop(restored);
 
     // A cluster whose list of cuts cannot be read does not hide the state of the next one.
     let directories = Vec::from_iter(verified.lines().filter(|line| line.starts_with("cluster-")));
@@ -510,7 +528,7 @@ fn a_standby_reports_peer_ports_and_client_ports_that_it_cannot_use() {
 
 #[test]
 fn an_interrupted_switchover_pauses_the_primary_until_it_is_aborted() {
-    let mut old = Site::start(1, &["--groups=2"]);
+    let mut old = Site::start_with_data_groups(1, 1);
     old.await_cut();
     old.open_archive().put_fence(1).unwrap();
     until("the primary pauses", || old.put("key", "").err().filter(|error| error.message().contains("no leader")));
@@ -521,7 +539,7 @@ fn an_interrupted_switchover_pauses_the_primary_until_it_is_aborted() {
     assert!(old.promote(&["--drain"]).unwrap_err().contains("was aborted"));
     until("the primary resumes", || old.put("key", "after the abort").ok());
     old.cluster.await_ready(0);
-    let new = old.start_standby(1, &["--groups=2"]);
+    let new = old.start_standby(1, &[]);
     assert!(old.promote(&["--drain"]).unwrap().contains("nothing is lost"));
     assert_eq!(new.get("key").unwrap(), "after the abort");
 
@@ -539,7 +557,7 @@ fn an_interrupted_switchover_pauses_the_primary_until_it_is_aborted() {
 
 #[test]
 fn a_paused_primary_is_recovered_without_its_bucket() {
-    let mut site = Site::start(1, &["--groups=2"]);
+    let mut site = Site::start_with_data_groups(1, 1);
     site.put("key", "kept").unwrap();
     site.await_cut();
     site.open_archive().put_fence(1).unwrap();
@@ -568,9 +586,10 @@ fn a_cluster_that_allows_no_standby_cannot_be_stopped_through_its_bucket() {
 
 #[test]
 fn a_killed_standby_is_recovered_without_its_bucket() {
-    let mut old = Site::start(1, &["--groups=2"]);
-    let mut new = old.start_standby(1, &["--groups=2"]);
+    let mut old = Site::start_with_data_groups(1, 1);
+    let mut new = old.start_standby(1, &[]);
     let revision = old.put("key", "kept").unwrap();
+    assert_eq!(old.redis("SET cached kept"), "+OK");
     new.await_position(&old.await_cut());
     new.cluster.kill(0);
     old.cluster.kill(0);
@@ -584,6 +603,7 @@ fn a_killed_standby_is_recovered_without_its_bucket() {
     assert!(recover().unwrap_err().contains("recovered or promoted already"));
     new.cluster.bootstrap();
     assert_eq!(new.get("key").unwrap(), "kept");
+    assert_eq!(new.redis("GET cached"), "$4 kept");
     assert!(new.put("next", "").unwrap() > revision + 1_000_000);
 }
 

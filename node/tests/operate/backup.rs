@@ -76,24 +76,19 @@ fn a_backup_has_offsets_producers_and_the_durable_cache_and_bad_restores_are_rej
 #[test]
 fn a_backup_of_several_groups_has_every_partition_and_slot() {
     let mut old = Cluster::prepare_sized(SERVER, 1);
-    old.flag("--groups=3");
     old.launch(0);
+    old.divide_slots_among_three_groups();
     let kafka = |cluster: &Cluster, arguments: &str, input| crate::kafka::command(cluster, arguments, input).unwrap();
     Client::connect(&old.kafka_addrs()[0]).create("t");
     kafka(&old, "topic alter t --partitions 3", "");
     kafka(&old, "produce t", "a\nb\nc\n");
     assert_eq!(Redis::connect(&old.redis_addrs()[0]).call("SELECT 8;SET a 1;SET b 2;SET c 3"), "+OK +OK +OK +OK");
-    crate::slots::run(&old, 0, "slots rebalance").unwrap();
     let file = old.dir().join("backup");
-    assert!(save(&old, &file).unwrap().contains("with 3 groups"));
+    assert!(save(&old, &file).unwrap().contains("2 data groups"));
     kafka(&old, "topic create lost", "");
     old.kill_all();
 
-    let mut wrong = Cluster::prepare_sized(SERVER, 1);
-    restore(&file, &wrong.data(0)).unwrap();
-    assert_start_fails(&mut wrong, &[0], "start it with --groups 3");
-
-    let mut new = Cluster::restore(&file, 2, &["--groups=3"]);
+    let mut new = Cluster::restore(&file, 2, &[]);
     for round in ["a b c", "a b c d e f"] {
         assert_eq!(Redis::connect(&new.redis_addrs()[1]).call("SELECT 8;GET a;GET b;GET c"), "+OK $1 1 $1 2 $1 3");
         Client::connect(&new.kafka_addrs()[0]).create("later");

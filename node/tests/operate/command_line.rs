@@ -23,7 +23,8 @@ fn a_closed_pipe_is_no_failure() {
 
 #[test]
 fn one_address_serves_every_command_and_every_listing_has_json() {
-    let (cluster, addr) = one_member(&["--groups=2"]);
+    let (cluster, addr) = one_member(&[]);
+    cluster.add_data_groups(1);
     let mut redis = Redis::connect(&addr);
     let run = |line: &str| shell(&cluster, line).unwrap();
     let parsed = |line: &str| serde_json::from_str::<Value>(&run(&format!("triune {line} --json"))).unwrap();
@@ -57,9 +58,11 @@ fn one_address_serves_every_command_and_every_listing_has_json() {
     assert_eq!(parsed("source list"), json!([]));
     assert_eq!(parsed("member list")["members"][0]["name"], "m0");
 
-    assert_eq!(redis.call("SELECT 8;SET k v"), "+OK +OK");
+    // The export and the import each cover group 0 and a data group.
+    cluster.move_slots("{k}", 2000);
+    assert_eq!(redis.call("SELECT 8;SET k v;SET other v"), "+OK +OK +OK");
     run("triune export redis dump.rdb && triune import redis dump.rdb --database 8=9");
-    assert_eq!(redis.call("SELECT 9;EXISTS k"), "+OK :1");
+    assert_eq!(redis.call("SELECT 9;EXISTS k;EXISTS other"), "+OK :1 :1");
 
     // The port's own option takes precedence.
     assert!(shell(&cluster, "triune topic list --brokers 127.0.0.1:1").unwrap_err().contains("no member is reachable"));
@@ -164,13 +167,14 @@ fn an_added_user_can_run_the_books_transaction_and_nothing_else() {
 
 #[test]
 fn bars_are_drawn_only_on_a_terminal() {
-    let (cluster, addr) = one_member(&["--groups=2"]);
+    let (cluster, addr) = one_member(&[]);
+    cluster.add_data_groups(1);
     Redis::connect(&addr);
     for (line, bar) in [
         ("triune backup b", "saving ["),
         ("triune restore b --data-dir d$$", "restoring ["),
         // Each of the two runs moves the slots.
-        ("triune slots move 0-9 --to 1 && triune slots move 0-9 --to 0", "of 10 slots"),
+        ("triune slots move 0-9 --to 2000 && triune slots move 0-9 --to 0", "of 10 slots"),
     ] {
         let drawn = shell(&cluster, &format!("script -qec '{line}' /dev/null")).unwrap();
         assert!(drawn.contains(bar), "{drawn:?}");

@@ -168,11 +168,14 @@ fn a_follower_whose_disk_hangs_notifies_the_clients_that_wait_there() {
 
 fn run(protocol: &'static str, degradation: Degradation) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "slow" });
-    for flag in ["--protocol", protocol, "--groups=3", BOTH_CLASSES] {
+    for flag in ["--protocol", protocol, BOTH_CLASSES] {
         cluster.flag(flag);
     }
     let links = Links::between(&mut cluster);
     cluster.bootstrap();
+    // The topic stays in group 0, whose leader becomes degraded. That member also leads one of the data groups.
+    Client::connect(&cluster.kafka_addrs()[0]).create("t");
+    cluster.add_data_groups(5);
     let degraded = until("a member leads", || (0..3).find(|at| gauge(&cluster, *at, "etcd_server_is_leader") == 1.0));
     let other = (degraded + 1) % 3;
     let mut redis = Redis::connect(&cluster.redis_addrs()[other]);

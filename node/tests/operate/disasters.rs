@@ -34,7 +34,7 @@ fn a_backup_has_all_data_groups_and_each_initial_member_restores_its_share() {
     let via = (0..members).find(|n| !stopped.contains(n)).unwrap();
     old.kill(stopped[0]);
     let report = until("the backup succeeds", || save(&old, via).ok());
-    assert!(report.contains(&format!("1 global and {groups} data groups")), "{report}");
+    assert!(report.contains(&format!("with {groups} data groups")), "{report}");
     if is_full {
         old.kill(stopped[1]);
         until("the group is named", || save(&old, via).err().filter(|error| error.contains("has no leader")));
@@ -130,9 +130,7 @@ impl Placed {
             Self { cluster: Cluster::prepare_sized(SERVER, initial_members), running: (0..initial_members).collect() };
         (0..initial_members).for_each(|at| placed.cluster.launch(at));
         (0..initial_members).for_each(|at| placed.cluster.await_ready(at));
-        placed.balance();
-        let endpoint = placed.endpoint();
-        triune(&[&"group", &"add", &groups.to_string(), &"--timeout=30s", &"--endpoints", &endpoint]).unwrap();
+        placed.cluster.add_data_groups(groups);
         (initial_members..members).for_each(|_| placed.join());
         placed.balance();
         crate::kafka::command(&placed.cluster, &format!("topic create t --partitions {groups}"), "").unwrap();
@@ -178,13 +176,7 @@ impl Placed {
     fn voters(&self) -> Vec<Vec<usize>> {
         let number = |name: &Value| name.as_str()?.strip_prefix('m')?.parse().ok();
         let voters = |group: &Value| group["voters"].as_array().unwrap().iter().filter_map(number).collect();
-        self.groups()["groups"]
-            .as_array()
-            .unwrap()
-            .iter()
-            .filter(|group| group["is_data"] == true)
-            .map(voters)
-            .collect()
+        self.groups()["groups"].as_array().unwrap().iter().filter(|group| group["group"] != 0).map(voters).collect()
     }
 
     /// Counts the data groups that have segment files on this member.

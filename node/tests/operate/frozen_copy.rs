@@ -63,12 +63,11 @@ impl Drop for FrozenCopy {
 #[test]
 fn a_backup_that_is_older_than_its_deadlines_can_be_read_but_not_changed() {
     let mut old = Cluster::prepare_sized(Server::Triune { disk: "real" }, 1);
-    old.flag("--groups=3");
     // The record is from 1970, so any retention pass would remove it.
     old.flag("--mq-cleanup-interval=1h");
     old.bootstrap();
-    crate::slots::run(&old, 0, "slots rebalance").unwrap();
-    crate::kafka::command(&old, "topic create t --set retention.ms=1 --set triune.group=1", "").unwrap();
+    old.divide_slots_among_three_groups();
+    crate::kafka::command(&old, "topic create t --set retention.ms=1 --set triune.group=2000", "").unwrap();
     Client::connect(&old.kafka_addrs()[0]).produce(&produce("t", batch("record"))).unwrap();
     let mut redis = Redis::connect(&old.redis_addrs()[0]);
     assert_eq!(redis.call("SET a 1;SET b 2;SET c 3"), "+OK +OK +OK");
@@ -107,7 +106,7 @@ fn a_backup_that_is_older_than_its_deadlines_can_be_read_but_not_changed() {
         assert_cache_is_frozen(&copy);
         assert_queue_is_frozen(&copy);
         let again = triune(&[&"backup", &old.dir().join("again"), &"--endpoints", &copy.addr(2_379)]).unwrap();
-        assert!(again.contains(&format!("revision {revision}, with 3 groups")), "{again}");
+        assert!(again.contains(&format!("revision {revision}, with 2 data groups")), "{again}");
         assert!(runtime.block_on(async { get(&channel(&copy.addr(2_379)), "leased", false).await.unwrap() }).is_some());
         assert!(!copy.log().contains("ERROR"), "{}", copy.log());
     }

@@ -41,6 +41,7 @@ mod networks;
 mod one_command_line;
 mod one_commit;
 mod open_files;
+mod placed_cache;
 #[path = "../../../txn/tests/postgres/server.rs"]
 mod postgres;
 mod probes;

@@ -19,7 +19,7 @@ impl Drop for KillOnDrop {
 fn the_printed_command_joins_a_cluster_with_its_own_settings_by_host_name() {
     runtime().block_on(async {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-        let settings = [("--groups", "2"), ("--protocol", "paxos,1=zab"), ("--etcd-quota", "1 GiB")];
+        let settings = [("--protocol", "paxos,2000=zab"), ("--etcd-quota", "1 GiB")];
         cluster.start_by(0, &settings.map(|(flag, value)| (flag, value.to_owned())));
         cluster.launch(0);
         let endpoints = cluster.endpoints();

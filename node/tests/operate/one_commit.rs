@@ -14,7 +14,7 @@ use crate::kafka::client::{Client, fetch};
 use crate::monitoring::metric;
 use crate::redis::{BOTH_CLASSES, Redis, one_member};
 use crate::redis_users::auth;
-use crate::{channel, get, runtime, slots};
+use crate::{channel, get, runtime};
 
 const ABORTED: &str = "-EXECABORT Transaction discarded because of: ";
 
@@ -36,7 +36,8 @@ fn records(cluster: &Cluster, topic: &str) -> Vec<RawRecord> {
 
 #[test]
 fn a_cursor_of_a_deleted_topic_does_not_skip_the_new_topics_records() {
-    let (cluster, addr) = one_member(&["--groups=3"]);
+    let (cluster, addr) = one_member(&[]);
+    cluster.add_data_groups(1);
     let mut redis = Redis::connect(&addr);
     let bill = |from, to| format!("TXN.ADVANCE billing/orders/0 {from} {to};MQ.COMMIT billing orders 0 {to}");
     let order = "MQ.PRODUCE orders key value PARTITION 0";
@@ -196,10 +197,9 @@ fn each_store_checks_the_permissions_of_the_connections_user() {
 
 #[test]
 fn a_transaction_takes_keys_and_partitions_of_any_group() {
-    let (cluster, addr) = one_member(&["--groups", "3"]);
+    let (cluster, addr) = one_member(&[]);
     let [mut redis, mut other] = [(); 2].map(|()| Redis::connect(&addr));
-    // The keys `b`, `c` and `a` go to the groups 0, 1 and 2.
-    slots::run(&cluster, 0, "slots rebalance").unwrap();
+    cluster.divide_slots_among_three_groups();
     crate::kafka::command(&cluster, "topic create t --partitions 3", "").unwrap();
     for select in ["SELECT 0", "SELECT 8"] {
         assert_eq!([redis.call(select), other.call(select)], ["+OK"; 2]);
@@ -228,9 +228,8 @@ fn a_transaction_takes_keys_and_partitions_of_any_group() {
 
 #[test]
 fn scripts_commit_with_the_other_stores_in_any_group() {
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3", BOTH_CLASSES]);
-    // The keys `b`, `c` and `a` go to the groups 0, 1 and 2.
-    until("the slots are spread", || slots::run(&cluster, 0, "slots rebalance").ok());
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
+    cluster.divide_slots_among_three_groups();
     let mut subscriber = Redis::connect(&cluster.redis_addrs()[0]);
     assert_eq!(subscriber.call("SUBSCRIBE news"), "*3 $9 subscribe $4 news :1");
     let count = "\"redis.call('publish', 'news', KEYS[1]) return redis.call('incr', '{' .. KEYS[1] .. '}n')\"";
@@ -278,12 +277,9 @@ fn scripts_in_transactions_share_a_key_with_plain_writes_and_other_scripts() {
 
 #[test]
 fn txn_exec_takes_keys_of_any_group_on_the_cluster_port_of_every_member() {
-    let cluster = Cluster::start_with(
-        Server::Triune { disk: "real" },
-        &["--groups=3", "--redis-cluster-database=8", BOTH_CLASSES],
-    );
-    // The keys `b`, `c` and `a` go to the groups 0, 1 and 2. Two of the three members follow in each group.
-    until("the slots are spread", || slots::run(&cluster, 0, "slots rebalance").ok());
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--redis-cluster-database=8", BOTH_CLASSES]);
+    // Two of the three members follow in each group.
+    cluster.divide_slots_among_three_groups();
     for (member, addr) in cluster.redis_cluster_addrs().iter().enumerate() {
         let call = |request: &str| Redis::open(addr).map(|mut redis| redis.call(request));
         let order =
@@ -297,9 +293,9 @@ fn txn_exec_takes_keys_of_any_group_on_the_cluster_port_of_every_member() {
 
 #[test]
 fn a_command_with_keys_in_several_groups_does_what_it_does_in_one() {
-    let (cluster, addr) = one_member(&["--groups", "3", "--notify-keyspace-events=KA"]);
+    let (cluster, addr) = one_member(&["--notify-keyspace-events=KA"]);
     let in_one = run_commands_with_several_keys(&addr);
-    slots::run(&cluster, 0, "slots rebalance").unwrap();
+    cluster.divide_slots_among_three_groups();
     let in_three = run_commands_with_several_keys(&addr);
     in_one.iter().zip(&in_three).for_each(|(in_one, in_three)| assert_eq!(in_three, in_one));
     assert_eq!(in_one.len(), in_three.len());
@@ -333,7 +329,7 @@ fn a_command_with_keys_in_several_groups_does_what_it_does_in_one() {
 }
 
 /// Returns the replies, then the values, then the keyspace notifications. The tags `b`, `c` and `a` are those of the
-/// groups 0, 1 and 2 once the slots are spread.
+/// groups 0, 2000 and 2001 once the slots are divided.
 fn run_commands_with_several_keys(addr: &str) -> Vec<String> {
     let [mut redis, mut subscriber] = [(); 2].map(|()| Redis::connect(addr));
     assert_eq!(redis.call("FLUSHALL;SELECT 8"), "+OK +OK");
@@ -376,15 +372,15 @@ fn run_commands_with_several_keys(addr: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_new_offset_for_a_full_group_is_rejected_before_anything_has_changed() {
-    let (cluster, addr) = one_member(&["--groups", "3", "--limit-override=mq.offsets_bytes_max=1"]);
+fn a_new_offset_beyond_the_limit_is_rejected_before_anything_has_changed() {
+    let (cluster, addr) = one_member(&["--limit-override=mq.offsets_bytes_max=1"]);
     let mut redis = Redis::connect(&addr);
     kafka(&cluster).create("t");
     let body = |at| format!("INCR count;MQ.COMMIT group{at} t 0 7");
     redis.call("SELECT 8");
-    // Each of the three groups has space for one offset.
-    let (stored, rejected): (Vec<_>, Vec<_>) = (0..12).partition(|at| exec(&mut redis, &body(*at)).starts_with('*'));
-    assert_eq!((stored.len(), redis.call("GET count")), (3, "$1 3".into()));
+    // The limit leaves space for one offset.
+    let (stored, rejected): (Vec<_>, Vec<_>) = (0..3).partition(|at| exec(&mut redis, &body(*at)).starts_with('*'));
+    assert_eq!((stored.len(), redis.call("GET count")), (1, "$1 1".into()));
     stored.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).starts_with('*')));
     rejected.into_iter().for_each(|at| assert!(exec(&mut redis, &body(at)).contains("mq.offsets_bytes_max")));
 }

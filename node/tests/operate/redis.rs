@@ -345,7 +345,9 @@ fn what_long_durable_commands_did_survives_a_restart() {
 
 #[test]
 fn by_default_database_0_is_durable_and_has_what_job_queues_use() {
-    let (mut cluster, addr) = one_member(&["--cache-memory-databases=", "--groups=3", "--notify-keyspace-events=El"]);
+    let (mut cluster, addr) = one_member(&["--cache-memory-databases=", "--notify-keyspace-events=El"]);
+    // The slots stay in group 0, so the keys need no hash tags.
+    cluster.add_data_groups(1);
     let [mut redis, mut worker, mut subscriber, mut tracking] = [&addr; 4].map(|addr| Redis::connect(addr));
     subscriber.call("SUBSCRIBE __keyevent@0__:rpush");
     tracking.call("HELLO 3;CLIENT TRACKING ON;GET lock");

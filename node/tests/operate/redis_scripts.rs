@@ -118,9 +118,9 @@ fn a_write_that_a_script_has_held_for_long_runs_only_if_its_client_still_waits()
 
 #[test]
 fn functions_stay_in_their_group_and_lose_nothing_while_their_slot_moves() {
-    let (cluster, addr) = one_member(&["--groups", "3"]);
+    let (cluster, addr) = one_member(&[]);
     let mut redis = Redis::connect(&addr);
-    run(&cluster, 0, "slots rebalance").unwrap();
+    cluster.divide_slots_among_three_groups();
     redis.call(&format!("FUNCTION LOAD \"{LIBRARY}\""));
     for db in [0, 9] {
         for command in ["'get', 'b'", "'sort', 'k', 'by', '*', 'store', 'k'"] {
@@ -139,7 +139,7 @@ fn functions_stay_in_their_group_and_lose_nothing_while_their_slot_moves() {
     };
     let [a, b, c, d] = thread::scope(|scope| {
         let counters = [0, 0, 9, 9].map(|db| scope.spawn(move || count(db)));
-        let moved = [2, 0, 1]
+        let moved = [2001, 0, 2000]
             .iter()
             .try_for_each(|group| run(&cluster, 0, &format!("slots move {{k}} --to {group}")).map(drop));
         is_done.store(true, Ordering::Relaxed);

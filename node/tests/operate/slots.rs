@@ -8,6 +8,7 @@ use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_kv::pb::etcdserverpb::{Compare, PutRequest, RequestOp, TxnRequest, request_op};
 
 use crate::harness::{Cluster, Server, output, triune, until};
+use crate::monitoring::metric;
 use crate::redis::{BOTH_CLASSES, Redis, one_member};
 use crate::{channel, get, runtime};
 
@@ -33,24 +34,22 @@ fn owner(cluster: &Cluster) -> usize {
 
 #[test]
 fn both_classes_move_between_groups_and_survive_sigterm() {
-    let (mut cluster, _) = one_member(&["--groups", "3", "--redis-cluster-database", "8"]);
+    let (mut cluster, _) = one_member(&["--redis-cluster-database", "8"]);
     assert_eq!(call(&cluster, 0, "SET a 1;SET b 2;SELECT 8;SET a 3"), "+OK +OK +OK +OK");
     assert!(run(&cluster, 0, "slots list").unwrap().contains("0-16383  16384  0"));
-    let mut rebalance = Command::new(env!("CARGO_BIN_EXE_triune"));
-    let printed = rebalance
-        .args(["slots", "rebalance", "--timeout", "30s", "--endpoints", &cluster.endpoints()[0]])
-        .output()
-        .unwrap();
-    assert!(String::from_utf8_lossy(&printed.stdout).contains("10922-16383  5462   2"), "{printed:?}");
-    assert!(String::from_utf8_lossy(&printed.stderr).contains("CROSSSLOT"), "{printed:?}");
+    run(&cluster, 0, "group add 3").unwrap();
+    run(&cluster, 0, "slots spread").unwrap();
+    let list = run(&cluster, 0, "slots list").unwrap();
+    assert!(list.contains("10922-16383  5462   2002"), "{list}");
     assert!(call(&cluster, 0, "MGET a b").starts_with("-CROSSSLOT"));
-    assert!(run(&cluster, 0, "slots move 7 --to 3").unwrap_err().contains("groups from 0 to 2"));
+    assert!(run(&cluster, 0, "slots move 7 --to 3").unwrap_err().contains("there is no group 3"));
     assert!(triune(&[&"slots", &"move", &"9-8", &"--to", &"0"]).unwrap_err().contains("a range such as"));
-    assert!(run(&cluster, 0, "slots move {a} --to 0").unwrap().contains("15495-15495  1      0      m0"));
+    run(&cluster, 0, "slots move {a} --to 2000").unwrap();
+    assert!(run(&cluster, 0, "slots list").unwrap().contains("15495-15495  1      2000   m0"));
     assert_eq!(call(&cluster, 0, "MGET a b"), "*2 $1 1 $1 2");
-    run(&cluster, 0, "slots rebalance").unwrap();
+    run(&cluster, 0, "slots spread").unwrap();
     let script = "EVAL \"return redis.call('incr', KEYS[1])\" 1 {c}n";
-    for (group, replies) in [(2, ":1 +OK :1"), (1, ":2 +OK :2")] {
+    for (group, replies) in [(2002, ":1 +OK :1"), (0, ":2 +OK :2")] {
         run(&cluster, 0, &format!("slots move {{c}} --to {group}")).unwrap();
         assert_eq!(call(&cluster, 0, &format!("{script};SELECT 8;{script}")), replies);
     }
@@ -65,10 +64,88 @@ fn both_classes_move_between_groups_and_survive_sigterm() {
 }
 
 #[test]
-fn a_transaction_across_stores_has_the_current_memory_limit_of_group_0() {
-    let (cluster, _) = one_member(&["--groups", "3", "--maxmemory", "3000000"]);
+fn a_dry_run_prints_the_plan_and_a_spread_can_be_repeated_and_undone() {
+    let (cluster, _) = one_member(&[]);
+    assert_eq!(call(&cluster, 0, "SELECT 8;SET a 1;SET b 2"), "+OK +OK +OK");
+    assert_eq!(run(&cluster, 0, "slots gather").unwrap().trim_end(), "The slots are already in place.");
+    let plan = run(&cluster, 0, "slots spread --dry-run").unwrap();
+    for part in [
+        "the cache is in group 0 on 1 member, and will be in 24 groups on 1 member",
+        "This adds 24 data groups",
+        "the failure of 0 members now, and of 0 afterwards",
+        "three log rounds",
+        "CROSSSLOT",
+        "has seen no request that would fail",
+        "m0      2     2",
+        "Nothing was changed.",
+    ] {
+        assert!(plan.contains(part), "{part}: {plan}");
+    }
+    assert!(!run(&cluster, 0, "group list").unwrap().contains("2000"));
+    assert!(!run(&cluster, 0, "slots list").unwrap().contains("2000"));
+
+    assert!(run(&cluster, 0, "slots spread --no-wait").unwrap().contains("The slots are moving"));
+    run(&cluster, 0, "slots spread").unwrap();
+    let list = run(&cluster, 0, "slots list").unwrap();
+    assert_eq!(list.lines().count(), 1 + 24, "{list}");
+    assert_eq!(run(&cluster, 0, "slots spread").unwrap().trim_end(), "The slots are already in place.");
+    assert!(run(&cluster, 0, "slots gather --dry-run").unwrap().contains("will be in group 0"));
+    assert_eq!(run(&cluster, 0, "slots list").unwrap(), list);
+
+    assert!(run(&cluster, 0, "slots gather").unwrap().contains("The slots have moved."));
+    assert_eq!(call(&cluster, 0, "SELECT 8;MGET a b"), "+OK *2 $1 1 $1 2");
+}
+
+#[test]
+fn the_plan_has_the_requests_of_all_members_that_a_spread_would_break() {
+    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
+    let first = owner(&cluster);
+    let (second, third) = ((first + 1) % 3, (first + 2) % 3);
+    let script = |key: &str| format!("EVAL \"return redis.call('get', '{key}')\" 1 {{a}}1");
+    for member in 0..3 {
+        let harmless = "SET a 1;MGET {a}1 {a}2;WATCH a b;UNWATCH;DBSIZE;SELECT 8;MULTI;MSET a 1 b 2;EXEC";
+        assert!(!call(&cluster, member, &format!("{harmless};{}", script("{a}2"))).contains("-ERR"));
+    }
+    call(&cluster, first, "MGET a b");
+    call(&cluster, second, "SELECT 8;DEL a b;MULTI;DBSIZE;EXEC");
+    call(&cluster, third, &format!("SELECT 8;{}", script("b")));
+
+    for (member, expected) in [(first, 1.0), (second, 2.0), (third, 1.0)] {
+        let endpoint = &cluster.endpoints()[member];
+        let counted = || runtime().block_on(metric(endpoint, "triune_redis_cross_slot_requests_total"));
+        until("the requests are counted", || (counted() >= Some(expected)).then_some(()));
+    }
+    let plan = run(&cluster, second, "slots spread --dry-run").unwrap();
+    assert!(
+        plan.contains("seen 4 requests that would fail: dbsize, del, mget, scripts with undeclared keys."),
+        "{plan}"
+    );
+    assert!(plan.contains("the failure of 1 member now, and of 1 afterwards"), "{plan}");
+}
+
+#[test]
+fn a_spread_that_would_not_fit_is_rejected_before_it_starts() {
+    let (cluster, _) = one_member(&["--memory-budget=512MiB", "--maxmemory=0"]);
+    run(&cluster, 0, "group add 1").unwrap();
+    // The member would hold all these keys twice, which is more than five eighths of its budget.
+    for key in 0..40 {
+        assert_eq!(call(&cluster, 0, &format!("SETRANGE {key} {} x", 4 << 20)), ":4194305");
+    }
+    let rejection = until("the member reports its keys", || run(&cluster, 0, "slots spread --dry-run").err());
+    assert!(rejection.contains("the keys would not fit on m0") && rejection.contains("--memory-budget"), "{rejection}");
+    for line in ["slots spread", "slots move 0-16383 --to 2000"] {
+        assert!(run(&cluster, 0, line).unwrap_err().contains("would not fit"));
+    }
+    assert!(!run(&cluster, 0, "slots list").unwrap().contains("2000"));
+    run(&cluster, 0, "slots move 0-99 --to 2000").unwrap();
+}
+
+#[test]
+fn a_transaction_across_stores_has_the_current_memory_limit_of_its_group() {
+    let (cluster, _) = one_member(&["--maxmemory", "3000000"]);
+    run(&cluster, 0, "group add 3").unwrap();
     assert_eq!(call(&cluster, 0, "SELECT 8;SETRANGE b 2000000 x"), "+OK :2000001");
-    run(&cluster, 0, "slots rebalance").unwrap();
+    run(&cluster, 0, "slots spread").unwrap();
     let put = || {
         let put = PutRequest { key: ".triune/cache/8/{b}1".into(), ..PutRequest::default() };
         runtime().block_on(async { KvClient::new(channel(&cluster.endpoints()[0])).put(put).await })
@@ -110,10 +187,11 @@ fn value_everywhere(cluster: &Cluster, member: usize) -> String {
 
 #[test]
 fn a_transaction_with_cache_keys_in_all_groups_is_whole_under_contention_and_in_a_backup() {
-    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3", BOTH_CLASSES]);
-    until("the slots are spread", || run(&cluster, 0, "slots rebalance").ok());
+    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[BOTH_CLASSES]);
+    until("the groups are added", || run(&cluster, 0, "group add 3").ok());
+    until("the slots are spread", || run(&cluster, 0, "slots spread").ok());
     until("a transaction commits", || set_everywhere(&cluster, 1, None, 1));
-    assert!(!until("group 2 compares", || set_everywhere(&cluster, 2, Some("0"), 2)));
+    assert!(!until("member 2 compares", || set_everywhere(&cluster, 2, Some("0"), 2)));
     assert_eq!(value_everywhere(&cluster, 0), "1");
     assert!(!call(&cluster, 0, "GET a;GET b;GET c").contains("$1 2"));
 
@@ -134,7 +212,7 @@ fn a_transaction_with_cache_keys_in_all_groups_is_whole_under_contention_and_in_
     });
     value_everywhere(&cluster, 1);
     cluster.kill_all();
-    value_everywhere(&Cluster::restore(&file, 1, &["--groups=3"]), 0);
+    value_everywhere(&Cluster::restore(&file, 1, &[]), 0);
 }
 
 #[test]

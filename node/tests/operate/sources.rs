@@ -41,11 +41,11 @@ fn push(postgres: &Postgres, value: &str) {
 #[ignore = "needs PostgreSQL; the gate runs it"]
 fn a_sql_transaction_reaches_all_stores_and_a_follower_waits_for_it() {
     let (postgres, source) = database();
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &[source, CLASSES, "--groups=3"]);
+    let cluster = Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 2, &[source, CLASSES]);
     let follower = (owner(&cluster) + 1) % 3;
     let mut redis = connect(&cluster, follower);
     until("the topic exists", || command(&cluster, "topic create orders --partitions 3", "").ok());
-    until("the slots are spread", || run(&cluster, follower, "slots rebalance").ok());
+    cluster.spread_slots();
     assert_eq!(redis.call("SELECT 8;SET order:42 old"), "+OK +OK");
     postgres.sql(
         r#"CREATE TABLE orders (id int PRIMARY KEY, state text); INSERT INTO orders VALUES (42, 'new');

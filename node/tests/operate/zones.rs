@@ -23,12 +23,12 @@ fn await_write(cluster: &Cluster, at: usize) {
 #[test]
 fn a_cluster_survives_the_loss_of_a_zone_and_heals() {
     let mut cluster = Cluster::prepare_sized(Server::Triune { disk: "real" }, 4);
-    cluster.flag("--groups=2");
     cluster.flag("--consensus-replace-after=3s");
     for (at, zone) in ["a", "a", "b", "c"].into_iter().enumerate() {
         cluster.env(at, "TRIUNE_ZONE", zone);
     }
     cluster.bootstrap();
+    cluster.add_data_groups(1);
     let survives_all = "It tolerates the loss of any one member. It tolerates the loss of any one zone.";
     await_status(&cluster, 2, survives_all);
     until("one member is a learner", || run(&cluster, 2, "member list").ok()?.find("learner"));

@@ -1,4 +1,4 @@
-//! 200 groups on three members. An idle group needs no thread, file or socket of its own. A command wakes its group,
+//! Group 0 and 199 data groups on three members. An idle group needs no thread, file or socket of its own. A command wakes its group,
 //! the groups of a dead leader hold elections, and a forced recovery of the last survivor keeps all groups.
 //!
 //! `TRIUNE_FULL=1` also measures CPU time, syncs and frames while idle, which needs a quiet machine. The member's unit
@@ -11,16 +11,17 @@ use std::time::{Duration, Instant};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+use triune_member::placement::FIRST_DATA_GROUP;
 
 use super::order::Violation;
 use crate::harness::{Cluster, MEMBERS, Server, until_async};
 
 pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: bool) -> Result<(), Violation> {
-    let alone = Groups::start(1, "1").await;
+    let alone = Groups::start(1).await;
     let one = alone.idle_resources().await;
     drop(alone);
 
-    let mut groups = Groups::start(GROUPS, "200").await;
+    let mut groups = Groups::start(GROUPS).await;
     groups.probe_all(&[0, 1, 2]).await;
     let many = groups.idle_resources().await;
     if full {
@@ -33,7 +34,7 @@ pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: 
         assert!(many.files <= one.files + TRANSIENT_MAX, "m{at}: groups need files");
     }
 
-    let (group, waker) = (7, 1);
+    let (group, waker) = (FIRST_DATA_GROUP.0 + 7, 1);
     groups.probe(waker, group).await;
     assert!(groups.sleeping(0).await.len() > GROUPS as usize - 20, "one command wakes one group");
     groups.await_rest(&[0, 1, 2]).await;
@@ -79,7 +80,7 @@ pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: 
         .expect("our own binary");
     let report = String::from_utf8_lossy(&recover.stdout).into_owned();
     assert!(recover.status.success(), "{report}{}", String::from_utf8_lossy(&recover.stderr));
-    let forced = report.lines().filter(|line| line.starts_with("group ") && line.contains("only voter")).count();
+    let forced = report.lines().filter(|line| line.starts_with("group ") && line.contains("entries stay")).count();
     assert_eq!(forced, GROUPS as usize, "{report}");
     groups.cluster.start_by(2, &[]);
     groups.cluster.launch(2);
@@ -94,7 +95,7 @@ pub async fn rest_wake_elect_recover(_protocol: &'static str, _seed: u64, full: 
     Ok(())
 }
 
-/// A cluster started with `--groups`.
+/// A cluster with `count` groups, including group 0.
 struct Groups {
     cluster: Cluster,
     count: u32,
@@ -110,11 +111,12 @@ struct Resources {
 }
 
 impl Groups {
-    async fn start(count: u32, flag: &'static str) -> Self {
+    async fn start(count: u32) -> Self {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
-        cluster.flag("--groups");
-        cluster.flag(flag);
-        (0..MEMBERS).for_each(|at| cluster.launch(at));
+        cluster.bootstrap();
+        if count > 1 {
+            cluster.add_data_groups(count as usize - 1);
+        }
         let admin = cluster.admin_addrs();
         let groups = Self { cluster, count, admin };
         groups
@@ -176,7 +178,8 @@ impl Groups {
         for (at, lane) in members.iter().flat_map(|at| (0..16).map(move |lane| (*at, lane))) {
             let (addr, count) = (self.admin[at].clone(), self.count);
             lanes.spawn_local(async move {
-                for group in (lane..count).step_by(16) {
+                let groups = std::iter::once(0).chain(FIRST_DATA_GROUP.0..).take(count as usize);
+                for group in groups.skip(lane).step_by(16) {
                     probe(&addr, group).await;
                 }
             });

@@ -32,6 +32,10 @@ pub struct Scenario {
 
 impl Scenario {
     async fn start(protocol: &'static str, seed: u64, full: bool) -> Self {
+        Self::start_with_data_groups(protocol, seed, full, 0).await
+    }
+
+    async fn start_with_data_groups(protocol: &'static str, seed: u64, full: bool, data_groups: usize) -> Self {
         let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
         cluster.flag("--protocol");
         cluster.flag(protocol);
@@ -44,12 +48,10 @@ impl Scenario {
             cluster.flag("--consensus-read");
             cluster.flag("lease");
         }
-        // And half have more groups than the one the clients load.
-        if seed / 2 % 2 == 1 {
-            cluster.flag("--groups");
-            cluster.flag("4");
-        }
         (0..MEMBERS).for_each(|at| cluster.launch(at));
+        if data_groups > 0 {
+            cluster.add_data_groups(data_groups);
+        }
         let pace = if full { Duration::from_millis(5) } else { Duration::from_millis(50) };
         let shared = Shared::paced(&cluster.endpoints(), 1_000, pace);
         survey::await_service(&mut cluster, &shared.asked()).await;
@@ -249,7 +251,9 @@ impl Scenario {
 
 /// Runs every maintenance operation on a healthy cluster, in sequence.
 pub async fn grow_shrink_heal_upgrade(protocol: &'static str, seed: u64, full: bool) -> Result<(), Violation> {
-    let mut scenario = Scenario::start(protocol, seed, full).await;
+    // Half of the seeds have more groups than the one that the clients load.
+    let data_groups = if seed / 2 % 2 == 1 { 3 } else { 0 };
+    let mut scenario = Scenario::start_with_data_groups(protocol, seed, full, data_groups).await;
     let some = if full { 3_000 } else { 300 };
     scenario.load(some).await;
 
@@ -299,6 +303,11 @@ pub async fn grow_shrink_heal_upgrade(protocol: &'static str, seed: u64, full: b
     scenario.load(some).await;
     assert_eq!(scenario.members().await.len(), MEMBERS);
 
+    if data_groups > 0 {
+        scenario.say("m5 is added, because the data groups need three members");
+        scenario.add(5, false).await;
+        scenario.await_voter(5).await;
+    }
     let leader = scenario.leader().await;
     let away = scenario.active().into_iter().find(|at| *at != leader).unwrap();
     scenario.say(&format!("m{away} is removed while it is down, and hears of it when it is back"));
@@ -525,5 +534,5 @@ async fn triune(args: Vec<String>) -> Output {
 }
 
 /// The maximum number of members added in a run.
-const COMING: usize = 2;
+const COMING: usize = 3;
 const ANSWER_MAX: Duration = Duration::from_secs(3);

@@ -11,6 +11,6 @@ def kafka_tools(monkeypatch):
 
 
 @pytest.fixture
-def cluster(enter, groups):
+def cluster(enter, data_groups):
     """Three running brokers, each in its own rack."""
-    return enter(started(groups))
+    return enter(started(data_groups))

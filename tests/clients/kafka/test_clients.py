@@ -36,19 +36,11 @@ def run(*command, stdin=""):
 
 
 class Brokers(Cluster):
-    """The cluster as Kafka's tools see it. With data groups it has five members, so each lacks some partitions."""
+    """The cluster as Kafka's tools see it. With data groups and five members, each lacks some partitions."""
 
-    def __init__(self, groups, data_groups):
-        flags = ["--listeners=etcd,kafka,admin" if data_groups else "--listeners=kafka,admin"]
-        flags += ["--mq-cleanup-interval=200ms", f"--groups={groups}"]
-        super().__init__(flags, proxied=False, size=5 if data_groups else 3)
+    def __init__(self, members):
+        super().__init__(["--listeners=kafka,admin", "--mq-cleanup-interval=200ms"], proxied=False, size=members)
         self.brokers = ",".join(self.addresses("kafka"))
-
-    def add_data_groups(self, data_groups):
-        endpoint = f"--endpoints={self.addresses('etcd')[0]}"
-        run(self.binary, "group", "add", str(data_groups), endpoint)
-        probe = [self.binary, "topic", "create", "probe", f"--set=triune.group={1999 + data_groups}", endpoint]
-        self.until("new topics use the data groups", lambda: subprocess.run(probe, capture_output=True).returncode == 0)
 
     def kcat(self, *arguments, stdin=""):
         return run("kcat", "-b", self.brokers, *arguments, stdin=stdin)
@@ -209,15 +201,13 @@ def programs(selection):
     return {name: ["kcat"] if name == "kcat" else client_program(name) for name in CLIENTS[selection]}
 
 
-@pytest.mark.case("gate", selection="basic", groups=1, data_groups=0)
-@pytest.mark.case("long", selection="all", groups=1, data_groups=0)
-@pytest.mark.case("long", selection="all", groups=3, data_groups=0)
-@pytest.mark.case("long", selection="all", groups=1, data_groups=5)
-def test_clients(enter, programs, groups, data_groups):
-    cluster = enter(Brokers(groups, data_groups))
-    cluster.start_all()
-    if data_groups:
-        cluster.add_data_groups(data_groups)
+@pytest.mark.case("gate", selection="basic", members=3, data_groups=0)
+@pytest.mark.case("long", selection="all", members=3, data_groups=0)
+@pytest.mark.case("long", selection="all", members=3, data_groups=2)
+@pytest.mark.case("long", selection="all", members=5, data_groups=5)
+def test_clients(enter, programs, members, data_groups):
+    cluster = enter(Brokers(members))
+    cluster.start_all(data_groups)
     clients = [Client(name, program, cluster) for name, program in programs.items()]
     no_call_fails_during_failover(cluster, clients)
     transactions_copy_each_record_exactly_once(cluster, clients)

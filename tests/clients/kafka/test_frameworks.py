@@ -77,12 +77,11 @@ def through_kills(cluster, write, fail):
     def committed():
         return [record.split(":")[0] for record in read(cluster)]
 
-    groups = len(json.loads(cluster.page(0, "/groups")))
     with ThreadPoolExecutor() as pool:
         feeder = pool.submit(feed)
         try:
             await_progress()
-            for _ in cluster.faults(KILLS, groups, [("kill", "leader")]):
+            for _ in cluster.faults(KILLS, [("kill", "leader")]):
                 await_progress()
             write(cluster, f"{POISON}\n")
             fail()

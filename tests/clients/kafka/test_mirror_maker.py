@@ -105,8 +105,8 @@ def bill(side, count):
     return output_of(command(side, f"ConsoleConsumer {options}")).split()
 
 
-def test_migration(enter, groups):
-    cluster = enter(started(groups, "--mq-auto-create-topics=false"))
+def test_migration(enter, data_groups):
+    cluster = enter(started(data_groups, "--mq-auto-create-topics=false"))
     kafka, numbers, orders = start_kafka(cluster), itertools.count(), []
 
     def order(side, count):

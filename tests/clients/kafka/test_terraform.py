@@ -9,11 +9,10 @@ from subprocess import run
 
 import pytest
 
-from clients.kafka.tools import install_suite, started, tool, triune
+from clients.kafka.tools import install_suite, tool, triune
 from support import HOST, install
-from support.cluster import PORTS
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("kafka_tools")]
+pytestmark = pytest.mark.usefixtures("kafka_tools")
 
 RECORDS = "".join(f"{number}\n" for number in range(100))
 FACTORS = {"one": 1, "two": 2, "three": 3}
@@ -60,22 +59,11 @@ def admin(cluster, *words):
     return run([cluster.binary, *words, endpoints], capture_output=True).returncode == 0
 
 
-def add_data_groups(cluster):
-    assert admin(cluster, "group", "add", "4")
-    probe = [cluster.binary, "topic", "create", "probe", "--set=triune.group=2003", f"--brokers={cluster.brokers}"]
-    cluster.until("topics use the groups", lambda: run(probe, capture_output=True).returncode == 0)
-    triune(cluster, "topic delete probe")
-
-
 def add_member(cluster):
-    member = len(cluster.ports)
-    cluster.ports.append({name: next(cluster.free_ports) for name in PORTS})
-    cluster.advertised.append(cluster.ports[member]["peer"])
+    member = cluster.reserve_member()
     address = f"--peer-addr={HOST}:{cluster.advertised[member]}"
     cluster.until("the member is added", lambda: admin(cluster, "member", "add", f"m{member}", address))
-    cluster.replaced.add(member)
-    cluster.members.append(member)
-    cluster.start(member, f"--zone=RACK{member + 1}")
+    cluster.join(member, f"--zone=RACK{member + 1}")
     cluster.await_ready()
 
 
@@ -92,16 +80,13 @@ def terraform():
     return install_suite(f"terraform-{opentofu}-{provider}", build)
 
 
-@pytest.mark.parametrize("has_data_groups", [False, True], ids=["global-groups", "data-groups"])
-def test_no_drift(terraform, enter, has_data_groups):
-    cluster = enter(started(groups=1))
-
+@pytest.mark.case("long", data_groups=0)
+@pytest.mark.case("long", data_groups=4)
+def test_no_drift(terraform, cluster):
     def await_sync():
         cluster.until("no partition is under-replicated", lambda: not under_replicated(cluster))
 
     cluster.flags = [flag for flag in cluster.flags if not flag.startswith("--zone")]
-    if has_data_groups:
-        add_data_groups(cluster)
     project = Project(cluster, terraform)
     project.write(FACTORS, partitions=4)
     project.apply(added=len(FACTORS))

@@ -104,15 +104,15 @@ def build_librdkafka(directory):
 
 
 @pytest.fixture(scope="module")
-def librdkafka_results(request, binary, groups):
+def librdkafka_results(request, binary, data_groups):
     """Runs the selected tests concurrently, because they mostly wait. Yields whether each number passed."""
     home = install_suite("librdkafka-2.12.1", build_librdkafka)
-    numbers = [params["number"] for params in selected_params(request) if params["groups"] == groups]
+    numbers = [params["number"] for params in selected_params(request) if params["data_groups"] == data_groups]
     with exit_stack(request) as stack:
         clusters = {
             # Test 0052 writes records from 1970, which the frequent cleanup would delete before they are read.
-            "default": stack.enter_context(started(groups, "--mq-retention=0")),
-            "noautocreate": stack.enter_context(started(groups, "--mq-auto-create-topics=false")),
+            "default": stack.enter_context(started(data_groups, "--mq-retention=0")),
+            "noautocreate": stack.enter_context(started(data_groups, "--mq-auto-create-topics=false")),
         }
         passes = partial(librdkafka_test, home, clusters)
         concurrent = [number for number in numbers if number not in ALONE]

@@ -10,7 +10,7 @@ import pytest
 from support import install
 from support.cluster import MEMBERS, Cluster
 
-GROUP_CASES = [pytest.mark.case("long", groups=groups) for groups in (1, 3)]
+GROUP_CASES = [pytest.mark.case("long", data_groups=count) for count in (0, 2)]
 
 # The classes behind kafka-topics.sh and the other scripts.
 CLASSES = {
@@ -52,9 +52,9 @@ def install_kafka(version):
 
 
 @contextmanager
-def started(groups, *flags):
+def started(data_groups, *flags):
     common = ["--listeners=etcd,kafka,admin", "--mq-partitions-default=4", "--mq-cleanup-interval=2s"]
-    common += ["--mq-initial-rebalance-delay=3s", f"--groups={groups}"]
+    common += ["--mq-initial-rebalance-delay=3s"]
     with Cluster([*common, *flags, *os.environ.get("TRIUNE_FLAGS", "").split()], proxied=False) as cluster:
         shared = cluster.flags
         for member in MEMBERS:
@@ -62,6 +62,7 @@ def started(groups, *flags):
             cluster.flags = [*shared, f"--zone=RACK{member + 1}"]
             cluster.start(member)
         cluster.await_ready()
+        cluster.add_data_groups(data_groups)
         cluster.brokers = ",".join(cluster.addresses("kafka"))
         yield cluster
         cluster.await_ready()

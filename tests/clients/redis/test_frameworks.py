@@ -13,7 +13,7 @@ import pytest
 
 from clients.redis.programs import framework_program
 from support import HOST
-from support.cluster import FAULT_SECONDS, DevCluster, background
+from support.cluster import FAULT_SECONDS, FIRST_DATA_GROUP, DevCluster, background
 
 pytestmark = pytest.mark.long
 
@@ -86,16 +86,22 @@ def test_features(enter, tmp_path, framework, database):
     subprocess.run([*timeout, *program, *urls], cwd=tmp_path, env=env, check=True)
 
 
-@pytest.mark.case("long", groups=1)
-@pytest.mark.case("long", groups=3)
-@pytest.mark.parametrize("framework", ["bullmq", "celery", "rq"])
-def test_no_job_is_lost_in_failover(cluster, framework, groups):
-    """Kills and pauses the leader during a backlog. Neither the members nor the URL choose a database."""
+@pytest.mark.case("long", framework="bullmq", data_groups=0)
+@pytest.mark.case("long", framework="bullmq", data_groups=1)
+@pytest.mark.case("long", framework="celery", data_groups=0)
+@pytest.mark.case("long", framework="rq", data_groups=0)
+def test_no_job_is_lost_in_failover(cluster, framework, data_groups):
+    """Kills and pauses the leader during a backlog. Neither the members nor the URL choose a database.
+
+    In a data group, the reply to a pop can be lost with the leader. Only BullMQ takes its jobs in a script, which is
+    retried.
+    """
     program = framework_program(framework, "jobs")
-    cluster.flags += ["--listeners=redis,admin", f"--groups={groups}"]
-    cluster.start_all()
+    cluster.flags += ["--listeners=redis,admin"]
+    cluster.start_all(data_groups)
+    cluster.spread_slots()
     for number, (fault, producer, worker) in enumerate(ROUNDS):
-        leader = cluster.leader()
+        leader = cluster.leader(FIRST_DATA_GROUP if data_groups else 0)
         jobs = Round(cluster, program, f"round{number}", leader + producer, leader + worker)
         waiting = len(jobs.outcomes("queued")) - len(jobs.done())
         cluster.inject(fault, [leader], FAULT_SECONDS[1])

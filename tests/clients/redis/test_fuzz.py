@@ -1,4 +1,4 @@
-"""Differential fuzzing: the same random pipelines go to three members and to Redis.
+"""Differential fuzzing: the same random pipelines go to a cluster and to Redis.
 
 The fuzzer is cache/tests/keyspace/sockets.rs. FUZZER names its test binary if that is built already.
 """
@@ -11,18 +11,28 @@ from subprocess import PIPE
 
 import pytest
 
+from clients.redis.servers import start_without_replica
 from support import ROOT
 from support.cluster import DevCluster
 
 CARGO_TEST = "cargo test --quiet --workspace --test keyspace --"
+CLASSES = "--cache-memory-databases=8-15"
 
 
 @pytest.mark.case("long", minutes=10)
 def test_replies_match_redis(enter, minutes):
-    ports = enter(DevCluster(["--listeners=redis"])).start_redis()
+    fuzz(enter(DevCluster(["--listeners=redis", CLASSES])).start_redis(), minutes)
+
+
+@pytest.mark.case("long", minutes=10)
+def test_replies_match_redis_without_a_replica(new_cluster, minutes):
+    fuzz([start_without_replica(new_cluster, CLASSES)], minutes)
+
+
+def fuzz(ports, minutes):
     seed = os.getenv("SEED", f"{time.time():.0f}000")
     print(f"seeds from {seed}")
-    env = os.environ | {"SEED": seed, "FUZZ_SECONDS": str(60 * minutes), "FUZZ_PORT": str(ports[0])}
+    env = os.environ | {"SEED": seed, "FUZZ_SECONDS": str(60 * minutes), "FUZZ_PORTS": ",".join(map(str, ports))}
     command = [*shlex.split(os.getenv("FUZZER", CARGO_TEST)), "--ignored", "--nocapture", "sockets::"]
     result = subprocess.run(command, cwd=ROOT, env=env, stdout=PIPE, text=True, errors="replace")
     print(result.stdout)

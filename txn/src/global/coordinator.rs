@@ -69,7 +69,8 @@ pub struct Now {
 /// What to do before the next [`Coordinator::step`].
 #[derive(Debug)]
 pub enum Next {
-    /// Make these calls concurrently, and pass on their responses in the same order.
+    /// Make these calls concurrently, and pass on their responses in the same order. Those for a data group go through
+    /// [`Splitter::forward`].
     Calls {
         /// The calls, which may go to different groups.
         calls: Vec<Call>,
@@ -123,8 +124,8 @@ struct Decided {
 impl Coordinator {
     /// Creates the coordinator of `transaction`. `seed` must be random, because it yields the ids of the attempts.
     ///
-    /// `has_groups` says whether the cluster has groups other than group 0. If not, the first attempt skips locating.
-    pub fn new(transaction: Transaction, options: Options, seed: u64, has_groups: bool) -> Self {
+    /// `is_spread` says whether keys are known to be outside group 0. If not, the first attempt skips locating.
+    pub fn new(transaction: Transaction, options: Options, seed: u64, is_spread: bool) -> Self {
         let Transaction { parts } = transaction;
         Self {
             kinds: parts.iter().map(|part| part.kind()).collect(),
@@ -132,7 +133,7 @@ impl Coordinator {
             ops: parts.into_iter().map(|part| part.into_op()).collect(),
             options,
             ids: Rng::new(seed),
-            locates: has_groups,
+            locates: is_spread,
             is_ordered: false,
             is_abandoned: false,
             lock_ms: LOCK_MS_MIN,
@@ -386,6 +387,7 @@ impl Coordinator {
             return Next::Done(Err(Error::Rejected(match reason {
                 RetryReason::Late => RequestError::NeverProposed,
                 RetryReason::Stale => rejection,
+                RetryReason::NoLeader => RequestError::NoLeader,
                 _ => RequestError::Busy,
             })));
         }
@@ -403,7 +405,7 @@ impl Coordinator {
             // Another client has changed a copied key. The pause is random, or the competing clients would collide
             // again.
             RetryReason::Stale => return Next::Pause(Nanos(self.ids.draw() % RETRY_PAUSE.0)),
-            RetryReason::Moved | RetryReason::Paused => {}
+            RetryReason::Moved | RetryReason::Paused | RetryReason::NoLeader => {}
         }
         Next::Pause(RETRY_PAUSE)
     }
@@ -448,6 +450,15 @@ impl Attempt {
         let mut vetoes = self.votes.values().flat_map(|vote| &vote.vetoes);
         let veto = vetoes.find(|(branch, _)| error.as_own() == Some(&Veto(*branch)));
         veto.map_or(error, |(_, reason)| reason.clone())
+    }
+}
+
+/// Whether a call of [`Next::Calls`] must go through [`Splitter::forward`].
+pub fn is_for_data_group(call: &Call) -> bool {
+    match call {
+        Call::By { call, .. } => is_for_data_group(call),
+        Call::Write { group, .. } | Call::Read { group, .. } => *group != FIRST_GROUP,
+        _ => false,
     }
 }
 

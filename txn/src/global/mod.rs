@@ -1,7 +1,7 @@
 //! One commit across the stores and the groups of a member: a row, a cache key and a record change together or not
 //! at all.
 //!
-//! Group 0 contains all stores, and the cache's keys can also be in other groups.
+//! Group 0 contains all stores, and the cache's keys can also be in data groups.
 //!
 //! A [`Transaction`] has one part for each store that it concerns: that store's compares, and its steps for both
 //! branches. If the compares of all parts hold, all parts take their success branch, and otherwise their failure
@@ -46,7 +46,7 @@
 //!    transaction.
 //! 3. A group aborts only if the coordinator knows that there will be no decision, or if group 0 has passed the
 //!    deadline without one. Log time never decreases, and safety rests on no other clock.
-//! 4. A decision is forgotten only after every group has applied its prepare and has released the keys.
+//! 4. A decision is forgotten only after every group has reported that it has applied its prepare and released the keys.
 //! 5. A transaction waits for keys only in groups above those in which it has locks, so there is no deadlock.
 //! 6. If the coordinator stops, the leaders finish the transaction from their own replicas of group 0.
 //!
@@ -82,10 +82,10 @@ use triune_member::users::Principal;
 use triune_member::{ErrorKind, MemberClient};
 
 #[cfg(feature = "testing")]
-pub use self::coordinator::{Coordinator, Next, Now};
+pub use self::coordinator::{Coordinator, Next, Now, is_for_data_group};
 pub use self::cursors::{CursorGuard, CursorQuery, CursorStep, CursorTxn, Cursors, NoResponse};
 pub use self::decisions::{Decide, DecisionLog, DecisionOp, Decisions};
-pub use self::voter::{Prepare, PreparedTxn, RetryReason, Shares, Splitter, Vote, Voter};
+pub use self::voter::{ForwardedCall, Prepare, PreparedTxn, RetryReason, Shares, Splitter, Vote, Voter};
 
 /// One store's part of a transaction. The default has no compares and no steps.
 pub trait Participant: Any + fmt::Debug + Default + Send {

@@ -10,13 +10,13 @@ use std::time::Duration;
 
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
-use triune_member::api::{RequestError, WaitPolicy};
-use triune_member::placement::is_data_group;
-use triune_member::users::Principal;
-use triune_member::{DisconnectSignal, MemberClient, Stopwatch};
+use triune_member::api::{Reply, RequestError, WaitPolicy};
 
-use super::coordinator::{Coordinator, Next, Now};
-use super::{AfterCommit, Committed, Error, Options, Transaction};
+use triune_member::users::Principal;
+use triune_member::{DisconnectSignal, MemberClient, PendingCall, Stopwatch};
+
+use super::coordinator::{Coordinator, Next, Now, is_for_data_group};
+use super::{AfterCommit, Committed, Error, ForwardedCall, Options, Splitter, Transaction};
 
 impl Transaction {
     /// Commits the transaction with the permissions of `principal`, or with all permissions. Returns once every client
@@ -68,14 +68,14 @@ impl Transaction {
     }
 
     async fn coordinate(self, member_client: &Arc<MemberClient>, options: Options) -> Result<Committed, Error> {
-        // Data groups hold only partitions of the queue, so they never take part in a transaction.
-        let has_groups = member_client.topology().borrow().other_leaders.keys().any(|group| !is_data_group(*group));
+        let splitter = self.parts.iter().find_map(|part| part.splitter());
+        let is_spread = splitter.is_some_and(|splitter| splitter.is_spread(member_client));
         let require_leader = options.wait.require_leader;
-        let coordinator = Coordinator::new(self, options, RandomState::new().hash_one(()), has_groups);
+        let coordinator = Coordinator::new(self, options, RandomState::new().hash_one(()), is_spread);
 
         let (client, result) = oneshot::channel();
-        let run = run(coordinator, Arc::clone(member_client), require_leader, client);
-        if has_groups {
+        let run = run(coordinator, Arc::clone(member_client), splitter, require_leader, client);
+        if is_spread {
             // The coordinator must outlive this future, to release its locks. `DisconnectSignal` ties its calls to the
             // client's connection, so that the member does not resend a decision after the client has disconnected.
             let mut stopwatch = Stopwatch::current();
@@ -93,6 +93,7 @@ impl Transaction {
 async fn run(
     mut coordinator: Coordinator,
     member_client: Arc<MemberClient>,
+    splitter: Option<&'static dyn Splitter>,
     require_leader: bool,
     mut client: oneshot::Sender<(Result<Committed, Error>, Stopwatch)>,
 ) {
@@ -112,10 +113,16 @@ async fn run(
 
         let mut round = pin!(async {
             let wait = WaitPolicy { timeout, require_leader, ..WaitPolicy::default() };
-            let started: Vec<_> =
-                calls.into_iter().map(|call| member_client.call(call).wait_policy(wait).start()).collect();
+            let start = |call| match splitter.filter(|_| is_for_data_group(&call)) {
+                Some(splitter) => Started::Forwarded(splitter.forward(&member_client, call, timeout)),
+                None => Started::Local(member_client.call(call).wait_policy(wait).start()),
+            };
+            let started: Vec<_> = calls.into_iter().map(start).collect();
             for call in started {
-                responses.push(call.await.map_err(|error| error.rejection));
+                responses.push(match call {
+                    Started::Local(call) => call.await.map_err(|error| error.rejection),
+                    Started::Forwarded(call) => call.await,
+                });
             }
             if let Some(time) = pause {
                 sleep(time).await;
@@ -135,4 +142,10 @@ async fn run(
             () = &mut round => {}
         }
     }
+}
+
+/// A call of the current round.
+enum Started<'a> {
+    Local(PendingCall<'a, Reply>),
+    Forwarded(ForwardedCall),
 }

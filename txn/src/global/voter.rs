@@ -4,10 +4,12 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::pin::Pin;
 
-use triune_member::api::{Call, Reply, RequestError};
+use triune_member::MemberClient;
+use triune_member::api::{Call, Header, Reply, RequestError};
 use triune_member::store::{LeaderState, Op};
-use triune_transport::GroupId;
+use triune_transport::{GroupId, Nanos};
 
 use super::Branch;
 
@@ -22,13 +24,23 @@ pub trait Splitter: fmt::Debug + Sync {
     /// # Errors
     /// If a step cannot run with its keys where they are.
     fn split(&self, op: &Op, located: Reply) -> Result<Box<dyn Shares>, RequestError>;
+
+    /// Whether this member knows of keys outside group 0. If not, a transaction first tries without locating them.
+    fn is_spread(&self, member_client: &MemberClient) -> bool;
+
+    /// Starts a call that [`Shares`] has made for a data group. The group's leader serves it, because this member may have
+    /// no replica. It fails with [`RetryReason::NoLeader`] during an election.
+    fn forward(&self, member_client: &MemberClient, call: Call, timeout: Option<Nanos>) -> ForwardedCall;
 }
+
+/// The response to [`Splitter::forward`].
+pub type ForwardedCall = Pin<Box<dyn Future<Output = Result<(Header, Reply), RequestError>> + Send>>;
 
 /// One store's part of a transaction, divided into one share per group.
 pub trait Shares: fmt::Debug + Send {
     /// Lists the groups that have a share, in ascending order. There is at least one.
     fn groups(&self) -> Vec<GroupId>;
-    /// Returns the local reads that copy the keys of the steps that need several groups together. Usually there are
+    /// Returns the reads that copy the keys of the steps that need several groups together. Usually there are
     /// none.
     fn reads(&self) -> Vec<Call>;
     /// Runs the steps that need several groups on the replies to [`Self::reads`], at log time `now_ms`. The shares then
@@ -48,9 +60,6 @@ pub trait Shares: fmt::Debug + Send {
 ///
 /// The locks are replicated state. Nothing may read, change, evict or move a key while it is locked.
 pub trait Voter: LeaderState {
-    /// Only the groups below this number can prepare a transaction.
-    const GROUPS_MAX: u32;
-
     /// Lists the transactions that this replica has prepared and not finished.
     fn prepared(&self) -> impl Iterator<Item = PreparedTxn>;
     /// The [`Vote::serial`] of the last prepare that this replica has applied, or 0.
@@ -118,6 +127,9 @@ pub enum RetryReason {
     /// Retry after a short delay.
     #[error("a backup has paused the transactions across groups")]
     Paused,
+    /// Retry after a short delay.
+    #[error("a group with a key of the transaction has no leader")]
+    NoLeader,
 }
 
 impl From<RetryReason> for RequestError {

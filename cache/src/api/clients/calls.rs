@@ -20,7 +20,9 @@ use super::batch_limit::BatchLimit;
 use super::connection::Connection;
 use super::group_commit::{Access, BATCH_BYTES_MAX, Kind, Part};
 use super::progress::{CommandKind, PendingCommand, Progress, Sent, SentPipeline, Stop};
-use crate::leader::owner::Effect;
+
+use crate::leader::router::unavailable;
+use crate::messages::FIRST_GROUP;
 use crate::messages::{
     Action, ClientKind, ConnectionId, DurableRequest, Flow, Job, Mode, Reply, SUSPECT_AFTER, Status, TICK, ToOwner,
 };
@@ -73,6 +75,12 @@ impl Clients {
         if let Some(batch) = batch {
             self.router.settings.request_limit.check(batch.commands.len())?;
         }
+        if let Some(batch) = batch
+            && self.router.forwards_to(conn.pending.group)
+        {
+            self.require_link_capacity(conn, batch)?;
+            self.counters.forwarded += 1;
+        }
         let bytes = batch.map_or(0, Batch::request_bytes);
         let call = self.start_call(conn, |call| Progress::InLog(Sent { call, writes, bytes }));
         if let Some(batch) = batch {
@@ -104,7 +112,7 @@ impl Clients {
                 if writes {
                     self.group_commit.send_writes(&mut self.router, group);
                 }
-                self.router.effects.push(Effect::Durable(call, group, request));
+                self.router.submit(call, group, request);
             }
         }
         Err(Stop::Wait)
@@ -112,10 +120,10 @@ impl Clients {
 
     /// Whether the writes of different connections to this group may share a log entry.
     ///
-    /// Only a leader shares writes. A follower may have to resend an entry after an election, and does not if one of
+    /// In group 0, only a leader shares writes. A follower may have to resend an entry after an election, and does not if one of
     /// its clients has disconnected. The other clients would lose their writes (invariant 3 of `group_commit`).
     pub(super) fn shares_writes(&self, group: GroupId) -> bool {
-        self.router.by_group[group].leader == Some(self.router.settings.node)
+        group != FIRST_GROUP || self.router.by_group[group].leader == Some(self.router.settings.node)
     }
 
     /// Queries the groups sequentially and returns all replies. A command can do so once for each class.
@@ -151,7 +159,7 @@ impl Clients {
         conn.pending.withholds_output = true;
         let barrier =
             |clients: &mut Self, conn: &mut Connection| clients.call_owner(conn, Action::Barrier, Batch::default());
-        self.call_each(conn, Class::Memory, self.router.groups(), barrier)?;
+        self.call_each(conn, Class::Memory, Vec::from_iter(self.followed_groups()), barrier)?;
         Ok(())
     }
 
@@ -166,7 +174,9 @@ impl Clients {
         // learns of a slot change or a released lock. Each of those increments `routing_updates`.
         let reachable = has_leader && conn.pending.rejected_at != Some(self.router.routing_updates);
 
-        let gives_up = conn.pending.overdue || (conn.pending.optional && !reachable);
+        // A data group that has lost its quorum must not delay the connection's commands for other groups.
+        let is_lost = !has_leader && self.lost_groups.contains(&conn.pending.group) && !conn.pending.in_doubt;
+        let gives_up = is_lost || conn.pending.overdue || (conn.pending.optional && !reachable);
         if gives_up {
             if !conn.pending.optional {
                 self.counters.unavailable += 1;
@@ -175,7 +185,11 @@ impl Clients {
             if has_leader && conn.pending.rejected_at.is_some() && self.router.layout.moving.is_none() {
                 return Err(KEY_LOCKED.into());
             }
-            return Err(if conn.client.mode == Mode::Cluster { CLUSTER_DOWN } else { LOADING }.into());
+            return Err(match conn.client.mode {
+                Mode::Cluster => CLUSTER_DOWN.into(),
+                Mode::Standalone if is_lost => unavailable(conn.pending.group).into(),
+                Mode::Standalone => LOADING.into(),
+            });
         }
         if !reachable {
             self.start_call(conn, Progress::AwaitsLeader);
@@ -315,8 +329,8 @@ impl Clients {
         match self.end_call(conn) {
             Progress::AtOwner(sent) => self.router.send_to_owner(conn.pending.group, ToOwner::Cancel(sent.call)),
             Progress::InLog(Sent { call, .. }) | Progress::AwaitsUsers(call) => {
-                self.group_commit.cancel(call);
-                self.router.effects.push(Effect::Cancel(call));
+                self.group_commit.cancel(&mut self.router, call);
+                self.router.cancel(call);
             }
             _ => {}
         }

@@ -154,10 +154,11 @@ impl Clients {
             let error = error_at(&conn.output, start);
             if is_quick && error.is_none() && conn.output.len() - start <= QUICK_BYTES_MAX {
                 self.activity.statistics.count_untimed(command);
+                self.count_if_cross_slot(conn, command, &request, false);
                 self.activity.batches.add(conn.db, command, &request, Nanos::ZERO);
             } else {
                 let duration = lap(&mut self.router.time, clock);
-                self.record(conn, CompletedCommand { command, args: &request, error, duration });
+                self.record(conn, CompletedCommand { command, args: &request, error, duration, in_multi: false });
             }
             consumed += request.consumed;
             writes |= command.is_write();
@@ -311,6 +312,7 @@ impl Clients {
             }
             if class == Class::Durable {
                 self.durable_waiters.insert(conn.id, queues_of(conn.db, command, args));
+                self.router.await_keys(conn.pending.group, true);
             }
         } else if !later_input.is_empty() && self.may_extend_pipeline(conn, conn.pending.group) {
             let is_for_log = class == Class::Durable && !pipeline.has_scripts;

@@ -48,7 +48,9 @@ impl Clients {
             if let CommandKind::Transactions(units) = &mut conn.pending.kind {
                 let units = mem::take(units);
                 conn.pending.kind = CommandKind::Single;
-                return clients.reply_to_transactions(conn, &units, result);
+                if !matches!(result, DurableResult::NotRun) {
+                    return clients.reply_to_transactions(conn, &units, result);
+                }
             }
             let reply = match result {
                 DurableResult::Replies(Replies { bytes, ends, splices, end, .. }) => match end {
@@ -78,7 +80,9 @@ impl Clients {
                     Reply::rejected(error)
                 }
                 DurableResult::Rejected(error) => Reply::rejected(error),
+                DurableResult::NotRun => Reply::with_status(Status::NotRun),
                 DurableResult::Step(_)
+                | DurableResult::Txn(_)
                 | DurableResult::Loan(_)
                 | DurableResult::LoanUnavailable
                 | DurableResult::Catalog(..) => {

@@ -14,9 +14,9 @@
 //! 1. Sharing is invisible to commands. Either the parts are pipelines that differ only in their commands, or each is a
 //!    [`Section`] of a log entry, with its own settings and its own result.
 //! 2. Whatever stops a shared request may be one part's fault. Each other part then gets the result of its own request.
-//! 3. Only a leader shares writes. After an election a member resends its unacknowledged entries, but not one whose
+//! 3. In group 0, only a leader shares writes. After an election a member resends its unacknowledged entries, but not one whose
 //!    client has disconnected. The other clients of a shared entry would lose their writes with it. At a follower, that
-//!    could follow from the crash of another member, the leader.
+//!    could follow from the crash of another member, the leader. A forwarded request is never resent, so it may be shared.
 
 use std::collections::BTreeMap;
 use std::{mem, vec};
@@ -24,7 +24,6 @@ use std::{mem, vec};
 use bytes::Bytes;
 use triune_transport::{GroupId, Nanos};
 
-use crate::leader::owner::Effect;
 use crate::leader::router::Router;
 use crate::messages::{DurableRequest, DurableResult};
 use crate::model::error::ErrorCode;
@@ -155,8 +154,16 @@ impl GroupCommit {
     }
 
     /// Cancels a call, unless it is in flight together with others.
-    pub(super) fn cancel(&mut self, call: u64) {
+    pub(super) fn cancel(&mut self, router: &mut Router, call: u64) {
         self.sent.remove(&call);
+        // A forwarded request may be delayed in its link, and must not run after a client has given up. The other parts are then
+        // sent again.
+        if router.has_outstanding()
+            && let Some((request, _)) =
+                self.sent.iter().find(|(_, sent)| sent.parts.iter().any(|part| part.call == call))
+        {
+            router.withdraw(*request);
+        }
         self.waiting.retain_mut(|pending| {
             pending.parts.retain(|part| part.call != call);
             !pending.parts.is_empty()
@@ -202,12 +209,13 @@ impl GroupCommit {
                 // may be one part's fault, so each is resent alone.
                 DurableResult::Rejected(error) => (ErrorCode::of(error.as_bytes()) == ErrorCode::Loading)
                     .then(|| DurableResult::Rejected(error.clone())),
+                DurableResult::NotRun => Some(DurableResult::NotRun),
                 _ => Some(DurableResult::Unknown),
             };
             first += part.count;
             match own {
                 Some(own) => results.push((part.call, own)),
-                None if is_waiting(part.call) => router.effects.push(kind.request(part.call, &[part])),
+                None if is_waiting(part.call) => router.submit(part.call, kind.group, kind.request(&[part])),
                 None => {}
             }
         }
@@ -219,7 +227,7 @@ impl GroupCommit {
             [part] => part.call,
             _ => router.next_number(),
         };
-        router.effects.push(pending.kind.request(number, &pending.parts));
+        router.submit(number, pending.kind.group, pending.kind.request(&pending.parts));
         self.sent.insert(number, pending);
     }
 }
@@ -267,9 +275,9 @@ impl PendingBatch {
 }
 
 impl Kind {
-    /// The effect that sends `parts` as request `number`.
-    fn request(&self, number: u64, parts: &[Part]) -> Effect {
-        let request = match (self.access, parts) {
+    /// The request that has all these `parts`.
+    fn request(&self, parts: &[Part]) -> DurableRequest {
+        match (self.access, parts) {
             (Access::Write, _) => DurableRequest::Write(self.join(parts)),
             (Access::Read, [_]) => DurableRequest::Read(self.join(parts)),
             // If a shared read turns out to need a log entry, it gets no replies, and each part is resent alone.
@@ -279,8 +287,7 @@ impl Kind {
                 let watches = parts.iter().flat_map(|part| &part.section.watches);
                 DurableRequest::Versions(db, watches.map(|watch| watch.key.clone()).collect())
             }
-        };
-        Effect::Durable(number, self.group, request)
+        }
     }
 
     /// Merges the parts into one batch.

@@ -4,7 +4,8 @@
 //!                    ┌─ connection and server commands: run here (`commands/`)
 //! client ─ dispatch ─┼─ memory class ─┬─ this member is the owner: run in place
 //!                    │                └─ job ─ link ─▶ the owner on another member
-//!                    ├─ durable class ─ `group_commit` ─ Effect::Durable ─▶ the log
+//!                    ├─ durable class ─ `group_commit` ─┬─ Effect::Durable ─▶ the log
+//!                    │                                  └─ link ─▶ the owner of a data group
 //!                    └─ other stores, both classes, or several groups ── Effect::Commit ─▶ the application
 //! ```
 //!
@@ -53,6 +54,7 @@ use self::tracking::Tracking;
 use crate::Splices;
 use crate::leader::owner::{Effect, Owner};
 use crate::leader::router::Router;
+use crate::messages::{Boundary, FIRST_GROUP};
 use crate::messages::{
     Capacities, Client, Clock, ConfigUpdate, ConnectionId, Counters, Flow, Kind, Mode, ToClients, ToOwner, Topic,
 };
@@ -83,8 +85,10 @@ pub(crate) struct Clients {
     pause: Option<Pause>,
 
     subscribers: BTreeMap<Topic, BTreeSet<ConnectionId>>,
-    /// For each group that is between two owners, the number of the one whose publications have all arrived.
-    ended_owners: BTreeMap<GroupId, u64>,
+    /// For each group that is between two owners, the last boundary of the one whose publications have all arrived.
+    ended_owners: BTreeMap<GroupId, Boundary>,
+    /// The data groups that this member did not follow at the last check.
+    lost_groups: Vec<GroupId>,
     /// Whether the invalidations of all groups reached this member at the last check.
     had_contact: bool,
     /// The last check without tracking clients. Until then an owner may have been silent because it was not probed.
@@ -122,6 +126,7 @@ impl Clients {
             pause: None,
             subscribers: BTreeMap::new(),
             ended_owners: BTreeMap::new(),
+            lost_groups: Vec::new(),
             had_contact: true,
             untracked_at: now,
             announced_master: None,
@@ -258,6 +263,8 @@ impl Clients {
                 let answer = self.serve_client_list(&query);
                 self.router.send_to_owner(group, ToOwner::ClientList(answer));
             }
+            // The server handles these. Only a malformed one gets here.
+            ToClients::Response(_) | ToClients::Ready(_) | ToClients::Released(()) | ToClients::Layout(_) => {}
         }
     }
 
@@ -279,11 +286,25 @@ impl Clients {
         self.register_subscriptions(group);
         self.register_trackers(group);
         self.router.request_sync(group);
+        // A data group's owner reports the ready keys, so some reports may have been lost with the previous link.
+        if group != FIRST_GROUP {
+            self.on_durable_ready(None);
+        }
+    }
+
+    /// Drops what belongs to a group that has become inactive.
+    pub(crate) fn forget_group(&mut self, group: GroupId) {
+        self.ended_owners.remove(&group);
+        self.lost_groups.retain(|lost| *lost != group);
+    }
+
+    pub(crate) fn has_durable_waiters(&self) -> bool {
+        !self.durable_waiters.is_empty()
     }
 
     /// Whether a client waits for anything that an owner sends.
     pub(crate) fn is_listening(&self) -> bool {
-        !self.calls.is_empty() || !self.subscribers.is_empty() || self.has_trackers()
+        !self.calls.is_empty() || !self.subscribers.is_empty() || self.has_trackers() || self.router.has_outstanding()
     }
 
     pub(crate) fn next_deadline(&self) -> Nanos {
@@ -315,17 +336,27 @@ impl Clients {
         self.for_each_call(Self::check_deadline);
     }
 
-    /// Closes subscriptions and invalidates client-side caches while this member does not follow a group.
+    /// Closes subscriptions and invalidates client-side caches while this member does not follow group 0. For a data group, it
+    /// does so once when the group is lost and once when it is back, so that the other groups stay usable in between.
+    ///
     /// [`Self::check_deadline`] cancels the blocking commands. The caches are also invalidated if an owner is briefly
     /// unresponsive.
     pub(crate) fn check_following(&mut self) {
-        let is_following = self.router.groups().all(|group| self.router.is_following(group));
+        let is_lost = |group: &GroupId| *group != FIRST_GROUP && !self.router.is_following(*group);
+        let lost_groups = Vec::from_iter(self.router.groups().filter(is_lost));
+        if lost_groups != self.lost_groups {
+            self.lost_groups = lost_groups;
+            self.tracking.invalidate_everything();
+            self.on_publication_gap();
+        }
+
+        let is_following = self.router.is_following(FIRST_GROUP);
         let now = self.router.time.now;
         if !self.has_trackers() {
             self.untracked_at = now;
         }
         let is_silent = now.since(self.untracked_at) >= TRACKING_SILENCE_MAX
-            && self.router.groups().any(|group| self.router.owner_silence(group) >= TRACKING_SILENCE_MAX);
+            && self.followed_groups().any(|group| self.router.owner_silence(group) >= TRACKING_SILENCE_MAX);
         let has_contact = is_following && !is_silent;
         // Clients also drop their caches at the end. Meanwhile they may have cached values that they read through other
         // members, and this member has missed the changes of those.
@@ -336,6 +367,11 @@ impl Clients {
         if !is_following {
             self.close_subscribers(|_| true);
         }
+    }
+
+    /// Iterates over group 0 and the data groups that are not lost.
+    fn followed_groups(&self) -> impl Iterator<Item = GroupId> {
+        self.router.groups().filter(|group| !self.lost_groups.contains(group))
     }
 
     pub(crate) fn capacities_used(&self) -> Capacities {

@@ -18,6 +18,7 @@ use triune_transport::GroupId;
 use super::connection::Connection;
 use super::progress::{Progress, Stop};
 use super::{Clients, SENTINEL_SERVICE, SUBSCRIBER_BYTES_MAX};
+use crate::EventClasses;
 use crate::Writer;
 use crate::leader::owner::Effect;
 use crate::leader::router::Node;
@@ -117,8 +118,8 @@ impl Clients {
         self.limit_memory();
     }
 
-    /// Publishes keyspace events of the replicated databases. Every member applies the log, so each notifies only its
-    /// own subscribers.
+    /// Publishes keyspace events of durable keys in group 0. Every member applies that log, so each notifies only its own
+    /// subscribers.
     pub(super) fn on_durable_notifications(&mut self, notifications: Vec<keyspace::Notification>) {
         if self.subscribers.is_empty() {
             return;
@@ -147,11 +148,16 @@ impl Clients {
 
     /// Checks that the publications of one owner continue those of the previous one.
     pub(super) fn on_boundary(&mut self, group: GroupId, boundary: Boundary) {
+        let has_notifications = self.router.settings.keyspace_events != EventClasses::default();
+        let follows = |end: Boundary| {
+            end.owner_number + 1 == boundary.owner_number
+                && (end.change_count == boundary.change_count || !has_notifications)
+        };
         match (boundary.kind(), self.ended_owners.remove(&group)) {
             (BoundaryKind::End, _) => {
-                self.ended_owners.insert(group, boundary.owner_number);
+                self.ended_owners.insert(group, boundary);
             }
-            (BoundaryKind::Start, Some(previous)) if previous + 1 == boundary.owner_number => {}
+            (BoundaryKind::Start, Some(end)) if follows(end) => {}
             // The previous owner's subscribers are closed already. All others have subscribed at this one.
             (BoundaryKind::Start | BoundaryKind::LateStart, None) => {}
             _ => self.on_publication_gap(),
@@ -166,7 +172,7 @@ impl Clients {
     }
 
     /// Closes the subscribers, because a message from an owner or from the log may be lost.
-    pub(super) fn on_publication_gap(&mut self) {
+    pub(crate) fn on_publication_gap(&mut self) {
         self.close_subscribers(|name| !is_local(name));
     }
 

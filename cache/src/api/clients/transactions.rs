@@ -159,7 +159,8 @@ impl Clients {
         while let Ok(Some(args)) = parser.parse(input)
             && let Ok(command) = Command::lookup(&args)
         {
-            let answered = CompletedCommand { command, args: &args, error: None, duration: Nanos::ZERO };
+            let answered =
+                CompletedCommand { command, args: &args, error: None, duration: Nanos::ZERO, in_multi: is_queued };
             match command.name {
                 "multi" => {
                     is_queued = true;

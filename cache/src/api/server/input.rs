@@ -1,5 +1,7 @@
 //! The inputs of a [`Server`](crate::api::server::Server). The shell passes each to `Server::step`.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use triune_member::Stages;
 use triune_transport::{GroupId, NodeId};
@@ -15,10 +17,14 @@ use crate::{ChangedKeys, MarkedKey, ReadyKey};
 /// Everything that happens to a server, apart from bytes that clients send.
 #[derive(Debug)]
 pub enum Input {
-    /// The group's leader, as far as this member knows, and the term.
+    /// The group's leader, as far as this member's replica knows, and the term.
     Leader(GroupId, Option<NodeId>, u64),
-    /// This member has stopped following the group's log, or follows it again.
-    Following(GroupId, bool),
+    /// A data group's leader on another member and its term, according to gossip. `None` if the last report has expired.
+    Gossip(GroupId, Option<NodeId>, u64),
+    /// The members that have, or are to have, the replicas of each data group.
+    Hosts(BTreeMap<GroupId, Vec<NodeId>>),
+    /// This member has stopped following the log of group 0, or follows it again.
+    Following(bool),
     /// This member leads the group in this term, as an earlier `Leader` has said, and has now applied all entries of
     /// earlier terms. It may begin to serve.
     Begin(GroupId, u64),
@@ -47,7 +53,7 @@ pub enum Input {
     /// scripts.
     Proposed(TxnId),
     /// This member has applied a transaction that publishes these messages.
-    Published(Vec<Publication>),
+    Published(GroupId, Vec<Publication>),
     /// Lock the memory-class keys of a transaction that has voted in an earlier term and has no outcome yet. This
     /// precedes `Begin` of the given term.
     RestoreLocks(u64, TxnId, Txn),
@@ -58,14 +64,16 @@ pub enum Input {
     Durable(u64, DurableResult),
     /// Like `Durable`, from a shell that has measured the stages of the request.
     TimedDurable(u64, DurableResult, Stages),
-    /// Blocked commands may continue at these durable keys. `None` means too many to list.
-    DurableReady(Option<Vec<ReadyKey>>),
+    /// Blocked commands may continue at these durable keys of the group. `None` means too many to list.
+    DurableReady(GroupId, Option<Vec<ReadyKey>>),
     /// A transaction has released durable keys in this group, for which requests may wait.
     DurableReleased(GroupId),
-    /// A snapshot has replaced the durable keys of a group, so any of them may have changed.
+    /// A snapshot has replaced the durable keys of group 0, so any of them may have changed.
     DurableInstalled,
     /// This member has applied changes of durable keys. They should precede the result of the request that made them.
-    DurableChanges(ChangedKeys),
+    DurableChanges(GroupId, ChangedKeys),
+    /// The count of changes of this member's replica of a data group. It follows `DurableChanges`, and precedes `Begin`.
+    ChangeCount(GroupId, u64),
     /// A change or a value of the source, the store that the keys of `--cache-bind` read through to.
     Source(SourceEvent),
     /// A write to the source waits for an [`Effect::Synced`](crate::api::server::Effect::Synced) of this revision or a later
@@ -83,6 +91,28 @@ pub enum Input {
     Closed(ConnectionId),
     /// The deadline has passed, or the lease has changed.
     Wake,
+}
+
+impl Input {
+    /// The group that the input concerns. A frame names its group inside.
+    pub(super) fn group(&self) -> Option<GroupId> {
+        match self {
+            Self::Leader(group, ..)
+            | Self::Gossip(group, ..)
+            | Self::Begin(group, _)
+            | Self::Ownership(group, _)
+            | Self::Marked(group, _)
+            | Self::Published(group, _)
+            | Self::DurableReady(group, _)
+            | Self::DurableReleased(group)
+            | Self::DurableChanges(group, _)
+            | Self::ChangeCount(group, _) => Some(*group),
+            Self::Prepare(id, _) | Self::Proposed(id) | Self::RestoreLocks(_, id, _) | Self::Conclude(id, _) => {
+                Some(id.group())
+            }
+            _ => None,
+        }
+    }
 }
 
 impl Round {

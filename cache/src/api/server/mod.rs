@@ -16,8 +16,12 @@
 //! Calls follow the lines from left to right, never back. [`Server`] passes each event to the object that it concerns,
 //! and carries the owners' messages back to the clients.
 
+mod activation;
+mod forwarding;
 mod input;
 mod routing;
+
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use triune_transport::Nanos;
@@ -27,14 +31,18 @@ use crate::api::clients::Clients;
 pub use crate::api::clients::{ChangeKind, CommandSink, KeyKind, ServedBatch};
 pub use crate::leader::owner::Effect;
 use crate::leader::owner::Owner;
+use crate::leader::router::GroupState;
 use crate::leader::router::Router;
 use crate::leader::transfer::Transfers;
 pub(crate) use crate::messages::Departure;
+use crate::messages::FIRST_GROUP;
 use crate::messages::TICK;
 pub use crate::messages::{
     Capacities, Client, ClientKind, Clock, CommitRequest, ConnectionId, Counters, DurableRequest, DurableResult, Flow,
-    Lease, Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, UserRequest, UserResult,
+    Lease, Leases, Member, MemoryUsage, ProcessUsage, Reading, Settings, Tuning, TxnCall, TxnResult, UserRequest,
+    UserResult,
 };
+use crate::model::partition::Routing;
 pub use crate::scripting::{Round, ScriptHost, ServerCommand};
 use crate::{EventClasses, Splices, Stats};
 
@@ -47,6 +55,8 @@ use crate::{EventClasses, Splices, Stats};
 pub struct Server {
     clients: Clients,
     transfers: Transfers,
+    /// The calls of [`Self::call`] without a result, each with its deadline.
+    txn_calls: BTreeMap<u64, Nanos>,
     next_tick: Nanos,
 }
 
@@ -54,8 +64,13 @@ impl Server {
     /// Creates a server that knows no leader yet. It needs no login until [`Input::Users`] says so.
     pub fn new(settings: Settings, clock: &dyn Clock) -> Self {
         let time = clock.read();
-        let transfers = Transfers::new(settings.groups);
-        Self { clients: Clients::new(Router::new(settings, time)), transfers, next_tick: time.now }
+        let next_tick = time.now;
+        Self {
+            clients: Clients::new(Router::new(settings, time)),
+            transfers: Transfers::new(),
+            txn_calls: BTreeMap::new(),
+            next_tick,
+        }
     }
 
     /// Reports all further commands to `sink`.
@@ -98,41 +113,32 @@ impl Server {
     /// Handles one event.
     pub fn step(&mut self, clock: &dyn Clock, input: Input) {
         self.clients.router.time = clock.read();
-        if self.knows_group_of(&input) {
-            self.handle(input);
+        if let Some(group) = input.group() {
+            self.add_group(group);
         }
+        self.handle(input);
         self.transfers.advance(&mut self.clients.router);
         self.run_until_idle(clock);
-    }
-
-    /// Whether `input` concerns no group, or one that can have slots. The member reports on its other groups too.
-    fn knows_group_of(&self, input: &Input) -> bool {
-        let group = match input {
-            Input::Leader(group, ..)
-            | Input::Following(group, _)
-            | Input::Begin(group, _)
-            | Input::Ownership(group, _)
-            | Input::Marked(group, _)
-            | Input::DurableReleased(group) => *group,
-            Input::Prepare(id, _) | Input::Proposed(id) | Input::RestoreLocks(_, id, _) | Input::Conclude(id, _) => {
-                id.group()
-            }
-            _ => return true,
-        };
-        self.clients.router.by_group.has(group)
     }
 
     /// Passes an event to the object that it concerns.
     fn handle(&mut self, input: Input) {
         let router = &mut self.clients.router;
         match input {
-            Input::Leader(group, leader, epoch) => self.set_leader(group, leader, epoch),
-            Input::Following(group, is_following) => {
-                router.by_group[group].is_log_interrupted = !is_following;
+            Input::Leader(group, leader, epoch) => self.on_role(group, leader, epoch),
+            Input::Gossip(group, leader, epoch) => self.on_gossip(group, leader, epoch),
+            Input::Hosts(hosts) => {
+                router.hosts = hosts;
+                self.publish_routing();
+            }
+            Input::Following(is_following) => {
+                router.by_group[FIRST_GROUP].is_log_interrupted = !is_following;
                 self.clients.check_following();
             }
             Input::Begin(group, epoch) => {
-                if epoch == router.by_group[group].epoch {
+                let GroupState { leader, epoch: current, has_begun, .. } = &mut router.by_group[group];
+                if epoch == *current {
+                    *has_begun = *leader == Some(router.settings.node);
                     router.with_owner(group, Owner::begin);
                     // The replica may not have existed when the settings arrived.
                     self.clients.configure_store(group);
@@ -157,11 +163,7 @@ impl Server {
             }
             Input::Prepare(id, txn) => router.with_owner(id.group(), |owner, time| owner.prepare(time, id, txn)),
             Input::Proposed(id) => router.with_owner(id.group(), |owner, _| owner.on_proposed(id)),
-            Input::Published(publications) => {
-                for publication in &publications {
-                    self.clients.deliver(publication);
-                }
-            }
+            Input::Published(group, publications) => self.on_published(group, publications),
             Input::RestoreLocks(epoch, id, txn) => {
                 if epoch == router.by_group[id.group()].epoch {
                     router.with_owner(id.group(), |owner, _| owner.restore_locks(id, txn));
@@ -176,9 +178,10 @@ impl Server {
                 self.clients.add_stages(call, stages);
                 self.on_durable_result(call, result);
             }
-            Input::DurableReady(keys) => self.clients.on_durable_ready(keys),
+            Input::DurableReady(group, keys) => self.on_durable_ready(group, keys),
             Input::DurableInstalled => self.clients.on_durable_installed(),
-            Input::DurableChanges(keys) => self.clients.on_durable_changes(keys),
+            Input::DurableChanges(group, keys) => self.on_durable_changes(group, keys),
+            Input::ChangeCount(group, count) => router.with_owner(group, |owner, _| owner.set_change_count(count)),
             Input::Source(event) => router.for_each_owner(|owner, time| owner.on_source(time, &event)),
             Input::Sync(revision) => router.sync(revision),
             Input::Scripts(round) => self.on_round(*round),
@@ -209,6 +212,10 @@ impl Server {
 
     /// Returns when to step with [`Input::Wake`].
     pub fn next_deadline(&self) -> Nanos {
+        // `take_effects` has ended a request, whose result the next step delivers.
+        if !self.clients.router.results.is_empty() {
+            return Nanos::ZERO;
+        }
         let owner = self.clients.router.owners().map(Owner::next_deadline).min().unwrap_or(Nanos::MAX);
         self.next_tick.min(owner).min(self.transfers.next_deadline()).min(self.clients.next_deadline())
     }
@@ -227,7 +234,17 @@ impl Server {
 
     /// Whether a client needs [`Input::DurableChanges`]. While this is false, the shell may drop them.
     pub fn wants_durable_changes(&self) -> bool {
-        self.clients.has_trackers() || self.clients.router.settings.keyspace_events != EventClasses::default()
+        let router = &self.clients.router;
+        let mut of_data_groups =
+            router.owned_groups().skip(1).filter_map(|group| router.by_group[group].owner.as_ref());
+        self.clients.has_trackers()
+            || router.settings.keyspace_events != EventClasses::default()
+            || of_data_groups.any(Owner::has_tracking_members)
+    }
+
+    /// Returns what this member knows about the slots.
+    pub const fn routing(&self) -> &Routing {
+        &self.clients.router.routing
     }
 
     /// Returns the totals since the start.
@@ -279,7 +296,7 @@ impl Server {
     /// # Errors
     /// The first error of `write`.
     pub fn save<E>(&mut self, mut write: impl FnMut(&[u8]) -> Result<(), E>) -> Result<(), E> {
-        for group in self.clients.router.groups() {
+        for group in Vec::from_iter(self.clients.router.by_group.groups()) {
             // Without a leader the owner stops, and passes its values to `transfers`. The term is not used.
             self.set_leader(group, None, 0);
             self.transfers.save(&self.clients.router, group, &mut write)?;
@@ -290,7 +307,7 @@ impl Server {
     /// Loads the next record of [`Self::save`], before any other input. Returns false if it is invalid. A group's
     /// values are used only if all its records arrive.
     pub fn load(&mut self, record: Bytes) -> bool {
-        self.transfers.load(&self.clients.router, record)
+        self.transfers.load(&mut self.clients.router, record)
     }
 
     /// Checks the memory accounting, calls, waiters, key locks and ownership against each other. It is meant for tests,
@@ -322,6 +339,9 @@ impl Server {
             for group in router.groups() {
                 router.tick_links(group, is_listening);
             }
+            self.tick_forwarding();
+            self.retire_unused_groups();
+            self.transfers.repair_layouts(&mut self.clients.router);
             self.clients.tick();
         }
 
@@ -336,7 +356,9 @@ impl Server {
                 // Evictions cause notifications and invalidations.
                 self.run_owners(clock);
             }
-            if !self.clients.resume(clock) {
+            self.follow_layout();
+            let had_results = self.deliver_results();
+            if !self.clients.resume(clock) && !had_results {
                 return;
             }
         }
@@ -344,7 +366,7 @@ impl Server {
 
     /// Runs this member's owners, and delivers their messages until they have no more.
     fn run_owners(&mut self, clock: &dyn Clock) {
-        for group in self.clients.router.groups() {
+        for group in self.clients.router.owned_groups() {
             while let Some(owner) = &mut self.clients.router.by_group[group].owner {
                 let messages = owner.run(clock, &mut self.clients.router.effects);
                 if messages.is_empty() {

@@ -10,14 +10,42 @@ use tracing::debug;
 use triune_transport::{GroupId, NodeId};
 
 use super::Server;
-use crate::leader::owner::Owner;
+use crate::leader::owner::{Effect, Owner};
 use crate::leader::router::{Frame, Router};
 use crate::messages::{Action, DurableResult, FIRST_GROUP, Job, ScriptNotification, ToClients, ToOwner};
 use crate::model::partition::Ownership;
 use crate::scripting::Round;
 
 impl Server {
-    /// Sets the group's current leader and term. If they are new, becomes the owner or opens a link to it.
+    /// Handles what this member's replica knows of the group's leader.
+    pub(super) fn on_role(&mut self, group: GroupId, leader: Option<NodeId>, epoch: u64) {
+        let router = &self.clients.router;
+        let state = &router.by_group[group];
+        let concerns_this_member = [leader, state.leader].contains(&Some(router.settings.node));
+        // A replica that has left its data group learns of no later leader, so gossip may know better.
+        if group == FIRST_GROUP || concerns_this_member || (leader.is_some() && epoch >= state.epoch) {
+            self.set_leader(group, leader, epoch);
+        }
+    }
+
+    /// Handles what gossip says of a data group's leader. It says nothing of this member's own terms.
+    pub(super) fn on_gossip(&mut self, group: GroupId, leader: Option<NodeId>, epoch: u64) {
+        let router = &self.clients.router;
+        let state = &router.by_group[group];
+        let is_outdated = match leader {
+            None => epoch != state.epoch,
+            // After a forced recovery the term may be lower, so a lower one counts unless a leader is known to be there.
+            Some(_) => {
+                epoch < state.epoch
+                    && (state.leader == Some(router.settings.node) || router.reachable_leader(group).is_some())
+            }
+        };
+        if !is_outdated {
+            self.set_leader(group, leader, epoch);
+        }
+    }
+
+    /// Sets the group's current leader and term. If they are new and the group is active, becomes the owner or opens a link to it.
     pub(super) fn set_leader(&mut self, group: GroupId, leader: Option<NodeId>, epoch: u64) {
         let me = self.clients.router.settings.node;
         let state = &mut self.clients.router.by_group[group];
@@ -26,60 +54,58 @@ impl Server {
             Some(_) => Some(me),
             None => state.uplink.as_ref().map(|uplink| uplink.node),
         };
+        let is_same_term = leader.is_some() && epoch == state.epoch;
+        state.has_begun &= is_same_term && leader == Some(me);
         state.leader = leader;
-
         match leader {
             // A follower that loses contact keeps its link, because the same owner may come back with the replies.
             None if state.owner.is_none() => return,
             None => self.end_term(group, "this member no longer leads"),
-            Some(_) if (leader, epoch) == (followed, state.epoch) => {}
+            Some(_) if is_same_term && leader == followed => {}
             Some(node) => {
                 // A previous owner whose connection broke has probably crashed.
                 let lost = state.uplink.as_ref().filter(|uplink| !uplink.connected).map(|uplink| uplink.node);
-                // Term 0 means that this is the first leader that the member has seen since its start.
-                let is_cold = state.epoch == 0;
+                state.terms_seen += u64::from(!is_same_term);
+                if state.unused_since.is_some() {
+                    self.deactivate(group);
+                }
                 self.end_term(group, "a new term started");
                 self.clients.router.by_group[group].epoch = epoch;
-                debug!(
-                    node = me.0,
-                    group = group.0,
-                    epoch,
-                    owner = node.0,
-                    previous = followed.map(|node| node.0),
-                    was_unreachable = lost.is_some(),
-                    "cache owner changed after a leader election"
-                );
-                if node == me {
-                    self.become_owner(group, lost, is_cold);
-                } else {
-                    self.open_uplink(group, node);
+                if self.clients.router.is_active(group) {
+                    self.begin_term(group, node, lost);
                 }
             }
         }
         self.clients.retry_unsent_calls();
     }
 
+    /// Becomes the owner of an active group in its current term, or opens a link to `leader`.
+    pub(super) fn begin_term(&mut self, group: GroupId, leader: NodeId, lost: Option<NodeId>) {
+        let router = &self.clients.router;
+        debug!(
+            node = router.settings.node.0,
+            group = group.0,
+            epoch = router.by_group[group].epoch,
+            owner = leader.0,
+            unreachable = lost.map(|node| node.0),
+            "cache owner changed after a leader election"
+        );
+        if leader == router.settings.node {
+            self.become_owner(group, lost);
+        } else {
+            self.open_uplink(group, leader);
+        }
+    }
+
     /// Updates slot ownership from this member's replica of the group.
     pub(super) fn set_ownership(&mut self, group: GroupId, ownership: Ownership) {
-        let router = &mut self.clients.router;
-        let layout = &ownership.layout;
-        let has_new_layout = router.by_group[group].ownership.layout.version != layout.version;
+        let layout = ownership.layout.clone();
+        let before = std::mem::replace(&mut self.clients.router.by_group[group].ownership, ownership);
+        self.transfers.plan_move(&self.clients.router.by_group[FIRST_GROUP].ownership);
         // Each group's log has only the steps that concern it, and the replicas apply at different speeds.
-        if layout.version > router.layout.version {
-            debug!(
-                node = router.settings.node.0, group = group.0, version = layout.version, phase = ?layout.phase(),
-                moving = ?layout.moving, "routing by a newer slot layout"
-            );
-            router.layout.clone_from(layout);
-        }
-
-        router.by_group[group].ownership = ownership;
-        router.routing_updates += 1;
-        self.transfers.plan_move(&router.by_group[FIRST_GROUP].ownership);
-        self.clients.retry_unsent_calls();
-        if has_new_layout {
-            self.clients.router.share_memory();
-            // A blocked command must follow its slot to the new group. `None` makes all blocked durable commands retry.
+        self.adopt_layout(&layout);
+        // An owner may have reported this layout first, while a blocked command still found its slot in this replica.
+        if before.layout.version != layout.version {
             self.clients.on_durable_ready(None);
         }
     }
@@ -89,6 +115,9 @@ impl Server {
     pub(super) fn on_released(&mut self, group: GroupId) {
         self.clients.router.routing_updates += 1;
         self.clients.router.with_owner(group, Owner::wake);
+        if group != FIRST_GROUP {
+            self.clients.router.broadcast(group, &ToClients::Released(()));
+        }
         self.clients.retry_unsent_calls();
     }
 
@@ -116,7 +145,7 @@ impl Server {
 
         let group = GroupId(frame.group);
         // A frame of another term is dropped. If its sender is ahead, it retransmits the frame.
-        if !router.by_group.has(group) || frame.epoch != router.by_group[group].epoch {
+        if !router.is_active(group) || frame.epoch != router.by_group[group].epoch {
             return;
         }
 
@@ -140,13 +169,24 @@ impl Server {
         router.with_owner(group, |owner, _| owner.cancel_member(node));
     }
 
-    /// Passes a result to the owner, connection or transfer that waits for it. All three take their call numbers from
-    /// one sequence, so the number identifies the receiver.
+    /// Passes a result to the other member, coordinator, owner, connection or transfer that waits for it. All take their call
+    /// numbers from one sequence, so the number identifies the receiver.
     pub(super) fn on_durable_result(&mut self, call: u64, result: DurableResult) {
+        let router = &mut self.clients.router;
+        for group in router.owned_groups() {
+            if let Some(owner) = &mut router.by_group[group].owner
+                && let Some(caller) = owner.end_request(call)
+            {
+                return owner.respond(caller, result);
+            }
+        }
+        if self.txn_calls.remove(&call).is_some() {
+            return router.effects.push(Effect::Answer(call, result));
+        }
         let router = &self.clients.router;
         let commits =
             |group: &GroupId| router.by_group[*group].owner.as_ref().is_some_and(|owner| owner.commits_under(call));
-        if let Some(group) = router.groups().find(commits) {
+        if let Some(group) = router.owned_groups().find(commits) {
             self.clients.router.with_owner(group, |owner, _| owner.end_commit(result));
         } else if self.clients.has_made(call) {
             self.clients.on_durable_result(call, result);
@@ -162,6 +202,9 @@ impl Server {
         let call = router.next_number();
         let Some(owner) = router.by_group[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
         let (notification, effect) = owner.end_round(&router.time, round, call);
+        if effect.is_some() && group != FIRST_GROUP {
+            owner.begin_request(call, None);
+        }
         // The round had borrowed the keyspace, which may therefore have missed a `CONFIG SET`.
         router.configure_owners();
         // Eviction and defragmentation need the keyspace. Under steady load the next round takes it in this same step,
@@ -174,7 +217,7 @@ impl Server {
 
     /// Notifies all members of scripts that have run for too long.
     pub(super) fn watch_rounds(&mut self) {
-        for group in self.clients.router.groups() {
+        for group in self.clients.router.owned_groups() {
             let Router { by_group, time, .. } = &mut self.clients.router;
             let notification = by_group[group].owner.as_mut().and_then(|owner| owner.watch_round(time));
             self.announce_scripts(group, notification);
@@ -191,25 +234,27 @@ impl Server {
         }
     }
 
-    fn become_owner(&mut self, group: GroupId, lost: Option<NodeId>, is_cold: bool) {
+    fn become_owner(&mut self, group: GroupId, lost: Option<NodeId>) {
         let router = &mut self.clients.router;
         // This includes `lost`. After a false crash hint, that member still has subscribers.
         let others = router.members.iter().map(|member| member.node).filter(|node| *node != router.settings.node);
         let owner =
             Owner::new(&router.settings, group, router.by_group[group].epoch, router.time.now, others.collect());
-        router.by_group[group].owner = Some(owner);
+        router.set_owner(group, Some(owner));
         router.configure_owners();
+        let is_cold = router.by_group[group].terms_seen == 1;
         self.transfers.begin_succession(router, group, lost, is_cold);
         self.clients.register_with_owner(group);
     }
 
     /// Stops this member's owner or link in the group, and retries its unanswered jobs.
-    fn end_term(&mut self, group: GroupId, reason: &str) {
+    pub(super) fn end_term(&mut self, group: GroupId, reason: &str) {
         let state = &self.clients.router.by_group[group];
-        let had_owner = state.owner.is_some() || state.uplink.is_some();
+        // A group without slots has nothing to publish.
+        let had_owner = (state.owner.is_some() || state.uplink.is_some()) && state.unused_since.is_none();
         // The values are retained first, while the owner and its links still show which replies may be lost.
         self.transfers.end_succession(&mut self.clients.router, group);
-        if let Some(owner) = self.clients.router.by_group[group].owner.take() {
+        if let Some(owner) = self.clients.router.set_owner(group, None) {
             for (node, message) in owner.end(reason) {
                 self.send_to_clients(group, node, message);
             }
@@ -245,7 +290,12 @@ impl Server {
         if is_new {
             self.clients.gossip_config();
         }
-        self.clients.router.pace_owner(group);
+        let router = &mut self.clients.router;
+        if is_new && group != FIRST_GROUP {
+            router.send_to_member(group, from, ToClients::Layout(router.layout.clone()));
+        }
+        router.pace_owner(group);
+        router.start_forwarded(group);
     }
 
     fn on_frame_from_owner(&mut self, group: GroupId, from: NodeId, frame: &Frame) {
@@ -268,10 +318,9 @@ impl Server {
         uplink.connected = true;
         for envelope in uplink.link.receive(router.time.now, frame) {
             if let Some(message) = envelope.to_clients {
-                self.clients.on_message(group, message);
+                self.on_remote_message(group, message);
             }
         }
-
         let has_new_capacity = was_full && !self.clients.router.is_uplink_full(group);
         if !was_connected || has_new_capacity {
             self.clients.retry_unsent_calls();

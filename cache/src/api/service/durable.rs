@@ -7,11 +7,11 @@ use std::ops::ControlFlow::{Break, Continue};
 use std::sync::Arc;
 
 use triune_member::MemberClient;
-use triune_member::api::{Call, RequestError, WaitPolicy};
+use triune_member::api::{Call, RequestError};
 use triune_transport::GroupId;
 
 use crate::Classes;
-use crate::api::clients::group_commit::BATCH_BYTES_MAX;
+
 use crate::api::hosting::DurableCall;
 use crate::api::server::{DurableRequest, DurableResult};
 use crate::store::{CacheReply, CacheStore, Query};
@@ -20,13 +20,9 @@ use crate::store::{CacheReply, CacheStore, Query};
 pub(super) async fn call(member_client: Arc<MemberClient>, group: GroupId, request: DurableRequest) -> DurableResult {
     // Keys expire by the cluster's clock, which a member that has just started may not know yet.
     let is_known = member_client.clock.known().is_some();
-    // A short batch may hold the writes of many connections. While it was held, it would delay them all, and the
-    // disconnect of one would cancel the writes of the others.
-    let skips_pacing = matches!(&request, DurableRequest::Write(batch) if batch.commands.len() <= BATCH_BYTES_MAX);
-    let wait = WaitPolicy { skips_pacing, ..WaitPolicy::default() };
     let (durable, mut call) = DurableCall::new(group, request, member_client.clock.now().log_ms, is_known);
     loop {
-        let result = member_client.call(call).wait_policy(wait).await;
+        let result = member_client.call(call).wait_policy(durable.wait).await;
         call = match durable.answered(result.map(|(_, reply)| reply).map_err(|error| error.rejection)) {
             Continue(next) => next,
             Break(result) => return result,

@@ -13,6 +13,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::sync::mpsc;
+use tokio::sync::oneshot;
 use tokio::task::{AbortHandle, JoinSet, yield_now};
 use tokio::time::{Instant, sleep};
 use triune_listener::ConnectionLimit;
@@ -31,6 +32,7 @@ use super::socket::DirectSocket;
 use super::users::{self, UserFeed};
 use super::{Source, durable, recording, saved, workers};
 use crate::api::hosting::{self, SERVICE};
+use crate::api::server::DurableResult;
 use crate::api::server::{self, Effect, Input, Settings};
 use crate::messages::{Mode, SourceEvent};
 
@@ -49,6 +51,8 @@ pub(super) struct EventLoop {
     tasks: JoinSet<io::Result<Option<Input>>>,
     /// The tasks of the server's calls, by number, so that they can be cancelled.
     calls: HashMap<u64, AbortHandle>,
+    /// The coordinators that wait for an [`Effect::Answer`], by its number.
+    coordinators: HashMap<u64, oneshot::Sender<DurableResult>>,
     /// The channel on which script threads send commands to the server.
     script_requests: mpsc::UnboundedSender<ScriptRequest>,
     server_commands: mpsc::UnboundedReceiver<ScriptRequest>,
@@ -79,6 +83,7 @@ impl EventLoop {
             limit: None,
             tasks: JoinSet::new(),
             calls: HashMap::new(),
+            coordinators: HashMap::new(),
             script_requests,
             server_commands,
             saving: None,
@@ -193,6 +198,10 @@ impl EventLoop {
                 });
             }
             Message::Commits(commits) => self.commits = Some(commits),
+            Message::Forward(group, call, timeout, sender) => {
+                let number = self.redis.current_server().call(&*self.inbox.shared, group, *call, timeout);
+                self.coordinators.insert(number, sender);
+            }
             Message::Departure(sender) => {
                 let _gone = sender.send(self.redis.server.borrow().departure());
             }
@@ -273,6 +282,17 @@ impl EventLoop {
                 // Retries can overtake each other, so each one reads the newest value.
                 let redis = Rc::clone(&self.redis);
                 self.notify_member(move || hosting::durable_policy(group, redis.server.borrow().durable_policy()));
+            }
+            Effect::Routing => {
+                let redis = Rc::clone(&self.redis);
+                let is_spread = !redis.server.borrow().routing().layout.is_all_in_first_group();
+                self.inbox.shared.is_spread.store(is_spread, Ordering::Relaxed);
+                self.notify_member(move || hosting::routing(redis.server.borrow().routing()));
+            }
+            Effect::Answer(number, result) => {
+                if let Some(coordinator) = self.coordinators.remove(&number) {
+                    let _gone = coordinator.send(result);
+                }
             }
             Effect::Warn(text) => tracing::warn!("{text}"),
             Effect::Resign(group) => {

@@ -14,19 +14,24 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot, watch};
 use triune_listener::metrics::{Collector, MemberStatus, Page};
 use triune_listener::{Acceptor, Client, ConnectionLimit};
-use triune_member::Observer;
-use triune_member::api::{Output, Status};
+use triune_member::api::{Call, Header, Output, RequestError, Status};
 use triune_member::clock::SharedClock;
+use triune_member::{MemberClient, Observer, Topology};
 use triune_storage::Disk;
 use triune_transport::{GroupId, Nanos, NodeId, Service};
+use triune_txn::global::ForwardedCall;
 
 use super::commits::Commits;
 use super::local::LocalConnection;
+use super::survey::Survey;
 use crate::Stats;
 use crate::api::hosting;
-use crate::api::server::{Capacities, Clock, Counters, Departure, Input, Lease, Reading};
+use crate::api::server::{
+    Capacities, Clock, Counters, Departure, DurableResult, Input, Lease, Leases, Reading, TxnCall,
+};
 use crate::messages::{ClientKind, Mode, SourceEvent};
-use crate::model::partition::GROUPS_MAX;
+use crate::store::Forwarder;
+use crate::store::ReplicaSizes;
 
 /// A handle to one member's cache thread. Cloning is cheap.
 #[derive(Clone, Debug)]
@@ -48,11 +53,13 @@ pub(crate) struct Inbox {
 pub(super) struct Shared {
     /// This member's lease in each group. It is not sent as a message, because a revocation must take effect before the
     /// member tells a successor to campaign.
-    leases: Mutex<[Option<Lease>; GROUPS_MAX]>,
+    leases: Mutex<Leases>,
     pub(super) stats: Mutex<ServiceStats>,
     /// Whether the server needs the names of changed replicated keys, for tracking clients or notifications. While this
     /// is false, such a write does not wake the service's thread.
     pub(super) wants_durable_changes: AtomicBool,
+    /// Whether any slot is outside group 0.
+    pub(super) is_spread: AtomicBool,
     /// The server's current `maxmemory`, for transactions across stores. 0 means no limit.
     pub(super) txn_bytes_max: Arc<AtomicU64>,
     /// The last [`Effect::Synced`](crate::api::server::Effect::Synced).
@@ -71,6 +78,7 @@ pub(super) enum Message {
     Listen(BoundPort),
     Connect(DuplexStream, Client, ClientKind),
     Commits(Arc<dyn Commits>),
+    Forward(GroupId, Box<TxnCall>, Option<Nanos>, oneshot::Sender<DurableResult>),
     Departure(oneshot::Sender<Departure>),
     Load(Arc<dyn Disk>, oneshot::Sender<()>),
     Save(Arc<dyn Disk>),
@@ -120,6 +128,11 @@ impl ServiceStats {
             counters.unavailable,
         );
         page.counter("triune_redis_denied", "Failed logins and commands denied by ACLs", counters.denied);
+        page.counter(
+            "triune_redis_cross_slot_requests",
+            "Requests that fail with CROSSSLOT if their slots are in different groups",
+            counters.cross_slot_requests,
+        );
         let closed = [
             ("unknown_outcome", counters.unknown_outcomes),
             ("protocol_error", counters.protocol_errors),
@@ -165,6 +178,7 @@ impl CacheService {
             leases: Mutex::default(),
             stats: Mutex::default(),
             wants_durable_changes: AtomicBool::new(false),
+            is_spread: AtomicBool::new(false),
             txn_bytes_max: Arc::default(),
             synced_revision: watch::Sender::new(0),
             sockets_on_workers: watch::Sender::new(()),
@@ -209,6 +223,18 @@ impl CacheService {
         let durable: crate::store::Report = status.reports.get();
         let (hits, misses) = self.stats().memory.map_or((0, 0), |stats| (stats.hits, stats.misses));
         (durable.hits + hits, durable.misses + misses)
+    }
+
+    /// Returns what the plan of a slot migration needs to know of this member. `status` is its own.
+    pub fn survey(&self, status: &Status) -> Survey {
+        let ServiceStats { counters, memory, .. } = self.stats();
+        Survey {
+            replicas: status.reports.get::<ReplicaSizes>().0,
+            memory_class: memory.map(Into::into).unwrap_or_default(),
+            maxmemory: self.shared.txn_bytes_max.load(Ordering::Relaxed),
+            cross_slot_requests: counters.cross_slot_requests,
+            cross_slot_examples: counters.cross_slot_examples.into_iter().flatten().map(str::to_owned).collect(),
+        }
     }
 
     /// Returns the last stats.
@@ -262,10 +288,7 @@ impl CacheService {
     }
 
     fn set_lease(&self, group: GroupId, lease: Option<Lease>) {
-        let before = match self.shared.leases.lock().get_mut(group.0 as usize) {
-            Some(known) => std::mem::replace(known, lease),
-            None => None,
-        };
+        let before = self.shared.leases.lock().set(group, lease);
         // Commands wait for a lease only if the last one was missing or has expired. A timely renewal needs no wake-up.
         if before.is_none_or(|before| before.until <= (self.shared.now)()) {
             self.input(Input::Wake);
@@ -286,8 +309,8 @@ impl Clock for Shared {
         // A member that does not know the cluster's time cannot tell which keys have expired. It reports no leases, so
         // that it serves none.
         let (time, leases) = match self.cluster.known() {
-            Some(time) => (time, *self.leases.lock()),
-            None => (self.cluster.now(), Default::default()),
+            Some(time) => (time, self.leases.lock().clone()),
+            None => (self.cluster.now(), Leases::default()),
         };
         let now = (self.now)();
         Reading { leases, now, unix_ms: time.log_ms, wall_offset_ms: time.wall_offset_ms }
@@ -302,11 +325,40 @@ impl Observer for CacheService {
         }
         let (input, rest) = hosting::input_of(output);
         match input {
-            Some(Input::DurableChanges(_)) if !self.shared.wants_durable_changes.load(Ordering::SeqCst) => {}
+            Some(Input::DurableChanges(..) | Input::ChangeCount(..))
+                if !self.shared.wants_durable_changes.load(Ordering::SeqCst) => {}
             Some(input) => self.input(input),
             None => {}
         }
         rest
+    }
+}
+
+impl Forwarder for CacheService {
+    fn is_spread(&self) -> bool {
+        self.shared.is_spread.load(Ordering::Relaxed)
+    }
+
+    fn forward(&self, member_client: &MemberClient, call: Call, timeout: Option<Nanos>) -> ForwardedCall {
+        let (group, call) = TxnCall::new(call);
+        let (sender, result) = oneshot::channel();
+        self.send(Message::Forward(group, Box::new(call), timeout, sender));
+        let header = header_of(&member_client.topology().borrow());
+        Box::pin(async move {
+            let result = result.await.map_err(|_| RequestError::Ended)?;
+            Ok((header, hosting::txn_response(result)?))
+        })
+    }
+}
+
+/// The header of a response from a data group, which has no revision.
+fn header_of(topology: &Topology) -> Header {
+    let own = topology.members.iter().find(|record| record.node() == topology.node);
+    Header {
+        cluster_id: topology.cluster_id,
+        member_id: own.map_or(0, |record| record.member_id),
+        revision: 0,
+        raft_term: topology.epoch,
     }
 }
 

@@ -21,6 +21,7 @@ mod relay;
 mod saved;
 mod scripts;
 mod socket;
+mod survey;
 mod users;
 mod wake_queue;
 mod workers;
@@ -47,11 +48,13 @@ use self::event_loop::EventLoop;
 pub use self::handle::CacheService;
 use self::handle::{BoundPort, ServiceStats};
 pub use self::local::LocalConnection;
+pub use self::survey::Survey;
 use crate::api::config::Settings;
 use crate::api::hosting::{CLUSTER_ADDRESS, SERVICE, STANDALONE_ADDRESS};
 use crate::api::server::{self, Capacities, Round};
 use crate::messages::{Load, Mode, SourceValue};
 pub use crate::model::resp::Reply;
+use crate::store::Forwarder;
 use crate::store::durable::RequestLimit;
 use crate::store::{CacheDecisions, CacheStore, CurrentMaxMemory, Limits, limits};
 use crate::{Budget, Classes};
@@ -96,6 +99,7 @@ pub(crate) fn start(
 
     let (cache, inbox) = CacheService::new(boot_time, Arc::clone(&host.member_client().clock));
     host.member_client().add_extension(CurrentMaxMemory(Arc::clone(&inbox.shared.txn_bytes_max)));
+    host.member_client().add_extension::<Arc<dyn Forwarder>>(Arc::new(cache.clone()));
     let server = server_settings(host, settings, maxmemory);
     let logins = listeners.logins().clone();
     let recorder = listeners.requests().add_port(PROTOCOL.name);
@@ -172,7 +176,6 @@ fn server_settings(host: &Host, settings: &Settings, maxmemory: u64) -> server::
     server::Settings {
         node: host.node(),
         seed: u64::from_le_bytes(random()),
-        groups: 1,
         classes: settings.memory_databases,
         cluster_database: settings.cluster_database,
         maxmemory,

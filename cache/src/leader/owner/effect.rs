@@ -5,7 +5,7 @@ use bytes::Bytes;
 use triune_member::api::LeaseNeed;
 use triune_transport::{GroupId, NodeId};
 
-use crate::messages::{CommitRequest, ConnectionId, DurableRequest, Load, TxnId, UserRequest};
+use crate::messages::{CommitRequest, ConnectionId, DurableRequest, DurableResult, Load, TxnId, UserRequest};
 use crate::scripting::Round;
 use crate::store::txn::Txn;
 
@@ -41,6 +41,10 @@ pub enum Effect {
     Resign(GroupId),
     /// Give [`Server::durable_policy`](crate::api::server::Server::durable_policy) to the store of this group.
     DurablePolicy(GroupId),
+    /// Give [`Server::routing`](crate::api::server::Server::routing) to the store of group 0.
+    Routing,
+    /// The result of [`Server::call`](crate::api::server::Server::call) with this number.
+    Answer(u64, DurableResult),
     /// Write this warning to the log.
     Warn(String),
     /// The owner needs its lease. A leader gets one only on request, and an idle group is quiescent and has none.

@@ -1,4 +1,5 @@
-//! The owner of one group's part of the memory class. It exists on the leader for one term.
+//! The owner of one group's part of the memory class. It exists on the leader for one term. In a data group, it also
+//! serves the other members' durable requests (`forwarded.rs`).
 //!
 //! ```text
 //! job ─▶ queue ── lease, no key lock ──▶ run ─▶ unconfirmed ── lease ──▶ outbox
@@ -28,6 +29,7 @@ mod client_lists;
 mod coherence;
 mod directory;
 mod effect;
+mod forwarded;
 mod interests;
 mod invariants;
 mod key_locks;
@@ -51,6 +53,7 @@ use triune_transport::{GroupId, Nanos, NodeId};
 use self::client_lists::ClientListQueries;
 use self::coherence::Coherence;
 pub use self::effect::Effect;
+use self::forwarded::Forwarded;
 use self::interests::Interests;
 use self::key_locks::KeyLocks;
 use self::memory::Backlogs;
@@ -105,6 +108,7 @@ pub(crate) struct Owner {
     waiters: Waiters<Caller>,
     scripts: Scripts,
     client_lists: ClientListQueries,
+    forwarded: Forwarded,
 
     interests: Interests,
     publishing: Publishing,
@@ -176,6 +180,7 @@ impl Owner {
             waiters: Waiters::default(),
             scripts: Scripts::new(settings, group, epoch),
             client_lists: ClientListQueries::default(),
+            forwarded: Forwarded::default(),
             interests: Interests::default(),
             publishing: Publishing::new(settings.node, &others),
             absent: others,
@@ -290,6 +295,8 @@ impl Owner {
                 Action::ClientList => self.begin_client_list(time.now, (from, job.call), job.batch.commands),
                 _ => self.queue.push_back((time.now, Task::Job(from, job))),
             },
+            ToOwner::Request(request) => self.forwarded.queue.push_back((from, request)),
+            ToOwner::AwaitKeys(awaits_keys) => self.forwarded.set_awaits_keys(from, awaits_keys),
             ToOwner::Cancel(call) => self.cancel((from, call)..=(from, call)),
             ToOwner::Interest(interest) => self.interests.set(from, &interest),
             ToOwner::ConfigUpdate(_) => unreachable!("the server handles it"),
@@ -307,6 +314,7 @@ impl Owner {
 
     /// Cancels the callers' jobs that are queued, deferred or blocked, with [`Status::NotRun`].
     fn cancel(&mut self, callers: impl RangeBounds<Caller> + Clone) {
+        self.cancel_requests(&callers);
         let mut cancelled: Vec<Caller> = self.blocked.range(callers.clone()).map(|(caller, _)| *caller).collect();
         let cancelled_caller = |(_, task): &(Nanos, Task)| match task {
             Task::Job(node, job) if callers.contains(&(*node, job.call)) => Some((*node, job.call)),
@@ -330,6 +338,7 @@ impl Owner {
     /// mistake an old reply for that of a new call.
     pub(crate) fn forget(&mut self, node: NodeId) {
         self.cancel_member(node);
+        self.forwarded.forget(node);
         self.interests.remove_member(node);
         self.publishing.forget(node);
         self.set_has_trackers(node, false);
@@ -473,7 +482,9 @@ impl Owner {
 
     /// Locks a transaction's keys and evaluates it. Returns it if it has to be deferred.
     fn start_txn(&mut self, time: &Reading, id: TxnId, mut txn: Txn, effects: &mut Vec<Effect>) -> Option<Txn> {
-        if !txn.may_wait() && self.must_queue(&txn) {
+        // In a data group, the end of a handover waits for this transaction, so it must not wait for the next owner here.
+        let is_too_late = self.group != FIRST_GROUP && self.transfer.stage == Stage::Frozen;
+        if is_too_late || (!txn.may_wait() && self.must_queue(&txn)) {
             // This transaction may not wait for others, and would have to. It is passed on without an evaluation
             // (`memory: None`), so the log rejects it, and its coordinator retries.
             effects.push(Effect::Prepared(id, Txn { memory: None, ..txn }));

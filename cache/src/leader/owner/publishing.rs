@@ -85,6 +85,16 @@ impl Owner {
         count
     }
 
+    /// Sends the publication of a committed entry. That needs no lease, but must not overtake what waits for one.
+    pub(super) fn publish_committed(&mut self, publication: Publication) {
+        self.start_publishing();
+        let must_wait = !self.unconfirmed.is_empty();
+        self.publish(publication);
+        if !must_wait {
+            self.outbox.append(&mut self.unconfirmed);
+        }
+    }
+
     /// Reports a gap in place of a publication whose command may or may not have taken effect.
     pub(super) fn publish_gap(&mut self, publication: &Publication) {
         self.publishing.drop_backlog();
@@ -121,7 +131,7 @@ impl Owner {
         self.transfer.stage == Stage::Frozen && self.absent.is_empty() && self.key_locks.is_empty()
     }
 
-    /// Sends `End` to the members, unless a publication is pending.
+    /// Sends `End` to the members, unless a publication or a durable request is pending.
     pub(super) fn end_publishing(&mut self) {
         if self.publishing.has_ended || self.has_pending_publications() {
             return;
@@ -134,13 +144,16 @@ impl Owner {
 
     fn has_pending_publications(&self) -> bool {
         self.scripts.is_committing_publications()
+            || !self.forwarded.running.is_empty()
             || self.unconfirmed.iter().any(|(_, message)| matches!(message, ToClients::Publication(_)))
     }
 
     /// A boundary reveals no value, so it needs no lease.
     fn send_boundary(&mut self, node: NodeId, kind: BoundaryKind) {
         let owner_number = self.transfer.owner_number.unwrap_or_default();
-        self.outbox.push((node, ToClients::Boundary(Boundary { kind: kind.into(), owner_number })));
+        let change_count =
+            if kind == BoundaryKind::End { self.forwarded.change_count } else { self.forwarded.first_change_count };
+        self.outbox.push((node, ToClients::Boundary(Boundary { kind: kind.into(), owner_number, change_count })));
     }
 }
 

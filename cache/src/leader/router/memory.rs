@@ -1,32 +1,27 @@
 //! Divides `maxmemory` among the groups by their share of the slots, and measures the memory of the links.
 //!
-//! Every member stores the durable class, so that limit is divided among all groups. Only an owner stores the memory
-//! class, so that limit is divided among the groups that this member leads.
+//! The limit of the durable class is divided among the groups that share a member, as `Routing` computes. Only an owner
+//! stores the memory class, so that limit is divided among the groups that this member leads.
 
 use triune_transport::GroupId;
 
+use super::Router;
 use super::link::Link;
-use super::{GroupState, Router};
 use crate::leader::owner::Owner;
 
 impl Router {
     /// Divides `maxmemory` among the owners on this member.
     pub(crate) fn share_memory(&mut self) {
         for group in self.groups() {
-            let incoming = self.layout.moving.filter(|span| span.group() == group);
-            self.by_group[group].weight = match incoming {
-                // The target of a move needs space for the slots before it has them.
-                Some(span) => self.layout.map.with(span).weight(group),
-                None => self.layout.map.weight(group),
-            };
+            self.by_group[group].weight = self.layout.weight(group);
         }
         self.configure_owners();
     }
 
     /// Gives each owner on this member the current settings and its share of the memory.
     pub(crate) fn configure_owners(&mut self) {
-        for group in self.groups() {
-            let bytes_max = self.memory_share(group, |state| state.owner.is_some());
+        for group in self.owned_groups() {
+            let bytes_max = self.memory_share(group);
             if let Some(owner) = &mut self.by_group[group].owner {
                 owner.configure(&self.settings, bytes_max, self.is_short_of_memory);
             }
@@ -35,7 +30,7 @@ impl Router {
 
     /// The group's part of `maxmemory` in the durable class.
     pub(crate) fn durable_bytes_max(&self, group: GroupId) -> u64 {
-        self.memory_share(group, |_| true)
+        self.routing.durable_bytes_max(group, self.settings.maxmemory)
     }
 
     pub(crate) fn measure_links(&mut self) {
@@ -44,7 +39,7 @@ impl Router {
 
     /// Does one slice of defragmentation at the first owner that needs it. Returns whether there was one.
     pub(crate) fn defragment(&mut self) -> bool {
-        for group in self.groups() {
+        for group in self.owned_groups() {
             let Some(values) = self.by_group[group].owner.as_mut().and_then(Owner::values) else { continue };
             if values.defragment() {
                 return true;
@@ -60,8 +55,8 @@ impl Router {
         // This much is left for values. The share of each owner shrinks in the same proportion.
         let left = limit - (client_bytes + self.link_bytes).min(limit / EVICTED_PART);
         let mut has_capacity = self.settings.policy.evicts();
-        for group in self.groups() {
-            let share = self.memory_share(group, |state| state.owner.is_some());
+        for group in self.owned_groups() {
+            let share = self.memory_share(group);
             let bytes_max = (u128::from(share) * u128::from(left) / u128::from(limit)) as u64;
             self.with_owner(group, |owner, time| {
                 let has_evicted_enough = owner.evict_to(time, bytes_max);
@@ -76,17 +71,15 @@ impl Router {
     /// Makes each owner evict some values under memory pressure. Call it once per tick.
     pub(crate) fn evict_under_pressure(&mut self) {
         if self.is_short_of_memory {
-            for group in self.groups() {
-                self.with_owner(group, |owner, time| owner.evict_under_pressure(time));
-            }
+            self.for_each_owner(Owner::evict_under_pressure);
         }
     }
 
-    /// The group's part of `maxmemory`, if it is divided among this group and those for which `shares` is true.
-    fn memory_share(&self, group: GroupId, shares: fn(&GroupState) -> bool) -> u64 {
+    /// The group's part of `maxmemory` in the memory class, if this member owns it.
+    fn memory_share(&self, group: GroupId) -> u64 {
         let weight = self.by_group[group].weight;
-        let others = self.groups().filter(|other| *other != group).map(|other| &self.by_group[other]);
-        let others: u64 = others.filter(|state| shares(state)).map(|state| state.weight).sum();
+        let others = self.owned_groups().filter(|other| *other != group).map(|other| &self.by_group[other]);
+        let others: u64 = others.filter(|state| state.owner.is_some()).map(|state| state.weight).sum();
         // A group without slots gets the whole limit too, because a share of 0 would mean no limit.
         if weight == 0 || others == 0 {
             self.settings.maxmemory

@@ -13,25 +13,31 @@
 //!
 //! 1. A group has a local owner or a link to a remote one, never both.
 //! 2. Each other member opens one link to each owner in each term. A link never outlives its term.
+//! 3. Only the *active* groups have owners and links: group 0, and the data groups that have slots or take part in a move.
 
+mod forwarding;
 mod link;
 mod members;
 mod memory;
 mod routes;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
 use std::ops::{Index, IndexMut};
+use std::sync::Arc;
 
 use tracing::debug;
-use triune_transport::{GroupId, NodeId};
+use triune_transport::{GroupId, Nanos, NodeId};
 
+use self::forwarding::Outstanding;
+pub(crate) use self::forwarding::unavailable;
 pub(crate) use self::link::Frame;
 use self::link::Link;
 pub(crate) use self::members::Node;
 pub(crate) use self::memory::EVICTED_PART;
 use crate::leader::owner::{Effect, Owner};
-use crate::messages::{DurableRequest, FIRST_GROUP, Member, Reading, Settings, ToOwner};
-use crate::model::partition::{GROUPS_MAX, Layout, Ownership, Phase};
+use crate::messages::{DurableResult, FIRST_GROUP, Member, Reading, Settings, ToOwner};
+use crate::model::partition::{Layout, Ownership, Phase, Routing};
 use crate::slot;
 
 /// This member's view of the groups: their leaders, their slots, and the owner or the link for each.
@@ -51,8 +57,20 @@ pub(crate) struct Router {
     /// rejected.
     pub(crate) awaits_users: bool,
     pub(crate) by_group: PerGroup<GroupState>,
-    /// The newest layout of slots in any group's log on this member. A group rejects keys that it does not have.
+    /// The active data groups, in order.
+    active: GroupList,
+    /// The data groups that have an owner on this member, in order.
+    owned: GroupList,
+    /// The members that have, or are to have, the replicas of each data group.
+    pub(crate) hosts: BTreeMap<GroupId, Vec<NodeId>>,
+    /// The newest layout of slots, from a replica on this member or from an owner. A group rejects keys that it does not have.
     pub(crate) layout: Layout,
+    /// Follows `layout` and `hosts` within the same step.
+    pub(crate) routing: Routing,
+    /// The forwarded requests without a response, by the number of their call.
+    outstanding: BTreeMap<u64, Outstanding>,
+    /// The results of the requests that have ended without a response. The server delivers them.
+    pub(crate) results: Vec<(u64, DurableResult)>,
     /// A count that rises whenever this member learns something about slots, or a transaction releases durable keys. A
     /// command that a group has rejected waits until it changes.
     pub(crate) routing_updates: u64,
@@ -64,14 +82,22 @@ pub(crate) struct Router {
     sync_revision: u64,
 }
 
-/// What a member keeps for each group that can have slots.
+/// What a member keeps for each group that it has heard of.
 #[derive(Debug, Default)]
 pub(crate) struct GroupState {
     pub(crate) leader: Option<NodeId>,
     /// The last term that had a known leader. 0 until this member learns of one.
     pub(crate) epoch: u64,
-    /// Whether this member has stopped following the group's log.
+    /// The number of terms that this member has seen since its start.
+    pub(crate) terms_seen: u64,
+    /// Whether this member leads in `epoch`, and has applied all entries of earlier terms.
+    pub(crate) has_begun: bool,
+    /// In group 0, whether this member has stopped following the log.
     pub(crate) is_log_interrupted: bool,
+    /// When the group became active, or last had a reachable owner.
+    pub(crate) reached_at: Nanos,
+    /// Since when an active data group has been without slots and moves.
+    pub(crate) unused_since: Option<Nanos>,
     /// At most one of `uplink` and `owner` is set.
     pub(crate) uplink: Option<Uplink>,
     pub(crate) owner: Option<Owner>,
@@ -94,16 +120,34 @@ pub(crate) struct Uplink {
     pub(crate) link: Link,
     /// Whether the owner has responded since the link opened or the connection last broke.
     pub(crate) connected: bool,
+    pub(crate) stage: UplinkStage,
+    /// Whether the owner reports its ready keys to this member.
+    awaits_keys: bool,
 }
 
-/// One value for each group that can have slots.
-#[derive(Debug)]
-pub(crate) struct PerGroup<T>(Vec<T>);
+/// The last boundary that an uplink has delivered. A data group's owner gets requests only between the two.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum UplinkStage {
+    New,
+    Started,
+    Ended,
+}
+
+/// Some data groups. A copy is cheap, and so a loop over them need not borrow the router.
+#[derive(Clone, Debug, Default)]
+struct GroupList(Option<Arc<[GroupId]>>);
+
+/// One value for group 0, and one for each data group that was added.
+#[derive(Debug, Default)]
+pub(crate) struct PerGroup<T> {
+    first: T,
+    others: BTreeMap<GroupId, Box<T>>,
+}
 
 impl Router {
     pub(crate) fn new(settings: Settings, time: Reading) -> Self {
         Self {
-            by_group: PerGroup::new(settings.groups),
+            by_group: PerGroup::default(),
             // Owners remember the calls of this member's previous process, and must not confuse them with new ones.
             sequence: settings.seed >> 32,
             settings,
@@ -112,7 +156,13 @@ impl Router {
             needs_flush: false,
             members: Vec::new(),
             awaits_users: false,
+            active: GroupList::default(),
+            owned: GroupList::default(),
+            hosts: BTreeMap::new(),
             layout: Layout::default(),
+            routing: Routing::default(),
+            outstanding: BTreeMap::new(),
+            results: Vec::new(),
             routing_updates: 0,
             link_bytes: 0,
             is_short_of_memory: false,
@@ -125,22 +175,35 @@ impl Router {
         self.sequence
     }
 
-    /// Sends a request that no connection waits for, and returns its number.
-    pub(crate) fn request(&mut self, group: GroupId, request: DurableRequest) -> u64 {
-        let call = self.next_number();
-        self.effects.push(Effect::Durable(call, group, request));
-        call
-    }
-
     /// The owners on this member.
     #[inline]
     pub(crate) fn owners(&self) -> impl Iterator<Item = &Owner> {
-        self.by_group.0.iter().filter_map(|state| state.owner.as_ref())
+        self.owned_groups().filter_map(|group| self.by_group[group].owner.as_ref())
     }
 
-    /// The groups that can have slots.
+    /// Iterates over the active groups.
     pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> + use<> {
-        (0..self.by_group.0.len() as u32).map(GroupId)
+        self.active.clone().after_first()
+    }
+
+    /// Iterates over the groups that may have an owner on this member.
+    #[inline]
+    pub(crate) fn owned_groups(&self) -> impl Iterator<Item = GroupId> + use<> {
+        self.owned.clone().after_first()
+    }
+
+    pub(crate) fn is_active(&self, group: GroupId) -> bool {
+        group == FIRST_GROUP || self.active.as_slice().contains(&group)
+    }
+
+    pub(crate) fn set_active(&mut self, group: GroupId, is_active: bool) {
+        self.active.set(group, is_active);
+    }
+
+    /// Replaces the group's owner on this member, and returns the previous one.
+    pub(crate) fn set_owner(&mut self, group: GroupId, owner: Option<Owner>) -> Option<Owner> {
+        self.owned.set(group, owner.is_some());
+        std::mem::replace(&mut self.by_group[group].owner, owner)
     }
 
     pub(crate) fn group_of(&self, key: &[u8]) -> GroupId {
@@ -154,7 +217,7 @@ impl Router {
     }
 
     pub(crate) fn for_each_owner(&mut self, mut work: impl FnMut(&mut Owner, &Reading)) {
-        for group in self.groups() {
+        for group in self.owned_groups() {
             self.with_owner(group, &mut work);
         }
     }
@@ -204,6 +267,10 @@ impl Router {
     }
 
     pub(crate) fn check_invariants(&self) {
+        for group in self.by_group.groups().filter(|group| !self.is_active(*group)) {
+            let GroupState { owner, uplink, .. } = &self.by_group[group];
+            assert!(owner.is_none() && uplink.is_none(), "an inactive group has an owner or a link");
+        }
         for group in self.groups() {
             let GroupState { leader, epoch, uplink, owner, downlinks, closed_links, ownership, .. } =
                 &self.by_group[group];
@@ -212,6 +279,7 @@ impl Router {
                 assert!(downlinks.is_empty() && closed_links.is_empty(), "a link has outlived its owner");
                 continue;
             };
+            assert!(self.owned_groups().any(|owned| owned == group), "an owner is not listed");
             assert!(uplink.is_none(), "a group has both a local owner and a link to another");
             assert_eq!(*leader, Some(self.settings.node), "an owner has outlived its leadership");
             assert!(
@@ -229,30 +297,58 @@ impl GroupState {
     }
 }
 
-impl<T: Default> PerGroup<T> {
-    pub(crate) fn new(groups: u32) -> Self {
-        Self((0..groups.clamp(1, GROUPS_MAX as u32)).map(|_| T::default()).collect())
+impl GroupList {
+    fn as_slice(&self) -> &[GroupId] {
+        self.0.as_deref().unwrap_or_default()
     }
 
-    pub(crate) fn has(&self, group: GroupId) -> bool {
-        (group.0 as usize) < self.0.len()
+    /// Adds or removes a data group. Group 0 is never listed.
+    fn set(&mut self, group: GroupId, is_listed: bool) {
+        let others = self.as_slice().iter().copied().filter(|other| *other != group);
+        let groups = BTreeSet::from_iter(others.chain((is_listed && group != FIRST_GROUP).then_some(group)));
+        self.0 = (!groups.is_empty()).then(|| groups.into_iter().collect());
+    }
+
+    /// Iterates over group 0, and then over these groups.
+    #[inline]
+    fn after_first(self) -> impl Iterator<Item = GroupId> {
+        once(FIRST_GROUP).chain((0..).map_while(move |position| self.as_slice().get(position).copied()))
+    }
+}
+
+impl<T: Default> PerGroup<T> {
+    /// Gives the group a default value, unless it has one.
+    pub(crate) fn add(&mut self, group: GroupId) {
+        if group != FIRST_GROUP {
+            self.others.entry(group).or_default();
+        }
+    }
+
+    pub(crate) fn groups(&self) -> impl Iterator<Item = GroupId> {
+        once(FIRST_GROUP).chain(self.others.keys().copied())
     }
 
     pub(crate) fn iter_mut(&mut self) -> impl Iterator<Item = &mut T> {
-        self.0.iter_mut()
+        once(&mut self.first).chain(self.others.values_mut().map(|value| &mut **value))
     }
 }
 
 impl<T> Index<GroupId> for PerGroup<T> {
     type Output = T;
 
+    #[inline]
     fn index(&self, group: GroupId) -> &T {
-        self.0.get(group.0 as usize).expect("group numbers are checked on arrival")
+        if group == FIRST_GROUP { &self.first } else { self.others.get(&group).expect("groups are added on arrival") }
     }
 }
 
 impl<T> IndexMut<GroupId> for PerGroup<T> {
+    #[inline]
     fn index_mut(&mut self, group: GroupId) -> &mut T {
-        self.0.get_mut(group.0 as usize).expect("group numbers are checked on arrival")
+        if group == FIRST_GROUP {
+            &mut self.first
+        } else {
+            self.others.get_mut(&group).expect("groups are added on arrival")
+        }
     }
 }

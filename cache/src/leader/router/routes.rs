@@ -10,16 +10,21 @@ use tracing::debug;
 use triune_transport::{GroupId, Nanos, NodeId};
 
 use super::link::{Frame, Link};
-use super::{GroupState, Router, Uplink};
-use crate::leader::owner::Effect;
-use crate::messages::{CLOSE_AFTER, Envelope, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients, ToOwner};
+use super::{GroupState, Router, Uplink, UplinkStage};
+use crate::leader::owner::{Effect, Stage};
+use crate::messages::{CLOSE_AFTER, Envelope, FIRST_GROUP, LINK_BYTES_MAX, SUSPECT_AFTER, ToClients, ToOwner};
 
 impl Router {
     /// The group's leader, or `None` if a command should wait at this member. A command that was never sent can be
     /// rejected safely, while one that was sent to an unreachable leader has an unknown outcome.
     pub(crate) fn reachable_leader(&self, group: GroupId) -> Option<NodeId> {
-        let GroupState { leader, uplink, .. } = &self.by_group[group];
-        let is_connected = uplink.as_ref().is_none_or(|uplink| uplink.connected);
+        let GroupState { leader, uplink, owner, .. } = &self.by_group[group];
+        let is_connected = match (owner, uplink) {
+            _ if group == FIRST_GROUP => uplink.as_ref().is_none_or(|uplink| uplink.connected),
+            (Some(owner), _) => owner.transfer.stage != Stage::Frozen,
+            (None, Some(uplink)) => uplink.connected && uplink.stage == UplinkStage::Started,
+            (None, None) => false,
+        };
         if is_connected && !self.awaits_users { *leader } else { None }
     }
 
@@ -35,9 +40,16 @@ impl Router {
             .map_or(Nanos::ZERO, |uplink| self.time.now.since(uplink.link.last_received_at))
     }
 
-    /// Whether the group's changes reach this member: it follows the log, and its link to the owner has not timed out.
+    /// Whether the group's changes reach this member, apart from an election. Those of group 0 come from its log and its
+    /// owner, and those of a data group from its owner alone.
     pub(crate) fn is_following(&self, group: GroupId) -> bool {
-        !self.by_group[group].is_log_interrupted && self.owner_silence(group) < CLOSE_AFTER
+        let GroupState { is_log_interrupted, reached_at, .. } = self.by_group[group];
+        let is_interrupted = if group == FIRST_GROUP {
+            is_log_interrupted
+        } else {
+            self.reachable_leader(group).is_none() && self.time.now.since(reached_at) >= UNREACHABLE_AFTER
+        };
+        !is_interrupted && self.owner_silence(group) < CLOSE_AFTER
     }
 
     /// Whether the group's owner has sent its last publication, and each responsive member has what its clients need.
@@ -46,7 +58,9 @@ impl Router {
         let mut responsive =
             downlinks.iter().filter(|(_, link)| self.time.now.since(link.last_received_at) < SUSPECT_AFTER);
         let is_behind = |(node, link): (&NodeId, &Link)| {
-            (link.publication_bytes > 0 && owner.has_subscribers_at(*node)) || link.unconfirmed_calls().next().is_some()
+            // In a data group, the `End` boundary also tells a member that its remaining requests have not run.
+            let needs_end = group != FIRST_GROUP || owner.has_subscribers_at(*node);
+            (link.publication_bytes > 0 && needs_end) || link.unconfirmed_calls().next().is_some()
         };
         owner.has_sent_all_publications() && !responsive.any(is_behind)
     }
@@ -79,6 +93,13 @@ impl Router {
         self.pace_owner(group);
     }
 
+    /// Sends a message of the group's local owner to all other members.
+    pub(crate) fn broadcast(&mut self, group: GroupId, message: &ToClients) {
+        for node in Vec::from_iter(self.by_group[group].downlinks.keys().copied()) {
+            self.send_to_member(group, node, message.clone());
+        }
+    }
+
     /// Returns the messages that a member's frame completes, and whether its link is new. `None` if the link is closed.
     pub(crate) fn receive_from_member(
         &mut self,
@@ -105,11 +126,14 @@ impl Router {
     pub(crate) fn open_uplink(&mut self, group: GroupId, node: NodeId) {
         let id = self.settings.seed.wrapping_add(self.next_number());
         let link = Link::new(group, self.by_group[group].epoch, id, self.time.now);
-        self.by_group[group].uplink = Some(Uplink { node, link, connected: false });
+        self.abandon_requests(group);
+        self.by_group[group].uplink =
+            Some(Uplink { node, link, connected: false, stage: UplinkStage::New, awaits_keys: false });
     }
 
     /// Sends what is left in the links of a term that has ended, and drops them.
     pub(crate) fn drop_links(&mut self, group: GroupId) {
+        self.abandon_requests(group);
         self.by_group[group].uplink = None;
         self.flush_links(group);
         self.by_group[group].downlinks.clear();
@@ -120,6 +144,9 @@ impl Router {
     /// true while clients wait for anything from an owner.
     pub(crate) fn tick_links(&mut self, group: GroupId, is_listening: bool) {
         self.needs_flush = true;
+        if self.reachable_leader(group).is_some() {
+            self.by_group[group].reached_at = self.time.now;
+        }
         if let Some(Uplink { link, connected, .. }) = &mut self.by_group[group].uplink {
             link.tick();
             // Even an idle link is probed periodically. The owner may have closed it, and could then not pass another
@@ -208,3 +235,6 @@ const CONGESTION_BYTES: usize = 8 << 20;
 
 /// The silence after which a member probes an owner that it needs nothing from.
 const IDLE_PROBE_AFTER: Nanos = Nanos::from_secs(10);
+/// How long a data group may be without a reachable owner before its commands are rejected without a wait. An election is
+/// quicker.
+const UNREACHABLE_AFTER: Nanos = Nanos::from_secs(5);

@@ -56,7 +56,7 @@ impl Transfers {
     /// What a member that is stopping still has to wait for. It is `Stranded` if all groups that it still leads have
     /// found no successor, so that it must save their values to a file.
     pub(crate) fn departure(&self, router: &Router) -> Departure {
-        let has_owner = |group| router.by_group[group].owner.is_some();
+        let has_owner = |group| has_owner_in_use(router, group);
         let has_failed =
             |group| matches!(self.successions[group].handed_over, Some(HandoverEnd { has_successor: false, .. }));
         // After a handover, the successor must commit one log entry before it serves, and may need this member's vote
@@ -92,8 +92,7 @@ impl Transfers {
     /// Starts to copy the values of term `epoch`. Without an owner in that term there are none, and it is done
     /// immediately.
     pub(crate) fn begin_handover(&mut self, router: &mut Router, group: GroupId, epoch: u64, candidates: Vec<NodeId>) {
-        if router.by_group.has(group) && router.by_group[group].epoch == epoch && router.by_group[group].owner.is_some()
-        {
+        if has_owner_in_use(router, group) && router.by_group[group].epoch == epoch {
             debug!(
                 node = router.settings.node.0,
                 group = group.0,
@@ -215,6 +214,12 @@ impl Transfers {
         self.transmit(router, sender);
         if sender.state == State::Complete { Copying::Complete } else { Copying::GoesOn }
     }
+}
+
+/// Whether this member owns the group, and the group has slots or takes part in a move. The other members have no links to
+/// any other owner.
+fn has_owner_in_use(router: &Router, group: GroupId) -> bool {
+    router.is_active(group) && router.by_group[group].owner.is_some() && router.by_group[group].unused_since.is_none()
 }
 
 /// How long a handover waits for a move or an inheritance.

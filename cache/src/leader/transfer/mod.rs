@@ -25,6 +25,8 @@ use self::stream::{Address, Sender};
 use crate::leader::owner::{RetainedValues, Stage};
 use crate::leader::router::{GroupState, PerGroup, Router};
 use crate::messages::{ChunkAck, ChunkMessage, DurableResult};
+use crate::messages::{DurableRequest, FIRST_GROUP};
+use crate::model::partition::Step;
 use crate::model::partition::{Layout, Ownership, StepResult};
 
 /// The values in transit to or from this member's owners.
@@ -64,6 +66,8 @@ struct Succession {
     arrival: Option<Arrival>,
     /// When the owner last accepted a chunk of moving slots.
     imported_at: Option<Nanos>,
+    /// The call that logs a layout which the group has missed.
+    repair_call: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -74,9 +78,9 @@ struct HandoverEnd {
 }
 
 impl Transfers {
-    pub(crate) fn new(groups: u32) -> Self {
+    pub(crate) fn new() -> Self {
         Self {
-            successions: PerGroup::new(groups),
+            successions: PerGroup::default(),
             memory_losses: 0,
             is_stopping: false,
             plan: None,
@@ -84,6 +88,15 @@ impl Transfers {
             local_ack: None,
             postponed: None,
         }
+    }
+
+    pub(crate) fn add_group(&mut self, group: GroupId) {
+        self.successions.add(group);
+    }
+
+    /// Drops the values of a group that has become inactive. It has no slots, so they are only orphans.
+    pub(crate) fn forget_group(&mut self, group: GroupId) {
+        self.successions[group] = Succession::default();
     }
 
     pub(crate) fn next_deadline(&self) -> Nanos {
@@ -101,7 +114,7 @@ impl Transfers {
 
     /// Takes the next step of every transfer. The server calls it after each event.
     pub(crate) fn advance(&mut self, router: &mut Router) {
-        for group in router.groups() {
+        for group in router.owned_groups() {
             let GroupState { owner, ownership, .. } = &mut router.by_group[group];
             // The group's log has a newer layout than the owner serves. The owner can adopt it only while it has its
             // keyspace: not before it has applied the earlier terms, and not while scripts have borrowed it.
@@ -117,6 +130,8 @@ impl Transfers {
             }
             self.advance_start(router, group);
             self.advance_handover(router, group);
+        }
+        for group in router.groups() {
             self.advance_offer(router, group);
         }
 
@@ -130,6 +145,20 @@ impl Transfers {
         self.advance_move(router);
     }
 
+    /// Gives the data groups that this member leads their slots back, if a forced recovery has lost the entries about them.
+    pub(crate) fn repair_layouts(&mut self, router: &mut Router) {
+        for group in router.owned_groups().filter(|group| *group != FIRST_GROUP) {
+            let GroupState { has_begun, ownership, .. } = &router.by_group[group];
+            if *has_begun
+                && self.successions[group].repair_call.is_none()
+                && let Some(layout) = router.layout.missed_by(group, &ownership.layout)
+            {
+                self.successions[group].repair_call =
+                    Some(router.request(group, DurableRequest::Step(Step::Advance(layout))));
+            }
+        }
+    }
+
     pub(crate) fn wake(&mut self, now: Nanos) {
         if let Some(ack) = self.local_ack.take() {
             self.on_ack(now, &ack);
@@ -139,9 +168,16 @@ impl Transfers {
     /// Handles the result of a request that a transfer has made: a step of a move or of an owner's start, or a
     /// successor's read to catch up. Each part ignores a `call` that is not its own.
     pub(crate) fn on_result(&mut self, router: &mut Router, call: u64, result: DurableResult) {
-        // Any other result is an error or an unknown outcome. Both count as a rejection, because a step is idempotent.
-        let result = if let DurableResult::Step(result) = result { result } else { StepResult::Rejected };
+        let result = match result {
+            DurableResult::Step(result) => result,
+            DurableResult::NotRun if self.mover.as_ref().is_some_and(|mover| mover.waits_for(call)) => {
+                StepResult::Again
+            }
+            // An error and an unknown outcome both count as a rejection, because a step is idempotent.
+            _ => StepResult::Rejected,
+        };
         for group in router.groups() {
+            self.successions[group].repair_call.take_if(|repair| *repair == call);
             self.on_succession_result(router, group, call, &result);
         }
         if let Some(mover) = &mut self.mover {

@@ -24,7 +24,7 @@ use triune_transport::{GroupId, Nanos};
 
 use super::Transfers;
 use super::stream::{Sender, State, leader_address, new_stream};
-use crate::leader::owner::{Effect, Stage};
+use crate::leader::owner::Stage;
 use crate::leader::router::Router;
 use crate::messages::{ChunkMessage, DurableRequest, FIRST_GROUP, TICK};
 use crate::model::partition::{Chunk, Export, Import, Layout, Phase, Span, Step, StepResult};
@@ -105,6 +105,10 @@ impl Mover {
         self.id.group == group && (is_writing || self.sender.as_ref().is_some_and(is_ending))
     }
 
+    pub(super) fn waits_for(&self, call: u64) -> bool {
+        self.call.is_some_and(|(id, _)| id == call)
+    }
+
     /// Handles the result of a call, which may not be this mover's.
     pub(super) fn on_result(&mut self, now: Nanos, call: u64, result: StepResult) {
         let Some((_, pending)) = self.call.take_if(|(id, _)| *id == call) else { return };
@@ -155,7 +159,7 @@ impl Transfers {
                 "no longer driving a slot migration"
             );
             if let Some((call, _)) = old.call {
-                router.effects.push(Effect::Cancel(call));
+                router.cancel(call);
             }
         }
         if !is_needed {
@@ -164,7 +168,7 @@ impl Transfers {
 
         let mut mover = self.mover.take().unwrap_or_else(|| Mover { id, ..Mover::default() });
         mover.paused_until = None;
-        if let (Some(span), Phase::Importing | Phase::Released) = (moving, layout.phase()) {
+        if let (Some(span), Phase::Importing | Phase::Released) = (moving, router.layout.phase()) {
             self.copy_memory(router, &mut mover, span);
         }
 
@@ -172,7 +176,10 @@ impl Transfers {
         let is_due = mover.call.is_none()
             && mover.resume_at <= router.time.now
             && mover.written_version <= router.layout.version;
-        if is_due && let Some(NextStep { group, step, pending }) = self.next_step(router, &mut mover) {
+        if is_due
+            && let Some(NextStep { group, step, pending }) = self.next_step(router, &mut mover)
+            && (!router.forwards_to(group) || router.reachable_leader(group).is_some())
+        {
             // Chunks of the durable class are too many to report individually.
             if !matches!(pending, PendingStep::Copy) {
                 let phase = router.layout.phase();

@@ -26,6 +26,7 @@ use crate::leader::owner::{Effect, Owner, RetainedValues, Stage, Unanswered};
 use crate::leader::router::{Frame, GroupState, Router};
 use crate::messages::{ChunkMessage, DurableRequest, FIRST_GROUP, TICK};
 use crate::model::keyspace::ExportPhase;
+use crate::model::partition::{GROUP_LIMIT, Phase};
 use crate::model::partition::{OwnerRegistration, Reclassify, Step, StepResult};
 use crate::{Class, Classes, Keyspace};
 
@@ -91,10 +92,15 @@ impl Transfers {
     }
 
     /// Loads a record of [`Self::save`]. Returns false if it is invalid.
-    pub(crate) fn load(&mut self, router: &Router, record: Bytes) -> bool {
+    pub(crate) fn load(&mut self, router: &mut Router, record: Bytes) -> bool {
         let Ok(Frame { group, chunk: Some(message), .. }) = Frame::decode(record) else { return false };
-        router.by_group.has(GroupId(group))
-            && self.store_chunk(router, GroupId(group), router.settings.node, &message) == StepResult::Done
+        if group >= GROUP_LIMIT {
+            return false;
+        }
+        let group = GroupId(group);
+        router.by_group.add(group);
+        self.add_group(group);
+        self.store_chunk(router, group, router.settings.node, &message) == StepResult::Done
     }
 
     /// Makes a new owner wait for the values of the previous one. `lost` is the previous leader if its connection
@@ -138,7 +144,7 @@ impl Transfers {
             succession.retained = Some(retained);
         }
         if let Some(Start { call: Some(call), .. }) = succession.start.take() {
-            router.effects.push(Effect::Cancel(call));
+            router.cancel(call);
         }
         succession.handover = None;
         succession.offer = None;
@@ -240,7 +246,9 @@ impl Transfers {
     }
 
     fn report_loss(&mut self, router: &mut Router, group: GroupId) {
-        if has_memory_class(router, group) {
+        // A group that is only about to get its first slots has had no values.
+        let is_chosen = router.layout.phase() == Phase::Planned && router.layout.map.slots_of(group).count() == 0;
+        if has_memory_class(router, group) && !is_chosen {
             let classes = router.layout.classes();
             self.memory_losses += 1;
             router.effects.push(Effect::Warn(format!(
@@ -426,7 +434,7 @@ fn report_kept_classes(router: &mut Router, group: GroupId) {
         let remedy = if layout.is_all_in_first_group() {
             "only an empty database can change its class; empty the others"
         } else {
-            "classes change only while group 0 has all slots; run `triune slots move 0-16383 --to 0`"
+            "classes change only while group 0 has all slots; run `triune slots gather`"
         };
         let is_unbound = router.settings.bindings.databases().any(|db| layout.classes().of(db) == Class::Durable);
         let bindings = if is_unbound { "; until then, --cache-bind has no effect in a durable database" } else { "" };

@@ -28,6 +28,7 @@ use crate::model::error::{Error, printable};
 use crate::model::families::streams::read::Read;
 use crate::model::families::{CommandKind, Handler};
 use crate::model::number::parse_int;
+use crate::model::slot::has_several_slots;
 
 /// A row of the command table.
 #[derive(Debug)]
@@ -130,6 +131,19 @@ impl Command {
             self.name,
             "dbsize" | "keys" | "scan" | "randomkey" | "flushdb" | "flushall" | "swapdb" | "cluster|slot-stats"
         )
+    }
+
+    /// Whether the request works only while one group has several slots: those of its keys, or all. A command with one
+    /// key costs one comparison.
+    #[inline]
+    pub(crate) fn needs_several_slots(&self, args: &[&[u8]]) -> bool {
+        match self.keys {
+            Keys::Range(0, ..) => self.name == "swapdb",
+            Keys::Range(first, last, _) if first == last => false,
+            // `WATCH` asks each group for its own keys.
+            _ if !self.is_data() && !self.runs_script() => false,
+            _ => self.option_with_key_pattern(args).is_some() || has_several_slots(self.keys(args)),
+        }
     }
 
     /// Whether `Keyspace::execute` runs the command.

@@ -4,9 +4,11 @@
 //! `Settled` in group 0, `Importing` and `Acquired` in the target, and `Released` in the source. The version counts
 //! phases, so of two layouts the one with the higher version is the later.
 
+use std::collections::BTreeSet;
+
 use triune_transport::GroupId;
 
-use super::{GROUPS_MAX, SlotMap, Span};
+use super::{GROUP_LIMIT, SlotMap, Span};
 use crate::Classes;
 
 /// One state of the whole cluster's slots.
@@ -114,6 +116,20 @@ impl Layout {
         GroupId(self.source)
     }
 
+    /// Lists the groups that have slots or take part in the move, in order.
+    pub(crate) fn groups(&self) -> Vec<GroupId> {
+        let moving = self.moving.into_iter().flat_map(|span| [self.source(), span.group()]);
+        BTreeSet::from_iter(self.map.groups().into_iter().chain(moving)).into_iter().collect()
+    }
+
+    /// Returns the group's weight when memory is divided. The target of a move needs space for the slots before it has them.
+    pub(crate) fn weight(&self, group: GroupId) -> u64 {
+        match self.moving.filter(|span| span.group() == group) {
+            Some(span) => self.map.with(span).weight(group),
+            None => self.map.weight(group),
+        }
+    }
+
     /// The group in whose log this layout belongs.
     pub(crate) fn home(&self) -> GroupId {
         match (self.phase(), self.moving) {
@@ -148,7 +164,7 @@ impl Layout {
     pub(crate) fn is_valid(&self) -> bool {
         self.map.is_valid()
             && self.version < u64::MAX - PHASES
-            && (self.source as usize) < GROUPS_MAX
+            && self.source < GROUP_LIMIT
             && self.moving.is_none() == (self.phase() == Phase::Settled)
             && self.moving.is_none_or(|span| span.is_valid())
     }
@@ -161,6 +177,26 @@ impl Layout {
         let span = self.map.moves_to(goal).next()?;
         let source = self.map.group_of(*span.slots().start()).0;
         Some(Self { version: self.version + 1, map: self.map.clone(), moving: Some(span), source, ..*self })
+    }
+
+    /// Returns the layout that a data group must log to agree with this one, if `own`, its last, lacks a step. That happens
+    /// only if a forced recovery has lost entries of the group.
+    pub(crate) fn missed_by(&self, group: GroupId, own: &Self) -> Option<Self> {
+        let settled = self.move_number() * PHASES;
+        let before =
+            self.moving.map_or_else(|| self.map.clone(), |span| self.map.with(Span::new(span.slots(), self.source())));
+        let is_target = self.moving.is_some_and(|span| span.group() == group);
+        let expected = match self.phase() {
+            Phase::Acquired if is_target => self.clone(),
+            Phase::Importing | Phase::Released if is_target => Self { version: settled + 2, map: before, ..*self },
+            Phase::Released | Phase::Acquired if self.source() == group => {
+                Self { version: settled + 3, ..self.clone() }
+            }
+            _ if before.slots_of(group) == own.map.slots_of(group) => return None,
+            // A layout gives slots only to its home, so this one is the end of the previous move, as if the group were its target.
+            _ => Self { version: settled.checked_sub(1)?, map: before, moving: Some(Span::new(0..=0, group)), ..*self },
+        };
+        (own.version < expected.version).then_some(expected)
     }
 
     /// Returns the layout of the move's next phase.
@@ -176,3 +212,33 @@ const PHASES: u64 = 5;
 /// How many owners [`Ownership`] knows the terms of. The memory class survives fewer consecutive failed starts than
 /// this.
 const OWNERS_REMEMBERED: usize = 8;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_group_that_has_lost_entries_misses_a_layout_and_one_repairs_it() {
+        let groups = [2000, 2001, 2002].map(GroupId);
+        let spread = SlotMap::default().spread(&groups);
+        let mut layout = Layout::default();
+        let mut logged = groups.map(|_| Layout::default());
+        for goal in [spread.clone(), spread.spread(&[GroupId(2001)])] {
+            while let Some(next) = layout.plan(&goal).or_else(|| layout.moving.map(|_| layout.next())) {
+                layout = next;
+                for (group, own) in groups.into_iter().zip(&mut logged) {
+                    if layout.home() == group {
+                        own.clone_from(&layout);
+                    }
+                    assert_eq!(layout.missed_by(group, own), None);
+
+                    let repaired = layout.missed_by(group, &Layout::default());
+                    assert!(repaired.iter().all(|repaired| repaired.is_valid() && repaired.home() == group));
+                    let repaired = repaired.unwrap_or_default();
+                    assert_eq!(repaired.map.slots_of(group), own.map.slots_of(group));
+                    assert_eq!(layout.missed_by(group, &repaired), None);
+                }
+            }
+        }
+    }
+}

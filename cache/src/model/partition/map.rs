@@ -3,15 +3,13 @@
 //! A [`SlotMap`] says which group has each of the 16,384 hash slots. Members route keys by it, and it is part of every
 //! group's replicated state. A [`SlotSet`] is one group's part.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use triune_transport::GroupId;
 
 use crate::model::hash::Hasher;
 use crate::{SLOTS, slot};
-
-/// Only groups below this number hold slots. Every member has every group, so more would spread the load no further.
-pub const GROUPS_MAX: usize = 16;
 
 /// Assigns a group to every slot. The default assigns all to group 0.
 #[derive(Clone, PartialEq, Eq, prost::Message)]
@@ -56,8 +54,7 @@ impl SlotMap {
 
     /// Returns the groups that have slots, in order.
     pub fn groups(&self) -> Vec<GroupId> {
-        let all = (0..GROUPS_MAX as u32).map(GroupId);
-        all.filter(|group| self.spans().iter().any(|span| span.group() == *group)).collect()
+        BTreeSet::from_iter(self.spans().iter().map(Span::group)).into_iter().collect()
     }
 
     /// Returns the slots of one group. O(spans).
@@ -67,8 +64,10 @@ impl SlotMap {
 
     /// Returns the group's weight. The groups share `maxmemory` in proportion to their weights.
     pub(crate) fn weight(&self, group: GroupId) -> u64 {
-        let slots = self.slots_of(group).count() as u64;
-        if slots == 0 { 0 } else { slots + BASE_WEIGHT }
+        match self.slots_of(group).count() as u64 {
+            slots @ 1..FEW_SLOTS => slots + BASE_WEIGHT,
+            slots => slots,
+        }
     }
 
     /// Whether no slot was ever assigned.
@@ -84,7 +83,8 @@ impl SlotMap {
     }
 
     /// Returns the map in which the slots of `new` belong to its group.
-    pub(crate) fn with(&self, new: Span) -> Self {
+    #[must_use]
+    pub fn with(&self, new: Span) -> Self {
         let before = self.spans().iter().filter(|old| old.first < new.first);
         let after = self.spans().iter().filter(|old| old.last > new.last);
         let before = before.map(|old| Span { last: old.last.min(new.first - 1), ..*old });
@@ -92,16 +92,23 @@ impl SlotMap {
         Self::joined(before.chain([new]).chain(after).collect())
     }
 
-    /// Gives each of the first `groups` groups an equal share, and moves as few slots as possible.
-    pub(crate) fn balanced(&self, groups: u32) -> Self {
-        let groups = groups.clamp(1, GROUPS_MAX as u32);
-        // How many more slots each group should get. Adding `group` gives the remainder to the last groups.
-        let mut capacity: Vec<_> = (0..groups).map(|group| (u32::from(SLOTS) + group) / groups).collect();
+    /// Returns the map in which each of `groups` has an equal share, and as few slots as possible have moved. Without any
+    /// group, nothing moves.
+    #[must_use]
+    pub fn spread(&self, groups: &[GroupId]) -> Self {
+        let groups = BTreeSet::from_iter(groups.iter().map(|group| group.0));
+        let count = groups.len() as u32;
+        if count == 0 {
+            return self.clone();
+        }
+        // How many more slots each group should get. Adding the position gives the remainder to the last groups.
+        let mut capacity: BTreeMap<_, _> =
+            (0..).zip(&groups).map(|(position, group)| (*group, (u32::from(SLOTS) + position) / count)).collect();
         let mut spans = Vec::new();
         let mut rest = self.spans().to_vec();
         // Gives a group as many slots from the start of a span as it has space for.
         let mut give = |from: &mut Span, group: u32| {
-            let Some(capacity) = capacity.get_mut(group as usize) else { return };
+            let Some(capacity) = capacity.get_mut(&group) else { return };
             let count = (from.last + 1 - from.first).min(*capacity);
             if count > 0 {
                 spans.push(Span { first: from.first, last: from.first + count - 1, group });
@@ -114,8 +121,8 @@ impl SlotMap {
             give(span, span.group);
         }
         for span in &mut rest {
-            for group in 0..groups {
-                give(span, group);
+            for group in &groups {
+                give(span, *group);
             }
         }
         spans.sort_by_key(|span| span.first);
@@ -159,7 +166,7 @@ impl Span {
 
     /// Whether the span has slots, and they and the group can exist.
     pub fn is_valid(&self) -> bool {
-        self.first <= self.last && self.last < SLOTS.into() && (self.group as usize) < GROUPS_MAX
+        self.first <= self.last && self.last < SLOTS.into() && self.group < GROUP_LIMIT
     }
 
     /// Returns the range from the first slot to the last.
@@ -218,8 +225,12 @@ impl SlotSet {
     }
 }
 
-/// Added to a group's number of slots, so that a group with a single busy slot has space for it.
+/// Added to the weight of a group with fewer than [`FEW_SLOTS`]. Such slots were chosen for their hash tags, and so have
+/// more keys than others.
 const BASE_WEIGHT: u64 = 1024;
+const FEW_SLOTS: u64 = 32;
+/// No group has this number or a higher one.
+pub(crate) const GROUP_LIMIT: u32 = 1 << 12;
 const EVERYTHING: Span = Span { first: 0, last: SLOTS as u32 - 1, group: 0 };
 
 #[cfg(test)]
@@ -229,8 +240,8 @@ mod tests {
     #[test]
     fn a_further_group_gets_its_share_and_no_other_slot_moves() {
         let mut map = SlotMap::default();
-        for groups in 2..=GROUPS_MAX as u32 {
-            let goal = map.balanced(groups);
+        for groups in 2..=16 {
+            let goal = map.spread(&Vec::from_iter((0..groups).map(GroupId)));
             for span in map.clone().moves_to(&goal) {
                 assert_eq!(span.group, groups - 1);
                 map = map.with(span);
@@ -240,5 +251,15 @@ mod tests {
             let share = usize::from(SLOTS) / groups as usize;
             assert!((0..groups).all(|group| map.slots_of(GroupId(group)).count() - share <= 1));
         }
+    }
+
+    #[test]
+    fn spreading_again_moves_nothing_and_gathering_undoes_it() {
+        let groups = Vec::from_iter((2000..2256).map(GroupId));
+        let spread = SlotMap::default().spread(&groups);
+        assert!(spread.is_valid());
+        assert_eq!(spread.groups(), groups);
+        assert_eq!(spread.spread(&groups), spread);
+        assert_eq!(spread.spread(&[GroupId(0)]).sole_group(), Some(GroupId(0)));
     }
 }

@@ -22,9 +22,11 @@
 
 mod layout;
 mod map;
+mod routing;
 mod step;
 
 pub use layout::{Layout, Ownership, Phase};
-pub(crate) use map::SlotSet;
-pub use map::{GROUPS_MAX, SlotMap, Span};
+pub(crate) use map::{GROUP_LIMIT, SlotSet};
+pub use map::{SlotMap, Span};
+pub use routing::Routing;
 pub use step::{Chunk, Export, Import, OwnerRegistration, Reclassify, Step, StepResult};

@@ -6,6 +6,7 @@
 use bytes::Bytes;
 use prost::{Message, Oneof};
 
+use super::SlotMap;
 use super::{Layout, Span};
 
 /// One logged change to a group's slots, owner or classes.
@@ -14,9 +15,12 @@ pub enum Step {
     /// In group 0: makes it the goal that these slots belong to this group.
     #[prost(message, tag = "1")]
     Assign(Span),
-    /// In group 0: makes it the goal that this many groups have equal shares.
+    /// In group 0: replaces the goal.
+    #[prost(message, tag = "9")]
+    SetGoal(SlotMap),
+    /// Has no effect. Release 0.3 logged it to spread the slots over this many groups, which in an opened log is one.
     #[prost(uint32, tag = "2")]
-    Rebalance(u32),
+    Obsolete(u32),
     /// Adopts the layout, unless the group has a later one.
     #[prost(message, tag = "3")]
     Advance(Layout),
@@ -133,7 +137,7 @@ pub enum StepResult {
 
 #[derive(Clone, PartialEq, Message)]
 struct Encoded {
-    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6, 7, 8")]
+    #[prost(oneof = "Step", tags = "1, 2, 3, 4, 5, 6, 7, 8, 9")]
     step: Option<Step>,
 }
 

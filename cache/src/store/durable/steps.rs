@@ -54,8 +54,12 @@ impl Durable {
     /// Returns the classes of the databases, or `None` in a new cluster. The first owner or transaction chooses them.
     pub fn classes(&self) -> Option<Classes> {
         let Ownership { layout, owner_number, .. } = &self.ownership;
-        let change_count = self.lent.as_ref().map_or_else(|| self.keyspace.change_count(), |lent| lent.change_count);
-        (layout.version > 0 || *owner_number > 0 || change_count > 0).then(|| layout.classes())
+        (layout.version > 0 || *owner_number > 0 || self.change_count() > 0).then(|| layout.classes())
+    }
+
+    /// Returns a number that rises with each change of a key. It is equal on all replicas after the same entry.
+    pub fn change_count(&self) -> u64 {
+        self.lent.as_ref().map_or_else(|| self.keyspace.change_count(), |lent| lent.change_count)
     }
 
     /// Sets the classes of a new cluster. In any other, it has no effect.
@@ -79,8 +83,9 @@ impl Durable {
         match step {
             Step::Assign(span) if span.is_valid() => *goal = goal.with(span),
             Step::Advance(layout) if layout.is_valid() => self.adopt(layout),
-            Step::Assign(_) | Step::Advance(_) => return StepResult::Rejected,
-            Step::Rebalance(groups) => *goal = goal.balanced(groups),
+            Step::SetGoal(map) if map.is_valid() => *goal = map,
+            Step::Assign(_) | Step::SetGoal(_) | Step::Advance(_) => return StepResult::Rejected,
+            Step::Obsolete(_) => {}
             Step::Export(export) if reply_policy == ReplyPolicy::Collect => return self.export(&export),
             // Another member reads the chunks now, so a stream that this one has begun is obsolete.
             Step::Export(_) => self.keyspace.end_export(),

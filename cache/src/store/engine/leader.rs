@@ -86,6 +86,7 @@ impl LeaderState for CacheStore {
             self.preparations.voted.insert(prepared.id, id);
             cx.emit(Event::RestoreLocks(epoch.0, id, txn.clone()));
         }
+        self.report_change_count(cx);
         cx.emit(Event::Begin(epoch.0));
     }
 

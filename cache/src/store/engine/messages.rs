@@ -7,7 +7,8 @@ use bytes::Bytes;
 use triune_txn::global::Vote;
 
 use super::Finished;
-use crate::model::partition::{Ownership, SlotMap, StepResult};
+use crate::model::partition::Routing;
+use crate::model::partition::{Ownership, StepResult};
 use crate::store::txn::TxnId;
 use crate::store::txn::{self, Copies, Txn};
 use crate::{
@@ -26,7 +27,7 @@ pub enum Query {
     Stats,
     /// Returns what the group's log says about slots.
     Ownership,
-    /// In group 0, returns the newest slot map in any of this member's replicas, and the classes.
+    /// In group 0, returns the newest layout that this member knows, of any group.
     Slots,
     /// Copies these keys, for a transaction that has a command with keys in several groups.
     Copies(Vec<Watch>),
@@ -66,7 +67,7 @@ pub enum CacheReply {
     /// The response to [`Query::Ownership`].
     Ownership(Box<Ownership>),
     /// The response to [`Query::Slots`].
-    Slots(SlotMap, Classes),
+    Slots(Box<Routing>),
     /// The response to [`Query::Copies`].
     Copies(Box<Copies>),
     /// The response to [`Query::Catalog`] with the version, and with the encoded libraries unless that is the known
@@ -89,6 +90,8 @@ pub enum Input {
     Prepared(TxnId, Box<Txn>),
     /// Replaces [`Limits::policy`], after a `CONFIG SET`.
     Policy(Policy),
+    /// For group 0: what the service has learned about the slots. Transactions find their keys by it.
+    Routing(Box<Routing>),
     /// The result of work on another thread.
     Finished(Box<Finished>),
 }
@@ -100,6 +103,9 @@ pub enum Event {
     Ready(Option<Vec<ReadyKey>>),
     /// Tracking clients must drop these durable keys.
     Changed(ChangedKeys),
+    /// In a data group, follows the events of an entry that has changed keys, and precedes `Begin`. It has the replica's
+    /// count of changes.
+    ChangeCount(u64),
     /// A snapshot has replaced the state, so any key may be ready.
     Installed,
     /// The group's slots or owners have changed, or the service may not know them yet.

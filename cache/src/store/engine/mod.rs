@@ -18,7 +18,7 @@
 //!
 //! | files | subject |
 //! |---|---|
-//! | `op`, `messages`, `limits`, `permissions` | what goes in and out |
+//! | `op`, `messages`, `limits`, `permissions`, `size` | what goes in and out |
 //! | `job`, `background`, `long_read` | work that is too long for a turn |
 //! | `participant`, `voter`, `prepared` | two-phase commit of transactions across groups |
 //! | `leader`, `lock_queue`, `gate`, `active_expiry`, `evictor` | what only the leader does |
@@ -37,17 +37,18 @@ mod op;
 mod participant;
 mod permissions;
 mod prepared;
+mod size;
 mod voter;
 
 use std::collections::{BTreeSet, VecDeque};
+use std::mem;
 use std::ops::Bound::Unbounded;
 use std::sync::Arc;
-use std::{cmp, mem};
 
 use triune_member::api::{AuthError, FIRST_GROUP, RequestError, Status};
 use triune_member::limits::LimitValues;
 use triune_member::store::{
-    BackupGuard, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Groups, Notice, Origin, Outcome, Setup,
+    BackupGuard, Branch, Context, Deferrable, Engine, Failure, FlushOutcome, Notice, Origin, Outcome, Setup,
     StateError, Step, Ticket,
 };
 use triune_member::users::Account;
@@ -55,7 +56,7 @@ use triune_storage::{Index, OrderedStore, StoreBatch, StoreError, Table};
 use triune_transport::{GroupId, Nanos};
 use triune_txn::global::{Decisions, RetryReason};
 
-use crate::model::partition::{GROUPS_MAX, Layout, Ownership};
+use crate::model::partition::{Ownership, Routing};
 use crate::store::durable::{BatchExecution, BatchOutcome, Durable, Loader, ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Prepare, Txn, TxnError};
 use crate::{Batch, Budget, Classes, DATABASES, End, Replies};
@@ -71,11 +72,13 @@ use long_read::LongRead;
 use messages::Request;
 pub use messages::{CacheReply, Event, Input, Limits, LoanControl, Query, Report};
 pub use op::{Finish, Op};
-pub use participant::CurrentMaxMemory;
+pub use participant::{CurrentMaxMemory, Forwarder};
 pub use permissions::rules_of;
 use prepared::{PreparedLocks, Uncollected};
+pub use size::KeyspaceSize;
+pub(crate) use size::ReplicaSizes;
 
-/// The store that decides and recovers the cache's transactions across groups. A member with several groups needs it.
+/// The store that decides and recovers the cache's transactions across groups. A member with data groups needs it.
 pub type CacheDecisions = Decisions<CacheStore>;
 
 /// One replica of a group's durable databases, as a store of a member. The memory class is in `service`.
@@ -91,8 +94,11 @@ pub struct CacheStore {
     has_lock_conflict: bool,
     /// Set while a commit runs whose results the coordinator will request later.
     keeps_results: Option<Uncollected>,
-    /// In group 0: the newest slot layout in this member's other replicas.
-    other_layout: Layout,
+    /// In group 0: what the service knows about the slots. This group's own log learns of a move only when it has ended, but
+    /// transactions must find their keys before that.
+    routing: Routing,
+    /// In a data group: the last [`Event::ChangeCount`].
+    reported_changes: u64,
     /// The slots and owners as last reported to this member's service.
     announced: Ownership,
     /// At the leader: decides when to log the removal of expired keys.
@@ -127,6 +133,8 @@ pub struct CacheStore {
     peak_forgotten_at: Nanos,
     /// Whether another thread has the keyspace. `durable` is an empty placeholder meanwhile.
     has_job: bool,
+    /// The size of the keyspace when it last went to another thread.
+    offloaded_size: KeyspaceSize,
     /// Identifies the writer of the running operation, if that client has `CLIENT TRACKING` on.
     tracker: Option<u64>,
     /// Rows that a job has encoded for the next flush.
@@ -156,7 +164,7 @@ impl Engine for CacheStore {
     // Writes hit keys all over this table, so the member keeps it in an LSM tree instead of a B-tree.
     const SCATTERED_TABLES: &'static [Table] = &[TABLE];
     // The leader of each group with slots holds the memory class outside the log, so its service needs the lease.
-    const LEASED_GROUPS: u32 = GROUPS_MAX as u32;
+    const IS_LEASED: bool = true;
 
     /// While a slot moves, views from different moments could have its keys in two groups, or in none.
     fn backup_guard() -> Option<BackupGuard<Self>> {
@@ -191,7 +199,8 @@ impl Engine for CacheStore {
             lock_queue: LockQueue::default(),
             has_lock_conflict: false,
             keeps_results: None,
-            other_layout: Layout::default(),
+            routing: Routing::default(),
+            reported_changes: 0,
             announced: Ownership::default(),
             active_expiry: ActiveExpiry::default(),
             evictor: Evictor::new(limits.policy, limits.maxmemory),
@@ -210,6 +219,7 @@ impl Engine for CacheStore {
             peak_work: 0,
             peak_forgotten_at: Nanos::ZERO,
             has_job: false,
+            offloaded_size: KeyspaceSize::default(),
             tracker: None,
             rows: StoreBatch::default(),
             reads: VecDeque::new(),
@@ -327,6 +337,7 @@ impl Engine for CacheStore {
         let step = self.advance(cx);
         // Even a whole budget does not cover the next chunk of work, so it goes to another thread with the keyspace.
         if let Some(work) = self.work.take() {
+            self.offloaded_size = self.size();
             let durable = mem::take(&mut self.durable);
             let rows = mem::take(&mut self.rows);
             Job::Apply(Box::new(OffloadedKeyspace { durable, rows }), work).offload(cx);
@@ -364,6 +375,7 @@ impl Engine for CacheStore {
     fn input(&mut self, cx: &mut Context<Self>, input: Input) {
         match input {
             Input::Policy(policy) => self.evictor.policy = policy,
+            Input::Routing(routing) => self.routing = *routing,
             Input::Prepared(id, txn) => self.on_evaluated(cx, id, *txn),
             // The result of a job arrives even while an entry is paused. Another job may have the keyspace then, so the
             // other arms must not rely on `self.durable`, which is only a placeholder.
@@ -467,7 +479,17 @@ impl Engine for CacheStore {
         classes != Classes::ALL_DURABLE && layout.map.slots_of(self.group).count() > 0
     }
 
+    /// An estimate: a key's rows are about as large as its value in memory.
+    fn stored_bytes(&self) -> u64 {
+        self.size().bytes
+    }
+
+    fn memory_bytes(&self) -> u64 {
+        self.size().bytes
+    }
+
     fn report(&self, status: &mut Status) {
+        status.reports.entry::<ReplicaSizes>().0.insert(self.group.0, self.size());
         let stats = self.durable.stats();
         let report: &mut Report = status.reports.entry();
         self.prepared.report(report);
@@ -487,17 +509,6 @@ impl Engine for CacheStore {
         }
         if self.evictor.bytes_max > 0 {
             status.usage.record("cache.maxmemory", stats.used_bytes, self.evictor.bytes_max);
-        }
-    }
-
-    /// Passes the newest layout of any group to the store of group 0. That group's own log learns of a move only when
-    /// it has ended, but transactions must find their keys before that.
-    fn coordinate(groups: &mut impl Groups<Self>) {
-        let Some(first) = groups.get(FIRST_GROUP) else { return };
-        let others = (1..GROUPS_MAX as u32).map_while(|group| groups.get(GroupId(group)));
-        let newest = others.map(|store| &store.durable.ownership().layout).max_by_key(|layout| layout.version);
-        if let Some(layout) = newest.filter(|layout| layout.version > first.other_layout.version).cloned() {
-            groups.update(FIRST_GROUP, |first, _| first.other_layout = layout);
         }
     }
 }
@@ -531,6 +542,9 @@ impl CacheStore {
         if let Some(keys) = self.durable.take_changes(self.tracker) {
             cx.emit(Event::Changed(keys));
         }
+        if self.durable.change_count() != self.reported_changes {
+            self.report_change_count(cx);
+        }
         // Slots, owners and classes change with an `Op::Step`. A transaction can change the classes too: in a new
         // cluster, the first one records them if no owner has done so yet.
         if let Some(CacheReply::Step(_) | CacheReply::Txn(_)) = answer {
@@ -557,6 +571,18 @@ impl CacheStore {
                 None
             }
         }
+    }
+
+    /// Lets the owner of a data group tell whether its notifications continue those of the previous owner.
+    fn report_change_count(&mut self, cx: &mut Context<Self>) {
+        if self.group != FIRST_GROUP {
+            self.reported_changes = self.durable.change_count();
+            cx.emit(Event::ChangeCount(self.reported_changes));
+        }
+    }
+
+    fn size(&self) -> KeyspaceSize {
+        if self.has_job { self.offloaded_size } else { self.durable.stats().into() }
     }
 
     fn record_work(&mut self, now: Nanos, work: u64) {
@@ -597,8 +623,12 @@ impl CacheStore {
             },
             Query::Ownership => CacheReply::Ownership(Box::new(durable.ownership().clone())),
             Query::Slots => {
-                let newest = cmp::max_by_key(&durable.ownership().layout, &self.other_layout, |it| it.version);
-                CacheReply::Slots(newest.map.clone(), newest.classes())
+                let mut routing = Box::new(self.routing.clone());
+                // The service may not have seen this replica's layout yet.
+                if durable.ownership().layout.version > routing.layout.version {
+                    routing.layout.clone_from(&durable.ownership().layout);
+                }
+                CacheReply::Slots(routing)
             }
             Query::Copies(keys) if keys.iter().any(|key| key.db >= DATABASES.into()) => {
                 return Err(rejection(TxnError::NoSuchDatabase));

@@ -107,7 +107,7 @@ impl Operation for Op {
         match self {
             Self::Batch(batch) => !batch.may_change_keyspace(),
             Self::Txn(txn) => txn.only_reads(),
-            Self::Step(step) => !matches!(step, Step::Assign(_) | Step::Rebalance(_)),
+            Self::Step(step) => !matches!(step, Step::Assign(_) | Step::SetGoal(_)),
             Self::Finish(_) => true,
             Self::Expire(_) | Self::Evict(_) => false,
         }

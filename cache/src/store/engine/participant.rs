@@ -6,6 +6,7 @@
 //! copies of its keys: see [`Optimistic`].
 
 use std::collections::BTreeMap;
+use std::future::ready;
 use std::mem;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,15 +14,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use triune_member::MemberClient;
 use triune_member::api::{Call, FIRST_GROUP, RequestError};
 use triune_member::store::{self, Reply};
-use triune_transport::GroupId;
-use triune_txn::global::{self, Branch, Participant, Shares, Splitter, Vote};
+use triune_transport::{GroupId, Nanos};
+use triune_txn::global::{self, Branch, ForwardedCall, Participant, Shares, Splitter, Vote};
 
 use super::op::Finish;
 use super::{CacheReply, CacheStore, Op, Query, rejection};
-use crate::model::partition::SlotMap;
+use crate::model::partition::{Routing, SlotMap};
+use crate::slot;
 use crate::store::durable::Stamp;
 use crate::store::txn::{Optimistic, Prepare, Step, StepResult, Txn, TxnError};
-use crate::{Classes, slot};
 
 impl Participant for Txn {
     type Step = Step;
@@ -57,6 +58,17 @@ impl Participant for Txn {
 #[doc(hidden)]
 pub struct CurrentMaxMemory(pub(crate) Arc<AtomicU64>);
 
+/// The way to the leaders of data groups. The member's Redis service has the links to them, and adds an `Arc<dyn Forwarder>`
+/// to the `MemberClient` as an extension.
+#[doc(hidden)]
+pub trait Forwarder: Send + Sync {
+    /// See [`Splitter::is_spread`].
+    fn is_spread(&self) -> bool;
+
+    /// See [`Splitter::forward`].
+    fn forward(&self, member_client: &MemberClient, call: Call, timeout: Option<Nanos>) -> ForwardedCall;
+}
+
 /// Divides a transaction by the hash slots of its keys.
 #[derive(Debug)]
 struct BySlot;
@@ -78,22 +90,36 @@ impl Splitter for BySlot {
     }
 
     fn split(&self, op: &store::Op, located: Reply) -> Result<Box<dyn Shares>, RequestError> {
-        let (Some(Op::Txn(txn)), Some(CacheReply::Slots(map, classes))) = (op.get(), located.downcast()) else {
+        let (Some(Op::Txn(txn)), Some(CacheReply::Slots(routing))) = (op.get(), located.downcast()) else {
             unreachable!("the coordinator passes this store's operation and response");
         };
-        Ok(Box::new(SlotShares::new(txn.clone(), &map, classes).map_err(rejection)?))
+        Ok(Box::new(SlotShares::new(txn.clone(), &routing).map_err(rejection)?))
+    }
+
+    fn is_spread(&self, member_client: &MemberClient) -> bool {
+        member_client.extension::<Arc<dyn Forwarder>>().is_some_and(|forwarder| forwarder.is_spread())
+    }
+
+    fn forward(&self, member_client: &MemberClient, call: Call, timeout: Option<Nanos>) -> ForwardedCall {
+        match member_client.extension::<Arc<dyn Forwarder>>() {
+            Some(forwarder) => forwarder.forward(member_client, call, timeout),
+            None => Box::pin(ready(Err(RequestError::Invalid(
+                "a key is in a data group, which needs the cache's service".into(),
+            )))),
+        }
     }
 }
 
 impl SlotShares {
-    fn new(mut txn: Txn, map: &SlotMap, classes: Classes) -> Result<Self, TxnError> {
+    fn new(mut txn: Txn, routing: &Routing) -> Result<Self, TxnError> {
+        let map = &routing.layout.map;
         let compares = mem::take(&mut txn.compares);
         let watches = mem::take(&mut txn.watches);
         let success = mem::take(&mut txn.success);
         let failure = mem::take(&mut txn.failure);
         // What is left of `txn` are the options, which all shares have in common.
         let blank = || txn.clone();
-        let optimistic = Optimistic::new(map.clone(), classes, txn.resp3);
+        let optimistic = Optimistic::new(map.clone(), routing.layout.classes(), txn.resp3);
         let mut all = Self { shares: BTreeMap::new(), optimistic, success: Vec::new(), failure: Vec::new() };
 
         for compare in compares {
@@ -120,11 +146,8 @@ impl SlotShares {
         }
 
         // Each group gets its part of the memory limit.
-        if map.sole_group().is_none() {
-            let weights: u64 = map.groups().into_iter().map(|group| map.weight(group)).sum();
-            for (group, share) in &mut all.shares {
-                share.bytes_max = share.bytes_max.div_ceil(weights) * map.weight(*group);
-            }
+        for (group, share) in &mut all.shares {
+            share.bytes_max = routing.durable_bytes_max(*group, share.bytes_max);
         }
         Ok(all)
     }

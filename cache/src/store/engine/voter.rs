@@ -16,13 +16,11 @@ use super::op::Finish;
 use super::prepared::{Prepared, Uncollected};
 use super::{CacheReply, CacheStore, Event, Op, rejection};
 use crate::Class;
-use crate::model::partition::{self, GROUPS_MAX};
+use crate::model::partition;
 use crate::store::durable::{ReplyPolicy, Stamp};
 use crate::store::txn::{Commit, Txn, TxnError};
 
 impl Voter for CacheStore {
-    const GROUPS_MAX: u32 = GROUPS_MAX as u32;
-
     fn prepared(&self) -> impl Iterator<Item = PreparedTxn> {
         self.prepared.iter().map(|(prepared, _)| prepared)
     }

@@ -41,15 +41,20 @@ pub(crate) struct Optimistic {
 }
 
 /// The copies of some keys of one replica, for commands with keys in several groups.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct Copies {
     /// The keys with their versions. A missing key has the version 0.
+    #[prost(message, repeated, tag = "1")]
     keys: Vec<Watch>,
     /// The memory that the keys take.
+    #[prost(uint64, tag = "2")]
     bytes: u64,
     /// The encoded keys. Empty if they take more than [`BYTES_MAX`].
+    #[prost(bytes = "bytes", tag = "3")]
     packed: Bytes,
+    #[prost(uint64, tag = "4")]
     clock_ms: u64,
+    #[prost(sint64, optional, tag = "5")]
     wall_offset_ms: Option<i64>,
 }
 

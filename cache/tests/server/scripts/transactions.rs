@@ -63,7 +63,10 @@ impl Simulation {
         for member in 0..3 {
             self.cluster.step(
                 member,
-                Input::Published(Commit::new(txn.clone(), true, stamp, ReplyPolicy::Discard).publications()),
+                Input::Published(
+                    GroupId(0),
+                    Commit::new(txn.clone(), true, stamp, ReplyPolicy::Discard).publications(),
+                ),
             );
         }
         let replies = Vec::from_iter(results.into_iter().flat_map(|result| result.reply));

@@ -1,6 +1,7 @@
 //! Slots in several groups. At the start, the keys `b`, `c` and `a` are in the groups 0, 1 and 2.
 
 mod classes;
+mod forwarding;
 mod pubsub;
 mod seeds;
 mod simulation;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::mem;
 
 use bytes::Bytes;
+use triune_cache::partition::SlotMap;
 use triune_cache::partition::{Layout, Span, Step, StepResult};
 use triune_cache::testing::server::{
     self, Client, Clock, CommitRequest, DurableRequest, DurableResult, Effect, Flow, Input, Lease, Reading, Round,
@@ -84,13 +85,13 @@ enum Entry {
 
 impl Clock for FixedClock {
     fn read(&self) -> Reading {
-        self.0
+        self.0.clone()
     }
 }
 
 impl Clock for Member {
     fn read(&self) -> Reading {
-        self.clock.0
+        self.clock.read()
     }
 }
 
@@ -115,7 +116,7 @@ impl Simulation {
     pub(super) fn new(seed: u64, settings: Settings) -> Self {
         let mut sim =
             Self::start(seed, Settings { classes: settings.classes.or(Some(Classes::default())), ..settings });
-        let request = DurableRequest::Step(Step::Rebalance(3));
+        let request = DurableRequest::Step(Step::SetGoal(SlotMap::default().spread(&[0, 1, 2].map(GroupId))));
         sim.groups[0].proposals.push(Entry::Request { boot: 0, call: 0, request });
         sim.until(|sim| sim.layout().map.sole_group().is_none() && sim.is_settled());
         sim
@@ -138,7 +139,7 @@ impl Simulation {
             lease_requests: Vec::new(),
             commits: Vec::new(),
             auditor: Auditor::default(),
-            settings: Settings { groups: 3, ..settings },
+            settings,
         };
         for index in 0..3 {
             let member = sim.boot(index, Default::default());
@@ -364,7 +365,9 @@ impl Simulation {
         let state = &mut self.groups[group];
         (state.leader, state.epoch, state.heartbeat_at, state.is_handing_over) =
             (Some(leader), state.epoch + 2, self.now, false);
-        state.proposals.retain(|entry| !matches!(entry, Entry::Txn { .. }));
+        state.proposals.retain(|entry| {
+            !matches!(entry, Entry::Txn { .. } | Entry::Request { request: DurableRequest::InTerm(..), .. })
+        });
         self.commit(group, Entry::Begin(self.groups[group].epoch));
         self.announce(leader, group);
     }
@@ -372,7 +375,7 @@ impl Simulation {
     /// Ends the leader's term and lease immediately, and elects any member.
     pub(super) fn depose(&mut self, group: usize) {
         for member in &mut self.members {
-            member.clock.0.leases[group] = None;
+            member.clock.0.leases.set(GroupId(group as u32), None);
         }
         self.groups[group].successor = None;
         let leader = self.rng.index(3).unwrap();
@@ -403,7 +406,8 @@ impl Simulation {
         let Group { leader, epoch, heartbeat_at, .. } = &self.groups[group];
         let candidate = self.rng.index(3).unwrap();
         if let Some(leader) = leader.filter(|leader| self.is_reachable(*leader)) {
-            self.members[leader].clock.0.leases[group] = Some(Lease { epoch: *epoch, until: self.now.after(LEASE) });
+            let lease = Lease { epoch: *epoch, until: self.now.after(LEASE) };
+            self.members[leader].clock.0.leases.set(GroupId(group as u32), Some(lease));
             self.groups[group].heartbeat_at = self.now;
             for entry in mem::take(&mut self.groups[group].proposals) {
                 if self.rng.coin() { self.commit(group, entry) } else { self.groups[group].proposals.push(entry) }
@@ -449,8 +453,12 @@ impl Simulation {
         };
         let ownership =
             (*durable.ownership() != before).then(|| Input::Ownership(id, Box::new(durable.ownership().clone())));
-        let ready = Some(durable.take_ready()).filter(|keys| *keys != Some(Vec::new())).map(Input::DurableReady);
-        [ownership, ready, result].into_iter().flatten().collect()
+        let ready = Some(durable.take_ready())
+            .filter(|keys| *keys != Some(Vec::new()))
+            .map(|keys| Input::DurableReady(id, keys));
+        let changes = durable.take_changes(None).filter(|_| group > 0).map(|keys| Input::DurableChanges(id, keys));
+        let count = (group > 0).then(|| Input::ChangeCount(id, durable.change_count()));
+        [ownership, changes, count, ready, result].into_iter().flatten().collect()
     }
 
     fn drive(&mut self, index: usize, work: impl FnOnce(&mut Server, &FixedClock)) {
@@ -467,6 +475,12 @@ impl Simulation {
         for effect in effects {
             match effect {
                 Effect::Send(to, frame) => self.frames.push((index, to.0 as usize - 1, frame)),
+                // A forwarded request commits in its term or not at all.
+                Effect::Durable(call, group, DurableRequest::InTerm(epoch, _))
+                    if epoch != self.groups[group.0 as usize].epoch =>
+                {
+                    self.input(index, Input::Durable(call, DurableResult::NotRun))
+                }
                 Effect::Durable(call, group, request) => {
                     self.groups[group.0 as usize].proposals.push(Entry::Request { boot, call, request })
                 }
@@ -485,7 +499,7 @@ impl Simulation {
                     let state = &mut self.groups[group as usize];
                     state.is_handing_over = false;
                     if let Some(to) = to.filter(|_| !mem::take(&mut state.loses_transfer)) {
-                        self.members[index].clock.0.leases[group as usize] = None;
+                        self.members[index].clock.0.leases.set(GroupId(group), None);
                         (state.leader, state.successor) = (None, Some(to.0 as usize - 1));
                     }
                 }
@@ -521,6 +535,8 @@ fn execute(durable: &mut Durable, request: &DurableRequest, stamp: Stamp, is_own
         DurableRequest::Step(step) => {
             DurableResult::Step(durable.step(step.clone(), stamp, ReplyPolicy::collect_if(is_own)))
         }
+        DurableRequest::InTerm(_, request) => execute(durable, request, stamp, is_own),
+        DurableRequest::Txn(_) => unreachable!("no coordinator runs here"),
         DurableRequest::AcquireLoan(_) | DurableRequest::Catalog { .. } => {
             unreachable!("only a round asks for this")
         }

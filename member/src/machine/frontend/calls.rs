@@ -4,6 +4,7 @@
 //! admitted write or linearizable read goes to its group's pipeline, which responds to it later. Calls about members,
 //! groups and alarms first become ordinary writes and reads of the system tables.
 
+use triune_consensus::Epoch;
 use triune_consensus::{AdminOp, Configuration, Index};
 use triune_transport::{GroupId, Nanos, NodeId};
 
@@ -132,7 +133,7 @@ impl Frontend {
             Call::Read { query, .. } => query.is_continuation(),
             call => matches!(call, Call::Status),
         };
-        if self.housekeeping.is_stopping() && !survives_shutdown {
+        if self.housekeeping.is_stopping() && !survives_shutdown && caller.wait.leader_epoch.is_none() {
             return Err(RequestError::Stopped);
         }
 
@@ -144,6 +145,10 @@ impl Frontend {
             Call::Probe { group } => GroupId(*group),
             _ => FIRST_GROUP,
         };
+        let leads_in = |epoch| self.pipelines.get(&group).is_some_and(|pipeline| pipeline.role.leads_in(Epoch(epoch)));
+        if !caller.wait.leader_epoch.is_none_or(leads_in) {
+            return Err(RequestError::NotLeader);
+        }
         // Group 0 has the users, so no permission can be checked without its state.
         let is_state_lost = self.repairing.contains(&group) || self.repairing.contains(&FIRST_GROUP);
         if is_state_lost && !matches!(call, Call::Status | Call::Groups | Call::Placement) {
@@ -364,7 +369,7 @@ impl Frontend {
             return Err(RequestError::NoSpace);
         }
         let is_held = !caller.wait.skips_pacing && pending.command.bytes() >= limits.bulk.write_bytes_min;
-        Ok(Pending { is_held, received_at: now, ..pending })
+        Ok(Pending { is_held, received_at: now, decided_in: caller.wait.leader_epoch.map(Epoch), ..pending })
     }
 
     /// Reserves a fifth of the capacity for pending calls for the stores without `Engine::IS_MULTIPLEXED`. Most

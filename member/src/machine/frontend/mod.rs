@@ -100,6 +100,8 @@ pub(super) struct Frontend {
     short_groups: BTreeMap<GroupId, Shortage>,
     /// The last known spare space of each disk, for the planner. A disk that was never measured has no limit.
     spare_bytes: BTreeMap<NodeId, u64>,
+    /// The last known spare memory of each member, likewise.
+    spare_memory_bytes: BTreeMap<NodeId, u64>,
     /// The groups whose state waits for a snapshot.
     repairing: BTreeSet<GroupId>,
     gossip: GossipTable,
@@ -153,6 +155,7 @@ impl Frontend {
             started_at: None,
             short_groups: BTreeMap::new(),
             spare_bytes: BTreeMap::new(),
+            spare_memory_bytes: BTreeMap::new(),
             repairing: BTreeSet::new(),
             gossip: GossipTable::default(),
             table_changed: false,
@@ -196,6 +199,9 @@ impl Frontend {
             ToFrontend::ShortGroups(groups) => self.short_groups = groups,
             ToFrontend::SpareBytes(disk, bytes) => {
                 self.spare_bytes.insert(disk, bytes);
+            }
+            ToFrontend::SpareMemory(disk, bytes) => {
+                self.spare_memory_bytes.insert(disk, bytes);
             }
             ToFrontend::Followers(followers) => self.on_followers(turn.now, followers),
             ToFrontend::Report(group, update) => self.gossip.update_own(group, update),

@@ -5,7 +5,7 @@
 //!
 //! | the member stops following | if |
 //! |---|---|
-//! | immediately | it has a [`StorageFault`], or the group's state was corrupt and is not repaired yet |
+//! | immediately | it has a [`StorageFault`] or no memory for the group, or the group's state was corrupt and is not repaired yet |
 //! | after more than an election timeout | it does not hear from a leader, or leads and does not hear from a quorum |
 //! | after the same time | it applies nothing, because it needs a snapshot or its own work is stuck |
 //!
@@ -95,7 +95,8 @@ impl Replicator {
         let has_timed_out = has_failed_twice && turn.now.since(confirmed_at) >= timeout;
         let fault = self.following.fault;
         let has_state = slot.follow.applied >= slot.follow.base;
-        let is_following = fault.is_none() && has_state && !has_timed_out;
+        // The leader's other frames still arrive, so an ignored group would seem to be in contact.
+        let is_following = fault.is_none() && has_state && !has_timed_out && !self.space.ignores_group(group);
         if slot.set_following(turn, group, is_following) {
             if group != FIRST_GROUP {
                 tracing::debug!(%group, is_following, has_contact, has_state, is_stuck, ?fault, "following changed");

@@ -1,6 +1,6 @@
 //! Delays a leadership transfer until the data that the leader keeps outside the log is copied to the successor.
 //!
-//! This concerns the leased groups (`Engine::LEASED_GROUPS`), such as those whose leader holds the cache's unreplicated
+//! This concerns leased stores (`Engine::IS_LEASED`), as when a leader holds the cache's unreplicated
 //! databases in memory. Every transfer and every configuration change passes through [`Replicator::admin`]. If it would
 //! end this member's leadership of such a group, the copy comes first. That is the handover:
 //!
@@ -57,7 +57,11 @@ impl Replicator {
     pub(super) fn on_handed_over(&mut self, turn: &mut Turn<'_>, group: GroupId, epoch: u64, to: Option<NodeId>) {
         let Some(slot) = self.slots.get_mut(&group).filter(|slot| slot.role.epoch.0 == epoch) else { return };
         let Some((id, op)) = slot.handover.take() else { return };
-        if to.is_some() {
+        if let Some(disk) = to {
+            let config = slot.replica.view().config;
+            let replica = slot.aliases.replicas_on(disk).into_iter().find(|replica| config.voters.contains(replica));
+            // The replica rejects a successor that is no longer a voter.
+            let to = replica.or(to);
             return self.input(turn, group, Input::Admin { id, op: AdminOp::Transfer { to } });
         }
         match op {
@@ -98,14 +102,15 @@ impl Replicator {
         }
     }
 
-    /// The members that may lead after `op`, best first. `None` if it needs no handover.
+    /// The disks of the members that may lead after `op`, best first. `None` if it needs no handover.
     fn successors(&mut self, group: GroupId, op: &AdminOp) -> Option<Vec<NodeId>> {
-        let is_leased = group.0 < self.factory.leased_groups;
-        let slot = self.slots.get(&group).filter(|slot| is_leased && slot.role.leads() && !slot.is_fenced)?;
+        let slot =
+            self.slots.get(&group).filter(|slot| self.factory.is_leased && slot.role.leads() && !slot.is_fenced)?;
+        let own = slot.aliases.own().unwrap_or(self.node);
         let wanted = match op {
             AdminOp::Transfer { to } => *to,
             AdminOp::Change { change: ConfigChange::Remove(old) | ConfigChange::Replace { old, .. }, .. }
-                if *old == self.node =>
+                if *old == own =>
             {
                 None
             }
@@ -115,14 +120,18 @@ impl Replicator {
         // member is better than none.
         let may_choose = wanted.is_none() || self.placement.draining;
         let goal = self.placement.goal_of(group);
-        let is_healthy = |node: &NodeId| goal.voters.contains(node) && self.may_lead(*node);
-        let mut voters: Vec<_> = slot.replica.view().config.voters.iter().copied().collect();
-        voters.retain(|node| *node != self.node && (Some(*node) == wanted || (may_choose && is_healthy(node))));
+        let is_candidate = |(replica, disk): &(NodeId, NodeId)| {
+            let is_healthy = goal.voters.contains(replica) && self.may_lead(*disk);
+            *replica != own && (Some(*replica) == wanted || (may_choose && is_healthy))
+        };
+        let config = slot.replica.view().config;
+        let voters = config.voters.iter().filter_map(|replica| Some((*replica, slot.aliases.disk_of(*replica)?)));
+        let mut candidates = Vec::from_iter(voters.filter(is_candidate));
         // The wanted member comes first. Equally healthy ones follow at random, so that one that cannot win an election
         // is not chosen every time.
-        voters.sort_by_cached_key(|node| {
-            (Some(*node) != wanted, self.health.fitness(*node), self.peers.priority_penalty(*node), self.rng.draw())
+        candidates.sort_by_cached_key(|(replica, disk)| {
+            (Some(*replica) != wanted, self.health.fitness(*disk), self.peers.priority_penalty(*disk), self.rng.draw())
         });
-        Some(voters)
+        Some(candidates.into_iter().map(|(_, disk)| disk).collect())
     }
 }

@@ -214,7 +214,9 @@ impl Replicator {
                 turn.queues.frontend.push_back(ToFrontend::SpareBytes(self.node, spare_bytes));
             }
             ToReplicator::DiskFull(is_full) => self.space.set_full(turn.now, is_full),
-            ToReplicator::Memory(used) => self.on_memory_measured(turn, used),
+            ToReplicator::Memory { used, with_unreplicated_data } => {
+                self.on_memory_measured(turn, used, with_unreplicated_data)
+            }
             ToReplicator::PeerStatus(peer, status) => self.on_peer_status(turn, peer, status),
             ToReplicator::CatchingUp(groups) => self.peers.catching_up = Some(groups),
             ToReplicator::CaughtUp(group) => self.peers.on_caught_up(group),
@@ -385,7 +387,7 @@ impl Replicator {
             ToReplica::StateAtCut(state) => self.on_state_at_cut(turn, group, &state),
             ToReplica::Fence { is_raised } => {
                 slot.is_fenced = is_raised;
-                if group.0 < self.factory.leased_groups {
+                if self.factory.is_leased {
                     self.publish_lease(turn, group);
                 }
             }
@@ -449,7 +451,7 @@ impl Replicator {
         let Ok(group) = triune_consensus::frame_group(&frame) else {
             return tracing::warn!(peer = %from, "dropped a frame without a valid header");
         };
-        if self.is_evicted(group, from) {
+        if self.is_evicted(group, from) || self.space.ignores_group(group) {
             return;
         }
         let Some(slot) = self.slots.get_mut(&group) else { return };
@@ -527,7 +529,7 @@ impl Replicator {
     /// It can be ignored here, because the replica holds the effect back until then.
     fn execute_effects(&mut self, turn: &mut Turn<'_>, group: GroupId) {
         self.update_deadline(group);
-        if group.0 < self.factory.leased_groups {
+        if self.factory.is_leased {
             self.publish_lease(turn, group);
         }
         let mut effects = std::mem::take(&mut self.effects);

@@ -4,12 +4,13 @@
 //! |---|---|
 //! | health | `health.rs` and `eviction.rs` |
 //! | availability | `space.rs`, and every choice of a leader |
-//! | stand-ins | `space.rs` |
-//! | spare disk space | the planner |
+//! | stand-ins, blocked groups | `space.rs` |
+//! | spare disk space and memory | the planner |
 //! | clocks | `clock.rs` |
 //! | the progress of the replicas | `health.rs`, and the APIs as [`Output::Replicas`] |
 //!
-//! 1. A status is sent at each tick of `health.rs`, when a link opens, and when the availability changes.
+//! 1. A status is sent at each tick of `health.rs`, when a link opens, and when the availability or the blocked
+//!    groups change.
 //! 2. It needs no disk, and travels with the heartbeats, so neither a slow disk nor bulk data delays it.
 //! 3. It counts until its link closes or [`STATUS_TIMEOUT`] passes. So a silent peer blocks no writes.
 
@@ -30,6 +31,7 @@ pub(super) struct Peers {
     published_out_of_service: Vec<NodeId>,
     published_lower_priority: Vec<NodeId>,
     sent_availability: Availability,
+    sent_blocked_groups: BTreeSet<GroupId>,
     sent_replicas: Vec<ReplicaProgress>,
     /// When `sent_replicas` is resent, even if it has not changed.
     repeat_replicas_at: Nanos,
@@ -37,11 +39,12 @@ pub(super) struct Peers {
     pub(super) catching_up: Option<BTreeSet<GroupId>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Received {
     availability: Availability,
     spare_bytes: Option<u64>,
     stand_in_disks: Vec<u64>,
+    blocked_groups: Vec<u32>,
     at: Nanos,
 }
 
@@ -78,6 +81,11 @@ impl Peers {
             // The fault may be in this member's own links, so a silent peer counts unless another misses it too.
             None => self.received.values().all(|witness| witness.stand_in_disks.contains(&peer.0)),
         }
+    }
+
+    /// Whether the group needs a peer that is short of memory.
+    pub(super) fn blocks(&self, group: GroupId) -> bool {
+        self.received.values().any(|received| received.blocked_groups.contains(&group.0))
     }
 
     fn stand_ins_for(&self, receiver: NodeId) -> Vec<u64> {
@@ -129,11 +137,15 @@ impl Replicator {
 
     pub(super) fn on_peer_status(&mut self, turn: &mut Turn<'_>, from: NodeId, status: PeerStatus) {
         let clocks = status.clocks();
-        let PeerStatus { health, availability, spare_bytes, replicas, stand_in_disks, .. } = status;
-        let received = Received { availability, spare_bytes, stand_in_disks, at: turn.now };
-        let previous = self.peers.received.insert(from, received);
-        if previous.as_ref().is_none_or(|previous| previous.availability != availability) {
+        let PeerStatus { health, availability, spare_bytes, replicas, stand_in_disks, blocked_groups, .. } = status;
+        let is_same = |last: &Received| last.availability == availability && last.blocked_groups == blocked_groups;
+        if !self.peers.received.get(&from).is_some_and(is_same) {
             self.space.review_at = Some(turn.now);
+        }
+        let received = Received { availability, spare_bytes, stand_in_disks, blocked_groups, at: turn.now };
+        let previous = self.peers.received.insert(from, received);
+        if let Some(bytes) = status.spare_memory_bytes {
+            turn.queues.frontend.push_back(ToFrontend::SpareMemory(from, bytes));
         }
         if let Some(bytes) = spare_bytes
             && previous.is_none_or(|previous| previous.spare_bytes != spare_bytes)
@@ -183,7 +195,9 @@ impl Replicator {
     }
 
     pub(super) fn broadcast_status_if_changed(&mut self, turn: &mut Turn<'_>) {
-        if self.availability_of(self.node) != self.peers.sent_availability {
+        if self.availability_of(self.node) != self.peers.sent_availability
+            || self.space.blocked_groups != self.peers.sent_blocked_groups
+        {
             self.broadcast_status(turn);
         }
     }
@@ -191,6 +205,7 @@ impl Replicator {
     /// Sends this member's status to all connected peers.
     pub(super) fn broadcast_status(&mut self, turn: &mut Turn<'_>) {
         self.peers.sent_availability = self.availability_of(self.node);
+        self.peers.sent_blocked_groups.clone_from(&self.space.blocked_groups);
         let replicas = self.take_due_replicas(turn.now);
         for peer in self.links.keys() {
             let status = PeerStatus { replicas: replicas.clone(), ..self.status_for(turn.now, *peer) };
@@ -218,6 +233,8 @@ impl Replicator {
             wall_offset_ms: clocks.time.map_or(0, |time| time.wall_offset_ms),
             replicas: Vec::new(),
             stand_in_disks: self.peers.stand_ins_for(peer),
+            spare_memory_bytes: self.space.spare_memory_bytes(),
+            blocked_groups: self.space.blocked_groups.iter().map(|group| group.0).collect(),
         }
     }
 
@@ -257,7 +274,7 @@ mod tests {
         let distant = Availability { priority_penalty: Some(55), ..Availability::default() };
         let mut peers = Peers::default();
         for (availability, expected) in [(Availability::default(), 0), (distant, 55)] {
-            let received = Received { availability, spare_bytes: None, stand_in_disks: Vec::new(), at: Nanos::ZERO };
+            let received = Received { availability, ..Received::default() };
             peers.received.insert(NodeId(1), received);
             assert_eq!(peers.placement_penalty(distant), expected);
         }

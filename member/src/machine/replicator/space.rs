@@ -11,16 +11,18 @@
 //! 3. A member whose log is stuck ignores the replicas of its peers, as if it were cut off. So it cannot remain a leader,
 //!    its memory stays bounded, and the others keep no more entries for it than for a stopped member.
 //! 4. A member without space for its snapshot counts as stuck too, but keeps listening, so that it is offered another.
-//! 5. A member that is [short of memory](crate::memory) stops the writes that add data only while it leads or a quorum
-//!    needs it. Otherwise it keeps applying entries, because only a deletion among them can end its shortage. Once its
-//!    reserve is exhausted, it falls behind as in rule 3.
-//! 6. Such a member transfers leadership only to one whose budget fits what it uses. A leader's buffers and its data
-//!    outside the log move with the leadership, which would keep rotating among equal members.
+//! 5. A member that is [short of memory](crate::memory) stops the writes that add data only in the groups that it leads,
+//!    or whose quorum needs it. In the others it keeps applying entries, because only a deletion among them can end its
+//!    shortage. Once its reserve is exhausted, it falls behind in those, as in rule 3.
+//! 6. Such a member transfers a leadership to one whose budget fits what it uses. A leader's buffers and its data outside
+//!    the log move with the leadership, which would keep rotating among equal members. But its shortage may come from a
+//!    data group that the other does not host. It is then enough that the other is not short, unless there is such data.
 //!
 //! `Low` and `Tight` come from the measured free space. `Full` means that a write has failed for lack of space, and
 //! `Stuck` that the log has completed no write for a second on such a disk.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use triune_storage::DiskSpace;
 use triune_transport::{GroupId, Nanos, NodeId};
@@ -58,6 +60,12 @@ pub(super) struct Space {
     /// The last measurement of this member's memory.
     pub(super) memory: Option<MemoryUse>,
     is_short_of_memory: bool,
+    /// Whether it is short, and has used up its reserve too.
+    is_memory_exhausted: bool,
+    /// The groups that reject new data because they need this member (rule 5).
+    pub(super) blocked_groups: BTreeSet<GroupId>,
+    /// The groups whose leaders keep data outside the log, as of the last measurement of the memory.
+    with_unreplicated_data: Vec<GroupId>,
 }
 
 impl Space {
@@ -95,6 +103,11 @@ impl Space {
         if self.pressure.own >= DiskLevel::Full { Some(0) } else { self.measured_spare_bytes }
     }
 
+    /// The memory that groups may take. There is none during a shortage.
+    pub(super) fn spare_memory_bytes(&self) -> Option<u64> {
+        self.memory.map(|used| if self.is_short_of_memory { 0 } else { used.spare_bytes() })
+    }
+
     pub(super) const fn set_full(&mut self, now: Nanos, is_full: bool) {
         self.is_full = is_full;
         self.review_at = Some(now);
@@ -116,6 +129,11 @@ impl Space {
         self.pressure.own_memory == MemoryLevel::Stuck || (self.pressure.falls_behind() && !awaits_snapshot)
     }
 
+    /// Whether this member falls behind in `group` for lack of memory, even if other groups need it (rule 5).
+    pub(super) fn ignores_group(&self, group: GroupId) -> bool {
+        self.is_memory_exhausted && !self.blocked_groups.contains(&group)
+    }
+
     pub(super) fn report(&self, status: &mut Status) {
         status.pressure = self.pressure;
         status.memory = self.memory;
@@ -126,12 +144,22 @@ impl Space {
 }
 
 impl Replicator {
-    pub(super) fn on_memory_measured(&mut self, turn: &mut Turn<'_>, used: MemoryUse) {
+    pub(super) fn on_memory_measured(
+        &mut self,
+        turn: &mut Turn<'_>,
+        used: MemoryUse,
+        with_unreplicated_data: Vec<GroupId>,
+    ) {
         let space = &mut self.space;
         let is_short = used.is_short(space.is_short_of_memory);
         let has_changed = is_short != space.is_short_of_memory;
         space.memory = Some(used);
         space.is_short_of_memory = is_short;
+        space.is_memory_exhausted = is_short && used.is_exhausted(space.is_memory_exhausted);
+        space.with_unreplicated_data = with_unreplicated_data;
+        if let Some(bytes) = space.spare_memory_bytes() {
+            turn.queues.frontend.push_back(ToFrontend::SpareMemory(self.node, bytes));
+        }
         if has_changed {
             log_memory_change(is_short, used);
             turn.output(Output::ShortOfMemory(is_short));
@@ -150,8 +178,9 @@ impl Replicator {
         let before = self.space.pressure;
         // The groups' shortages depend on this member's own levels, so those come first.
         self.space.pressure.own = self.own_level(turn.now);
+        self.review_blocked_groups();
         self.space.pressure.own_memory = self.own_memory_level();
-        let first = self.slots.get(&FIRST_GROUP).map(|slot| self.shortage_of(slot)).unwrap_or_default();
+        let first = self.slots.get(&FIRST_GROUP).map(|slot| self.shortage_of(FIRST_GROUP, slot)).unwrap_or_default();
         self.space.pressure.quorum = first.disk;
         self.space.pressure.lacks_memory = first.lacks_memory;
         let pressure = self.space.pressure;
@@ -178,7 +207,7 @@ impl Replicator {
     }
 
     fn publish_short_groups(&mut self, turn: &mut Turn<'_>) {
-        let groups = self.data_slots().map(|(group, slot)| (*group, self.shortage_of(slot)));
+        let groups = self.data_slots().map(|(group, slot)| (*group, self.shortage_of(*group, slot)));
         let short_groups: BTreeMap<_, _> = groups.filter(|(_, shortage)| *shortage != Shortage::default()).collect();
         if short_groups != self.space.short_groups {
             self.space.short_groups.clone_from(&short_groups);
@@ -215,13 +244,24 @@ impl Replicator {
     }
 
     /// Applies rule 5 to this member.
+    fn review_blocked_groups(&mut self) {
+        let needing = self.slots.iter().filter(|(_, slot)| self.space.is_short_of_memory && self.is_needed_in(slot));
+        let groups: BTreeSet<_> = needing.map(|(group, _)| *group).collect();
+        if !groups.is_subset(&self.space.blocked_groups) {
+            tracing::warn!(
+                ?groups,
+                "these groups reject new data, because they need this member and it is short of memory"
+            );
+        }
+        self.space.blocked_groups = groups;
+    }
+
     fn own_memory_level(&self) -> MemoryLevel {
-        let was_stuck = self.space.pressure.own_memory == MemoryLevel::Stuck;
         if !self.space.is_short_of_memory {
             MemoryLevel::Ample
-        } else if self.slots.values().any(|slot| self.is_needed_in(slot)) {
+        } else if !self.space.blocked_groups.is_empty() {
             MemoryLevel::Blocking
-        } else if self.space.memory.is_some_and(|used| used.is_exhausted(was_stuck)) {
+        } else if self.space.is_memory_exhausted {
             MemoryLevel::Stuck
         } else {
             MemoryLevel::Short
@@ -239,8 +279,9 @@ impl Replicator {
         slot.role.leads() || (votes && !config.is_commit_quorum(can_stand_in))
     }
 
-    fn shortage_of(&self, slot: &ReplicaSlot) -> Shortage {
-        Shortage { disk: self.quorum_level(slot), lacks_memory: self.lacks_memory(slot) }
+    fn shortage_of(&self, group: GroupId, slot: &ReplicaSlot) -> Shortage {
+        let lacks_memory = self.space.blocked_groups.contains(&group) || self.peers.blocks(group);
+        Shortage { disk: self.quorum_level(slot), lacks_memory }
     }
 
     /// Returns the level by which a group rejects writes: `Ample`, `Low` or `Full`.
@@ -263,32 +304,32 @@ impl Replicator {
         }
     }
 
-    /// Whether a voter or a learner of the group stops its writes for lack of memory (rule 5).
-    fn lacks_memory(&self, slot: &ReplicaSlot) -> bool {
-        let replicas = slot.replica.view().config.members();
-        let mut disks = replicas.into_iter().filter_map(|replica| slot.aliases.disk_of(replica));
-        disks.any(|disk| self.availability_of(disk).memory() == MemoryLevel::Blocking)
-    }
-
     /// Applies rules 2 and 6.
     fn transfer_if_full(&mut self, turn: &mut Turn<'_>) {
         let Space { pressure, snapshot_rejected, memory, .. } = self.space;
         // If the quorum is full too, another leader would be no better.
         if (pressure.own == DiskLevel::Full || snapshot_rejected) && pressure.quorum < DiskLevel::Full {
-            self.transfer_leaderships(turn, |peer| peer.disk() < DiskLevel::Tight);
+            self.transfer_leaderships(turn, |_, _, peer| peer.disk() < DiskLevel::Tight);
         } else if let Some(used) = memory.filter(|_| pressure.is_short_of_memory()) {
-            self.transfer_leaderships(turn, |peer| {
-                peer.memory() == MemoryLevel::Ample && used.fits(MemoryBudget(peer.memory_budget_bytes))
+            let table = Arc::clone(&self.placement.table);
+            let own = self.node;
+            let with_unreplicated_data = self.space.with_unreplicated_data.clone();
+            self.transfer_leaderships(turn, |group, disk, peer| {
+                let hosts_other_data = table.data_rows().any(|(_, row)| row.names(own) && !row.names(disk));
+                let stays_ample = used.fits(MemoryBudget(peer.memory_budget_bytes))
+                    || (hosts_other_data && !with_unreplicated_data.contains(&group));
+                peer.memory() == MemoryLevel::Ample && stays_ample
             });
         }
     }
 
-    /// Transfers each leadership of this member to a voter that `has_space`.
-    fn transfer_leaderships(&mut self, turn: &mut Turn<'_>, has_space: impl Fn(Availability) -> bool) {
+    /// Transfers each leadership of this member to a voter that `has_space` for its group.
+    fn transfer_leaderships(&mut self, turn: &mut Turn<'_>, has_space: impl Fn(GroupId, NodeId, Availability) -> bool) {
         let led: Vec<_> = self.slots.iter().filter(|(_, slot)| slot.role.leads()).map(|(group, _)| *group).collect();
         for group in led {
             let Some(slot) = self.slots.get(&group) else { continue };
-            let is_healthy = |disk| self.may_lead(disk) && self.peers.get(disk).is_some_and(&has_space);
+            let is_healthy =
+                |disk| self.may_lead(disk) && self.peers.get(disk).is_some_and(|peer| has_space(group, disk, peer));
             let peers = slot.replica.view().config.voters.into_iter();
             let peers: Vec<_> =
                 peers.filter(|replica| slot.aliases.disk_of(*replica).is_some_and(is_healthy)).collect();

@@ -403,6 +403,7 @@ impl State {
         self.run(turn, id, |group, turn| {
             group.report_time(turn);
             group.report_fence(turn);
+            group.report_size(turn);
             group.follow_move(turn);
         });
         self.paused = self.group(id).is_mid_entry().then_some(id);

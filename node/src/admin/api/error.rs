@@ -90,6 +90,11 @@ impl ApiError {
         }
     }
 
+    /// Restates the failure of a request whose first part is `done`, and stays in effect.
+    pub(super) fn after(self, done: &str) -> Self {
+        Self::outcome_unknown(format!("{done}, but the rest failed: {}", self.message))
+    }
+
     /// Restates the failure of a step that follows a successful change. The client must not mistake it for a rejection.
     pub(super) fn after_change(self) -> Self {
         Self::outcome_unknown(format!("the change was made, but its result cannot be read: {}", self.message))

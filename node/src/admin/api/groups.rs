@@ -82,7 +82,7 @@ pub(super) async fn change_placement(root: &Root, call: Call) -> ApiResult<Group
     local_groups(root).await.map_err(ApiError::after_change)
 }
 
-async fn local_groups(root: &Root) -> ApiResult<Groups> {
+pub(super) async fn local_groups(root: &Root) -> ApiResult<Groups> {
     root.api.console.groups().await.map(Json).map_err(ApiError::of_read)
 }
 

@@ -21,6 +21,7 @@ mod groups;
 mod log;
 mod members;
 mod requests;
+mod slot_plan;
 mod slots;
 mod sources;
 pub(crate) mod types;
@@ -79,7 +80,8 @@ impl AdminApi {
             .route(path::REQUESTS_TOP, get(requests::top))
             .route(path::SLOTS, get(slots::list))
             .route(path::SLOTS_MOVE, post(slots::begin_move))
-            .route(path::SLOTS_REBALANCE, post(slots::rebalance))
+            .route(path::SLOTS_SPREAD, post(slots::spread))
+            .route(path::SLOTS_GATHER, post(slots::gather))
             .route(path::SOURCES, get(sources::list))
             .route(path::SOURCES_RESUME, post(sources::resume))
             .route(path::SOURCES_RETRY, post(sources::retry))

@@ -1,70 +1,153 @@
 //! The admin API's handlers for the cache's slot map, which assigns each slot to a group.
 //!
-//! A change only sets the target map. The cluster then migrates the slot ranges sequentially, and clients poll the
-//! list.
+//! A change makes [a plan](super::slot_plan), and then only sets the goal. The cluster migrates the slot ranges
+//! sequentially, and clients poll the list. A change that the cluster is already making is not logged again.
 
-use triune_cache::partition::{GROUPS_MAX, Ownership, Span, Step};
+use triune_cache::partition::{Ownership, SlotMap, Span, Step};
 use triune_cache::store::{CacheReply, CacheStore, Op, Query};
-use triune_member::api::Call;
-use triune_member::calls;
+use triune_console::{Group, Groups};
+use triune_member::api::{Call, FIRST_GROUP};
 use triune_transport::GroupId;
 
 use super::access::{Body, Root};
 use super::error::{ApiError, ApiResult, Json};
-use super::types::{Empty, MoveSlots, SlotMove, SlotRange, Slots};
+use super::groups::{change_placement, local_groups};
+use super::slot_plan::{Migration, assume_data_groups};
+use super::types::{ArrangeSlots, GrowGroups, MoveSlots, SlotMove, SlotPlan, SlotRange, Slots};
 
 pub(super) async fn list(root: Root) -> ApiResult<Slots> {
-    let owners = owners(&root).await?;
-    describe(&root, &owners).await
+    Ok(Json(State::read(&root).await?.describe()))
 }
 
 pub(super) async fn begin_move(root: Root, Body(request): Body<MoveSlots>) -> ApiResult<Slots> {
-    let owners = owners(&root).await?;
-    let span = Span::new(request.first..=request.last, GroupId(request.to));
-    if !span.is_valid() || request.to as usize >= owners.len() {
-        let last_group = owners.len().saturating_sub(1);
-        let message = format!("slots are numbered from 0 to 16383, and their groups from 0 to {last_group}");
-        return Err(ApiError::bad_request(message));
+    let MoveSlots { first, last, to, dry_run } = request;
+    if !Span::new(first..=last, FIRST_GROUP).is_valid() {
+        return Err(ApiError::bad_request("slots are numbered from 0 to 16383, and a range begins with the lower one"));
     }
-    change_goal(&root, Step::Assign(span), &owners).await
-}
-
-pub(super) async fn rebalance(root: Root, _: Body<Empty>) -> ApiResult<Slots> {
-    let owners = owners(&root).await?;
-    change_goal(&root, Step::Rebalance(owners.len() as u32), &owners).await
-}
-
-/// Proposes `step`, which changes the target map, and returns the resulting state.
-async fn change_goal(root: &Root, step: Step, owners: &[Option<String>]) -> ApiResult<Slots> {
-    tracing::info!(?step, "changing the slot map");
-    root.change(Call::write(Op::Step(step))).await?;
-    describe(root, owners).await.map_err(ApiError::after_change)
-}
-
-/// Returns one entry for each group that can have slots: the name of its leader, if it has one.
-async fn owners(root: &Root) -> Result<Vec<Option<String>>, ApiError> {
-    // After this read the member has started all its groups.
-    root.catch_up().await?;
-    let groups = root.read(calls::groups()).await?;
-    let members = root.topology().members;
-    // A leader is identified by its disk ID. A group without a leader has 0 there, and so has a member that has not
-    // started. The two must not match.
-    let name_of = |disk| members.iter().find(|member| disk != 0 && member.disk == disk).map(|it| it.name.clone());
-    // The groups are in the order of their numbers, and only the first `GROUPS_MAX` can have slots.
-    let with_slots = groups.iter().take_while(|status| (status.group as usize) < GROUPS_MAX);
-    Ok(with_slots.map(|status| name_of(status.leader_disk)).collect())
-}
-
-async fn describe(root: &Root, owners: &[Option<String>]) -> ApiResult<Slots> {
-    let reply = root.read(Call::read::<CacheStore>(Query::Ownership)).await?;
-    let Some(CacheReply::Ownership(ownership)) = reply.downcast() else { return Err(ApiError::unexpected_reply()) };
-    let mut ranges = Vec::new();
-    for span in ownership.layout.map.spans() {
-        let group = span.group().0;
-        let owner = owners.get(group as usize).cloned().flatten();
-        ranges.push(SlotRange { slots: range_text(span), count: span.slots().len() as u64, group, owner });
+    let state = State::read(&root).await?;
+    if state.group(GroupId(to)).is_none() {
+        return Err(ApiError::bad_request(format!("there is no group {to}; see `triune group list`")));
     }
-    Ok(Json(Slots { ranges, moves: remaining_moves(&ownership), is_spread: ownership.goal.sole_group().is_none() }))
+    let span = Span::new(first..=last, GroupId(to));
+    let goal = state.ownership.goal.with(span);
+    let plan = state.plan(&root, &goal).await?;
+    // This step keeps a concurrent change of other slots.
+    let step = (!dry_run && state.differs_from(&goal)).then_some(Step::Assign(span));
+    state.respond(&root, plan, step).await
+}
+
+pub(super) async fn gather(root: Root, Body(ArrangeSlots { dry_run }): Body<ArrangeSlots>) -> ApiResult<Slots> {
+    let state = State::read(&root).await?;
+    let goal = state.ownership.goal.spread(&[FIRST_GROUP]);
+    let plan = state.plan(&root, &goal).await?;
+    let step = (!dry_run && state.differs_from(&goal)).then_some(Step::SetGoal(goal));
+    state.respond(&root, plan, step).await
+}
+
+pub(super) async fn spread(root: Root, Body(ArrangeSlots { dry_run }): Body<ArrangeSlots>) -> ApiResult<Slots> {
+    root.await_member_table().await?;
+    let mut state = State::read(&root).await?;
+    let mut new_groups = 0;
+    if state.groups.data().next().is_none() {
+        new_groups = GrowGroups::enough_for(GrowGroups::MEMBERS_DEFAULT.max(state.groups.members.len() as u32));
+        // Groups cannot be removed, so a spread that does not fit must be rejected before they are added.
+        let mut assumed = state.clone();
+        assume_data_groups(&mut assumed.groups, new_groups);
+        let plan = assumed.plan(&root, &assumed.spread_goal()).await?;
+        if dry_run {
+            return state.respond(&root, SlotPlan { new_groups, ..plan }, None).await;
+        }
+        state.groups = change_placement(&root, Call::AddDataGroups { total: new_groups }).await?.0;
+    }
+
+    let goal = state.spread_goal();
+    let step = (!dry_run && state.differs_from(&goal)).then(|| Step::SetGoal(goal.clone()));
+    let finish = async {
+        let plan = state.plan(&root, &goal).await?;
+        state.respond(&root, SlotPlan { new_groups, ..plan }, step).await
+    };
+    finish.await.map_err(|error| if new_groups > 0 { error.after("the data groups were added") } else { error })
+}
+
+/// The slots and the groups, with every change that was acknowledged before the request.
+#[derive(Clone)]
+struct State {
+    ownership: Box<Ownership>,
+    groups: Groups,
+}
+
+impl State {
+    async fn read(root: &Root) -> Result<Self, ApiError> {
+        root.catch_up().await?;
+        let reply = root.read(Call::read::<CacheStore>(Query::Ownership)).await?;
+        let Some(CacheReply::Ownership(ownership)) = reply.downcast() else { return Err(ApiError::unexpected_reply()) };
+        Ok(Self { ownership, groups: local_groups(root).await?.0 })
+    }
+
+    fn group(&self, id: GroupId) -> Option<&Group> {
+        self.groups.groups.iter().find(|group| group.group == id.0)
+    }
+
+    fn spread_goal(&self) -> SlotMap {
+        self.ownership.goal.spread(&Vec::from_iter(self.groups.data().map(|group| GroupId(group.group))))
+    }
+
+    /// Whether the cluster has another goal than this one.
+    fn differs_from(&self, goal: &SlotMap) -> bool {
+        self.ownership.goal.moves_to(goal).next().is_some()
+    }
+
+    /// Polls the members, and plans the moves to `goal`. Fails if the keys would not fit.
+    async fn plan(&self, root: &Root, goal: &SlotMap) -> Result<SlotPlan, ApiError> {
+        let cluster = root.api.console.cluster().await;
+        let migration = Migration::new(&self.groups, &cluster.members, &self.ownership.layout.map, goal);
+        // A command that is repeated only follows its moves. Their copies have already used some of the space.
+        if self.differs_from(goal) {
+            migration.check_space().map_err(ApiError::conflict)?;
+        }
+        Ok(migration.plan())
+    }
+
+    /// Proposes `step` if there is one, and returns the resulting state with the plan.
+    async fn respond(&self, root: &Root, plan: SlotPlan, step: Option<Step>) -> ApiResult<Slots> {
+        let mut slots = self.describe();
+        if let Some(step) = step {
+            tracing::info!(?step, "changing the slot map");
+            root.change(Call::write(Op::Step(step))).await?;
+            slots = Self::read(root).await.map_err(ApiError::after_change)?.describe();
+        }
+        Ok(Json(Slots { plan: Some(plan), ..slots }))
+    }
+
+    fn describe(&self) -> Slots {
+        let range = |span: &Span| SlotRange {
+            slots: range_text(span),
+            count: span.slots().len() as u64,
+            group: span.group().0,
+            owner: self.group(span.group()).and_then(|group| group.leader.clone()),
+        };
+        Slots {
+            ranges: self.ownership.layout.map.spans().iter().map(range).collect(),
+            moves: remaining_moves(&self.ownership),
+            is_spread: self.ownership.goal.sole_group().is_none(),
+            blocked_reason: self.blocked_reason(),
+            plan: None,
+        }
+    }
+
+    /// Explains why the move in progress cannot proceed.
+    fn blocked_reason(&self) -> Option<String> {
+        let layout = &self.ownership.layout;
+        let target = self.group(layout.moving?.group())?;
+        let source = self.group(layout.source())?;
+        if let Some(Group { group, voters, .. }) = [source, target].into_iter().find(|group| group.leader.is_none()) {
+            return Some(format!("group {group} has no leader; start its voters: {}", voters.join(", ")));
+        }
+        let leader = self.groups.members.iter().find(|member| Some(&member.name) == target.leader.as_ref())?;
+        (leader.spare_memory_bytes == Some(0)).then(|| {
+            format!("{} leads group {} and is short of memory; delete data, or give it more", leader.name, target.group)
+        })
+    }
 }
 
 fn remaining_moves(ownership: &Ownership) -> Vec<SlotMove> {

@@ -8,6 +8,7 @@
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use triune_member::placement::{DATA_GROUPS_MAX, DATA_VOTERS};
 
 /// The paths. `docs/operating/admin-api.md` has the request and the response of each.
 pub(crate) mod path {
@@ -31,7 +32,8 @@ pub(crate) mod path {
     pub(crate) const REQUESTS_TOP: &str = "/api/requests/top";
     pub(crate) const SLOTS: &str = "/api/slots";
     pub(crate) const SLOTS_MOVE: &str = "/api/slots/move";
-    pub(crate) const SLOTS_REBALANCE: &str = "/api/slots/rebalance";
+    pub(crate) const SLOTS_SPREAD: &str = "/api/slots/spread";
+    pub(crate) const SLOTS_GATHER: &str = "/api/slots/gather";
     pub(crate) const SOURCES: &str = "/api/sources";
     pub(crate) const SOURCES_RESUME: &str = "/api/sources/resume";
     pub(crate) const SOURCES_RETRY: &str = "/api/sources/retry";
@@ -136,6 +138,18 @@ pub(crate) struct GrowGroups {
     pub(crate) data_groups: u32,
 }
 
+impl GrowGroups {
+    /// Partitions never change their group, so even the first topics need enough groups for later members.
+    pub(crate) const MEMBERS_DEFAULT: u32 = 9;
+    /// With fewer replicas on each member, one group more or less makes a large difference between two of them.
+    const REPLICAS_PER_MEMBER: u32 = 8;
+
+    /// Returns the number of data groups that suits a cluster of this size.
+    pub(crate) fn enough_for(members: u32) -> u32 {
+        (members * Self::REPLICAS_PER_MEMBER).div_ceil(DATA_VOTERS as u32).min(DATA_GROUPS_MAX)
+    }
+}
+
 /// Changes the throttle of replica moves. A missing field keeps its value.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -203,6 +217,66 @@ pub(crate) struct Slots {
     pub(crate) moves: Vec<SlotMove>,
     /// Whether more than one group has slots once all moves have ended.
     pub(crate) is_spread: bool,
+    /// Why the first of the moves cannot proceed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) blocked_reason: Option<String>,
+    /// Only in the response to a change.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) plan: Option<SlotPlan>,
+}
+
+/// What a change of the slot map does, from the map that is in effect to the one at the end of all moves.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct SlotPlan {
+    /// The number of slots that move.
+    pub(crate) slots: u64,
+    /// The number of data groups that are added first.
+    pub(crate) new_groups: u32,
+    pub(crate) before: SlotHolders,
+    pub(crate) after: SlotHolders,
+    pub(crate) members: Vec<MemberKeys>,
+    pub(crate) cross_slot: CrossSlotRequests,
+}
+
+/// The groups that have slots.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct SlotHolders {
+    pub(crate) groups: Vec<u32>,
+    /// The number of members that store any of them.
+    pub(crate) members: usize,
+    /// How many members can fail, whichever they are, while each of the groups keeps a quorum.
+    pub(crate) failures_tolerated: usize,
+}
+
+/// The cache keys on one member, in both classes. The later numbers are estimates.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct MemberKeys {
+    pub(crate) name: String,
+    pub(crate) keys_before: u64,
+    pub(crate) keys_after: u64,
+    pub(crate) memory_bytes_before: u64,
+    pub(crate) memory_bytes_after: u64,
+}
+
+/// The requests that get `CROSSSLOT` if their slots are in different groups. Each member counts them from its start.
+#[derive(Debug, Deserialize, Serialize)]
+pub(crate) struct CrossSlotRequests {
+    pub(crate) requests: u64,
+    /// Some kinds of them, mostly as the names of their commands.
+    pub(crate) examples: Vec<String>,
+    /// The last start of a member that has responded, as Unix time in ms.
+    pub(crate) since_ms: u64,
+    /// The names of the members that have not responded.
+    pub(crate) unreachable: Vec<String>,
+}
+
+/// Begins to spread the slots over the data groups, or to gather them in group 0.
+#[derive(Debug, Deserialize, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ArrangeSlots {
+    /// Responds with the plan or the rejection, but changes nothing.
+    #[serde(default)]
+    pub(crate) dry_run: bool,
 }
 
 /// Consecutive slots of one group.
@@ -234,6 +308,9 @@ pub(crate) struct MoveSlots {
     pub(crate) first: u16,
     pub(crate) last: u16,
     pub(crate) to: u32,
+    /// As in [`ArrangeSlots`].
+    #[serde(default)]
+    pub(crate) dry_run: bool,
 }
 
 /// The state of one SQL source. The last four fields are `None` if its database does not respond.

@@ -37,8 +37,8 @@ pub(super) async fn run(Options { count, members, dry_run, target }: Options) ->
     let groups: Groups = admin.get(path::GROUPS_LINEARIZABLE).await?;
 
     let before = groups.data().count() as u32;
-    let members = members.unwrap_or(MEMBERS_DEFAULT.max(groups.members.len() as u32));
-    let enough = (members * REPLICAS_PER_MEMBER).div_ceil(DATA_VOTERS as u32).min(DATA_GROUPS_MAX);
+    let members = members.unwrap_or(GrowGroups::MEMBERS_DEFAULT.max(groups.members.len() as u32));
+    let enough = GrowGroups::enough_for(members);
     let total = count.map_or(enough.max(before), |count| count.saturating_add(before));
     ensure!(total <= DATA_GROUPS_MAX, "a cluster has at most {DATA_GROUPS_MAX} data groups, and this one has {before}");
 
@@ -115,11 +115,6 @@ fn zone_warning(members: &[MemberLoad]) -> Option<String> {
         return None;
     })
 }
-
-/// The replicas that each member should hold. With fewer, one group more or less makes a large difference between two disks.
-const REPLICAS_PER_MEMBER: u32 = 8;
-/// Partitions never change their group, so even the first topics need enough groups for later members.
-const MEMBERS_DEFAULT: u32 = 9;
 
 #[cfg(test)]
 mod tests {

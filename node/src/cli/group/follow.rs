@@ -26,10 +26,14 @@ pub(in crate::cli) async fn follow_with(
     mut groups: Groups,
     is_done: impl Fn(&Groups) -> bool,
 ) -> anyhow::Result<Groups> {
-    let mut display = MoveDisplay { bar: progress::bar(label, Unit::Count("moves"), Some(0)), blocked_reason: None };
+    let mut display = MoveDisplay::new(label, "moves");
     let mut answered_at = Instant::now();
     while !is_done(&groups) {
-        display.update(&groups);
+        display.update(
+            groups.moves().count() as u64,
+            format!("{} left", size(groups.bytes_left())),
+            groups.blocked_reason(),
+        );
         tokio::time::sleep(POLL_INTERVAL).await;
         match poll().await {
             Ok(newer) => {
@@ -47,22 +51,26 @@ pub(in crate::cli) async fn follow_with(
     Ok(groups)
 }
 
-struct MoveDisplay {
+/// A progress bar of the moves that are left, which also says why they are blocked.
+pub(in crate::cli) struct MoveDisplay {
     bar: ProgressBar,
     /// Why a move was blocked at the last update.
     blocked_reason: Option<String>,
 }
 
 impl MoveDisplay {
-    fn update(&mut self, groups: &Groups) {
+    pub(in crate::cli) fn new(label: &'static str, noun: &'static str) -> Self {
+        Self { bar: progress::bar(label, Unit::Count(noun), Some(0)), blocked_reason: None }
+    }
+
+    /// Shows how many are `left`. A `blocked_reason` replaces the `message`.
+    pub(in crate::cli) fn update(&mut self, left: u64, message: String, blocked_reason: Option<String>) {
         // The cluster plans further moves as it goes, so the total is the peak number seen so far.
-        let left = groups.moves().count() as u64;
         let total = self.bar.length().unwrap_or(0).max(left);
         self.bar.set_length(total);
         self.bar.set_position(total - left);
 
-        let blocked_reason = groups.blocked_reason();
-        self.bar.set_message(blocked_reason.clone().unwrap_or_else(|| format!("{} left", size(groups.bytes_left()))));
+        self.bar.set_message(blocked_reason.clone().unwrap_or(message));
         // The log of a script has no bar, but needs the reason too.
         if let Some(reason) = &blocked_reason
             && blocked_reason != self.blocked_reason
@@ -76,4 +84,4 @@ impl MoveDisplay {
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long polls may fail before the command fails.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+pub(in crate::cli) const SILENCE_MAX: Duration = Duration::from_secs(60);

@@ -11,10 +11,14 @@ use super::storage::{read, segment_bytes, segments};
 use super::{command, connect};
 use crate::harness::{Cluster, Server, triune, until};
 
-/// Returns a cluster whose members have these values of topic `t` in their segment files, in the last group.
-fn start(groups: u32, flags: &[&'static str]) -> (Cluster, Vec<Bytes>) {
+/// Returns a cluster whose members have these values of topic `t` in their segment files. The topic is in
+/// group 0 or in the data group 2000.
+fn start(group: u32, flags: &[&'static str]) -> (Cluster, Vec<Bytes>) {
     let cluster = Cluster::start_with(Server::Triune { disk: "real" }, flags);
-    let create = format!("topic create t --set triune.group={}", groups - 1);
+    if group != 0 {
+        cluster.add_data_groups(1);
+    }
+    let create = format!("topic create t --set triune.group={group}");
     command(&cluster, &create, "").unwrap();
     let values: Vec<Bytes> = (0..12).map(|n| format!("value {n:02} {}", "x".repeat(30_000)).into()).collect();
     let mut client = connect(&cluster, 0);
@@ -24,7 +28,7 @@ fn start(groups: u32, flags: &[&'static str]) -> (Cluster, Vec<Bytes>) {
     let bytes = values.len() * batch(values[0].clone()).len();
     until("all have flushed", || (0..3).all(|member| segment_bytes(&cluster, member) == bytes).then_some(()));
     // Bytes in a segment file count only after the commit that follows them. A later flush shows that it has completed.
-    command(&cluster, &format!("topic create later --set triune.group={}", groups - 1), "").unwrap();
+    command(&cluster, &format!("topic create later --set triune.group={group}"), "").unwrap();
     command(&cluster, "produce later", "x").unwrap();
     until("all flush again", || (0..3).all(|member| segment_bytes(&cluster, member) > bytes).then_some(()));
     (cluster, values)
@@ -56,7 +60,7 @@ pub(super) fn restart_and_read(cluster: &mut Cluster, member: usize, values: &[B
 
 #[test]
 fn the_scrub_repairs_one_batch_that_is_corrupt_on_all_members() {
-    let (mut cluster, values) = start(3, &["--groups=3"]);
+    let (mut cluster, values) = start(2000, &[]);
     cluster.kill_all();
     (0..3).for_each(|member| flip_record(&cluster, member, "value 05", 100 + member));
     (0..3).for_each(|member| cluster.launch(member));
@@ -71,7 +75,7 @@ fn the_scrub_repairs_one_batch_that_is_corrupt_on_all_members() {
 
 #[test]
 fn the_console_consumer_continues_at_another_member() {
-    let (mut cluster, values) = start(1, &["--storage-scrub-interval=0"]);
+    let (mut cluster, values) = start(0, &["--storage-scrub-interval=0"]);
     cluster.kill(2);
     flip_record(&cluster, 2, "value 01", 100);
     cluster.launch(2);
@@ -83,7 +87,7 @@ fn the_console_consumer_continues_at_another_member() {
 
 #[test]
 fn consumers_backups_and_snapshots_get_past_corruption_that_they_find() {
-    let (mut cluster, values) = start(1, &["--storage-scrub-interval=0", "--consensus-snapshot-entries=1"]);
+    let (mut cluster, values) = start(0, &["--storage-scrub-interval=0", "--consensus-snapshot-entries=1"]);
     cluster.kill(2);
     flip_record(&cluster, 2, "value 01", 100);
     restart_and_read(&mut cluster, 2, &values);

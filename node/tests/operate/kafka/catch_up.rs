@@ -11,7 +11,7 @@ use crate::harness::{Cluster, Server, until};
 const VALUE_BYTES: usize = 100_000;
 
 /// Topics with their groups.
-const TOPICS: [(&str, u32); 3] = [("first", 0), ("second", 1), ("recreated", 1)];
+const TOPICS: [(&str, u32); 3] = [("first", 0), ("second", 2000), ("recreated", 2000)];
 
 fn create(cluster: &Cluster, topic: &str, group: u32) {
     until("the topic exists", || {
@@ -36,9 +36,9 @@ fn write(cluster: &Cluster, written: &mut [Vec<Bytes>; 3], counts: [usize; 3], r
 }
 
 fn only_missing_records_are_sent(protocol: &'static str) {
-    let flags = ["--groups=2", "--consensus-snapshot-entries=1", protocol];
+    let flags = ["--consensus-snapshot-entries=1", protocol];
     let (mut cluster, mut written) =
-        (Cluster::start_with(Server::Triune { disk: "lossy" }, &flags), Default::default());
+        (Cluster::start_with_data_groups(Server::Triune { disk: "lossy" }, 1, &flags), Default::default());
     for (topic, group) in TOPICS {
         create(&cluster, topic, group);
     }
@@ -87,21 +87,22 @@ fn a_member_that_was_down_receives_only_the_records_that_it_lacks() {
 
 #[test]
 fn a_member_is_not_ready_until_every_group_has_caught_up() {
-    // The 3 MB of group 1 would take five minutes. Group 0 has far less.
-    let flags = ["--groups=2", "--consensus-snapshot-entries=1", "--consensus-snapshot-rate=10000"];
-    let (mut cluster, mut written) = (Cluster::start_with(Server::Triune { disk: "real" }, &flags), Default::default());
+    // The 3 MB of group 2000 would take five minutes. Group 0 has far less.
+    let flags = ["--consensus-snapshot-entries=1", "--consensus-snapshot-rate=10000"];
+    let (mut cluster, mut written) =
+        (Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 1, &flags), Default::default());
     for (topic, group) in TOPICS {
         create(&cluster, topic, group);
     }
     write(&cluster, &mut written, [0, 1, 0], 3);
     cluster.kill(2);
-    until("group 1 has a leader", || command(&cluster, "consume second", "").ok());
+    until("group 2000 has a leader", || command(&cluster, "consume second", "").ok());
     (0..3).for_each(|_| write(&cluster, &mut written, [0, 10, 0], 2));
     cluster.launch(2);
     let (runtime, endpoint) = (crate::runtime(), cluster.endpoints().remove(2));
     let readiness = || runtime.block_on(crate::monitoring::page(&endpoint, "/readyz"));
-    until("its snapshot has begun", || cluster.log_text(2).contains("receiving a snapshot group=1").then_some(()));
-    until("only group 1 is behind", || readiness().1.contains("catching up in group 1").then_some(()));
+    until("its snapshot has begun", || cluster.log_text(2).contains("receiving a snapshot group=2000").then_some(()));
+    until("only group 2000 is behind", || readiness().1.contains("catching up in group 2000").then_some(()));
     until("its log shows the progress", || cluster.log_text(2).contains(" snapshot_offset=").then_some(()));
     until("it names another member as the leader", || {
         let metadata = connect(&cluster, 2).metadata("second", false);
@@ -112,7 +113,7 @@ fn a_member_is_not_ready_until_every_group_has_caught_up() {
     // It is connected, and in sync only where it has caught up.
     let client = &mut connect(&cluster, 0);
     until("it is in sync in group 0", || (counts(client, "first") == [3, 3, 0]).then_some(()));
-    until("it is behind in group 1", || (counts(client, "second") == [3, 2, 0]).then_some(()));
+    until("it is behind in group 2000", || (counts(client, "second") == [3, 2, 0]).then_some(()));
 
     cluster.kill_all();
     cluster.flag("--consensus-snapshot-rate=0");

@@ -44,7 +44,7 @@ enum FileFault {
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Groups {
     One,
-    /// Two global groups, and a data group with the topic. The missed writes also begin a new log segment.
+    /// The topic is in a data group. The missed writes also begin a new log segment.
     WithData,
 }
 
@@ -55,15 +55,12 @@ struct Scenario {
 
 impl Scenario {
     fn new(groups: Groups) -> Self {
-        let count = if groups == Groups::One { "--groups=1" } else { "--groups=2" };
-        let flags = [count, "--storage-segment-size=1MiB", "--consensus-snapshot-entries=30"];
+        let flags = ["--storage-segment-size=1MiB", "--consensus-snapshot-entries=30"];
         let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
         if groups == Groups::WithData {
-            triune(&[&"group", &"add", &"1", &"--endpoints", &cluster.endpoints()[INTACT]]).unwrap();
-            until("the queue has the group", || command(&cluster, "topic create t --set triune.group=2000", "").ok());
-        } else {
-            command(&cluster, "topic create t", "").unwrap();
+            cluster.add_data_groups(1);
         }
+        command(&cluster, "topic create t", "").unwrap();
         for n in 0..WRITES {
             if n == 1 {
                 cluster.pause(FAULTY);

@@ -22,11 +22,12 @@ fn has_on_disk(cluster: &Cluster, member: usize, text: &str) -> bool {
 #[test]
 fn deleted_data_of_all_stores_leaves_a_quiet_disk() {
     let mut cluster = Cluster::prepare_sized(REAL, 1);
-    cluster.flag("--groups=2");
     cluster.flag("--consensus-log-retention=1s");
     cluster.flag("--storage-purge-interval=1s");
     cluster.flag("--storage-segment-size=1MiB");
     cluster.bootstrap();
+    cluster.add_data_groups(1);
+    cluster.move_slots("{placed}", 2000);
     let runtime = crate::runtime();
     let channel = runtime.block_on(async { crate::channel(&cluster.endpoints()[0]) });
     let mut redis = crate::redis::Redis::connect(&cluster.redis_addrs()[0]);
@@ -41,27 +42,31 @@ fn deleted_data_of_all_stores_leaves_a_quiet_disk() {
     for text in ["secret", "public"] {
         runtime.block_on(crate::put(&channel, text, value(&format!("{text} key")).as_bytes())).unwrap();
         assert_eq!(redis.call(&format!("SET {text} {text}-entry")), "+OK");
+        assert_eq!(redis.call(&format!("SET {{placed}}{text} {text}-placed")), "+OK");
     }
-    until("the state file has the values", || {
-        let state = fs::read(cluster.data(0).join("groups/0/state")).ok()?;
-        String::from_utf8_lossy(&state).contains("public-entry").then_some(())
-    });
+    for (file, text) in [("groups/0/state", "public-entry"), ("groups/shared", "public-placed")] {
+        until("the state file has the values", || {
+            String::from_utf8_lossy(&fs::read(cluster.data(0).join(file)).ok()?).find(text)
+        });
+    }
     until("the records are flushed", || (segment_bytes(&cluster, 0) > 390_000).then_some(()));
 
     delete_records(&mut kafka, 1);
-    assert_eq!(redis.call("DEL secret"), ":1");
+    assert_eq!(redis.call("DEL secret;DEL {placed}secret"), ":1 :1");
     runtime.block_on(async {
         let mut kv = KvClient::new(channel.clone());
         let deleted = kv.delete_range(DeleteRangeRequest { key: "secret".into(), ..Default::default() }).await.unwrap();
         let revision = deleted.into_inner().header.unwrap().revision;
         kv.compact(CompactionRequest { revision, physical: true }).await.unwrap();
     });
-    for text in ["secret record", "secret key", "secret-entry"] {
+    for text in ["secret record", "secret key", "secret-entry", "secret-placed"] {
         until(&format!("no file has a {text}"), || (!has_on_disk(&cluster, 0, text)).then_some(()));
     }
 
     cluster.kill(0);
-    assert!(["public record", "public key", "public-entry"].iter().all(|text| has_on_disk(&cluster, 0, text)));
+    for text in ["public record", "public key", "public-entry", "public-placed"] {
+        assert!(has_on_disk(&cluster, 0, text), "{text}");
+    }
     cluster.bootstrap();
     assert_eq!(connect(&cluster, 0).fetch("t", 1, 0).unwrap()[0], value("public record"));
 }
@@ -73,8 +78,8 @@ fn a_group_that_moves_takes_its_records_off_the_old_disk() {
     cluster.flag("--storage-segment-size=1MiB");
     cluster.bootstrap();
     let endpoint = cluster.endpoints().remove(0);
-    until("the group is added", || triune(&[&"group", &"add", &"1", &"--endpoints", &endpoint]).ok());
-    until("the queue has the group", || command(&cluster, "topic create t --set triune.group=2000", "").ok());
+    cluster.add_data_groups(1);
+    command(&cluster, "topic create t", "").unwrap();
     let hosts = |member: &usize| cluster.data(*member).join("mq/2000").exists();
     let voters =
         until("three members have the group", || Some(Vec::from_iter((0..4).filter(hosts))).filter(|it| it.len() == 3));

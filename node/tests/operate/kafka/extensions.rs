@@ -10,8 +10,7 @@ use crate::harness::{Cluster, Server, until};
 
 #[test]
 fn delayed_records_and_the_total_order_survive_the_death_of_each_member() {
-    let cluster = &mut Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=2"]);
-    connect(cluster, 0).create("plain");
+    let cluster = &mut Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 1, &[]);
     let create = |arguments: &str| command(cluster, &format!("topic create {arguments}"), "");
     for target in ["now", ""] {
         assert!(
@@ -19,9 +18,9 @@ fn delayed_records_and_the_total_order_survive_the_death_of_each_member() {
         );
     }
     create("now --set triune.group=0").unwrap();
-    create("later --set triune.delay.target=now --set triune.group=1").unwrap();
-    create("a --partitions 3 --set triune.group=1").unwrap();
-    create("b --partitions 2 --set triune.group=1").unwrap();
+    create("later --set triune.delay.target=now --set triune.group=2000").unwrap();
+    create("a --partitions 3 --set triune.group=2000").unwrap();
+    create("b --partitions 2 --set triune.group=2000").unwrap();
     let error = command(cluster, "consume now b --total-order --follow", "").unwrap_err();
     assert!(error.contains("different groups"), "{error}");
 

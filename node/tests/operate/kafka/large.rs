@@ -27,18 +27,18 @@ fn await_values(client: &mut Client, topic: &str, wanted: &[Bytes]) {
 #[test]
 #[ignore = "slow: .ci/long has it"]
 fn a_batch_of_32_mib_is_stored_repaired_compacted_and_delayed() {
-    let flags = ["--groups=2", "--mq-cleanup-interval=200ms", "--limit-override=kafka.fetch_responses_bytes_max=40MiB"];
-    let mut cluster = Cluster::start_with(Server::Triune { disk: "real" }, &flags);
+    let flags = ["--mq-cleanup-interval=200ms", "--limit-override=kafka.fetch_responses_bytes_max=40MiB"];
+    let mut cluster = Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 1, &flags);
     let mut client = connect(&cluster, 0);
     client.create("small");
     let create = |arguments| {
         let limits = "--set max.message.bytes=33554432 --set retention.ms=-1";
         command(&cluster, &format!("topic create {arguments} {limits}"), "").unwrap()
     };
-    create("t --set triune.group=1");
+    create("t --set triune.group=2000");
     create("table --set cleanup.policy=compact --set max.compaction.lag.ms=1");
     create("due --set triune.group=0");
-    create("later --set triune.group=1 --set triune.delay.target=due");
+    create("later --set triune.group=2000 --set triune.delay.target=due");
 
     let (whole, value) = largest(&[], &record(""));
     assert_eq!(whole.len(), BATCH_BYTES_MAX);

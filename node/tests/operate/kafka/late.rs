@@ -7,7 +7,7 @@ use triune_kv::pb::etcdserverpb::PutRequest;
 use triune_kv::pb::etcdserverpb::kv_client::KvClient;
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
-use triune_mq::{Batch, CommittedFilter, Sequence, partition_for_key};
+use triune_mq::{Batch, CommittedFilter, Sequence};
 
 use super::admin::set_quota;
 use super::client::{Client, batch, produce, record};
@@ -112,10 +112,7 @@ fn committed_values(client: &mut Client) -> Vec<bytes::Bytes> {
 /// The connection stays open, so the member cannot know that its client has abandoned the request.
 #[test]
 fn an_abort_that_waited_at_a_paused_coordinator_does_not_end_the_next_transaction() {
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3"]);
-    let other_group = if partition_for_key(b"p", 3) == 1 { 2 } else { 1 };
-    connect(&cluster, 0).create("first");
-    super::command(&cluster, &format!("topic create t --set triune.group={other_group}"), "").unwrap();
+    let (cluster, _) = super::start_with_data_group();
     let find = FindCoordinatorRequest { key_type: 1, coordinator_keys: vec!["p".into()], ..Default::default() };
     let port = connect(&cluster, 0).call(&find).coordinators[0].port;
     let paused = cluster.kafka_addrs().iter().position(|addr| addr.ends_with(&format!(":{port}"))).unwrap();
@@ -177,7 +174,7 @@ fn offsets_batches_and_deletions_that_waited_at_a_paused_leader_are_rejected() {
 /// Java's admin client (4.4) picks a broker for each change of a quota, and does not retry one after `NOT_CONTROLLER`.
 #[test]
 fn an_administrators_next_change_is_not_late_at_another_member() {
-    let (cluster, _) = super::start_with(Server::Triune { disk: "real" }, &["--groups=2"]);
+    let (cluster, _) = super::start_with_data_group();
     let mut clients = [0, 1, 2].map(|member| greeted(&cluster, member));
     // A member is behind only for a moment, so it takes many changes to hit that window.
     let mut change_at_each = |what: &str, change: fn(&mut Client, usize) -> ErrorCode| {

@@ -39,7 +39,15 @@ fn start() -> (Cluster, usize) {
 }
 
 fn start_with(server: Server, flags: &[&'static str]) -> (Cluster, usize) {
-    let cluster = Cluster::start_with(server, flags);
+    with_topic(Cluster::start_with(server, flags))
+}
+
+/// Like [`start`], with the topic in a data group. The leader is that of group 0.
+fn start_with_data_group() -> (Cluster, usize) {
+    with_topic(Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 1, &[]))
+}
+
+fn with_topic(cluster: Cluster) -> (Cluster, usize) {
     let leader = until("all members name one leader", || {
         let named = [0, 1, 2].map(|member| named_leader(&cluster, member));
         (named == [named[0]; 3]).then_some(named[0])

@@ -9,7 +9,7 @@ use triune_mq::{Batch, Compression, RawRecord};
 use super::admin::subscribe;
 use super::client::{Client, batch, fetch, produce, record};
 use super::connect;
-use crate::harness::{Server, until};
+use crate::harness::until;
 
 const OK: ErrorCode = ErrorCode::NONE;
 const BAD_CONFIG: ErrorCode = ErrorCode::INVALID_CONFIG;
@@ -20,7 +20,7 @@ pub(super) type Resource = (i8, &'static str);
 
 #[test]
 fn settings_are_set_described_and_applied() {
-    let (mut cluster, leader) = super::start_with(Server::Triune { disk: "real" }, &["--groups=2"]);
+    let (mut cluster, leader) = super::start_with_data_group();
     let client = &mut connect(&cluster, (leader + 1) % 3);
     new_topics_take_kafkas_settings(client);
     changes_follow_kafkas_rules(client);

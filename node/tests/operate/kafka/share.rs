@@ -2,7 +2,6 @@
 
 use std::ops::RangeInclusive;
 
-use triune_mq::partition_for_key;
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 
@@ -87,12 +86,11 @@ pub(super) fn configure(client: &mut Client, group: &str, name: &str, value: &st
 
 #[test]
 fn locks_and_dead_letters_survive_the_death_of_the_partitions_leader() {
-    let cluster = &mut Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3"]);
-    let (admin, coordinator) = (&mut connect(cluster, 0), partition_for_key(b"own", 3));
-    admin.create("first");
-    command(cluster, &format!("topic create t --set triune.group={}", (coordinator + 1) % 3), "").unwrap();
-    let settings =
-        format!("--set triune.group={} --set errors.deadletterqueue.group.enable=true", (coordinator + 2) % 3);
+    // The coordinator, the partition and the dead letters are in three different groups.
+    let cluster = &mut Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 2, &[]);
+    let admin = &mut connect(cluster, 0);
+    command(cluster, "topic create t --set triune.group=2000", "").unwrap();
+    let settings = "--set triune.group=2001 --set errors.deadletterqueue.group.enable=true";
     command(cluster, &format!("topic create dead {settings}"), "").unwrap();
     for (name, value) in [
         ("share.auto.offset.reset", "earliest"),
@@ -115,7 +113,7 @@ fn locks_and_dead_letters_survive_the_death_of_the_partitions_leader() {
     let [mut a, mut b] =
         [(1, "a"), (2, "b")].map(|(n, id)| Consumer::join(connect(cluster, (victim + n) % 3), id, "t"));
     let admin = &mut connect(cluster, (victim + 1) % 3);
-    until("all groups have leaders", || admin.call(&ListGroupsRequest::default()).error_code.into_result().ok());
+    until("the coordinator serves", || admin.call(&ListGroupsRequest::default()).error_code.into_result().ok());
     assert_eq!(b.next(9), [(3, 1), (4, 1)]);
     assert_eq!(b.acknowledge(0..=0, &[ACCEPT]), ErrorCode::INVALID_RECORD_STATE);
     a.epoch = dying.epoch;

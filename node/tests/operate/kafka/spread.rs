@@ -1,8 +1,7 @@
-//! The queue over three groups. It also repeats the scenarios of `cleanup.rs` and `transactions.rs` outside group 0.
+//! The queue over two data groups. It also repeats the scenarios of `cleanup.rs` and `transactions.rs` outside group 0.
 
 use std::collections::BTreeSet;
 
-use triune_mq::partition_for_key;
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
 
@@ -12,21 +11,19 @@ use super::{cleanup, command, connect, transactions};
 use crate::harness::{Cluster, Server, triune, until};
 
 #[test]
-fn the_queue_works_over_three_groups() {
-    let flags = ["--groups=3", "--mq-cleanup-interval=50ms", "--mq-quota=1MiB", "--consensus-snapshot-entries=100"];
-    let cluster = &mut Cluster::start_with(Server::Triune { disk: "real" }, &flags);
+fn the_queue_works_over_two_data_groups() {
+    let flags = ["--mq-cleanup-interval=50ms", "--mq-quota=1MiB", "--consensus-snapshot-entries=100"];
+    let cluster = &mut Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 2, &flags);
     connect(cluster, 0).create("wide");
     command(cluster, "topic alter wide --partitions 4", "").unwrap();
     connect(cluster, 0).create("t");
     cleanup::trim_compact_and_monitor(cluster);
     one_fetch_waits_for_all_groups_and_keeps_its_limit(cluster);
 
-    let coordinator = partition_for_key(b"p", 3) as usize;
-    let other = if coordinator == 1 { 2 } else { 1 };
     command(cluster, "topic delete t", "").unwrap();
-    assert!(command(cluster, "topic create t --set triune.group=3", "").unwrap_err().contains("number of groups"));
-    command(cluster, &format!("topic create t --set triune.group={other}"), "").unwrap();
-    let victim = until("each member leads one group", || coordinating_member(cluster, coordinator));
+    assert!(command(cluster, "topic create t --set triune.group=2002", "").unwrap_err().contains("data group"));
+    command(cluster, "topic create t --set triune.group=2001", "").unwrap();
+    let victim = until("each member leads one group", || coordinating_member(cluster));
     transactions::commit_abort_fence_and_time_out(cluster, victim);
 
     // The member that was killed needs a snapshot of the topic's group.
@@ -49,14 +46,15 @@ fn the_queue_works_over_three_groups() {
     assert!(client.fetch("t", 6, 0).unwrap().len() > 150);
 }
 
-/// Returns the coordinator of the id `p`, if it leads the partition of its group and no other group's.
-fn coordinating_member(cluster: &Cluster, group: usize) -> Option<usize> {
+/// Returns the coordinator of the id `p`, if each data group has a leader of its own.
+fn coordinating_member(cluster: &Cluster) -> Option<usize> {
     let mut client = connect(cluster, 0);
-    let leaders: Vec<_> = client.metadata("wide", false).topics[0].partitions.iter().map(|it| it.leader_id).collect();
+    let leaders =
+        BTreeSet::from_iter(client.metadata("wide", false).topics[0].partitions.iter().map(|it| it.leader_id));
     let request = FindCoordinatorRequest { key_type: 1, coordinator_keys: vec!["p".into()], ..Default::default() };
     let found = client.call(&request).coordinators.remove(0);
     let member = cluster.kafka_addrs().iter().position(|addr| *addr == format!("{}:{}", found.host, found.port));
-    member.filter(|_| found.node_id == leaders[group] && BTreeSet::from_iter(&leaders).len() == 3)
+    member.filter(|_| leaders.len() == 2 && !leaders.contains(&found.node_id))
 }
 
 fn one_fetch_waits_for_all_groups_and_keeps_its_limit(cluster: &Cluster) {

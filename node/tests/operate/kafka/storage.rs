@@ -110,10 +110,10 @@ fn a_full_disk_loses_nothing_and_recovers_by_deleting_another_topic() {
 }
 
 /// Three members on small disks, with the topic `t`.
-fn start_on_small_disks(groups: &'static str) -> (Cluster, crate::disks::SmallDisks) {
+fn start_on_small_disks() -> (Cluster, crate::disks::SmallDisks) {
     let mut cluster = Cluster::prepare(Server::Triune { disk: "real" });
     let disks = crate::disks::SmallDisks::mount(&cluster);
-    [groups, "--storage-segment-size=1MiB"].into_iter().for_each(|flag| cluster.flag(flag));
+    cluster.flag("--storage-segment-size=1MiB");
     (0..3).for_each(|member| cluster.launch(member));
     connect(&cluster, 0).create("t");
     (cluster, disks)
@@ -127,7 +127,7 @@ fn put(cluster: &Cluster, member: usize) -> Result<i64, tonic::Code> {
 #[test]
 #[ignore = "needs root or etcdctl; the gate runs it"]
 fn a_producer_leaves_space_on_the_disk_for_the_other_stores() {
-    let (cluster, _disks) = start_on_small_disks("--groups=1");
+    let (cluster, _disks) = start_on_small_disks();
     let (mut client, request) = (connect(&cluster, 0), produce("t", batch(vec![7; 32 << 10])));
     let error = Err(triune_mq::wire::ErrorCode::KAFKA_STORAGE_ERROR);
     until("the queue stops, and the key-value store continues", || {
@@ -141,7 +141,8 @@ fn a_producer_leaves_space_on_the_disk_for_the_other_stores() {
 #[test]
 #[ignore = "needs root or etcdctl; the gate runs it"]
 fn a_leader_with_a_full_disk_falls_behind_and_catches_up_when_it_has_space() {
-    let (mut cluster, _disks) = start_on_small_disks("--groups=3");
+    let (mut cluster, _disks) = start_on_small_disks();
+    cluster.add_data_groups(2);
     let full = super::named_leader(&cluster, 0);
     let filler = cluster.data(full).join("filler");
     fs::write(&filler, vec![0; 64 << 20]).unwrap_err();

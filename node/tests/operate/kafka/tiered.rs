@@ -24,13 +24,14 @@ fn records_move_to_the_bucket_and_no_fault_of_it_reaches_a_client_as_wrong_bytes
     let mut cluster = Cluster::prepare(SERVER);
     let bucket = cluster.dir().join("bucket");
     // The default retention is a century, because the test's records are from 1970.
-    let more = ["--groups=2", "--mq-retention=36500d"];
-    flags(&bucket).into_iter().chain(more).for_each(|flag| cluster.flag(flag));
+    cluster.flag("--mq-retention=36500d");
+    flags(&bucket).into_iter().for_each(|flag| cluster.flag(flag));
     (0..3).for_each(|member| cluster.launch(member));
+    cluster.add_data_groups(1);
     connect(&cluster, 0).create("t");
     let above_default = command(&cluster, &format!("{CREATE} --set local.retention.ms=-1"), "").unwrap_err();
     assert!(above_default.contains("at most retention.ms"), "{above_default}");
-    command(&cluster, &format!("{CREATE} --set triune.group=1"), "").unwrap();
+    command(&cluster, &format!("{CREATE} --set triune.group=2000"), "").unwrap();
 
     let (mut client, values) = (connect(&cluster, 0), write(&cluster, 0..6));
     await_log(&cluster, "is not a directory; create or mount it");

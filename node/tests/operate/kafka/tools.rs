@@ -7,8 +7,8 @@ use triune_mq::{Batch, OFFSETS_TOPIC, RawRecord};
 
 use super::client::{Client, batch, fetch, produce};
 use super::settings::alter;
-use super::{connect, start, start_with};
-use crate::harness::{Cluster, Server, triune, until};
+use super::{connect, start, start_with_data_group};
+use crate::harness::{Cluster, triune, until};
 use crate::redis::Redis;
 
 /// The ListOffsets timestamp that selects the newest record.
@@ -158,10 +158,10 @@ fn add_member(cluster: &mut Cluster) {
 
 #[test]
 fn the_offsets_topic_shows_the_commits_and_cannot_be_changed() {
-    let (cluster, leader) = start_with(Server::Triune { disk: "real" }, &["--groups=2"]);
+    let (cluster, leader) = start_with_data_group();
     let client = &mut connect(&cluster, leader);
     let topic = client.metadata(OFFSETS_TOPIC, true).topics.remove(0);
-    assert_eq!((topic.is_internal, topic.partitions.len()), (true, 2));
+    assert_eq!((topic.is_internal, topic.partitions.len()), (true, 1));
     let read_only = ErrorCode::INVALID_TOPIC_EXCEPTION;
     assert_eq!(client.produce(&produce(OFFSETS_TOPIC, batch("forged"))), Err(read_only));
     let delete = DeleteTopicsRequest { topic_names: vec![OFFSETS_TOPIC.into()], ..Default::default() };
@@ -178,26 +178,25 @@ fn the_offsets_topic_shows_the_commits_and_cannot_be_changed() {
     }
     // Any member has the same records.
     let reader = &mut connect(&cluster, (leader + 1) % 3);
-    let partition = (0..2).find(|partition| offset_at(reader, *partition, -1) == 2).unwrap();
-    assert_eq!([-2, 0, i64::MAX].map(|time| offset_at(reader, partition, time)), [0, 1, -1]);
-    let found = commits(reader, partition, 0).unwrap().remove(0).records().unwrap().remove(0);
+    assert_eq!([-1, -2, 0, i64::MAX].map(|time| offset_at(reader, time)), [2, 0, 1, -1]);
+    let found = commits(reader, 0, 0).unwrap().remove(0).records().unwrap().remove(0);
     let key = Some(Bytes::from_static(b"\0\x01\0\x01g\0\x01t\0\0\0\0"));
     let value = [&b"\0\x03\0\0\0\0\0\0\0\x07\xff\xff\xff\xff\0\x01m"[..], &found.timestamp_ms.to_be_bytes()].concat();
     assert_eq!(found, RawRecord { offset: 1, key: key.clone(), value: Some(value.into()), ..found.clone() });
     let now_ms = std::time::UNIX_EPOCH.elapsed().unwrap().as_millis() as i64;
     assert!((found.timestamp_ms - now_ms).abs() < 600_000, "it is the wall-clock time");
     let times = [found.timestamp_ms - 60_000, found.timestamp_ms + 60_000, MAX_TIMESTAMP];
-    assert_eq!(times.map(|time| offset_at(reader, partition, time)), [1, -1, 1]);
-    assert_eq!(commits(reader, partition, 3), Err(ErrorCode::OFFSET_OUT_OF_RANGE));
-    assert_eq!(commits(reader, 2, 0), Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
+    assert_eq!(times.map(|time| offset_at(reader, time)), [1, -1, 1]);
+    assert_eq!(commits(reader, 0, 3), Err(ErrorCode::OFFSET_OUT_OF_RANGE));
+    assert_eq!(commits(reader, 1, 0), Err(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION));
 
     client.call(&DeleteGroupsRequest { groups_names: vec!["g".into()] });
-    let deleted = until("the deletion is shown", || commits(reader, partition, 2).unwrap().pop()).records().unwrap();
+    let deleted = until("the deletion is shown", || commits(reader, 0, 2).unwrap().pop()).records().unwrap();
     assert_eq!((deleted[0].offset, &deleted[0].key, &deleted[0].value), (2, &key, &None));
 }
 
-fn offset_at(client: &mut Client, partition: i32, timestamp: i64) -> i64 {
-    find_commit(client, partition, timestamp).unwrap()
+fn offset_at(client: &mut Client, timestamp: i64) -> i64 {
+    find_commit(client, 0, timestamp).unwrap()
 }
 
 /// Sends ListOffsets for the offsets topic.

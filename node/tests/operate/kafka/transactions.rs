@@ -5,7 +5,7 @@ use std::process::Command;
 
 use triune_mq::testing::wire::*;
 use triune_mq::wire::*;
-use triune_mq::{Batch, CommittedFilter, Sequence, partition_for_key};
+use triune_mq::{Batch, CommittedFilter, Sequence};
 
 use super::client::{Client, batch, fetch, produce, record};
 use crate::harness::{Cluster, Server, until};
@@ -70,12 +70,11 @@ fn transactions_commit_abort_fence_and_time_out_through_an_election() {
 
 #[test]
 fn a_branch_reports_each_partitions_own_error() {
-    let cluster = Cluster::start_with(Server::Triune { disk: "real" }, &["--groups=3", "--mq-quota=1MiB"]);
+    let cluster = Cluster::start_with_data_groups(Server::Triune { disk: "real" }, 1, &["--mq-quota=1MiB"]);
     let addr = &cluster.kafka_addrs()[0];
-    let other = if partition_for_key(b"p", 3) == 1 { 2 } else { 1 };
     let client = &mut Client::connect(addr);
-    client.create("filler");
-    super::command(&cluster, &format!("topic create t --set triune.group={other}"), "").unwrap();
+    super::command(&cluster, "topic create filler --set triune.group=0", "").unwrap();
+    super::command(&cluster, "topic create t --set triune.group=2000", "").unwrap();
     let producer = Producer::new(addr, "p", 600_000);
     let records = Batch::build_transactional(&[record("x")], producer.sequence).bytes().clone();
     let mut request = ProduceRequest { transactional_id: Some("p".into()), ..produce("t", records.clone()) };

@@ -49,8 +49,8 @@ pub struct Decisions<V> {
     recovery: Recovery,
     /// Whether log time is frozen, so that deadlines and pauses never expire.
     is_read_only: bool,
-    /// On a read-only member, each group's last serial at the start. The prepares up to it have no coordinator.
-    restored_serials: Option<BTreeMap<GroupId, u64>>,
+    /// On a read-only member, each replica's last serial when it was opened. The prepares up to it have no coordinator.
+    restored_serials: BTreeMap<GroupId, u64>,
     voter: PhantomData<fn() -> V>,
 }
 
@@ -71,8 +71,10 @@ pub struct DecisionLog {
 pub enum DecisionOp {
     /// Commits a transaction. It shares its entry with group 0's own parts, whose compares also select the branch.
     Decide(Decide),
-    /// Removes the records with these ids. Without any, it only shows that log time has passed.
-    Forget(Vec<u64>),
+    /// Records that `group` has finished the transactions with these `ids`. A record is removed with the last of its groups.
+    /// Without ids, this only shows that log time has passed.
+    #[expect(missing_docs, reason = "the variant describes its fields")]
+    Finished { group: GroupId, ids: Vec<u64> },
     /// Stops all decisions for `ms`, so that a backup can take mutually consistent views of the groups. 0 ends the
     /// pause.
     ///
@@ -125,7 +127,7 @@ struct Record {
     /// Whether the transaction took its success branch.
     #[prost(bool, tag = "1")]
     succeeded: bool,
-    /// The [`Vote::serial`] of each group: the number of this transaction among that group's prepares.
+    /// The [`Vote::serial`] of each group that has not reported the transaction as finished.
     #[prost(btree_map = "uint32, uint64", tag = "2")]
     serials: BTreeMap<u32, u64>,
 }
@@ -148,6 +150,8 @@ struct Arguments {
     id: u64,
     #[prost(uint64, tag = "3")]
     ms: u64,
+    #[prost(uint32, tag = "4")]
+    group: u32,
 }
 
 impl<V: Voter> Engine for Decisions<V> {
@@ -176,7 +180,13 @@ impl<V: Voter> Engine for Decisions<V> {
     }
 
     fn new(log: DecisionLog, (): &(), _: &Setup) -> Self {
-        Self { log, recovery: Recovery::default(), is_read_only: false, restored_serials: None, voter: PhantomData }
+        Self {
+            log,
+            recovery: Recovery::default(),
+            is_read_only: false,
+            restored_serials: BTreeMap::new(),
+            voter: PhantomData,
+        }
     }
 
     fn install(&mut self, _: &mut Context<Self>, log: DecisionLog) {
@@ -192,7 +202,7 @@ impl<V: Voter> Engine for Decisions<V> {
     fn compares_hold(&self, _: &Origin, op: &DecisionOp) -> Result<bool, Failure> {
         Ok(match op {
             DecisionOp::Decide(decide) => decide.compares_hold,
-            DecisionOp::Forget(_) | DecisionOp::Pause { .. } => true,
+            DecisionOp::Finished { .. } | DecisionOp::Pause { .. } => true,
         })
     }
 
@@ -288,10 +298,10 @@ impl DecisionLog {
             }
             // Keep the records during a backup. Its view of another group may show the keys still locked, and after a
             // restore a missing record would mean an abort.
-            DecisionOp::Forget(_) if is_paused => {}
-            DecisionOp::Forget(ids) => {
+            DecisionOp::Finished { .. } if is_paused => {}
+            DecisionOp::Finished { group, ids } => {
                 for id in ids {
-                    self.remove(id);
+                    self.remove_group(id, group);
                 }
             }
             DecisionOp::Pause { id, .. } if is_paused && id != self.header.pause_id => return false,
@@ -334,10 +344,14 @@ impl DecisionLog {
         self.records.insert(id, record);
     }
 
-    fn remove(&mut self, id: u64) {
-        if let Some(record) = self.records.remove(&id) {
+    /// Removes a group from a record, and the record with its last group.
+    fn remove_group(&mut self, id: u64, group: GroupId) {
+        let Some(record) = self.records.get_mut(&id) else { return };
+        record.serials.remove(&group.0);
+        self.changed.insert(id);
+        if record.serials.is_empty() {
             self.digest ^= record.hash(id);
-            self.changed.insert(id);
+            self.records.remove(&id);
         }
     }
 }
@@ -368,7 +382,9 @@ impl Operation for DecisionOp {
     fn encode(self, body: &mut Body) {
         match self {
             Self::Decide(decide) => body.put_field(DECIDE, &decide),
-            Self::Forget(ids) => body.put_field(FORGET, &Arguments { ids, ..Arguments::default() }),
+            Self::Finished { group, ids } => {
+                body.put_field(FINISHED, &Arguments { ids, group: group.0, ..Arguments::default() })
+            }
             Self::Pause { id, ms } => body.put_field(PAUSE, &Arguments { id, ms, ..Arguments::default() }),
         }
     }
@@ -376,7 +392,8 @@ impl Operation for DecisionOp {
     fn decode(number: u32, field: Bytes, _: &mut Payload) -> Result<Self, CommandError> {
         Ok(match number {
             DECIDE => Self::Decide(Message::decode(field)?),
-            FORGET => Self::Forget(Arguments::decode(field)?.ids),
+            FINISHED => Arguments::decode(field)
+                .map(|Arguments { ids, group, .. }| Self::Finished { group: GroupId(group), ids })?,
             PAUSE => Arguments::decode(field).map(|Arguments { id, ms, .. }| Self::Pause { id, ms })?,
             op => return Err(CommandError::Unknown { op }),
         })
@@ -388,14 +405,14 @@ impl Operation for DecisionOp {
     }
 
     fn weight(&self) -> Weight {
-        // `Essential` operations pass every alarm. An abort needs `Forget` to advance log time, and until then the keys
+        // `Essential` operations pass every alarm. An abort needs `Finished` to advance log time, and until then the keys
         // stay locked.
         if matches!(self, Self::Decide(_)) { Weight::Neutral } else { Weight::Essential }
     }
 }
 
 const DECIDE: u32 = 134;
-const FORGET: u32 = 135;
+const FINISHED: u32 = 135;
 const PAUSE: u32 = 136;
 const TABLE: Table = Table(41);
 /// The maximum number of records. One normally stays for a tenth of a second, so they accumulate only while a group is
@@ -407,7 +424,24 @@ mod tests {
     use super::*;
 
     fn decide(id: u64, deadline_ms: u64) -> Decide {
-        Decide { id, deadline_ms, compares_hold: true, ..Decide::default() }
+        Decide { id, deadline_ms, compares_hold: true, serials: [(2000, 1)].into(), ..Decide::default() }
+    }
+
+    fn finished(group: u32, ids: &[u64]) -> DecisionOp {
+        DecisionOp::Finished { group: GroupId(group), ids: ids.to_vec() }
+    }
+
+    #[test]
+    fn a_decision_is_kept_until_every_group_has_finished_it() {
+        let mut log = DecisionLog::default();
+        let txn = PreparedTxn { id: 7, deadline_ms: 100, serial: 1 };
+        log.execute(DecisionOp::Decide(Decide { serials: [(2000, 1), (2001, 1)].into(), ..decide(7, 100) }), true, 0);
+        for group in [2000, 2000, 2002] {
+            log.execute(finished(group, &[7]), true, 200);
+            assert_eq!(log.verdict(txn), Verdict::Committed(Branch::Success));
+        }
+        log.execute(finished(2001, &[7]), true, 200);
+        assert!(log.records.is_empty());
     }
 
     #[test]
@@ -415,7 +449,7 @@ mod tests {
         let mut log = DecisionLog::default();
         let txn = PreparedTxn { id: 7, deadline_ms: 100, serial: 1 };
         for (now_ms, is_open) in [(99, true), (100, true), (101, false)] {
-            log.execute(DecisionOp::Forget(Vec::new()), true, now_ms);
+            log.execute(finished(2000, &[]), true, now_ms);
             assert_eq!(log.check(&decide(7, 100), Branch::Success, now_ms).is_ok(), is_open);
             assert_eq!(log.verdict(txn), if is_open { Verdict::Undecided } else { Verdict::Aborted });
         }
@@ -428,7 +462,7 @@ mod tests {
         assert!(log.execute(DecisionOp::Pause { id: 5, ms: 10 }, true, 0));
         assert!(!log.execute(DecisionOp::Pause { id: 6, ms: 10 }, true, 1));
         assert_eq!(log.check(&decide(2, 100), Branch::Success, 9), Err(RetryReason::Paused.into()));
-        log.execute(DecisionOp::Forget(vec![1]), true, 9);
+        log.execute(finished(2000, &[1]), true, 9);
         assert_eq!(log.verdict(PreparedTxn { id: 1, deadline_ms: 0, serial: 1 }), Verdict::Committed(Branch::Failure));
         assert!(log.execute(DecisionOp::Pause { id: 5, ms: 0 }, true, 9));
 

@@ -9,6 +9,7 @@
 
 mod batches;
 mod changes;
+mod cross_slot;
 mod latency;
 mod monitor;
 mod rejections;
@@ -51,6 +52,8 @@ pub(crate) struct CompletedCommand<'a> {
     /// The text of an error reply, without the leading `-`.
     pub(super) error: Option<&'a [u8]>,
     pub(super) duration: Nanos,
+    /// Whether it was queued in a transaction.
+    pub(super) in_multi: bool,
 }
 
 impl Clients {
@@ -80,7 +83,8 @@ impl Clients {
 
     /// Counts a command. Unless it was rejected, it also goes to the slow log, the latency monitor and `MONITOR`.
     pub(crate) fn record(&mut self, conn: &Connection, completed: CompletedCommand<'_>) {
-        let CompletedCommand { command, args, error, duration } = completed;
+        let CompletedCommand { command, args, error, duration, in_multi } = completed;
+        self.count_if_cross_slot(conn, command, args, in_multi);
         self.activity.batches.add(conn.db, command, args, duration);
         if error.is_some() {
             self.activity.batches.add_error();
@@ -102,7 +106,7 @@ impl Clients {
             (Stage::Admitted(command), error) => {
                 // The commands in a `TXN.EXEC` are recorded individually, which hides passwords and admin commands.
                 let args = if command.name == "txn.exec" { args.split_at(1).0 } else { args };
-                self.record(conn, CompletedCommand { command, args, error, duration });
+                self.record(conn, CompletedCommand { command, args, error, duration, in_multi: false });
             }
             (Stage::Received, Some(error)) => {
                 let command = Command::lookup(args).ok();
@@ -133,7 +137,7 @@ impl Clients {
             });
             let rejection = (reply.status() == Status::Rejected).then_some(&*reply.bytes);
             let error = rejection.or_else(|| error_at(reply.part(index)?, 0));
-            self.record(conn, CompletedCommand { command, args: &args, error, duration });
+            self.record(conn, CompletedCommand { command, args: &args, error, duration, in_multi: false });
             rest = rest.split_at(args.consumed).1;
         }
     }

@@ -36,7 +36,7 @@ impl ConfigOverrides {
             router.configure_owners();
             gossip(router, &config_update);
             self.0.insert(parameter.name(), config_update);
-            for group in router.groups() {
+            for group in router.owned_groups() {
                 self.configure_store(router, group);
             }
         }
@@ -156,8 +156,6 @@ fn gossip(router: &mut Router, config_update: &ConfigUpdate) {
         if router.by_group[group].uplink.is_some() {
             router.send_to_owner(group, ToOwner::ConfigUpdate(config_update.clone()));
         }
-        for node in router.by_group[group].downlinks.keys().copied().collect::<Vec<_>>() {
-            router.send_to_member(group, node, ToClients::ConfigUpdate(config_update.clone()));
-        }
+        router.broadcast(group, &ToClients::ConfigUpdate(config_update.clone()));
     }
 }

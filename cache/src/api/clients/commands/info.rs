@@ -1,6 +1,6 @@
 //! `INFO` and `MEMORY`. Stats about keys cover the cluster, and stats about clients cover this member.
 //!
-//! Durable-class stats come from this member's replicas. Memory-class stats are requested from each group's owner.
+//! The durable stats of group 0 come from this member's replica. All others are requested from each group's owner.
 
 use std::cell::LazyCell;
 use std::fmt::Display;

@@ -348,7 +348,13 @@ impl Clients {
             }
             self.record(
                 conn,
-                CompletedCommand { command, args, error: error_at(&conn.output, start), duration: Nanos::ZERO },
+                CompletedCommand {
+                    command,
+                    args,
+                    error: error_at(&conn.output, start),
+                    duration: Nanos::ZERO,
+                    in_multi: true,
+                },
             );
         }
         // A `SUBSCRIBE` may have lost its permission while the batch was in flight.

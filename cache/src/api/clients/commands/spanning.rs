@@ -13,7 +13,7 @@ use crate::api::clients::route::CROSS_SLOT;
 use crate::messages::Reply;
 use crate::model::command::SlotQuery;
 use crate::model::hash::Rng;
-use crate::model::partition::GROUPS_MAX;
+
 use crate::{Batch, Class, Command, encode_request};
 
 impl Clients {
@@ -63,12 +63,14 @@ impl Clients {
         Ok(())
     }
 
-    /// `SCAN` over several groups. A cursor has the map's generation, a group, and 32 bits for that group. The scan
+    /// `SCAN` over several groups. A cursor has the map's generation, a group's position in the map, and 32 bits for that group. The scan
     /// starts over when slots have moved, which repeats keys but misses none.
     fn scan_groups(&mut self, conn: &mut Connection, groups: &[GroupId], args: &[&[u8]]) -> Result<(), Stop> {
         let cursor = args.get(1).and_then(|cursor| number(cursor)).ok_or("ERR invalid cursor")?;
         let generation = self.router.layout.generation() % GENERATIONS;
-        let start_of = |group: &GroupId| (generation * GROUPS_MAX as u64 + u64::from(group.0)) << 32;
+        let all = self.router.layout.map.groups();
+        let start_of =
+            |group: &GroupId| (generation * GROUPS + all.partition_point(|other| other < group) as u64) << 32;
         // `None` for the cursor 0 or one of another generation. The scan then starts at the first group.
         let current = groups.iter().position(|group| start_of(group) >> 32 == cursor >> 32);
         let Some([group, later @ ..]) = groups.get(current.unwrap_or(0)..) else {
@@ -143,4 +145,6 @@ fn number(text: &[u8]) -> Option<u64> {
 }
 
 /// Keeps cursors below 2⁵³, because some clients store them as floating-point numbers.
-const GENERATIONS: u64 = 1 << 17;
+const GENERATIONS: u64 = 1 << 12;
+/// More than the groups that a cluster can have.
+const GROUPS: u64 = 1 << 9;

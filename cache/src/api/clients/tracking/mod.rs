@@ -3,13 +3,13 @@
 //! ```text
 //! each owner ── Changes, over the link ──┐
 //!                                        ├─▶ table, prefixes ─▶ tracker ─▶ the client, or its redirection
-//! this member's durable replicas ────────┘
+//! this member's replica of group 0 ──────┘
 //! ```
 //! A [`Tracker`] is the state of one client with `CLIENT TRACKING`. In broadcast mode it has prefixes instead of
 //! entries in the table.
 //!
-//! A member with trackers subscribes to the names of all changed keys. It sees durable keys when it applies the log,
-//! and the owners send it the memory-class keys. Owners and the log know nothing about clients.
+//! A member with trackers subscribes to the names of all changed keys. It sees the durable keys of group 0 when it
+//! applies that log, and the owners send it all others. Owners and the log know nothing about clients.
 //!
 //! 1. A key enters the table before its read is sent, so no later change is missed.
 //! 2. An invalidation that arrives during a read is delivered after the reply. Otherwise the client would drop
@@ -30,6 +30,7 @@ use self::commands::Options;
 use self::table::Table;
 use super::Clients;
 use super::connection::Connection;
+use crate::messages::FIRST_GROUP;
 use crate::messages::{Changes, ConnectionId, ToOwner, TrackerId, for_each_command};
 use crate::{Batch, ChangedKeys, Class, Command, Flags, Protocol, Writer};
 
@@ -150,11 +151,7 @@ impl Tracking {
     }
 
     pub(crate) fn on_durable_changes(&mut self, keys: ChangedKeys) {
-        let mut list = Vec::new();
-        for (key, by) in keys.into_changes() {
-            Changes::append(&mut list, key, by);
-        }
-        for changes in list {
+        for changes in Changes::of(keys) {
             self.on_changes(changes);
         }
     }
@@ -284,7 +281,13 @@ impl Clients {
     pub(super) fn register_trackers(&mut self, group: GroupId) {
         if self.tracking.is_following {
             self.router.send_to_owner(group, ToOwner::Follow(true));
-            self.tracking.invalidate_all(None, |tracker| tracker.has_read_memory_class || tracker.options.broadcast);
+            if group == FIRST_GROUP {
+                self.tracking
+                    .invalidate_all(None, |tracker| tracker.has_read_memory_class || tracker.options.broadcast);
+            } else {
+                // A data group's owner reports the durable keys too.
+                self.tracking.invalidate_everything();
+            }
         }
     }
 

@@ -60,7 +60,10 @@ impl GossipTable {
         let own = self.own.entry(group).or_default();
         match update {
             GossipUpdate::Replica(replica) => own.gossip.replica = replica.0,
-            GossipUpdate::StoredBytes(bytes) => own.gossip.stored_bytes = bytes,
+            GossipUpdate::Size(size) => {
+                own.gossip.stored_bytes = size.stored_bytes;
+                own.gossip.memory_bytes = size.memory_bytes;
+            }
             GossipUpdate::Transferred(transferred) => own.gossip.transferred = transferred,
             GossipUpdate::Published(published) => {
                 own.gossip.published = published;
@@ -78,7 +81,7 @@ impl GossipTable {
         }
     }
 
-    /// Records a leader's gossip, unless newer gossip is known. Returns whether the group has another leader now.
+    /// Records a leader's gossip, unless newer gossip is known. Returns whether the leader or its epoch is new.
     pub(crate) fn on_gossip(
         &mut self,
         turn: &mut Turn<'_>,
@@ -99,8 +102,14 @@ impl GossipTable {
         if !gossip.published.is_empty() && last.is_none_or(|last| last.gossip.published != gossip.published) {
             turn.queues.state.push_back(ToState::LeaderGossip(group, gossip.published.clone()));
         }
+        let epoch = gossip.epoch;
         let last = self.received.insert(group, Received { leader: Some(from), gossip, at: turn.now });
-        last.is_none_or(|last| last.leader != Some(from))
+        last.is_none_or(|last| last.leader != Some(from) || last.gossip.epoch != epoch)
+    }
+
+    /// The epoch in the last gossip from another member, or 0.
+    pub(super) fn received_epoch(&self, group: GroupId) -> u64 {
+        self.received.get(&group).map_or(0, |received| received.gossip.epoch)
     }
 
     /// Forgets the leaders that `is_gone` selects by their disk and the time of their last gossip. Returns their groups.

@@ -94,7 +94,8 @@ impl Frontend {
 
     fn set_gossiped_leader(&mut self, turn: &mut Turn<'_>, group: GroupId, leader: Option<NodeId>) {
         self.pipeline(group).set_gossiped_leader(leader);
-        turn.output(Output::Leader { group, leader });
+        let epoch = self.gossip.received_epoch(group);
+        turn.output(Output::Leader { group, leader, epoch });
     }
 
     /// Reports to group 0 that `group` has completed the move of this version. The command may be lost: the group's
@@ -118,6 +119,7 @@ impl Frontend {
             voters: row.voters().collect(),
             is_moving: row.is_moving(),
             bytes: self.gossip.of(*id, self.leads(*id)).map_or(0, |gossip| gossip.stored_bytes),
+            memory_bytes: self.gossip.of(*id, self.leads(*id)).map_or(0, |gossip| gossip.memory_bytes),
         };
         let members = &self.state.members[..];
         let table = &*self.state.placement;
@@ -153,7 +155,15 @@ impl Frontend {
         let is_healthy =
             disk == self.config.node || self.followers.get(&disk).is_some_and(|follower| follower.is_healthy);
         let is_awaited = !record.is_leaving() && absence.is_some_and(|it| it < self.config.limits.replace_after);
-        Host { state, spare_bytes: self.spare_bytes(disk), is_healthy, is_awaited, ..record.as_host() }
+        let spare_memory_bytes = self.spare_memory_bytes.get(&disk).copied().unwrap_or(u64::MAX);
+        Host {
+            state,
+            spare_bytes: self.spare_bytes(disk),
+            spare_memory_bytes,
+            is_healthy,
+            is_awaited,
+            ..record.as_host()
+        }
     }
 
     /// Since when the process with this disk has been unresponsive, or `None` if it responds.
@@ -189,6 +199,7 @@ impl Frontend {
                 voters: if row.is_moving() { row.voters().collect() } else { row.target().collect() },
                 target: row.is_moving().then(|| row.target().collect()),
                 bytes: gossip.map(|gossip| gossip.stored_bytes),
+                memory_bytes: gossip.map(|gossip| gossip.memory_bytes),
                 transferred: gossip.and_then(|gossip| gossip.transferred).filter(|_| leader.is_some()),
                 wait: overview.wait_of(planned_as, leader.is_some(), &planned),
             }
@@ -203,7 +214,12 @@ impl Frontend {
             || overview.next_vote().is_some();
         let is_balanced =
             !are_voters_changing && groups.iter().all(|group| group.target.is_none() && group.wait.is_none());
-        PlacementStatus { groups, throttle: table.throttle, is_balanced }
+        PlacementStatus {
+            groups,
+            throttle: table.throttle,
+            is_balanced,
+            spare_memory_bytes: self.spare_memory_bytes.clone(),
+        }
     }
 
     /// The space that groups may take on a disk. This member has none while it is full, or has rejected a copy.

@@ -106,6 +106,7 @@ impl Overview<'_> {
                 "groups move only in a cluster with data groups; see `triune group add`".into()
             }
             Some(count) if disks.len() == count && distinct_running == count => {
+                self.check_space(group, disks)?;
                 return Ok(Change::Move(Targets(vec![self.target(group, disks)])));
             }
             Some(count) => {
@@ -115,6 +116,33 @@ impl Overview<'_> {
             None => format!("there is no group {group}; see `triune group list`"),
         };
         Err(RequestError::Invalid(text.into()))
+    }
+
+    /// Rejects a move to a member that lacks the disk space or the memory for the group, besides those that are already
+    /// moving to it.
+    fn check_space(&self, id: GroupId, disks: &[NodeId]) -> Result<(), RequestError> {
+        let Some(group) = self.data.iter().find(|group| group.id == id) else { return Ok(()) };
+        let is_new = |disk| disks.contains(&disk) && !group.target.contains(&disk) && !group.voters.contains(&disk);
+        for host in self.hosts.iter().filter(|host| is_new(host.disk)) {
+            let coming = self.data.iter().filter(|other| other.incoming.contains(&host.disk));
+            let disk = coming.clone().map(|other| other.bytes).fold(host.spare_bytes, u64::saturating_sub);
+            let memory = coming.map(|other| other.memory_bytes).fold(host.spare_memory_bytes, u64::saturating_sub);
+            let (resource, needed, spare) = if disk < group.bytes {
+                ("disk space", group.bytes, disk)
+            } else if memory < group.memory_bytes {
+                ("memory", group.memory_bytes, memory)
+            } else {
+                continue;
+            };
+            let name = self.members.iter().find(|record| record.node() == host.disk).map_or("", |record| &record.name);
+            let text = format!(
+                "group {id} needs {} MiB of {resource}, but {name} can spare only {} MiB; choose another member",
+                needed.div_ceil(MIB),
+                spare / MIB
+            );
+            return Err(RequestError::Invalid(text.into()));
+        }
+        Ok(())
     }
 
     /// Rejects the removal of a member whose data groups have nowhere to go. Members that are down count as returning.
@@ -134,6 +162,9 @@ impl Overview<'_> {
             let id = group.id;
             let blocker = if staying < group.target.len() {
                 format!("group {id} needs {} members; add one first", group.target.len())
+            } else if after.contains(&record.node()) && plan.lacks_memory_for(group) {
+                let mib = group.memory_bytes.div_ceil(MIB);
+                format!("no other member has memory for group {id} ({mib} MiB); add one first, or delete data")
             } else if after.contains(&record.node()) {
                 format!(
                     "no other member has disk space for group {id} ({} bytes); add one first, or free space",
@@ -159,15 +190,27 @@ impl Overview<'_> {
         let must_go = group.target.iter().any(|disk| host(disk).is_none_or(|host| host.state == HostState::Leaving));
         let is_full = group.bytes > 0 && group.incoming.iter().filter_map(host).any(|host| host.spare_bytes == 0);
         if !group.is_moving {
-            return if planned.contains(&group.id) { Some(Wait::Turn) } else { must_go.then_some(Wait::DiskSpace) };
+            return if planned.contains(&group.id) {
+                Some(Wait::Turn)
+            } else {
+                must_go.then(|| self.shortage_for(group))
+            };
         }
         if !has_leader {
             Some(Wait::Leader)
         } else if is_full {
             Some(Wait::DiskSpace)
+        } else if group.incoming.iter().filter_map(host).any(|host| host.is_out_of_memory_for(group)) {
+            Some(Wait::Memory)
         } else {
             group.incoming.iter().find(is_down).copied().map(Wait::Unreachable)
         }
+    }
+
+    /// Names what the other members lack for a group that has nowhere to go.
+    fn shortage_for(&self, group: &Group) -> Wait {
+        let plan = Plan::new(&self.hosts, &self.data, DATA_VOTERS);
+        if plan.lacks_memory_for(group) { Wait::Memory } else { Wait::DiskSpace }
     }
 
     /// Ties a new target to the row's version, so that it has no effect if the row changes before it is logged.
@@ -185,3 +228,4 @@ impl Overview<'_> {
 
 /// The maximum number of concurrent moves to one member.
 const INCOMING_MAX: usize = 2;
+const MIB: u64 = 1 << 20;

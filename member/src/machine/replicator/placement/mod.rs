@@ -43,8 +43,8 @@ use crate::protocols::Protocols;
 /// What the replicas of the data groups are made from.
 pub(crate) struct Factory {
     pub(crate) protocols: Protocols,
-    /// The groups below this number have a leader with data outside the log, which is copied before a planned transfer.
-    pub(crate) leased_groups: u32,
+    /// Whether leaders have data outside the log, which is copied before a planned transfer.
+    pub(crate) is_leased: bool,
     /// The free disk space below which a disk counts as low, up to a quarter of its size.
     pub(crate) free_bytes_min: u64,
     /// How long flushed entries are kept for lagging followers.

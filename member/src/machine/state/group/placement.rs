@@ -15,7 +15,7 @@ use triune_transport::{Nanos, NodeId};
 use super::Group;
 use crate::format::command::{ConfigSettled, ControlOp, Probe};
 use crate::ids::is_data_group;
-use crate::machine::queues::{GossipUpdate, ToFrontend, ToPipeline, Turn};
+use crate::machine::queues::{GossipUpdate, ReplicaSize, ToFrontend, ToPipeline, Turn};
 use crate::placement::Row;
 
 /// A group's local placement state.
@@ -30,6 +30,8 @@ pub(crate) struct Moving {
     goal: Option<(u64, BTreeSet<NodeId>)>,
     /// The last step, and when it is retried.
     last_step: Option<(MoveStep, Nanos)>,
+    /// The size of the replica, as last reported to the frontend.
+    reported_size: Option<ReplicaSize>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,12 +83,15 @@ impl Group {
         }
     }
 
-    /// Passes a data group's size on to the other members, which need it to find space for a move.
-    pub(in super::super) fn report_size(&self, turn: &mut Turn<'_>) {
-        if is_data_group(self.id) {
-            turn.queues
-                .frontend
-                .push_back(ToFrontend::Report(self.id, GossipUpdate::StoredBytes(self.stores.stored_bytes())));
+    /// Passes a data group's size on to the other members if it has changed. They need it to find space for a move.
+    pub(in super::super) fn report_size(&mut self, turn: &mut Turn<'_>) {
+        if !is_data_group(self.id) {
+            return;
+        }
+        let size = ReplicaSize { stored_bytes: self.stores.stored_bytes(), memory_bytes: self.stores.memory_bytes() };
+        if self.moving.reported_size != Some(size) {
+            self.moving.reported_size = Some(size);
+            turn.queues.frontend.push_back(ToFrontend::Report(self.id, GossipUpdate::Size(size)));
         }
     }
 

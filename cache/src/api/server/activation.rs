@@ -1,0 +1,129 @@
+//! Follows the layout of the slots, and keeps owners and links for exactly the groups that need them.
+//!
+//! A cluster can have hundreds of data groups without a single slot. For those, a member only records the leader. A group
+//! becomes *active* when a move to it is planned, and then gets its owner and its links in the current term.
+//!
+//! ```text
+//! inactive ─ slots or a move ─▶ active ─ neither ─▶ unused ─ a few seconds, or the end of this member's term ─▶ inactive
+//! ```
+//! A member learns layouts from its own replicas and from the owners of the active groups. Group 0 plans each move, and
+//! every member has a replica of it. So all members have links to the source and the target, which log the other phases.
+
+use tracing::debug;
+use triune_transport::{GroupId, Nanos};
+
+use super::Server;
+use crate::leader::owner::{Effect, Owner};
+use crate::leader::router::GroupState;
+use crate::messages::{FIRST_GROUP, ToClients};
+use crate::model::partition::{Layout, Routing};
+
+impl Server {
+    pub(super) fn add_group(&mut self, group: GroupId) {
+        self.clients.router.by_group.add(group);
+        self.transfers.add_group(group);
+    }
+
+    /// Routes by this layout, unless a newer one is known.
+    pub(super) fn adopt_layout(&mut self, layout: &Layout) {
+        let router = &mut self.clients.router;
+        if layout.version > router.layout.version {
+            debug!(
+                node = router.settings.node.0,
+                version = layout.version,
+                phase = ?layout.phase(),
+                moving = ?layout.moving,
+                "routing by a newer slot layout"
+            );
+            router.layout.clone_from(layout);
+        }
+        router.routing_updates += 1;
+        self.follow_layout();
+        self.clients.retry_unsent_calls();
+    }
+
+    /// Draws the consequences of a new layout, if there is one.
+    #[inline]
+    pub(super) fn follow_layout(&mut self) {
+        if self.clients.router.routing.layout.version != self.clients.router.layout.version {
+            self.on_new_layout();
+        }
+    }
+
+    /// Divides the memory again, and passes the result on to the coordinators of transactions.
+    pub(super) fn publish_routing(&mut self) {
+        let router = &mut self.clients.router;
+        router.routing = Routing::new(router.layout.clone(), &router.hosts);
+        router.effects.push(Effect::Routing);
+    }
+
+    /// Deactivates the groups that have had no slots for a while. An owner stays until its term ends, because its replica
+    /// may still wait for it, and the log numbers only one owner in each term.
+    pub(super) fn retire_unused_groups(&mut self) {
+        for group in self.clients.router.groups() {
+            let router = &self.clients.router;
+            let GroupState { owner, unused_since, .. } = &router.by_group[group];
+            if owner.is_none() && unused_since.is_some_and(|since| router.time.now.since(since) >= RETIRE_AFTER) {
+                self.deactivate(group);
+            }
+        }
+    }
+
+    pub(super) fn deactivate(&mut self, group: GroupId) {
+        self.end_term(group, "the group has no slots");
+        self.transfers.forget_group(group);
+        self.clients.forget_group(group);
+        let router = &mut self.clients.router;
+        router.set_active(group, false);
+        router.by_group[group].unused_since = None;
+        // A write to the read-through source may have waited only for this group.
+        router.on_synced(FIRST_GROUP, 0);
+    }
+
+    fn on_new_layout(&mut self) {
+        let needed = self.clients.router.layout.groups();
+        for group in &needed {
+            self.add_group(*group);
+        }
+        self.publish_routing();
+        for group in &needed {
+            if !self.clients.router.is_active(*group) {
+                self.activate(*group);
+            }
+        }
+
+        let router = &mut self.clients.router;
+        for group in router.groups().filter(|group| *group != FIRST_GROUP) {
+            let unused_since = &mut router.by_group[group].unused_since;
+            *unused_since = (!needed.contains(&group)).then(|| unused_since.unwrap_or(router.time.now));
+        }
+        router.share_memory();
+        let message = ToClients::Layout(router.layout.clone());
+        for group in router.owned_groups().filter(|group| *group != FIRST_GROUP) {
+            router.broadcast(group, &message);
+        }
+        // A blocked command must follow its slot to the new group. `None` makes all blocked durable commands retry.
+        self.clients.on_durable_ready(None);
+    }
+
+    fn activate(&mut self, group: GroupId) {
+        let router = &mut self.clients.router;
+        router.set_active(group, true);
+        let state = &mut router.by_group[group];
+        state.reached_at = router.time.now;
+        let (leader, has_begun) = (state.leader, state.has_begun);
+        // This member has missed the start of the move, so the group may have published without knowing its subscribers.
+        if router.layout.map.slots_of(group).count() > 0 {
+            self.clients.on_publication_gap();
+        }
+        if let Some(leader) = leader {
+            self.begin_term(group, leader, None);
+        }
+        if has_begun {
+            self.clients.router.with_owner(group, Owner::begin);
+        }
+    }
+}
+
+/// How long a member keeps its link to a group without slots. The requests in flight get their responses meanwhile.
+const RETIRE_AFTER: Nanos = Nanos::from_secs(3);

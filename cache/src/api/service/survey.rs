@@ -1,0 +1,23 @@
+//! What one member contributes to the plan of a slot migration. It travels as JSON in the console's status poll.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use crate::store::KeyspaceSize;
+
+/// The keys on one member, their limit, and the requests of its clients that need several slots in one group.
+#[derive(Clone, Debug, Default, Deserialize, Serialize)]
+#[serde(default)]
+pub struct Survey {
+    /// The durable keys of each replica, by the number of its group.
+    pub replicas: BTreeMap<u32, KeyspaceSize>,
+    /// The keys of the memory class, in all groups that the member leads.
+    pub memory_class: KeyspaceSize,
+    /// The member's limit for each class. 0 means no limit.
+    pub maxmemory: u64,
+    /// The requests since the member's start that get `CROSSSLOT` if their slots are in different groups.
+    pub cross_slot_requests: u64,
+    /// The first few kinds of those requests, mostly as the names of their commands.
+    pub cross_slot_examples: Vec<String>,
+}

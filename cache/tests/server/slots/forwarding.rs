@@ -1,0 +1,92 @@
+//! The durable class of a data group, at the members that do not lead it. Member 2 leads the group of the key `a`.
+
+use triune_cache::Mode;
+use triune_cache::testing::server::{Input, Settings};
+use triune_transport::{GroupId, Nanos};
+
+use super::simulation::Simulation;
+use crate::cluster::Conn;
+
+const GROUP: usize = 2;
+
+fn start(seed: u64) -> Simulation {
+    Simulation::new(seed, Settings { keyspace_events: "K$".parse().unwrap(), ..Settings::default() })
+}
+
+fn connect(sim: &mut Simulation, member: usize) -> Conn {
+    let conn = sim.connect(member, Mode::Standalone);
+    assert_eq!(sim.call(conn, "SELECT 8"), "+OK");
+    conn
+}
+
+#[test]
+fn planned_changes_of_leader_lose_no_write_no_connection_and_no_notification() {
+    for seed in 0..8 {
+        let sim = &mut start(seed);
+        let subscriber = connect(sim, 0);
+        sim.call(subscriber, "SUBSCRIBE __keyspace@8__:a");
+        let writers = [0, 1, 2].map(|member| connect(sim, member));
+        let first_epoch = sim.groups[GROUP].epoch;
+        let mut counts = Vec::new();
+        while sim.groups[GROUP].epoch < first_epoch + 8 {
+            writers.iter().for_each(|conn| sim.send(*conn, "INCR a"));
+            if sim.rng.below(4) == 0 {
+                sim.hand_over(GROUP);
+            }
+            counts.extend(writers.map(|conn| sim.reply(conn)));
+        }
+        counts.sort_by_key(|count| (count.len(), count.clone()));
+        assert_eq!(counts, Vec::from_iter((1..=counts.len()).map(|count| format!(":{count}"))), "seed {seed}");
+        let mut messages = String::new();
+        sim.until(|sim| {
+            messages += &sim.output(subscriber);
+            assert!(!messages.contains("CLOSED"), "seed {seed}");
+            messages.matches("incrby").count() == counts.len()
+        });
+    }
+}
+
+#[test]
+fn a_crash_of_the_leader_closes_the_connection_of_a_write_and_repeats_a_read() {
+    let sim = &mut start(1);
+    let [writer, reader] = [(); 2].map(|()| connect(sim, 0));
+    sim.call(writer, "SET {a}:other 1");
+    sim.send(writer, "INCR a");
+    sim.send(reader, "GET {a}:other");
+    sim.until(|sim| sim.groups[GROUP].has_proposals());
+    sim.restart(2, &[]);
+    assert_eq!([writer, reader].map(|conn| sim.reply(conn)), ["CLOSED", "$1 1"]);
+}
+
+#[test]
+fn a_change_between_two_owners_closes_the_subscribers() {
+    let sim = &mut start(1);
+    let subscriber = connect(sim, 0);
+    sim.call(subscriber, "SUBSCRIBE __keyspace@8__:a");
+    // The old owner reports another count at its end than the new one has at its start.
+    sim.input(2, Input::ChangeCount(GroupId(GROUP as u32), 1_000));
+    sim.hand_over(GROUP);
+    assert_eq!(sim.reply(subscriber), "CLOSED");
+}
+
+#[test]
+fn a_group_without_a_leader_fails_only_its_own_keys() {
+    let sim = &mut start(1);
+    let [conn, subscriber] = [(); 2].map(|()| connect(sim, 0));
+    let epoch = sim.groups[GROUP].epoch;
+    sim.input(0, Input::Gossip(GroupId(GROUP as u32), None, epoch));
+    let lost_at = sim.now;
+    sim.until(|sim| sim.now.since(lost_at) > Nanos::from_secs(6));
+
+    sim.send(conn, "GET a");
+    assert!(sim.output(conn).starts_with("-LOADING the key is in group 2,"));
+    assert_eq!(sim.call(conn, "SET b 1;SET c 1"), "+OK");
+    sim.call(subscriber, "SUBSCRIBE news");
+    assert_eq!(sim.call(conn, "PUBLISH news 1"), ":1");
+    assert!(sim.reply(subscriber).contains("news"));
+
+    // The group may have published meanwhile.
+    sim.input(0, Input::Gossip(GroupId(GROUP as u32), Some(crate::cluster::id(2)), epoch));
+    assert_eq!(sim.reply(subscriber), "CLOSED");
+    assert_eq!(sim.call(conn, "SET a 1"), "+OK");
+}

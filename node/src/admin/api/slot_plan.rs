@@ -1,0 +1,406 @@
+//! Predicts what a change of the slot map does to each member, and whether the keys fit. It is a pure function.
+//!
+//! Keys are not indexed by slot, so it assumes that a group's keys are spread evenly over its slots. The durable keys
+//! are on every member that stores the group, and those of the memory class only on its leader.
+//!
+//! The ranges move one at a time, and the source keeps a range until the target has all of it. So a member can need more
+//! memory on the way than at either end.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use triune_cache::partition::SlotMap;
+use triune_cache::store::KeyspaceSize;
+use triune_console::{Group, Groups, Member, MemberLoad, size};
+use triune_member::placement::{DATA_VOTERS, FIRST_DATA_GROUP};
+
+use super::types::{CrossSlotRequests, MemberKeys, SlotHolders, SlotPlan};
+
+/// The moves from one slot map to another, and their effect on the members.
+pub(super) struct Migration<'a> {
+    groups: &'a Groups,
+    /// The result of a status poll.
+    polled: &'a [Member],
+    map: &'a SlotMap,
+    goal: &'a SlotMap,
+    /// The members that have started.
+    members: Vec<Holder<'a>>,
+}
+
+/// One member's keys during a migration.
+struct Holder<'a> {
+    member: &'a MemberLoad,
+    before: Keys,
+    after: Keys,
+    /// The most that both classes take together on the way.
+    peak_bytes: u64,
+    peak_durable_bytes: u64,
+}
+
+/// Some keys of both classes.
+#[derive(Clone, Copy, Default)]
+struct Keys {
+    durable: KeyspaceSize,
+    memory_class: KeyspaceSize,
+}
+
+impl<'a> Migration<'a> {
+    pub(super) fn new(groups: &'a Groups, polled: &'a [Member], map: &'a SlotMap, goal: &'a SlotMap) -> Self {
+        let started = groups.members.iter().filter(|member| member.is_started);
+        let mut migration = Self { groups, polled, map, goal, members: started.map(Holder::new).collect() };
+        let slots = slots_by_group(map);
+        let mut left = BTreeMap::new();
+        for (&group, &count) in &slots {
+            let keys = migration.keys_of(group, &slots);
+            migration.change(group, keys, u64::saturating_add);
+            left.insert(group, (count, keys));
+        }
+        for holder in &mut migration.members {
+            holder.before = holder.after;
+        }
+
+        for span in map.moves_to(goal) {
+            let source = map.group_of(*span.slots().start()).0;
+            let Some((slots_left, keys_left)) = left.get_mut(&source) else { continue };
+            let count = span.slots().len() as u64;
+            // Each move takes its part of what is left, so rounding leaves no keys in a group without slots.
+            let moved = keys_left.part(count, *slots_left);
+            *keys_left = keys_left.combine(moved, u64::saturating_sub);
+            *slots_left -= count;
+            migration.change(span.group().0, moved, u64::saturating_add);
+            migration.change(source, moved, u64::saturating_sub);
+        }
+        migration
+    }
+
+    /// Fails with the reason if a member lacks the memory or the disk space. Limits that are unknown are not checked.
+    pub(super) fn check_space(&self) -> Result<(), String> {
+        match self.members.iter().find_map(|holder| Some((&holder.member.name, self.shortage_of(holder)?))) {
+            Some((name, shortage)) => Err(format!("the keys would not fit on {name}: {shortage}")),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn plan(&self) -> SlotPlan {
+        let describe = |holder: &Holder<'_>| MemberKeys {
+            name: holder.member.name.clone(),
+            keys_before: holder.before.count(),
+            keys_after: holder.after.count(),
+            memory_bytes_before: holder.before.bytes(),
+            memory_bytes_after: holder.after.bytes(),
+        };
+        SlotPlan {
+            slots: self.map.moves_to(self.goal).map(|span| span.slots().len() as u64).sum(),
+            new_groups: 0,
+            before: self.holders_of(self.map),
+            after: self.holders_of(self.goal),
+            members: self.members.iter().map(describe).collect(),
+            cross_slot: self.cross_slot_requests(),
+        }
+    }
+
+    /// The keys of a group. `slots` has the number of slots of each group.
+    fn keys_of(&self, id: u32, slots: &BTreeMap<u32, u64>) -> Keys {
+        let replicas = self.polled.iter().filter_map(|member| member.cache.as_ref()?.replicas.get(&id));
+        // A replica that is new or behind has fewer keys.
+        let durable = replicas.copied().max_by_key(|size| size.bytes).unwrap_or_default();
+
+        // A member reports the memory class of all groups that it leads together.
+        let leader_of = |id| self.group(id).and_then(|group| group.leader.as_deref());
+        let survey = leader_of(id).and_then(|name| self.poll_of(name)?.cache.as_ref());
+        let led = slots.iter().filter(|(other, _)| leader_of(**other) == leader_of(id)).map(|(_, count)| count).sum();
+        let own = slots.get(&id).copied().unwrap_or(0);
+        Keys { durable, memory_class: survey.map(|survey| part(survey.memory_class, own, led)).unwrap_or_default() }
+    }
+
+    /// Adds `keys` to the members of a group, or subtracts them.
+    fn change(&mut self, id: u32, keys: Keys, operation: fn(u64, u64) -> u64) {
+        let Some(group) = self.group(id) else { return };
+        // A group that was just added has yet to elect its preferred leader.
+        let leader = group.leader.as_ref().or(voters_of(group).first());
+        for holder in self.members.iter_mut().filter(|holder| stores(holder.member, group)) {
+            let leads = Some(&holder.member.name) == leader;
+            let own = if leads { keys } else { Keys { memory_class: KeyspaceSize::default(), ..keys } };
+            holder.after = holder.after.combine(own, operation);
+            holder.peak_bytes = holder.peak_bytes.max(holder.after.bytes());
+            holder.peak_durable_bytes = holder.peak_durable_bytes.max(holder.after.durable.bytes);
+        }
+    }
+
+    fn shortage_of(&self, holder: &Holder<'_>) -> Option<String> {
+        let Holder { member, before, after, peak_bytes, peak_durable_bytes } = holder;
+        let polled = self.poll_of(&member.name);
+
+        let maxmemory = polled.and_then(|polled| Some(polled.cache.as_ref()?.maxmemory)).unwrap_or(0);
+        for (before, after) in [(before.durable, after.durable), (before.memory_class, after.memory_class)] {
+            // A member that is above its limit may still give keys away.
+            if maxmemory > 0 && after.bytes > maxmemory.max(before.bytes) {
+                let [needed, limit] = [after.bytes, maxmemory].map(size);
+                return Some(format!("they need {needed}, but its maxmemory is {limit}; raise that, or delete keys"));
+            }
+        }
+
+        let memory_bytes = peak_bytes - before.bytes();
+        if let Some(spare) = member.spare_memory_bytes.filter(|spare| memory_bytes > *spare) {
+            let [needed, spare] = [memory_bytes, spare].map(size);
+            return Some(format!(
+                "they need {needed} more memory, but it can spare {spare}; raise its --memory-budget, or delete keys"
+            ));
+        }
+
+        // A key that arrives is written to the log and to the state file.
+        let disk_bytes = 2 * (peak_durable_bytes - before.durable.bytes);
+        // A file system that does not report its size has 0 here.
+        let free = polled?.disk_free_bytes.filter(|free| (1..disk_bytes).contains(free))?;
+        Some(format!("they need {} of disk space, but it has {} free; free some space", size(disk_bytes), size(free)))
+    }
+
+    fn holders_of(&self, map: &SlotMap) -> SlotHolders {
+        let ids = Vec::from_iter(slots_by_group(map).into_keys());
+        let groups = Vec::from_iter(ids.iter().filter_map(|id| self.group(*id)));
+        let has_keys = |holder: &&Holder<'_>| groups.iter().any(|group| stores(holder.member, group));
+        let voters_min = groups.iter().map(|group| voters_of(group).len()).min().unwrap_or(0);
+        SlotHolders {
+            groups: ids,
+            members: self.members.iter().filter(has_keys).count(),
+            failures_tolerated: voters_min.saturating_sub(1) / 2,
+        }
+    }
+
+    fn cross_slot_requests(&self) -> CrossSlotRequests {
+        let surveys = self.polled.iter().filter_map(|member| member.cache.as_ref());
+        let examples = BTreeSet::from_iter(surveys.clone().flat_map(|survey| &survey.cross_slot_examples));
+        let names = self.members.iter().map(|holder| &holder.member.name);
+        let is_silent = |name: &&String| self.poll_of(name).is_none_or(|polled| polled.cache.is_none());
+        CrossSlotRequests {
+            requests: surveys.map(|survey| survey.cross_slot_requests).fold(0, u64::saturating_add),
+            examples: examples.into_iter().take(EXAMPLES_MAX).cloned().collect(),
+            since_ms: self.polled.iter().filter_map(|member| member.started_at_ms).max().unwrap_or(0),
+            unreachable: names.filter(is_silent).cloned().collect(),
+        }
+    }
+
+    fn group(&self, id: u32) -> Option<&'a Group> {
+        self.groups.groups.iter().find(|group| group.group == id)
+    }
+
+    fn poll_of(&self, name: &str) -> Option<&'a Member> {
+        self.polled.iter().find(|member| member.name == name)
+    }
+}
+
+impl<'a> Holder<'a> {
+    fn new(member: &'a MemberLoad) -> Self {
+        Self { member, before: Keys::default(), after: Keys::default(), peak_bytes: 0, peak_durable_bytes: 0 }
+    }
+}
+
+impl Keys {
+    const fn count(self) -> u64 {
+        self.durable.keys.saturating_add(self.memory_class.keys)
+    }
+
+    const fn bytes(self) -> u64 {
+        self.durable.bytes.saturating_add(self.memory_class.bytes)
+    }
+
+    fn part(self, slots: u64, of_slots: u64) -> Self {
+        Self { durable: part(self.durable, slots, of_slots), memory_class: part(self.memory_class, slots, of_slots) }
+    }
+
+    fn combine(self, other: Self, operation: fn(u64, u64) -> u64) -> Self {
+        let combine = |own: KeyspaceSize, other: KeyspaceSize| KeyspaceSize {
+            keys: operation(own.keys, other.keys),
+            bytes: operation(own.bytes, other.bytes),
+        };
+        Self {
+            durable: combine(self.durable, other.durable),
+            memory_class: combine(self.memory_class, other.memory_class),
+        }
+    }
+}
+
+/// Adds `count` data groups to a cluster that has none, evenly over its members. The planner also considers their zones.
+pub(super) fn assume_data_groups(groups: &mut Groups, count: u32) {
+    let staying = groups.members.iter().filter(|member| member.is_started && !member.is_leaving);
+    let names = Vec::from_iter(staying.map(|member| member.name.clone()));
+    for n in 0..count {
+        let voters = names.iter().cycle().skip(n as usize).take(DATA_VOTERS.min(names.len())).cloned().collect();
+        groups.groups.push(Group { group: FIRST_DATA_GROUP.0 + n, is_data: true, voters, ..Group::default() });
+    }
+}
+
+fn slots_by_group(map: &SlotMap) -> BTreeMap<u32, u64> {
+    let mut slots = BTreeMap::new();
+    for span in map.spans() {
+        *slots.entry(span.group().0).or_default() += span.slots().len() as u64;
+    }
+    slots
+}
+
+/// The voters of a group, after its replica move if it has one.
+fn voters_of(group: &Group) -> &[String] {
+    group.target.as_ref().unwrap_or(&group.voters)
+}
+
+fn stores(member: &MemberLoad, group: &Group) -> bool {
+    group.group == 0 || voters_of(group).contains(&member.name)
+}
+
+/// The keys in some of the slots that have `all` of them.
+fn part(all: KeyspaceSize, slots: u64, of_slots: u64) -> KeyspaceSize {
+    let scale = |amount: u64| (u128::from(amount) * u128::from(slots) / u128::from(of_slots.max(1))) as u64;
+    KeyspaceSize { keys: scale(all.keys), bytes: scale(all.bytes) }
+}
+
+const EXAMPLES_MAX: usize = 6;
+
+#[cfg(test)]
+mod tests {
+    use triune_cache::partition::Span;
+    use triune_cache::service::Survey;
+    use triune_transport::GroupId;
+
+    use super::*;
+
+    /// Six members, of which five vote in group 0, and two data groups: on m0 to m2, and on m3 to m5.
+    struct Cluster {
+        groups: Groups,
+        polled: Vec<Member>,
+    }
+
+    impl Cluster {
+        /// Each group with slots in `map` has a durable key of 1 KiB in each of them.
+        fn new(map: &SlotMap) -> Self {
+            let name = |n: usize| format!("m{n}");
+            let group = |group, voters: std::ops::Range<usize>| Group {
+                group,
+                leader: Some(name(voters.start)),
+                voters: voters.map(name).collect(),
+                ..Group::default()
+            };
+            let member = |n| MemberLoad { name: name(n), is_started: true, ..MemberLoad::default() };
+            let groups = Groups {
+                groups: vec![group(0, 0..5), group(2000, 0..3), group(2001, 3..6)],
+                members: (0..6).map(member).collect(),
+                ..Groups::default()
+            };
+            let slots = slots_by_group(map);
+            let poll = |member: &MemberLoad| {
+                let hosted = groups.groups.iter().filter(|group| stores(member, group));
+                let replicas = hosted.map(|it| (it.group, kib(slots.get(&it.group).copied().unwrap_or(0)))).collect();
+                let cache = Some(Survey { replicas, ..Survey::default() });
+                Member { name: member.name.clone(), cache, ..Member::default() }
+            };
+            Self { polled: groups.members.iter().map(poll).collect(), groups }
+        }
+
+        fn survey(&mut self, n: usize) -> &mut Survey {
+            self.polled[n].cache.as_mut().unwrap()
+        }
+
+        fn plan(&self, map: &SlotMap, goal: &SlotMap) -> SlotPlan {
+            Migration::new(&self.groups, &self.polled, map, goal).plan()
+        }
+
+        fn rejection(&self, map: &SlotMap, goal: &SlotMap) -> String {
+            Migration::new(&self.groups, &self.polled, map, goal).check_space().err().unwrap_or_default()
+        }
+    }
+
+    const fn kib(keys: u64) -> KeyspaceSize {
+        KeyspaceSize { keys, bytes: keys << 10 }
+    }
+
+    fn gathered() -> SlotMap {
+        SlotMap::default()
+    }
+
+    fn halves() -> SlotMap {
+        gathered().with(Span::new(0..=8191, GroupId(2000))).with(Span::new(8192..=16383, GroupId(2001)))
+    }
+
+    #[test]
+    fn a_spread_over_six_members_halves_the_keys_of_each_and_tolerates_one_failure_less() {
+        let plan = Cluster::new(&gathered()).plan(&gathered(), &halves());
+        assert_eq!(plan.slots, 16384);
+        assert!(plan.members.iter().map(|it| (it.keys_before, it.keys_after)).eq([(16384, 8192); 6]));
+        assert!(plan.members.iter().map(|it| it.memory_bytes_after).eq([8 << 20; 6]));
+        assert_eq!((plan.before.groups, plan.before.members, plan.before.failures_tolerated), (vec![0], 6, 2));
+        assert_eq!((plan.after.groups, plan.after.members, plan.after.failures_tolerated), (vec![2000, 2001], 6, 1));
+    }
+
+    #[test]
+    fn a_gather_must_fit_into_the_maxmemory_of_a_learner_too() {
+        let mut cluster = Cluster::new(&halves());
+        cluster.survey(5).maxmemory = 16 << 20;
+        assert_eq!(cluster.rejection(&halves(), &gathered()), "");
+        cluster.survey(5).maxmemory = 12 << 20;
+        let rejection = cluster.rejection(&halves(), &gathered());
+        assert!(rejection.contains("on m5: they need 16 MiB, but its maxmemory is 12 MiB"), "{rejection}");
+    }
+
+    #[test]
+    fn a_member_above_its_maxmemory_can_give_keys_away() {
+        let mut cluster = Cluster::new(&gathered());
+        cluster.survey(0).maxmemory = 1 << 20;
+        assert_eq!(cluster.rejection(&gathered(), &halves()), "");
+    }
+
+    #[test]
+    fn a_member_needs_memory_for_a_range_that_is_in_both_of_its_groups() {
+        let mut cluster = Cluster::new(&gathered());
+        // The second half reaches m3 only after it has dropped the first.
+        cluster.groups.members[3].spare_memory_bytes = Some(0);
+        cluster.groups.members[0].spare_memory_bytes = Some(8 << 20);
+        assert_eq!(cluster.rejection(&gathered(), &halves()), "");
+        cluster.groups.members[0].spare_memory_bytes = Some(7 << 20);
+        let rejection = cluster.rejection(&gathered(), &halves());
+        assert!(rejection.contains("on m0: they need 8 MiB more memory, but it can spare 7 MiB"), "{rejection}");
+    }
+
+    #[test]
+    fn only_the_target_of_a_move_needs_disk_space() {
+        let goal = halves().with(Span::new(0..=1023, GroupId(2001)));
+        let mut cluster = Cluster::new(&halves());
+        cluster.polled[0].disk_free_bytes = Some(1);
+        cluster.polled[4].disk_free_bytes = Some(2 << 20);
+        assert_eq!(cluster.rejection(&halves(), &goal), "");
+        cluster.polled[4].disk_free_bytes = Some(1 << 20);
+        assert!(cluster.rejection(&halves(), &goal).contains("on m4: they need 2 MiB of disk space"));
+    }
+
+    #[test]
+    fn the_memory_class_moves_between_the_leaders() {
+        let mut cluster = Cluster::new(&halves());
+        cluster.survey(3).memory_class = kib(20_000);
+        let plan = cluster.plan(&halves(), &gathered());
+        assert!(plan.members.iter().map(|it| it.keys_after).eq([36384, 16384, 16384, 16384, 16384, 16384]));
+        cluster.survey(0).maxmemory = 16 << 20;
+        assert!(cluster.rejection(&halves(), &gathered()).contains("on m0: they need 19 MiB"));
+    }
+
+    #[test]
+    fn groups_that_are_yet_to_be_added_are_assumed_to_be_even() {
+        let mut cluster = Cluster::new(&gathered());
+        cluster.groups.groups.truncate(1);
+        assume_data_groups(&mut cluster.groups, 24);
+        let ids = Vec::from_iter(cluster.groups.data().map(|group| GroupId(group.group)));
+        let plan = cluster.plan(&gathered(), &gathered().spread(&ids));
+        assert!(plan.members.iter().all(|member| member.keys_after.abs_diff(8192) < 12), "{plan:?}");
+    }
+
+    #[test]
+    fn cross_slot_requests_are_summed_over_the_members_that_respond() {
+        let mut cluster = Cluster::new(&gathered());
+        for (n, examples) in [(0, ["mget", "del"]), (1, ["mget", "eval"])] {
+            cluster.survey(n).cross_slot_requests = 5;
+            cluster.survey(n).cross_slot_examples = examples.map(str::to_owned).into();
+            cluster.polled[n].started_at_ms = Some(100 + n as u64);
+        }
+        cluster.polled[2].cache = None;
+        let seen = cluster.plan(&gathered(), &halves()).cross_slot;
+        assert_eq!((seen.requests, seen.since_ms), (10, 101));
+        assert_eq!(seen.examples, ["del", "eval", "mget"]);
+        assert_eq!(seen.unreachable, ["m2"]);
+    }
+}

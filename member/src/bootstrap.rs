@@ -532,12 +532,10 @@ mod tests {
     }
 
     #[test]
-    fn a_member_with_another_number_of_groups_is_rejected() {
-        let with = |groups, identity| state(Identity { groups, ..identity });
-        let mut mine = with(2, blank("m0", 11));
-        let differs = BootstrapError::GroupsDiffer { peer: "m1".to_owned(), theirs: 1, mine: 2 };
-        assert_eq!(mine.receive(with(1, blank("m1", 12)).announcement()), Err(differs));
-        assert_eq!(mine.receive(with(2, blank("m1", 12)).announcement()), Ok(()));
+    fn a_member_with_several_global_groups_is_rejected() {
+        let old = state(Identity { groups: 2, ..blank("m1", 12) });
+        let rejection = BootstrapError::GlobalGroups { peer: "m1".to_owned(), groups: 2 };
+        assert_eq!(state(blank("m0", 11)).receive(old.announcement()), Err(rejection));
     }
 
     #[test]

@@ -561,7 +561,7 @@ async fn a_member_without_a_replica_uses_the_others() {
     until(async || {
         let _is_retried = admin.execute(Call::AddDataGroups { total: 1 }).await;
         let layout = requests::layout().linearizable().send(&admin).await;
-        layout.ok().flatten().is_some_and(|layout| layout.data_count == 1)
+        layout.is_ok_and(|layout| layout.data_count == 1)
     })
     .await;
     let topologies = Vec::from_iter((0..4).map(|index| cluster.member_client(index).topology()));

@@ -2,7 +2,7 @@
 
 # The number of members: 1 to 128. Change it with `helm upgrade`, which also adds and removes the members.
 replicas: 3
-# Data groups keep the records of new topics on three members each. Plan 8 for every 3 members. They are never removed.
+# Data groups keep new topics and cache slots on three members each. Plan 8 for every 3 members. They are never removed.
 dataGroups: 0
 # Requires a different node for each member. Otherwise that is only preferred.
 separateNodes: false

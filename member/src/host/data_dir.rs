@@ -556,10 +556,21 @@ mod tests {
     }
 
     #[test]
+    fn a_directory_with_several_global_groups_is_rejected() {
+        let dir = Dir::new("global-groups");
+        let config = dir.config("m0", LIST);
+        let disk = open_disk(&config).unwrap();
+        let Ok(new) = identity(&*disk, &config) else { panic!("a blank directory gets an identity") };
+        Identity { groups: 3, ..new }.save(&*disk).unwrap();
+        let message = rejection(identity(&*disk, &config).unwrap_err());
+        assert!(message.contains("--groups 3") && message.contains("take a backup"), "{message}");
+    }
+
+    #[test]
     fn a_plain_store_may_be_missing_only_if_it_has_no_rows() {
         use triune_storage::{StoreBatch, Table};
 
-        for group in [FIRST_GROUP, GroupId(1)] {
+        for group in [FIRST_GROUP, crate::ids::FIRST_DATA_GROUP] {
             let dir = Dir::new("stores");
             let disk = open_disk(&dir.config("m0", LIST)).unwrap();
             let stores = StoreList::default();
@@ -567,7 +578,7 @@ mod tests {
             recorded.stores.push(1_003);
             for value in [Some(bytes::Bytes::from("v")), None] {
                 let batch = StoreBatch { ops: vec![(Table(203), "k".into(), value.clone())] };
-                StateFiles::open(&disk, &stores, 2).unwrap().get(group).commit(batch).unwrap();
+                StateFiles::open(&disk, &stores).unwrap().rows(group).unwrap().commit(batch).unwrap();
                 assert_eq!(record_stores(&disk, &mut recorded, &stores).is_ok(), value.is_none());
             }
             assert_eq!(recorded.stores, stores.ids());

@@ -214,7 +214,8 @@ mod tests {
     #[test]
     fn neither_restarts_nor_a_full_disk_make_a_member_skip_its_purge() {
         let disk = MemDisk::new();
-        let files = StateFiles::open(&(Arc::new(disk.clone()) as _), &StoreList::default(), 2).unwrap();
+        let mut files = StateFiles::open(&(Arc::new(disk.clone()) as _), &StoreList::default()).unwrap();
+        files.add(crate::ids::FIRST_DATA_GROUP).unwrap();
         assert!(!purge(&mut Purger::new(&disk, INTERVAL, 0), &files, 17_000));
 
         let mut restarted = Purger::new(&disk, INTERVAL, 30_000);

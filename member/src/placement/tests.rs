@@ -242,12 +242,12 @@ fn a_move_to_a_lost_member_goes_elsewhere() {
 #[test]
 fn a_replica_that_returns_has_a_new_id_only_if_it_may_have_been_erased() {
     let (mut row, disk) = (Row::with_initial_voters(vec![1, 2, 3]), NodeId(3));
-    row.retarget(FIRST_DATA_GROUP, vec![1, 2, 4], 10);
-    row.retarget(FIRST_DATA_GROUP, vec![1, 2, 3], 11);
+    row.retarget(vec![1, 2, 4], 10);
+    row.retarget(vec![1, 2, 3], 11);
     assert_eq!(row.replica_id(disk), Some(disk));
     assert!(row.names(NodeId(4)), "it may have become a voter");
-    row.retarget(FIRST_DATA_GROUP, vec![1, 2, 4], 12);
+    row.retarget(vec![1, 2, 4], 12);
     row.end_move();
-    row.retarget(FIRST_DATA_GROUP, vec![1, 2, 3], 13);
+    row.retarget(vec![1, 2, 3], 13);
     assert!(row.replica_id(disk).is_some_and(|id| id != disk));
 }

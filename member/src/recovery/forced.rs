@@ -439,14 +439,11 @@ mod tests {
     use triune_consensus::paxos::Paxos;
     use triune_consensus::raft::Raft;
     use triune_consensus::zab::Zab;
-    use triune_consensus::{
-        Config, Effect, Effects, Input, Position, Proposal, ProposalId, Protocol, SnapshotDescriptor,
-    };
-    use triune_storage::{Fate, MemDisk, OpenMode};
+    use triune_consensus::{Config, Effect, Effects, Input, Proposal, ProposalId, Protocol};
+    use triune_storage::{Fate, MemDisk, OpenMode, RecoveredStream};
     use triune_transport::Nanos;
 
     use super::*;
-    use crate::format::applied_state::AppliedState;
 
     const IDS: Forcing = Forcing { disk: 0x77, cluster: 0x99 };
 
@@ -463,11 +460,10 @@ mod tests {
 
     /// The directory of m1, one of three, that holds `ENTRIES` entries of its leader.
     fn survivor() -> MemDisk {
-        survivor_with::<Raft>(&[FIRST_GROUP])
+        survivor_with::<Raft>()
     }
 
-    /// The same with these groups, each with as many entries.
-    fn survivor_with<P: Protocol>(groups: &[GroupId]) -> MemDisk {
+    fn survivor_with<P: Protocol>() -> MemDisk {
         let disk = MemDisk::new();
         let listed =
             [("m1", 1), ("m2", 2), ("m3", 3)].map(|(name, disk)| ListedMember { name: name.to_owned(), disk }).to_vec();
@@ -476,27 +472,25 @@ mod tests {
         identity.save(&disk).unwrap();
         let config = WalConfig { segment_bytes: 64 << 10, salt: 1, ..WalConfig::default() };
         let (mut wal, _) = Wal::open(Arc::new(disk.clone()), layout::WAL, config).unwrap();
-        for group in groups {
-            // A cluster of one writes a log whose entries and hard state belong together.
-            let formed = Some(Configuration::of([NodeId(1)]));
-            let from = Recovered { formed, ..Recovered::default() };
-            let mut replica = P::recover(Config::new(*group, NodeId(1), 3), Nanos::ZERO, from).unwrap();
-            let proposal = |n| Proposal { id: ProposalId(n), head: vec![7; 100].into(), sections: Vec::new() };
-            let mut out = Effects::default();
-            for n in 0..ENTRIES {
-                replica.step(Nanos::from_secs(n), Input::Timeout, &mut out);
-                replica.step(Nanos::from_secs(n), Input::Propose(vec![proposal(n)]), &mut out);
-                let batches: Vec<_> =
-                    out.drain().filter_map(|e| if let Effect::Persist(b) = e { Some(b) } else { None }).collect();
-                if let Some(last) = batches.last() {
-                    let seq = last.seq;
-                    wal.append(&batches).unwrap();
-                    wal.sync().unwrap();
-                    replica.step(Nanos::from_secs(n), Input::Persisted(seq), &mut out);
-                }
+        // A cluster of one writes a log whose entries and hard state belong together.
+        let formed = Some(Configuration::of([NodeId(1)]));
+        let from = Recovered { formed, ..Recovered::default() };
+        let mut replica = P::recover(Config::new(FIRST_GROUP, NodeId(1), 3), Nanos::ZERO, from).unwrap();
+        let proposal = |n| Proposal { id: ProposalId(n), head: vec![7; 100].into(), sections: Vec::new() };
+        let mut out = Effects::default();
+        for n in 0..ENTRIES {
+            replica.step(Nanos::from_secs(n), Input::Timeout, &mut out);
+            replica.step(Nanos::from_secs(n), Input::Propose(vec![proposal(n)]), &mut out);
+            let batches: Vec<_> =
+                out.drain().filter_map(|e| if let Effect::Persist(b) = e { Some(b) } else { None }).collect();
+            if let Some(last) = batches.last() {
+                let seq = last.seq;
+                wal.append(&batches).unwrap();
+                wal.sync().unwrap();
+                replica.step(Nanos::from_secs(n), Input::Persisted(seq), &mut out);
             }
-            assert!(replica.view().last.index.0 >= ENTRIES - 2);
         }
+        assert!(replica.view().last.index.0 >= ENTRIES - 2);
         drop(wal);
         disk
     }
@@ -529,7 +523,7 @@ mod tests {
     }
 
     fn survivor_goes_on<P: Protocol>() {
-        let disk = survivor_with::<P>(&[FIRST_GROUP]);
+        let disk = survivor_with::<P>();
         let before = log_of(&disk);
         let report = force(&dyn_disk(&disk), Some("m1"), IDS, false).unwrap();
         let text = report.to_string();
@@ -545,25 +539,13 @@ mod tests {
     }
 
     #[test]
-    fn every_group_is_forced_from_its_own_state() {
-        let disk = survivor_with::<Raft>(&[FIRST_GROUP, GroupId(1), GroupId(2)]);
-        let descriptor = SnapshotDescriptor { position: Position::new(1, 20), ..SnapshotDescriptor::default() };
-        disk.create_dir_all(layout::GROUPS).unwrap();
-        let shared: Arc<dyn triune_storage::OrderedStore> =
-            crate::state_files::open_rows(&dyn_disk(&disk), &StoreList::default(), layout::SHARED_STATE).unwrap();
-        let row =
-            AppliedState { position: descriptor.position, config: descriptor.config.into(), ..AppliedState::default() }
-                .row();
-        crate::format::shared::commit(&shared, &[(GroupId(2), triune_storage::StoreBatch { ops: vec![row] })]).unwrap();
-        drop(shared);
-        let identity = Identity::load(&*dyn_disk(&disk)).unwrap().unwrap();
-        let found =
-            force_log(&dyn_disk(&disk), &StoreList::default(), &identity, NodeId(IDS.disk), false, |_| Ok(())).unwrap();
-        let commits: Vec<u64> = found.groups.iter().map(|(_, forced)| forced.commit.0).collect();
-        assert_eq!(commits.len(), 3);
-        assert!(commits[1] < 20 && commits[2] == 20, "{commits:?}");
-        let own = layout::group_state(1);
-        assert!(disk.open(&own, OpenMode::Read).is_err(), "they have no files of their own");
+    fn a_directory_with_several_global_groups_is_rejected_unchanged() {
+        let disk = survivor();
+        let old = Identity { groups: 3, ..Identity::load(&disk).unwrap().unwrap() };
+        old.save(&disk).unwrap();
+        let message = force(&dyn_disk(&disk), None, IDS, false).unwrap_err().to_string();
+        assert!(message.contains("--groups 3") && message.contains("take a backup"), "{message}");
+        assert_eq!(Identity::load(&disk).unwrap(), Some(old));
     }
 
     #[test]

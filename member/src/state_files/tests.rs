@@ -90,10 +90,19 @@ pub(crate) fn chunk(topic: u64, bytes: usize) -> (Table, Bytes, Option<Bytes>) {
     (RECORDS, Bytes::copy_from_slice(&topic.to_be_bytes()), (bytes > 0).then(|| vec![7; bytes].into()))
 }
 
+/// Opens the groups 1 to `count` in the shared `file`.
+fn data_groups(disk: &Arc<dyn Disk>, file: Arc<dyn OrderedStore>, count: u32) -> GroupStores {
+    let mut groups = GroupStores::new(file);
+    for group in 1..=count {
+        groups.add(disk, &list(), GroupId(group)).unwrap();
+    }
+    groups
+}
+
 #[test]
 fn the_file_of_a_single_group_survives_a_power_loss() {
     let disk = Arc::new(MemDisk::new());
-    let _files = StateFiles::open(&(disk.clone() as Arc<dyn Disk>), &StoreList::default(), 1).unwrap();
+    let _files = StateFiles::open(&(disk.clone() as Arc<dyn Disk>), &StoreList::default()).unwrap();
     let after = disk.power_loss(&mut |_| Fate::Lost);
     after.open(&layout::group_state(FIRST_GROUP.0), OpenMode::Read).unwrap();
 }
@@ -101,9 +110,9 @@ fn the_file_of_a_single_group_survives_a_power_loss() {
 #[test]
 fn another_group_has_its_own_segments_through_imports_and_restarts() {
     let disk: Arc<dyn Disk> = Arc::new(MemDisk::new());
-    drop(StateFiles::open(&disk, &list(), 1).unwrap());
+    drop(StateFiles::open(&disk, &list()).unwrap());
     let file = open_rows(&disk, &list(), layout::SHARED_STATE).unwrap();
-    let mut groups = GroupStores::open(&disk, &list(), file.clone(), 3).unwrap();
+    let mut groups = data_groups(&disk, file.clone(), 2);
     let batch = |bytes| StoreBatch { ops: vec![chunk(0, bytes)] };
     groups.commit(&[(GroupId(1), batch(10)), (GroupId(2), batch(20))]).unwrap();
     for bytes in [11, 12] {
@@ -115,7 +124,7 @@ fn another_group_has_its_own_segments_through_imports_and_restarts() {
     interrupted.file.commit(batch(21)).unwrap();
     groups.abandon(GroupId(2), &interrupted).unwrap();
     assert_eq!(["mq/1", "mq/2"].map(|dir| disk.list(dir).unwrap().len()), [1, 1]);
-    let groups = GroupStores::open(&disk, &list(), file, 3).unwrap();
+    let groups = data_groups(&disk, file, 2);
     assert!(groups.iter().map(|(_, store)| store.get(RECORDS, &[0; 8]).unwrap().unwrap().len()).eq([12, 20]));
 }
 
@@ -140,7 +149,7 @@ impl OrderedStore for Counted {
 fn groups_share_one_commit_and_on_a_full_disk_each_gets_its_own() {
     let memory = MemDisk::new();
     let file = Arc::new(Counted::default());
-    let groups = GroupStores::open(&(Arc::new(memory.clone()) as _), &list(), file.clone(), 4).unwrap();
+    let groups = data_groups(&(Arc::new(memory.clone()) as _), file.clone(), 3);
     let flush = |sizes: [usize; 3]| {
         let batches =
             (1..).zip(sizes).map(|(group, bytes)| (GroupId(group), StoreBatch { ops: vec![chunk(0, bytes)] }));

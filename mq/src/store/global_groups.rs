@@ -129,3 +129,127 @@ impl<'a> Loaded<'a> {
         Ok(self.group.rows.commit(batch)?)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use triune_storage::MemStore;
+    use triune_transport::GroupId;
+
+    use super::*;
+    use crate::consumer_group::{self, ConsumerGroupReply};
+    use crate::transaction::{self, Action, Producer, Sender, TransactionReply};
+    use crate::wire::{OffsetFetchRequest, TopicPartitions};
+    use crate::{Append, Batch, CommitOffset, Fetch, FetchPartition, NewTopic, Plan, RawRecord, Sequence, Txn};
+
+    /// Three global groups. Partition n of the topic `t` is in group n.
+    fn global_groups() -> Vec<RestoredGroup> {
+        let blank = |id| RestoredGroup { id: GroupId(id), rows: Arc::new(MemStore::new()), time: Default::default() };
+        let groups = Vec::from_iter((0..3).map(blank));
+        change(&groups[0], |store| {
+            store.queue.shard(3, 0);
+            store.queue.create_topic(&NewTopic::new("t", 3), 0).unwrap();
+        });
+        deliver_from_first(&groups);
+        groups
+    }
+
+    fn change<R>(group: &RestoredGroup, change: impl FnOnce(&mut MqStore) -> R) -> R {
+        let mut loaded = Loaded::new(group).unwrap();
+        let result = change(&mut loaded.store);
+        loaded.flush().unwrap();
+        result
+    }
+
+    fn transact<R>(
+        group: &RestoredGroup,
+        step: impl FnOnce(&mut transaction::Coordinator, &mut LocalState<'_>) -> R,
+    ) -> R {
+        change(group, |MqStore { queue, consumer_groups, transactions, .. }| {
+            let mut local = LocalState { queue, consumer_groups: &mut consumer_groups.coordinator, stamp_ms: 1 };
+            step(&mut transactions.coordinator, &mut local)
+        })
+    }
+
+    fn deliver_from_first(groups: &[RestoredGroup]) {
+        let first = Loaded::new(&groups[0]).unwrap();
+        for group in &groups[1..] {
+            let mut receiver = Loaded::new(group).unwrap();
+            receiver.receive_from(&first);
+            receiver.flush().unwrap();
+        }
+    }
+
+    fn act(group: &RestoredGroup, producer: Producer, action: Action) -> TransactionReply {
+        let op = transaction::Op { transactional_id: "id".into(), producer, v2: false, action };
+        transact(group, |coordinator, local| coordinator.apply(local, &op))
+    }
+
+    /// Returns the producer of a transaction that group 1 coordinates. It has one record, in group 2.
+    fn begin_in_group_1(groups: &[RestoredGroup]) -> Producer {
+        let reply = act(&groups[0], Producer::default(), Action::Init { timeout_ms: 60_000 });
+        let TransactionReply::Producer(producer) = reply else { panic!("{reply:?}") };
+        let partitions = vec![TopicPartitions { name: "t".into(), partitions: vec![2] }];
+        act(&groups[0], producer, Action::AddPartitions(partitions));
+        deliver_from_first(groups);
+
+        let sequence = Sequence { producer_id: producer.id, epoch: producer.epoch, first: 0 };
+        let batch = Batch::build_transactional(&[RawRecord::default()], sequence);
+        let sender = Sender { transactional_id: "id".into(), v2: false };
+        let append = Append { topic: "t".into(), partition: 2, batch };
+        transact(&groups[2], |coordinator, local| coordinator.append(local, &sender, &append)).unwrap();
+
+        for (key, value) in Loaded::new(&groups[0]).unwrap().rows(tables::TRANSACTIONS).unwrap() {
+            groups[0].rows.commit(StoreBatch { ops: vec![(tables::TRANSACTIONS, key.clone(), None)] }).unwrap();
+            groups[1].rows.commit(StoreBatch { ops: vec![(tables::TRANSACTIONS, key, Some(value))] }).unwrap();
+        }
+        producer
+    }
+
+    #[test]
+    fn the_committed_offsets_of_all_groups_move_to_group_0() {
+        let groups = global_groups();
+        let mut first = Loaded::new(&groups[0]).unwrap();
+        // Each commit is the first in its group, so all have the same position.
+        for (group, offset) in groups.iter().zip(0..) {
+            let commit = CommitOffset { consumer_group: format!("g{offset}"), topic: "t".into(), partition: 0, offset };
+            let txn = Txn { success: vec![commit.into()], ..Txn::default() };
+            change(group, |store| {
+                first.store.queue.execute_txn(&mut store.consumer_groups.coordinator, &txn, true, 1, 0)
+            });
+        }
+
+        convert(&groups).unwrap();
+
+        let first = Loaded::new(&groups[0]).unwrap();
+        for offset in 0..3 {
+            let request = OffsetFetchRequest { group_id: format!("g{offset}"), topics: None, ..Default::default() };
+            let reply = first.store.consumer_groups.coordinator.read(consumer_group::Query::Offsets(request));
+            let ConsumerGroupReply::Offsets(topics) = reply else { panic!("{reply:?}") };
+            assert_eq!(topics[0].partitions[0].committed_offset, offset);
+        }
+        for group in &groups[1..] {
+            assert_eq!(Loaded::new(group).unwrap().rows(tables::CONSUMER_GROUPS).unwrap(), []);
+        }
+    }
+
+    #[test]
+    fn an_open_transaction_is_aborted_and_its_id_moves_to_group_0() {
+        let groups = global_groups();
+        let old = begin_in_group_1(&groups);
+
+        convert(&groups).unwrap();
+
+        let partitions = vec![FetchPartition { topic: "t".into(), partition: 2, offset: 0, bytes_max: usize::MAX }];
+        let fetch = Fetch { partitions, bytes_max: usize::MAX, read_committed: true, ..Fetch::default() };
+        let fetched = change(&groups[2], |store| store.queue.fetch(&fetch).finish().remove(0).unwrap());
+        assert_eq!((fetched.high_watermark, fetched.aborted.len()), (2, 1), "a record and a marker");
+        let reply = act(&groups[0], Producer::default(), Action::Init { timeout_ms: 60_000 });
+        assert!(
+            matches!(reply, TransactionReply::Producer(new) if new.id == old.id && new.epoch > old.epoch),
+            "{reply:?}"
+        );
+        assert_eq!(Loaded::new(&groups[1]).unwrap().rows(tables::TRANSACTIONS).unwrap(), []);
+    }
+}

@@ -17,8 +17,9 @@ const PROTOCOLS: [ProtocolKind; 3] = [ProtocolKind::Raft, ProtocolKind::Paxos, P
 const STEP: Nanos = Nanos::from_millis(250);
 
 /// Three members whose leaders are spread, and the leader of group 0.
-fn cluster(protocol: ProtocolKind, groups: u32) -> (Cluster, usize) {
-    let mut c = Cluster::with_protocols(3, groups, MemberLimits::default(), 10_000, protocol.into());
+fn cluster(protocol: ProtocolKind, data_groups: u32) -> (Cluster, usize) {
+    let mut c =
+        Cluster::with_protocols(3, MemberLimits::default(), 10_000, protocol.into()).with_data_groups(data_groups);
     c.run_for(secs(6));
     let leader = c.leader().unwrap();
     (c, leader)
@@ -60,7 +61,7 @@ fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_whi
     for protocol in PROTOCOLS {
         let (mut c, degraded) = cluster(protocol, 6);
         let other = (degraded + 1) % 3;
-        assert_eq!(groups_led(&c, degraded), 2);
+        assert_eq!(groups_led(&c, degraded), 1 + 2);
         c.stuck_log = Some(degraded);
         let pending = c.ask(degraded, put("pending", "v"));
         c.run_for(Nanos::from_millis(1_600));
@@ -93,7 +94,7 @@ fn a_leader_whose_disk_hangs_hands_over_every_group_and_gets_none_back_for_a_whi
 #[ignore = "seconds: .ci/long has it"]
 fn a_preferred_leader_whose_disk_hangs_hands_over_its_data_groups() {
     for protocol in PROTOCOLS {
-        let mut c = placed(protocol, Shape { members: 4, zones: 0, global: 1, data: 4 });
+        let mut c = placed(protocol, Shape { members: 4, zones: 0, data: 4 });
         let degraded = c.leader().unwrap();
         assert!(groups_led(&c, degraded) > 1);
         c.stuck_log = Some(degraded);
@@ -128,7 +129,7 @@ fn watch_leader(c: &mut Cluster, n: usize, stream: u64) -> impl Fn(&Cluster) -> 
 #[test]
 fn a_follower_whose_disk_hangs_cancels_the_watches_that_require_a_leader() {
     for protocol in PROTOCOLS {
-        let (mut c, leader) = cluster(protocol, 1);
+        let (mut c, leader) = cluster(protocol, 0);
         let degraded = c.a_follower();
         let has_ended = watch_leader(&mut c, degraded, 1);
         c.stuck_log = Some(degraded);
@@ -148,7 +149,7 @@ fn a_follower_whose_disk_hangs_cancels_the_watches_that_require_a_leader() {
 fn only_the_member_that_is_cut_off_cancels_its_watches_within_three_seconds() {
     for protocol in PROTOCOLS {
         for offset in [0, 1] {
-            let (mut c, leader) = cluster(protocol, 1);
+            let (mut c, leader) = cluster(protocol, 0);
             let cut_off = (leader + offset) % 3;
             let watches = [0, 1, 2].map(|n| watch_leader(&mut c, n, 1));
             let id = c.nodes[cut_off].id;
@@ -161,7 +162,7 @@ fn only_the_member_that_is_cut_off_cancels_its_watches_within_three_seconds() {
 
 #[test]
 fn a_follower_that_is_only_behind_keeps_its_watches() {
-    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 0);
     let slow = c.a_follower();
     let has_ended = watch_leader(&mut c, slow, 1);
     c.sync_times.insert(slow, Nanos::from_millis(1_500));
@@ -172,7 +173,7 @@ fn a_follower_that_is_only_behind_keeps_its_watches() {
 
 #[test]
 fn a_leader_whose_transfer_fails_steps_down() {
-    let (mut c, degraded) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, degraded) = cluster(ProtocolKind::Raft, 0);
     c.stuck_log = Some(degraded);
     c.ask(degraded, put("k", "v"));
     c.mute = Some(triune_transport::Channel::Vote);
@@ -212,7 +213,7 @@ fn a_leader_whose_disk_is_very_slow_does_not_wait_for_the_copy_of_its_cache() {
 
 #[test]
 fn a_disk_that_hangs_is_found_soon_among_disks_that_are_not_fast() {
-    let (mut c, degraded) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, degraded) = cluster(ProtocolKind::Raft, 0);
     c.sync_times = (0..3).map(|n| (n, Nanos::from_millis(320))).collect();
     write_for(&mut c, degraded, secs(6));
     c.stuck_log = Some(degraded);
@@ -233,7 +234,7 @@ fn one_slow_sync_moves_no_leader() {
 
 #[test]
 fn a_leader_whose_entries_take_seconds_to_commit_is_not_slow() {
-    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 0);
     let before = terms(&c);
     c.log_delay = secs(2);
     write_for(&mut c, leader, secs(8));
@@ -262,7 +263,7 @@ fn a_leader_may_take_seconds_longer_for_one_entry_than_its_followers_but_not_for
 
 #[test]
 fn a_pause_of_all_members_makes_none_slow() {
-    let (mut c, _) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, _) = cluster(ProtocolKind::Raft, 0);
     c.now = c.now.after(Nanos::from_millis(1_200));
     c.run_for(secs(3));
     assert_eq!([0, 1, 2].map(|n| condition(&mut c, n)), [Condition::Healthy; 3]);
@@ -270,7 +271,7 @@ fn a_pause_of_all_members_makes_none_slow() {
 
 #[test]
 fn a_slow_leader_stays_if_the_others_need_it_for_a_quorum() {
-    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 0);
     c.stop((leader + 1) % 3);
     c.sync_times.insert(leader, Nanos::from_millis(800));
     write_for(&mut c, leader, secs(8));
@@ -283,7 +284,7 @@ fn a_slow_leader_stays_if_the_others_need_it_for_a_quorum() {
 #[ignore = "seconds: .ci/long has it"]
 fn a_leader_with_flapping_links_hands_over() {
     for protocol in PROTOCOLS {
-        let (mut c, degraded) = cluster(protocol, 1);
+        let (mut c, degraded) = cluster(protocol, 0);
         let id = c.nodes[degraded].id;
         for _ in 0..20 {
             c.cut = c.nodes.iter().flat_map(|node| [(id, node.id), (node.id, id)]).collect();
@@ -310,7 +311,7 @@ fn rarely_connect(c: &mut Cluster, degraded: usize) {
 #[test]
 fn a_leader_whose_links_rarely_work_is_replaced_within_three_seconds() {
     for protocol in PROTOCOLS {
-        let (mut c, degraded) = cluster(protocol, 1);
+        let (mut c, degraded) = cluster(protocol, 0);
         rarely_connect(&mut c, degraded);
         assert!((0..3).any(|n| n != degraded && groups_led(&c, n) == 1), "{protocol:?}");
     }
@@ -327,7 +328,7 @@ fn break_link(c: &mut Cluster, at: usize, peer: usize) {
 #[test]
 fn a_leader_whose_links_keep_breaking_is_replaced_within_two_seconds() {
     for protocol in PROTOCOLS {
-        let (mut c, degraded) = cluster(protocol, 1);
+        let (mut c, degraded) = cluster(protocol, 0);
         let [reporter, witness] = [1, 2].map(|offset| (degraded + offset) % 3);
         for step in 0..18 {
             break_link(&mut c, reporter, degraded);
@@ -344,7 +345,7 @@ fn a_leader_whose_links_keep_breaking_is_replaced_within_two_seconds() {
 #[test]
 fn a_leader_is_replaced_within_two_seconds_if_the_links_to_it_keep_breaking() {
     for protocol in PROTOCOLS {
-        let (mut c, degraded) = cluster(protocol, 1);
+        let (mut c, degraded) = cluster(protocol, 0);
         let [reporter, witness] = [1, 2].map(|offset| (degraded + offset) % 3);
         break_link(&mut c, degraded, witness);
         for _ in 0..20 {
@@ -358,7 +359,7 @@ fn a_leader_is_replaced_within_two_seconds_if_the_links_to_it_keep_breaking() {
 #[test]
 fn one_break_in_both_directions_evicts_no_leader() {
     for gap_ms in [0, 100, 200, 300, 400] {
-        let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+        let (mut c, leader) = cluster(ProtocolKind::Raft, 0);
         let before = terms(&c);
         let followers = [1, 2].map(|offset| (leader + offset) % 3);
         for follower in followers {
@@ -376,7 +377,7 @@ fn one_break_in_both_directions_evicts_no_leader() {
 #[test]
 fn neither_one_break_of_all_links_nor_a_follower_whose_links_keep_breaking_evicts_a_leader() {
     for protocol in PROTOCOLS {
-        let (mut c, leader) = cluster(protocol, 1);
+        let (mut c, leader) = cluster(protocol, 0);
         let [degraded, other] = [1, 2].map(|offset| (leader + offset) % 3);
         let before = terms(&c);
         break_link(&mut c, degraded, leader);
@@ -413,7 +414,7 @@ fn a_proxy_that_restarts_causes_no_election_in_a_group_with_memory_databases() {
     for protocol in PROTOCOLS {
         let outages_ms: &[u64] = if protocol == ProtocolKind::Paxos { &[400, 600] } else { &[400, 600, 850] };
         for &outage_ms in outages_ms {
-            let (mut c, leader) = cluster(protocol, 1);
+            let (mut c, leader) = cluster(protocol, 0);
             let before = terms(&c);
             // The outage begins shortly before a sample of the links, so that most samples fall into it.
             c.run_for(Nanos::from_millis(240));
@@ -445,7 +446,7 @@ fn a_crash_hint_causes_an_early_election_without_memory_databases() {
 #[test]
 fn a_member_with_a_full_disk_does_not_replace_an_evicted_leader() {
     for offset in [1, 2] {
-        let (mut c, degraded) = cluster(ProtocolKind::Zab, 1);
+        let (mut c, degraded) = cluster(ProtocolKind::Zab, 0);
         let [full, other] = [offset, 3 - offset].map(|offset| (degraded + offset) % 3);
         c.step(full, MachineInput::NoSpace);
         let epoch = terms(&c)[0];
@@ -474,7 +475,7 @@ fn a_follower_that_has_just_stopped_does_not_shield_a_leader_with_bad_links() {
 
 #[test]
 fn one_bad_link_evicts_no_leader() {
-    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 0);
     let before = terms(&c);
     let [a, b] = [leader, (leader + 1) % 3].map(|n| c.nodes[n].id);
     c.cut = [(a, b), (b, a)].into();
@@ -500,7 +501,7 @@ fn a_member_that_has_restarted_gets_no_group_for_a_while() {
 
 #[test]
 fn a_member_that_wins_an_election_just_after_its_restart_hands_over() {
-    let (mut c, returning) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, returning) = cluster(ProtocolKind::Raft, 0);
     let [a, b] = [1, 2].map(|offset| c.nodes[(returning + offset) % 3].id);
     // Only the member that returns reaches a quorum.
     c.cut = [(a, b), (b, a)].into();
@@ -519,7 +520,7 @@ fn a_member_that_wins_an_election_just_after_its_restart_hands_over() {
 #[test]
 fn a_lease_that_is_renewed_at_a_leader_whose_disk_hangs_lasts_and_another_expires() {
     for protocol in PROTOCOLS {
-        let (mut c, degraded) = cluster(protocol, 1);
+        let (mut c, degraded) = cluster(protocol, 0);
         let other = (degraded + 1) % 3;
         let [renewed, abandoned] = [(); 2].map(|()| grant(&mut c, degraded, 2));
         c.stuck_log = Some(degraded);
@@ -535,7 +536,7 @@ fn a_lease_that_is_renewed_at_a_leader_whose_disk_hangs_lasts_and_another_expire
 
 #[test]
 fn no_lease_expires_while_a_leader_that_cannot_hand_over_applies_nothing() {
-    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 0);
     let lease = grant(&mut c, leader, 2);
     // The others commit entries, but are too slow to take over.
     c.sync_times = (0..3).map(|n| (n, secs(2))).collect();
@@ -549,7 +550,7 @@ fn no_lease_expires_while_a_leader_that_cannot_hand_over_applies_nothing() {
 
 #[test]
 fn a_lease_without_renewals_expires_although_all_disks_are_slow() {
-    let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, leader) = cluster(ProtocolKind::Raft, 0);
     grant(&mut c, leader, 2);
     c.sync_times = (0..3).map(|n| (n, secs(1))).collect();
     write_for(&mut c, leader, secs(8));
@@ -571,7 +572,7 @@ fn a_pause_of_the_only_member_does_not_count_against_a_lease() {
 #[test]
 fn a_leader_that_resigns_prefers_a_member_that_has_not_just_started() {
     for offset in [1, 2] {
-        let (mut c, leader) = cluster(ProtocolKind::Raft, 1);
+        let (mut c, leader) = cluster(ProtocolKind::Raft, 0);
         let new = (leader + offset) % 3;
         c.stop(new);
         c.start(new);
@@ -585,7 +586,7 @@ fn a_leader_that_resigns_prefers_a_member_that_has_not_just_started() {
 #[test]
 #[ignore = "seconds: .ci/long has it"]
 fn the_leadership_does_not_rotate_if_leading_makes_a_member_slow() {
-    let (mut c, mut leader) = cluster(ProtocolKind::Raft, 1);
+    let (mut c, mut leader) = cluster(ProtocolKind::Raft, 0);
     let mut changes = 0;
     for _ in 0..28 {
         c.sync_times = [(leader, Nanos::from_millis(400))].into();

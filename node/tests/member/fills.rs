@@ -13,7 +13,7 @@ use crate::typed::{Reply, read_call};
 #[test]
 fn a_token_and_its_revocation_survive_a_failover_and_a_restart_of_all_members() {
     for protocol in ["raft", "paxos", "zab"] {
-        let c = &mut Cluster::with_protocols(3, 1, MemberLimits::default(), 10_000, protocol.parse().unwrap());
+        let c = &mut Cluster::with_protocols(3, MemberLimits::default(), 10_000, protocol.parse().unwrap());
         c.settle();
         let leader = c.leader().unwrap();
         let follower = c.a_follower();

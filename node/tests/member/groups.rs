@@ -1,7 +1,7 @@
-//! Members with several groups.
+//! Members with data groups.
 
 use triune_member::api::*;
-use triune_member::testing::{MemberError, MemberLimits};
+use triune_member::placement::FIRST_DATA_GROUP;
 use triune_transport::{Channel, GroupId, Nanos, NodeId};
 
 use super::kit::*;
@@ -12,20 +12,20 @@ fn secs(s: u64) -> Nanos {
     Nanos::from_secs(s)
 }
 
-/// Three members that know a leader of every group.
-fn ready(count: u64, groups: u32) -> Cluster {
-    let mut c = Cluster::with_groups(count, groups, MemberLimits::default(), 10_000);
+/// Members that know a leader of every group.
+fn ready(count: u64, data_groups: u32) -> Cluster {
+    let mut c = Cluster::new(count).with_data_groups(data_groups);
     c.settle();
-    led(&mut c, groups);
+    led(&mut c, data_groups);
     c
 }
 
 /// Runs until every living member knows the leader of every group.
-fn led(c: &mut Cluster, groups: u32) {
+fn led(c: &mut Cluster, data_groups: u32) {
     c.run_until(|c| {
         let knows = |n: usize| {
             let leaders = c.other_leaders(n);
-            leaders.len() + 1 == groups as usize && leaders.iter().all(|l| l.is_some_and(|l| c.is_up(l)))
+            leaders.len() == data_groups as usize && leaders.iter().all(|l| l.is_some_and(|l| c.is_up(l)))
         };
         (0..c.nodes.len()).filter(|n| c.nodes[*n].member.is_some()).all(knows)
     });
@@ -43,8 +43,9 @@ fn status(c: &mut Cluster, n: usize) -> Vec<GroupStatus> {
     }
 }
 
-fn probe(c: &mut Cluster, n: usize, group: u32) -> u64 {
-    match c.call(n, Call::Probe { group }) {
+/// Probes the nth data group.
+fn probe(c: &mut Cluster, n: usize, nth: u32) -> u64 {
+    match c.call(n, Call::Probe { group: data_group(nth).0 }) {
         Ok(Reply::Other(triune_member::api::Reply::Probe { index, .. })) => index,
         other => panic!("{other:?}"),
     }
@@ -60,41 +61,44 @@ pub(super) fn age_logs(c: &mut Cluster, n: usize) {
 }
 
 #[test]
-fn a_read_that_arrives_before_its_group_has_a_replica_is_answered() {
-    let mut cluster = Cluster::with_groups(3, 2, MemberLimits::default(), 10_000);
-    assert!(cluster.leader().is_none(), "group 1 opens only after the first election of group 0");
-    cluster.call(0, Call::CatchUp(GroupId(1))).unwrap();
+fn a_read_that_arrives_before_its_group_has_a_leader_is_answered() {
+    let mut c = ready(3, 1);
+    c.run_for(secs(7));
+    (0..3).for_each(|n| c.stop(n));
+    (0..3).for_each(|n| c.start(n));
+    c.call(0, Call::CatchUp(FIRST_DATA_GROUP)).unwrap();
 }
 
 #[test]
 fn every_group_commits_whichever_member_is_asked() {
-    let mut c = ready(3, 5);
+    let mut c = ready(3, 4);
     for n in 0..3 {
-        for group in 0..5 {
+        for group in 0..4 {
             assert!(probe(&mut c, n, group) > 0);
         }
     }
     c.run_for(secs(1));
     c.check_digests();
     let (first, others) = (status(&mut c, 0), [status(&mut c, 1), status(&mut c, 2)]);
-    assert_eq!(first.iter().map(|s| s.group).collect::<Vec<_>>(), [0, 1, 2, 3, 4]);
+    assert_eq!(first.iter().map(|s| s.group).collect::<Vec<_>>(), [0, 2000, 2001, 2002, 2003]);
     for other in others {
         let same = |s: &GroupStatus| (s.group, s.leader, s.term, s.applied, s.digest, s.voters);
         assert!(first.iter().skip(1).map(same).eq(other.iter().skip(1).map(same)));
     }
     assert!(first.iter().all(|s| s.leader != 0 && s.voters == 3));
-    assert_eq!(c.call(0, Call::Probe { group: 5 }), Err(RequestError::NoSuchGroup { group: 5, count: 5 }));
+    assert_eq!(c.call(0, Call::Probe { group: 2004 }), Err(RequestError::NotHosted(GroupId(2004))));
+    assert_eq!(c.call(0, Call::Probe { group: 9000 }), Err(RequestError::NoSuchGroup(GroupId(9000))));
 }
 
 #[test]
 fn idle_groups_share_their_heartbeats_and_write_nothing() {
-    let [one, many] = [1, 31].map(|groups| {
+    let [one, many] = [0, 30].map(|groups| {
         let mut c = ready(3, groups);
         c.run_for(secs(30));
         let frames = |c: &Cluster| (0..3).flat_map(|n| Channel::ALL.map(|channel| c.sent(n, channel))).sum::<usize>();
         let (sent, writes) = (frames(&c), c.log_writes);
         c.run_for(secs(10));
-        assert_eq!(c.log_writes, writes, "{groups} groups");
+        assert_eq!(c.log_writes, writes, "{groups} data groups");
         frames(&c) - sent
     });
     // Each of the six directions carries at most ten node heartbeats per second, for all groups together.
@@ -103,7 +107,7 @@ fn idle_groups_share_their_heartbeats_and_write_nothing() {
 
 #[test]
 fn the_stores_of_an_idle_member_do_not_visit_their_groups() {
-    let mut c = ready(3, 31);
+    let mut c = ready(3, 30);
     c.run_for(secs(30));
     let before = COORDINATIONS.get();
     for _ in 0..10 {
@@ -119,7 +123,7 @@ fn the_stores_of_an_idle_member_do_not_visit_their_groups() {
 
 #[test]
 fn leaders_are_spread_evenly_and_stay() {
-    let mut c = ready(3, 31);
+    let mut c = ready(3, 30);
     c.run_for(secs(20));
     let counts = leads(&c, 0);
     assert!(counts.iter().all(|count| (9..=11).contains(count)), "{counts:?}");
@@ -131,34 +135,29 @@ fn leaders_are_spread_evenly_and_stay() {
 
 #[test]
 fn a_member_with_a_lower_priority_is_given_no_group() {
-    for data_groups in [0, 3] {
-        let mut c = ready(3, 7);
-        if data_groups > 0 {
-            c.call(0, Call::AddDataGroups { total: data_groups }).unwrap();
-        }
-        c.run_for(secs(20));
-        let distant = c.a_follower();
-        assert!(leads(&c, distant)[distant] > 0);
-        c.stop(distant);
-        c.priority = 0;
-        c.start(distant);
-        c.run_for(secs(40));
-        assert!(c.other_leaders(distant).iter().all(Option::is_some));
-        assert_eq!(leads(&c, distant)[distant], 0, "with {data_groups} data groups");
-    }
+    let mut c = ready(3, 7);
+    c.run_for(secs(20));
+    let distant = c.a_follower();
+    assert!(leads(&c, distant)[distant] > 0);
+    c.stop(distant);
+    c.priority = 0;
+    c.start(distant);
+    c.run_for(secs(40));
+    assert!(c.other_leaders(distant).iter().all(Option::is_some));
+    assert_eq!(leads(&c, distant)[distant], 0);
 }
 
 #[test]
 fn when_a_member_dies_its_groups_get_new_leaders_within_twice_the_longest_timeout() {
-    let mut c = ready(3, 31);
+    let mut c = ready(3, 30);
     c.run_for(secs(20));
     let lost = c.leader().unwrap();
     c.stop(lost);
     let died = c.now;
-    led(&mut c, 31);
+    led(&mut c, 30);
     assert!(c.now.since(died) <= secs(4), "{:?}", c.now.since(died));
     let other = (lost + 1) % 3;
-    assert!((0..31).all(|group| probe(&mut c, other, group) > 0));
+    assert!((0..30).all(|group| probe(&mut c, other, group) > 0));
     c.start(lost);
     c.run_for(secs(30));
     let counts = leads(&c, other);
@@ -184,11 +183,11 @@ fn a_member_that_shuts_down_hands_all_its_groups_over() {
 #[test]
 fn a_restart_keeps_all_groups_after_their_logs_are_compacted() {
     let mut c = ready(3, 4);
-    for group in 1..4 {
+    for group in 0..4 {
         assert!((0..3).all(|n| probe(&mut c, n, group) > 0));
     }
     c.run_for(secs(7));
-    assert!(c.nodes.iter().all(|node| node.disk.other_entries() >= 9), "entries are kept for followers");
+    assert!(c.nodes.iter().all(|node| node.disk.other_entries() >= 12), "entries are kept for followers");
     age_logs(&mut c, 0);
     assert!(c.nodes.iter().all(|node| node.disk.other_entries() == 0), "an idle group does not pin the shared log");
     let before = status(&mut c, 1);
@@ -205,12 +204,12 @@ fn a_restart_keeps_all_groups_after_their_logs_are_compacted() {
 
 #[test]
 fn a_member_that_was_down_comes_back_by_a_snapshot_of_each_group() {
-    let mut c = ready(3, 3);
+    let mut c = ready(3, 2);
     let away = c.a_follower();
     c.stop(away);
-    led(&mut c, 3);
+    led(&mut c, 2);
     let asked = c.leader().unwrap();
-    assert!((0..9).all(|n| probe(&mut c, asked, 1 + n % 2) > 0));
+    assert!((0..9).all(|n| probe(&mut c, asked, n % 2) > 0));
     c.run_for(secs(7));
     age_logs(&mut c, asked);
     c.start(away);
@@ -236,7 +235,7 @@ fn a_blank_disk_joins_every_group_in_place_of_the_lost_one() {
         let follows = |(_, view): (_, triune_consensus::View<()>)| {
             view.config.voters.contains(&NodeId(77)) && !view.config.contains(old) && !view.config.is_joint()
         };
-        c.nodes[new].member.as_ref().is_some_and(|m| m.views().count() == 4 && m.views().all(follows))
+        c.nodes[new].member.as_ref().is_some_and(|m| m.views().count() == 1 + 4 && m.views().all(follows))
     });
     assert!((0..4).all(|group| probe(&mut c, new, group) > 0));
     c.run_for(secs(1));
@@ -244,34 +243,15 @@ fn a_blank_disk_joins_every_group_in_place_of_the_lost_one() {
 }
 
 #[test]
-fn a_member_with_another_number_of_groups_does_not_start() {
-    let mut c = ready(3, 4);
-    c.run_for(secs(1));
-    c.stop(0);
-    c.groups = 1;
-    let rejected = c.try_start(0).unwrap_err();
-    assert_eq!(rejected, MemberError::Settings(Fatal::Groups { mine: 1, cluster: 4 }));
-    assert!(rejected.to_string().contains("--groups 4"));
-    // A blank one learns it from the others.
-    c.run_until(|c| c.leader().is_some());
-    let asked = c.leader().unwrap();
-    let replace = Call::Replace { name: c.nodes[0].name.clone(), disk: NodeId(77), peer_addr: "new:2380".into() };
-    assert!(c.call(asked, replace).is_ok());
-    let new = c.add_blank("m1", 77);
-    c.run_until(|c| c.nodes[new].fatal.is_some());
-    assert_eq!(c.nodes[new].fatal, Some(Fatal::Groups { mine: 1, cluster: 4 }));
-}
-
-#[test]
 fn a_probe_that_waits_at_a_member_that_is_removed_is_answered() {
-    let mut c = ready(3, 3);
+    let mut c = ready(3, 0);
     let goes = c.a_follower();
     let (leader, disk) = (c.leader().unwrap(), c.nodes[goes].id.0);
     let member = c.member(leader).members().find(|record| record.disk == disk).unwrap().member_id;
     c.stop(goes);
     assert!(c.call(leader, Call::MemberRemove { member }).is_ok());
     c.start(goes);
-    let probe = c.ask(goes, Call::Probe { group: 1 });
+    let probe = c.ask(goes, Call::Probe { group: 0 });
     c.run_until(|c| c.nodes[goes].fatal.is_some());
     assert_eq!(c.nodes[goes].answers[&probe].1, Err(RequestError::Stopped));
 }

@@ -14,8 +14,9 @@ use triune_member::api::{
     Call, Consistency, Fatal, Flush, Header, Output, Request, RequestError, RequestId, StoreFile, WaitPolicy,
 };
 use triune_member::format::applied_state::applied_descriptor;
+use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::system::ClientAddrs;
-use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberError, MemberLimits, OtherGroups};
+use triune_member::testing::{FirstGroup, FormedMember, Member, MemberConfig, MemberError, MemberLimits};
 use triune_member::{ClusterVersion, Protocols, StoreList};
 use triune_storage::{EpochRange, StreamBatch};
 use triune_transport::{Channel, ClusterId, GroupId, LinkSession, Nanos, NodeId};
@@ -105,7 +106,7 @@ pub(super) struct Cluster {
     pub(super) hold_credit: bool,
     /// Flushes do not complete.
     pub(super) hold_flushes: bool,
-    /// If set, collects the failed results of the leadership transfers in groups other than 0, for the test to deliver.
+    /// If set, collects the failed results of the leadership transfers in data groups, for the test to deliver.
     pub(super) held_handovers: Option<Vec<Request>>,
     /// If set, members unload their state for a snapshot, and this collects the new states for the test to deliver.
     pub(super) held_installs: Option<Vec<Request>>,
@@ -127,8 +128,8 @@ pub(super) struct Cluster {
     /// The stores of members that are started from now on.
     pub(super) stores: StoreList,
     pub(super) keep_entries: u64,
-    /// The `--groups` of members that are started from now on.
-    pub(super) groups: u32,
+    /// Replaces the [`Config::keep_bytes`] of members that are started from now on.
+    pub(super) keep_bytes: Option<u64>,
     /// The newest cluster version of members that are started from now on.
     pub(super) version_max: ClusterVersion,
     /// Members that are started from now on are assigned to this many zones round-robin.
@@ -150,16 +151,11 @@ impl Cluster {
     }
 
     pub(super) fn with(count: u64, limits: impl Into<Limits>, keep_entries: u64) -> Self {
-        Self::with_groups(count, 1, limits, keep_entries)
-    }
-
-    pub(super) fn with_groups(count: u64, groups: u32, limits: impl Into<Limits>, keep_entries: u64) -> Self {
-        Self::with_protocols(count, groups, limits, keep_entries, Protocols::default())
+        Self::with_protocols(count, limits, keep_entries, Protocols::default())
     }
 
     pub(super) fn with_protocols(
         count: u64,
-        groups: u32,
         limits: impl Into<Limits>,
         keep_entries: u64,
         protocols: Protocols,
@@ -215,7 +211,7 @@ impl Cluster {
             limits,
             stores: stores.list().with::<Counter>(()),
             keep_entries,
-            groups,
+            keep_bytes: None,
             version_max: ClusterVersion::NEWEST,
             zones: 0,
             wall_ms: 1_700_000_000_000,
@@ -234,6 +230,25 @@ impl Cluster {
         let mut cluster = Self::new(count);
         cluster.settle();
         cluster
+    }
+
+    /// Gives a new cluster this many data groups. All groups together then keep only 8 KiB of their logs for followers.
+    pub(super) fn with_data_groups(mut self, total: u32) -> Self {
+        if total > 0 {
+            self.keep_bytes = Some(8 << 10);
+            (0..self.nodes.len()).for_each(|n| self.stop(n));
+            (0..self.nodes.len()).for_each(|n| self.start(n));
+            self.add_data_groups(total);
+        }
+        self
+    }
+
+    /// Raises the number of data groups to `total`, and waits until each has a leader and the queue uses it.
+    pub(super) fn add_data_groups(&mut self, total: u32) {
+        self.settle();
+        self.call(self.leader().unwrap(), Call::AddDataGroups { total }).unwrap();
+        self.run_until(|c| (0..total).all(|n| c.leader_of(data_group(n)).is_some()));
+        self.run_for(Nanos::from_secs(1));
     }
 
     pub(super) fn settle(&mut self) {
@@ -293,14 +308,11 @@ impl Cluster {
         let applied: Option<SnapshotDescriptor> = applied_descriptor(&*disk.files.first.view().unwrap()).unwrap();
         let formed = (!node.formed.is_empty()).then(|| Configuration::of(node.formed.iter().map(|m| m.disk)));
         let recovered = Recovered { applied, formed, ..zero };
-        let stores = disk.files.others(self.groups);
         let mut replica = Config::new(GroupId(0), node.id, boot);
         replica.batch_after = self.batch_after;
         replica.priority = self.priority;
         replica.keep_entries = self.keep_entries;
-        if self.groups > 1 {
-            replica.keep_bytes = 8 << 10;
-        }
+        replica.keep_bytes = self.keep_bytes.unwrap_or(replica.keep_bytes);
         let mut addrs = ClientAddrs::default();
         addrs.set(ClientAddrs::ZONE, n.checked_rem(self.zones).map(|zone| format!("z{zone}")).unwrap_or_default());
         let config = MemberConfig {
@@ -318,7 +330,7 @@ impl Cluster {
             limits: self.limits.clone(),
             protocols: self.protocols.clone(),
             first: FirstGroup { replica, recovered, store: node.disk.files.first.clone() },
-            others: OtherGroups { streams, stores },
+            data_logs: streams,
         };
         let member = Member::recover(config, now)?;
         node.deadline = member.next_deadline();
@@ -595,6 +607,13 @@ impl Cluster {
         first.filter(|_| leaders.next().is_none())
     }
 
+    /// The first node that claims to lead the group.
+    pub(super) fn leader_of(&self, group: GroupId) -> Option<usize> {
+        self.nodes.iter().position(|node| {
+            node.member.iter().flat_map(Member::views).any(|(id, view)| id == group && view.role == Role::Leader)
+        })
+    }
+
     pub(super) fn a_follower(&self) -> usize {
         let leader = self.leader();
         (0..self.nodes.len()).find(|n| Some(*n) != leader && self.nodes[*n].member.is_some()).unwrap()
@@ -664,7 +683,7 @@ impl Cluster {
         self.nodes[n].member.as_ref().unwrap()
     }
 
-    /// The leader of every group other than 0, as this node knows it.
+    /// The leader of every data group that this node hosts, as it knows it.
     pub(super) fn other_leaders(&self, n: usize) -> Vec<Option<NodeId>> {
         let views = self.nodes[n].member.iter().flat_map(Member::views);
         views.filter(|(group, _)| group.0 > 0).map(|(_, view)| view.leader).collect()
@@ -698,7 +717,7 @@ impl Disk {
         self.streams.get(&GroupId(0)).map_or(0, |stream| stream.log.len())
     }
 
-    /// Entries kept of the groups other than 0.
+    /// Entries kept of the data groups.
     pub(super) fn other_entries(&self) -> usize {
         self.streams.iter().filter(|(group, _)| group.0 > 0).map(|(_, stream)| stream.log.len()).sum()
     }
@@ -744,6 +763,11 @@ impl Stream {
         }
         self.log.retain(|e| e.position.index > upto);
     }
+}
+
+/// The nth data group, counted from 0.
+pub(super) const fn data_group(n: u32) -> GroupId {
+    GroupId(FIRST_DATA_GROUP.0 + n)
 }
 
 pub(super) fn put(key: &str, value: &str) -> Call {

@@ -1,24 +1,65 @@
-//! Membership changes with several groups: a member leaves only when no group needs it.
+//! Changes of the voters: a member leaves a group only when that no longer needs it.
 
 use triune_consensus::MachineInput;
-use triune_member::api::{Call, Fatal, Request, RequestError};
+use triune_member::api::{Call, FIRST_GROUP, Fatal, Request, RequestError};
+use triune_member::placement::{FIRST_DATA_GROUP, Throttle};
 use triune_member::testing::{self, MemberLimits};
-use triune_transport::{Channel, GroupId, LinkSession, Nanos, NodeId};
+use triune_transport::{Channel, LinkSession, Nanos, NodeId};
 
 use super::kit::{Cluster, put};
+use super::placement::{balance, holders};
 
 const PROTOCOLS: [&str; 3] = ["raft", "paxos", "zab"];
 
-/// A cluster with two groups, both of which commit.
-fn ready(count: u64, protocol: &str) -> Cluster {
-    let mut c = Cluster::with_protocols(count, 2, MemberLimits::default(), 10_000, protocol.parse().unwrap());
+/// A cluster whose groups all commit.
+fn ready(count: u64, data_groups: u32, protocol: &str) -> Cluster {
+    let protocols = protocol.parse().unwrap();
+    let mut c =
+        Cluster::with_protocols(count, MemberLimits::default(), 10_000, protocols).with_data_groups(data_groups);
     c.settle();
     assert!(commits(&mut c, 0));
     c
 }
 
+/// Whether every group of the member commits.
 fn commits(c: &mut Cluster, n: usize) -> bool {
-    (0..2).all(|group| (0..3).any(|_| c.call(n, Call::Probe { group }).is_ok()))
+    let groups = Vec::from_iter(c.member(n).views().map(|(group, _)| group.0));
+    groups.into_iter().all(|group| (0..3).any(|_| c.call(n, Call::Probe { group }).is_ok()))
+}
+
+/// Four members, and the three that have the only data group, its leader first. The planner moves nothing.
+fn with_a_spare_member() -> (Cluster, Vec<usize>) {
+    let mut c = ready(4, 1, "raft");
+    c.call(0, Call::SetThrottle(Throttle { is_paused: true, ..Throttle::default() })).unwrap();
+    balance(&mut c);
+    let mut hosts = holders(&c, FIRST_DATA_GROUP);
+    hosts.sort_by_key(|n| Some(*n) != c.leader_of(FIRST_DATA_GROUP));
+    (c, hosts)
+}
+
+/// Asks for a move of the data group away from the member `n`.
+fn move_away(c: &mut Cluster, n: usize) {
+    let target = (0..4).filter(|other| *other != n).map(|other| c.nodes[other].id).collect();
+    c.call(0, Call::MoveGroup { group: FIRST_DATA_GROUP, target }).unwrap();
+}
+
+/// Gives the data group the probe of a leader of group 0 that is 50 entries ahead.
+fn fence(c: &mut Cluster, hosts: &[usize]) {
+    let (frame, from) = (testing::probe_frame(FIRST_DATA_GROUP, c.log_len() + 50), c.nodes[hosts[1]].id);
+    let leader = c.leader_of(FIRST_DATA_GROUP).unwrap();
+    c.step(leader, MachineInput::Frame { from, session: LinkSession(1), channel: Channel::Forward, frame });
+}
+
+/// Checks that the member `n` loses its vote in the data group only when group 0 has passed the fence.
+fn assert_waits_for_the_fence(c: &mut Cluster, n: usize) {
+    let votes = |c: &Cluster| {
+        let mut views = c.nodes.iter().filter_map(|node| node.member.as_ref()).flat_map(|member| member.views());
+        views.any(|(group, view)| group == FIRST_DATA_GROUP && view.config.voters.contains(&c.nodes[n].id))
+    };
+    c.run_for(Nanos::from_secs(5));
+    assert!(votes(c));
+    assert!((0..50).all(|_| c.call(0, put("k", "v")).is_ok()));
+    c.run_until(|c| !votes(c));
 }
 
 fn member_id(c: &Cluster, at: usize, n: usize) -> u64 {
@@ -33,7 +74,7 @@ fn voters(c: &Cluster, n: usize) -> Vec<usize> {
 /// Removes one of two members, and crashes `victim` after `events` changes to any replica's log or commit index. The
 /// other member must then work alone, from its disk. Returns whether the crash came before the member left.
 fn remove_with_a_crash(protocol: &str, leaves: usize, victim: usize, events: usize) -> bool {
-    let (mut c, stays) = (ready(2, protocol), 1 - leaves);
+    let (mut c, stays) = (ready(2, 0, protocol), 1 - leaves);
     let remove = Call::MemberRemove { member: member_id(&c, stays, leaves) };
     let has_left = |c: &Cluster| c.nodes[leaves].fatal == Some(Fatal::Removed);
     let logs = |c: &Cluster| -> Vec<_> {
@@ -62,7 +103,7 @@ fn remove_with_a_crash(protocol: &str, leaves: usize, victim: usize, events: usi
 
 #[test]
 #[ignore = "slow: .ci/long has it"]
-fn every_group_survives_a_removal_with_a_crash_at_any_point() {
+fn the_last_member_survives_a_removal_with_a_crash_at_any_point() {
     for protocol in PROTOCOLS {
         for (leaves, victim) in [(0, 0), (0, 1), (1, 0), (1, 1)] {
             let points = (0..100).take_while(|events| remove_with_a_crash(protocol, leaves, victim, *events)).count();
@@ -72,54 +113,41 @@ fn every_group_survives_a_removal_with_a_crash_at_any_point() {
 }
 
 #[test]
-fn a_leader_with_an_outdated_member_table_does_not_change_its_group() {
+fn a_leader_with_an_outdated_placement_table_does_not_change_its_group() {
     for restarts in [false, true] {
-        let mut c = ready(3, "raft");
-        // The probe of a leader of group 0 that is 50 entries ahead.
-        let frame = testing::probe_frame(GroupId(1), c.log_len() + 50);
-        let leader = c.nodes.iter().position(|node| c.other_leaders(0) == [Some(node.id)]).unwrap();
-        let from = c.nodes[(leader + 1) % 3].id;
-        c.step(leader, MachineInput::Frame { from, session: LinkSession(1), channel: Channel::Forward, frame });
+        let (mut c, hosts) = with_a_spare_member();
+        fence(&mut c, &hosts);
         if restarts {
             c.run_for(Nanos::from_secs(5));
             super::groups::age_logs(&mut c, 0);
             c.run_until(|c| c.nodes.iter().all(|node| node.disk.other_entries() == 0));
-            (0..3).for_each(|n| c.stop(n));
-            (0..3).for_each(|n| c.start(n));
-            assert!(commits(&mut c, 0));
+            (0..4).for_each(|n| c.stop(n));
+            (0..4).for_each(|n| c.start(n));
+            assert!(commits(&mut c, hosts[0]));
         }
-        c.ask(0, Call::MemberRemove { member: member_id(&c, 0, 2) });
-        c.run_for(Nanos::from_secs(5));
-        assert_eq!(voters(&c, 0), [3, 3]);
-        assert!((0..50).all(|_| c.call(0, put("k", "v")).is_ok()));
-        c.run_until(|c| voters(c, 0) == [2, 2]);
+        move_away(&mut c, hosts[2]);
+        assert_waits_for_the_fence(&mut c, hosts[2]);
     }
 }
 
 #[test]
 fn a_change_that_has_waited_for_a_leadership_transfer_is_dropped_if_it_is_outdated() {
-    let mut c = ready(3, "raft");
-    c.run_for(Nanos::from_secs(5));
-    let leader = c.nodes.iter().position(|node| c.other_leaders(0) == [Some(node.id)]).unwrap();
+    let (mut c, hosts) = with_a_spare_member();
     c.held_handovers = Some(Vec::new());
-    c.ask(0, Call::MemberRemove { member: member_id(&c, 0, leader) });
+    move_away(&mut c, hosts[0]);
     c.run_until(|c| c.held_handovers.as_ref().is_some_and(|held| !held.is_empty()));
     // Meanwhile the leader of group 0 has moved on, and has fenced off the table that asked for the change.
-    let (frame, from) = (testing::probe_frame(GroupId(1), c.log_len() + 50), c.nodes[(leader + 1) % 3].id);
-    c.step(leader, MachineInput::Frame { from, session: LinkSession(1), channel: Channel::Forward, frame });
+    fence(&mut c, &hosts);
     c.run_for(Nanos::from_millis(200));
     let failed = c.held_handovers.take().unwrap().remove(0);
-    c.step(leader, MachineInput::Request(failed));
-    c.run_for(Nanos::from_secs(5));
-    assert_eq!(voters(&c, 0), [3, 3]);
-    assert!((0..50).all(|_| c.call((leader + 1) % 3, put("k", "v")).is_ok()));
-    c.run_until(|c| voters(c, (leader + 1) % 3) == [2, 2]);
+    c.step(hosts[0], MachineInput::Request(failed));
+    assert_waits_for_the_fence(&mut c, hosts[0]);
 }
 
 #[test]
-fn a_removal_that_would_stop_the_groups_is_rejected_and_does_not_happen_later() {
+fn a_removal_that_would_stop_the_cluster_is_rejected_and_does_not_happen_later() {
     for protocol in PROTOCOLS {
-        let mut c = ready(3, protocol);
+        let mut c = ready(3, 0, protocol);
         c.stop(2);
         c.run_for(Nanos::from_secs(5));
         let remove = Call::MemberRemove { member: member_id(&c, 0, 1) };
@@ -127,7 +155,7 @@ fn a_removal_that_would_stop_the_groups_is_rejected_and_does_not_happen_later() 
         assert!(commits(&mut c, 0), "{protocol}");
         c.start(2);
         c.run_for(Nanos::from_secs(10));
-        assert_eq!(voters(&c, 0), [3, 3], "{protocol}");
+        assert_eq!(voters(&c, 0), [3], "{protocol}");
         assert!(c.call(0, remove).is_ok(), "{protocol}");
     }
 }
@@ -135,11 +163,11 @@ fn a_removal_that_would_stop_the_groups_is_rejected_and_does_not_happen_later() 
 #[test]
 fn the_promotion_of_a_stopped_learner_is_rejected_and_does_not_happen_later() {
     for protocol in PROTOCOLS {
-        let mut c = ready(3, protocol);
+        let mut c = ready(3, 0, protocol);
         c.call(0, Call::MemberAdd { peer_addr: "m4:2380".into(), name: "m4".into(), learner: true }).unwrap();
         c.call(0, Call::Join { name: "m4".into(), disk: NodeId(40), peer_addr: "m4:2380".into() }).unwrap();
         let learner = c.add_blank("m4", 40);
-        c.run_until(|c| voters(c, learner) == [3, 3]);
+        c.run_until(|c| voters(c, learner) == [3]);
         c.run_for(Nanos::from_secs(5));
         c.stop(learner);
         c.run_for(Nanos::from_secs(5));
@@ -147,7 +175,7 @@ fn the_promotion_of_a_stopped_learner_is_rejected_and_does_not_happen_later() {
         assert_eq!(c.call(0, promote.clone()), Err(RequestError::LearnerNotReady), "{protocol}");
         c.start(learner);
         c.run_for(Nanos::from_secs(10));
-        assert_eq!(voters(&c, 0), [3, 3], "{protocol}");
+        assert_eq!(voters(&c, 0), [3], "{protocol}");
         assert!(c.call(0, promote).is_ok(), "{protocol}");
     }
 }
@@ -156,10 +184,12 @@ fn the_promotion_of_a_stopped_learner_is_rejected_and_does_not_happen_later() {
 #[test]
 fn the_only_voter_begins_a_new_term_when_it_resigns() {
     for protocol in PROTOCOLS {
-        let mut c = ready(1, protocol);
+        let mut c = ready(1, 1, protocol);
         let terms = |c: &Cluster| Vec::from_iter(c.member(0).views().map(|(_, view)| view.epoch));
         let before = terms(&c);
-        (0..2).for_each(|group| c.step(0, MachineInput::Request(Request::Resign(GroupId(group)))));
+        for group in [FIRST_GROUP, FIRST_DATA_GROUP] {
+            c.step(0, MachineInput::Request(Request::Resign(group)));
+        }
         c.run_until(|c| terms(c).iter().zip(&before).all(|(now, before)| now > before));
         assert!(commits(&mut c, 0), "{protocol}");
     }

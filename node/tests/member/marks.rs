@@ -10,7 +10,7 @@ use super::serving::secs;
 #[test]
 fn a_mark_survives_a_failover_and_a_restart_of_all_members_until_its_window_ends() {
     for protocol in ["raft", "paxos", "zab"] {
-        let c = &mut Cluster::with_protocols(3, 1, with_window(60_000), 10_000, protocol.parse().unwrap());
+        let c = &mut Cluster::with_protocols(3, with_window(60_000), 10_000, protocol.parse().unwrap());
         c.settle();
         c.run_for(secs(2));
         let leader = c.leader().unwrap();

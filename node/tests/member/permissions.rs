@@ -146,10 +146,10 @@ fn no_request_succeeds_after_a_revocation_under_partitions_and_restarts() {
 }
 
 #[test]
-fn the_users_of_group_0_apply_to_the_other_groups() {
-    let mut c = secure(Cluster::with_groups(1, 2, MemberLimits::default(), 4));
+fn the_users_of_group_0_apply_to_the_data_groups() {
+    let mut c = secure(Cluster::with(1, MemberLimits::default(), 4).with_data_groups(1));
     let ops = triune_member::store::Ops::One(example::Op::default().into());
-    let write = by_app(Call::Write { group: triune_transport::GroupId(1), ops });
+    let write = by_app(Call::Write { group: data_group(0), ops });
     assert_eq!(c.call(0, write.clone()), DENIED);
     c.call(0, Call::write(Op::Enable(false))).unwrap();
     c.call(0, write).unwrap();

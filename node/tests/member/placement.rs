@@ -18,17 +18,16 @@ use triune_transport::{Channel, GroupId, Nanos, NodeId};
 use super::kit::*;
 use crate::typed::{Reply, read_call};
 
-/// The numbers of members, zones, global groups and data groups.
+/// The numbers of members, zones and data groups.
 pub(super) struct Shape {
     pub(super) members: usize,
     pub(super) zones: usize,
-    pub(super) global: u32,
     pub(super) data: u32,
 }
 
 /// Partition n of the topic `t` is in the nth data group.
-pub(super) fn placed(protocol: ProtocolKind, Shape { members, zones, global, data }: Shape) -> Cluster {
-    let mut c = Cluster::with_protocols(3, global, MemberLimits::default(), 20, protocol.into());
+pub(super) fn placed(protocol: ProtocolKind, Shape { members, zones, data }: Shape) -> Cluster {
+    let mut c = Cluster::with_protocols(3, MemberLimits::default(), 20, protocol.into());
     c.zones = zones;
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));
@@ -71,7 +70,7 @@ pub(super) fn balance(c: &mut Cluster) -> PlacementStatus {
 }
 
 pub(super) fn group_of(partition: i32) -> GroupId {
-    GroupId(FIRST_DATA_GROUP.0 + partition as u32)
+    data_group(partition as u32)
 }
 
 pub(super) fn holders(c: &Cluster, group: GroupId) -> Vec<usize> {
@@ -121,11 +120,11 @@ fn rejection(c: &mut Cluster, n: usize) -> String {
 #[test]
 fn groups_follow_the_members_as_they_come_and_go_and_keep_their_records() {
     for protocol in ProtocolKind::ALL {
-        let c = &mut placed(protocol, Shape { members: 3, zones: 0, global: 2, data: 4 });
+        let c = &mut placed(protocol, Shape { members: 3, zones: 0, data: 4 });
         (0..12).for_each(|n| produce(c, n % 4, 10));
         (0..3).for_each(|_| join(c));
         balance(c);
-        assert!((0..6).all(|n| c.member(n).groups().count() == 1 + 2), "each has group 1 and two data groups");
+        assert!((0..6).all(|n| c.member(n).groups().count() == 2), "each has two data groups");
         (0..4).for_each(|partition| produce(c, partition, 10));
         // The replicas move back to the initial members, which had deleted them.
         for n in 3..6 {
@@ -141,18 +140,29 @@ fn groups_follow_the_members_as_they_come_and_go_and_keep_their_records() {
 }
 
 #[test]
-fn nine_members_with_nine_global_groups_each_lead_one() {
-    let leaders: BTreeSet<_> =
-        balance(&mut placed(ProtocolKind::Raft, Shape { members: 9, zones: 0, global: 9, data: 1 })).groups[..9]
-            .iter()
-            .map(|it| it.leader)
-            .collect();
-    assert_eq!(leaders.len(), 9);
+fn nine_members_with_nine_data_groups_each_lead_one() {
+    let status = balance(&mut placed(ProtocolKind::Raft, Shape { members: 9, zones: 0, data: 9 }));
+    assert_eq!(BTreeSet::from_iter(status.groups[1..].iter().map(|it| it.leader)).len(), 9);
+}
+
+#[test]
+fn the_data_groups_of_one_or_two_members_gain_voters_as_the_cluster_grows() {
+    for (protocol, members) in ProtocolKind::ALL.into_iter().flat_map(|protocol| [(protocol, 1), (protocol, 2)]) {
+        let c = &mut Cluster::with_protocols(members, MemberLimits::default(), 20, protocol.into()).with_data_groups(2);
+        c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new("t", 2)]))).unwrap();
+        (0..2).for_each(|partition| produce(c, partition, 10));
+        (members..3).for_each(|_| join(c));
+        assert!(balance(c).groups.iter().all(|group| group.voters.len() == 3), "{protocol:?}, from {members}");
+
+        c.stop(0);
+        c.run_for(Nanos::from_secs(5));
+        assert_eq!([0, 1].map(|partition| end_offset(c, 2, partition)), [1, 1], "{protocol:?}, from {members}");
+    }
 }
 
 #[test]
 fn a_member_without_a_replica_rejects_writes_but_learns_the_offsets_of_its_transaction() {
-    let c = &mut placed(ProtocolKind::Raft, Shape { members: 4, zones: 0, global: 1, data: 1 });
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 4, zones: 0, data: 1 });
     let other = (0..4).find(|n| !holders(c, FIRST_DATA_GROUP).contains(n)).unwrap();
     assert_eq!(c.call(other, append(0, 1)), Err(RequestError::NotHosted(FIRST_DATA_GROUP)));
     produce(c, 0, 1);
@@ -167,7 +177,7 @@ fn a_member_without_a_replica_rejects_writes_but_learns_the_offsets_of_its_trans
 
 #[test]
 fn the_loss_of_a_zone_stops_no_group() {
-    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 2, global: 2, data: 6 });
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 2, data: 6 });
     // Three of the first five voters share a zone, until the planner has a third.
     (0..2).for_each(|_| join(c));
     c.zones = 3;
@@ -176,13 +186,12 @@ fn the_loss_of_a_zone_stops_no_group() {
     [0, 2, 4].into_iter().for_each(|n| c.stop(n));
     c.run_for(Nanos::from_secs(5));
     c.call(1, put("k", "v")).unwrap();
-    c.call(1, Call::Probe { group: 1 }).unwrap();
     (0..6).for_each(|partition| produce(c, partition, 1));
 }
 
 #[test]
 fn a_group_without_a_quorum_stops_only_the_transactions_that_use_it() {
-    let c = &mut placed(ProtocolKind::Raft, Shape { members: 6, zones: 0, global: 1, data: 2 });
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 6, zones: 0, data: 2 });
     let dead = holders(c, group_of(1));
     dead[..2].iter().for_each(|n| c.stop(*n));
     c.run_for(Nanos::from_secs(5));
@@ -204,7 +213,7 @@ fn a_group_without_a_quorum_stops_only_the_transactions_that_use_it() {
 
 #[test]
 fn a_removal_is_rejected_if_it_leaves_too_few_members_or_zones_or_too_little_space() {
-    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 3, global: 1, data: 1 });
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 3, data: 1 });
     assert!(rejection(c, 0).contains("needs 3 members"));
     produce(c, 0, 10_000);
     join(c);
@@ -216,7 +225,7 @@ fn a_removal_is_rejected_if_it_leaves_too_few_members_or_zones_or_too_little_spa
 
 #[test]
 fn a_copy_is_throttled_and_continues_after_its_link_was_cut() {
-    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, global: 1, data: 1 });
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, data: 1 });
     (0..100).for_each(|_| produce(c, 0, 100_000));
     c.call(0, Call::SetThrottle(Throttle { bytes_per_s: Some(1 << 20), is_paused: false })).unwrap();
     join(c);
@@ -242,7 +251,7 @@ fn a_copy_is_throttled_and_continues_after_its_link_was_cut() {
 
 #[test]
 fn a_paused_planner_moves_nothing_to_a_new_member_and_a_removal_can_be_cancelled() {
-    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, global: 1, data: 4 });
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, data: 4 });
     c.call(0, Call::SetThrottle(Throttle { is_paused: true, ..Throttle::default() })).unwrap();
     join(c);
     c.run_for(Nanos::from_secs(10));
@@ -257,7 +266,7 @@ fn a_paused_planner_moves_nothing_to_a_new_member_and_a_removal_can_be_cancelled
 
 #[test]
 fn a_lost_disk_is_replaced_in_all_its_groups() {
-    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, global: 2, data: 2 });
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 3, zones: 0, data: 2 });
     (0..2).for_each(|partition| produce(c, partition, 1));
     c.stop(2);
     c.run_for(Nanos::from_secs(5));
@@ -270,7 +279,7 @@ fn a_lost_disk_is_replaced_in_all_its_groups() {
 /// Returns the frames that all members send for 100 writes, and the bytes that one sends to each peer in an idle
 /// second.
 fn traffic(members: usize, data: u32) -> (usize, usize) {
-    let c = &mut placed(ProtocolKind::Raft, Shape { members, zones: 0, global: 1, data });
+    let c = &mut placed(ProtocolKind::Raft, Shape { members, zones: 0, data });
     let frames = |c: &Cluster| (0..members).map(|n| c.sent(n, Channel::Log)).sum::<usize>();
     produce(c, 0, 1);
     c.run_for(Nanos::from_secs(5));

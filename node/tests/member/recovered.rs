@@ -15,7 +15,7 @@ use crate::typed::{Reply, read_call};
 
 /// Members 4, 5 and 6 have the only data group, with three records. Only the first of them votes in group 0.
 fn cluster(protocol: ProtocolKind) -> Cluster {
-    let mut c = placed(protocol, Shape { members: 7, zones: 0, global: 2, data: 1 });
+    let mut c = placed(protocol, Shape { members: 7, zones: 0, data: 1 });
     c.call(0, Call::SetThrottle(Throttle { is_paused: true, ..Throttle::default() })).unwrap();
     let target = [6, 5, 4].map(|n| c.nodes[n].id).to_vec();
     c.call(0, Call::MoveGroup { group: FIRST_DATA_GROUP, target }).unwrap();
@@ -138,14 +138,10 @@ fn the_operator_chooses_the_heir_of_a_group_that_was_moving() {
 fn the_recovery_aborts_the_transactions_that_may_have_lost_records() {
     let c = &mut cluster(ProtocolKind::Raft);
     let change = |c: &mut Cluster, id: &str, producer, action| {
-        let group = triune_transport::GroupId(triune_mq::partition_for_key(id.as_bytes(), 2) as u32);
         let op = transaction::Op { transactional_id: id.into(), producer, v2: false, action };
-        c.call(0, Call::write(Op::Transaction(op.into())).in_group(group)).unwrap()
+        c.call(0, Call::write(Op::Transaction(op.into()))).unwrap()
     };
-    // One for the coordinator of each global group.
-    for coordinator in 0..2 {
-        let mut ids = (0..).map(|n| format!("p{n}"));
-        let id = ids.find(|id| triune_mq::partition_for_key(id.as_bytes(), 2) == coordinator).unwrap();
+    for id in ["a", "b"].map(String::from) {
         let answer = change(c, &id, Producer::default(), Action::Init { timeout_ms: 600_000 });
         let Reply::Mq(QueueReply::Transaction(TransactionReply::Producer(producer))) = answer else {
             panic!("{answer:?}")
@@ -189,7 +185,7 @@ fn replicas_that_return_are_not_trusted_and_lose_their_records() {
     let Ok(Reply::Other(triune_member::api::Reply::Placement(status))) = c.call(witness, Call::Placement) else {
         panic!()
     };
-    assert_eq!(status.groups[2].leader, Some(c.nodes[4].id));
+    assert_eq!(status.groups[1].leader, Some(c.nodes[4].id));
     c.cut.clear();
     c.run_until(|c| holders(c, FIRST_DATA_GROUP).len() == 3);
     assert_serves(c, 4);

@@ -80,8 +80,7 @@ fn one_file_that_is_restored_repeatedly_gives_no_number_twice() {
             (0..3).for_each(|n| c.start(n));
             c.settle();
             seen = issue_numbers(&mut c);
-            // Each of the two groups issues every second producer id.
-            assert_eq!(seen, [first[0] + restarts, first[1] + restarts, first[2] + 2 * restarts]);
+            assert_eq!(seen, first.map(|number| number + restarts));
         }
         c.run_for(Nanos::from_secs(1));
         c.check_digests();
@@ -106,7 +105,7 @@ fn the_backup_of_a_restored_cluster_has_short_revisions_too() {
 /// An earlier release may have restored one of these backups, and clients have then seen its long revisions.
 #[test]
 fn a_cluster_of_an_earlier_release_keeps_long_revisions_after_its_upgrade() {
-    let mut old = Cluster::with_protocols(3, 1, MemberLimits::default(), 10_000, "raft".parse().unwrap());
+    let mut old = Cluster::with_protocols(3, MemberLimits::default(), 10_000, "raft".parse().unwrap());
     let mut seen = SHORT_REVISION_END;
     for (minutes, version) in [(1, ClusterVersion::CLUSTER_NAME), (2, ClusterVersion::NEWEST)] {
         (0..3).for_each(|n| old.stop(n));
@@ -203,7 +202,7 @@ fn issue_numbers(c: &mut Cluster) -> [i64; 3] {
 }
 
 fn backup() -> StoreBatch {
-    let mut c = Cluster::with_protocols(3, 1, MemberLimits::default(), 10_000, "paxos".parse().unwrap());
+    let mut c = Cluster::with_protocols(3, MemberLimits::default(), 10_000, "paxos".parse().unwrap());
     c.settle();
     c.call(0, put("old", "1")).unwrap();
     c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new("t", 1)]))).unwrap();
@@ -236,7 +235,7 @@ fn restored(rows: &StoreBatch, protocol: &str, size: usize) -> Cluster {
 
 /// The members' clocks are `minutes` ahead of the old cluster's start.
 fn restored_as(rows: &StoreBatch, protocol: &str, size: usize, rewind: Rewind, minutes: i64) -> Cluster {
-    let mut c = Cluster::with_protocols(size as u64, 2, MemberLimits::default(), 10_000, protocol.parse().unwrap());
+    let mut c = Cluster::with_protocols(size as u64, MemberLimits::default(), 10_000, protocol.parse().unwrap());
     (0..size).for_each(|n| c.stop(n));
     c.wall_ms = c.wall_ms.saturating_add_signed(minutes * 60_000);
     for n in 0..size {

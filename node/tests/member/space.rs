@@ -16,10 +16,15 @@ use crate::typed::{Reply, WithKv as _};
 
 const SECOND: Nanos = Nanos::from_secs(1);
 
-fn cluster(groups: u32, limits: MemberLimits) -> Cluster {
-    let mut c = Cluster::with_groups(3, groups, limits, 20);
+/// The topic `t` is in group 0.
+fn cluster(data_groups: u32, limits: MemberLimits) -> Cluster {
+    let mut c = Cluster::with(3, limits, 20);
     c.run_for(Nanos::from_secs(10));
     c.call(0, Call::write(Op::CreateTopics(vec![NewTopic::new("t", 1)]))).unwrap();
+    if data_groups > 0 {
+        c.add_data_groups(data_groups);
+        c.run_for(Nanos::from_secs(10));
+    }
     c
 }
 
@@ -44,7 +49,7 @@ fn groups_led(c: &Cluster, n: usize) -> usize {
 #[test]
 fn the_queue_leaves_4_gib_free_or_a_quarter_of_a_small_disk() {
     for (total, free_min) in [(100 << 30, 4 << 30), (8 << 30, 2 << 30)] {
-        let mut c = cluster(1, MemberLimits::default());
+        let mut c = cluster(0, MemberLimits::default());
         for (free, accepts_records) in [(free_min, true), (free_min - 1, false)] {
             for n in 0..3 {
                 c.step(n, MachineInput::Request(Request::DiskSpace(DiskSpace { total, free })));
@@ -56,7 +61,7 @@ fn the_queue_leaves_4_gib_free_or_a_quarter_of_a_small_disk() {
 
 #[test]
 fn writes_stop_only_while_no_quorum_has_space() {
-    let mut c = cluster(1, MemberLimits::default());
+    let mut c = cluster(0, MemberLimits::default());
     c.step(0, MachineInput::NoSpace);
     assert_eq!([0, 1, 2].map(|n| accepts(&mut c, n)), [[true; 2]; 3]);
     c.step(1, MachineInput::NoSpace);
@@ -74,7 +79,7 @@ fn writes_stop_only_while_no_quorum_has_space() {
 fn a_quiet_log_expires_and_a_member_that_was_down_gets_a_snapshot() {
     for protocol in ["raft", "paxos", "zab"] {
         let limits = MemberLimits { log_keep: Nanos::from_secs(5), ..MemberLimits::default() };
-        let mut c = Cluster::with_protocols(3, 2, limits, 10_000, protocol.parse().unwrap());
+        let mut c = Cluster::with_protocols(3, limits, 10_000, protocol.parse().unwrap()).with_data_groups(1);
         c.run_for(Nanos::from_secs(10));
         let leader = c.leader().unwrap();
         let away = c.a_follower();
@@ -92,7 +97,7 @@ fn a_quiet_log_expires_and_a_member_that_was_down_gets_a_snapshot() {
 
 #[test]
 fn the_queue_leaves_space_for_the_other_stores() {
-    let mut c = cluster(1, MemberLimits::default());
+    let mut c = cluster(0, MemberLimits::default());
     set_free_gib(&mut c, 0, 3);
     assert_eq!(accepts(&mut c, 0), [true, true]);
     set_free_gib(&mut c, 1, 3);
@@ -103,7 +108,7 @@ fn the_queue_leaves_space_for_the_other_stores() {
 
 #[test]
 fn the_quota_of_the_key_value_store_stops_no_other_store() {
-    let mut c = cluster(1, MemberLimits { quota_bytes: 4_000, ..MemberLimits::default() });
+    let mut c = cluster(0, MemberLimits { quota_bytes: 4_000, ..MemberLimits::default() });
     assert_eq!(c.call(0, put("k", &"x".repeat(5_000))), Err(RequestError::NoSpace));
     assert_eq!([0, 1, 2].map(|n| accepts(&mut c, n)), [[false, true]; 3]);
 }
@@ -170,7 +175,7 @@ fn set_memory(c: &mut Cluster, n: usize, mib: u64, budget: MemoryBudget) {
 
 #[test]
 fn a_majority_that_is_short_of_memory_stops_new_data_before_the_log_but_no_deletion() {
-    let mut c = cluster(1, MemberLimits::default());
+    let mut c = cluster(0, MemberLimits::default());
     c.call(0, put("k", "v")).unwrap();
     let follower = c.a_follower();
     let other_follower = 3 - follower - c.leader().unwrap();
@@ -197,7 +202,7 @@ fn a_majority_that_is_short_of_memory_stops_new_data_before_the_log_but_no_delet
 fn a_member_that_dies_or_hangs_while_it_is_short_of_memory_stops_nothing() {
     let hang = |c: &mut Cluster, n: usize| c.cut = c.nodes.iter().map(|to| (c.nodes[n].id, to.id)).collect();
     for fail in [Cluster::stop, hang] {
-        let mut c = cluster(1, MemberLimits::default());
+        let mut c = cluster(0, MemberLimits::default());
         let short = c.leader().unwrap();
         let other = c.a_follower();
         set_memory_mib(&mut c, short, 65);
@@ -210,7 +215,7 @@ fn a_member_that_dies_or_hangs_while_it_is_short_of_memory_stops_nothing() {
 
 #[test]
 fn a_follower_that_is_short_of_memory_stops_nothing_and_falls_behind_before_it_is_killed() {
-    let mut c = cluster(1, MemberLimits::default());
+    let mut c = cluster(0, MemberLimits::default());
     let leader = c.leader().unwrap();
     let short = c.a_follower();
     set_memory_mib(&mut c, short, 65);
@@ -233,7 +238,7 @@ fn a_follower_that_is_short_of_memory_stops_nothing_and_falls_behind_before_it_i
 
 #[test]
 fn a_follower_that_is_short_of_memory_stops_new_data_while_the_quorum_needs_it() {
-    let mut c = cluster(1, MemberLimits::default());
+    let mut c = cluster(0, MemberLimits::default());
     let leader = c.leader().unwrap();
     let short = c.a_follower();
     set_memory_mib(&mut c, short, 90);
@@ -246,7 +251,7 @@ fn a_follower_that_is_short_of_memory_stops_new_data_while_the_quorum_needs_it()
 #[test]
 fn a_follower_that_is_short_of_memory_stops_nothing_if_only_its_own_links_fail() {
     for mib in [65, 90] {
-        let mut c = cluster(1, MemberLimits::default());
+        let mut c = cluster(0, MemberLimits::default());
         let leader = c.leader().unwrap();
         let short = c.a_follower();
         set_memory_mib(&mut c, short, mib);
@@ -260,7 +265,7 @@ fn a_follower_that_is_short_of_memory_stops_nothing_if_only_its_own_links_fail()
 
 #[test]
 fn a_follower_that_has_fallen_behind_stays_there_if_a_link_breaks() {
-    let mut c = cluster(1, MemberLimits::default());
+    let mut c = cluster(0, MemberLimits::default());
     let leader = c.leader().unwrap();
     let short = c.a_follower();
     set_memory_mib(&mut c, short, 90);
@@ -277,7 +282,7 @@ fn a_follower_that_has_fallen_behind_stays_there_if_a_link_breaks() {
 
 #[test]
 fn no_quorum_needs_a_learner_that_is_short_of_memory() {
-    let mut c = cluster(1, MemberLimits::default());
+    let mut c = cluster(0, MemberLimits::default());
     c.call(0, Call::MemberAdd { peer_addr: "m4:2380".into(), name: "m4".into(), learner: true }).unwrap();
     c.call(0, Call::Join { name: "m4".into(), disk: NodeId(40), peer_addr: "m4:2380".into() }).unwrap();
     let learner = c.add_blank("m4", 40);
@@ -308,7 +313,7 @@ fn a_leader_that_is_short_of_memory_hands_over_only_to_a_member_with_a_larger_bu
 
 #[test]
 fn the_end_of_a_shortage_of_memory_is_repeated_for_a_peer_that_missed_it() {
-    let mut c = cluster(1, MemberLimits::default());
+    let mut c = cluster(0, MemberLimits::default());
     let leader = c.leader().unwrap();
     let peer = c.a_follower();
     set_memory_mib(&mut c, leader, 65);
@@ -321,7 +326,7 @@ fn the_end_of_a_shortage_of_memory_is_repeated_for_a_peer_that_missed_it() {
 
 #[test]
 fn a_shortage_reaches_the_peers_immediately_and_not_behind_commands() {
-    let mut c = cluster(1, MemberLimits::default());
+    let mut c = cluster(0, MemberLimits::default());
     c.mute = Some(Channel::Forward);
     c.step(0, MachineInput::NoSpace);
     c.step(1, MachineInput::NoSpace);
@@ -331,7 +336,7 @@ fn a_shortage_reaches_the_peers_immediately_and_not_behind_commands() {
 
 #[test]
 fn a_state_that_makes_space_for_a_snapshot_is_freed_and_never_read() {
-    let mut c = cluster(1, MemberLimits::default());
+    let mut c = cluster(0, MemberLimits::default());
     let follower = c.a_follower();
     let leader = c.leader().unwrap();
     c.call(follower, put("k", "old")).unwrap();

@@ -4,7 +4,6 @@ use triune_kv::mvcc;
 use triune_kv::store::{self as kv, KvError};
 use triune_member::api::*;
 use triune_member::store::Ops;
-use triune_member::testing::MemberLimits;
 use triune_transport::{Channel, GroupId, Nanos};
 
 use super::kit::*;
@@ -20,8 +19,8 @@ fn number(result: Result<Reply, RequestError>) -> u64 {
     reply.downcast::<example::Total>().unwrap().0
 }
 
-fn counter(c: &mut Cluster, n: usize, group: u32) -> u64 {
-    number(c.call(n, Call::read::<example::Counter>(example::Query).in_group(GroupId(group))))
+fn counter(c: &mut Cluster, n: usize, group: GroupId) -> u64 {
+    number(c.call(n, Call::read::<example::Counter>(example::Query).in_group(group)))
 }
 
 /// Returns the number of prepared commands that are not concluded.
@@ -41,17 +40,16 @@ fn commit(key: &'static str, lease: i64, op: example::Op) -> Call {
     ])
 }
 
-fn with_groups(groups: u32) -> Cluster {
-    let mut c = Cluster::with_groups(3, groups, MemberLimits::default(), 10_000);
-    c.settle();
+fn with_data_groups(total: u32) -> Cluster {
+    let mut c = Cluster::new(3).with_data_groups(total);
     c.run_for(Nanos::from_secs(10));
     c
 }
 
 #[test]
 fn a_command_that_is_logged_twice_is_executed_once_in_any_group() {
-    let mut c = with_groups(2);
-    let write = || Call::Write { group: GroupId(1), ops: Ops::One(add(1).into()) };
+    let mut c = with_data_groups(1);
+    let write = || Call::Write { group: data_group(0), ops: Ops::One(add(1).into()) };
     let leader = c.other_leaders(0)[0].unwrap();
     let n = c.nodes.iter().position(|node| node.id != leader).unwrap();
     c.call(n, write()).unwrap();
@@ -62,25 +60,25 @@ fn a_command_that_is_logged_twice_is_executed_once_in_any_group() {
     c.run_for(Nanos::from_millis(700));
     c.cut.clear();
     assert_eq!(number(c.answer(n, id).1), 2);
-    assert_eq!((counter(&mut c, n, 1), counter(&mut c, n, 0)), (2, 0));
+    assert_eq!((counter(&mut c, n, data_group(0)), counter(&mut c, n, FIRST_GROUP)), (2, 0));
     assert!(index(&c) >= before + 2, "the command was not repeated");
 }
 
 #[test]
 fn the_stores_of_any_group_survive_snapshots_and_restarts() {
-    let mut c = with_groups(3);
+    let mut c = with_data_groups(2);
     c.stop(2);
-    for group in [1, 2, 2] {
-        c.call(0, Call::Write { group: GroupId(group), ops: Ops::One(add(5).into()) }).unwrap();
+    for group in [0, 1, 1] {
+        c.call(0, Call::Write { group: data_group(group), ops: Ops::One(add(5).into()) }).unwrap();
     }
     c.run_for(Nanos::from_secs(30));
     super::groups::age_logs(&mut c, 0);
     c.start(2);
-    assert_eq!([1, 2].map(|group| counter(&mut c, 2, group)), [5, 10]);
+    assert_eq!([0, 1].map(|group| counter(&mut c, 2, data_group(group))), [5, 10]);
     assert!(c.nodes[2].installs >= 2);
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));
-    assert_eq!([1, 2].map(|group| counter(&mut c, 2, group)), [5, 10]);
+    assert_eq!([0, 1].map(|group| counter(&mut c, 2, data_group(group))), [5, 10]);
     c.check_digests();
 }
 
@@ -91,7 +89,7 @@ fn a_compare_in_one_store_selects_the_branch_of_all() {
         let reply = c.call(0, commit(key, 0, example::Op { expect: Some(expect), ..add(1) }));
         assert!(matches!(reply, Ok(Reply::Commit { succeeded, .. }) if succeeded == succeeds), "{reply:?}");
     }
-    assert_eq!(counter(&mut c, 0, 0), 1);
+    assert_eq!(counter(&mut c, 0, FIRST_GROUP), 1);
     assert_eq!(["a", "b", "failed"].map(|key| value_of(c.call(0, get(key))).is_some()), [true, false, true]);
 }
 
@@ -103,7 +101,7 @@ fn a_rejection_in_one_store_changes_no_store() {
     assert!(matches!(c.call(0, commit("k", 0, add(-1))), Err(RequestError::Invalid(_))));
     assert!(matches!(c.call(0, Call::commit(vec![add(1).into(), add(1).into()])), Err(RequestError::Invalid(_))));
     assert!(matches!(c.call(0, Call::commit(vec![add(0).into()])), Ok(Reply::Commit { succeeded: true, .. })));
-    assert_eq!((counter(&mut c, 0, 0), c.member(0).kv().revision()), (0, 1));
+    assert_eq!((counter(&mut c, 0, FIRST_GROUP), c.member(0).kv().revision()), (0, 1));
 }
 
 #[test]
@@ -130,7 +128,7 @@ fn the_leader_prepares_a_duplicate_command_once_and_concludes_it() {
     assert_eq!((c.log_len(), set_surcharge(&mut c, n, 10)), (logged, 1));
     assert!(c.answer(n, id).1.is_ok());
     assert!(c.call(n, Call::write(example::Op { with_surcharge: true, ..add(-99) })).is_err());
-    assert_eq!((counter(&mut c, n, 0), set_surcharge(&mut c, n, 10)), (11, 0));
+    assert_eq!((counter(&mut c, n, FIRST_GROUP), set_surcharge(&mut c, n, 10)), (11, 0));
 }
 
 #[test]
@@ -143,5 +141,5 @@ fn a_new_leader_prepares_a_command_again() {
     c.run_until(|c| c.leader().is_some_and(|leader| leader != old));
     set_surcharge(&mut c, n, 100);
     c.cut.clear();
-    assert_eq!((number(c.answer(n, id).1), counter(&mut c, old, 0)), (101, 101));
+    assert_eq!((number(c.answer(n, id).1), counter(&mut c, old, FIRST_GROUP)), (101, 101));
 }

@@ -7,6 +7,7 @@ use bytes::Bytes;
 use triune_member::ClusterVersion;
 use triune_member::api::{Call, Fatal, RequestError};
 use triune_member::cut::Fence;
+use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::store::{CommandError, Engine, Operation};
 use triune_member::system::{self, SystemStore};
 use triune_member::testing::{MemberError, MemberLimits};
@@ -34,7 +35,7 @@ fn members_go_forward_and_back_until_the_version_is_raised() {
             for n in 0..3 {
                 restart(&mut c, n, version_max);
                 c.call(n, put("k", &format!("{version_max} {n}"))).unwrap();
-                c.call(n, Call::Probe { group: 1 }).unwrap();
+                c.call(n, Call::Probe { group: FIRST_DATA_GROUP.0 }).unwrap();
                 assert_eq!(version(&mut c, n), OLD);
                 c.check_digests();
             }
@@ -171,12 +172,11 @@ fn operations<E: Engine>() -> Vec<(u32, Option<ClusterVersion>)> {
 }
 
 fn old_cluster(protocol: &str, keep_entries: u64) -> Cluster {
-    let mut c = Cluster::with_protocols(3, 2, MemberLimits::default(), keep_entries, protocol.parse().unwrap());
+    let mut c = Cluster::with_protocols(3, MemberLimits::default(), keep_entries, protocol.parse().unwrap());
     c.version_max = OLD;
     (0..3).for_each(|n| c.stop(n));
     (0..3).for_each(|n| c.start(n));
-    c.settle();
-    c
+    c.with_data_groups(1)
 }
 
 /// Returns when all members know of the new binary.

@@ -27,7 +27,7 @@ fn the_stock_matches_the_orders_under_faults() {
     let mut vetoes = Vec::new();
     for seed in seeds {
         println!("SEED={seed}");
-        let mut c = cluster(if seed % 2 == 1 { 3 } else { 1 });
+        let mut c = cluster(if seed % 2 == 1 { 2 } else { 0 });
         c.call(0, Call::write(changes(&[Change::Add(UNITS)]))).unwrap();
         let orders = order_under_faults(&mut c, &mut Rng::new(seed));
         vetoes.extend(check_orders(&mut c, &orders));
@@ -42,7 +42,7 @@ fn the_stock_matches_the_orders_under_faults() {
 
 #[test]
 fn a_replica_that_cannot_decode_a_write_stops_until_it_is_upgraded() {
-    let mut c = cluster(1);
+    let mut c = cluster(0);
     let leader = c.leader().unwrap();
     let old = c.a_follower();
     restart_with::<OldStock>(&mut c, old);
@@ -76,13 +76,13 @@ impl PlainStore for OldStock {
 }
 
 /// Its log is short, so that a lagging member can need a snapshot.
-fn cluster(groups: u32) -> Cluster {
-    let mut c = Cluster::with_groups(3, groups, MemberLimits::default(), 4);
+fn cluster(data_groups: u32) -> Cluster {
+    let mut c = Cluster::with(3, MemberLimits::default(), 4);
     for n in 0..3 {
         restart_with::<Stock>(&mut c, n);
     }
     c.settle();
-    c
+    c.with_data_groups(data_groups)
 }
 
 fn restart_with<S: PlainStore>(c: &mut Cluster, n: usize) {

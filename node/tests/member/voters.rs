@@ -4,19 +4,19 @@ use std::collections::BTreeSet;
 
 use triune_member::ProtocolKind;
 use triune_member::api::Call;
-use triune_member::placement::{FIRST_DATA_GROUP, is_data_group};
+use triune_member::placement::FIRST_DATA_GROUP;
 use triune_member::system::is_spare;
 use triune_member::testing::MemberLimits;
-use triune_transport::{GroupId, Nanos, NodeId};
+use triune_transport::{Nanos, NodeId};
 
 use super::kit::{Cluster, put};
-use super::placement::{Shape, balance, begin_removal, end_offset, group_of, holders, join, placed, produce};
+use super::placement::{Shape, balance, end_offset, group_of, holders, join, placed, produce};
 use super::serving::secs;
 
-/// A cluster with two global groups and no data groups. Member n is in the zone n % `zones`.
+/// A cluster without data groups. Member n is in the zone n % `zones`.
 fn cluster(protocol: ProtocolKind, members: usize, zones: usize, limits: MemberLimits) -> Cluster {
     let initial_members = members.min(5);
-    let mut c = Cluster::with_protocols(initial_members as u64, 2, limits, 10_000, protocol.into());
+    let mut c = Cluster::with_protocols(initial_members as u64, limits, 10_000, protocol.into());
     c.zones = zones;
     (0..initial_members).for_each(|n| c.stop(n));
     (0..initial_members).for_each(|n| c.start(n));
@@ -26,21 +26,19 @@ fn cluster(protocol: ProtocolKind, members: usize, zones: usize, limits: MemberL
     c
 }
 
-/// The voters of each global group, as the first running member knows them.
-fn voters(c: &Cluster) -> Vec<BTreeSet<usize>> {
-    let member = c.nodes.iter().find_map(|node| node.member.as_ref()).unwrap();
-    let views = member.views().filter(|(group, _)| !is_data_group(*group));
-    views.map(|(_, view)| (0..c.nodes.len()).filter(|n| view.config.is_voter(c.nodes[*n].id)).collect()).collect()
+/// The voters of group 0, as the first running member knows them.
+fn voters(c: &Cluster) -> BTreeSet<usize> {
+    let view = c.nodes.iter().find_map(|node| node.member.as_ref()).unwrap().view().unwrap();
+    (0..c.nodes.len()).filter(|n| view.config.is_voter(c.nodes[*n].id)).collect()
 }
 
 fn all_vote(c: &Cluster, expected: &[usize]) -> bool {
-    voters(c).iter().all(|voters| voters.iter().eq(expected))
+    voters(c).iter().eq(expected)
 }
 
-fn assert_global_groups_commit(c: &mut Cluster, n: usize) {
+fn assert_group_0_commits(c: &mut Cluster, n: usize) {
     c.run_for(secs(5));
     c.call(n, put("k", "v")).unwrap();
-    c.call(n, Call::Probe { group: 1 }).unwrap();
 }
 
 #[test]
@@ -48,14 +46,14 @@ fn four_members_in_three_zones_survive_the_loss_of_the_largest() {
     for protocol in ProtocolKind::ALL {
         for mut c in [
             cluster(protocol, 4, 3, MemberLimits::default()),
-            placed(protocol, Shape { members: 4, zones: 3, global: 2, data: 2 }),
+            placed(protocol, Shape { members: 4, zones: 3, data: 2 }),
         ] {
-            assert!(voters(&c).iter().all(|voters| voters.len() == 3), "{protocol:?}: {:?}", voters(&c));
+            assert_eq!(voters(&c).len(), 3, "{protocol:?}: {:?}", voters(&c));
             let table = Vec::from_iter(c.member(1).members().cloned());
             assert_eq!(c.nodes.iter().filter(|node| is_spare(&table, node.id)).count(), 1);
             c.stop(0);
             c.stop(3);
-            assert_global_groups_commit(&mut c, 1);
+            assert_group_0_commits(&mut c, 1);
         }
     }
 }
@@ -70,7 +68,7 @@ fn a_zone_that_is_down_keeps_its_vote_so_that_no_other_gets_the_majority() {
     c.stop(0);
     c.stop(3);
     c.start(2);
-    assert_global_groups_commit(&mut c, 1);
+    assert_group_0_commits(&mut c, 1);
     c.call(1, Call::Probe { group: FIRST_DATA_GROUP.0 }).unwrap();
 }
 
@@ -80,11 +78,11 @@ fn of_seven_members_three_voters_may_die_45_seconds_apart() {
     for protocol in ProtocolKind::ALL {
         let mut c = cluster(protocol, 7, 0, MemberLimits::default());
         for n in 0..3 {
-            assert!(voters(&c).iter().all(|voters| voters.len() == 5 && voters.contains(&n)), "{:?}", voters(&c));
+            assert!(voters(&c).len() == 5 && voters(&c).contains(&n), "{:?}", voters(&c));
             c.stop(n);
             c.run_for(secs(if n < 2 { 45 } else { 0 }));
         }
-        assert_global_groups_commit(&mut c, 6);
+        assert_group_0_commits(&mut c, 6);
     }
 }
 
@@ -97,7 +95,7 @@ fn dead_voters_without_a_successor_stop_counting_and_vote_again_when_they_return
     assert!(all_vote(&c, &[0, 1, 2, 3, 4]), "a reboot costs no copy: {:?}", voters(&c));
     c.run_until(|c| all_vote(c, &[0, 1, 2]));
     c.stop(2);
-    assert_global_groups_commit(&mut c, 0);
+    assert_group_0_commits(&mut c, 0);
     (2..5).for_each(|n| c.start(n));
     c.run_until(|c| all_vote(c, &[0, 1, 2, 3, 4]));
 }
@@ -123,7 +121,7 @@ fn no_voter_is_replaced_if_that_is_turned_off() {
 #[test]
 #[ignore = "slow: .ci/long has it"]
 fn a_data_group_replaces_a_voter_that_has_been_dead_for_five_minutes() {
-    let c = &mut placed(ProtocolKind::Raft, Shape { members: 4, zones: 0, global: 1, data: 1 });
+    let c = &mut placed(ProtocolKind::Raft, Shape { members: 4, zones: 0, data: 1 });
     produce(c, 0, 1);
     let before = holders(c, group_of(0));
     c.stop(before[0]);
@@ -156,21 +154,6 @@ fn a_member_that_was_added_as_a_learner_votes_in_no_group_until_it_is_promoted()
     let member = c.member(0).members().find(|record| record.name == "m4").unwrap().member_id;
     c.call(0, Call::MemberPromote { member }).unwrap();
     c.run_until(|c| all_vote(c, &[0, 1, 3]) && (0..4).all(|partition| holders(c, group_of(partition)).contains(&3)));
-}
-
-#[test]
-fn without_data_groups_the_rows_follow_the_member_table() {
-    let mut c = cluster(ProtocolKind::Raft, 3, 0, MemberLimits::default());
-    let confirmed = |c: &Cluster| {
-        let row = &c.member(0).placement().rows[&GroupId(1)];
-        (!row.is_moving()).then(|| row.voters().count())
-    };
-    assert_eq!(confirmed(&c), Some(3));
-    join(&mut c);
-    c.run_until(|c| confirmed(c) == Some(4));
-    begin_removal(&mut c, 3);
-    c.run_until(|c| c.nodes[3].fatal.is_some());
-    assert_eq!(confirmed(&c), Some(3));
 }
 
 #[test]

@@ -199,11 +199,6 @@ impl Files {
         Ok(())
     }
 
-    /// The stores of the groups from 1 to `groups`, exclusive.
-    pub(crate) fn others(&self, groups: u32) -> Vec<Arc<dyn OrderedStore>> {
-        (1..groups).map(|group| self.rows(GroupId(group))).collect()
-    }
-
     /// The group's store, and the disk of its segment files.
     pub(crate) fn store(&self, group: GroupId) -> (Arc<Store>, MemDisk) {
         let blank =

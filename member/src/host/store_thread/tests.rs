@@ -14,7 +14,7 @@ use crate::state_files::tests::{chunk, list};
 fn stores(topics: u64, bytes: usize) -> (StateFiles, MemDisk) {
     let memory = MemDisk::new();
     let disk: Arc<dyn Disk> = Arc::new(memory.clone());
-    let files = StateFiles::open(&disk, &list(), 1).unwrap();
+    let files = StateFiles::open(&disk, &list()).unwrap();
     let ops = (0..topics).map(|topic| chunk(topic, bytes)).chain([AppliedState::default().row()]).collect();
     files.get(FIRST_GROUP).commit(StoreBatch { ops }).unwrap();
     (files, memory)

@@ -43,7 +43,7 @@ impl Primary {
         let config = WalConfig { segment_bytes: 64 << 10, ..WalConfig::default() };
         let rows = Arc::new(MemStore::new());
         let mut state = Replay::new(StoreList::default());
-        state.open(GROUP, 1, rows.clone()).unwrap();
+        state.open(GROUP, rows.clone()).unwrap();
         Self {
             archive: Archive::new(bucket.clone(), ClusterId(cluster)),
             bucket,

@@ -11,6 +11,13 @@ use crate::transaction::{Action, Coordinator, LocalState, Op, Producer, RewindCa
 use crate::wire::{ErrorCode, TopicPartitions};
 use crate::{Delivery, RawRecord, Sequence, Settings, TopicChange, consumer_group};
 
+impl Queue {
+    /// Makes this queue group 0 of the groups `0..count`, as after the restore of a backup with global groups.
+    pub(crate) fn shard(&mut self, count: u32, seed: u64) {
+        self.become_first(GroupLayout { count, ..self.layout() }, seed);
+    }
+}
+
 struct Replica {
     queue: Queue,
     transactions: Coordinator,
@@ -58,7 +65,7 @@ impl Cluster {
         let first = cluster.queue(0);
         first.create_topic(&NewTopic::new("old", 3), 0).unwrap();
         assert_eq!([first.init_producer(), first.init_producer()], [0, 1]);
-        first.shard(3, true, 0);
+        first.shard(3, 0);
         first.create_topic(&NewTopic::new("t", 3), 0).unwrap();
         cluster.settle();
         cluster
@@ -132,12 +139,22 @@ impl Cluster {
 /// Every number jumps by this much.
 const JUMP: i64 = 1 << 40;
 
+fn rewind(all: &mut LocalState<'_>, transactions: &mut Coordinator, cause: RewindCause) {
+    let ahead_of = |number| number + JUMP;
+    if all.queue.layout().index == 0 {
+        all.rewind(transactions, &ahead_of, cause);
+    } else {
+        all.queue.skip_offsets(&ahead_of, all.stamp_ms);
+        all.queue.forget_all_producers();
+    }
+}
+
 fn recover(all: &mut LocalState<'_>, transactions: &mut Coordinator) {
-    all.rewind(transactions, &|number| number + JUMP, RewindCause::ForcedRecovery);
+    rewind(all, transactions, RewindCause::ForcedRecovery);
 }
 
 fn restore(all: &mut LocalState<'_>, transactions: &mut Coordinator) {
-    all.rewind(transactions, &|number| number + JUMP, RewindCause::Restore);
+    rewind(all, transactions, RewindCause::Restore);
 }
 
 fn pinned(name: &str, group: i64) -> NewTopic {
@@ -237,7 +254,7 @@ fn a_group_accepts_batches_only_between_the_join_and_the_marker() {
 #[test]
 fn producer_ids_are_unique_and_a_lost_first_batch_is_noticed_in_every_group() {
     let (mut c, mut ids) = (Cluster::new(), BTreeSet::from([0, 1]));
-    assert!([1, 2, 0, 2, 1, 0].into_iter().all(|group| ids.insert(c.queue(group).init_producer())));
+    assert!((0..6).all(|_| ids.insert(c.queue(0).init_producer())));
     for producer_id in ids.into_iter().rev() {
         let stored = [1, 0].map(|first| {
             let batch = Batch::build(&[RawRecord::default()], Some(Sequence { producer_id, epoch: 0, first }));
@@ -250,7 +267,7 @@ fn producer_ids_are_unique_and_a_lost_first_batch_is_noticed_in_every_group() {
 #[test]
 fn the_copies_of_the_topic_table_are_bounded() {
     let mut queue = Replica::new().queue;
-    queue.shard(GLOBAL_GROUPS_MAX, false, 0);
+    queue.grow_to(DATA_GROUPS_MAX, 0);
     let error = (0..10_000).find_map(|n| queue.create_topic(&NewTopic::new(&n.to_string(), 1), 0).err());
     assert_eq!(error, Some(QueueError::TooManyTopics));
 }
@@ -375,11 +392,11 @@ fn a_partition_that_is_added_again_after_a_restore_has_a_gap() {
 #[test]
 fn a_producer_id_of_another_cluster_is_not_issued() {
     let mut other = Replica::new().queue;
-    other.shard(3, false, u64::MAX);
+    other.grow_to(2, u64::MAX);
     for first in [2, other.init_producer()] {
         let (mut c, foreign) = (Cluster::new(), first..first + 6);
         c.send_first(first, 1);
         (first + 1..foreign.end).for_each(|id| _ = c.send_first(id, 2));
-        assert!((0..3).all(|group| !foreign.contains(&c.queue(group).init_producer())));
+        assert!((0..3).all(|_| !foreign.contains(&c.queue(0).init_producer())));
     }
 }

@@ -22,7 +22,7 @@ impl Cluster {
     fn new() -> Self {
         let queues = [(); 3].map(|()| Queue::load(Arc::new(MemStore::new())).unwrap());
         let mut cluster = Self { queues, consumer_groups: Default::default() };
-        cluster.queues[0].shard(3, false, 0);
+        cluster.queues[0].shard(3, 0);
         cluster.queues[0].create_topic(&NewTopic::new("t", 3), 0).unwrap();
         cluster.settle();
         cluster
@@ -130,16 +130,10 @@ impl Cluster {
     /// Lists a consumer group's offsets by topic and partition.
     fn committed(&self, consumer_group: &str) -> BTreeMap<(String, i32), i64> {
         let request = OffsetFetchRequest { group_id: consumer_group.into(), topics: None, ..Default::default() };
-        let reply = self.consumer_groups[self.queues[0].layout().of_name(consumer_group) as usize]
-            .read(consumer_group::Query::Offsets(request));
+        let reply = self.consumer_groups[0].read(consumer_group::Query::Offsets(request));
         let consumer_group::ConsumerGroupReply::Offsets(topics) = reply else { panic!("{reply:?}") };
         let all = topics.iter().flat_map(|topic| topic.partitions.iter().map(move |one| (&topic.name, one)));
         all.map(|(name, one)| ((name.clone(), one.partition_index), one.committed_offset)).collect()
-    }
-
-    /// Returns the name of a consumer group in this group.
-    fn group_in(&self, group: u32) -> String {
-        (0..99).map(|n| format!("g{n}")).find(|name| self.queues[0].layout().of_name(name) == group).unwrap()
     }
 }
 
@@ -213,31 +207,28 @@ fn a_batch_with_distant_timestamps_stays_within_the_limit_of_its_topic() {
 
 #[test]
 fn an_offset_is_committed_while_its_group_has_members() {
-    for group in 0..3 {
-        let mut c = Cluster::new();
-        let name = c.group_in(group);
-        let request = JoinGroupRequest {
-            group_id: name.clone(),
-            session_timeout_ms: 10_000,
-            protocol_type: "consumer".into(),
-            protocols: vec![JoinGroupRequestProtocol { name: "range".into(), ..Default::default() }],
-            ..Default::default()
-        };
-        let consumer_groups = &mut c.consumer_groups[group as usize];
-        let join = consumer_group::Op::Join(consumer_group::Join { request, ..Default::default() });
-        consumer_groups.apply(consumer_group::Entry { stamp_ms: 0, unique: 0, topic: &|_| None }, &join);
-        let members =
-            |consumer_groups: &Coordinator| consumer_groups.read(consumer_group::Query::Describe(name.clone()));
-        let before = members(consumer_groups);
-        assert!(
-            matches!(&before, consumer_group::ConsumerGroupReply::Described(consumer_group) if consumer_group.members.len() == 1),
-            "{before:?}"
-        );
-        [9, 4].into_iter().for_each(|to| _ = c.commit([offset(&name, 2, to)]).unwrap());
-        c.settle();
-        assert_eq!(c.committed(&name), [(("t".into(), 2), 4)].into());
-        assert_eq!(members(&c.consumer_groups[group as usize]), before);
-    }
+    let mut c = Cluster::new();
+    let name = "g".to_owned();
+    let request = JoinGroupRequest {
+        group_id: name.clone(),
+        session_timeout_ms: 10_000,
+        protocol_type: "consumer".into(),
+        protocols: vec![JoinGroupRequestProtocol { name: "range".into(), ..Default::default() }],
+        ..Default::default()
+    };
+    let consumer_groups = &mut c.consumer_groups[0];
+    let join = consumer_group::Op::Join(consumer_group::Join { request, ..Default::default() });
+    consumer_groups.apply(consumer_group::Entry { stamp_ms: 0, unique: 0, topic: &|_| None }, &join);
+    let members = |consumer_groups: &Coordinator| consumer_groups.read(consumer_group::Query::Describe(name.clone()));
+    let before = members(consumer_groups);
+    assert!(
+        matches!(&before, consumer_group::ConsumerGroupReply::Described(consumer_group) if consumer_group.members.len() == 1),
+        "{before:?}"
+    );
+    [9, 4].into_iter().for_each(|to| _ = c.commit([offset(&name, 2, to)]).unwrap());
+    c.settle();
+    assert_eq!(c.committed(&name), [(("t".into(), 2), 4)].into());
+    assert_eq!(members(&c.consumer_groups[0]), before);
 }
 
 #[test]
@@ -255,10 +246,10 @@ fn a_rejection_names_what_can_never_work() {
 fn a_full_outbox_rejects_only_what_it_would_have_to_carry() {
     let mut c = Cluster::new();
     assert_eq!((0..1_000).find_map(|_| c.commit([record("t", 1)]).err()), Some(TxnError::OutboxFull));
-    for step in [record("new", 0), offset(&c.group_in(2), 0, 0), Publish::new("t", "v").into()] {
+    for step in [record("new", 0), Publish::new("t", "v").into()] {
         assert_eq!(c.commit([step]), Err(TxnError::OutboxFull));
     }
-    c.commit([record("t", 0), offset(&c.group_in(0), 1, 0)]).unwrap();
+    c.commit([record("t", 0), offset("g", 1, 0)]).unwrap();
     c.settle();
     c.commit([record("t", 1)]).unwrap();
 }
@@ -274,34 +265,23 @@ fn a_backup_holds_back_offsets_but_not_records() {
 #[test]
 fn steps_for_a_deleted_topic_do_not_reach_its_successor() {
     let mut c = Cluster::new();
-    let consumer_group = c.group_in(1);
-    let decided = c.commit([record("t", 1), offset(&consumer_group, 0, 7)]).unwrap();
+    let decided = c.commit([record("t", 1), offset("g", 0, 7)]).unwrap();
     c.delete_topic("t");
     assert_eq!(c.commit([record("t", 1)]), Err(TxnError::Paused));
     c.queues[0].create_topic(&NewTopic::new("t", 3), 0).unwrap();
     c.settle();
-    assert_eq!(
-        (c.offsets(decided), c.records("t", 1), c.committed(&consumer_group)),
-        (Some(vec![None]), vec![], [].into())
-    );
+    assert_eq!((c.offsets(decided), c.records("t", 1), c.committed("g")), (Some(vec![None]), vec![], [].into()));
 }
 
 #[test]
-fn a_decided_offset_is_stored_above_the_limit() {
+fn at_the_limit_only_existing_offsets_can_be_committed() {
     let mut c = Cluster::new();
-    let (own, other) = (c.group_in(0), c.group_in(1));
-    c.commit([offset(&own, 0, 1), offset(&other, 0, 1)]).unwrap();
-    c.settle();
-    for consumer_groups in &mut c.consumer_groups {
-        consumer_groups.rows.limits =
-            SharedLimits { offset_bytes: consumer_groups.rows.offsets.total(), ..Default::default() };
-    }
-    assert_eq!(c.commit([offset(&own, 1, 1)]), Err(TxnError::TooManyOffsets { consumer_group: own.clone() }));
-    for step in [offset(&other, 1, 1), offset(&other, 2, 1), offset(&other, 0, 2), offset(&own, 0, 2)] {
-        c.commit([step]).unwrap();
-    }
-    c.settle();
-    assert_eq!(Vec::from_iter(c.committed(&other).into_values()), [2, 1, 1]);
+    c.commit([offset("g", 0, 1)]).unwrap();
+    let rows = &mut c.consumer_groups[0].rows;
+    rows.limits = SharedLimits { offset_bytes: rows.offsets.total(), ..Default::default() };
+    assert_eq!(c.commit([offset("g", 1, 1)]), Err(TxnError::TooManyOffsets { consumer_group: "g".into() }));
+    c.commit([offset("g", 0, 2)]).unwrap();
+    assert_eq!(Vec::from_iter(c.committed("g").into_values()), [2]);
 }
 
 /// Deliveries are late, lost and repeated, groups restart, and topics are deleted and recreated.
@@ -309,7 +289,7 @@ fn a_decided_offset_is_stored_above_the_limit() {
 fn every_step_takes_effect_once_and_in_order() {
     for seed in 0..20 {
         let (mut c, mut rng) = (Cluster::new(), Rng::new(seed));
-        let names = [0, 1, 2].map(|group| c.group_in(group));
+        let names = ["a", "b", "c"].map(String::from);
         let mut values = BTreeMap::<(String, i32), Vec<Bytes>>::new();
         let mut offsets = BTreeMap::<&String, BTreeMap<(String, i32), i64>>::new();
         let (mut deliveries, mut replies) = (Vec::new(), Vec::new());

@@ -32,7 +32,7 @@ impl Cluster {
     fn new() -> Self {
         let stores: Vec<Arc<dyn OrderedStore>> = (0..3).map(|_| Arc::new(MemStore::new()) as _).collect();
         let mut queues: Vec<_> = stores.iter().map(|store| Queue::load(store.clone()).unwrap()).collect();
-        queues[0].shard(3, true, 0);
+        queues[0].shard(3, 0);
         let topic_id = u128::from_be_bytes(queues[0].create_topic(&NewTopic::new("t", 3), 1).unwrap().id);
         let settings = Settings::default().with(&[Setting::TakesDeadLetters.set("true").unwrap()]);
         queues[0].create_topic(&NewTopic { settings, ..NewTopic::new("dead", 2) }, 2).unwrap();
@@ -419,7 +419,7 @@ fn deleting_offsets_a_group_or_a_topic_leaves_no_rows_in_any_group() {
         }
         all.deliver_all();
         (0..3).for_each(|group| all.restart(group));
-        assert_eq!([0, 1, 2].map(|group| all.queues[group].has_shares()), [way != 1, false, false]);
+        assert_eq!([0, 1, 2].map(|group| all.queues[group].shares.digest() != 0), [way != 1, false, false]);
     }
 }
 

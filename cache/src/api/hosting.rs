@@ -230,10 +230,15 @@ pub(crate) fn error_text(error: &RequestError) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Batch;
+
+    fn start(request: fn(Batch) -> DurableRequest) -> DurableCall {
+        DurableCall::new(FIRST_GROUP, request(Batch::default()), 0, true).0
+    }
 
     #[test]
     fn a_lagging_archive_has_the_code_of_a_full_disk() {
-        let call = DurableCall { group: GroupId(0), writes: true, may_use_log: true };
+        let call = start(DurableRequest::Write);
         let result = call.answered(Err(RequestError::Exhausted("the archive lags".into())));
         assert!(matches!(result, Break(DurableResult::Rejected(error)) if error == "MISCONF the archive lags"));
     }
@@ -241,8 +246,8 @@ mod tests {
     #[test]
     fn an_unknown_outcome_is_an_error_only_for_a_read() {
         for rejection in [RequestError::TimedOut, RequestError::Unknown, RequestError::Stopped, RequestError::Ended] {
-            let write = DurableCall { group: GroupId(0), writes: true, may_use_log: true };
-            let read = DurableCall { writes: false, ..write };
+            let write = start(DurableRequest::Write);
+            let read = start(DurableRequest::Read);
             assert!(matches!(write.answered(Err(rejection.clone())), Break(DurableResult::Unknown)));
             assert!(matches!(read.answered(Err(rejection)), Break(DurableResult::Rejected(error)) if error == LOADING));
         }

@@ -200,6 +200,15 @@ pub enum DurableRequest {
 }
 
 impl DurableRequest {
+    /// Whether the request releases the keys of a transaction.
+    pub(crate) fn is_finish(&self) -> bool {
+        match self {
+            Self::Txn(call) => call.is_finish(),
+            Self::InTerm(_, request) => request.is_finish(),
+            _ => false,
+        }
+    }
+
     /// Whether the request may have an effect.
     pub(crate) fn writes(&self) -> bool {
         match self {

@@ -14,7 +14,7 @@ use triune_transport::{GroupId, Nanos};
 
 use super::Server;
 use crate::leader::owner::{Effect, Owner};
-use crate::leader::router::GroupState;
+use crate::leader::router::{GroupState, Router};
 use crate::messages::{FIRST_GROUP, ToClients};
 use crate::model::partition::{Layout, Routing};
 
@@ -81,7 +81,9 @@ impl Server {
     }
 
     fn on_new_layout(&mut self) {
-        let needed = self.clients.router.layout.groups();
+        let Router { layout, routing, .. } = &self.clients.router;
+        let has_new_routes = layout.map != routing.layout.map || layout.classes() != routing.layout.classes();
+        let needed = layout.groups();
         for group in &needed {
             self.add_group(*group);
         }
@@ -98,12 +100,14 @@ impl Server {
             *unused_since = (!needed.contains(&group)).then(|| unused_since.unwrap_or(router.time.now));
         }
         router.share_memory();
-        let message = ToClients::Layout(router.layout.clone());
-        for group in router.owned_groups().filter(|group| *group != FIRST_GROUP) {
-            router.broadcast(group, &message);
+        let moving = router.layout.moving.map(|span| [router.layout.source(), span.group()]);
+        for group in moving.into_iter().flatten().filter(|group| *group != FIRST_GROUP) {
+            router.broadcast(group, &ToClients::Layout(router.layout.clone()));
         }
         // A blocked command must follow its slot to the new group. `None` makes all blocked durable commands retry.
-        self.clients.on_durable_ready(None);
+        if has_new_routes {
+            self.clients.on_durable_ready(None);
+        }
     }
 
     fn activate(&mut self, group: GroupId) {

@@ -25,6 +25,14 @@ impl Server {
         number
     }
 
+    /// Cancels a [`Self::call`] whose coordinator is gone. If it is delayed in a link, it then does not run after later requests
+    /// of the same client.
+    pub fn cancel_call(&mut self, number: u64) {
+        if self.txn_calls.remove(&number).is_some() {
+            self.clients.router.cancel(number);
+        }
+    }
+
     /// Delivers the results of the requests that have ended at this member. Returns whether there were any.
     #[inline]
     pub(super) fn deliver_results(&mut self) -> bool {

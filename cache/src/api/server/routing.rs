@@ -105,7 +105,7 @@ impl Server {
         // Each group's log has only the steps that concern it, and the replicas apply at different speeds.
         self.adopt_layout(&layout);
         // An owner may have reported this layout first, while a blocked command still found its slot in this replica.
-        if before.layout.version != layout.version {
+        if group == FIRST_GROUP && before.layout.version != layout.version {
             self.clients.on_durable_ready(None);
         }
     }
@@ -202,7 +202,7 @@ impl Server {
         let call = router.next_number();
         let Some(owner) = router.by_group[group].owner.as_mut().filter(|owner| owner.awaits(&round)) else { return };
         let (notification, effect) = owner.end_round(&router.time, round, call);
-        if effect.is_some() && group != FIRST_GROUP {
+        if matches!(effect, Some(Effect::Durable(..))) && group != FIRST_GROUP {
             owner.begin_request(call, None);
         }
         // The round had borrowed the keyspace, which may therefore have missed a `CONFIG SET`.

@@ -202,6 +202,11 @@ impl EventLoop {
                 let number = self.redis.current_server().call(&*self.inbox.shared, group, *call, timeout);
                 self.coordinators.insert(number, sender);
             }
+            Message::Abandon => {
+                for (number, _) in self.coordinators.extract_if(|_, coordinator| coordinator.is_closed()) {
+                    self.redis.server.borrow_mut().cancel_call(number);
+                }
+            }
             Message::Departure(sender) => {
                 let _gone = sender.send(self.redis.server.borrow().departure());
             }

@@ -79,6 +79,8 @@ pub(super) enum Message {
     Connect(DuplexStream, Client, ClientKind),
     Commits(Arc<dyn Commits>),
     Forward(GroupId, Box<TxnCall>, Option<Nanos>, oneshot::Sender<DurableResult>),
+    /// The receiver of a `Forward` was dropped before it had the result.
+    Abandon,
     Departure(oneshot::Sender<Departure>),
     Load(Arc<dyn Disk>, oneshot::Sender<()>),
     Save(Arc<dyn Disk>),
@@ -344,10 +346,26 @@ impl Forwarder for CacheService {
         let (sender, result) = oneshot::channel();
         self.send(Message::Forward(group, Box::new(call), timeout, sender));
         let header = header_of(&member_client.topology().borrow());
+        let mut call = PendingForward { service: self.clone(), result };
         Box::pin(async move {
-            let result = result.await.map_err(|_| RequestError::Ended)?;
+            let result = (&mut call.result).await.map_err(|_| RequestError::Ended)?;
             Ok((header, hosting::txn_response(result)?))
         })
+    }
+}
+
+/// Cancels a forwarded call that is dropped without its result.
+struct PendingForward {
+    service: CacheService,
+    result: oneshot::Receiver<DurableResult>,
+}
+
+impl Drop for PendingForward {
+    fn drop(&mut self) {
+        if !self.result.is_terminated() {
+            self.result.close();
+            self.service.send(Message::Abandon);
+        }
     }
 }
 

@@ -56,13 +56,17 @@ impl Forwarded {
 }
 
 impl Owner {
+    /// Whether a durable request may start. A handover waits until no key is locked, so the finish of a transaction passes a
+    /// frozen owner.
+    pub(crate) fn accepts_request(&self, is_finish: bool) -> bool {
+        self.transfer.stage != Stage::Frozen || (is_finish && !self.publishing.has_ended)
+    }
+
     /// Takes the forwarded requests that may start now. Pass each to [`Self::begin_request`].
     pub(crate) fn take_requests(&mut self) -> Vec<(Caller, DurableRequest)> {
         let mut requests = Vec::new();
         for (node, request) in mem::take(&mut self.forwarded.queue) {
-            // A handover waits until no key is locked, so the end of a transaction must pass.
-            let is_open = self.transfer.stage != Stage::Frozen || (request.is_finish() && !self.publishing.has_ended);
-            if !is_open || self.backlogs.is_full(node) {
+            if !self.accepts_request(request.is_finish()) || self.backlogs.is_full(node) {
                 self.forwarded.queue.push_back((node, request));
                 continue;
             }

@@ -25,8 +25,8 @@ use super::effect::Effect;
 use super::txn_scripts::ScriptedTxn;
 use super::{Attempt, Caller, Owner};
 use crate::messages::{
-    DurableRequest, DurableResult, Job, Publication, Reading, Reply, ScriptNotification, Settings, Status, TICK,
-    for_each_command,
+    DurableRequest, DurableResult, FIRST_GROUP, Job, Publication, Reading, Reply, ScriptNotification, Settings, Status,
+    TICK, for_each_command,
 };
 use crate::model::error::{Error, ErrorCode};
 use crate::model::hash::Hasher;
@@ -316,9 +316,11 @@ impl Owner {
                 return (notification, Some(self.end_txn_scripts(*workspace, tasks)));
             }
             Store::Durable(workspace) => match (workspace.commit, workspace.failure) {
-                // The messages could no longer be delivered. The round has changed nothing, so the next owner runs it
-                // again.
-                (Some(commit), _) if self.publishing.has_ended && has_publications(&tasks) => {
+                // The messages, which in a data group include keyspace notifications, could no longer be delivered. The
+                // round has changed nothing, so the next owner runs it again.
+                (Some(commit), _)
+                    if self.publishing.has_ended && (self.group != FIRST_GROUP || has_publications(&tasks)) =>
+                {
                     self.defer_tasks(tasks);
                     if let DurableRequest::Write(Batch { read_set: Some(read_set), .. }) = commit {
                         let request = DurableRequest::ReleaseLoan(read_set.loan);

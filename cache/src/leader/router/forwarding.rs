@@ -35,7 +35,9 @@ impl Router {
     pub(crate) fn submit(&mut self, call: u64, group: GroupId, request: DurableRequest) {
         if group == FIRST_GROUP || matches!(request, DurableRequest::CatchUp) {
             self.effects.push(Effect::Durable(call, group, request));
-        } else if let Some(owner) = &mut self.by_group[group].owner {
+        } else if let Some(owner) =
+            self.by_group[group].owner.as_mut().filter(|owner| owner.accepts_request(request.is_finish()))
+        {
             owner.begin_request(call, None);
             self.effects.push(Effect::Durable(call, group, request));
         } else if self.reachable_leader(group).is_some() {
@@ -49,7 +51,7 @@ impl Router {
     /// Sends a coordinator's call to a data group, and returns its number.
     pub(crate) fn submit_txn(&mut self, group: GroupId, txn_call: TxnCall) -> u64 {
         let call = self.next_number();
-        let is_finish = txn_call.is_finish();
+
         let request = DurableRequest::Txn(Box::new(txn_call));
         if !self.is_active(group) {
             // The coordinator's layout is older or newer than this one.
@@ -58,10 +60,8 @@ impl Router {
             self.results.push((call, DurableResult::Rejected(unavailable(group))));
         } else if self.by_group[group].owner.is_none() {
             self.submit(call, group, request);
-        } else if is_finish || self.reachable_leader(group).is_some() {
-            self.submit(call, group, DurableRequest::InTerm(self.by_group[group].epoch, Box::new(request)));
         } else {
-            self.results.push((call, DurableResult::NotRun));
+            self.submit(call, group, DurableRequest::InTerm(self.by_group[group].epoch, Box::new(request)));
         }
         call
     }

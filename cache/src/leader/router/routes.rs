@@ -32,7 +32,7 @@ impl Router {
         self.by_group[group].uplink.as_ref().is_some_and(|uplink| uplink.link.call_bytes() > LINK_BYTES_MAX)
     }
 
-    /// How long an owner on another member has sent nothing. While calls wait, it is probed at every tick.
+    /// How long an owner on another member has sent nothing. While calls wait, it is probed several times a second.
     pub(crate) fn owner_silence(&self, group: GroupId) -> Nanos {
         self.by_group[group]
             .uplink
@@ -151,7 +151,9 @@ impl Router {
             link.tick();
             // Even an idle link is probed periodically. The owner may have closed it, and could then not pass another
             // member's `CLIENT KILL` on to this one.
-            if !*connected || is_listening || self.time.now.since(link.last_received_at) >= IDLE_PROBE_AFTER {
+            let silence = self.time.now.since(link.last_received_at);
+            let is_due = is_listening && (group == FIRST_GROUP || silence >= DATA_PROBE_AFTER);
+            if !*connected || is_due || silence >= IDLE_PROBE_AFTER {
                 link.probe();
             }
         }
@@ -233,6 +235,9 @@ const BACKLOG_BYTES_MAX: usize = 256 << 20;
 /// With more publications waiting in a link, `PUBLISH` waits.
 const CONGESTION_BYTES: usize = 8 << 20;
 
+/// The silence after which a listening member probes the owner of a data group, of which there can be hundreds. Several
+/// probes fit into [`SUSPECT_AFTER`].
+const DATA_PROBE_AFTER: Nanos = Nanos::from_millis(400);
 /// The silence after which a member probes an owner that it needs nothing from.
 const IDLE_PROBE_AFTER: Nanos = Nanos::from_secs(10);
 /// How long a data group may be without a reachable owner before its commands are rejected without a wait. An election is

@@ -178,7 +178,7 @@ impl Transfers {
             && mover.written_version <= router.layout.version;
         if is_due
             && let Some(NextStep { group, step, pending }) = self.next_step(router, &mut mover)
-            && (!router.forwards_to(group) || router.reachable_leader(group).is_some())
+            && (group == FIRST_GROUP || router.reachable_leader(group).is_some())
         {
             // Chunks of the durable class are too many to report individually.
             if !matches!(pending, PendingStep::Copy) {

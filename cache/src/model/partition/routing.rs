@@ -1,6 +1,6 @@
 //! What a member needs to send a request to the right group: the newest layout, and each group's part of `maxmemory`.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use triune_transport::{GroupId, NodeId};
 
@@ -18,26 +18,26 @@ pub struct Routing {
 impl Routing {
     /// `hosts` has the members of each data group. A group that it lacks, such as group 0, is on every member.
     pub fn new(layout: Layout, hosts: &BTreeMap<GroupId, Vec<NodeId>>) -> Self {
-        let groups = layout.groups();
-        let mut everywhere = 0;
-        let mut loads = BTreeMap::<NodeId, u64>::new();
-        for group in &groups {
-            let weight = layout.weight(*group);
-            match hosts.get(group) {
-                None => everywhere += weight,
-                Some(members) => {
-                    for member in members {
-                        *loads.entry(*member).or_default() += weight;
-                    }
-                }
-            }
-        }
-        let weigh = |group: GroupId| {
-            let is_host = |member: &NodeId| hosts.get(&group).is_none_or(|members| members.contains(member));
-            let fullest = loads.iter().filter(|(member, _)| is_host(member)).map(|(_, load)| *load).max();
-            (group, (layout.weight(group), everywhere + fullest.unwrap_or(0)))
+        let is_on = |group: GroupId, member: Option<NodeId>| {
+            hosts.get(&group).is_none_or(|members| member.is_some_and(|it| members.contains(&it)))
         };
-        Self { weights: groups.into_iter().map(weigh).collect(), layout }
+        // A member that has both the source and the target of a move counts the moving slots once. Otherwise a large move would
+        // take space away from keys that are in use.
+        let weight_on = |group: GroupId, member| {
+            if is_on(layout.source(), member) { layout.map.weight(group) } else { layout.weight(group) }
+        };
+        let groups = layout.groups();
+        // `None` is a member without a data group.
+        let members = BTreeSet::from_iter(hosts.values().flatten().copied().map(Some).chain([None]));
+        let load =
+            |member| groups.iter().filter(|group| is_on(**group, member)).map(|group| weight_on(*group, member)).sum();
+        let loads: Vec<(_, u64)> = members.into_iter().map(|member| (member, load(member))).collect();
+        let weigh = |group: &GroupId| {
+            let fullest = loads.iter().filter(|(member, _)| is_on(*group, *member)).map(|(_, load)| *load).max();
+            (*group, (layout.weight(*group), fullest.unwrap_or(0)))
+        };
+        let weights = groups.iter().map(weigh).collect();
+        Self { layout, weights }
     }
 
     /// Returns how much the group's durable keys may take, so that no member stores more than `maxmemory`.
@@ -66,5 +66,12 @@ mod tests {
             groups.iter().map(|group| routing.durable_bytes_max(*group, 1 << 30)).sum::<u64>() >> 30
         };
         assert_eq!([3, 6, 12].map(capacity), [1, 2, 4]);
+    }
+
+    #[test]
+    fn a_move_takes_no_space_from_its_source() {
+        let goal = Layout::default().map.spread(&[GroupId(2000)]);
+        let routing = Routing::new(Layout::default().plan(&goal).unwrap(), &[(GroupId(2000), vec![NodeId(1)])].into());
+        assert_eq!([0, 2000].map(|group| routing.durable_bytes_max(GroupId(group), 1 << 30)), [1 << 30; 2]);
     }
 }

@@ -37,10 +37,8 @@ pub(super) struct PreparedLocks {
     digest: u64,
     /// The IDs whose rows must be written or deleted.
     changed: BTreeSet<u64>,
-    /// The transactions whose coordinator runs on this member. Like `uncollected`, this is not replicated.
-    own: BTreeSet<u64>,
-    /// The results of own transactions that recovery has committed before their coordinator, each with the time of its
-    /// vote.
+    /// The results of the transactions that recovery has committed before their coordinator, each with the time of its vote.
+    /// They are not in the rows.
     uncollected: BTreeMap<u64, (u64, Vec<StepResult>)>,
 }
 
@@ -111,29 +109,26 @@ impl PreparedLocks {
         }
     }
 
-    /// Locks the keys of a transaction that has voted, and returns its serial. `is_own` is true at its coordinator's
-    /// member.
-    pub(super) fn insert(&mut self, keys: &mut LockedKeys, id: u64, txn: Txn, now_ms: u64, is_own: bool) -> u64 {
+    /// Locks the keys of a transaction that has voted, and returns its serial.
+    pub(super) fn insert(&mut self, keys: &mut LockedKeys, id: u64, txn: Txn, now_ms: u64) -> u64 {
         keys.insert(txn.key_names(), now_ms);
         self.last_serial += 1;
         self.add(id, Prepared { txn, serial: self.last_serial, voted_at_ms: now_ms });
         self.changed.insert(id);
-        if is_own {
-            self.own.insert(id);
-        }
+
         // Drop results that no coordinator will request any more.
         self.uncollected.retain(|_, (voted_at_ms, _)| now_ms.saturating_sub(*voted_at_ms) < UNCOLLECTED_MS_MAX);
         self.last_serial
     }
 
-    /// Releases the keys of a transaction. Returns it, and whether its coordinator runs on this member.
-    pub(super) fn remove(&mut self, keys: &mut LockedKeys, id: u64) -> Option<(Prepared, bool)> {
+    /// Releases the keys of a transaction. Returns it.
+    pub(super) fn remove(&mut self, keys: &mut LockedKeys, id: u64) -> Option<Prepared> {
         let prepared = self.by_id.remove(&id)?;
         keys.remove(prepared.txn.key_names(), self.by_id.values().map(|prepared| prepared.voted_at_ms).min());
         self.bytes -= prepared.encoded_len();
         self.digest ^= prepared.hash(id);
         self.changed.insert(id);
-        Some((prepared, self.own.remove(&id)))
+        Some(prepared)
     }
 
     /// Keeps results for their coordinator. If there is no space they are dropped, and the coordinator reports that it

@@ -70,9 +70,8 @@ impl CacheStore {
         self.durable.expire_before_vote(txn.keys(Class::Durable), Stamp { now_ms, seed: origin.seed });
         // The service's locks must now stay until the outcome, too.
         self.preparations.voted(origin.command, id);
-        // Only the coordinator's member has a ticket for this entry.
-        let is_own = origin.ticket.is_some();
-        let serial = self.prepared.insert(self.durable.locked_keys_mut(), id, txn, now_ms, is_own);
+
+        let serial = self.prepared.insert(self.durable.locked_keys_mut(), id, txn, now_ms);
         Vote { serial, compares_hold, vetoes }
     }
 
@@ -84,9 +83,7 @@ impl CacheStore {
         finish: Finish,
     ) -> Step<CacheReply> {
         let Finish { id, succeeded, is_from_coordinator } = finish;
-        let Some((Prepared { txn, voted_at_ms, .. }, is_own)) =
-            self.prepared.remove(self.durable.locked_keys_mut(), id)
-        else {
+        let Some(Prepared { txn, voted_at_ms, .. }) = self.prepared.remove(self.durable.locked_keys_mut(), id) else {
             // The transaction has finished already. If recovery committed it, its results wait for the coordinator.
             let results = if is_from_coordinator { self.prepared.collect_results(id) } else { None };
             return Step::Done(results.map_or(CacheReply::Done, CacheReply::Txn));
@@ -101,12 +98,12 @@ impl CacheStore {
 
         let Some(succeeded) = succeeded else { return Step::Done(CacheReply::Done) };
         // If recovery commits first, the coordinator's commit will find no transaction. Its client still wants the
-        // results, so the replica on the coordinator's member keeps them.
-        self.keeps_results = (is_own && !is_from_coordinator).then_some(Uncollected { id, voted_at_ms });
+        // results, and may get them from any later leader, so every replica keeps them.
+        self.keeps_results = (!is_from_coordinator).then_some(Uncollected { id, voted_at_ms });
         self.tracker = txn.tracker;
         // The branch was checked at the time of the vote. It runs at that time, so that it finds the same keys.
         let stamp = Stamp { now_ms: voted_at_ms, seed: origin.seed };
-        let reply_policy = ReplyPolicy::collect_if(is_own || origin.ticket.is_some());
+        let reply_policy = ReplyPolicy::collect_if(!is_from_coordinator || origin.ticket.is_some());
         self.work = Some(Work::Txn(Box::new(Commit::new(txn, succeeded, stamp, reply_policy))));
         self.advance(cx)
     }

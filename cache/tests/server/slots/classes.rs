@@ -109,7 +109,7 @@ fn classes_stay_while_the_slots_are_spread() {
     let mut sim = Simulation::new(1, Settings::default());
     restart_with(&mut sim, "none");
     assert_eq!(memory_databases(&mut sim), "0-7");
-    assert!(sim.warnings.iter().any(|text| text.contains("triune slots move")), "{:?}", sim.warnings);
+    assert!(sim.warnings.iter().any(|text| text.contains("triune slots gather")), "{:?}", sim.warnings);
 }
 
 #[test]
@@ -150,10 +150,11 @@ fn a_new_owner_waits_for_the_values_of_one_that_only_seemed_to_have_crashed() {
 }
 
 #[test]
-fn a_group_without_slots_takes_no_term_lease_if_all_databases_are_durable() {
+fn a_data_group_takes_no_term_lease_if_all_databases_are_durable() {
     let mut sim = Simulation::start(1, Settings::default());
-    // A tracking client uses the owners of all groups.
+    // A tracking client uses the owners of all active groups, also before a move has given them slots.
     assert_eq!(call(&mut sim, "HELLO 3;CLIENT TRACKING ON BCAST"), "+OK");
+    sim.assign(0..=99, 1);
     sim.until(|sim| sim.lease_requests.iter().any(|(group, _)| *group != FIRST_GROUP));
     let requests = &sim.lease_requests;
     assert!(requests.iter().all(|(_, kind)| *kind == LeaseNeed::Brief), "{requests:?}");

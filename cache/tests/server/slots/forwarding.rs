@@ -63,10 +63,12 @@ fn a_change_between_two_owners_closes_the_subscribers() {
     let sim = &mut start(1);
     let subscriber = connect(sim, 0);
     sim.call(subscriber, "SUBSCRIBE __keyspace@8__:a");
-    // The old owner reports another count at its end than the new one has at its start.
-    sim.input(2, Input::ChangeCount(GroupId(GROUP as u32), 1_000));
     sim.hand_over(GROUP);
-    assert_eq!(sim.reply(subscriber), "CLOSED");
+    sim.until(|sim| {
+        // The old owner reports another count at its end than the new one has at its start.
+        sim.input(2, Input::ChangeCount(GroupId(GROUP as u32), 1_000));
+        sim.output(subscriber) == "CLOSED"
+    });
 }
 
 #[test]

@@ -145,7 +145,8 @@ impl Clients {
         }
         // The command then waits only briefly for each group.
         conn.pending.optional = true;
-        let groups = self.router.groups_shown(conn.client.mode);
+        let mut groups = self.router.groups_shown(conn.client.mode);
+        groups.retain(|group| !self.lost_groups.contains(group));
 
         let durable = self.call_each(conn, Class::Durable, groups.clone(), |clients, conn| {
             clients.call_log(conn, DurableRequest::Stats)
